@@ -5,7 +5,7 @@ puts plan.json there. Each start of the script meets the next fault after a few 
 and announces it with a file:
 
 crashed       The step after the save has raised an exception.
-saving        The save is stuck in a half-written file until the test creates `go-on`.
+saving        One file of the save grows slowly until the test creates `go-on`.
 saved         That save is complete, and the next step lasts until SIGTERM.
 computing     The step after the save never ends. This file has the results' checksums.
 """
@@ -78,7 +78,8 @@ class Injector:
             file.write(bytes(range(256)))
             announce("saving")
             while not (CHANNEL / "go-on").exists():
-                time.sleep(0.05)
+                file.write(bytes(range(256)))
+                time.sleep(0.1)
             # A slow disk, so that a stop that does not wait for the save cuts it short.
             for _ in range(10):
                 file.write(bytes(range(256)))
