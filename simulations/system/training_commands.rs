@@ -135,6 +135,15 @@ fn single_paths_come_from_a_running_job_and_from_an_older_checkpoint() {
     let next = project.submit(&format!("resume {id}"));
     said(project.state(), &next, "ready 4");
     project.expect(&format!("resume {id} --retries 3"), 5, "already been resumed");
+    for line in [
+        format!("logs {id}"),
+        format!("why {id}"),
+        format!("run --after {id} -- true"),
+        format!("cancel {id}"),
+    ] {
+        project.expect(&line, 0, &format!("was resumed as {}", &next[..8]));
+    }
+    assert_eq!(ended(project.state(), &next)["state"], "cancelled");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use starling_host::say;
 use starling_model::JobState;
 
 use super::args::CancelArgs;
-use super::{Asking, CommandResult, Failure, Reply, exit, names, plain};
+use super::{Asking, CommandResult, Failure, Reply, exit, names, plain, resume};
 
 /// `starling cancel [ID…] [FILTERS]`
 pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
@@ -24,7 +24,7 @@ pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
         return Err(Failure::usage("name a job to cancel, or give a filter", "see `starling cancel --help`"));
     }
     if let ([id], false) = (&named[..], filtered || args.dry_run) {
-        let done = cancel_one(asking, id).await?;
+        let done = cancel_latest(asking, id).await?;
         return Ok(Reply::new(&done, sentence(&done)));
     }
     let mut failures = Failures::default();
@@ -53,7 +53,9 @@ pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
             {
                 continue;
             }
-            done.extend(failures.note(id, cancel_one(asking, id).await));
+            let cancelled =
+                if filtered { cancel_one(asking, id).await } else { cancel_latest(asking, id).await };
+            done.extend(failures.note(id, cancelled));
         }
         progress.finish_and_clear();
         (json!({ "cancelled": done }), done.iter().map(sentence).collect())
@@ -100,7 +102,17 @@ impl Failures {
 }
 
 async fn fetch(asking: &Asking, id: &str) -> Result<JobDocument, ClientFailure> {
-    asking.client.get(&format!("/v1/jobs/{}", escape(&names::resolve(asking, id).await?))).await
+    Ok(resume::latest(asking, &names::resolve(asking, id).await?).await?.job)
+}
+
+/// Cancels a job or, if it has been resumed, the job that continues it.
+async fn cancel_latest(asking: &Asking, id: &str) -> Result<CancelDocument, ClientFailure> {
+    let done = cancel_one(asking, id).await?;
+    if !done.state.is_final() {
+        return Ok(done);
+    }
+    let latest = resume::latest(asking, &done.id.to_string()).await?.id;
+    if latest == done.id { Ok(done) } else { cancel_one(asking, &latest.to_string()).await }
 }
 
 /// Cancels the job with this id or name.

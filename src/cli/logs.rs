@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use starling_client::client::{ClientFailure, escape};
-use starling_client::documents::{ArrayDocument, JobDocument};
+use starling_client::documents::{ArrayDocument, JobDetails};
 use starling_host::say;
 use starling_model::array::ArraySpec;
 use tokio::task::JoinSet;
@@ -29,7 +29,13 @@ pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
     if let Some(index) = args.index.take() {
         args.id = format!("{}.{index}", args.id);
     }
-    let job: JobDocument = asking.client.get(&format!("/v1/jobs/{}", escape(&args.id))).await?;
+    let job: JobDetails = asking.client.get(&format!("/v1/jobs/{}", escape(&args.id))).await?;
+    if let Some(next) = job.resumed_as.map(|next| next.short()) {
+        say!(
+            "starling: job {} was resumed as {next}; `starling logs {next}` prints what came after this",
+            job.id.short()
+        );
+    }
     let (id, output) = (args.id.clone(), Output::new(asking.json));
     // The full id stays unambiguous when other jobs are submitted meanwhile.
     args.id = job.id.to_string();

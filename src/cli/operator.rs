@@ -54,7 +54,7 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
 
 /// `starling move ID CLUSTER`
 pub async fn move_job(asking: &Asking, args: MoveArgs) -> CommandResult {
-    let path = format!("/v1/jobs/{}/move", escape(&args.id));
+    let path = format!("/v1/jobs/{}/move", super::resume::latest(asking, &args.id).await?.id);
     let to = json!({ "to": args.cluster });
     let job: JobDetails = asking.client.send(Method::POST, &path, body(&to)).await?;
     if let Some(warning) = job.spec.as_ref().and_then(|spec| spec.checkpoint_warning()) {

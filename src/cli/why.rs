@@ -16,7 +16,13 @@ const TIES_NAMED: usize = 8;
 
 /// `starling why ID`
 pub async fn why(asking: &Asking, id: &str) -> CommandResult {
-    let why: WhyDocument = asking.client.get(&format!("/v1/jobs/{}/why", escape(id))).await?;
+    let mut why: WhyDocument = asking.client.get(&format!("/v1/jobs/{}/why", escape(id))).await?;
+    if why.state.is_some_and(|state| state.is_final()) {
+        let latest = super::resume::latest(asking, id).await?;
+        if latest.resumes.is_some() {
+            why = asking.client.get(&format!("/v1/jobs/{}/why", latest.id)).await?;
+        }
+    }
     Ok(Reply::new(&why, why_text(asking, &why)))
 }
 

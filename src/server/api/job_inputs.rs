@@ -16,21 +16,12 @@ use super::{Api, ApiError, ApiResult};
 /// The longest chain of resumed jobs that is followed.
 const RESUMES_MAX: usize = 1_000;
 
-/// Gives each such entry its source's full id, and returns the sources by what the job file called them.
-pub(super) async fn resolve(
-    api: &Api,
-    named: &Named,
-    spec: &mut JobSpec,
-) -> ApiResult<BTreeMap<String, Arc<JobRecord>>> {
-    let mut sources = BTreeMap::new();
+/// Gives each such entry its source's full id.
+pub(super) async fn resolve(api: &Api, named: &Named, spec: &mut JobSpec) -> ApiResult<()> {
     for index in 0..spec.data.len() {
         let Some(text) = source_of(&spec.data[index]).map(str::to_owned) else { continue };
         // The caller finds only jobs whose files it may read.
-        let mut source = named.parent(api, &text).await?;
-        for _ in 0..RESUMES_MAX {
-            let Some(next) = source.resumed_as() else { break };
-            source = named.parent(api, &next.to_string()).await?;
-        }
+        let source = latest(api, named, &text).await?;
         let resolved = format!("{JOB_PREFIX}{}", source.id());
         let refused =
             |why: String| ApiError::InvalidSpec(vec![format!("data: job {} {why}", source.id().short())]);
@@ -43,9 +34,27 @@ pub(super) async fn resolve(
         if let Some(files) = &mut spec.files {
             rename(&mut files.stage, &written, &resolved);
         }
-        sources.insert(text, source);
     }
-    Ok(sources)
+    Ok(())
+}
+
+/// The job that a text names or, if that has been resumed, the last one that continues it.
+pub(super) async fn latest(api: &Api, named: &Named, text: &str) -> ApiResult<Arc<JobRecord>> {
+    let mut job = named.parent(api, text).await?;
+    let first = job.id();
+    for _ in 0..RESUMES_MAX {
+        let Some(next) = job.resumed_as() else { break };
+        job = named.parent(api, &next.to_string()).await?;
+    }
+    if job.id() != first {
+        let note = format!(
+            "job {} was resumed as {}, so this job waits for that one",
+            first.short(),
+            job.id().short()
+        );
+        named.followed.lock().await.insert(note);
+    }
+    Ok(job)
 }
 
 /// Makes a job wait for another.

@@ -55,7 +55,8 @@ pub async fn submit(
     body: Bounded,
 ) -> ApiResult<Response> {
     let received = wall_now();
-    let (spec, key) = read(&api, &headers, &body.0, &Named::default()).await?;
+    let named = Named::default();
+    let (spec, key) = read(&api, &headers, &body.0, &named).await?;
     if query.dry_run {
         let ClientResponse::Why(why) = api.call(ClientRequest::WhySpec { spec }).await? else {
             return Err(ApiError::Internal("why"));
@@ -65,7 +66,8 @@ pub async fn submit(
         return Ok(Json(document).into_response());
     }
     let code = spec.code().copied();
-    let document = take(&api, &headers, spec, key, received).await?;
+    let mut document = take(&api, &headers, spec, key, received).await?;
+    document.warnings.extend(named.followed.into_inner());
     if let Some(code) = code {
         // Boxed, so that jobs without files do not carry this state around.
         Box::pin(upload::await_code(&api, document.id, &code, more_time.as_deref())).await?;
@@ -81,6 +83,8 @@ type Parent = ApiResult<Arc<JobRecord>>;
 #[derive(Default)]
 pub(super) struct Named {
     parents: Mutex<BTreeMap<String, Arc<OnceCell<Parent>>>>,
+    /// A warning for each named job that stands for a later one.
+    pub(super) followed: Mutex<BTreeSet<String>>,
     datasets: super::datasets::submit::Lookups,
     secrets: super::secrets::Checks,
     intervals: super::checkpoint_interval::Lookups,
@@ -119,13 +123,10 @@ pub(super) async fn read(
     let submission = input::submission(headers, body, &api.handle.spec_defaults())?;
     let mut spec = Box::new(submission.spec);
     admit(api, &mut spec, submission.names_tenant, submission.names_priority)?;
-    let sources = Box::pin(job_inputs::resolve(api, named, &mut spec)).await?;
+    Box::pin(job_inputs::resolve(api, named, &mut spec)).await?;
     for (text, on) in submission.after {
         // It must be there, so nothing can wait for itself, nor in a circle.
-        let parent = match sources.get(&text) {
-            Some(source) => source.clone(),
-            None => named.parent(api, &text).await?,
-        };
+        let parent = job_inputs::latest(api, named, &text).await?;
         job_inputs::wait_for(api, &mut spec, &parent, on);
     }
     named.resolve(api, &mut spec).await?;
