@@ -234,6 +234,15 @@ fn only_no_upload_runs_in_the_original_folder() {
 }
 
 #[test]
+fn an_ignored_kept_folder_arrives_empty() {
+    let project = Project::on([Plan::new("alpha")]);
+    project.write(".gitignore", "runs/\n");
+    project.write("runs/a/old", "");
+    project.write("train.sh", "test ! -e runs/a/old && touch runs/a/new");
+    project.expect("run --wait --checkpoint runs/a -- sh train.sh", 0, "as an empty folder");
+}
+
+#[test]
 fn a_cached_model_is_stored_with_its_content_and_other_links_only_on_request() {
     let project = Project::on([Plan::new("alpha")]);
     let link = |target: &str, at: &str| symlink(target, project.folder.join(at)).expect("a link");

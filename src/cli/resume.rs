@@ -46,7 +46,9 @@ async fn place(
     args: &ResumeArgs,
 ) -> Result<(SubmitDocument, Option<Uploaded>), Failure> {
     let upload_code = async || match args.workdir.as_ref().zip(job.spec.as_ref()) {
-        Some((folder, spec)) => Uploader::new(asking, false).code_for(folder, spec).await.map(Some),
+        Some((folder, spec)) => {
+            Uploader::new(asking, false).code_for(folder, spec, job.kept_folders()).await.map(Some)
+        }
         None => Ok(None),
     };
     let (mut upload, mut has_waited) = (upload_code().await?, false);

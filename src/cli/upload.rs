@@ -89,8 +89,8 @@ impl Uploaded {
     }
 }
 
-/// A folder, and the regions and compliance domains that it may go to, and the draft's `parts`.
-type Destination = (PathBuf, Reason, [String; 2], Vec<(PathBuf, PathBuf)>);
+/// A folder, and the regions and compliance domains that it may go to, the draft's `parts`, and the job's kept folders.
+type Destination = (PathBuf, Reason, [String; 2], Vec<(PathBuf, PathBuf)>, Vec<String>);
 
 /// Uploads each folder once, however many jobs name it.
 pub struct Uploader<'a> {
@@ -125,7 +125,8 @@ impl<'a> Uploader<'a> {
             Some(_) => ServiceFile::parse_before_upload(&draft.document).map_err(invalid)?.job,
             None => parse_before_upload(&draft.document).map_err(invalid)?.spec,
         };
-        let destination = (folder, reason, limits_of(&spec.placement), draft.parts);
+        let destination =
+            (folder, reason, limits_of(&spec.placement), draft.parts, spec.options().checkpoint_paths);
         if !self.done.contains_key(&destination) {
             let uploaded = match self.upload(&destination, &spec.tenant).await {
                 Ok(uploaded) => Some(uploaded),
@@ -155,14 +156,17 @@ impl<'a> Uploader<'a> {
     }
 
     /// Uploads a folder as new code for a job that exists already.
-    pub async fn code_for(&self, folder: &Path, job: &JobSpec) -> Result<Uploaded, Failure> {
-        self.upload(&(folder.to_owned(), Reason::Named, limits_of(&job.placement), Vec::new()), &job.tenant)
-            .await
+    pub async fn code_for(&self, folder: &Path, job: &JobSpec, kept: &[String]) -> Result<Uploaded, Failure> {
+        self.upload(
+            &(folder.to_owned(), Reason::Named, limits_of(&job.placement), Vec::new(), kept.to_vec()),
+            &job.tenant,
+        )
+        .await
     }
 
     async fn upload(
         &self,
-        (folder, reason, [regions, compliance], parts): &Destination,
+        (folder, reason, [regions, compliance], parts, kept): &Destination,
         tenant: &str,
     ) -> Result<Uploaded, Failure> {
         let client = &self.asking.client;
@@ -177,8 +181,15 @@ impl<'a> Uploader<'a> {
         let (implicit, skypilot_rules) =
             (*reason == Reason::Implicit, *reason == Reason::Task || !parts.is_empty());
         let service_file = self.service.and_then(|file| file.canonicalize().ok());
-        let options =
-            UploadOptions { implicit, limits, skypilot_rules, service_file, ..UploadOptions::default() };
+        let kept_folders = kept.iter().map(PathBuf::from).collect();
+        let options = UploadOptions {
+            implicit,
+            limits,
+            skypilot_rules,
+            service_file,
+            kept_folders,
+            ..UploadOptions::default()
+        };
         let (path, listed) = (folder.clone(), parts.clone());
         let read = move |meter| match listed.is_empty() {
             true => starling_data::scan_upload(&path, &options, meter),
@@ -191,12 +202,24 @@ impl<'a> Uploader<'a> {
         if !(self.dry_run && self.service.is_some()) {
             shown = announce(if self.dry_run { "would upload" } else { "uploading" }, folder, &scan);
             parts.iter().skip(1).for_each(|(_, source)| say!("  including {source:?}"));
+            for kept in kept.iter().filter(|kept| arrives_emptied(folder, Path::new(kept), &scan)) {
+                say!(
+                    "  {kept:?} is uploaded as an empty folder, so the job does not see the files that it has here"
+                );
+            }
         }
         let sent_bytes =
             if self.dry_run { 0 } else { send(self.asking, "/v1/uploads", &headers, &scan).await? };
         let (skipped, skipped_count) = (scan.skipped().to_vec(), scan.skipped_count());
         Ok(Uploaded { folder: shown, tree: scan.id(), files, bytes, sent_bytes, skipped, skipped_count })
     }
+}
+
+/// Whether a subfolder has content of which the upload has nothing.
+fn arrives_emptied(folder: &Path, kept: &Path, scan: &Scan) -> bool {
+    let uploaded = scan.manifest().entries().filter(|entry| entry.path.starts_with(kept));
+    folder.join(kept).read_dir().is_ok_and(|mut entries| entries.next().is_some())
+        && uploaded.map(|entry| entry.kind).eq([starling_data::Kind::Folder])
 }
 
 /// The `workdir` of a job that runs in this folder itself, as `--no-upload` asks.

@@ -31,6 +31,8 @@ pub struct UploadOptions {
     pub skypilot_rules: bool,
     /// The real path of a service's file. It is left out, so that a change to its settings alone does not change the code.
     pub service_file: Option<PathBuf>,
+    /// Relative paths of folders that the job saves into. One that exists is in the tree even if it is ignored, but empty.
+    pub kept_folders: Vec<PathBuf>,
 }
 
 impl Default for UploadOptions {
@@ -41,6 +43,7 @@ impl Default for UploadOptions {
             home: std::env::home_dir(),
             skypilot_rules: false,
             service_file: None,
+            kept_folders: Vec::new(),
         }
     }
 }
@@ -57,6 +60,7 @@ pub fn scan_upload(folder: &Path, options: &UploadOptions, progress: impl Fn(Pro
     let mut filter = UploadFilter { ignores, options };
     let mut walk = Walk::new(root, options.limits);
     walk.descend(Path::new(""), &mut filter)?;
+    options.kept_folders.iter().for_each(|kept| add_kept_folder(&mut walk, kept));
     let size = walk.found.iter().fold(Size::default(), |sum, (_, kind)| sum.plus(kind.size()));
     if walk.truncated || options.limits.check(size).is_err() {
         return Err(too_large(&walk, size, options.limits));
@@ -73,6 +77,22 @@ pub fn scan_upload(folder: &Path, options: &UploadOptions, progress: impl Fn(Pro
     // Files may have grown since the walk.
     options.limits.check(scan.manifest.size())?;
     Ok(scan)
+}
+
+/// A program that finds its folder when it is run by hand must also find it in the copy.
+fn add_kept_folder(walk: &mut Walk, kept: &Path) {
+    if !walk.root.path().join(kept).is_dir() {
+        return;
+    }
+    let mut path = PathBuf::new();
+    for name in kept {
+        path.push(name);
+        match walk.found.iter().find(|(found, _)| *found == path) {
+            Some((_, Kind::Folder)) => {}
+            Some(_) => return,
+            None => walk.found.push((path.clone(), Kind::Folder)),
+        }
+    }
 }
 
 fn check_root(root: &Path, options: &UploadOptions) -> Result<()> {
