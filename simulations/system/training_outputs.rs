@@ -40,7 +40,7 @@ fn outputs_follow_a_move_and_a_retry_and_outlast_a_cancel_while_the_job_waits() 
     let got = result(&mesh, &restarted, 0);
     assert_eq!(["only-1", "curve"].map(|name| text(&got.join(name))), ["1", "2"]);
 
-    let script = r#"echo $STARLING_EPOCH | tee -a saves/steps >>curve
+    let script = r#"mkdir -p saves; echo $STARLING_EPOCH | tee -a saves/steps >>curve
         echo "ready $STARLING_EPOCH at $STARLING_CLUSTER"; exec sleep 600"#;
     let id = start(&mesh, "checkpoint: saves", script);
     let (first, second) =
@@ -64,10 +64,14 @@ fn a_lost_cluster_makes_a_result_incomplete_only_if_it_took_outputs() {
         let keys = format!(
             "checkpoint: saves\nplacement: {{clusters: [gamma]}}\non_lost_contact: {{grace: 6s, then: {then}}}"
         );
-        let save = r#"echo 1 >saves/step; "$STARLING_BIN" checkpoint commit; exec sleep 600"#;
+        let save = r#"mkdir -p saves; echo 1 >saves/step; "$STARLING_BIN" checkpoint commit; exec sleep 600"#;
         start(&mesh, &keys, &format!("[ -e saves/step ] && exit; {also}; {save}"))
     };
-    let jobs = [(run("restart", "true"), 0), (run("restart", "echo 1 >best"), 7), (run("fail", "true"), 7)];
+    let jobs = [
+        (run("restart", "echo 1 >train.log"), [0, 0]),
+        (run("restart", "echo 1 >best"), [7, 7]),
+        (run("fail", "true"), [1, 7]),
+    ];
     for (id, _) in &jobs {
         durable(state, id, "1.1");
     }
@@ -77,8 +81,8 @@ fn a_lost_cluster_makes_a_result_incomplete_only_if_it_took_outputs() {
         in_state(state, id, &["pending", "failed"]);
     }
     mesh.peer_mut("gamma").restart();
-    for (id, code) in jobs {
-        assert_eq!(wait(state, &id), code);
+    for (id, [waited, code]) in jobs {
+        assert_eq!(wait(state, &id), waited);
         assert_eq!(text(&result(&mesh, &id, code).join("saves/step")), "1");
     }
 }

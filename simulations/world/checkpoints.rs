@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use starling_base::{JobId, Rng, Span, TreeId, WallTime};
-use starling_model::files::{CheckpointId, Checkpointing, Role, Snapshot, Taken};
+use starling_model::files::{CheckpointId, Checkpointing, Role, Snapshot, Taken, Unsaved};
 use starling_model::spec::CheckpointSpec;
 use starling_model::{JobRecord, JobSpec, JobState, Outcome};
 use starling_protocol::api::{AttemptKey, StartCommand};
@@ -92,7 +92,11 @@ impl World {
                     Some(snapshot) => Some(DataEvent::Snapshot {
                         key,
                         snapshot: *snapshot,
-                        unsaved_outputs: Some(has_unsaved(key.job, snapshot.sequence)),
+                        unsaved_outputs: Some(if has_unsaved(key.job, snapshot.sequence) {
+                            Unsaved::Files
+                        } else {
+                            Unsaved::Nothing
+                        }),
                     }),
                     None if spool.finishing => Some(DataEvent::CheckpointsFinished(key, None)),
                     None => (spool.durable < spool.committed).then_some(DataEvent::CheckpointProgress(key)),

@@ -116,6 +116,11 @@ impl JobRecord {
                     "attempt {epoch} failed straight after restoring snapshot {suspect}, which may hold an unfinished \
                      save, so the job falls back to checkpoint {before} without spending a retry"
                 );
+                if self.spec.workdir.is_some() && !self.spec.options().checkpoint_paths.is_empty() {
+                    self.reason.push_str(
+                        "; where it runs in place, the newer files stay, so remove that save by hand",
+                    );
+                }
                 self.files.checkpointing.note = Some(self.reason.clone());
             } else {
                 state.cleared |= self.is_falling_back(&state) && failed_early(attempt);

@@ -50,6 +50,7 @@ impl JobRecord {
         match other.result_status() {
             _ if after.on != On::Ok => DependencyStatus::Met,
             ResultStatus::Pending => DependencyStatus::Waiting,
+            ResultStatus::Incomplete(_) if other.result_may_complete() => DependencyStatus::Waiting,
             ResultStatus::Incomplete(why) => unmet(format!("the result of job {id} is incomplete: {why}")),
             ResultStatus::Complete if self.input_from(after).is_some() && other.files.outputs().is_none() => {
                 unmet(format!("job {id} left no outputs to read"))

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName, TreeId};
 use starling_model::JobSpec;
-use starling_model::files::{AttemptOutputs, CheckpointId, Role, S3Address, Snapshot, Tree};
+use starling_model::files::{AttemptOutputs, CheckpointId, Role, S3Address, Snapshot, Tree, Unsaved};
 use starling_model::flow::Flow;
 use starling_model::record::Birth;
 
@@ -128,7 +128,7 @@ pub enum DataEvent {
         /// The snapshot.
         snapshot: Snapshot,
         /// Whether the attempt had by then written outputs that are not in the snapshot, if that is known.
-        unsaved_outputs: Option<bool>,
+        unsaved_outputs: Option<Unsaved>,
     },
     /// Asks for [`DataCommand::CheckpointProgress`], while a committed checkpoint is not known to be durable.
     CheckpointProgress(AttemptKey),

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use starling_base::{Instant, Span};
 use starling_data::Hold;
 use starling_host::clock;
-use starling_model::files::Snapshot;
+use starling_model::files::{Snapshot, Unsaved};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 use starling_spool::Problem;
@@ -44,7 +44,7 @@ pub struct StoredSnapshot {
     /// Keeps its tree.
     pub hold: Hold,
     /// Whether the attempt had by then written outputs that are not in it, if that is known.
-    pub unsaved_outputs: Option<bool>,
+    pub unsaved_outputs: Option<Unsaved>,
 }
 
 /// The snapshots of an attempt that are in the peer's store and not yet in the job's record.

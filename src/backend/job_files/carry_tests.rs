@@ -1,4 +1,7 @@
-//! Tests how kept folders and outputs pass from one attempt to the next.
+//! Tests how snapshots, kept folders and outputs pass from one attempt to the next.
+
+use starling_model::files::Unsaved;
+use starling_spool::{Ending, Exit};
 
 use super::*;
 
@@ -48,11 +51,13 @@ async fn a_resumed_attempt_has_its_outputs_and_takes_kept_folders_from_the_check
     let folder = desk.resume(&spec, &[("saves/1", "s")], &earlier).await;
     let has_unsaved = || selection::Baseline::has_changed(&desk.backend.workspace.spool(key(1)));
     write(&folder.join("saves/2"), "s");
-    assert_eq!(has_unsaved(), Some(false));
+    assert_eq!(has_unsaved(), Some(Unsaved::Nothing));
+    write(&folder.join("log"), "12");
+    assert_eq!(has_unsaved(), Some(Unsaved::Logs));
     fs::rename(folder.join("scratch"), folder.join("best")).expect("it was restored");
-    assert_eq!(has_unsaved(), Some(true));
+    assert_eq!(has_unsaved(), Some(Unsaved::Files));
     let outputs = desk.collect(1, &spec, &earlier).await;
-    assert_eq!(desk.content(outputs.tree).await, ["best=x", "log=1", "saves/1=s", "saves/2=s"]);
+    assert_eq!(desk.content(outputs.tree).await, ["best=x", "log=12", "saves/1=s", "saves/2=s"]);
     assert_eq!((outputs.includes, outputs.shortfall), (vec![earlier[0].tree.id], None));
 }
 
@@ -110,4 +115,52 @@ async fn a_pods_stale_copy_of_another_ranks_file_does_not_win() {
         [first, second].map(|tree| SentOutputs { tree: Some(tree), ..SentOutputs::default() }).into();
     let outputs = desk.collect(1, &spec, &earlier).await;
     assert_eq!(desk.content(outputs.tree).await, ["log-0=12", "log-1=12", "saves/1=new"]);
+}
+
+/// Answers that the record lists nothing, as the core would, and returns why the last snapshot was not stored.
+async fn finish_checkpoints(desk: &Desk) -> Option<String> {
+    struct Told(mpsc::Sender<DataEvent>);
+
+    #[async_trait]
+    impl Core for Told {
+        async fn report(&self, _: BackendEvent) {}
+        async fn tell(&self, event: DataEvent) {
+            let _ = self.0.send(event).await;
+        }
+        async fn start_again(&self, _: JobId) {}
+    }
+
+    let (told, mut events) = mpsc::channel(64);
+    let reporter = crate::checkpoints::Reporter::new(
+        desk.backend.clone(),
+        desk.service.clone(),
+        Arc::new(Told(told)),
+        CancellationToken::new(),
+    );
+    reporter.finish(key(1));
+    loop {
+        match events.recv().await.expect("an event") {
+            DataEvent::CheckpointsFinished(_, problem) => return problem,
+            DataEvent::CheckpointProgress(attempt) => reporter.answer(attempt, 0, 0, false, None),
+            other => panic!("unexpected: {other:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_last_snapshot_that_cannot_be_taken_or_stored_is_reported_and_its_files_are_kept() {
+    // With the first limit it is not taken. With the second it is taken, and the store refuses it.
+    for bytes in [100, 1_000] {
+        let desk = Desk::new(true);
+        let workspace = &desk.backend.workspace;
+        workspace.create_spool(key(1), Limits { bytes, files: 10 }, None, None).await.expect("created");
+        let spool = workspace.spool(key(1));
+        write(&spool.folder().join("weights"), &"x".repeat(101));
+        spool.note_exit(0, Exit { ranks: 1, ending: Ending::Stopped, needs_progress: false }).expect("noted");
+        let problem = finish_checkpoints(&desk).await.expect("a problem");
+        let root = spool.root().display().to_string();
+        assert!(problem.contains("over the limit") && problem.ends_with(&root), "{problem}");
+        let folder = spool.next(0).expect("read").map_or_else(|| spool.folder(), |snapshot| snapshot.path);
+        assert!(folder.join("weights").exists());
+    }
 }

@@ -16,9 +16,9 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Span, TreeId};
 use starling_data::{Error, ErrorKind, Limits, Remote};
-use starling_model::files::{StageMode, Taken};
+use starling_model::files::{StageMode, Taken, Unsaved};
 use starling_protocol::api::AttemptKey;
-use starling_spool::{Problem, Progress, Settings};
+use starling_spool::{LastPart, Problem, Progress, Settings};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::files::{optional, read_json, sync, write_json};
@@ -122,7 +122,7 @@ pub struct SnapshotPart {
     pub whole_folder: bool,
     /// Whether the rank had by then written outputs that are not in the snapshot, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unsaved_outputs: Option<bool>,
+    pub unsaved_outputs: Option<Unsaved>,
 }
 
 /// What a pod's transfer process reports. It always gives its whole state, so a restarted peer catches up.
@@ -137,6 +137,9 @@ pub struct TransferReport {
     pub offer: Option<SnapshotPart>,
     /// The last snapshot that it had to give up.
     pub problem: Option<Problem>,
+    /// What its part of a gang's last snapshot holds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_part: Option<LastPart>,
     /// It will send no more snapshots.
     pub done: bool,
 }

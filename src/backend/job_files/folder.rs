@@ -85,6 +85,10 @@ impl Workspace {
                 if let Some(Folder::Own(folder) | Folder::User(folder)) = &folder {
                     spool.keep(folder, &paths)?;
                 }
+                let has_code = spec.files.as_ref().is_some_and(|files| files.code.is_some());
+                if !has_code && matches!(folder, Some(Folder::Own(_))) {
+                    spool.create_kept_folders()?;
+                }
                 if commits {
                     spool.expect_commits()?;
                 }

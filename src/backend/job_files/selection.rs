@@ -10,7 +10,8 @@ use starling_data::{
     Error, Limits, Manifest, Outputs, Scan, SkipReason, fingerprint_outputs, scan_permitted_outputs,
 };
 use starling_model::JobSpec;
-use starling_spool::Spool;
+use starling_model::files::Unsaved;
+use starling_spool::{Spool, is_diagnostic};
 
 use crate::files::{read_json, write_json_unsynced};
 use crate::isolation::{OutputPermit, real};
@@ -141,7 +142,7 @@ pub(crate) struct Baseline {
     folder: PathBuf,
     paths: Vec<PathBuf>,
     kept: Vec<PathBuf>,
-    fingerprint: Option<String>,
+    fingerprint: Option<[String; 2]>,
 }
 
 impl Baseline {
@@ -153,17 +154,26 @@ impl Baseline {
         kept: Vec<PathBuf>,
     ) -> io::Result<()> {
         let baseline = folder.map(|folder| {
-            let fingerprint = fingerprint_outputs(&folder, &paths, &kept).ok();
+            let fingerprint = fingerprint(&folder, &paths, &kept);
             Self { folder, paths, kept, fingerprint }
         });
         write_json_unsynced(&spool.root().join(BASELINE), &baseline)
     }
 
-    /// Whether outputs have been written since. None means that nothing was recorded. Blocks.
-    pub fn has_changed(spool: &Spool) -> Option<bool> {
+    /// Which outputs have been written since. None means that nothing was recorded. Blocks.
+    pub fn has_changed(spool: &Spool) -> Option<Unsaved> {
         let baseline: Option<Self> = read_json(&spool.root().join(BASELINE)).ok()?;
-        Some(baseline.is_some_and(|old| {
-            fingerprint_outputs(&old.folder, &old.paths, &old.kept).ok() != old.fingerprint
-        }))
+        let Some(old) = baseline else { return Some(Unsaved::Nothing) };
+        Some(match (fingerprint(&old.folder, &old.paths, &old.kept), old.fingerprint) {
+            (now, before) if now == before => Unsaved::Nothing,
+            (Some([now, _]), Some([before, _])) if now == before => Unsaved::Logs,
+            _ => Unsaved::Files,
+        })
     }
+}
+
+/// A log that the job names as an output counts like any other file. Blocks.
+fn fingerprint(folder: &Path, paths: &[PathBuf], kept: &[PathBuf]) -> Option<[String; 2]> {
+    let is_log = |path: &Path| paths.is_empty() && (is_diagnostic(path) || path.starts_with("wandb"));
+    fingerprint_outputs(folder, paths, kept, is_log).ok()
 }

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_model::JobRecord;
 use starling_model::extension::Amendment;
-use starling_model::files::{CheckpointChange, CheckpointId, DropCause, OutputsChange, Snapshot, holders};
+use starling_model::files::{
+    CheckpointChange, CheckpointId, DropCause, OutputsChange, Snapshot, Unsaved, holders,
+};
 use starling_model::record::Birth;
 use starling_model::report::{Liveness, View};
 use starling_model::spec::{Group, PlacementSpec};
@@ -75,7 +77,7 @@ fn add(
     key: AttemptKey,
     reporter: &Reporter,
     snapshot: Snapshot,
-    unsaved: Option<bool>,
+    unsaved: Option<Unsaved>,
 ) -> Option<Task> {
     let (placement, me) = (&reporter.placement, &cx.cfg.name);
     // Just after a start this peer may not have heard its own report, and would leave itself out.

@@ -99,7 +99,9 @@ impl Peer {
         let task = match (status, other) {
             (DependencyStatus::Waiting, other) => {
                 // Storing a result usually takes moments, so the long pause that has built up would be wasted.
-                if other.is_some_and(|other| other.state.is_final()) {
+                if other.is_some_and(|other| {
+                    other.state.is_final() && other.result_status() == ResultStatus::Pending
+                }) {
                     let next = self.now.mono + AFTER_FIRST;
                     self.arrays.after.insert(job, (next, AFTER_FIRST));
                     self.drive_at(job, next);

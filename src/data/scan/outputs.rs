@@ -119,9 +119,14 @@ fn lies_in(folders: &[PathBuf], path: &Path) -> bool {
     folders.iter().any(|folder| path.starts_with(folder))
 }
 
-/// A value that changes when an output outside `except` is written. Without `paths`, every file counts. It reads no
-/// content. Blocks.
-pub fn fingerprint_outputs(workdir: &Path, paths: &[PathBuf], except: &[PathBuf]) -> Result<String> {
+/// Two values that change when an output outside `except` is written: the second for logs, and the first for all
+/// others. Without `paths`, every file counts. It reads no content. Blocks.
+pub fn fingerprint_outputs(
+    workdir: &Path,
+    paths: &[PathBuf],
+    except: &[PathBuf],
+    is_log: impl Fn(&Path) -> bool,
+) -> Result<[String; 2]> {
     let mut walk = Walk::new(open_root(workdir)?, Limits::default());
     if paths.is_empty() {
         walk.descend(Path::new(""), &mut OutputFilter { named: false })?;
@@ -129,13 +134,14 @@ pub fn fingerprint_outputs(workdir: &Path, paths: &[PathBuf], except: &[PathBuf]
     paths.iter().filter(|path| !lies_in(except, path)).try_for_each(|path| add_named(&mut walk, path))?;
     walk.found.retain(|(path, kind)| *kind != Kind::Folder && !lies_in(except, path));
     walk.found.sort_by(|a, b| a.0.cmp(&b.0));
-    let mut hasher = blake3::Hasher::new();
+    let mut hashers = [blake3::Hasher::new(), blake3::Hasher::new()];
     for (path, kind) in walk.found {
         let modified = walk.root.stat(&path).ok().flatten().map_or(0, |stat| modified_at(&stat));
+        let hasher = &mut hashers[usize::from(is_log(&path))];
         hasher.update(path.as_os_str().as_encoded_bytes());
         hasher.update(format!("\0{} {modified}\0", kind.size().bytes).as_bytes());
     }
-    Ok(hasher.finalize().to_hex().to_string())
+    Ok(hashers.map(|hasher| hasher.finalize().to_hex().to_string()))
 }
 
 fn hash_permitted(

@@ -107,7 +107,7 @@ fn a_job_whose_durable_checkpoints_are_all_corrupt_waits_until_a_user_lets_it_st
 
 #[test]
 fn a_job_waits_for_its_newest_checkpoint_while_no_holder_can_be_reached() {
-    let record = stored(&running(3), 1, true);
+    let record = saved(&close(&stored(&running(3), 1, true), Outcome::Exited(1)));
     let wait = |a, b| record.checkpoint_wait(&view(&[("a", "r", a, WIRE_DATA), ("b", "r", b, WIRE_DATA)]));
     assert_eq!(wait(Liveness::Lost, Liveness::Alive), None);
     assert!(
@@ -168,7 +168,6 @@ fn the_checkpoint_key_names_a_path_or_leaves_the_checkpoints_to_the_mesh() {
         ("{copies: 0}", "copies"),
         ("{keep: 9}", "keep"),
         ("{to: /a}", "s3://"),
-        ("run", "auto"),
         ("{every: Automatic}", ", or auto"),
     ] {
         assert!(parse(key).unwrap_err().to_string().contains(said), "{key}");

@@ -34,7 +34,7 @@ pub use checkpoint_change::{CheckpointChange, DropCause};
 pub use dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageMode, split_entry};
 pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
 pub use locality::dataset_sources;
-pub use outputs::{AttemptOutputs, OutputsChange, Shortfall};
+pub use outputs::{AttemptOutputs, OutputsChange, Shortfall, Unsaved};
 pub use restricted::Restricted;
 pub use restriction::Restriction;
 pub use result::{ResultLayer, ResultStatus};

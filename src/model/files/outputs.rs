@@ -54,9 +54,22 @@ pub enum OutputsChange {
         snapshot: Snapshot,
         /// Its first holders.
         plan: Plan,
-        /// The attempt had written outputs that are not in the snapshot.
-        unsaved: bool,
+        /// The outputs that are not in the snapshot.
+        unsaved: Unsaved,
     },
+}
+
+/// The outputs that an attempt had written outside its checkpoint when a snapshot was taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Unsaved {
+    /// There were none.
+    Nothing,
+    /// Only logs that the job does not name as outputs.
+    Logs,
+    /// Files without which the result is incomplete.
+    Files,
 }
 
 /// What a cluster has found of an attempt's outputs. Start from the default, and assign to the fields.
@@ -96,7 +109,7 @@ impl AttemptOutputs {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Shortfall {
-    /// The attempt handed nothing over, and nobody knows whether it had written anything.
+    /// The attempt handed nothing over, and is not known to have written more than logs.
     Unknown,
     /// A named path does not exist. A later attempt may still write it.
     Absent,
@@ -151,6 +164,9 @@ pub(super) struct OutputsHistory {
     /// The newest attempt that listed snapshots, and the first of them at which it had unsaved outputs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unsaved_from: Option<(Epoch, Option<u64>)>,
+    /// The newest attempt that had unsaved logs at a snapshot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unsaved_logs: Option<Epoch>,
     /// The newest attempt whose last snapshot was not stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unstored_snapshot: Option<Epoch>,
@@ -283,6 +299,12 @@ impl JobRecord {
                     );
                     history.add_gap(*epoch, Shortfall::Lost, &why);
                 }
+                Some(_) if history.unsaved_logs == Some(*epoch) => {
+                    let why = format!(
+                        "the log files that attempt {epoch} wrote outside its checkpoint were lost at {cluster}"
+                    );
+                    history.add_gap(*epoch, Shortfall::Unknown, &why);
+                }
                 Some(_) => {}
                 None => history.add_gap(*epoch, Shortfall::Unknown, &not_handed_over(*epoch, cluster)),
             }
@@ -314,7 +336,10 @@ impl JobRecord {
             OutputsChange::Snapshot { epoch, snapshot, plan, unsaved } => {
                 let mut history = self.judged_before(*epoch);
                 let known = history.unsaved_from.filter(|(of, _)| of == epoch).and_then(|(_, from)| from);
-                history.unsaved_from = Some((*epoch, known.or(unsaved.then_some(snapshot.sequence))));
+                history.unsaved_from =
+                    Some((*epoch, known.or((*unsaved == Unsaved::Files).then_some(snapshot.sequence))));
+                history.unsaved_logs =
+                    history.unsaved_logs.max((*unsaved == Unsaved::Logs).then_some(*epoch));
                 self.set_part(&history);
                 let add = CheckpointChange::Add { epoch: *epoch, snapshot: *snapshot, plan: plan.clone() };
                 self.files_apply(&FilesChange::Checkpoint(add))?;

@@ -44,7 +44,7 @@ impl Job {
         self.apply(place(epoch.0)).apply(Change::Started { epoch, at: AT, nodes: None })
     }
 
-    fn snapshot(&mut self, sequence: u64, unsaved: bool) -> &mut Self {
+    fn snapshot(&mut self, sequence: u64, unsaved: Unsaved) -> &mut Self {
         let snapshot =
             Snapshot { sequence, tree: TREE, taken: Taken { at: AT, committed: true, took_ms: 0 } };
         self.amend(OutputsChange::Snapshot {
@@ -117,14 +117,17 @@ fn an_earlier_tree_stays_until_the_later_one_is_durable_and_only_the_result_is_e
 #[test]
 fn a_failover_loses_outputs_only_if_the_restored_checkpoint_lacks_some() {
     assert!(Job::new("").start().lose().start().exit(0).hand_over(2, &[]).is_complete());
-    for (unsaved, rejected) in [(false, false), (true, false), (true, true)] {
+    for (unsaved, rejected) in
+        [(Unsaved::Nothing, false), (Unsaved::Logs, false), (Unsaved::Files, false), (Unsaved::Files, true)]
+    {
         let mut job = Job::new("checkpoint: auto");
-        job.start().snapshot(1, false).snapshot(2, unsaved).lose();
+        job.start().snapshot(1, Unsaved::Nothing).snapshot(2, unsaved).lose();
         if rejected {
             job.apply(CheckpointChange::rejection(job.0.files.checkpointing.newest, "me").into());
         }
-        job.start().snapshot(1, true).exit(0).hand_over(2, &[]);
-        assert_eq!(job.is_complete(), !unsaved || rejected);
+        job.start().snapshot(1, Unsaved::Files).exit(0).hand_over(2, &[]);
+        assert_eq!(job.is_complete(), unsaved != Unsaved::Files || rejected);
+        assert_eq!(job.0.result_remarks().len(), usize::from(unsaved == Unsaved::Logs));
     }
 }
 
@@ -132,10 +135,10 @@ fn a_failover_loses_outputs_only_if_the_restored_checkpoint_lacks_some() {
 fn outputs_that_come_late_close_their_gap() {
     let mut job = Job::new("checkpoint: auto");
     job.start()
-        .snapshot(1, true)
+        .snapshot(1, Unsaved::Files)
         .exit(1)
         .amend(OutputsChange::GiveUp { epoch: Epoch(1), why: "late".into() });
-    assert!(job.start().snapshot(1, true).0.result_problem().is_some());
+    assert!(job.start().snapshot(1, Unsaved::Files).0.result_problem().is_some());
     job.hand_over(1, &[]).exit(0);
     assert!(!Job(job.0.clone()).hand_over(2, &[]).is_complete());
     assert!(job.hand_over(2, &[1]).is_complete());
@@ -144,7 +147,9 @@ fn outputs_that_come_late_close_their_gap() {
 #[test]
 fn a_kept_folder_comes_from_the_checkpoint_if_the_last_attempt_was_lost() {
     let mut job = Job::new("checkpoint: saves, on_lost_contact: {then: fail}");
-    assert!(!job.start().exit(1).hand_over(1, &[]).start().snapshot(1, false).lose().is_complete());
+    assert!(
+        !job.start().exit(1).hand_over(1, &[]).start().snapshot(1, Unsaved::Nothing).lose().is_complete()
+    );
     let takes = |layer: &ResultLayer| {
         (layer.stored.tree, ["out/a", "saves/a"].map(|path| layer.includes(path.as_ref())))
     };
@@ -158,6 +163,7 @@ fn outputs_that_were_left_behind_can_be_fetched_and_stored_later() {
         (Job::new(""), AttemptOutputs { left: Some(TREE), ..AttemptOutputs::default() });
     left.lacks(Shortfall::LeftBehind, "full");
     assert!(!job.start().exit(0).report(1, left).is_complete());
+    assert!(job.0.result_may_complete());
     assert_eq!(job.0.result_layers()[0].stored.tree, TREE);
     assert!(job.hand_over(1, &[]).is_complete() && !job.0.takes_outputs(Epoch(1)));
 }
@@ -180,7 +186,7 @@ fn what_an_older_version_does_to_the_outputs_is_noticed() {
         assert_eq!(Job::new("").start().exit(0).apply(older(1, note)).is_complete(), complete);
     }
     let mut job = Job::new("checkpoint: auto");
-    job.start().snapshot(1, true).exit(1).hand_over(1, &[]);
+    job.start().snapshot(1, Unsaved::Files).exit(1).hand_over(1, &[]);
     assert!(!job.start().exit(0).apply(older(2, None)).is_complete());
 }
 
@@ -188,6 +194,7 @@ fn what_an_older_version_does_to_the_outputs_is_noticed() {
 fn the_stored_history_keeps_its_form() {
     let stored = serde_json::json!({
         "reported": 3, "judged": 3, "lost": 1, "unsaved_from": [3, 2], "unstored_snapshot": 1,
+        "unsaved_logs": 3, "has_new_code": true,
         "listed": [{"epoch": 2, "included_in": 3, "only_kept": true}, {"epoch": 3}],
         "gaps": [{"epoch": 3, "kind": "left_behind", "why": "full", "left": [home("c"), TREE]}],
     });

@@ -93,6 +93,12 @@ impl JobRecord {
         (!reasons.is_empty()).then(|| reasons.join("; "))
     }
 
+    /// Whether nothing is missing but files that their cluster is still trying to store.
+    pub(crate) fn result_may_complete(&self) -> bool {
+        let is_curable = |gap: &Gap| gap.kind == Shortfall::LeftBehind || !self.spoils_result(gap);
+        self.unstored_snapshot().is_none() && self.gaps().iter().all(is_curable)
+    }
+
     /// What earlier attempts may have lost without making the result incomplete.
     pub fn result_remarks(&self) -> Vec<String> {
         let harmless = |gap: &Gap| !self.spoils_result(gap) && gap.kind != Shortfall::Absent;

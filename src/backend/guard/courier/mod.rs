@@ -192,6 +192,9 @@ impl Courier {
                     spool.restore_into_user_folder(&workdir, &checkpoints.kept)?;
                 }
                 spool.keep(&workdir, &checkpoints.kept)?;
+                if self.transfers.code.is_none() {
+                    spool.create_kept_folders()?;
+                }
             }
             if checkpoints.job_commits {
                 spool.expect_commits()?;
