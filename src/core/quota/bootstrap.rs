@@ -143,7 +143,7 @@ mod tests {
     use starling_base::StoreId;
     use starling_model::report::View;
     use starling_protocol::api::{DiskImage, Now, Output};
-    use starling_protocol::message::SPEAKS;
+    use starling_protocol::message::{ASKS_TENANTS, SPEAKS};
 
     use super::*;
     use crate::Peer;

@@ -141,6 +141,10 @@ impl<P> Operation<P> {
     pub(crate) fn majority(&self) -> usize {
         self.homes.len() / 2 + 1
     }
+    /// Whether it may use the ballot that this proposer holds from its last write.
+    pub(crate) fn may_skip_prepare(&self) -> bool {
+        matches!(self.task, Task::Job(_) | Task::Amend(_) | Task::Contact(_) | Task::Ledger(_))
+    }
     pub(crate) fn clear_answers(&mut self) {
         self.promises.clear();
         self.accepts.clear();

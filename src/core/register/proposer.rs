@@ -222,12 +222,7 @@ impl<P: Requester> Handler<'_, P> {
     fn op_begin(&mut self, mut op: Op<P>) {
         self.cx.timers.insert((op.deadline, Timer::OpDeadline(op.id)));
         // A right is for one change: whatever comes of this one, its ballot is never used for another value.
-        let fast = match op.task {
-            Task::Job(_) | Task::Amend(_) | Task::Contact(_) | Task::Ledger(_) => {
-                self.proposer.fast.remove(&op.key)
-            }
-            _ => None,
-        };
+        let fast = if op.may_skip_prepare() { self.proposer.fast.remove(&op.key) } else { None };
         let fast = fast.filter(|f| f.generation == op.generation);
         let encoded = op.proposed.take().map(|(_, bytes)| bytes);
         match (&op.task, fast) {
