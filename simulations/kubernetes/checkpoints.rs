@@ -103,6 +103,36 @@ run: |
     );
 }
 
+pub fn a_gang_that_never_commits_resumes_from_a_periodic_snapshot() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (kube, _) = peer_and_laptop(&ground);
+    // The crash tears the only save, so there is no last snapshot.
+    let id = submit(
+        &kube.state,
+        r#"
+name: rounds
+nodes: 2
+retries: 1
+checkpoint: {path: ./results, every: 2s}
+run: |
+  if [ $STARLING_EPOCH = 2 ]; then echo found $(cat results/*).; exit; fi
+  echo whole-$RANK >results/shard-$RANK
+  until [ -e /tmp/crash ]; do sleep 0.1; done
+  exec 3>results/shard-$RANK; kill -9 $$
+"#,
+    );
+    let got = ground.folder("got");
+    until("a snapshot has both shards", || {
+        let said = cli(&kube.state, &["get", &id, "--checkpoint", &got.display().to_string()]);
+        let has_both = (0..2).all(|rank| got.join(format!("results/shard-{rank}")).exists());
+        if has_both { Ok(()) } else { Err(format!("{said:?}")) }
+    });
+    // The pod may end before the command has.
+    let _ = in_pod(running_pod().lines().next().expect("a pod"), "touch /tmp/crash");
+    logged(&kube, &id, 2, "found whole-0 whole-1.");
+}
+
 pub fn a_gang_resumes_from_the_files_that_all_ranks_committed() {
     let runtime = runtime();
     let ground = runtime.block_on(Ground::make());

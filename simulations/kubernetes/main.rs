@@ -119,6 +119,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::outputs_that_went_with_their_pod_are_reported_and_nothing_runs_again,
     checkpoints::a_deleted_pod_hands_its_last_snapshot_to_a_restarted_peer,
     checkpoints::a_killed_program_resumes_from_its_periodic_snapshot,
+    checkpoints::a_gang_that_never_commits_resumes_from_a_periodic_snapshot,
     checkpoints::a_gang_resumes_from_the_files_that_all_ranks_committed,
     datasets::a_pod_waits_for_streams_and_follows_datasets,
     datasets::pods_mount_datasets_from_the_nodes_cache_or_a_shared_volume,

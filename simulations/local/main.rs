@@ -459,7 +459,7 @@ async fn a_job_sees_its_environment_and_not_the_peers() {
     let alien: Vec<_> =
         first.keys().filter(|k| k.starts_with("CARGO") || k.starts_with("STARLING_GUARD")).collect();
     assert!(alien.is_empty(), "{alien:?}");
-    assert_eq!(output(&*machine.backend, key(1)).lines().next(), dir.run().to_str());
+    assert_eq!(output(&*machine.backend, key(1)).lines().next(), Some("/starling/attempt/run"));
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use starling_backend::job_files::channel::{SnapshotPart, TransferReport, Verdict};
 use starling_base::{Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind};
-use starling_spool::{Problem, Progress};
+use starling_spool::{LastPart, Problem, Progress};
 
 /// How many of a rank's parts wait at the peer for the other ranks, or for the job's record.
 const PARTS_MAX: usize = 8;
@@ -26,6 +26,8 @@ pub(super) struct Rank {
     pub parts: Vec<SnapshotPart>,
     pub last_commit: u64,
     pub done: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_part: Option<LastPart>,
 }
 
 /// The parts of one attempt that its record does not list yet.
@@ -37,6 +39,8 @@ pub(super) struct Inbox {
     /// What the record said last.
     progress: Progress,
     problem: Option<Problem>,
+    /// Each rank's saves in the last round that was listed.
+    listed_saves: Vec<Option<u64>>,
     /// When a commit was first seen that some rank has not made.
     awaited: BTreeMap<u64, Instant>,
     /// The snapshot whose merge failed last, and when it failed for the first and for the last time.
@@ -49,6 +53,10 @@ impl Rank {
     }
 }
 
+fn saves_of(parts: &[SnapshotPart]) -> Vec<Option<u64>> {
+    parts.iter().map(|part| part.round_saves).collect()
+}
+
 impl Inbox {
     pub fn new(ranks: Vec<Rank>) -> Self {
         Self { ranks, ..Self::default() }
@@ -59,10 +67,22 @@ impl Inbox {
         let gang = self.ranks.len() > 1;
         let Some(own) = self.ranks.get_mut(rank).filter(|own| !own.done) else { return Verdict::Skip };
         (own.last_commit, own.done) = (own.last_commit.max(report.last_commit), report.done);
+        own.last_part = own.last_part.or(report.last_part);
         if let Some(Problem { sequence, why }) = &report.problem {
             self.fail(*sequence, if gang { format!("rank {rank}: {why}") } else { why.clone() });
         }
-        report.offer.filter(|_| !report.done).map_or(Verdict::Skip, |offer| self.offer(rank, offer))
+        let is_wanted = |offer: &SnapshotPart| offer.taken.committed || !self.is_last_needless();
+        report
+            .offer
+            .filter(|offer| !report.done && is_wanted(offer))
+            .map_or(Verdict::Skip, |offer| self.offer(rank, offer))
+    }
+
+    /// Whether a gang's last snapshot would pass for progress that no rank has made.
+    fn is_last_needless(&self) -> bool {
+        let mut parts = self.ranks.iter().map(|rank| rank.last_part);
+        parts.clone().flatten().any(|part| part.needs_progress)
+            && parts.all(|part| part.is_some_and(|part| !part.has_advanced))
     }
 
     fn offer(&mut self, rank: usize, offer: SnapshotPart) -> Verdict {
@@ -110,7 +130,15 @@ impl Inbox {
         let arrived =
             |rank: &Rank, sequence| rank.part(sequence).filter(|p| self.arrived.contains(&p.tree)).copied();
         let all = |part: &SnapshotPart| self.ranks.iter().map(|rank| arrived(rank, part.sequence)).collect();
-        self.ranks.first().into_iter().flat_map(|first| &first.parts).filter_map(all).collect()
+        let mut before = self.listed_saves.clone();
+        // A round without new saves would pass for progress, and push older checkpoints out.
+        let is_new = |parts: &Vec<SnapshotPart>| {
+            let saves = saves_of(parts);
+            saves.contains(&None)
+                || saves.iter().any(|stamp| *stamp != Some(0))
+                    && std::mem::replace(&mut before, saves) != before
+        };
+        self.ranks.first().into_iter().flat_map(|first| &first.parts).filter_map(all).filter(is_new).collect()
     }
 
     /// The last commit that every rank has made.
@@ -121,8 +149,15 @@ impl Inbox {
     /// Takes what the record says, and gives up commits that some rank will not make.
     pub fn advance(&mut self, progress: &Progress, now: Instant) {
         self.progress = progress.clone();
+        if let Some(parts) = self.complete().iter().find(|parts| parts[0].sequence == progress.listed) {
+            self.listed_saves = saves_of(parts);
+        }
+        let wants_last = !self.is_last_needless();
         for rank in &mut self.ranks {
-            rank.parts.retain(|part| part.sequence > progress.listed);
+            rank.parts.retain(|part| {
+                part.sequence > progress.listed
+                    && (part.taken.committed || part.round_saves.is_some() || wants_last)
+            });
         }
         let common = self.last_commit();
         let ahead: BTreeSet<u64> =
@@ -167,7 +202,14 @@ impl Inbox {
 
     /// Why the record lacks the newest snapshot, if it does and nothing more arrives.
     pub fn unlisted(&self) -> Option<Problem> {
-        let newest = |rank: &Rank| rank.parts.last().map_or(0, |part| part.sequence).max(rank.last_commit);
+        // Rounds are often incomplete, and the last snapshot has their saves too.
+        let newest = |rank: &Rank| {
+            rank.parts
+                .last()
+                .filter(|part| part.round_saves.is_none())
+                .map_or(0, |part| part.sequence)
+                .max(rank.last_commit)
+        };
         let is_unlisted = |problem: &Problem| problem.sequence > self.progress.listed;
         self.problem.clone().filter(is_unlisted).or_else(|| {
             let sequence = self.ranks.iter().map(newest).max()?;
@@ -208,6 +250,7 @@ mod tests {
             tree,
             taken: Taken { at: WallTime(0), committed, took_ms: 0 },
             whole_folder: true,
+            round_saves: None,
         }
     }
 
@@ -222,6 +265,37 @@ mod tests {
 
     fn complete(inbox: &Inbox) -> Vec<u64> {
         inbox.complete().iter().map(|parts| parts[0].sequence).collect()
+    }
+
+    #[test]
+    fn a_round_counts_if_every_rank_sent_it_and_some_have_new_saves() {
+        let mut inbox = Inbox::new(vec![Rank::default(); 2]);
+        for (round, saves) in [(1, &[0, 0][..]), (2, &[7]), (3, &[7, 0]), (4, &[7, 0]), (5, &[8])] {
+            for (rank, saves) in saves.iter().enumerate() {
+                let offer = SnapshotPart { round_saves: Some(*saves), ..part(rank, round, false) };
+                inbox.report(rank, &TransferReport { offer: Some(offer), ..Default::default() });
+                inbox.arrived.insert(offer.tree);
+            }
+        }
+        assert_eq!(complete(&inbox), [3]);
+        inbox.advance(&Progress { listed: 3, ..Progress::default() }, Instant(0));
+        assert!(complete(&inbox).is_empty() && inbox.unlisted().is_none());
+    }
+
+    #[test]
+    fn a_failed_gang_has_a_last_snapshot_only_if_some_rank_has_advanced() {
+        for has_advanced in [false, true] {
+            let mut inbox = Inbox::new(vec![Rank::default(); 2]);
+            let first =
+                serde_json::from_str(r#"{"needs_progress":true,"has_advanced":false}"#).expect("JSON");
+            for (rank, last) in
+                [first, LastPart { needs_progress: false, has_advanced }].into_iter().enumerate()
+            {
+                assert!(!inbox.is_last_needless());
+                inbox.report(rank, &TransferReport { last_part: Some(last), ..TransferReport::default() });
+            }
+            assert_eq!(inbox.is_last_needless(), !has_advanced);
+        }
     }
 
     #[test]

@@ -122,6 +122,7 @@ impl Desk {
             tree: scan.id(),
             taken,
             whole_folder: true,
+            round_saves: None,
             unsaved_outputs: None,
         });
         self.keeper

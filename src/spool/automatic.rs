@@ -28,7 +28,7 @@ const LATE_MAX: Span = Span::secs(300);
 /// How long a job may take for its first save before it is told that it may be saving elsewhere.
 const FIRST_SAVE_WITHIN: Span = Span::secs(1_800);
 const NOTHING_SAVED: &str = "the job has saved nothing in its checkpoint folder. If it saves elsewhere, name that folder in `checkpoint`";
-const NOT_FOR_PODS: &str = "the pods of a multi-node job get no periodic snapshots. Run `starling checkpoint commit` on every node after a save";
+const NOT_FOR_PODS: &str = "the pods of a multi-node job get periodic snapshots only of named folders. Use `checkpoint: ./FOLDER`, or run `starling checkpoint commit` on every node after a save";
 
 /// When periodic snapshots are taken.
 #[derive(Debug, Clone, Copy)]
@@ -40,7 +40,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    fn quiet(self) -> Span {
+    pub(crate) fn quiet(self) -> Span {
         self.every.scale(1, 4).clamp(QUIET_MIN, QUIET_MAX)
     }
 }
@@ -85,6 +85,9 @@ impl Watcher {
 
     /// Takes snapshots until the process is killed.
     pub fn run(mut self) -> ! {
+        if self.spool.has_rounds() {
+            self.spool.run_rounds(self.schedule, self.writers);
+        }
         let (every, quiet, started) = (self.schedule.every, self.schedule.quiet(), clock::now());
         let (mut pause, mut held_since, mut is_told) = (every, None, false);
         loop {
@@ -107,11 +110,8 @@ impl Watcher {
                 Err(error) => (every, Some(error.message)),
             };
             let left_out = self.left_out.clone().filter(|(_, since)| is_late(*since));
-            let cause =
-                cause.or(left_out.map(|(cause, _)| cause)).map(|cause| words(&cause, CAUSE_BYTES_MAX));
-            if cause.is_some() != is_told
-                && self.spool.open(SPOOL).and_then(|spool| spool.set(OVERDUE, &cause)).is_ok()
-            {
+            let cause = cause.or(left_out.map(|(cause, _)| cause));
+            if cause.is_some() != is_told && self.spool.set_overdue(cause.as_deref()).is_ok() {
                 is_told = cause.is_some();
             }
         }
@@ -204,6 +204,10 @@ impl Watcher {
 }
 
 impl Spool {
+    pub(crate) fn set_overdue(&self, cause: Option<&str>) -> io::Result<()> {
+        self.open(SPOOL)?.set(OVERDUE, &cause.map(|cause| words(cause, CAUSE_BYTES_MAX)))
+    }
+
     /// Why a periodic snapshot is overdue, while it is.
     pub fn overdue(&self) -> Option<String> {
         self.open(SPOOL).ok()?.get(OVERDUE)

@@ -16,6 +16,7 @@ use crate::{BYPASSED, SAVED, SPOOL, Spool, barrier, commits, names, queue, setti
 
 /// Set once the last snapshot is in the queue.
 const TAKEN: &str = "last-taken";
+const LAST_PART: &str = "last-part";
 /// The job can write the number of its ranks.
 const RANKS_MAX: u32 = 4_096;
 
@@ -50,7 +51,21 @@ impl Exit {
     const UNKNOWN: Self = Self { ranks: 1, ending: Ending::Killed, needs_progress: true };
 }
 
+/// With `lockstep`, every rank gives its part of the last snapshot. Whoever merges them decides whether it counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastPart {
+    /// This rank ended in such a way that the snapshot counts only if some rank has advanced.
+    pub needs_progress: bool,
+    /// The part holds more than new logs.
+    pub has_advanced: bool,
+}
+
 impl Spool {
+    /// What [`Self::take_last`] has found in a spool with `lockstep`.
+    pub fn last_part(&self) -> Option<LastPart> {
+        self.open(SPOOL).ok()?.get(LAST_PART)
+    }
+
     /// A supervisor notes how one rank has ended.
     pub fn note_exit(&self, rank: u32, exit: Exit) -> io::Result<()> {
         self.open(SPOOL)?.set(&format!("exit-{rank}"), &exit)
@@ -98,16 +113,21 @@ impl Spool {
         }
         let (settings, began) = (settings(&spool)?, clock::now());
         let mut survey = source.survey(settings.limits)?;
-        if !survey.compare(&spool) && has_crashed {
+        // A gang whose commit has failed may lack a rank's files.
+        let has_failed_commit = exit.ranks > 1 && barrier::rounds(&spool) > 0;
+        if (!survey.compare(&spool) || has_failed_commit) && has_crashed {
             return Ok(());
         }
         let unfinished = unfinished(&source, &survey, &Evidence::read(&spool, exit.ranks), exit.ending);
+        let unfinished = if settings.lockstep { unfinished.of_one_rank(&survey) } else { unfinished };
         let Some(left_out) = unfinished.leave_out(&source, &mut survey) else {
             let cause = unfinished.cause().unwrap_or_default();
             let lost = io::Error::other(format!("the attempt ended during a save: {cause}"));
             return if commits(&spool) { Ok(()) } else { Err(lost) };
         };
-        let is_wanted = if settings.lockstep && !exit.needs_progress {
+        let is_wanted = if settings.lockstep {
+            let has_advanced = survey.has_advanced() && !survey.has_lost_its_saves(&spool);
+            spool.set(LAST_PART, &LastPart { needs_progress: exit.needs_progress, has_advanced })?;
             true
         } else if survey.has_lost_its_saves(&spool) && exit.ending > Ending::Stopped {
             false
@@ -131,7 +151,7 @@ impl Spool {
             spool.at(PARTIAL)
         };
         let sequence = match settings.lockstep {
-            true => barrier::rounds(&spool).saturating_mul(2).saturating_add(1),
+            true => source.commit_number(barrier::rounds(&spool)).saturating_add(1),
             false => queue::next_sequence(&spool),
         };
         queue::push(&spool, &folder, sequence, false, began)?;

@@ -29,6 +29,7 @@ mod names;
 mod observer;
 mod queue;
 mod rhythm;
+mod rounds;
 mod source;
 mod survey;
 #[cfg(test)]
@@ -48,7 +49,7 @@ use starling_data::{Error, ErrorKind, Limits};
 pub use self::automatic::{Schedule, Watcher};
 pub use self::commit::{Commit, Committed};
 use self::dir::Dir;
-pub use self::last::{Ending, Exit};
+pub use self::last::{Ending, Exit, LastPart};
 pub use self::names::is_diagnostic;
 pub use self::observer::{Observation, Observer, Saving};
 pub use self::queue::Spooled;
@@ -90,8 +91,8 @@ pub struct Settings {
     /// The limit on one snapshot. Whoever stores it enforces the limit again.
     pub limits: Limits,
     /// Each rank of a gang has a spool of its own. So that their numbers agree, the n-th call of `commit` gets 2n
-    /// and the last snapshot 2n + 1. None is skipped, and a rank's part may be empty or unchanged. There are no
-    /// periodic snapshots, because they would be of different moments.
+    /// and the last snapshot 2n + 1. None is skipped, and a rank's part may be empty or unchanged. With kept
+    /// folders these numbers begin higher, and periodic snapshots take those below.
     pub lockstep: bool,
 }
 

@@ -18,6 +18,8 @@ use crate::{BYPASSED, LAST_COMMIT, SPOOL, Spool, names, settings};
 const QUIET: Span = Span::secs(2);
 /// A save that has not changed for this long is not waited for.
 const ABANDONED_AFTER: Span = Span::secs(10);
+/// A save stands still while it is synced, so it gets a further second for each so many bytes.
+const SYNCED_PER_SECOND: u64 = 10 << 20;
 /// A file that stays open for this long is a store that the job keeps up to date, and not a save in progress.
 const OPEN_MAX: Span = Span::secs(600);
 /// Bounds each list of the evidence.
@@ -116,7 +118,13 @@ impl Observer {
         let saving = if spool.get::<bool>(BYPASSED).is_some() {
             Saving::No
         } else if self.rhythm.unfinished(&source, &survey).cause().is_some() {
-            if self.rhythm.pause() < ABANDONED_AFTER { Saving::Yes } else { Saving::Stuck }
+            let largest = survey.new_saves().map(|(_, item)| item.meta.len()).max().unwrap_or(0);
+            let patience = ABANDONED_AFTER + Span::secs(largest / SYNCED_PER_SECOND);
+            if self.rhythm.pause() < patience { Saving::Yes } else { Saving::Stuck }
+        } else if self.rhythm.pause() < QUIET
+            && survey.newest_save().is_some_and(|(path, _)| names::is_temporary(path))
+        {
+            Saving::Yes
         } else if survey.newest_save().is_none() || self.rhythm.is_between_saves(&survey) {
             Saving::No
         } else {

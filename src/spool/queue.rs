@@ -28,6 +28,8 @@ pub struct Spooled {
     pub path: PathBuf,
     /// With `lockstep`: it is the checkpoint folder, and not another folder that the job named.
     pub whole_folder: bool,
+    /// For a part of a gang's periodic snapshot: names what the rank has saved in this attempt, and is 0 for nothing.
+    pub round_saves: Option<u64>,
 }
 
 impl Spooled {
@@ -65,6 +67,11 @@ fn name(sequence: u64, taken: Taken) -> String {
 /// The value that marks a snapshot as not being of the checkpoint folder.
 pub(crate) fn other_folder(sequence: u64) -> String {
     format!("other-folder-{sequence}")
+}
+
+/// The value that holds [`Spooled::round_saves`].
+pub(crate) fn round_saves(sequence: u64) -> String {
+    format!("round-{sequence}")
 }
 
 fn parse(text: &str) -> Option<(u64, Taken)> {
@@ -123,6 +130,7 @@ pub(crate) fn push(
             && fs::rename(spool.at(name(older, taken)), spool.at("dropped")).is_ok()
         {
             let _ = dir::remove(&spool.at("dropped"));
+            let _ = dir::remove(&spool.at(round_saves(older)));
         }
     }
     Ok(())
@@ -139,6 +147,7 @@ impl Spool {
                 taken,
                 path: claimed.join(name(sequence, taken)),
                 whole_folder: other.is_none(),
+                round_saves: self.open(SPOOL).ok().and_then(|spool| spool.get(&round_saves(sequence))),
             }
         };
         if let Some(found) = list(&Dir::open(&claimed)?)?.into_iter().find(wanted) {
@@ -166,7 +175,9 @@ impl Spool {
             claimed.0.sync_all()?;
             dir::remove(&released)?;
             // The job may have removed its part of the spool.
-            let _ = self.open(SPOOL).and_then(|spool| dir::remove(&spool.at(other_folder(sequence))));
+            for value in [other_folder(sequence), round_saves(sequence)] {
+                let _ = self.open(SPOOL).and_then(|spool| dir::remove(&spool.at(value)));
+            }
         }
         Ok(())
     }

@@ -118,11 +118,14 @@ impl Spool {
     }
 
     /// Call this before the job starts, after any checkpoint was written into the checkpoint folder. It moves the kept
-    /// folders from there into the working folder, where they replace what was uploaded, and creates the missing ones.
+    /// folders from there into the working folder, where they replace what was uploaded.
     pub fn restored(&self) -> io::Result<()> {
         let (checkpoint, source) = (self.source_of(None)?, self.source()?);
         let times = times::take(&checkpoint.dir)?;
-        let resumed = checkpoint.survey(Limits::NONE)?.holds_progress();
+        let mut stored = checkpoint.survey(Limits::NONE)?;
+        // A link in a kept folder's place is not restored.
+        stored.0.retain(|path, item| !(item.meta.is_symlink() && source.kept.contains(path)));
+        let resumed = stored.holds_progress();
         for path in &source.kept {
             let named = |e: io::Error| io::Error::new(e.kind(), format!("the kept folder {path:?}: {e}"));
             put_in_place(&checkpoint.dir, &source.dir, path).map_err(named)?;
@@ -133,33 +136,49 @@ impl Spool {
         source.survey(Limits::NONE)?.note_as_saved(&spool)
     }
 
+    /// Creates the kept folders, before [`Self::restored`]. This is only for a job without code: a script may take the
+    /// folder for a sign that it has run before.
+    pub fn create_kept_folders(&self) -> io::Result<()> {
+        let source = self.source()?;
+        let mut absent = source.kept.iter().filter(|path| find(&source.dir, path).is_err());
+        absent.try_for_each(|path| make_all(&source.dir, path).map(drop))
+    }
+
     /// Whether the attempt got no checkpoint, or one with nothing but logs.
     pub fn began_empty(&self) -> bool {
         self.open(SPOOL).is_ok_and(|spool| spool.get(RESUMED) == Some(false))
     }
 }
 
+fn make_all(top: &Dir, path: &Path) -> io::Result<Dir> {
+    path.iter().try_fold(top.sub(".")?, |folder, part| folder.sub(part).or_else(|_| folder.make(part)))
+}
+
+fn find(top: &Dir, path: &Path) -> io::Result<fs::Metadata> {
+    let (parent, name) = top.parent_of(path)?;
+    parent.at(name).symlink_metadata()
+}
+
 fn put_in_place(checkpoint: &Dir, workdir: &Dir, path: &Path) -> io::Result<()> {
-    let mut to = workdir.sub(".")?;
-    for part in path.parent().into_iter().flatten() {
-        to = to.sub(part).or_else(|_| to.make(part))?;
-    }
-    let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
-    let stored = checkpoint.parent_of(path).ok().filter(|(from, _)| from.sub(name).is_ok());
-    let Some((from, _)) = stored else {
+    let Some(stored) = find(checkpoint, path).ok().filter(|meta| !meta.is_symlink()) else {
         // Saves behind a link would be in no snapshot.
-        return match to.sub(name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => to.make(name).map(drop),
-            Err(error) if dir::is_absent(&error) => {
-                Err(io::Error::other("it is a file or a link, so name a real folder"))
-            }
-            found => found.map(drop),
+        let is_linked = path.ancestors().any(|part| find(workdir, part).is_ok_and(|meta| meta.is_symlink()));
+        return if is_linked {
+            Err(io::Error::other("it leads through a link, so name a real folder"))
+        } else {
+            Ok(())
         };
     };
+    let (from, name) = checkpoint.parent_of(path)?;
+    let to = make_all(workdir, path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
     dir::remove(&to.at(name))?;
     match fs::rename(from.at(name), to.at(name)) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-            move_files(&from.sub(name)?, &to.make(name)?)?;
+            if stored.is_dir() {
+                move_files(&from.sub(name)?, &to.make(name)?)?;
+            } else {
+                io::copy(&mut from.read(name)?, &mut to.create(name, stored.mode() & 0o777)?)?;
+            }
             dir::remove(&from.at(name))
         }
         renamed => renamed,

@@ -159,6 +159,14 @@ impl Survey {
         self.0.values().any(Item::is_progress)
     }
 
+    /// Names the state of the new saves and results. It is 0 if there are none.
+    pub fn progress_stamp(&self) -> u64 {
+        self.0
+            .values()
+            .filter(|item| item.is_changed() && item.is_progress())
+            .fold(0, |all, item| all ^ item.stamp)
+    }
+
     /// Whether a snapshot would be progress. A job that writes nothing but logs may resume from those.
     pub fn has_advanced(&self) -> bool {
         let only_logs = !self.holds_progress();

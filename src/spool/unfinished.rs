@@ -59,6 +59,16 @@ impl Unfinished {
         Self(found)
     }
 
+    /// For a rank that sees only its own share of a save's folder, which may be empty.
+    pub fn of_one_rank(mut self, survey: &Survey) -> Self {
+        let has = |folder: &Path, name| survey.0.contains_key(&folder.join(name));
+        self.0.retain(|path, _| {
+            has(path, TRAINER_ARGUMENTS) && !has(path, TRAINER_STATE)
+                || survey.0.get(path).is_some_and(|item| !item.meta.is_dir())
+        });
+        self
+    }
+
     /// Says what is wrong with one of them, if there are any.
     pub fn cause(&self) -> Option<String> {
         self.0.first_key_value().map(|(path, what)| format!("{:.120} {what}", path.to_string_lossy()))

@@ -118,13 +118,7 @@ impl Guard {
             *outcome == Outcome::Cancelled
                 || outcome.stop_cause().is_some_and(|cause| cause != StopCause::Stalled)
         });
-        // A snapshot of several pods needs every part, and often only the first pod saves.
-        let is_further_pod = first != self.spec.first_rank;
-        let exit = Exit {
-            ranks,
-            ending,
-            needs_progress: (!is_planned || self.running_since.is_none()) && !is_further_pod,
-        };
+        let exit = Exit { ranks, ending, needs_progress: !is_planned || self.running_since.is_none() };
         let mut own = (first..).take(self.spec.ranks.len());
         if let Err(error) = own.try_for_each(|rank| spool.note_exit(rank, exit)) {
             logs::note(&format!("{} cannot note how its ranks ended: {error}", self.spec.key));

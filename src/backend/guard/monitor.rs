@@ -72,7 +72,7 @@ impl Monitor {
             wake: wake.try_clone()?,
             asker: line.map(|line| Asker::new(spec.key, line, dir.clone())),
             observer: share.as_ref().map(|share| Observer::new(share.spool.clone(), share.first, since)),
-            spool: share.filter(|_| spec.first_rank == 0).map(|share| share.spool),
+            spool: share.filter(|share| share.first == 0).map(|share| share.spool),
             own_path: own_path.map(|path| spec.workdir.join(path)),
             stall_timeout,
             guards: spec.guards(),
@@ -146,7 +146,7 @@ struct Thread {
     /// The way to a peer that cannot read the guard's folder.
     asker: Option<Asker>,
     observer: Option<Observer>,
-    /// Only a gang's first guard reports on snapshots.
+    /// Of the guards that share a spool, only the first reports on snapshots.
     spool: Option<Spool>,
     /// Where a job saves if Starling does not store its checkpoints.
     own_path: Option<PathBuf>,

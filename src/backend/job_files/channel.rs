@@ -120,6 +120,9 @@ pub struct SnapshotPart {
     pub taken: Taken,
     /// It is the checkpoint folder, which began as the restored checkpoint, and not a folder that the job named.
     pub whole_folder: bool,
+    /// See [`starling_spool::Spooled::round_saves`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub round_saves: Option<u64>,
     /// Whether the rank had by then written outputs that are not in the snapshot, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsaved_outputs: Option<Unsaved>,

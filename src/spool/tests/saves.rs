@@ -133,6 +133,9 @@ fn kept_folders_are_stored_and_restored_in_place() {
     let text = fs::read_to_string(old.root().join("kept.json")).expect("read");
     assert_eq!(text, format!(r#"{{"workdir":{from:?},"paths":["results","a/b"]}}"#));
     old.restored().expect("restored");
+    assert!(!from.join("a/b").exists());
+    old.create_kept_folders().expect("created");
+    assert!(from.join("a/b").is_dir());
     fs::remove_dir_all(from.join("results")).expect("removed");
     put(&from, &[("results/model", "1"), ("a/b/state", "1")]);
     old.commit(&Commit { folder: Some(&from.join("results")), ..ALONE }).expect("committed");
@@ -151,4 +154,36 @@ fn kept_folders_are_stored_and_restored_in_place() {
             && !to.join("results/uploaded").exists()
     );
     assert!(old.began_empty() && !new.began_empty() && !looks(&mut watcher_of(&new, 0, 1)));
+}
+
+#[test]
+fn a_pod_gives_its_part_of_a_round_only_while_it_is_not_saving_and_until_it_commits() {
+    let (spool, folder) = spool(true);
+    spool.keep(folder.path(), &["results".into()]).expect("kept");
+    let part = |round, meanwhile: &[(&str, &str)]| {
+        let wait = || {
+            put(folder.path(), meanwhile);
+            true
+        };
+        spool.give_part(round, Default::default(), wait).expect("looked");
+        spool.next(round - 1).expect("read").and_then(|found| found.round_saves)
+    };
+    assert_eq!([part(1, &[]), part(2, &[("results/last.pt", ZIP)])], [Some(0), None]);
+    let saved = part(3, &[]);
+    assert!(saved > Some(0) && part(4, &[("results/train.log", "x")]) == saved);
+    put(folder.path(), &[("results/last.pt", HALF_ZIP)]);
+    assert!(part(5, &[]).is_none() && spool.take_last().is_err());
+    assert_eq!(spool.commit(&ALONE).expect("committed").sequence, 10_000_000_002);
+    assert_eq!(spool.give_part(6, Default::default(), || true).expect("looked"), Look::NothingNew);
+}
+
+#[test]
+fn a_kept_path_that_the_job_makes_a_file_is_kept_too() {
+    let ((old, first), (new, second)) = (spool(false), spool(false));
+    old.keep(first.path(), &["out/model.pt".into()]).and_then(|()| old.restored()).expect("kept");
+    put(first.path(), &[("out/model.pt", ZIP)]);
+    old.take_last().expect("taken");
+    fs::rename(old.next(0).expect("read").expect("a snapshot").path, new.folder()).expect("checked out");
+    new.keep(second.path(), &["out/model.pt".into()]).and_then(|()| new.restored()).expect("restored");
+    assert_eq!(fs::read_to_string(second.path().join("out/model.pt")).expect("the file"), ZIP);
 }

@@ -84,6 +84,7 @@ impl Courier {
         };
         let patience = if briefly { checkpoints.handover } else { SEND_PATIENCE };
         let not_taken = spool.take_last().err();
+        open(&self.state).last_part = spool.last_part();
         if let Some(error) = &not_taken {
             logs::note(&format!(
                 "no snapshot was taken of the checkpoint folder after the job's end: {error}"
@@ -144,13 +145,14 @@ impl Courier {
         let Some(checkpoints) = &self.transfers.checkpoints else { return Ok(()) };
         let unsaved_outputs = self.spool().and_then(|spool| Baseline::has_changed(&spool));
         let (scan, peer) = (snapshot.scan(checkpoints.settings.limits)?, self.connect()?);
-        let Spooled { sequence, taken, whole_folder, .. } = *snapshot;
+        let Spooled { sequence, taken, whole_folder, round_saves, .. } = *snapshot;
         let offer = || {
             self.report(Some(SnapshotPart {
                 sequence,
                 tree: scan.id(),
                 taken,
                 whole_folder,
+                round_saves,
                 unsaved_outputs,
             }))
         };
