@@ -47,7 +47,10 @@ fn nobody_else_reads_what_a_peer_keeps() {
     {
         assert!(state.join(name).exists(), "{name}");
     }
-    assert_eq!(open_to_others(&state), Vec::<String>::new(), "as it was made");
+    // A tenant's cache is closed, and what it holds is open to whichever user its jobs run as.
+    let mut open = open_to_others(&state);
+    open.retain(|text| !text.contains("/job-cache/default/"));
+    assert_eq!(open, Vec::<String>::new(), "as it was made");
 
     // As an older version left it.
     assert!(peer.terminate().success());
@@ -63,7 +66,7 @@ fn nobody_else_reads_what_a_peer_keeps() {
     let below = |text: &String| text.contains(&format!("{}/", inside.display()));
     let open: Vec<_> = open_to_others(&state).into_iter().filter(|t| !below(t)).collect();
     // Nobody comes below a closed folder; what jobs wrote stays as they wanted it.
-    let closed = |text: &String| ["/events/", "/contacts/"].iter().any(|f| text.contains(f));
+    let closed = |text: &String| ["/events/", "/contacts/", "/job-cache/"].iter().any(|f| text.contains(f));
     assert_eq!(
         open.into_iter().filter(|t| !closed(t)).collect::<Vec<_>>(),
         Vec::<String>::new(),

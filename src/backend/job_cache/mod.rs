@@ -15,7 +15,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use starling_base::{Bytes, Span};
-use starling_host::clock;
+use starling_host::{clock, private};
 use starling_model::config::JobsConfig;
 use starling_model::input::words;
 
@@ -85,6 +85,9 @@ impl JobCache {
         }
         let root = config.cache_path.clone().unwrap_or_else(|| attempts.with_file_name(FOLDER));
         DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
+        if config.cache_path.is_none() {
+            private::folder(&root)?;
+        }
         let folders = Arc::new(Folders {
             root: root.canonicalize()?,
             attempts: attempts.to_owned(),
@@ -109,8 +112,9 @@ impl JobCache {
     pub fn share(&self, tenant: &str) -> CacheShare<'_> {
         let Folders { root, starting, .. } = &*self.folders;
         let starting = starting.read().unwrap_or_else(PoisonError::into_inner);
-        let folders =
-            if is_folder_name(tenant) { Generations(root.join(tenant)).current() } else { Ok(Vec::new()) };
+        // This folder is what keeps the host's other users from the open ones in it.
+        let create = |own: PathBuf| private::folder(&own).and_then(|_| Generations(own).current());
+        let folders = if is_folder_name(tenant) { create(root.join(tenant)) } else { Ok(Vec::new()) };
         let folders =
             folders.inspect_err(|error| tracing::warn!(tenant, %error, "cannot create a download cache"));
         CacheShare {
