@@ -93,9 +93,9 @@ fn outputs_over_the_limit_can_be_fetched_and_are_stored_once_it_is_raised() {
     let mut mesh = Mesh::start([Plan::new("alpha"), small]);
     let state = &mesh.state("alpha").to_owned();
     let script = "mkdir -p out; echo 1 >out/small; head -c 2000000 /dev/zero >out/model";
-    let jobs = [("outputs: [out]", 0), ("checkpoint: out", 0), ("", 7)].map(|(keys, code)| {
-        (start(&mesh, &format!("placement: {{clusters: [beta]}}\n{keys}"), script), code)
-    });
+    let jobs = [("outputs: [out]", 0), ("checkpoint: out", 0), ("", 7), ("outputs: [mistyped]", 7)].map(
+        |(keys, code)| (start(&mesh, &format!("placement: {{clusters: [beta]}}\n{keys}"), script), code),
+    );
     let check = |mesh: &Mesh, id: &str, code| {
         assert_eq!(wait(state, id), code);
         let got = result(mesh, id, code);

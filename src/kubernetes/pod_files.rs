@@ -74,7 +74,8 @@ pub(super) fn plan(
         code: files.code.map(|code| code.id),
         outputs: files.outputs.iter().map(PathBuf::from).collect(),
         limits: trees.named_output_limits(),
-        unnamed_limits: files.outputs.is_empty().then(|| trees.output_limits()),
+        unnamed_limits: (files.outputs.is_empty() || files.outputs_to.is_none())
+            .then(|| trees.output_limits()),
         earlier_outputs: earlier_outputs(start).map(|tree| tree.id),
         certificate: certificate.to_owned(),
         checkpoints,

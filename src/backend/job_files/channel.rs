@@ -39,7 +39,7 @@ pub struct Transfers {
     pub outputs: Vec<PathBuf>,
     /// The limit on the outputs. The peer enforces it too.
     pub limits: Limits,
-    /// A lower limit on the outputs that are neither named nor in a kept folder.
+    /// A lower limit on the outputs that are neither named nor in a kept folder, if any may be sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unnamed_limits: Option<Limits>,
     /// The outputs of earlier attempts, to fetch into the working folder after the code.

@@ -131,7 +131,7 @@ impl JobFiles {
         let (backend, here, job) = (self.backend.clone(), workspace.clone(), spec.clone());
         let limits = (self.trees.named_output_limits(), self.trees.output_limits());
         let selection = blocking(move || select(&*backend, &here, key, &job, declared(&job), limits)).await?;
-        let Some(selection) = selection.map(Arc::new) else {
+        let Some(mut selection) = selection else {
             found.folder_is_gone(key);
             return Ok(());
         };
@@ -145,13 +145,22 @@ impl JobFiles {
         }
         let _permit = self.outputs.acquire().await;
         let is_stale = found.left.tries >= FIRST_RESCAN && found.left.tries.is_power_of_two();
-        let selected = match found.left.selected.take().filter(|_| !is_stale) {
-            Some(selected) => selected,
+        let (selection, selected) = match found.left.selected.take().filter(|_| !is_stale) {
+            Some(selected) => (selection, selected),
             None => {
                 workspace.reclaim(key).await;
                 found.left.served = None;
-                let selection = selection.clone();
-                Arc::new(blocking(move || selection.scan()).await?)
+                // Files that the job did not name must not reach a bucket.
+                let (here, exports) =
+                    (workspace.clone(), spec.files.as_ref().is_some_and(|files| files.outputs_to.is_some()));
+                let scan = move || {
+                    if !exports && here.has(key) {
+                        selection.add_new_files_if_misnamed(&here.attempt(key), limits.0);
+                    }
+                    let selected = Arc::new(selection.scan()?);
+                    Ok((selection, selected))
+                };
+                blocking(scan).await?
             }
         };
         found.absent.clone_from(&selected.absent);
@@ -177,7 +186,7 @@ impl JobFiles {
         Ok(())
     }
 
-    async fn serve_in_place(&self, selection: Arc<Selection>, selected: &Selected) -> Result<Hold, Error> {
+    async fn serve_in_place(&self, selection: Selection, selected: &Selected) -> Result<Hold, Error> {
         let all = match selected.is_over_limit {
             true => blocking(move || selection.scan_within(Limits::NONE, Limits::NONE)).await?,
             false => selected.scan.clone(),
@@ -331,7 +340,7 @@ fn select(
     let readable = if own || paths.is_empty() { Ok(None) } else { workspace.output_permit(spec) };
     Ok(Some(Selection {
         folder,
-        code: if paths.is_empty() { workspace.code(key)? } else { None },
+        code: workspace.code(key).or_else(|error| if paths.is_empty() { Err(error) } else { Ok(None) })?,
         paths: output_files::fill_in(&dir, &paths),
         kept: kept(spec),
         limits,

@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use starling_base::Bytes;
 use starling_base::text::words;
 use starling_data::{
-    Error, Limits, Manifest, Outputs, Scan, SkipReason, fingerprint_outputs, scan_permitted_outputs,
+    Error, Kind, Limits, Manifest, Outputs, Scan, SkipReason, fingerprint_outputs, scan_permitted_outputs,
 };
-use starling_model::JobSpec;
 use starling_model::files::Unsaved;
+use starling_model::{JobSpec, Outcome};
 use starling_spool::{Spool, is_diagnostic};
 
-use crate::files::{read_json, write_json_unsynced};
+use crate::files::{AttemptDir, read_json, write_json_unsynced};
 use crate::isolation::{OutputPermit, real};
 
 /// How many lost paths a note names, and in how many bytes each.
@@ -60,6 +60,22 @@ pub(crate) struct Selected {
 impl Selection {
     fn base(&self) -> Option<&Manifest> {
         self.code.as_ref().filter(|_| self.paths.is_empty())
+    }
+
+    /// If a program succeeded without writing a named path, the name is probably wrong. Its new files are then selected
+    /// too, within `limits`, so that the real result does not go with the folder. Blocks.
+    pub fn add_new_files_if_misnamed(&mut self, attempt: &AttemptDir, limits: Limits) {
+        let succeeded = attempt.ended().ok().flatten().is_some_and(|end| end.outcome == Outcome::Exited(0));
+        if !succeeded || self.paths.iter().all(|path| self.folder.join(path).exists()) {
+            return;
+        }
+        let everything = [PathBuf::from(".")];
+        let new = self.code.as_ref().map_or(Outputs::Paths(&everything), Outputs::ChangedSince);
+        if let Ok(scan) = scan_permitted_outputs(&self.folder, new, limits, None, |_| {}) {
+            let files =
+                scan.manifest().entries().iter().filter(|entry| matches!(entry.kind, Kind::File { .. }));
+            self.paths.extend(files.map(|entry| entry.path));
+        }
     }
 
     /// Scans the outputs within other limits. Blocks.

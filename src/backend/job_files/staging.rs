@@ -46,7 +46,7 @@ pub(super) struct Stage {
 enum State {
     /// With the checkpoint that the latest `Start` named.
     Preparing(Restore),
-    Ready(Staged),
+    Ready(Box<Staged>),
     Failed(Outcome),
     /// Its checkpoint is corrupt or no longer wanted, so staging begins again with the next `Start`.
     Outdated,
@@ -134,7 +134,7 @@ impl JobFiles {
             Some((State::Ready(staged), true)) if staged.restored != checkpoint_of(&start) => {
                 return self.begin(workspace, *start);
             }
-            Some((State::Ready(staged), _)) => staged,
+            Some((State::Ready(staged), _)) => *staged,
             None => {
                 let code = start.spec.code().map(|code| code.id);
                 let needed = code.is_some() || has_checkpoints || needs_folder(&workspace, &start.spec);
@@ -184,7 +184,7 @@ impl JobFiles {
         if has_checkpoints {
             start.checkpoint = workspace.shared.then(|| workspace.spool(key).folder().display().to_string());
         }
-        open(&self.stages).insert(key, Stage { state: State::Ready(staged), task: None });
+        open(&self.stages).insert(key, Stage { state: State::Ready(Box::new(staged)), task: None });
         self.backend.command(BackendCommand::Start(start)).await;
         if has_checkpoints {
             self.checkpoints.follow(key, false);
@@ -198,7 +198,7 @@ impl JobFiles {
         open(&self.stages).insert(key, stage);
         self.spawn(&task, async move {
             let state = match this.prepare_and_report(&workspace, &start).await {
-                Ok(staged) => State::Ready(staged),
+                Ok(staged) => State::Ready(Box::new(staged)),
                 Err(failure) => {
                     workspace.remove(key).await;
                     workspace.remove_spool(key).await;

@@ -237,11 +237,12 @@ impl Courier {
 
     fn send(&self) -> anyhow::Result<()> {
         let Transfers { code, outputs, limits, unnamed_limits, .. } = &self.transfers;
-        let code = match code.filter(|_| outputs.is_empty()) {
-            Some(_) => Some(Manifest::decode(&fs::read(self.dir.file(MANIFEST))?)?),
-            None => None,
+        let read = || anyhow::Ok(Manifest::decode(&fs::read(self.dir.file(MANIFEST))?)?);
+        let code = match code {
+            Some(_) if outputs.is_empty() => Some(read()?),
+            _ => read().ok(),
         };
-        let selection = Selection {
+        let mut selection = Selection {
             folder: self.spec.workdir.clone(),
             paths: super::output_files::fill_in(&self.dir, outputs),
             code,
@@ -250,9 +251,14 @@ impl Courier {
             unnamed_limits: unnamed_limits.unwrap_or(*limits),
             readable: None,
         };
+        // In a gang, another rank may have written the named path.
+        let alone = self.spec.remote.as_ref().is_none_or(|line| line.part.is_empty());
+        if let Some(limits) = unnamed_limits.filter(|_| alone && selection.code.is_some()) {
+            selection.add_new_files_if_misnamed(&self.dir, limits);
+        }
         let selected = selection.scan()?;
         // Nothing can stay in a pod, so what is over the lower limit stays at the peer.
-        let has_more = selected.is_over_limit && unnamed_limits.is_some();
+        let has_more = selected.is_over_limit && outputs.is_empty();
         let all = has_more.then(|| selection.scan_within(*limits, *limits).ok()).flatten();
         let all = all.filter(|all| !all.skipped().iter().any(|path| path.reason.is_loss()));
         let scan = Some(selected.scan).filter(|scan| scan.manifest().files() > 0);
