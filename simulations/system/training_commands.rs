@@ -219,6 +219,7 @@ fn only_no_upload_runs_in_the_original_folder() {
     project.write("mark.sh", "touch mark");
     project.write("job.yaml", "workdir: .\nsetup: 'true'\nrun: sh mark.sh\n");
     project.expect("run --wait --workdir . -- test ! -e env -a ! -e conda", 0, "virtual environment");
+    project.expect("run --workdir . -- ./env/bin/python", 2, "would be missing");
     for (command, rest, words) in [
         ("submit", "job.yaml", "read as a job file"),
         ("submit", "--format skypilot job.yaml", "read as a SkyPilot task"),
@@ -240,6 +241,8 @@ fn an_ignored_kept_folder_arrives_empty() {
     project.write("runs/a/old", "");
     project.write("train.sh", "test ! -e runs/a/old && touch runs/a/new");
     project.expect("run --wait --checkpoint runs/a -- sh train.sh", 0, "as an empty folder");
+    project.expect("run --checkpoint runs/a/old -- sh train.sh", 2, "is a file");
+    project.expect("run --wait --checkpoint typo -- cat train.sh", 0, "stored no checkpoint");
 }
 
 #[test]

@@ -36,6 +36,13 @@ pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
             job.id.short()
         );
     }
+    if let ([.., earlier, last], None) = (&job.attempts[..], args.epoch) {
+        say!(
+            "starling: this is the log of attempt {}; --epoch {} prints the one before",
+            last.epoch,
+            earlier.epoch
+        );
+    }
     let (id, output) = (args.id.clone(), Output::new(asking.json));
     // The full id stays unambiguous when other jobs are submitted meanwhile.
     args.id = job.id.to_string();

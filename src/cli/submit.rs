@@ -32,7 +32,7 @@ const COPYING: &str = "copying the code to a second cluster; the job is already 
                        interrupt this, so look in `starling jobs` before you submit it again";
 
 /// What `run` says if the user may have expected an upload.
-const NO_FOLDER: &str = "starling: no folder was uploaded, because the command names no file in this one; `--workdir .` uploads it";
+const NO_FOLDER: &str = "starling: in case the job needs files from here: no folder was uploaded, because the command names no file in this one; `--workdir .` uploads it";
 
 /// What to do with a job once it is taken.
 struct After {

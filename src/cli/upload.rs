@@ -125,6 +125,10 @@ impl<'a> Uploader<'a> {
             Some(_) => ServiceFile::parse_before_upload(&draft.document).map_err(invalid)?.job,
             None => parse_before_upload(&draft.document).map_err(invalid)?.spec,
         };
+        if let Some(file) = spec.options().checkpoint_paths.iter().find(|kept| folder.join(kept).is_file()) {
+            let hint = "name the folder that the program saves into, as in --checkpoint ./results";
+            return Err(Failure::usage(format!("the checkpoint {file:?} is a file"), hint));
+        }
         let destination =
             (folder, reason, limits_of(&spec.placement), draft.parts, spec.options().checkpoint_paths);
         if !self.done.contains_key(&destination) {
@@ -146,6 +150,7 @@ impl<'a> Uploader<'a> {
             Run::Argv(words) => words,
             Run::Image => &[],
         };
+        require_program(&spec, &upload.skipped)?;
         warn_of_skipped(&named_files(command, &destination.0), &upload.skipped);
         let document = with_code(&draft.document, &upload.code()).map_err(invalid)?.into_bytes();
         Ok(Ready {
@@ -283,6 +288,24 @@ fn blocks_the_submit(failure: &Failure) -> bool {
         }
         Failure::Client(_) => true,
         _ => false,
+    }
+}
+
+/// Refuses a job whose program is left out of its upload, unless something else may provide it.
+fn require_program(spec: &JobSpec, skipped: &[Skipped]) -> Result<(), Failure> {
+    // The program of a job with a setup script is the shell.
+    let Run::Argv(words) = &spec.run else { return Ok(()) };
+    let has_only_upload = spec.workdir.is_none() && spec.requirements.mounts.is_empty();
+    let Some(program) = words.first().filter(|word| has_only_upload && word.contains('/')) else {
+        return Ok(());
+    };
+    let path = Path::new(program.trim_start_matches("./"));
+    match skipped.iter().find(|skipped| path.is_relative() && path.starts_with(&skipped.path)) {
+        Some(skipped) => Err(Failure::usage(
+            format!("the program {program:?} would be missing, because the upload skips {skipped}"),
+            "create it in the job with --setup or setup:, or run in this folder itself with --no-upload",
+        )),
+        None => Ok(()),
     }
 }
 

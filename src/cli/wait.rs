@@ -43,8 +43,13 @@ pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
         ));
         text.extend(unsaid_problem(&job).map(|why| format!("  incomplete: {why}\n")));
         text.push_str(&outputs_text(&job));
+        text.extend(kept_text(&job));
         if let Some(hint) = failure_hint(&job).filter(|_| job.state == JobState::Failed) {
             say!("{hint}");
+        }
+        if has_saved_nothing(&job) {
+            let (id, folders) = (job.id.short(), plain(&job.kept_folders().join(", ")));
+            say!("starling: warning: job {id} stored no checkpoint; check that it saves into {folders}");
         }
         if job.suggests_resume() {
             say!("{}", resume::hint(&job));
@@ -125,6 +130,14 @@ pub fn code_of(job: &JobDetails) -> u8 {
     }
 }
 
+/// Whether a job ran without leaving anything in its kept folders, which may then be the wrong ones.
+fn has_saved_nothing(job: &JobDetails) -> bool {
+    let checkpoints = job.files.as_ref().and_then(|files| files.checkpoints.as_ref());
+    !job.kept_folders().is_empty()
+        && job.attempts.iter().any(|attempt| attempt.started_at_ms.is_some())
+        && checkpoints.is_some_and(|all| all.kept.is_empty() && all.note.is_none())
+}
+
 /// What `wait` says about the outputs of an ended job.
 fn outputs_text(job: &JobDocument) -> String {
     let Some(files) = job.files.as_ref().filter(|files| files.outputs_state != OutputsState::NotKept) else {
@@ -138,6 +151,16 @@ fn outputs_text(job: &JobDocument) -> String {
         text.push_str(&format!("  download them with: starling get {}\n", job.id.short()));
     }
     text
+}
+
+/// What there is to download of a job that has kept folders but no outputs.
+fn kept_text(job: &JobDetails) -> Option<String> {
+    let newest = job.files.as_ref()?.checkpoints.as_ref()?.kept.first()?;
+    let has_none = matches!(job.outputs_state(), OutputsState::Empty | OutputsState::NotKept);
+    (has_none && !job.kept_folders().is_empty()).then(|| {
+        let (name, folders) = (plain(&newest.name), plain(&job.kept_folders().join(", ")));
+        format!("  checkpoint {name} has {folders}; download that with: starling get {}\n", job.id.short())
+    })
 }
 
 /// Where to look after a job has failed; none if it has no logs.

@@ -381,7 +381,7 @@ pub struct LogsArgs {
     #[arg(long, value_name = "N")]
     pub tail: Option<u64>,
     /// Only the attempt with this number
-    #[arg(long)]
+    #[arg(long, visible_alias = "attempt")]
     pub epoch: Option<u64>,
 }
 

@@ -13,6 +13,8 @@ use crate::{Asking, Failure};
 
 /// How many broken links a warning names.
 const LINKS_SHOWN: usize = 10;
+/// Begins the file in which a snapshot notes the times of the others. The job did not write it.
+const TIMES_PREFIX: &[u8] = b".starling-times-";
 
 /// A tree that has been downloaded.
 #[derive(Clone)]
@@ -72,6 +74,7 @@ impl<'a> Download<'a> {
         let select = move |path: &Path| {
             (asked.is_empty() || asked.iter().any(|above| path.starts_with(above)))
                 && own.includes(path)
+                && !path.as_os_str().as_encoded_bytes().starts_with(TIMES_PREFIX)
                 && !newer.iter().any(|layer| layer.hides(path))
         };
         let (prefix, what) = (format!("/v1/jobs/{}/trees", self.job), self.job.short());
