@@ -125,6 +125,7 @@ async fn get_checkpoint(asking: &Asking, job: JobDetails, args: GetArgs) -> Comm
     let Some(kept) = readable_checkpoints(&job).find(is_wanted) else {
         let names: Vec<&str> = readable_checkpoints(&job).map(|kept| kept.name.as_str()).collect();
         let (which, hint) = match names.is_empty() {
+            true if checkpoints(&job).is_some() => ("", format!("no finished save was found in its checkpoint folder; see `starling job {id}` and `starling logs {id}`")),
             true => ("", "a job needs `--checkpoint FOLDER` or `--checkpoint auto`, and must have saved there; in an array or a job with groups, name one job, as ID.INDEX or ID.GROUP".into()),
             false => (" of that name", format!("it has {}", names.join(", "))),
         };
@@ -221,6 +222,15 @@ async fn fetch(
         }
         (true, Some(failure), None) => return Err(failure),
         _ => download.problems.extend(problem),
+    }
+    if has_outputs && job.done && job.state != JobState::Succeeded && !job.kept_folders().is_empty() {
+        let (id, folders) = (job.id.short(), plain(&job.kept_folders().join(", ")));
+        let other =
+            saved.map(|_| format!("; `starling get {id} --checkpoint` downloads its last checkpoint"));
+        say!(
+            "starling: warning: job {id} did not succeed, so {folders} may hold an unfinished save{}",
+            other.unwrap_or_default()
+        );
     }
     result.remarks.iter().for_each(|remark| say!("starling: warning: {}", plain(remark)));
     download.finish()

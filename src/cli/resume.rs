@@ -5,7 +5,7 @@ use starling_base::JobId;
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{ErrorBody, JobDetails, ResumeRequest, SubmitDocument};
 use starling_host::say;
-use starling_model::JobState;
+use starling_model::{JobState, Outcome};
 
 use super::args::ResumeArgs;
 use super::upload::{Uploaded, Uploader};
@@ -116,8 +116,14 @@ pub fn say_followed(old: JobId, new: JobId) {
 
 /// How to continue a job that has left a checkpoint.
 pub fn hint(job: &JobDetails) -> String {
-    format!(
-        "continue from its checkpoint with: starling resume {} (--workdir . brings changed code)",
-        job.id.short()
-    )
+    let more = match job.attempts.last().and_then(|attempt| attempt.outcome.as_ref()) {
+        Some(Outcome::TimedOut) if job.options.as_ref().is_some_and(|options| options.continue_at_limit) => {
+            "--max-runtime gives it more time"
+        }
+        Some(Outcome::TimedOut) => {
+            "--max-runtime gives it more time; a job that is run with --on-time-limit continue goes on by itself"
+        }
+        _ => "--workdir . brings changed code",
+    };
+    format!("continue from its checkpoint with: starling resume {} ({more})", job.id.short())
 }

@@ -105,7 +105,10 @@ fn check(api: &Api, source: &JobRecord) -> Result<(), String> {
             format!("has ended as {}; resume it or submit it again first", job.state.as_str())
         }
         _ if job.is_incomplete() => {
-            format!("has an incomplete result; `starling job {id}` says what is missing")
+            format!(
+                "has an incomplete result; `starling job {id}` says what is missing. To use it as it is, download it with \
+             `starling get {id}` and store it with `starling data put`"
+            )
         }
         OutputsState::Empty if job.is_settled() => {
             format!("has ended without outputs; see `starling job {id}`")
