@@ -32,6 +32,11 @@ def announce(name: str, text: str = "") -> None:
     (CHANNEL / "next").replace(CHANNEL / name)
 
 
+def log_progress() -> None:
+    with GROWING_LOG.open("a") as log:
+        log.write("still computing\n")
+
+
 def checksums() -> str:
     """Return what sha256sum would print for the results."""
     return "".join(
@@ -86,6 +91,8 @@ class Injector:
                 time.sleep(0.1)
 
     def step(self, *_: object) -> None:
+        if self.saves:
+            log_progress()
         if self.fault is None or self.saves < PLAN["saves"]:
             return
         if self.fault == "crashed":
@@ -93,8 +100,7 @@ class Injector:
             raise RuntimeError("the test crashes this step")
         await_tensorboard()
         while not self.is_terminated():
-            with GROWING_LOG.open("a") as log:
-                log.write("still computing\n")
+            log_progress()
             announce("saved" if self.fault == "saving" else "computing", checksums())
         self.fault = None
 
