@@ -4,6 +4,8 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
 use super::OFFER_VARIABLE;
 use crate::program::Variables;
 use crate::scripts::Scripts;
@@ -72,6 +74,10 @@ pub(crate) fn accept(
             continue;
         }
         let Some(folder) = own_folder(offered) else { continue };
+        // Hard links cannot cross mounts, and uv would warn of that in every job.
+        if tool.name == "uv" && !is_set("UV_LINK_MODE") && mount_of(&folder) != mount_of(workdir) {
+            added.push(("UV_LINK_MODE", "copy".into()));
+        }
         added.push((tool.variable, folder));
         // A login stays where it is, so that it is neither evicted nor shared with the tenant's other users.
         if tool.variable == "HF_HOME" && !is_set(TOKEN) {
@@ -79,6 +85,10 @@ pub(crate) fn accept(
         }
     }
     added
+}
+
+fn mount_of(path: &Path) -> Option<u64> {
+    statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok().map(|about| about.stx_mnt_id)
 }
 
 /// pip refuses a cache that another user owns, and a tenant's images may run as different users.
