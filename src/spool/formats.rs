@@ -9,6 +9,7 @@ use serde::Deserialize;
 
 /// A zip file's last record has 22 bytes and a comment.
 const ZIP_TAIL_MAX: u64 = 22 + 65_535;
+const FIRST_LINE_MAX: u64 = 16 << 10;
 const HEADER_BYTES_MAX: u64 = 16 << 20;
 /// PyTorch's old format is a few pickles, followed by raw tensors.
 const OLD_TORCH: &[u8] = b"\x80\x02\x8a\x0a";
@@ -30,6 +31,7 @@ pub(crate) fn is_whole(file: &File, path: &Path, size: u64) -> Option<bool> {
             has_all_tensors(file, u64::from_le_bytes(*head.first_chunk()?), size)
         }
         ("pkl" | "pickle", 0x80) if !head.starts_with(OLD_TORCH) => Some(tail(1)? == b"."),
+        ("json", b'{') if is_json_lines(file, size) => Some(true),
         ("json", b'{') => Some(*tail(256)?.trim_ascii_end().last()? == b'}'),
         _ => None,
     }
@@ -47,6 +49,14 @@ fn has_all_tensors(file: &File, header: u64, size: u64) -> Option<bool> {
     let Some(data) = size.checked_sub(8 + header) else { return Some(false) };
     let tensors: BTreeMap<String, Tensor> = serde_json::from_slice(&read(file, 8, header)?).ok()?;
     Some(tensors.values().all(|tensor| tensor.data_offsets.1 <= data))
+}
+
+/// Whether one object fills its first line, and another follows.
+pub(crate) fn is_json_lines(file: &File, size: u64) -> bool {
+    let head = read(file, 0, size.min(FIRST_LINE_MAX)).unwrap_or_default();
+    let mut lines = head.split(|byte| *byte == b'\n');
+    lines.next().is_some_and(|line| line.starts_with(b"{") && line.ends_with(b"}"))
+        && lines.next().is_some_and(|line| line.starts_with(b"{"))
 }
 
 /// Whether it begins like text.

@@ -1,7 +1,7 @@
 //! The last snapshot of an attempt, which keeps its finished saves however it has ended.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use starling_host::clock;
@@ -12,7 +12,7 @@ use crate::observer::Evidence;
 use crate::source::Source;
 use crate::survey::{Item, Survey};
 use crate::unfinished::{Doubts, Unfinished};
-use crate::{BYPASSED, SAVED, SPOOL, Spool, barrier, commits, names, queue, settings};
+use crate::{BYPASSED, SAVED, SPOOL, Spool, barrier, commits, formats, names, queue, settings};
 
 /// Set once the last snapshot is in the queue.
 const TAKEN: &str = "last-taken";
@@ -120,11 +120,16 @@ impl Spool {
         }
         let unfinished = unfinished(&source, &survey, &Evidence::read(&spool, exit.ranks), exit.ending);
         let unfinished = if settings.lockstep { unfinished.of_one_rank(&survey) } else { unfinished };
-        let Some(left_out) = unfinished.leave_out(&source, &mut survey) else {
-            let cause = unfinished.cause().unwrap_or_default();
-            let lost = io::Error::other(format!("the attempt ended during a save: {cause}"));
-            return if commits(&spool) { Ok(()) } else { Err(lost) };
+        let ended_during_a_save = || match unfinished.cause().filter(|_| !commits(&spool)) {
+            Some(cause) => Err(io::Error::other(format!("the attempt ended during a save: {cause}"))),
+            None => Ok(()),
         };
+        let Some(mut left_out) = unfinished.leave_out(&source, &mut survey) else {
+            return ended_during_a_save();
+        };
+        if exit.ending > Ending::Succeeded {
+            left_out.extend(remove_torn_documents(&source, &mut survey));
+        }
         let is_wanted = if settings.lockstep {
             let has_advanced = survey.has_advanced() && !survey.has_lost_its_saves(&spool);
             spool.set(LAST_PART, &LastPart { needs_progress: exit.needs_progress, has_advanced })?;
@@ -136,6 +141,10 @@ impl Spool {
         } else {
             survey.files() > 0 && spool.get(SAVED) != Some(survey.fingerprint())
         };
+        if !settings.lockstep && !survey.holds_progress() {
+            // If its only save was left out, the job's owner must hear why there is no checkpoint.
+            ended_during_a_save()?;
+        }
         if !is_wanted {
             return Ok(());
         }
@@ -159,6 +168,22 @@ impl Spool {
         let _ = spool.set(TAKEN, &true);
         Ok(())
     }
+}
+
+/// Settings and metrics hold no save back, but half of a JSON document would fail the program that reads it.
+fn remove_torn_documents(source: &Source, survey: &mut Survey) -> Vec<PathBuf> {
+    let mut torn = Vec::new();
+    survey.0.retain(|path, item| {
+        let is_torn = item.is_log()
+            && item.is_changed()
+            && path.extension().is_some_and(|extension| extension == "json")
+            && source
+                .read(path)
+                .is_ok_and(|file| formats::is_whole(&file, path, item.meta.len()) == Some(false));
+        torn.extend(is_torn.then(|| path.clone()));
+        !is_torn
+    });
+    torn
 }
 
 fn unfinished(source: &Source, survey: &Survey, evidence: &Evidence, ending: Ending) -> Unfinished {

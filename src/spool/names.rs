@@ -54,6 +54,7 @@ pub(crate) fn kind(path: &Path, in_save: bool) -> Kind {
     {
         Kind::Diagnostic
     } else if is_among("csv tsv jsonl ndjson out err", extension)
+        || extension == "json" && mentions("log logs metrics scalars")
         || extension == "txt" && mentions("history loss losses metrics output results")
     {
         Kind::Rows

@@ -51,6 +51,7 @@ impl Writers {
                 && path.extension().is_none_or(|extension| extension == "txt")
                 && source.save_folder(path).is_none()
                 && formats::ends_a_line(&file, size)
+                || source.save_folder(path).is_none() && formats::is_json_lines(&file, size)
             {
                 item.kind = Kind::Rows;
             }

@@ -34,16 +34,18 @@ fn last(restored: &[(&str, &str)], written: &[(&str, &str)], ending: Ending) -> 
 fn a_crash_keeps_the_finished_saves_and_no_torn_one() {
     use Ending::{Failed, Killed};
     assert_eq!(last(&[], &[("state", "40")], Failed), "state");
-    assert_eq!(last(&[], &[("state", "4")], Killed), "");
+    assert!(last(&[], &[("state", "4")], Killed).ends_with("state was not written to its end"));
+    let documents = [("a.pt", ZIP), ("config.json", "{\"a"), ("metrics.json", "{}\n{\"a")];
+    assert_eq!(last(&[], &documents, Failed), "a.pt metrics.json");
     assert_eq!(last(&[("state", "9")], &[("state", "40")], Killed), "state");
     assert_eq!(last(&[], &[("e1.pt", ZIP), ("e2.pt", HALF_ZIP), ("opt2.pt", ZIP)], Killed), "e1.pt");
     assert_eq!(last(&[], &[("last.pt", ZIP), ("last.tmp", HALF_ZIP)], Killed), "last.pt");
-    assert_eq!(last(&[], &[("step-1/a", ZIP), ("step-1/b", HALF_ZIP)], Failed), "");
+    assert!(last(&[], &[("step-1/a", ZIP), ("step-1/b", HALF_ZIP)], Failed).contains("during a save"));
     assert_eq!(
         last(&[], &[("step-1/a", ZIP), ("step-1/b", ZIP), ("step-2/a", ZIP)], Failed),
         "step-1/a step-1/b"
     );
-    assert_eq!(last(&[], &[("checkpoint-5/training_args.bin", ZIP)], Failed), "");
+    assert!(last(&[], &[("checkpoint-5/training_args.bin", ZIP)], Failed).ends_with("is incomplete"));
     let (old, anew) =
         ([("a.csv", "1\n2\n"), ("b.txt", "1\n2\n")], [("a.csv", "3"), ("b.txt", "3"), ("c.pt", ZIP)]);
     assert_eq!(last(&old, &anew, Killed), "a.csv b.txt c.pt");
