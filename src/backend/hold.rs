@@ -227,12 +227,13 @@ mod tests {
     fn a_later_stop_only_hastens_and_a_cancel_stays_one() {
         let mut hold = Hold::new(Binding::to(ONE), at(0));
         let stop = |reason, notice| Stop { reason, notice: Span::secs(notice) };
+        // A cancel may wait six times its notice for a save.
         hold.stop(stop(StopReason::Cancel, 10), at(0));
-        hold.stop(stop(StopReason::Superseded, 60), at(5));
-        assert_eq!(hold.stop.map(|(s, at)| (s.reason, at)), Some((StopReason::Cancel, at(10))));
+        hold.stop(stop(StopReason::Superseded, 90), at(5));
+        assert_eq!(hold.stop.map(|(s, at)| (s.reason, at)), Some((StopReason::Cancel, at(70))));
         let mut hold = Hold::new(Binding::to(ONE), at(0));
         hold.stop(stop(StopReason::Superseded, 60), at(0));
         hold.stop(stop(StopReason::Cancel, 1), at(5));
-        assert_eq!(hold.stop.map(|(s, at)| (s.reason, at)), Some((StopReason::Cancel, at(6))));
+        assert_eq!(hold.stop.map(|(s, at)| (s.reason, at)), Some((StopReason::Cancel, at(12))));
     }
 }
