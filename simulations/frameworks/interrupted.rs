@@ -18,6 +18,8 @@ use super::script::{Results, Script};
 
 /// The failure bound of one start of a script. On a busy machine, importing a framework alone takes minutes.
 const START_MAX: Duration = Duration::from_secs(600);
+/// Each look at a job is a quorum read, and a download costs more still.
+const POLL_EVERY: Duration = Duration::from_millis(300);
 
 /// Where a run takes place.
 pub struct Route<'a> {
@@ -51,7 +53,7 @@ fn wait_for(what: &str, mut happened: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !happened() {
         assert!(begun.elapsed() < START_MAX, "{what}: not within {START_MAX:?}");
-        std::thread::sleep(Duration::from_millis(50));
+        std::thread::sleep(POLL_EVERY);
     }
 }
 
@@ -129,6 +131,7 @@ impl<'a> WatchedJob<'a> {
             Ok::<_, String>((named.clone().max(), named.filter(|(_, durable)| *durable).max()))
         };
         let complete = until("a periodic snapshot has the last save", || {
+            std::thread::sleep(POLL_EVERY);
             let folder = tempfile::tempdir_in(laptop).expect("a folder");
             let got = cli_at(folder.path(), state, &["get", &self.id, "--checkpoint", "."]);
             let mut check = Command::new("sha256sum");

@@ -54,7 +54,7 @@ fn separate_clusters(grace: &str) -> Mesh {
 }
 
 fn keeps_its_work(script: &Script) {
-    let mut mesh = separate_clusters(if script.is_real { "20s" } else { "6s" });
+    let mut mesh = separate_clusters(if script.is_real { "20s" } else { "10s" });
     let [state, laptop, channel, lost] =
         [CLUSTERS[0], "laptop", "channel", "laptop/lost"].map(|name| mesh.folder.path().join(name));
     let route = Route { clusters: CLUSTERS, state: &state, laptop: &laptop, channel: &channel };
