@@ -395,7 +395,8 @@ async fn a_workdir_gives_away_neither_hidden_files_nor_their_names() {
     let (kept, note) = desk.outputs(1, &at(&peer, &["result", "identity"])).await;
     assert_eq!(kept, ["result=r"]);
     assert!(note.contains("\"identity\"") && !note.contains("ca.key"), "{note}");
-    let (kept, note) = desk.outputs(1, &at(&peer.join("identity"), &["ca.key"])).await;
+    desk.run(2, &at(&peer, &["result"])).await;
+    let (kept, note) = desk.outputs(2, &at(&peer.join("identity"), &["ca.key"])).await;
     assert!(kept.is_empty() && note.contains("not kept"), "{kept:?} {note}");
 }
 

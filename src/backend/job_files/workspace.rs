@@ -377,11 +377,12 @@ fn remove_all(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Lets a user pass through `home`, and change `files` in it, which holds only folders so far.
+/// Lets a user pass through `home`, and change `files` in it.
 fn open_to(user: u32, home: &Path, files: &Path) -> io::Result<()> {
     let mut opened = Ok(());
-    shared_folder::walk(files, &mut |folder, _| {
-        if opened.is_ok() {
+    shared_folder::walk(files, &mut |folder, meta| {
+        // Only a folder can have a default ACL. The job replaces the files that it must change.
+        if opened.is_ok() && meta.is_dir() {
             opened = shared_folder::open_tree(folder, user);
         }
     });
