@@ -156,20 +156,25 @@ impl Drop for SlurmBackend {
 
 /// Puts the guard's binary where the nodes see it, whole or not at all.
 fn place_guard(from: &Path, to: &Path) -> std::io::Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    let same = |a: &Path, b: &Path| -> std::io::Result<bool> {
-        if std::fs::metadata(a)?.len() != std::fs::metadata(b)?.len() {
-            return Ok(false);
-        }
-        Ok(std::fs::read(a)? == std::fs::read(b)?)
-    };
-    if to.exists() && same(from, to)? {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+    // Running attempts wait for their lease while a peer restarts, and reading both files can take seconds. So the copy
+    // is stamped with the time at which the binary was installed, which no package can preset.
+    let source = std::fs::metadata(from)?;
+    let installed = std::time::UNIX_EPOCH
+        + std::time::Duration::new(source.ctime().unsigned_abs(), source.ctime_nsec() as u32);
+    if let Ok(copy) = std::fs::metadata(to)
+        && copy.len() == source.len()
+        && (copy.modified()? == installed || std::fs::read(from)? == std::fs::read(to)?)
+    {
         return Ok(());
     }
     let aside = to.with_extension(format!("new-{:08x}", rand::random::<u32>()));
     std::fs::copy(from, &aside)?;
     std::fs::set_permissions(&aside, std::fs::Permissions::from_mode(0o700))?;
-    std::fs::File::open(&aside)?.sync_all()?;
+    let copy = std::fs::File::open(&aside)?;
+    // Without the stamp, the next start compares the bytes.
+    let _ = copy.set_modified(installed);
+    copy.sync_all()?;
     std::fs::rename(&aside, to)
 }
 
