@@ -139,7 +139,9 @@ impl JobHistory {
         }
         let checkpoint = record.checkpoint.as_ref().map(|c| c.epoch.0);
         let ended = known.end.is_none_or(|state| state == record.state);
-        let cancelled = !known.cancelled || record.cancel.is_some();
+        // A job that an unmet dependency has cancelled gives a later cancel the same answer, and does not record it.
+        let is_unmet = record.state == JobState::Cancelled && record.waits_for().next().is_some();
+        let cancelled = !known.cancelled || record.cancel.is_some() || is_unmet;
         if !ended || !cancelled || checkpoint < known.checkpoint {
             return None;
         }
