@@ -149,7 +149,7 @@ fn a_running_mesh_is_upgraded_peer_by_peer() {
 }
 
 #[test]
-#[ignore = "builds another release: deploy/test first-release"]
+#[ignore = "it runs in deploy/test long"]
 fn a_running_mesh_is_upgraded_from_the_first_release() {
     upgrade_from(first_release());
 }
@@ -301,7 +301,7 @@ fn a_replica_that_the_release_started_serves_on_after_the_upgrade() {
 }
 
 #[test]
-#[ignore = "builds another release: deploy/test first-release"]
+#[ignore = "it runs in deploy/test long"]
 fn a_service_avoids_peers_of_the_first_release() {
     let release = first_release();
     let upgraded = |name| Plan { tables: INGRESS.into(), ..Plan::new(name) };
@@ -358,7 +358,7 @@ fn peers_that_talk_through_a_relay_are_upgraded_and_follow_a_rotation() {
 }
 
 #[test]
-#[ignore = "builds another release: deploy/test first-release"]
+#[ignore = "it runs in deploy/test long"]
 fn peers_that_talk_through_a_relay_are_upgraded_from_the_first_release() {
     upgrade_behind_a_relay(first_release(), false);
 }

@@ -412,7 +412,7 @@ fn a_peer_takes_an_upload_as_soon_as_it_answers() {
 }
 
 #[test]
-#[ignore = "builds another release: deploy/test first-release"]
+#[ignore = "it runs in deploy/test long"]
 fn a_peer_of_the_first_release_runs_scripts_as_before() {
     let release = super::upgrade::first_release();
     let mut user = User::of(Mesh::start([Plan { binary: release, ..Plan::new("alpha") }]));

@@ -142,7 +142,7 @@ fn changes_pass_a_relay_and_reach_a_cut_off_peer_at_heal() {
 }
 
 #[test]
-#[ignore = "builds another release: deploy/test first-release"]
+#[ignore = "it runs in deploy/test long"]
 fn the_first_user_waits_until_no_member_runs_the_first_release() {
     let release = super::upgrade::first_release();
     let mut mesh = Mesh::start([Plan::new("alpha"), Plan { binary: release.clone(), ..Plan::new("beta") }]);
