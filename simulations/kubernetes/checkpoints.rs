@@ -1,4 +1,7 @@
 //! Checkpoints follow a job from pod to pod: committed ones, automatic ones, and those of a gang.
+//!
+//! Every scenario waits for its job's end. A pod whose peer has gone waits minutes to hand over its last snapshot, and
+//! would hold up the next scenario.
 
 use serde_json::Value;
 
@@ -101,6 +104,7 @@ run: |
         2,
         "/starling/attempt/run /starling/checkpoints/job/checkpoint\ncached\nfound whole\n",
     );
+    succeeded(&kube.state, &id);
 }
 
 pub fn a_gang_that_never_commits_resumes_from_a_periodic_snapshot() {
@@ -114,8 +118,9 @@ pub fn a_gang_that_never_commits_resumes_from_a_periodic_snapshot() {
 name: rounds
 nodes: 2
 retries: 1
-checkpoint: {path: ./results, every: 2s}
+checkpoint: {every: 2s}
 run: |
+  cd $CHECKPOINT_PATH; mkdir -p results
   if [ $STARLING_EPOCH = 2 ]; then echo found $(cat results/*).; exit; fi
   echo whole-$RANK >results/shard-$RANK
   until [ -e /tmp/crash ]; do sleep 0.1; done
@@ -131,6 +136,7 @@ run: |
     // The pod may end before the command has.
     let _ = in_pod(running_pod().lines().next().expect("a pod"), "touch /tmp/crash");
     logged(&kube, &id, 2, "found whole-0 whole-1.");
+    succeeded(&kube.state, &id);
 }
 
 pub fn a_gang_resumes_from_the_files_that_all_ranks_committed() {
@@ -162,5 +168,5 @@ run: |
         }
     }
     let committed = kept(&succeeded(&kube.state, &id)).into_iter().find(|(_, committed)| *committed);
-    assert_eq!(committed, Some(("2.2".into(), true)));
+    assert_eq!(committed, Some(("2.10000000002".into(), true)));
 }

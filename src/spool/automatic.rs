@@ -28,7 +28,6 @@ const LATE_MAX: Span = Span::secs(300);
 /// How long a job may take for its first save before it is told that it may be saving elsewhere.
 const FIRST_SAVE_WITHIN: Span = Span::secs(1_800);
 const NOTHING_SAVED: &str = "the job has saved nothing in its checkpoint folder. If it saves elsewhere, name that folder in `checkpoint`";
-const NOT_FOR_PODS: &str = "the pods of a multi-node job get periodic snapshots only of named folders. Use `checkpoint: ./FOLDER`, or run `starling checkpoint commit` on every node after a save";
 
 /// When periodic snapshots are taken.
 #[derive(Debug, Clone, Copy)]
@@ -130,7 +129,8 @@ impl Watcher {
 
     fn is_needless(&self, spool: &Dir, lockstep: bool) -> bool {
         spool.get::<bool>(BYPASSED).is_some()
-            || (self.schedule.is_default || lockstep) && commits(spool)
+            || lockstep
+            || self.schedule.is_default && commits(spool)
             || self.node > 0 && spool.get::<String>(PROPOSED) == spool.get(&confirmation(self.node))
     }
 
@@ -140,8 +140,6 @@ impl Watcher {
         if self.is_needless(&spool, settings.lockstep) {
             self.left_out = None;
             return Ok(Look::NothingNew);
-        } else if settings.lockstep {
-            return Ok(Look::HeldBack(NOT_FOR_PODS.into()));
         }
         let source = self.spool.source()?;
         let mut survey = source.survey(settings.limits)?;

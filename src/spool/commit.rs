@@ -76,11 +76,7 @@ impl Spool {
                     return Err(invalid(format!("there are no files in {}", path.display())));
                 }
                 let sequence = if settings.lockstep {
-                    // A job that commits another folder may have removed the checkpoint folder.
-                    match other {
-                        Some(_) => round.number.saturating_mul(2),
-                        None => self.source_in_job(&spool)?.commit_number(round.number),
-                    }
+                    crate::rounds::commit_number(round.number)
                 } else {
                     queue::next_sequence(&spool)
                 };

@@ -160,7 +160,7 @@ impl Spool {
             spool.at(PARTIAL)
         };
         let sequence = match settings.lockstep {
-            true => source.commit_number(barrier::rounds(&spool)).saturating_add(1),
+            true => crate::rounds::commit_number(barrier::rounds(&spool)).saturating_add(1),
             false => queue::next_sequence(&spool),
         };
         queue::push(&spool, &folder, sequence, false, began)?;

@@ -65,9 +65,17 @@ impl Rhythm {
 
     /// Whether the job is quiet, or never is and has reached one of its longer pauses.
     pub fn is_between_saves(&self, survey: &Survey) -> bool {
-        let is_restless = (self.repeats || survey.newest_save().is_none())
-            && self.looked_at.since(self.busy_since) > self.quiet.scale(BUSY_PERIODS, 1);
+        let is_restless = (self.repeats || survey.newest_save().is_none()) && self.is_busy();
         self.is_quiet() || is_restless && self.pause() >= self.longest_pause.scale(1, 2)
+    }
+
+    /// The pause between the saves of a job that is never quiet.
+    pub fn usual_pause(&self) -> Option<Span> {
+        (self.repeats && self.is_busy() && !self.is_quiet()).then_some(self.longest_pause)
+    }
+
+    fn is_busy(&self) -> bool {
+        self.looked_at.since(self.busy_since) > self.quiet.scale(BUSY_PERIODS, 1)
     }
 
     /// What a running job has yet to finish.

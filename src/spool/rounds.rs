@@ -1,8 +1,7 @@
 //! Periodic snapshots of a gang whose ranks have a spool each, and cannot talk to each other.
 //!
 //! Round k is at k intervals after 1970. A rank gives its part only if its saves stand still around that instant, so the
-//! parts of a complete round show one moment, as long as the clocks differ by less than that time. Only jobs with kept
-//! folders have rounds, because older supervisors, which refuse those jobs, leave no numbers free for them.
+//! parts of a complete round show one moment, as long as the clocks differ by less than that time.
 
 use std::io;
 
@@ -11,7 +10,7 @@ use starling_host::clock;
 
 use crate::automatic::Look;
 use crate::copy::{self, Method, PARTIAL};
-use crate::source::Source;
+use crate::rhythm::Rhythm;
 use crate::survey::Survey;
 use crate::unfinished::{Doubts, Unfinished};
 use crate::writers::Writers;
@@ -21,18 +20,24 @@ use crate::{SPOOL, Schedule, Spool, commits, not_taken, queue, settings};
 const COMMITS_FROM: u64 = 10_000_000_000;
 /// A snapshot is overdue when a rank has missed so many rounds in a row.
 const MISSED_MAX: u32 = 2;
+pub(crate) const MARGINS_PER_PAUSE: u64 = 8;
+/// Allows for the difference between synchronised clocks.
+const MARGIN_MIN: Span = Span::millis(100);
 
-impl Source {
-    /// With `lockstep`, the number of the snapshot of the n-th call of `commit`.
-    pub fn commit_number(&self, calls: u64) -> u64 {
-        calls.saturating_mul(2).saturating_add(if self.kept.is_empty() { 0 } else { COMMITS_FROM })
-    }
+/// With `lockstep`, the number of the snapshot of the n-th call of `commit`.
+pub(crate) fn commit_number(calls: u64) -> u64 {
+    calls.saturating_mul(2).saturating_add(COMMITS_FROM)
+}
+
+/// For how long saves must stand still on each side of a round's instant. A job that saves all the time gets a part of
+/// its usual pause, or it would miss every round.
+pub(crate) fn margin(rhythm: &Rhythm, quiet: Span) -> Span {
+    rhythm.usual_pause().map_or(quiet, |pause| pause.scale(1, MARGINS_PER_PAUSE).clamp(MARGIN_MIN, quiet))
 }
 
 impl Spool {
     pub(crate) fn has_rounds(&self) -> bool {
         self.open(SPOOL).and_then(|spool| settings(&spool)).is_ok_and(|settings| settings.lockstep)
-            && self.source().is_ok_and(|source| !source.kept.is_empty())
     }
 
     pub(crate) fn run_rounds(&self, schedule: Schedule, writers: Writers) -> ! {
@@ -40,13 +45,16 @@ impl Spool {
         let wait_until =
             |at: u64| std::thread::sleep(Span::millis(at.saturating_sub(clock::wall().0)).to_std());
         let (mut round, mut missed) = (0, 0);
+        let mut rhythm = Rhythm::new(schedule.quiet().scale(MARGINS_PER_PAUSE, 1));
         loop {
             round = ((clock::wall().0 + quiet) / every).max(round) + 1;
             let at = round * every;
-            wait_until(at - quiet);
+            self.observe_until(at - quiet, schedule.quiet(), &mut rhythm);
+            let margin = margin(&rhythm, schedule.quiet()).as_millis();
+            wait_until(at - margin);
             let cause = match self.give_part(round, writers, || {
                 let is_in_time = clock::wall().0 <= at;
-                wait_until(at + quiet);
+                wait_until(at + margin);
                 is_in_time
             }) {
                 Ok(Look::HeldBack(cause)) => Some(cause),
@@ -63,6 +71,28 @@ impl Spool {
         }
     }
 
+    /// Learns how often the job saves, until shortly before the wall clock shows `until`.
+    fn observe_until(&self, until: u64, quiet: Span, rhythm: &mut Rhythm) {
+        let mut pause = Span::ZERO;
+        while clock::wall().0 + 2 * pause.as_millis() < until {
+            std::thread::sleep(pause.to_std());
+            let now = clock::now();
+            // The round reports a folder that cannot be read.
+            if let Ok(survey) = self.compared_survey() {
+                rhythm.observe(&survey, now);
+            }
+            // A large folder is looked at less often.
+            pause = quiet.scale(1, 20).max(clock::now().since(now).scale(50, 1));
+        }
+    }
+
+    fn compared_survey(&self) -> io::Result<Survey> {
+        let spool = self.open(SPOOL)?;
+        let mut survey = self.source()?.survey(settings(&spool)?.limits)?;
+        survey.compare(&spool);
+        Ok(survey)
+    }
+
     /// `wait` returns after the round's instant, and says whether it was called before it.
     pub(crate) fn give_part(
         &self,
@@ -70,20 +100,16 @@ impl Spool {
         writers: Writers,
         wait: impl FnOnce() -> bool,
     ) -> io::Result<Look> {
-        let (spool, source) = (self.open(SPOOL)?, self.source()?);
+        let spool = self.open(SPOOL)?;
         if commits(&spool) {
             return Ok(Look::NothingNew);
         }
-        let look = || -> io::Result<Survey> {
-            let mut survey = source.survey(settings(&spool)?.limits)?;
-            survey.compare(&spool);
-            Ok(survey)
-        };
-        let before = look()?.fingerprint_of_saves();
+        let source = self.source()?;
+        let before = self.compared_survey()?.fingerprint_of_saves();
         if !wait() {
             return Ok(Look::HeldBack("listing the checkpoint folder takes too long".into()));
         }
-        let mut survey = look()?;
+        let mut survey = self.compared_survey()?;
         let has_changed = survey.fingerprint_of_saves() != before || survey.has_lost_its_saves(&spool);
         writers.mark(&source, &mut survey);
         // A restored save has every rank's files, so a new one always has fewer.

@@ -179,7 +179,10 @@ fn ranks_with_separate_spools_number_their_snapshots_alike() {
     assert!(!looks(&mut watcher_of(&spool, 0, 1)));
     ended(&spool, Ending::Stopped);
     spool.take_last().expect("taken");
-    assert_eq!(drain(&spool), [(4, true, 1), (6, true, 2), (9, false, 2)]);
+    assert_eq!(
+        drain(&spool),
+        [(10_000_000_004, true, 1), (10_000_000_006, true, 2), (10_000_000_009, false, 2)]
+    );
 }
 
 #[test]
@@ -277,7 +280,8 @@ fn a_rank_with_its_own_spool_tells_which_snapshots_are_of_its_checkpoint_folder(
     write(other.join("step"), "x");
     spool.commit(&Commit { folder: Some(&other), ..ALONE }).expect("committed");
     spool.commit(&ALONE).expect("committed");
-    let whole = [0, 2].map(|after| spool.next(after).expect("read").expect("a snapshot").whole_folder);
+    let whole =
+        [0, 10_000_000_002].map(|after| spool.next(after).expect("read").expect("a snapshot").whole_folder);
     assert_eq!(whole, [false, true]);
 }
 

@@ -177,7 +177,7 @@ impl crate::JobSpec {
         (path.starts_with('/') && self.placement.clusters.len() != 1).then(|| {
             format!(
                 "the job resumes at another cluster only if that cluster shares the folder {path}; with \
-                 `--checkpoint auto` or `checkpoint: auto`, Starling moves the checkpoints itself"
+                 a relative folder such as `--checkpoint ./results`, or `--checkpoint auto`, Starling moves the checkpoints itself"
             )
         })
     }

@@ -189,3 +189,20 @@ fn a_kept_path_that_the_job_makes_a_file_is_kept_too() {
     new.keep(second.path(), &["out/model.pt".into()]).and_then(|()| new.restored()).expect("restored");
     assert_eq!(fs::read_to_string(second.path().join("out/model.pt")).expect("the file"), ZIP);
 }
+
+#[test]
+fn the_margin_of_a_round_fits_between_the_saves_of_a_busy_job() {
+    let quiet = Span::secs(5);
+    for (period, margin) in [(5, Span::millis(500)), (17, Span::secs(2)), (60, quiet)] {
+        let (spool, _folder) = spool(true);
+        let mut rhythm = crate::rhythm::Rhythm::new(quiet.scale(crate::rounds::MARGINS_PER_PAUSE, 1));
+        for second in 0..200 {
+            if second % period == 0 {
+                put(&spool.folder(), &[("state", &"x".repeat(second + 1))]);
+            }
+            let survey = spool.source().and_then(|source| source.survey(LIMITS)).expect("listed");
+            rhythm.observe(&survey, starling_base::Instant::default() + Span::secs(second as u64));
+        }
+        assert_eq!(crate::rounds::margin(&rhythm, quiet), margin, "a save every {period} s");
+    }
+}
