@@ -30,16 +30,19 @@ pub(crate) fn adjust(program: &mut Command, inherits: bool) {
 
 /// Many Python scripts take `RANK` as a sign of torchrun, and then fail for lack of `LOCAL_RANK`. Lightning's workers
 /// would inherit it, and act as rank 0 until their trainer exists. On one node it says nothing, so it is left out
-/// unless the job seems to need it.
+/// for those scripts, unless they seem to need it.
 fn misleading(variables: &Variables, scripts: &Scripts) -> &'static [&'static str] {
     const NAMES: [&str; 2] = ["RANK", "WORLD_SIZE"];
     let is_alone = variables.get("STARLING_NODES").is_some_and(|nodes| nodes == "1");
     let python_needs = |name| scripts.python_names(name) && !scripts.python_names("LOCAL_RANK");
+    let is_misled = || {
+        ["LOCAL_RANK", "lightning", "pytorch_lightning"].into_iter().any(|word| scripts.python_names(word))
+    };
     let is_needed = || {
         NAMES.into_iter().any(|name| scripts.shell_names(name) || python_needs(name))
             || python_needs("init_process_group")
     };
-    if is_alone && !variables.contains_key("LOCAL_RANK") && scripts.has_python() && !is_needed() {
+    if is_alone && !variables.contains_key("LOCAL_RANK") && is_misled() && !is_needed() {
         &NAMES
     } else {
         &[]
@@ -53,13 +56,24 @@ mod tests {
     #[test]
     fn a_python_script_on_one_node_does_not_get_half_of_torchruns_variables() {
         let folder = tempfile::tempdir().expect("a folder");
+        std::fs::create_dir(folder.path().join("util")).expect("created");
+        for (name, text) in [
+            ("rank", "env['RANK']"),
+            ("misc", "from .dist import init"),
+            ("dist", "if 'RANK' in env: env['LOCAL_RANK']"),
+        ] {
+            std::fs::write(folder.path().join(format!("util/{name}.py")), text).expect("written");
+        }
         for (nodes, command, script, has_rank) in [
-            ("1", "python t.py", "Trainer().fit()", false),
+            ("1", "python t.py", "import lightning as L", false),
+            ("1", "python t.py", "import installed_library", true),
+            ("1", "python t.py", "import lightning\nfrom util import rank", true),
+            ("1", "python t.py", "import util.misc as utils", false),
             ("1", "python t.py", "if 'RANK' in env: env['LOCAL_RANK']", false),
             ("1", "python t.py", "env['RANK']", true),
             ("1", "torchrun --node-rank=$RANK t.py", "env['LOCAL_RANK']", true),
             ("1", "./compiled", "", true),
-            ("2", "python t.py", "Trainer().fit()", true),
+            ("2", "python t.py", "import lightning as L", true),
         ] {
             std::fs::write(folder.path().join("t.py"), script).expect("written");
             let variables = [("STARLING_NODES".into(), nodes.into())].into();

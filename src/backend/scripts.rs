@@ -1,16 +1,19 @@
 //! Reads a job's command, and the scripts in its folder that the command names, to learn what the job relies on.
 //!
-//! This is a search for words. It does not follow Python's imports, and it runs nothing.
+//! This is a search for words. It runs nothing.
 
 use std::collections::BTreeSet;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use starling_host::shared_folder;
 
 const FILES_MAX: usize = 16;
 /// The most words that are tried as file names.
 const NAMES_MAX: usize = 256;
+/// The most paths that are tried as Python modules, and the most text that is read from them for one script.
+const MODULES_MAX: usize = 2_048;
+const IMPORTED_BYTES_MAX: usize = 2 << 20;
 const FILE_BYTES_MAX: u64 = 256 << 10;
 
 /// The text of a job's code, without comment lines.
@@ -18,6 +21,8 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 pub(crate) struct Scripts {
     shell: String,
     python: String,
+    /// The modules in the folder that `python` imports, directly or not.
+    imported: String,
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
@@ -29,7 +34,7 @@ fn without_comments(text: &str) -> String {
 }
 
 /// The start of a file in the real folder `folder`. No link is followed.
-fn read(folder: &Path, name: &str) -> Option<String> {
+fn read(folder: &Path, name: impl AsRef<Path>) -> Option<String> {
     let path = folder.join(name);
     if !path.starts_with(folder) || path.canonicalize().ok()? != path {
         return None;
@@ -39,11 +44,49 @@ fn read(folder: &Path, name: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
+/// The modules that a line may import, as paths without an extension.
+fn imports(line: &str) -> Vec<PathBuf> {
+    let path = |module: &str| module.split('.').collect::<PathBuf>();
+    match words(line).take(NAMES_MAX).collect::<Vec<_>>()[..] {
+        ["import", ref modules @ ..] => modules.iter().copied().map(path).collect(),
+        ["from", package, "import", ref names @ ..] => {
+            names.iter().map(|name| path(package).join(name)).chain([path(package)]).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// The text of the modules in `folder` that a Python script leads to.
+fn imported_by(folder: &Path, script: &Path, text: &str, tried: &mut BTreeSet<PathBuf>) -> String {
+    let (mut all, mut pending) = (String::new(), vec![(script.to_owned(), text.to_owned())]);
+    while let Some((file, text)) = pending.pop() {
+        let roots: BTreeSet<&Path> =
+            [Some(Path::new("")), script.parent(), file.parent()].into_iter().flatten().collect();
+        let modules = text
+            .lines()
+            .flat_map(imports)
+            .flat_map(|module| roots.iter().map(move |root| root.join(&module)));
+        for path in modules.flat_map(|module| [module.with_extension("py"), module.join("__init__.py")]) {
+            if tried.len() == MODULES_MAX || all.len() > IMPORTED_BYTES_MAX {
+                return all;
+            }
+            if tried.insert(path.clone())
+                && let Some(text) = read(folder, &path)
+            {
+                all += &without_comments(&text);
+                pending.push((path, text));
+            }
+        }
+    }
+    all
+}
+
 impl Scripts {
     /// Blocks.
     pub fn of(command: &[String], folder: &Path) -> Self {
         let folder = crate::isolation::real(folder);
         let (mut scripts, mut tried, mut files) = (Self::default(), BTreeSet::new(), 0);
+        let mut modules = BTreeSet::new();
         let mut pending = vec![without_comments(&command.join("\n"))];
         while let Some(shell) = pending.pop() {
             for name in words(&shell).filter(|word| word.contains(['.', '/'])) {
@@ -54,6 +97,7 @@ impl Scripts {
                 files += 1;
                 if name.ends_with(".py") {
                     scripts.python += &without_comments(&text);
+                    scripts.imported += &imported_by(&folder, Path::new(name), &text, &mut modules);
                 } else if name.ends_with(".sh") || text.starts_with("#!") {
                     pending.push(without_comments(&text));
                 }
@@ -81,16 +125,12 @@ impl Scripts {
             || python.contains(&format!("setdefault(\"{variable}\""))
     }
 
-    pub fn has_python(&self) -> bool {
-        !self.python.is_empty()
-    }
-
     pub fn shell_names(&self, variable: &str) -> bool {
         names(&self.shell, variable)
     }
 
     pub fn python_names(&self, variable: &str) -> bool {
-        names(&self.python, variable)
+        names(&self.python, variable) || names(&self.imported, variable)
     }
 }
 
