@@ -9,6 +9,7 @@ pub mod network;
 pub mod private;
 pub mod processes;
 pub mod shared_folder;
+pub mod supervisor;
 
 pub use file_lock::FileLock;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use starling_base::PeerName;
+use starling_host::supervisor::essential;
 use starling_model::report::View;
 use starling_protocol::api::AttemptKey;
 use starling_serving::{Service, ServiceReport};
@@ -65,7 +66,7 @@ impl Ingress {
             stopping: Default::default(),
             tasks: Default::default(),
         });
-        threads.spawn(reports::publish(shared.clone()));
+        threads.spawn(essential("ingress reports", reports::publish(shared.clone())));
         Ok((Self { shared, runtime: threads.handle().clone() }, IngressThreads(Some(threads))))
     }
 
@@ -82,9 +83,12 @@ impl Ingress {
         let socket = listener::bind(address)?;
         let address = socket.local_addr()?;
         let accept = listener::accept(self.shared.clone(), socket, tls);
-        tokio::spawn(self.shared.stopping.clone().run_until_cancelled_owned(accept));
+        tokio::spawn(essential(
+            "ingress listener",
+            self.shared.stopping.clone().run_until_cancelled_owned(accept),
+        ));
         if let Some(certificate) = certificate {
-            tokio::spawn(certificate.keep_fresh());
+            tokio::spawn(essential("ingress certificate", certificate.keep_fresh()));
         }
         Ok(address)
     }

@@ -65,6 +65,7 @@ use starling_backend::local::LogLimits;
 use starling_backend::{Backend, Discovery, line};
 use starling_base::{Bytes, ContactId, Instant, Leeway, PeerName, Span};
 use starling_data::Hold;
+use starling_host::supervisor::essential;
 use starling_model::NodeCapacity;
 use starling_model::check::{Check, Verdict};
 use starling_model::config::{KubernetesTenant, KubernetesVolume};
@@ -356,12 +357,12 @@ impl Backend for KubernetesBackend {
         tokio::task::spawn_blocking(move || keeper.adopt().map(|()| keeper.hold_files())).await??;
         let (wake, _) = broadcast::channel(1_024);
         let serve = line::serve(listener, self.keeper.clone(), wake.clone(), self.stop.clone());
-        self.tasks.spawn(serve);
+        self.tasks.spawn(essential("guard connections", serve));
         let watch = run::Watch::new(self.keeper.clone(), api, self.tasks.clone(), self.stop.clone(), wake);
         watch.feed();
         self.watch.get_or_init(|| watch.clone());
-        self.tasks.spawn(watch.clone().look());
-        self.tasks.spawn(watch.pass_on(events));
+        self.tasks.spawn(essential("Kubernetes watch", watch.clone().look()));
+        self.tasks.spawn(essential("Kubernetes events", watch.pass_on(events)));
         Ok(())
     }
 

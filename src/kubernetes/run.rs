@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use serde_json::Value;
 use starling_base::{Instant, Span};
 use starling_host::clock;
+use starling_host::supervisor::essential;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, ClusterState, NodesNews};
 use tokio::sync::{Semaphore, broadcast, mpsc};
@@ -94,7 +95,7 @@ impl Watch {
             mirror: self.nodes.clone(),
             seen: Box::new(|_, _| {}),
         };
-        self.tasks.spawn(nodes.run(api.clone(), stop.clone()));
+        self.tasks.spawn(essential("node watch", nodes.run(api.clone(), stop.clone())));
         let keeper = self.keeper.clone();
         let jobs = Feed::<Job, Job> {
             folder: jobs_folder,
@@ -103,7 +104,7 @@ impl Watch {
             mirror: self.jobs.clone(),
             seen: Box::new(move |job, there| keeper.note(Seen::Job(Box::new(job.clone()), there))),
         };
-        self.tasks.spawn(jobs.run(api.clone(), stop.clone()));
+        self.tasks.spawn(essential("job watch", jobs.run(api.clone(), stop.clone())));
         let keeper = self.keeper.clone();
         let pods = Feed::<Pod, PodRow> {
             // Everybody's: they all count as used.
@@ -120,7 +121,7 @@ impl Watch {
                 }
             }),
         };
-        self.tasks.spawn(pods.run(api.clone(), stop.clone()));
+        self.tasks.spawn(essential("pod watch", pods.run(api.clone(), stop.clone())));
         let (keeper, watch) = (self.keeper.clone(), self.clone());
         let events = Feed::<Event, (AttemptKey, String)> {
             folder: events_folder,
@@ -138,8 +139,8 @@ impl Watch {
                 }
             }),
         };
-        self.tasks.spawn(events.run(api, stop));
-        self.tasks.spawn(self.clone().watch_devices());
+        self.tasks.spawn(essential("event watch", events.run(api, stop)));
+        self.tasks.spawn(essential("device watch", self.clone().watch_devices()));
     }
 
     /// Reads what was seen, passes events on and carries out what the book wants.
@@ -154,7 +155,7 @@ impl Watch {
                 let _ = self.wake.send(key);
             }
             for act in self.keeper.out.take_acts() {
-                self.tasks.spawn(self.clone().carry_out(act));
+                self.tasks.spawn(essential("Kubernetes command", self.clone().carry_out(act)));
             }
             while let Some(event) = self.keeper.out.next_event() {
                 tokio::select! { biased;

@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use starling_host::supervisor::essential;
 use starling_runtime::PeerHandle;
 use starling_server::auth::{ApiToken, Authenticator};
 use starling_server::serve::{self, ApiListeners};
@@ -53,7 +54,10 @@ impl Tcp {
         }
         if let Some(directory) = node.directory() {
             let sso = Arc::new(Sso::new(directory.clone(), &settings.state));
-            tracker.spawn(cancel.clone().run_until_cancelled_owned(sso.clone().keep_keys_fresh()));
+            tracker.spawn(essential(
+                "sign-on keys",
+                cancel.clone().run_until_cancelled_owned(sso.clone().keep_keys_fresh()),
+            ));
             authenticator = authenticator.with_users(directory).with_provider(sso.clone());
             router = router.layer(axum::Extension(sso));
         }

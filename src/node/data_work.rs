@@ -11,6 +11,7 @@ use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_data::{Error, Hold, Limits, Manifest, Progress, Store};
 use starling_driver::{BackendWork, CoreHandle};
 use starling_host::clock;
+use starling_host::supervisor::essential;
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
 use starling_protocol::api::{AttemptKey, Flash, StopReason};
@@ -256,7 +257,9 @@ impl DataWork {
     }
 
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.data.runtime().spawn(self.cancel.clone().run_until_cancelled_owned(work));
+        self.data
+            .runtime()
+            .spawn(essential("job files", self.cancel.clone().run_until_cancelled_owned(work)));
     }
 
     /// Has each tree that is pinned or in use read back once a day, reports damaged ones, and removes stale working folders.

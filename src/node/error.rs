@@ -48,7 +48,7 @@ pub enum UpError {
     /// The disk failed while it ran.
     #[error("the store failed: {0}. Free some space or replace the disk, then start the peer again")]
     Store(StoreError),
-    /// The core's task ended without a word: it panicked.
+    /// The core or another essential task panicked.
     #[error(
         "the peer stopped because of a bug in Starling. Start it again, and please report the bug with the log lines above"
     )]

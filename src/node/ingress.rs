@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use starling_base::PeerName;
 use starling_base::address::Address;
+use starling_host::supervisor::essential;
 use starling_host::{network, private};
 use starling_ingress::{Certificate, Ingress, IngressThreads, Known, Route, Stream};
 use starling_runtime::data::DataService;
@@ -123,7 +124,7 @@ pub(super) fn start(
         Ok(stream) => handle.serve_peer(peer, stream),
         Err(error) => tracing::warn!(%peer, "cannot take a connection for services: {error}"),
     }));
-    ingress.runtime().spawn(follow_gossip(ingress.clone(), mesh.clone()));
+    ingress.runtime().spawn(essential("ingress gossip", follow_gossip(ingress.clone(), mesh.clone())));
     Ok(Started { ingress, threads, links })
 }
 
@@ -135,7 +136,7 @@ impl Started {
         node: &Arc<Node>,
     ) -> Result<(IngressThreads, Option<SocketAddr>), UpError> {
         let catalog = follow_catalog(node.clone(), self.links, settings.state.join(CACHE_FILE));
-        self.ingress.runtime().spawn(catalog);
+        self.ingress.runtime().spawn(essential("service catalog", catalog));
         let Some(address) = settings.ingress.listen else { return Ok((self.threads, None)) };
         let failed = |error| UpError::Ingress(address, error);
         let certificate = certificate(settings, address, node).map_err(failed)?;

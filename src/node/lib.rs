@@ -50,6 +50,7 @@ use starling_backend::Backend;
 use starling_core::Peer;
 use starling_driver::DriverParts;
 use starling_host::clock;
+use starling_host::supervisor::{self, essential};
 use starling_model::drivers;
 use starling_model::report::{BuildReport, CapacityReport, Inventory, NodesOut, Terms};
 use starling_protocol::api::Pace;
@@ -63,7 +64,7 @@ use starling_runtime::reactor::Reactor;
 use starling_server::decisions::DecisionFile;
 use starling_store::StoreError;
 use starling_transport::{Net, NetError};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -90,6 +91,7 @@ pub struct Running {
     cancel: CancellationToken,
     api_cancel: CancellationToken,
     failure: oneshot::Receiver<StoreError>,
+    deaths: watch::Receiver<()>,
     seeing: Seeing,
     _ingress_threads: starling_ingress::IngressThreads,
     _data_threads: DataThreads,
@@ -103,6 +105,7 @@ pub async fn begin_new_disk(settings: &Settings, why: &str) -> Result<(), UpErro
 
 /// Starts a peer. Returns when it serves.
 pub async fn up(settings: Settings) -> Result<Running, UpError> {
+    let deaths = supervisor::deaths();
     let (opened, records) = open::open(&settings).await?;
     let has_attempts = opened.image.tables.get(&Table::Attempts).is_some_and(|rows| !rows.is_empty());
     whereabouts::keep(&settings, has_attempts).map_err(OpenError::Whereabouts)?;
@@ -145,7 +148,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         now: clocks.clone(),
     };
     let mesh = Mesh::start(mesh_config, parts, &tracker, cancel.clone());
-    tracker.spawn(cancel.clone().run_until_cancelled_owned(trust.clone().run()));
+    tracker.spawn(essential("trust", cancel.clone().run_until_cancelled_owned(trust.clone().run())));
     let directory = users::start(&opened, &mesh, &issuer)?;
     net.set_join_handler(Some(issuer.clone()));
 
@@ -259,9 +262,9 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         watcher.see(&work);
         worker.clone().carry_out(work)
     };
-    tracker.spawn(tasks::backend_work(carry_out, work, adoption));
+    tracker.spawn(essential("backend commands", tasks::backend_work(carry_out, work, adoption)));
     let (events, backend_events) = mpsc::channel(4_096);
-    tracker.spawn(tasks::views(core.clone(), mesh.view(), cancel.clone()));
+    tracker.spawn(essential("mesh view", tasks::views(core.clone(), mesh.view(), cancel.clone())));
     let mut labels = settings.labels.clone();
     // What a job may ask for without anybody's having said it here.
     labels.entry("scheduler".into()).or_insert_with(|| backend.kind().into());
@@ -307,11 +310,10 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
             tracing::error!("cannot publish this cluster's status: {error}");
         }
     }
-    tracker.spawn(cancel.clone().run_until_cancelled_owned(inventory::publish(
-        inventory,
-        data.clone(),
-        mesh.clone(),
-    )));
+    tracker.spawn(essential(
+        "inventory",
+        cancel.clone().run_until_cancelled_owned(inventory::publish(inventory, data.clone(), mesh.clone())),
+    ));
     let events_on = tasks::BackendEvents {
         core: core.clone(),
         mesh: mesh.clone(),
@@ -321,7 +323,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         replicas,
         monitor: monitor.clone(),
     };
-    tracker.spawn(events_on.run(backend_events, energy, cancel.clone()));
+    tracker.spawn(essential("backend events", events_on.run(backend_events, energy, cancel.clone())));
 
     let tcp = api_listeners::Tcp::bind(&settings).await?;
     let (api, api_tls) = tcp.addresses();
@@ -361,30 +363,33 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     alerts.contact_age = alerts.contact_age.max(settings.renew_every.scale(2, 1));
     let people = (alerts, settings.state.clone());
     let mut seeing = Seeing::new(node.clone(), history.events.clone(), people, tracker.clone());
-    tracker.spawn(history.start(&node, capacity, backend.clone(), cancel.clone())?);
+    tracker.spawn(essential("history", history.start(&node, capacity, backend.clone(), cancel.clone())?));
     if !settings.unwatched {
         seeing.begin(&cancel);
     }
     if let Some(task) = follow_energy {
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(task));
+        tokio::spawn(essential("energy", cancel.clone().run_until_cancelled_owned(task)));
     }
     let watched = seeing.watched.clone();
     if let Some(to) = settings.otlp.clone() {
         let export =
             starling_server::otlp::export(node.clone(), to, watched.exported.clone(), cancel.clone());
-        tracker.spawn(export);
+        tracker.spawn(essential("trace export", export));
     }
     let loader = node.clone();
-    tracker.spawn(cancel.clone().run_until_cancelled_owned(async move {
-        // If this fails the peer is stopping, and its next start loads the catalog.
-        let _ = starling_server::objects::load_catalog(&*loader).await;
-        starling_server::secrets::keep_keys(loader).await;
-    }));
+    tracker.spawn(essential(
+        "secret keys",
+        cancel.clone().run_until_cancelled_owned(async move {
+            // If this fails the peer is stopping, and its next start loads the catalog.
+            let _ = starling_server::objects::load_catalog(&*loader).await;
+            starling_server::secrets::keep_keys(loader).await;
+        }),
+    ));
     let router = starling_server::api::router_with(node.clone(), watched.clone());
     let asked = (router.clone(), tokio::runtime::Handle::current());
     let services = (data.clone(), serving.ingress.clone(), keyring, net.clone());
     let incoming = tasks::incoming(core.clone(), mesh.clone(), services, asked, incoming, cancel.clone());
-    tracker.spawn_on(incoming, reactor.handle());
+    tracker.spawn_on(essential("incoming messages", incoming), reactor.handle());
     let health = tasks::Health {
         core,
         mesh,
@@ -393,16 +398,19 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         reserve: settings.disk_reserve,
         disk_note: opened.disk_note,
     };
-    tracker.spawn(health.run(cancel.clone()));
+    tracker.spawn(essential("peer health", health.run(cancel.clone())));
     // Adoption ends before users are served: what ran before is accounted for first.
     backend.adopt(events).await.map_err(|e| UpError::Backend(kind, e))?;
     if !settings.witness {
         monitor.review(node.core()).await;
-        tracker.spawn(cancel.clone().run_until_cancelled_owned(monitor.run(node.core().clone())));
+        tracker.spawn(essential(
+            "node health",
+            cancel.clone().run_until_cancelled_owned(monitor.run(node.core().clone())),
+        ));
     }
     let (ingress_threads, ingress) = serving.serve(&settings, &node)?;
     let controllers = ingress::control(&settings, &node, watched, ingress);
-    tracker.spawn(cancel.clone().run_until_cancelled_owned(controllers));
+    tracker.spawn(essential("controllers", cancel.clone().run_until_cancelled_owned(controllers)));
     // After the API and the backend have their ports: either may be configured with this number.
     data.listen();
     // Nobody waits where the core has ended already.
@@ -412,16 +420,14 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let (authenticator, router) = tcp.authenticator(&settings, &node, router, (&tracker, &cancel))?;
     for mut listeners in tcp.with_socket(&settings, net.identity())? {
         listeners.reactor = Some(reactor.handle().clone());
-        api_tasks.spawn(api_listeners::run(
-            listeners,
-            router.clone(),
-            authenticator.clone(),
-            api_cancel.clone(),
+        api_tasks.spawn(essential(
+            "API",
+            api_listeners::run(listeners, router.clone(), authenticator.clone(), api_cancel.clone()),
         ));
     }
     if let Some(address) = joining::address(&settings)? {
         let reconnecting = reconnect_at_start(net.clone(), opened.roster.clone(), address);
-        tracker.spawn(cancel.clone().run_until_cancelled_owned(reconnecting));
+        tracker.spawn(essential("reconnection", cancel.clone().run_until_cancelled_owned(reconnecting)));
     }
     failing.disarm();
     Ok(Running {
@@ -437,6 +443,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         cancel,
         api_cancel,
         failure,
+        deaths,
         seeing,
         _ingress_threads: ingress_threads,
         _data_threads: data_threads,

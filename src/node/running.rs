@@ -15,11 +15,15 @@ impl Running {
         if on { self.seeing.begin(&self.cancel) } else { self.seeing.end() }
     }
 
-    /// Runs until `stop` resolves or the disk fails, then ends in bounded time: hands its attempts back
+    /// Runs until `stop` resolves, the disk fails or a task dies, then ends in bounded time: hands its attempts back
     /// where the settings say so, tells the others, and closes everything.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), UpError> {
         let mut failed = tokio::select! { biased;
             failure = &mut self.failure => Some(failure),
+            _ = self.deaths.changed() => {
+                self.close().await;
+                return Err(UpError::Core);
+            }
             () = stop => None,
         };
         if failed.is_none() {

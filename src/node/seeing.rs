@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use starling_host::supervisor::essential;
 use starling_model::config::AlertsConfig;
 use starling_runtime::eventlog::EventLog;
 use starling_server::api::Watched;
@@ -47,12 +48,27 @@ impl Seeing {
         self.stop = peer.child_token();
         self.node.set_seen(true);
         let (node, stop, watched) = (&self.node, &self.stop, &self.watched);
-        self.tracker.spawn(tasks::peers(node.core().clone(), node.mesh().view(), stop.clone()));
-        self.tracker.spawn(tasks::journal(node.core().journal(), self.log.clone(), stop.clone()));
-        self.tracker.spawn(web::watch(node.clone(), watched.memory.clone(), stop.clone()));
-        self.tracker.spawn(measure::watch(node.clone(), watched.measures.clone(), stop.clone()));
+        self.tracker.spawn(essential(
+            "peer events",
+            tasks::peers(node.core().clone(), node.mesh().view(), stop.clone()),
+        ));
+        self.tracker.spawn(essential(
+            "event journal",
+            tasks::journal(node.core().journal(), self.log.clone(), stop.clone()),
+        ));
+        self.tracker.spawn(essential(
+            "web UI history",
+            web::watch(node.clone(), watched.memory.clone(), stop.clone()),
+        ));
+        self.tracker.spawn(essential(
+            "measurements",
+            measure::watch(node.clone(), watched.measures.clone(), stop.clone()),
+        ));
         let setup = Setup { rules: self.alerts.clone(), folder: Some(self.state.clone()) };
-        self.tracker.spawn(incidents::watch(node.clone(), watched.clone(), setup, stop.clone()));
+        self.tracker.spawn(essential(
+            "incidents",
+            incidents::watch(node.clone(), watched.clone(), setup, stop.clone()),
+        ));
     }
 
     /// Ends it.

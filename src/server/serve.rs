@@ -14,6 +14,7 @@ use axum::response::IntoResponse;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
 use starling_base::PeerName;
+use starling_host::supervisor::essential;
 use starling_transport::{Identity, client_verifier, server_certificate};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
@@ -123,15 +124,21 @@ pub async fn serve_with(
         let _there = listeners.reactor.as_ref().map(Handle::enter);
         if let Some(unix) = listeners.unix {
             let unix = UnixListener::from_std(unix.into_std()?)?;
-            server.tasks.spawn(server.clone().accept_unix(unix, accepting(None)));
+            server.tasks.spawn(essential("API socket", server.clone().accept_unix(unix, accepting(None))));
         }
         if let Some((tcp, token)) = listeners.loopback {
             let tcp = TcpListener::from_std(tcp.into_std()?)?;
-            server.tasks.spawn(server.clone().accept_tcp(tcp, None, accepting(Some(&token))));
+            server.tasks.spawn(essential(
+                "API listener",
+                server.clone().accept_tcp(tcp, None, accepting(Some(&token))),
+            ));
         }
     }
     if let Some((tcp, tls, token)) = listeners.tls {
-        server.tasks.spawn(server.clone().accept_tcp(tcp, Some(tls), accepting(Some(&token))));
+        server.tasks.spawn(essential(
+            "API TLS listener",
+            server.clone().accept_tcp(tcp, Some(tls), accepting(Some(&token))),
+        ));
     }
     server.tasks.close();
     shutdown.cancelled().await;

@@ -56,6 +56,7 @@ use starling_backend::pull::PullProgress;
 use starling_backend::{Backend, Discovery, line};
 use starling_base::{ContactId, Instant, PeerName, Span};
 use starling_host::clock;
+use starling_host::supervisor::essential;
 use starling_model::NodeCapacity;
 use starling_model::check::Check;
 use starling_model::config::ExtraConfig;
@@ -237,7 +238,7 @@ impl Backend for SlurmBackend {
         tokio::task::spawn_blocking(move || keeper.adopt()).await??;
         let (wake, _) = broadcast::channel(1_024);
         let serve = line::serve(listener, self.keeper.clone(), wake.clone(), self.stop.clone());
-        self.tasks.spawn(serve);
+        self.tasks.spawn(essential("guard connections", serve));
         let watch = Watch {
             keeper: self.keeper.clone(),
             driver: self.driver.clone(),
@@ -246,8 +247,8 @@ impl Backend for SlurmBackend {
             stop: self.stop.clone(),
             wake,
         };
-        self.tasks.spawn(watch.clone().look());
-        self.tasks.spawn(watch.pass_on(events));
+        self.tasks.spawn(essential("Slurm watch", watch.clone().look()));
+        self.tasks.spawn(essential("Slurm events", watch.pass_on(events)));
         Ok(())
     }
 
@@ -355,7 +356,7 @@ impl Watch {
                 let _ = self.wake.send(key);
             }
             for act in self.keeper.out.take_acts() {
-                self.tasks.spawn(self.clone().carry_out(act));
+                self.tasks.spawn(essential("Slurm command", self.clone().carry_out(act)));
             }
             while let Some(event) = self.keeper.out.next_event() {
                 tokio::select! { biased;

@@ -10,6 +10,7 @@ use prometheus_client::registry::{Registry, Unit};
 use quinn::VarInt;
 use ring::rand::SecureRandom as _;
 use starling_base::{PeerName, Span, WallTime};
+use starling_host::supervisor::essential;
 use starling_model::report::LinkSample;
 use starling_protocol::api::Flash;
 use starling_protocol::codec::{self, FRAME_BYTES_MAX, Kind};
@@ -59,11 +60,11 @@ impl Net {
         let parts = Parts { config, identity, admission, directory, endpoint, client, seed };
         let (shared, incoming) = Shared::new(parts);
         let tracker = &shared.tracker;
-        tracker.spawn(greet::accept(shared.clone()));
-        tracker.spawn(dial::keep_links(shared.clone()));
-        tracker.spawn(upkeep::run(shared.clone()));
-        tracker.spawn(upkeep::probe(shared.clone()));
-        tracker.spawn(upkeep::tell_reach(shared.clone()));
+        tracker.spawn(essential("incoming links", greet::accept(shared.clone())));
+        tracker.spawn(essential("outgoing links", dial::keep_links(shared.clone())));
+        tracker.spawn(essential("link upkeep", upkeep::run(shared.clone())));
+        tracker.spawn(essential("link probes", upkeep::probe(shared.clone())));
+        tracker.spawn(essential("reachability", upkeep::tell_reach(shared.clone())));
         Ok((Self { shared, address }, incoming))
     }
 

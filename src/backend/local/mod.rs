@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use starling_base::{Bytes, ContactId, Instant, PeerName, Span};
+use starling_host::supervisor::essential;
 use starling_model::NodeCapacity;
 use starling_model::check::Check;
 use starling_model::config::ExtraConfig;
@@ -220,8 +221,11 @@ impl Backend for LocalBackend {
         let keeper = self.keeper.clone();
         tokio::task::spawn_blocking(move || keeper.adopt()).await??;
         let task = watch::watch(self.keeper.clone(), news, events, self.stop.clone());
-        self.tasks.spawn(task);
-        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(health::monitor(self.keeper.clone())));
+        self.tasks.spawn(essential("local attempts", task));
+        self.tasks.spawn(essential(
+            "GPU health",
+            self.stop.clone().run_until_cancelled_owned(health::monitor(self.keeper.clone())),
+        ));
         Ok(())
     }
 

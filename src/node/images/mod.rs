@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use starling_backend::hold::open;
 use starling_backend::{Backend, pull};
+use starling_host::supervisor::essential;
 use starling_model::config::RegistriesConfig;
 use starling_model::flow::Class;
 use starling_model::image::{ImageCommand, ImageName};
@@ -144,13 +145,16 @@ impl Images {
             None => drop(pulls.insert(image.to_owned(), None)),
         }
         let (this, image) = (self.clone(), image.to_owned());
-        tokio::spawn(self.cancel.clone().run_until_cancelled_owned(async move {
-            let name = this.name_here(&image);
-            let listed = pull::list(Class::Prefetch, &name, |flow, from| this.data.track(flow, from, ""));
-            let pulled = this.backend.prefetch_image(&name, true, &listed).await;
-            let result = pulled.map_or_else(ImagePull::Failed, |()| ImagePull::Done);
-            open(&this.pulls).insert(image, Some((result, Instant::now())));
-        }));
+        tokio::spawn(essential(
+            "image pulls",
+            self.cancel.clone().run_until_cancelled_owned(async move {
+                let name = this.name_here(&image);
+                let listed = pull::list(Class::Prefetch, &name, |flow, from| this.data.track(flow, from, ""));
+                let pulled = this.backend.prefetch_image(&name, true, &listed).await;
+                let result = pulled.map_or_else(ImagePull::Failed, |()| ImagePull::Done);
+                open(&this.pulls).insert(image, Some((result, Instant::now())));
+            }),
+        ));
         ImagePull::Pulling
     }
 }

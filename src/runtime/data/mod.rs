@@ -19,6 +19,7 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use starling_base::{Bytes, PeerName, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Remote, Result, Store, StoreConfig};
+use starling_host::supervisor::essential;
 use starling_model::config::{BandwidthConfig, DataConfig};
 use starling_model::flow::{Class, Flow};
 use starling_model::transfer::TransferReport;
@@ -128,7 +129,7 @@ impl DataService {
         };
         let server = Arc::new(Server::new(store.clone(), limits, routes.clone()));
         let fetcher = Fetcher::new(store.clone(), routes.clone(), metrics.clone());
-        runtime.spawn(collect(store.clone(), metrics.clone()));
+        runtime.spawn(essential("garbage collection", collect(store.clone(), metrics.clone())));
         let shared =
             Shared { store, config: parts.config, cache_bytes, runtime, routes, server, fetcher, metrics };
         Ok((Self(Arc::new(shared)), DataThreads(Some(threads))))

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use starling_base::{PeerName, TreeId};
 use starling_data::Remote;
+use starling_host::supervisor::essential;
 use starling_model::flow::{Class, Flow};
 use starling_transport::{MemberStream, Net, Tunnels};
 use tokio::io::DuplexStream;
@@ -58,7 +59,7 @@ impl Routes {
     pub fn new(parts: &DataParts, runtime: Handle, metrics: Metrics) -> Self {
         let (net, quotas, transfers) =
             (parts.net.clone(), parts.bandwidth.clone(), Arc::<Transfers>::default());
-        runtime.spawn(transfers.clone().sample());
+        runtime.spawn(essential("transfer rates", transfers.clone().sample()));
         Self {
             tunnels: Tunnels::new(net.clone()),
             bandwidth: Bandwidth::start(

@@ -29,6 +29,7 @@ pub use screen::{Heard, pseudo_addr};
 pub use socket::GossipLink;
 use socket::{Pace, Sent};
 use starling_base::{Instant, MeshId, PeerName, Rng};
+use starling_host::supervisor::essential;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -188,7 +189,7 @@ impl Gossip {
             beats: BTreeMap::new(),
             behind: BTreeMap::new(),
         };
-        tracker.spawn(loop_.run(inbox, cancel));
+        tracker.spawn(essential("gossip", loop_.run(inbox, cancel)));
         (Self { shared, received, sight }, heard)
     }
 

@@ -26,6 +26,7 @@ pub use reconnect::{ReconnectError, reconnect, reconnect_at_start};
 pub use roster::Roster;
 pub use service_pages::ServicePages;
 use starling_base::{Instant, PeerName, Rng};
+use starling_host::supervisor::essential;
 use starling_model::regions::FULL_MESH_MAX;
 use starling_model::report::{LinkSample, View};
 use starling_protocol::api::{Event as Note, Flash, Now};
@@ -255,12 +256,15 @@ impl Mesh {
         let (directory_messages, messages) = mpsc::channel(DIRECTORY_MESSAGES_MAX);
         let (own, members, link, seed) =
             (me.clone(), parts.members.clone(), parts.link.clone(), config.gossip.seed);
-        tracker.spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let directory = given.wait_for(Option::is_some).await.ok().and_then(|given| given.clone());
-            if let Some(directory) = directory {
-                Replicator::new(own, directory, members, link, seed).run(messages).await;
-            }
-        }));
+        tracker.spawn(essential(
+            "user directory",
+            cancel.clone().run_until_cancelled_owned(async move {
+                let directory = given.wait_for(Option::is_some).await.ok().and_then(|given| given.clone());
+                if let Some(directory) = directory {
+                    Replicator::new(own, directory, members, link, seed).run(messages).await;
+                }
+            }),
+        ));
         let (service_pages, heard_pages) = watch::channel(ServicePages::default());
         let mesh = Self {
             service_pages: heard_pages,
@@ -275,10 +279,13 @@ impl Mesh {
             notes: Notes { to: Arc::default(), now: parts.now.clone() },
         };
         let (own, link, roster) = (me.clone(), parts.link.clone(), parts.roster.clone());
-        tracker.spawn(cancel.clone().run_until_cancelled_owned(async move {
-            let lookup = |address| async move { starling_host::network::lookup(&address).await };
-            roster.book.maintain(&own, &*link, lookup).await;
-        }));
+        tracker.spawn(essential(
+            "address book",
+            cancel.clone().run_until_cancelled_owned(async move {
+                let lookup = |address| async move { starling_host::network::lookup(&address).await };
+                roster.book.maintain(&own, &*link, lookup).await;
+            }),
+        ));
         let task = Task {
             rng: Rng::new(config.gossip.seed ^ 0x6d65_7368),
             me,
@@ -298,7 +305,7 @@ impl Mesh {
             shown_at: Instant::default(),
             links: (Vec::new(), Instant::default()),
         };
-        tracker.spawn(task.run(inbox, heard, cancel));
+        tracker.spawn(essential("mesh", task.run(inbox, heard, cancel)));
         mesh
     }
 

@@ -8,6 +8,7 @@ use starling_alerts::{Due, Line, Look, Seen, Turn, of_links, of_members, of_self
 use starling_base::text::words;
 use starling_base::{IncidentId, Instant, PeerName, Span, StoreId, WallTime};
 use starling_client::documents::{IncidentDocument, Notice, boottime_now, wall_now};
+use starling_host::supervisor::essential;
 use starling_model::alert::{Alert, AlertsReport, Mark};
 use starling_model::config::{AlertsConfig, NoticeFormat, NotifierConfig};
 use starling_model::report::{Liveness, NodesOut, Report, View};
@@ -89,9 +90,12 @@ pub async fn watch(handle: Arc<dyn PeerHandle>, watched: Watched, setup: Setup, 
     }
     for notifier in watch.rules.notifiers.iter().filter(|n| n.format == NoticeFormat::Alertmanager) {
         let repeating = repeat::repeat(watch.api.clone(), notifier.clone());
-        tokio::spawn(cancel.clone().run_until_cancelled_owned(repeating));
+        tokio::spawn(essential("repeated alerts", cancel.clone().run_until_cancelled_owned(repeating)));
     }
-    tokio::spawn(cancel.clone().run_until_cancelled_owned(services::follow(watch.api.clone())));
+    tokio::spawn(essential(
+        "service alerts",
+        cancel.clone().run_until_cancelled_owned(services::follow(watch.api.clone())),
+    ));
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let desk = watch.api.desk.clone();

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use ring::rand::{SystemRandom, generate};
 use starling_base::{Bytes, PeerName};
+use starling_host::supervisor::essential;
 use starling_model::config::BandwidthConfig;
 use starling_model::flow::{Class, Flow};
 use starling_model::spec::limits::NAME_BYTES_MAX;
@@ -92,7 +93,7 @@ impl Bandwidth {
     ) -> Arc<Self> {
         let (started, state, sooner) = (Instant::now(), Mutex::default(), Notify::new());
         let this = Arc::new(Self { config, udp_rate, net, runtime, metrics, started, state, sooner });
-        this.runtime.spawn(this.clone().keep_time());
+        this.runtime.spawn(essential("bandwidth", this.clone().keep_time()));
         this
     }
 
