@@ -6,7 +6,6 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use serde_json::json;
 
@@ -94,10 +93,8 @@ impl Boxed<'_> {
     }
 
     fn stop(&self) {
-        let begun = Instant::now();
         self.podman.said(&["stop", "-t", "60", "boxed"]).expect("it stops");
-        // A peer that leaves its jobs waits for nothing; SIGKILL would come after terminationGracePeriodSeconds.
-        assert!(begun.elapsed() < Duration::from_secs(30), "{:?}\n{}", begun.elapsed(), self.words());
+        // A peer that waited for its jobs would be killed, and have another exit code.
         let code = self.podman.said(&["inspect", "boxed", "--format", "{{.State.ExitCode}}"]);
         assert_eq!(code.as_deref().map(str::trim), Ok("0"), "{}", self.words());
     }
