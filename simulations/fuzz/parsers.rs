@@ -9,7 +9,7 @@ mod jwt;
 
 use starling_data::Manifest;
 use starling_model::config::Config;
-use starling_model::{brought, sbatch, spec_input};
+use starling_model::{sbatch, spec_input};
 use starling_protocol::api::Flash;
 use starling_protocol::codec::{self, FRAME_BYTES_MAX, HEADER_BYTES, Kind};
 use starling_protocol::message::Message;
@@ -81,7 +81,7 @@ fn manifest(bytes: &[u8]) -> bool {
 
 /// Starling's job files, and those of Kubernetes, SkyPilot and Slurm.
 fn job(bytes: &[u8]) -> bool {
-    let imported = brought::bring(bytes, "/home/ada").is_some_and(|result| result.is_ok());
+    let imported = starling_import::bring(bytes, "/home/ada").is_some_and(|result| result.is_ok());
     let (directives, _) = sbatch::directives(&String::from_utf8_lossy(bytes));
     let own = spec_input::parse_before_upload(bytes).map_err(|errors| errors.to_string());
     own.is_ok() || imported || !directives.is_empty()

@@ -43,6 +43,11 @@ pub fn cut(mut text: String, chars: usize) -> String {
     text
 }
 
+/// The text as one word for a shell. It is always quoted in this way, because stored jobs contain the result.
+pub fn shell_quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

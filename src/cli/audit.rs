@@ -5,7 +5,7 @@ use std::path::Path;
 
 use starling_client::client::escape;
 use starling_client::documents::*;
-use starling_runtime::eventlog::{Verdict, audit as chain};
+use starling_history::eventlog::{Verdict, audit as chain};
 
 use super::args::{AuditArgs, AuditWord, EventsArgs};
 use super::output::{Table, brief, fit, incomplete, plain};

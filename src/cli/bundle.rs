@@ -73,7 +73,8 @@ pub async fn bundle(asking: &Asking, args: BundleArgs) -> CommandResult {
     });
     parts.insert(0, ("manifest.json".into(), format!("{manifest:#}\n")));
     let folder = format!("starling-support-{}", about.name);
-    let mut tar = Vec::new();
+    let mut tar = tar::Builder::new(Vec::new());
+    let not_packed = |error: std::io::Error| Failure::Io(format!("packing: {error}"));
     for (file, text) in &parts {
         let text = scrub(text, &secrets);
         let cut: String = if text.len() > PART_BYTES_MAX {
@@ -82,10 +83,9 @@ pub async fn bundle(asking: &Asking, args: BundleArgs) -> CommandResult {
         } else {
             text
         };
-        entry(&mut tar, &format!("{folder}/{file}"), cut.as_bytes(), at.0 / 1_000);
+        entry(&mut tar, &format!("{folder}/{file}"), cut.as_bytes(), at.0 / 1_000).map_err(not_packed)?;
     }
-    tar.extend_from_slice(&[0; 1_024]);
-    let packed = zstd::encode_all(&tar[..], 6).map_err(|e| Failure::Io(format!("packing: {e}")))?;
+    let packed = tar.into_inner().and_then(|tar| zstd::encode_all(&tar[..], 6)).map_err(not_packed)?;
     let out = args.out.unwrap_or_else(|| PathBuf::from(format!("{folder}.tar.zst")));
     write(&out, &packed)?;
     let text = format!(
@@ -129,24 +129,15 @@ fn headers(mut list: Value) -> Value {
     list
 }
 
-/// One file of a tar archive (ustar), mode 0600.
-fn entry(tar: &mut Vec<u8>, name: &str, bytes: &[u8], at_secs: u64) {
-    let mut head = [0_u8; 512];
-    let mut put = |at: usize, text: &[u8]| head[at..at + text.len()].copy_from_slice(text);
-    put(0, &name.as_bytes()[..name.len().min(99)]);
-    put(100, b"0000600\0");
-    put(108, b"0000000\0");
-    put(116, b"0000000\0");
-    put(124, format!("{:011o}\0", bytes.len()).as_bytes());
-    put(136, format!("{at_secs:011o}\0").as_bytes());
-    put(148, b"        ");
-    put(156, b"0");
-    put(257, b"ustar\x0000");
-    let sum: u32 = head.iter().map(|b| u32::from(*b)).sum();
-    head[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-    tar.extend_from_slice(&head);
-    tar.extend_from_slice(bytes);
-    tar.resize(tar.len().div_ceil(512) * 512, 0);
+/// Adds a private file to the archive.
+fn entry(tar: &mut tar::Builder<Vec<u8>>, name: &str, bytes: &[u8], at_secs: u64) -> std::io::Result<()> {
+    let mut header = tar::Header::new_ustar();
+    header.set_mode(0o600);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_size(bytes.len() as u64);
+    header.set_mtime(at_secs);
+    tar.append_data(&mut header, name, bytes)
 }
 
 #[cfg(test)]
@@ -156,10 +147,10 @@ mod tests {
     #[test]
     fn the_archive_is_one_that_tar_reads() {
         let folder = tempfile::tempdir().expect("a folder");
-        let mut tar = Vec::new();
-        entry(&mut tar, "a/one.txt", b"one", 1_700_000_000);
-        entry(&mut tar, "a/two.txt", &[b'x'; 1_000], 1_700_000_000);
-        tar.extend_from_slice(&[0; 1_024]);
+        let mut tar = tar::Builder::new(Vec::new());
+        entry(&mut tar, "a/one.txt", b"one", 1_700_000_000).expect("added");
+        entry(&mut tar, "a/two.txt", &[b'x'; 1_000], 1_700_000_000).expect("added");
+        let tar = tar.into_inner().expect("finished");
         let file = folder.path().join("x.tar");
         write(&file, &tar).expect("written");
         assert!(write(&file, &tar).is_err(), "nothing is overwritten");

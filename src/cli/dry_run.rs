@@ -108,7 +108,7 @@ fn header(preview: &Preview, folder: Option<&str>) -> String {
 pub fn shell_word(text: &str) -> String {
     let is_plain =
         !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-=:,".contains(c));
-    if is_plain { text.into() } else { format!("'{}'", plain(text).replace('\'', "'\\''")) }
+    if is_plain { text.into() } else { starling_base::text::shell_quoted(&plain(text)) }
 }
 
 fn comment(text: &str) -> String {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use starling_base::decode;
 use starling_host::say;
-use starling_model::brought::{self, Format};
+use starling_import::Format;
 use starling_model::input::{self, Mistake, pasted, show};
 use starling_model::sbatch::{CommandLine, batch_script};
 use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
@@ -27,8 +27,9 @@ pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Dra
     // A service's file is loaded here too, but is not among `files`.
     if !args.files.is_empty() {
         let article = if format == Format::Sbatch { "an" } else { "a" };
-        let hint =
-            (format == Format::Job && args.format.is_none()).then(|| brought::format_hint(&text)).flatten();
+        let hint = (format == Format::Job && args.format.is_none())
+            .then(|| starling_import::format_hint(&text))
+            .flatten();
         say_notes(file, &[format!("read as {article} {format}")]);
         say_notes(file, hint.as_slice());
     }
@@ -154,7 +155,7 @@ fn draft(
         return (Format::Sbatch, made.map(|made| script(file, &made.document, made.notes, no_upload)));
     }
     let lines = |list: &[Mistake]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
-    match brought::import_as(text, &folder.display().to_string(), env, format) {
+    match starling_import::import_as(text, &folder.display().to_string(), env, format) {
         Some(Ok(mut made)) => {
             let workdir = if no_upload { None } else { made.take_workdir() };
             // A dry run fills in the path of the folder, which need not be the current one.

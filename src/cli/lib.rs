@@ -84,8 +84,8 @@ pub use page::page_link;
 use serde::Serialize;
 use serde_json::Value;
 use starling_client::client::Client;
+use starling_history::time_zone::TimeZone;
 use starling_host::{GuardEntry, say};
-use starling_runtime::time_zone::TimeZone;
 
 /// What the commands need from the binary. Each runs to its end and says how the process ends; none has
 /// an async runtime around it.

@@ -34,7 +34,7 @@ pub mod array_homes {
 
 /// Files of other tools as job documents: a Kubernetes manifest, a SkyPilot task.
 pub mod brought {
-    pub use starling_model::brought::{Brought, Kind, Refused, bring, import, uploads_workdir};
+    pub use starling_import::{Brought, Kind, Refused, bring, import, uploads_workdir};
 }
 
 /// What a backend finds when `starling doctor` asks it to check its cluster.
@@ -280,7 +280,7 @@ pub mod regions {
 
 /// Job traces of real clusters, to be replayed: read from CSV by column names, or made up alike.
 pub mod replay_trace {
-    pub use starling_model::replay_trace::{
+    pub use starling_import::replay_trace::{
         BAD_ROWS_MAX, BYTES_MAX, BadRow, GPUS_MAX, JOBS_MAX, Trace, TraceError, TraceJob, generate,
         read_trace, refuse_day_numbers,
     };

@@ -5,6 +5,26 @@ use std::collections::BTreeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// The most tenants of one user.
+pub const TENANTS_MAX: usize = 64;
+/// What every user's token starts with.
+pub const TOKEN_PREFIX: &str = "stu_";
+const NAME_BYTES_MAX: usize = 63;
+
+/// Says why a text cannot be a user's name.
+pub fn check_user_name(name: &str) -> Result<(), String> {
+    let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    let is_name = name.len() <= NAME_BYTES_MAX
+        && name.bytes().next().is_some_and(plain)
+        && name.bytes().all(|b| plain(b) || b"._-".contains(&b));
+    if is_name && !name.starts_with(TOKEN_PREFIX) {
+        return Ok(());
+    }
+    Err(format!(
+        "a user's name has up to {NAME_BYTES_MAX} lower-case letters, digits, dots, dashes and underscores. It starts with a letter or a digit, and not with {TOKEN_PREFIX}"
+    ))
+}
+
 /// The first wire version whose peers check roles, deliver secrets and follow a rotation of the trust root.
 pub const WIRE_ACCESS: u16 = 0x530d;
 /// A DNS name in the server certificate of every peer that holds the CA key. No peer signs it for another.

@@ -159,7 +159,7 @@ fn banner(settings: &Settings, running: &Running) {
     let quoted = |path: &std::path::Path| {
         let text = path.display().to_string();
         let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-".contains(&b));
-        if plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+        if plain { text } else { starling_base::text::shell_quoted(&text) }
     };
     let starling = match &settings.unix {
         Some(socket) => format!("starling --peer unix:{}", quoted(socket)),

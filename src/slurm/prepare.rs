@@ -317,7 +317,7 @@ fn program(spec: &JobSpec) -> Result<Vec<String>, String> {
 }
 
 fn quoted(path: &Path) -> String {
-    format!("'{}'", path.display().to_string().replace('\'', "'\\''"))
+    starling_base::text::shell_quoted(&path.display().to_string())
 }
 
 /// Runs one guard on every node. `$0` and `$1` are the guard and the attempt's folder.

@@ -6,8 +6,8 @@ use axum::http::Method;
 use serde_json::json;
 use starling_client::documents::UserDocument;
 use starling_model::access::{ALL_TENANTS, MEMBER_PRIORITY_MAX, Role};
+use starling_model::access::{TENANTS_MAX, check_user_name};
 use starling_model::input::{Fields, Mistakes, words};
-use starling_runtime::users::{TENANTS_MAX, check_name};
 
 use super::files::{keys, list, required};
 use super::plan::{Change, Planner, Step};
@@ -29,8 +29,8 @@ pub struct User {
 pub fn read(mut fields: Fields, m: &mut Mistakes) -> Option<User> {
     let name = required(&mut fields, "name", m).and_then(|field| field.spelled(m, "must be a text"));
     // The name is not quoted in the message, because it may be a token that was pasted into the wrong place.
-    if let Some(Err(why)) = name.as_deref().map(check_name) {
-        fields.missing(m, "name", &why.to_string());
+    if let Some(Err(why)) = name.as_deref().map(check_user_name) {
+        fields.missing(m, "name", &why);
     }
     let roles = [Role::Viewer, Role::Member, Role::Admin].map(|role| (role.as_str(), role));
     let role = fields.take("role", m).and_then(|field| field.word(m, &roles)).unwrap_or(Role::Member);

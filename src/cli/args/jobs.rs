@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{ArgMatches, Args, FromArgMatches};
 use starling_base::{PeerName, Span};
-use starling_model::brought::Format;
+use starling_import::Format;
 use starling_model::gpu_share::{self, GpuShare};
 
 use crate::states;

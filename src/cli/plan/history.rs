@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use starling_base::{Span, WallTime};
+use starling_history::time_zone::TimeZone;
 use starling_model::checkpoint_interval::Failures;
 use starling_model::timestamp::to_rfc3339;
-use starling_runtime::time_zone::TimeZone;
 
 use super::import::{Trace, Use};
 

@@ -8,11 +8,11 @@ use std::rc::Rc;
 
 use starling_base::decode::decode_lossy;
 use starling_base::{Span, WallTime};
+use starling_history::time_zone::TimeZone;
+use starling_import::replay_trace::{self, BYTES_MAX, GPUS_MAX, JOBS_MAX, TraceJob};
 use starling_model::input::show;
 use starling_model::input::table::{Numbers, Row, Table};
-use starling_model::replay_trace::{self, BYTES_MAX, GPUS_MAX, JOBS_MAX, TraceJob};
 use starling_model::{gpu, timestamp};
-use starling_runtime::time_zone::TimeZone;
 
 use super::history::{ANY_MODEL, DAY_MS};
 use crate::output::count;

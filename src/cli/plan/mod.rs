@@ -15,8 +15,8 @@ use clap::Args;
 use serde::Serialize;
 use starling_base::{Span, WallTime};
 use starling_client::documents::wall_now;
+use starling_history::time_zone::TimeZone;
 use starling_model::{gpu, timestamp};
-use starling_runtime::time_zone::TimeZone;
 
 use self::advice::Recommendation;
 use self::forecast::Forecast;

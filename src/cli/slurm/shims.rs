@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::json;
+use starling_base::text::shell_quoted;
 use starling_model::sbatch::SHIMS_VARIABLE;
 
 use crate::{CommandResult, Failure, Reply};
@@ -49,21 +50,20 @@ pub fn write(dir: &Path) -> CommandResult {
             File::options().write(true).create(true).truncate(true).mode(0o755).open(&new).map_err(fault)?;
         write!(file, "{HEAD}{body}").and_then(|()| fs::rename(&new, dir.join(name))).map_err(fault)?;
     }
-    let text =
-        format!("wrote {}\nTo use them, run: export PATH={}:\"$PATH\"\n", names.join(", "), quoted(folder));
+    let text = format!(
+        "wrote {}\nTo use them, run: export PATH={}:\"$PATH\"\n",
+        names.join(", "),
+        shell_quoted(folder)
+    );
     Ok(Reply::new(&json!({ "dir": folder, "commands": names }), text))
 }
 
 /// Inside a job, `STARLING_BIN` is the cluster's own binary. The one that wrote the shim may not exist there.
 fn script(name: &str, folder: &str, binary: &str) -> String {
-    let (folder, binary) = (quoted(folder), quoted(binary));
+    let (folder, binary) = (shell_quoted(folder), shell_quoted(binary));
     format!(
         "export {SHIMS_VARIABLE}={folder}\nstarling={binary}\nexec \"${{STARLING_BIN:-$starling}}\" slurm {name} \"$@\"\n"
     )
-}
-
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 fn is_shim(path: &Path) -> bool {

@@ -11,8 +11,8 @@ use starling_base::{Bytes, MilliCpu, Span};
 use starling_cli::ReplayArgs;
 use starling_client::documents::JobDocument;
 use starling_host::say;
+use starling_import::replay_trace::{TraceJob, generate, read_trace};
 use starling_model::NodeCapacity;
-use starling_model::replay_trace::{TraceJob, generate, read_trace};
 use starling_model::spec::{JobSpec, Resources, Run};
 use starling_model::spec_input::parse_spec;
 

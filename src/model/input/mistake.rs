@@ -89,32 +89,11 @@ pub fn nearest<'a>(text: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
         .map(|word| {
             let word_plain = plain(word);
             let begun = wanted.len() >= 3 && word_plain.starts_with(&wanted);
-            (if begun { 1 } else { distance(&wanted, &word_plain) }, word)
+            (if begun { 1 } else { strsim::osa_distance(&wanted, &word_plain) }, word)
         })
         .filter(|(far, word)| *far <= (word.len().max(wanted.len()) / 3).max(1) && *far < wanted.len())
         .min_by_key(|(far, _)| *far)
         .map(|(_, word)| word)
-}
-
-/// Edits (insert, delete, replace, swap of neighbours) from one text to the other.
-fn distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    let mut rows = vec![vec![0; b.len() + 1]; a.len() + 1];
-    for (i, row) in rows.iter_mut().enumerate() {
-        row[0] = i;
-    }
-    rows[0] = (0..=b.len()).collect();
-    for i in 1..=a.len() {
-        for j in 1..=b.len() {
-            let same = usize::from(a[i - 1] != b[j - 1]);
-            let mut best = (rows[i - 1][j] + 1).min(rows[i][j - 1] + 1).min(rows[i - 1][j - 1] + same);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                best = best.min(rows[i - 2][j - 2] + 1);
-            }
-            rows[i][j] = best;
-        }
-    }
-    rows[a.len()][b.len()]
 }
 
 #[cfg(test)]

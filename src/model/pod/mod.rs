@@ -1,7 +1,7 @@
 //! The job file's `kubernetes` section: what a job adds to its pods on a Kubernetes cluster.
 
 mod access;
-pub(crate) mod shape;
+pub mod shape;
 #[cfg(test)]
 mod tests;
 
@@ -64,7 +64,7 @@ impl HostNames {
 }
 
 /// The items of what should be a list.
-pub(crate) fn list(value: &Json) -> impl Iterator<Item = &Json> + Clone {
+pub fn list(value: &Json) -> impl Iterator<Item = &Json> + Clone {
     value.as_array().into_iter().flatten()
 }
 

@@ -11,23 +11,27 @@ use crate::input::{Field, Mistakes, Value, words};
 const ITEMS_MAX: usize = 4_096;
 
 /// What a value must look like.
-pub(crate) enum Shape {
+pub enum Shape {
+    /// Any text.
     Text,
     /// Text that passes a test, and what to say if it does not.
     Checked(fn(&str) -> bool, &'static str),
+    /// True or false.
     Flag,
     /// A whole number that is not negative.
     Id,
     /// A file's permissions, which YAML writes in octal.
     Mode,
+    /// A list of values of one shape.
     List(&'static Shape),
+    /// A mapping with these keys.
     Object(&'static [(&'static str, Shape)]),
     /// Any keys, with text.
     Table,
 }
 
 /// Converts a value to JSON, and notes whatever does not have the shape. Keys without a value are left out.
-pub(crate) fn read(field: Field, shape: &Shape, m: &mut Mistakes) -> Json {
+pub fn read(field: Field, shape: &Shape, m: &mut Mistakes) -> Json {
     match shape {
         Text => field.spelled(m, "must be text").into(),
         Checked(good, want) => field.read(m, want, |text| good(text).then(|| text.to_owned())).into(),
@@ -70,7 +74,7 @@ fn is_mount_path(path: &str) -> bool {
 }
 
 /// The container runtime obeys this one, and would hand over GPUs that the job was not given.
-pub(crate) const GPU_VARIABLE: &str = "NVIDIA_VISIBLE_DEVICES";
+pub const GPU_VARIABLE: &str = "NVIDIA_VISIBLE_DEVICES";
 
 fn is_host_name(name: &str) -> bool {
     let plain = name.replace("{group}", "0").replace("{index}", "0").replace("{namespace}", "n");
@@ -94,7 +98,8 @@ const CLAIM_SPEC: Shape = Object(&[
     ("resources", Object(&[("requests", Table)])),
 ]);
 
-pub(crate) const VOLUME: Shape = Object(&[
+/// An entry of `volumes`.
+pub const VOLUME: Shape = Object(&[
     ("name", Text),
     ("emptyDir", Object(&[("medium", Text), ("sizeLimit", Text)])),
     ("persistentVolumeClaim", Object(&[("claimName", Text), ("readOnly", Flag)])),
@@ -135,7 +140,8 @@ pub(crate) const VOLUME: Shape = Object(&[
     ("files", List(&Object(&[("path", Text), ("text", Text), ("mode", Mode)]))),
 ]);
 
-pub(crate) const MOUNT: Shape = Object(&[
+/// An entry of `volumeMounts`.
+pub const MOUNT: Shape = Object(&[
     ("name", Text),
     (
         "mountPath",
@@ -149,13 +155,15 @@ pub(crate) const MOUNT: Shape = Object(&[
     ),
 ]);
 
-pub(crate) const VALUE_FROM: Shape = Object(&[
+/// A variable's `valueFrom`.
+pub const VALUE_FROM: Shape = Object(&[
     ("secretKeyRef", ONE_KEY),
     ("configMapKeyRef", ONE_KEY),
     ("fieldRef", FIELD),
     ("resourceFieldRef", Object(&[("resource", Text), ("divisor", Text)])),
 ]);
-pub(crate) const ENV_FROM: Shape =
+/// What `envFrom` holds.
+pub const ENV_FROM: Shape =
     Object(&[("prefix", Text), ("secretRef", WHOLE_OBJECT), ("configMapRef", WHOLE_OBJECT)]);
 /// The supervisor reads its rank and its settings from the job's container.
 const OWN_VARIABLE: Shape = Checked(
@@ -165,18 +173,23 @@ const OWN_VARIABLE: Shape = Checked(
 const OTHER_VARIABLE: Shape = Checked(|name| name != GPU_VARIABLE, "is set by Starling; remove it");
 
 const HOOK: Shape = Object(&[("exec", Object(&[("command", WORDS)]))]);
-pub(crate) const LIFECYCLE: Shape = Object(&[("postStart", HOOK), ("preStop", HOOK)]);
-pub(crate) const IDS: Shape = List(&Id);
-pub(crate) const CAPABILITIES: Shape = WORDS;
+/// A container's `lifecycle`.
+pub const LIFECYCLE: Shape = Object(&[("postStart", HOOK), ("preStop", HOOK)]);
+/// A list of group ids.
+pub const IDS: Shape = List(&Id);
+/// A list of Linux capabilities.
+pub const CAPABILITIES: Shape = WORDS;
 const SECURITY: Shape = Object(&[
     ("privileged", Flag),
     ("capabilities", Object(&[("add", CAPABILITIES)])),
     ("runAsUser", Id),
     ("runAsGroup", Id),
 ]);
-pub(crate) const HOST_ALIASES: Shape = List(&Object(&[("ip", Text), ("hostnames", WORDS)]));
+/// A pod's `hostAliases`.
+pub const HOST_ALIASES: Shape = List(&Object(&[("ip", Text), ("hostnames", WORDS)]));
 const RULES: Shape = List(&Object(&[("key", Text), ("operator", Text), ("values", WORDS)]));
-pub(crate) const NODE_TERM: Shape = Object(&[("matchExpressions", RULES), ("matchFields", RULES)]);
+/// A node selector term.
+pub const NODE_TERM: Shape = Object(&[("matchExpressions", RULES), ("matchFields", RULES)]);
 
 const MAIN: Shape = Object(&[
     ("env", List(&Object(&[("name", OWN_VARIABLE), ("valueFrom", VALUE_FROM)]))),

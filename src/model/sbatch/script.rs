@@ -78,7 +78,7 @@ impl<'a> Script<'a> {
     }
 
     fn quoted(&self) -> String {
-        let words = self.interpreter.iter().map(|word| format!("'{}'", word.replace('\'', "'\\''")));
+        let words = self.interpreter.iter().map(|word| starling_base::text::shell_quoted(word));
         words.collect::<Vec<_>>().join(" ")
     }
 

@@ -31,7 +31,7 @@ pub(super) fn read(fields: &mut Fields, m: &mut Mistakes) -> (Option<String>, Op
 }
 
 /// Whether this `workdir` names a folder on the submitting machine.
-pub(crate) fn is_relative(path: &str) -> bool {
+pub fn is_relative(path: &str) -> bool {
     words::printable(path) && !path.starts_with(['/', '~']) && !path.contains("://")
 }
 

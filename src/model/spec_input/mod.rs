@@ -29,13 +29,13 @@ mod tests;
 use std::fmt;
 
 pub use document::{Document, job_before_upload};
-pub(crate) use files::is_relative;
+pub use files::is_relative;
 pub use files::{folder_to_upload, output_path, parse_before_upload, with_code, with_env, with_keys};
 pub use keys::{
     AFTER, CHECKPOINT, DATA, Familiar, GROUPS, JOB, LOST_CONTACT, PLACEMENT, RESOURCES, SECTIONS, SEED_GPU,
     TRAFFIC,
 };
-pub(crate) use parts::is_set_by_peer;
+pub use parts::is_set_by_peer;
 pub use preview::{Preview, without_credentials};
 pub use render::{quoted, render_spec};
 pub use schema::schema;

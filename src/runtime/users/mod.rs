@@ -18,6 +18,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Span, WallTime};
+pub use starling_model::access::TENANTS_MAX;
+use starling_model::access::check_user_name;
 use starling_model::access::{ALL_TENANTS, MEMBER_PRIORITY_MAX, Principal, Role};
 use starling_model::input::words;
 pub use token::{PREFIX, TokenHash};
@@ -27,12 +29,9 @@ use crate::directory::{DirectoryError, Edit, Lines};
 
 /// The most users of a mesh.
 pub const USERS_MAX: usize = 10_000;
-/// The most tenants of one user.
-pub const TENANTS_MAX: usize = 64;
 /// The longest life of a token.
 pub const TTL_MAX: Span = Span::secs(366 * 86_400);
 const PRIORITY_MAX: u8 = 100;
-const NAME_BYTES_MAX: usize = 63;
 
 const USER: &str = "user";
 const RIGHT: &str = "right";
@@ -149,16 +148,9 @@ impl Rights {
     }
 }
 
-fn is_name(name: &str) -> bool {
-    let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    name.len() <= NAME_BYTES_MAX
-        && name.bytes().next().is_some_and(plain)
-        && name.bytes().all(|b| plain(b) || b"._-".contains(&b))
-}
-
 fn missing(name: &str) -> DirectoryError {
     // A token that was pasted in the place of a name must not be repeated.
-    let name = if is_name(name) && !name.starts_with(PREFIX) { name } else { "of this name" };
+    let name = if check_user_name(name).is_ok() { name } else { "of this name" };
     DirectoryError::NotFound(format!("there is no user {name}"))
 }
 
@@ -194,12 +186,7 @@ pub fn tokens(lines: &Lines, name: &str, now: WallTime) -> Result<Vec<TokenInfo>
 
 /// Says why a text cannot be a user's name.
 pub fn check_name(name: &str) -> Result<()> {
-    if !is_name(name) || name.starts_with(PREFIX) {
-        return Err(DirectoryError::Invalid(format!(
-            "a user's name has up to {NAME_BYTES_MAX} lower-case letters, digits, dots, dashes and underscores. It starts with a letter or a digit, and not with {PREFIX}"
-        )));
-    }
-    Ok(())
+    check_user_name(name).map_err(DirectoryError::Invalid)
 }
 
 /// Adds a user. It is a member unless the rights name another role.

@@ -1,0 +1,7 @@
+//! What a peer writes down for people: events, the audit log and usage, and the time zones in which they are added up.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+pub mod eventlog;
+pub mod time_zone;
+pub mod usage;

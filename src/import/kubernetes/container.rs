@@ -1,0 +1,288 @@
+//! Reads one container: its program, its variables, and what of it is passed on to Kubernetes.
+
+use serde_json::{Value as Json, json};
+use starling_model::input::{Field, words};
+use starling_model::pod::shape::{self, GPU_VARIABLE, Shape};
+use starling_model::spec::limits::{DOCUMENT_BYTES_MAX, ENV_COUNT_MAX};
+use starling_model::spec_input::is_set_by_peer;
+
+use super::resources::Resources;
+use super::role::Role;
+use super::word::{Piece, Word};
+use super::{
+    Context, Keys, Note, Refuse, Said, Table, copy, empty, flag, items, missing, passed, push, text, text_at,
+    volumes,
+};
+use crate::quantity;
+
+const LEFT: &Table = &[
+    ("imagePullPolicy", Note, "the cluster decides when to pull"),
+    ("ports", Note, "nothing leads to it from outside"),
+    ("livenessProbe", Note, "an attempt is bounded by max_runtime, and ended by its own exit"),
+    ("readinessProbe", Note, "nothing is served"),
+    ("startupProbe", Note, "nothing waits for a container to become ready"),
+    ("stdin", Note, "it reads nothing from standard input"),
+    ("stdinOnce", Note, "it reads nothing from standard input"),
+    ("tty", Note, "it has no terminal"),
+    ("terminationMessagePath", Note, "its output is in starling logs"),
+    ("terminationMessagePolicy", Note, "its output is in starling logs"),
+    ("resizePolicy", Note, "an attempt keeps what it has"),
+    ("restartPolicy", Refuse, "set backoffLimit"),
+    ("volumeDevices", Refuse, "raw block devices are not supported"),
+];
+/// Variables that say which GPUs a job may use.
+const GPU_VARIABLES: [&str; 3] = ["CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", GPU_VARIABLE];
+/// Variables that Starling sets unless a job does, and so would hide a value from the cluster.
+const DEFAULTED: [&str; 4] = ["MASTER_ADDR", "MASTER_PORT", "PYTHONUNBUFFERED", "JOB_COMPLETION_INDEX"];
+
+/// What a container runs.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct Program {
+    /// Empty for the image's entry point.
+    pub command: Vec<Word>,
+    pub args: Vec<Word>,
+    pub folder: Option<String>,
+    /// Each name once.
+    pub env: Vec<(String, Word)>,
+}
+
+impl Program {
+    pub fn get(&self, name: &str) -> Option<&Word> {
+        self.env.iter().find(|(known, _)| known == name).map(|(_, value)| value)
+    }
+
+    pub fn set(&mut self, name: &str, value: Word) {
+        self.env.retain(|(known, _)| known != name);
+        self.env.push((name.to_owned(), value));
+    }
+
+    pub fn words(&self) -> impl Iterator<Item = &Word> {
+        self.command.iter().chain(&self.args).chain(self.env.iter().map(|(_, value)| value))
+    }
+
+    pub fn mentions(&self, text: &str) -> bool {
+        self.words().flat_map(Word::texts).any(|known| known.contains(text))
+    }
+}
+
+pub(super) struct Container {
+    /// Its place in the file.
+    pub shown: Field,
+    pub name: String,
+    pub image: String,
+    /// Whether it runs beside the main container, and not before it.
+    pub is_sidecar: bool,
+    pub program: Program,
+    pub resources: Resources,
+    /// Its fields that only Kubernetes can honour.
+    pub passed: Json,
+}
+
+/// What a container's variables can refer to.
+pub(super) struct Scope<'a> {
+    pub role: &'a Role,
+    pub context: &'a Context,
+    pub is_main: bool,
+}
+
+impl Container {
+    pub fn read(field: Field, scope: &Scope<'_>, said: &mut Said) -> Self {
+        let shown = copy(&field);
+        let mut keys = Keys::open_some(Some(field), said);
+        let name = keys.text("name", said).unwrap_or_default();
+        let image = keys.text("image", said).map(|image| image.trim().to_owned()).unwrap_or_default();
+        if !words::image(&image) {
+            let want = "must name the image to run, such as registry.example.com/team/train:1.2";
+            let line = super::child(&shown.node, "image").and_then(|node| node.line).or(keys.line);
+            said.add(missing(&format!("{}.image", keys.path), line, want));
+        }
+        let is_sidecar = !scope.is_main && keys.text("restartPolicy", said).as_deref() == Some("Always");
+        let resources = Resources::read(keys.take("resources"), said);
+        let mut out = Self {
+            shown,
+            name,
+            image,
+            is_sidecar,
+            program: Program::default(),
+            resources,
+            passed: json!({}),
+        };
+        items(keys.take("envFrom"), said).into_iter().for_each(|source| out.env_from(source, scope, said));
+        items(keys.take("env"), said).into_iter().for_each(|variable| out.variable(variable, scope, said));
+        for (name, value) in &scope.role.indexes {
+            // Another container may have no shell to compute an index that it does not use.
+            let is_wanted =
+                scope.is_main || value.kubelet().is_some() || super::mentions(&out.shown.node, name);
+            if is_wanted && out.program.get(name).is_none() {
+                out.program.set(name, value.clone());
+            }
+        }
+        if scope.is_main {
+            scope.role.env.iter().for_each(|(name, value)| out.program.set(name, value.clone()));
+        }
+        out.program.command = out.argv(keys.take("command"), said);
+        out.program.args = out.argv(keys.take("args"), said);
+        out.program.folder = keys.text("workingDir", said).filter(|folder| !folder.is_empty());
+        for mount in items(keys.take("volumeMounts"), said) {
+            let mount = volumes::mount(mount, |text| out.expand(text), said);
+            push(&mut out.passed["volumeMounts"], mount);
+        }
+        if let Some(hooks) = keys.take("lifecycle") {
+            said.tell(&hooks, "runs outside Starling's supervisor, so it does not see the job's variables");
+            out.passed["lifecycle"] = passed(hooks, &shape::LIFECYCLE, said);
+        }
+        security(keys.take("securityContext"), false, &mut out.passed, said);
+        keys.leave(said, LEFT);
+        out
+    }
+
+    fn expand(&self, text: &str) -> Word {
+        let may_be_set = |name: &str| !self.passed["envFrom"].is_null() && words::env_name(name);
+        let lookup = |name: &str| {
+            self.program
+                .get(name)
+                .cloned()
+                .or_else(|| may_be_set(name).then(|| Piece::Maybe(name.to_owned()).into()))
+        };
+        Word::expand(text, lookup)
+    }
+
+    fn argv(&self, list: Option<Field>, said: &mut Said) -> Vec<Word> {
+        let (mut out, mut size) = (Vec::new(), 0);
+        for item in items(list, said) {
+            if size > DOCUMENT_BYTES_MAX {
+                said.refuse(&item, &format!("the command has more than {DOCUMENT_BYTES_MAX} bytes"));
+                break;
+            }
+            let word = self.expand(&text(item, said).unwrap_or_default());
+            size += word.size();
+            out.push(word);
+        }
+        out
+    }
+
+    fn set(&mut self, name: &str, value: Word, shown: &Field, said: &mut Said) {
+        let size: usize = self.program.env.iter().map(|(_, value)| value.size()).sum();
+        let why = if GPU_VARIABLES.contains(&name) {
+            return said.note(shown, &format!("{name} follows from the GPUs that the job gets"));
+        } else if !words::env_name(name) {
+            "a variable's name must be letters, digits and '_', and not start with a digit".into()
+        } else if name.to_ascii_uppercase().starts_with("STARLING_") {
+            "names that start with STARLING_ are reserved".into()
+        } else if self.program.env.len() >= ENV_COUNT_MAX || size + value.size() > DOCUMENT_BYTES_MAX {
+            format!("a job has at most {ENV_COUNT_MAX} variables, in {DOCUMENT_BYTES_MAX} bytes")
+        } else {
+            return self.program.set(name, value);
+        };
+        said.refuse(shown, &why);
+    }
+
+    fn env_from(&mut self, source: Field, scope: &Scope<'_>, said: &mut Said) {
+        let name = text_at(&source.node, &["configMapRef", "name"]);
+        let Some(data) = name.and_then(|name| scope.context.objects.config_maps.get(&name)) else {
+            if !self.program.env.is_empty() {
+                said.tell(&source, "does not override the variables of a ConfigMap in this file");
+            }
+            let source = passed(source, &shape::ENV_FROM, said);
+            return push(&mut self.passed["envFrom"], source);
+        };
+        let prefix = text_at(&source.node, &["prefix"]).unwrap_or_default();
+        for (key, value) in data {
+            match format!("{prefix}{key}") {
+                name if words::env_name(&name) => self.set(&name, Word::plain(value), &source, said),
+                name => said
+                    .note(&source, &format!("{} is no variable's name", starling_model::input::show(&name))),
+            }
+        }
+    }
+
+    fn variable(&mut self, field: Field, scope: &Scope<'_>, said: &mut Said) {
+        let shown = copy(&field);
+        let mut keys = Keys::open_some(Some(field), said);
+        let name = keys.text("name", said).unwrap_or_default();
+        let value = match (keys.take("value"), keys.take("valueFrom")) {
+            (_, Some(from)) => {
+                self.known_value(&from, scope, said).unwrap_or_else(|| self.pass(&name, from, scope, said))
+            }
+            (Some(value), None) => self.expand(&text(value, said).unwrap_or_default()),
+            (None, None) => Word::default(),
+        };
+        keys.leave(said, &[]);
+        self.set(&name, value, &shown, said);
+    }
+
+    /// The value of a `valueFrom` that follows from the file.
+    fn known_value(&self, from: &Field, scope: &Scope<'_>, said: &mut Said) -> Option<Word> {
+        let at = |path: [&str; 2]| text_at(&from.node, &path);
+        if let Some(name) = at(["configMapKeyRef", "name"]) {
+            let key = at(["configMapKeyRef", "key"]);
+            let data = scope.context.objects.config_maps.get(&name)?;
+            let value = data.iter().find(|(known, _)| Some(known) == key.as_ref());
+            if value.is_none() {
+                said.refuse(from, "the ConfigMap in this file has no such key");
+            }
+            return Some(value.map(|(_, value)| Word::plain(value)).unwrap_or_default());
+        }
+        if let Some(resource) = at(["resourceFieldRef", "resource"]) {
+            let own = at(["resourceFieldRef", "containerName"]).is_none_or(|name| name == self.name);
+            let divisor = at(["resourceFieldRef", "divisor"])
+                .and_then(|text| quantity::milli(&text))
+                .filter(|n| *n > 0);
+            return Some(Word::plain(
+                self.resources.stated.get(&resource).filter(|_| own)?.div_ceil(divisor.unwrap_or(1_000)),
+            ));
+        }
+        let (role, path) = (scope.role, at(["fieldRef", "fieldPath"])?);
+        if path == "metadata.name" {
+            return role.host.as_ref().filter(|_| role.named_as_host).map(|host| role.word(host));
+        }
+        let key = path.strip_suffix("']")?.split_once("['")?.1;
+        role.label(key).or_else(|| {
+            said.tell(
+                from,
+                "is empty, because neither the file nor Starling gives the pod this label or annotation",
+            );
+            Some(Word::default())
+        })
+    }
+
+    /// Leaves a variable to the kubelet, and returns what stands for its value.
+    fn pass(&mut self, name: &str, from: Field, scope: &Scope<'_>, said: &mut Said) -> Word {
+        if GPU_VARIABLES.contains(&name) {
+            return Word::default();
+        }
+        // Starling's own value would replace it, so it travels under another name until the launcher sets it.
+        let hidden = scope.is_main && (is_set_by_peer(name) || DEFAULTED.contains(&name));
+        let name = if hidden { format!("MANIFEST_{name}") } else { name.to_owned() };
+        let from = passed(from, &shape::VALUE_FROM, said);
+        if let Some(earlier) = self.passed.get_mut("env").and_then(Json::as_array_mut) {
+            earlier.retain(|variable| variable["name"] != name.as_str());
+        }
+        push(&mut self.passed["env"], json!({ "name": name, "valueFrom": from }));
+        Word::variable(&name)
+    }
+}
+
+/// Puts into `out` what a pod's or a container's `securityContext` grants. What only restricts it is the cluster's to say.
+pub(super) fn security(field: Option<Field>, of_pod: bool, out: &mut Json, said: &mut Said) {
+    const ID: Shape = Shape::Id;
+    let mut keys = Keys::open_some(field, said);
+    let ids =
+        [("runAsUser", &ID), ("runAsGroup", &ID), ("fsGroup", &ID), ("supplementalGroups", &shape::IDS)];
+    for (key, shape) in ids.into_iter().take(if of_pod { 4 } else { 2 }) {
+        if let Some(field) = keys.take(key) {
+            said.tell(&field, "applies only on Kubernetes clusters that allow any_user");
+            out["securityContext"][key] = passed(field, shape, said);
+        }
+    }
+    let mut capabilities = Keys::open_some(if of_pod { None } else { keys.take("capabilities") }, said);
+    if let Some(field) = capabilities.take("add") {
+        out["securityContext"]["capabilities"]["add"] = passed(field, &shape::CAPABILITIES, said);
+    }
+    if !of_pod && flag(keys.take("privileged"), said) {
+        out["securityContext"]["privileged"] = true.into();
+    }
+    for (_, field) in capabilities.entries.iter().chain(&keys.entries).filter(|(_, field)| !empty(field)) {
+        said.note(field, "the cluster decides how its containers are confined");
+    }
+}

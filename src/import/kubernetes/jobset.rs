@@ -1,0 +1,160 @@
+//! Reads a JobSet. All pods of all of its Jobs are one gang, in the order of the file.
+
+use starling_model::input::Field;
+use starling_model::spec::limits::RETRIES_MAX;
+
+use super::batch::{self, Pods};
+use super::role::Role;
+use super::word::Piece;
+use super::{
+    Context, Keys, META, Note, Refuse, Said, Table, Workload, copy, count, flag, items, missing, seconds,
+    suspended, text, text_at,
+};
+
+const LABEL: &str = "jobset.sigs.k8s.io";
+const TOGETHER: &str = "all pods start together";
+
+pub(super) const LEFT: &Table = &[
+    ("ttlSecondsAfterFinished", Note, "how long a finished job is kept is the mesh's retention"),
+    ("managedBy", Note, "Starling drives the job"),
+    ("startupPolicy", Note, TOGETHER),
+    ("volumeClaimPolicies", Refuse, "Starling creates no claims; create them, and name them under volumes"),
+];
+const FAILURE: &Table = &[
+    ("rules", Note, "any failure restarts all pods while there is a retry, and a disruption uses none"),
+    ("restartStrategy", Note, "an attempt never starts before the one before it has ended"),
+];
+
+/// One entry of `replicatedJobs`.
+struct Replicated {
+    role: Role,
+    pods: Pods,
+    retries: u32,
+    deadline: Option<u64>,
+}
+
+pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Workload {
+    let mut workload =
+        Workload { hold: suspended(spec.take("suspend"), context, said), ..Workload::default() };
+    let mut network = Keys::open_some(spec.take("network"), said);
+    let subdomain = network.text("subdomain", said).unwrap_or_else(|| context.name.clone());
+    let has_names = network.take("enableDNSHostnames").is_none_or(|field| flag(Some(field), said));
+    network.pull("publishNotReadyAddresses");
+    network.leave(said, &[]);
+
+    let all = items(spec.take("replicatedJobs"), said);
+    let alone = all.len() == 1;
+    let (mut indexed, mut backoff) = (Vec::new(), 0);
+    for field in all {
+        let Replicated { mut role, pods, retries, deadline } = replicated(field, said);
+        if role.groups == 0 {
+            continue;
+        }
+        if pods.all.is_some_and(|all| all > pods.at_once) {
+            if !alone || role.groups > 1 {
+                let why = "has more completions than parallelism, but all pods of a JobSet start together; make them equal";
+                said.add(missing(&role.path, role.line, why));
+            }
+            (workload.array, role.in_array, role.size) = (Some(pods.array(said)), true, 1);
+        }
+        backoff = backoff.max(retries);
+        workload.deadline = workload.deadline.into_iter().chain(deadline).min();
+        indexed.push(pods.indexed);
+        workload.add(role, said);
+    }
+    let jobs: u32 = workload.roles.iter().map(|role| role.groups).sum();
+    let mut before = 0;
+    for (role, indexed) in workload.roles.iter_mut().zip(indexed) {
+        label(role, &context.name, indexed);
+        role.add_label(&format!("{LABEL}/global-replicas"), jobs);
+        role.computed_labels.push((format!("{LABEL}/job-global-index"), role.group(before)));
+        role.subdomain = Some(subdomain.clone());
+        role.host = role.host.take().filter(|_| has_names);
+        before += role.groups;
+    }
+    if let Some(field) = spec.take("coordinator") {
+        let number = |key: &str| text_at(&field.node, &[key]).unwrap_or_else(|| "0".into());
+        let (job, name) = (text_at(&field.node, &["replicatedJob"]).unwrap_or_default(), &context.name);
+        let address = format!("{name}-{job}-{}-{}.{subdomain}", number("jobIndex"), number("podIndex"));
+        workload.roles.iter_mut().for_each(|role| role.add_label(&format!("{LABEL}/coordinator"), &address));
+    }
+    workload.retries = restarts(spec.take("failurePolicy"), backoff, said);
+    workload.success = success(spec.take("successPolicy"), &workload, said);
+    spec.leave(said, LEFT);
+    workload
+}
+
+fn replicated(field: Field, said: &mut Said) -> Replicated {
+    let mut keys = Keys::open_some(Some(field), said);
+    let name = keys.text("name", said).unwrap_or_default();
+    let groups = count(keys.take("replicas"), said).unwrap_or(1);
+    for dependency in items(keys.take("dependsOn"), said) {
+        match text_at(&dependency.node, &["status"]).as_deref() {
+            Some("Ready") => said.note(&dependency, TOGETHER),
+            _ => said.refuse(&dependency, "all pods start together; submit each stage as a job of its own"),
+        }
+    }
+    let mut template = Keys::open_some(keys.take("template"), said);
+    Keys::open_some(template.take("metadata"), said).leave(said, META);
+    let mut job = Keys::open_some(template.take("spec"), said);
+    template.leave(said, &[]);
+    let pods = Pods::read(&mut job, true, said);
+    let retries = batch::retries(&mut job, said);
+    let deadline = seconds(job.take("activeDeadlineSeconds"), retries, said);
+    let role = Role { groups, ..Role::new(&name, &keys, job.take("template"), pods.at_once) };
+    // The JobSet's own `suspend` overrides it.
+    job.pull("suspend");
+    job.leave(said, batch::LEFT);
+    keys.leave(said, &[("groupName", Note, "jobs have no labels here")]);
+    Replicated { role, pods, retries, deadline }
+}
+
+/// Gives a role, whose ranks are known, what a JobSet with this name gives its pods.
+pub(super) fn label(role: &mut Role, set: &str, indexed: bool) {
+    let name = role.name.clone();
+    batch::label(role, &format!("{set}-{name}-{{group}}"), indexed);
+    let replicas = role.groups.to_string();
+    for (key, value) in [
+        ("jobset-name", set),
+        ("replicatedjob-name", &name),
+        ("replicatedjob-replicas", &replicas),
+        ("job-index", "{group}"),
+    ] {
+        role.add_label(&format!("{LABEL}/{key}"), value);
+    }
+    let attempt = Piece::Number("STARLING_EPOCH - 1".into());
+    role.computed_labels.push((format!("{LABEL}/restart-attempt"), attempt.into()));
+}
+
+/// The retries of a JobSet whose Jobs each have `backoff` retries in each of its runs.
+pub(super) fn restarts(policy: Option<Field>, backoff: u32, said: &mut Said) -> u32 {
+    let mut policy = Keys::open_some(policy, said);
+    let restarts = policy.take("maxRestarts").map_or(0, |field| batch::limit(field, said));
+    policy.leave(said, FAILURE);
+    ((restarts + 1) * (backoff + 1) - 1).min(RETRIES_MAX)
+}
+
+fn success(policy: Option<Field>, workload: &Workload, said: &mut Said) -> Vec<Vec<u32>> {
+    let mut policy = Keys::open_some(policy, said);
+    let any = policy
+        .take("operator")
+        .and_then(|field| field.word(&mut said.wrong, &[("All", false), ("Any", true)]));
+    let mut targets = Vec::new();
+    for field in items(policy.take("targetReplicatedJobs"), said) {
+        let name = text(copy(&field), said).unwrap_or_default();
+        if workload.roles.iter().all(|role| role.name != name) {
+            said.refuse(&field, "no replicated job with pods has this name");
+        }
+        targets.push(name);
+    }
+    policy.leave(said, &[]);
+    let roles = workload.roles.iter().filter(|role| targets.is_empty() || targets.contains(&role.name));
+    let jobs = |role: &Role| {
+        let ranks: Vec<u32> = role.ranks().collect();
+        ranks.chunks(role.size as usize).map(<[u32]>::to_vec).collect::<Vec<_>>()
+    };
+    match any {
+        Some(true) => roles.flat_map(jobs).collect(),
+        _ => vec![roles.flat_map(Role::ranks).collect()],
+    }
+}

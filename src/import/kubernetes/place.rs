@@ -1,0 +1,259 @@
+//! Where a pod may run: node selectors and required node affinity. What names a GPU product becomes the models that
+//! will do, regions and zones become those of `placement`, labels of nodes are left to Kubernetes, and others are asked
+//! of the cluster.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value as Json, json};
+use starling_model::gpu;
+use starling_model::input::{Field, Node, Value};
+use starling_model::pod::{list, shape};
+
+use super::{Keys, Note, Said, child, items, list_at, passed, push, text, text_at};
+
+/// What selectors say.
+#[derive(Debug, Default)]
+pub(super) struct Place {
+    /// GPU models that will do; empty where none is named.
+    pub models: Vec<String>,
+    pub regions: Vec<String>,
+    pub zones: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+    /// The line of the first model.
+    pub model_line: Option<u32>,
+    /// A term with the rules about labels that only nodes have.
+    node: Json,
+    /// The terms of an affinity that is more than one list of values for each label.
+    terms: Vec<Json>,
+}
+
+/// Labels whose value names a GPU product.
+const PRODUCT: &[&str] = &[
+    "nvidia.com/gpu.product",
+    "cloud.google.com/gke-accelerator",
+    "amd.com/gpu.product-name",
+    "amd.com/gpu.product",
+    "beta.amd.com/gpu.product-name",
+    "gpu.nvidia.com/model",
+    "gpu.nvidia.com/class",
+    "karpenter.k8s.aws/instance-gpu-name",
+    "k8s.amazonaws.com/accelerator",
+    "accelerator",
+];
+/// Parts of the labels that Kubernetes, clouds and device plugins put on nodes.
+const NODE_LABELS: &[&str] = &[
+    "kubernetes.io/",
+    "google.com/",
+    "amazonaws.com/",
+    "azure.com/",
+    "karpenter.",
+    "nvidia.com/",
+    "amd.com/",
+];
+const REGION: &[&str] = &["topology.kubernetes.io/region", "failure-domain.beta.kubernetes.io/region"];
+const ZONE: &[&str] = &["topology.kubernetes.io/zone", "failure-domain.beta.kubernetes.io/zone"];
+
+/// `nodeSelector`.
+pub(super) fn selector(field: Option<Field>, place: &mut Place, said: &mut Said) {
+    let Some(field) = field else { return };
+    for (key, field) in field.pairs(&mut said.wrong, crate::KEYS_MAX).unwrap_or_default() {
+        one(&key, vec![field], place, said);
+    }
+}
+
+/// `nodeName`.
+pub(super) fn node_name(field: Option<Field>, place: &mut Place, said: &mut Said) {
+    if let Some(name) = field.and_then(|field| text(field, said)) {
+        push(
+            &mut place.node["matchFields"],
+            json!({ "key": "metadata.name", "operator": "In", "values": [name] }),
+        );
+    }
+}
+
+/// `affinity`: what is required of nodes is read; what is preferred is not.
+pub(super) fn affinity(field: Option<Field>, place: &mut Place, said: &mut Said) {
+    let mut kinds = Keys::open_some(field, said);
+    let node = kinds.take("nodeAffinity");
+    let why = "all ranks start in one cluster, which decides whether they share a node";
+    kinds.leave(said, &[("podAffinity", Note, why), ("podAntiAffinity", Note, why)]);
+    let mut keys = Keys::open_some(node, said);
+    let required = keys.take("requiredDuringSchedulingIgnoredDuringExecution");
+    keys.leave(said, PREFERRED);
+    let mut required = Keys::open_some(required, said);
+    let terms = items(required.take("nodeSelectorTerms"), said);
+    required.leave(said, &[]);
+    let is_listed = |rule: &Node| text_at(rule, &["operator"]).as_deref() == Some("In");
+    let is_simple = |term: &Field| {
+        child(&term.node, "matchFields").is_none()
+            && list_at(&term.node, &["matchExpressions"]).iter().all(is_listed)
+    };
+    if terms.len() > 1 || !terms.iter().all(is_simple) {
+        place.terms = terms.into_iter().map(|term| passed(term, &shape::NODE_TERM, said)).collect();
+        return;
+    }
+    for term in terms {
+        let mut term = Keys::open_some(Some(term), said);
+        for rule in items(term.take("matchExpressions"), said) {
+            let mut rule = Keys::open_some(Some(rule), said);
+            let (key, values) =
+                (rule.text("key", said).unwrap_or_default(), items(rule.take("values"), said));
+            rule.pull("operator");
+            rule.leave(said, &[]);
+            one(&key, values, place, said);
+        }
+        term.leave(said, &[]);
+    }
+}
+
+impl Place {
+    /// The terms of a node affinity, for whatever only Kubernetes can select.
+    pub fn node_terms(&self) -> Vec<Json> {
+        let mut terms = self.terms.clone();
+        if terms.is_empty() && !self.node.is_null() {
+            terms.push(json!({}));
+        }
+        for term in &mut terms {
+            for key in ["matchExpressions", "matchFields"] {
+                list(&self.node[key]).for_each(|rule| push(&mut term[key], rule.clone()));
+            }
+        }
+        terms
+    }
+}
+
+const PREFERRED: &super::Table = &[(
+    "preferredDuringSchedulingIgnoredDuringExecution",
+    super::Note,
+    "what is preferred among nodes is the cluster's; among clusters: placement: {policy: …} in a job file",
+)];
+
+/// One key that must have one of these values.
+fn one(key: &str, values: Vec<Field>, place: &mut Place, said: &mut Said) {
+    let Some(first) = values.first() else { return };
+    let line = first.node.line;
+    let shown = Field { path: first.path.clone(), node: first.node.clone() };
+    if PRODUCT.contains(&key) {
+        let mut models = Vec::new();
+        for field in values {
+            product(key, field, &mut models, said);
+        }
+        // A node has all that is required of it: what one rule leaves, the next makes fewer.
+        if !place.models.is_empty() && !models.is_empty() {
+            let both = both(&place.models, &models, gpu::matches);
+            if both.is_empty() {
+                let (before, now) = (place.models.join(", "), models.join(", "));
+                said.refuse(
+                    &shown,
+                    &format!("no GPU is {now} and {before}, which another rule asks for: keep one"),
+                );
+                return;
+            }
+            models = both;
+        }
+        if !models.is_empty() {
+            place.models = models;
+        }
+        place.model_line = place.model_line.or(line);
+        return;
+    }
+    if REGION.contains(&key) || ZONE.contains(&key) {
+        let list = if REGION.contains(&key) { &mut place.regions } else { &mut place.zones };
+        let mut names: Vec<String> = values.into_iter().filter_map(|f| text(f, said)).collect();
+        if !list.is_empty() && !names.is_empty() {
+            let both = both(list, &names, |a, b| a == b);
+            if both.is_empty() {
+                let (before, now) = (list.join(", "), names.join(", "));
+                said.refuse(
+                    &shown,
+                    &format!("no node is in {now} and in {before}, which another rule asks for: keep one"),
+                );
+                return;
+            }
+            names = both;
+        }
+        if !names.is_empty() {
+            *list = names;
+        }
+        return;
+    }
+    match key {
+        "kubernetes.io/os" | "beta.kubernetes.io/os"
+            if values.iter().all(|f| matches!(&f.node.value, Value::Text(t) if t == "linux")) => {}
+        "nvidia.com/gpu.present"
+        | "cloud.google.com/gke-accelerator-count"
+        | "cloud.google.com/gke-gpu-driver-version" => {
+            said.note(first, "the GPU request already implies it");
+        }
+        _ if values.len() > 1 || NODE_LABELS.iter().any(|part| key.contains(part)) => {
+            let values: Vec<String> = values.into_iter().filter_map(|field| text(field, said)).collect();
+            push(
+                &mut place.node["matchExpressions"],
+                json!({ "key": key, "operator": "In", "values": values }),
+            );
+        }
+        _ => {
+            said.tell(
+                first,
+                "is asked of the cluster, not of a node: it runs only where a peer's configuration has this label",
+            );
+            for field in values {
+                let Some(value) = text(field, said) else { continue };
+                match place.labels.get(key) {
+                    Some(before) if *before != value => said.refuse(
+                        &shown,
+                        &format!(
+                            "no node has {value:?} and {before:?}, which another rule asks for: keep one"
+                        ),
+                    ),
+                    _ => drop(place.labels.insert(key.to_owned(), value)),
+                }
+            }
+        }
+    }
+}
+
+/// What two lists have in common, where one word may take in several of the other list.
+fn both(a: &[String], b: &[String], takes: impl Fn(&str, &str) -> bool) -> Vec<String> {
+    let narrower = |have: &[String], wanted: &[String]| -> Vec<String> {
+        have.iter().filter(|h| wanted.iter().any(|w| takes(w, h))).cloned().collect()
+    };
+    let mut out = narrower(b, a);
+    for other in narrower(a, b) {
+        if !out.contains(&other) {
+            out.push(other);
+        }
+    }
+    out
+}
+
+/// The models that one value of a product label names.
+fn product(key: &str, field: Field, found: &mut Vec<String>, said: &mut Said) {
+    let shown = Field { path: field.path.clone(), node: field.node.clone() };
+    let Some(value) = text(field, said) else { return };
+    if value.contains("-MIG-") || value.ends_with("-SHARED") {
+        return said.refuse(&shown, "parts of a GPU are not known here: ask for whole ones");
+    }
+    let models: Vec<String> = match (key, value.as_str()) {
+        // Google's name for the 40 GB one; the other is nvidia-a100-80gb.
+        ("cloud.google.com/gke-accelerator", "nvidia-tesla-a100") => vec!["A100-40G".into()],
+        // Huawei's label is the same for all of this series.
+        ("accelerator", "huawei-Ascend910") => {
+            super::resources::ASCEND_910.iter().map(|m| (*m).into()).collect()
+        }
+        (_, value) => match gpu::canonical(value) {
+            Ok(model) => {
+                if gpu::vendor(&model).is_none() {
+                    said.tell(&shown, "is no model that is known here: it is compared as it is written");
+                }
+                vec![model]
+            }
+            Err(why) => return said.refuse(&shown, &why.to_string()),
+        },
+    };
+    for model in models {
+        if !found.contains(&model) {
+            found.push(model);
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Reads a role's pod template.
+
+use serde_json::{Value as Json, json};
+use starling_model::pod::{list, shape};
+
+use super::container::{self, Container, Scope};
+use super::place::{self, Place};
+use super::role::Role;
+use super::{
+    Context, Keys, META, Note, Refuse, Said, Table, copy, flag, items, missing, passed, push, seconds,
+    text_at, texts_at, volumes,
+};
+
+const LEFT: &Table = &[
+    (
+        "automountServiceAccountToken",
+        Note,
+        "a pod gets a token if it names a service account, or its cluster gives it one",
+    ),
+    ("tolerations", Note, "each cluster's configuration decides which nodes run jobs"),
+    ("priorityClassName", Note, "it is that cluster's: give priority: in a job file"),
+    ("priority", Note, "it is that cluster's: give priority: in a job file"),
+    ("preemptionPolicy", Note, "it is that cluster's: give preemptible: in a job file"),
+    ("schedulerName", Note, "Starling and the cluster's peer schedule it"),
+    ("terminationGracePeriodSeconds", Note, "how long it has after the notice is the cluster's setting"),
+    ("topologySpreadConstraints", Note, "how its nodes are spread in a cluster is the cluster's own matter"),
+    ("runtimeClassName", Note, "the cluster knows how it runs containers with GPUs"),
+    ("dnsPolicy", Note, "names are resolved as at the cluster"),
+    ("dnsConfig", Note, "names are resolved as at the cluster"),
+    ("hostname", Note, "ranks meet at MASTER_ADDR"),
+    ("subdomain", Note, "ranks meet at MASTER_ADDR"),
+    ("setHostnameAsFQDN", Note, "ranks meet at MASTER_ADDR"),
+    ("enableServiceLinks", Note, "there are no services of one cluster here"),
+    ("shareProcessNamespace", Note, "each container has its own processes"),
+    ("readinessGates", Note, "nothing is served"),
+    ("overhead", Note, "the cluster reckons with it"),
+    ("hostUsers", Note, "the user that it runs as is the cluster's"),
+    ("os", Note, "every cluster runs Linux"),
+    ("schedulingGates", Note, "the job waits in the mesh's queue, and for nothing else"),
+    ("ephemeralContainers", Refuse, "they are for debugging a running pod; remove them"),
+    ("resourceClaims", Refuse, "ask for GPUs with limits: nvidia.com/gpu and the like"),
+    ("resources", Refuse, "ask for them in the container's resources"),
+];
+
+pub(super) struct Pod {
+    pub role: Role,
+    pub main: Container,
+    /// Init containers and sidecars, in the order in which they start.
+    pub others: Vec<Container>,
+    pub place: Place,
+    pub deadline: Option<u64>,
+    pub shm_size: Option<u64>,
+    /// The fields of its spec that only Kubernetes can honour, without its containers.
+    pub passed: Json,
+}
+
+impl Pod {
+    /// None if it has no container.
+    pub fn read(mut role: Role, context: &Context, said: &mut Said) -> Option<Self> {
+        let template = role.template.take();
+        for kind in ["labels", "annotations"] {
+            role.labels.extend(template.iter().flat_map(|field| texts_at(&field.node, &["metadata", kind])));
+        }
+        let mut template = Keys::open_some(template, said);
+        Keys::open_some(template.take("metadata"), said).leave(said, META);
+        let mut spec = Keys::open_some(template.take("spec"), said);
+        template.leave(said, &[]);
+
+        let mut containers = items(spec.take("containers"), said);
+        if containers.is_empty() {
+            let key = format!("{}.template.spec.containers", role.path);
+            said.add(missing(&key, spec.line.or(role.line), "is missing: what runs"));
+            return None;
+        }
+        let named =
+            containers.iter().position(|field| text_at(&field.node, &["name"]).as_deref() == role.main);
+        let main = containers.remove(named.filter(|_| role.main.is_some()).unwrap_or(0));
+        let mut main = Container::read(main, &Scope { role: &role, context, is_main: true }, said);
+        let scope = Scope { role: &role, context, is_main: false };
+        let init = items(spec.take("initContainers"), said);
+        let mut others: Vec<Container> =
+            init.into_iter().map(|field| Container::read(field, &scope, said)).collect();
+        for field in containers {
+            let what = format!(
+                "becomes a sidecar: it starts before the container {}, is restarted if it exits, and is stopped when that one ends",
+                main.name
+            );
+            said.tell(&field, what);
+            others.push(Container { is_sidecar: true, ..Container::read(field, &scope, said) });
+        }
+
+        let mut place = Place::default();
+        place::selector(spec.take("nodeSelector"), &mut place, said);
+        place::node_name(spec.take("nodeName"), &mut place, said);
+        place::affinity(spec.take("affinity"), &mut place, said);
+        let deadline = seconds(spec.take("activeDeadlineSeconds"), 0, said);
+        restart_policy(&mut spec, said);
+        if role.host.is_some() {
+            spec.pull("hostname");
+            spec.pull("subdomain");
+        }
+        let mut passed = grants(&mut spec, said);
+        let declared = items(spec.take("volumes"), said);
+        let all: Vec<Json> =
+            declared.iter().map(|field| volumes::volume(copy(field), context, said)).collect();
+        spec.leave(said, LEFT);
+
+        let shm_size = volumes::take_shared_memory(&mut main.passed, &all);
+        let mut mounted = Vec::new();
+        for container in others.iter().chain([&main]) {
+            for mount in list(&container.passed["volumeMounts"]) {
+                if all.iter().all(|volume| volume["name"] != mount["name"]) {
+                    said.refuse(
+                        &container.shown,
+                        &format!("volumeMounts names {}, which is no volume of the pod", mount["name"]),
+                    );
+                }
+                mounted.push(&mount["name"]);
+            }
+        }
+        for (volume, field) in
+            all.into_iter().zip(&declared).filter(|(volume, _)| mounted.contains(&&volume["name"]))
+        {
+            if others.is_empty() && !volume["emptyDir"].is_null() {
+                said.tell(
+                    field,
+                    "is a volume on Kubernetes; on other clusters, the container's own file system is used",
+                );
+            }
+            push(&mut passed["volumes"], volume);
+        }
+        Some(Self { role, main, others, place, deadline, shm_size, passed })
+    }
+}
+
+fn restart_policy(spec: &mut Keys, said: &mut Said) {
+    let Some(field) = spec.take("restartPolicy") else { return };
+    let policies = [
+        ("Never", None),
+        ("OnFailure", Some("each retry is an attempt of its own, which may run elsewhere")),
+        ("Always", Some("applies only to failures: a job that has succeeded is not run again")),
+    ];
+    if let Some(what) = copy(&field).word(&mut said.wrong, &policies).flatten() {
+        said.tell(&field, what);
+    }
+}
+
+/// Reads the pod's account, and its access to its node.
+fn grants(spec: &mut Keys, said: &mut Said) -> Json {
+    let mut out = json!({});
+    let (account, older) = (spec.take("serviceAccountName"), spec.take("serviceAccount"));
+    if let Some(field) = account.or(older) {
+        match super::text(copy(&field), said).unwrap_or_default().as_str() {
+            "" | "default" => said.note(&field, "the cluster's operator chooses the default account"),
+            name => out["serviceAccountName"] = name.into(),
+        }
+    }
+    for field in items(spec.take("imagePullSecrets"), said) {
+        said.tell(
+            &field,
+            "is used only on Kubernetes clusters that allow it; others pull with their own credentials",
+        );
+        push(
+            &mut out["imagePullSecrets"],
+            json!({ "name": text_at(&field.node, &["name"]).unwrap_or_default() }),
+        );
+    }
+    for key in ["hostNetwork", "hostIPC", "hostPID"] {
+        let Some(field) = spec.take(key).filter(|field| flag(Some(copy(field)), said)) else { continue };
+        if key == "hostNetwork" {
+            said.tell(&field, "applies on Kubernetes only if the cluster allows host_network");
+        }
+        out[key] = true.into();
+    }
+    if let Some(field) = spec.take("hostAliases") {
+        out["hostAliases"] = passed(field, &shape::HOST_ALIASES, said);
+    }
+    container::security(spec.take("securityContext"), true, &mut out, said);
+    out
+}

@@ -1,0 +1,155 @@
+//! Reads a container's requests and limits.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value as Json, json};
+use starling_base::Bytes;
+use starling_model::gpu::{self, Vendor};
+use starling_model::input::Field;
+use starling_model::input::words::size_text;
+
+use super::place::Place;
+use super::{Keys, Refuse, Said, copy, missing, text};
+use crate::{KEYS_MAX, quantity};
+
+/// What Huawei's plugin counts under one name.
+pub(super) const ASCEND_910: &[&str] = &["Ascend-910A", "Ascend-910B", "Ascend-910C"];
+
+#[derive(Default)]
+pub(super) struct Resources {
+    /// In thousandths of a core.
+    pub cpus: u64,
+    pub memory: u64,
+    pub gpus: u64,
+    /// The name of the GPU resource, and its place in the file.
+    pub gpu: Option<(String, Field)>,
+    /// Extended resources and huge pages, which only Kubernetes knows.
+    pub extended: Map<String, Json>,
+    /// Thousandths of each quantity, by names such as `limits.cpu`.
+    pub stated: BTreeMap<String, u64>,
+}
+
+/// The models that an extended resource may be, if it is a GPU.
+fn models(key: &str) -> Option<Vec<&'static str>> {
+    let of = |vendor: Vendor| gpu::CATALOGUE.iter().filter(|m| m.vendor == vendor).map(|m| m.head).collect();
+    match key {
+        "nvidia.com/gpu" => Some(of(Vendor::Nvidia)),
+        "amd.com/gpu" => Some(of(Vendor::Amd)),
+        "huawei.com/Ascend910" => Some(ASCEND_910.to_vec()),
+        "huawei.com/Ascend310P" => Some(vec!["Ascend-310P"]),
+        "habana.ai/gaudi" => Some(of(Vendor::Intel)),
+        _ => None,
+    }
+}
+
+/// Whether a Kubernetes peer counts this resource as GPUs, so that a job cannot ask for it directly.
+fn is_other_gpu(key: &str) -> bool {
+    key.ends_with("/gpu")
+        || ["nvidia.com/mig-", "nvidia.com/gpu.", "huawei.com/Ascend"]
+            .iter()
+            .any(|start| key.starts_with(start))
+}
+
+impl Resources {
+    pub fn read(field: Option<Field>, said: &mut Said) -> Self {
+        let mut keys = Keys::open_some(field, said);
+        let mut wanted: BTreeMap<String, [Option<Field>; 2]> = BTreeMap::new();
+        for (at, side) in ["requests", "limits"].into_iter().enumerate() {
+            for (key, field) in
+                keys.take(side).and_then(|f| f.pairs(&mut said.wrong, KEYS_MAX)).unwrap_or_default()
+            {
+                wanted.entry(key).or_default()[at] = Some(field);
+            }
+        }
+        keys.leave(said, &[("claims", Refuse, "ask for GPUs with limits: nvidia.com/gpu and the like")]);
+        let mut out = Self::default();
+        for (key, fields) in wanted {
+            let [request, limit] = fields.each_ref().map(|field| {
+                let field = field.as_ref()?;
+                let milli = quantity::milli(&text(copy(field), said)?);
+                if milli.is_none() {
+                    field.wrong(&mut said.wrong, "must be a quantity such as 4, 500m or 16Gi");
+                }
+                milli
+            });
+            let (Some(shown), Some(most)) = (fields.into_iter().flatten().last(), limit.or(request)) else {
+                continue;
+            };
+            let least = request.unwrap_or(most);
+            out.stated.insert(format!("requests.{key}"), least);
+            out.stated.extend(limit.map(|limit| (format!("limits.{key}"), limit)));
+            out.add(key, (least, most), shown, said);
+        }
+        out
+    }
+
+    fn add(&mut self, key: String, (least, most): (u64, u64), shown: Field, said: &mut Said) {
+        let whole = most.div_ceil(1_000);
+        match key.as_str() {
+            "cpu" => {
+                if least != most {
+                    said.note(&shown, "what is asked for is what it gets");
+                }
+                self.cpus = least;
+            }
+            "memory" => {
+                if least != most {
+                    said.tell(
+                        &shown,
+                        "is what it gets: a job that may use more than it asks for would be ended for it",
+                    );
+                }
+                self.memory = whole;
+            }
+            "ephemeral-storage" => said.note(&shown, "disk is not counted"),
+            _ if most == 0 => {}
+            _ if least != most => shown.wrong(&mut said.wrong, "must be the same in requests and limits"),
+            _ if whole * 1_000 != most => shown.wrong(&mut said.wrong, "must be a whole number"),
+            _ if models(&key).is_some() && self.gpus > 0 => {
+                said.refuse(&shown, "a job can use only one kind of GPU; remove one of them");
+            }
+            _ if models(&key).is_some() => (self.gpus, self.gpu) = (whole, Some((key, shown))),
+            _ if !is_other_gpu(&key) && (key.contains('/') || key.starts_with("hugepages-")) => {
+                self.extended.insert(key, whole.to_string().into());
+            }
+            _ => said.refuse(
+                &shown,
+                "this resource is not supported; remove it, or name a GPU model in a job file",
+            ),
+        }
+    }
+
+    /// The job's `resources`: these GPUs, with so much CPU and memory.
+    pub fn document(&self, (cpus, memory): (u64, u64), place: &Place, said: &mut Said) -> Json {
+        let mut out = json!({});
+        if cpus > 0 {
+            out["cpus"] = format!("{cpus}m").into();
+        }
+        if memory > 0 {
+            out["memory"] = size_text(Bytes(memory)).into();
+        }
+        let Some((key, shown)) = &self.gpu else {
+            if !place.models.is_empty() {
+                let want = "a GPU product is asked for, and no GPU: add nvidia.com/gpu or the like to limits";
+                said.add(missing("nodeSelector", place.model_line, want));
+            }
+            return out;
+        };
+        let all = models(key).unwrap_or_default();
+        let other = |model: &&String| {
+            gpu::vendor(model).is_some() && all.iter().all(|a| gpu::vendor(a) != gpu::vendor(model))
+        };
+        if let Some(model) = place.models.iter().find(other) {
+            said.refuse(shown, &format!("{model} is of another maker"));
+        }
+        if place.models.is_empty() {
+            said.tell(
+                shown,
+                format!("no product is named: any of {} models that are known as {key} will do", all.len()),
+            );
+        }
+        out["gpus"] = self.gpus.into();
+        out["gpu"] = if place.models.is_empty() { json!(all) } else { json!(place.models) };
+        out
+    }
+}

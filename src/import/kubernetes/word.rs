@@ -1,0 +1,123 @@
+//! Text of a command or a variable, parts of which only a running attempt knows.
+
+use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
+
+use crate::quoted;
+
+/// The launcher's copy of Starling's `MASTER_ADDR`, which a manifest may overwrite.
+pub(super) const MASTER: &str = "starling_master";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Piece {
+    Plain(String),
+    /// A variable of the container.
+    Variable(String),
+    /// A variable that an `envFrom` may set. Otherwise the text stays `$(NAME)`.
+    Maybe(String),
+    /// Shell arithmetic.
+    Number(String),
+    /// The address of rank 0.
+    Master,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct Word(Vec<Piece>);
+
+impl From<Piece> for Word {
+    fn from(piece: Piece) -> Self {
+        let mut word = Self::default();
+        word.push(piece);
+        word
+    }
+}
+
+impl Word {
+    pub fn plain(text: impl ToString) -> Self {
+        Piece::Plain(text.to_string()).into()
+    }
+
+    pub fn variable(name: &str) -> Self {
+        Piece::Variable(name.to_owned()).into()
+    }
+
+    fn push(&mut self, piece: Piece) {
+        match (self.0.last_mut(), piece) {
+            (_, Piece::Plain(text)) if text.is_empty() => {}
+            (Some(Piece::Plain(last)), Piece::Plain(text)) => last.push_str(&text),
+            (_, piece) => self.0.push(piece),
+        }
+    }
+
+    /// This word followed by another.
+    pub fn then(mut self, other: &Self) -> Self {
+        other.0.iter().for_each(|piece| self.push(piece.clone()));
+        self
+    }
+
+    /// Its text, if all of it is known now.
+    pub fn known(&self) -> Option<&str> {
+        match self.0.as_slice() {
+            [] => Some(""),
+            [Piece::Plain(text)] => Some(text),
+            _ => None,
+        }
+    }
+
+    /// The parts that are known now.
+    pub fn texts(&self) -> impl Iterator<Item = &str> {
+        self.0
+            .iter()
+            .filter_map(|piece| if let Piece::Plain(text) = piece { Some(text.as_str()) } else { None })
+    }
+
+    pub fn uses_master(&self) -> bool {
+        self.0.contains(&Piece::Master)
+    }
+
+    /// About how many bytes it takes in a launcher.
+    pub fn size(&self) -> usize {
+        self.texts().map(str::len).sum::<usize>() + self.0.len()
+    }
+
+    /// As one word of a shell script.
+    pub fn shell(&self) -> String {
+        let bare = |text: &str| text.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-./:=,+@".contains(&b));
+        let piece = |piece: &Piece| match piece {
+            Piece::Plain(text) if bare(text) => text.clone(),
+            Piece::Plain(text) => quoted(text),
+            Piece::Variable(name) => format!("\"${{{name}}}\""),
+            Piece::Maybe(name) => format!("\"${{{name}-\\$({name})}}\""),
+            Piece::Number(sum) => format!("\"$(( {sum} ))\""),
+            Piece::Master => format!("\"${{{MASTER}}}\""),
+        };
+        if self.0.is_empty() { "''".into() } else { self.0.iter().map(piece).collect() }
+    }
+
+    /// As text that the kubelet expands, if that takes no shell.
+    pub fn kubelet(&self) -> Option<String> {
+        let piece = |piece: &Piece| match piece {
+            Piece::Plain(text) => Some(text.replace('$', "$$")),
+            Piece::Variable(name) | Piece::Maybe(name) => Some(format!("$({name})")),
+            Piece::Number(_) | Piece::Master => None,
+        };
+        self.0.iter().map(piece).collect()
+    }
+
+    /// Expands `$(NAME)` and `$$` as Kubernetes does. An unknown name stays as it is.
+    pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<Self>) -> Self {
+        let (mut out, mut rest) = (Self::default(), text);
+        // Variables can double each other. Whatever is cut short here is too large for a job anyway.
+        while let Some((before, after)) = rest.split_once('$').filter(|_| out.size() <= DOCUMENT_BYTES_MAX) {
+            out.push(Piece::Plain(before.to_owned()));
+            let (value, more) = match after.strip_prefix('(').and_then(|inner| inner.split_once(')')) {
+                Some((name, more)) => {
+                    (lookup(name).unwrap_or_else(|| Self::plain(format!("$({name})"))), more)
+                }
+                None => (Self::plain("$"), after.strip_prefix('$').unwrap_or(after)),
+            };
+            (out, rest) = (out.then(&value), more);
+        }
+        out.push(Piece::Plain(rest.to_owned()));
+        out
+    }
+}

@@ -1,0 +1,339 @@
+//! Files of other tools as job documents: a Kubernetes manifest, a SkyPilot task. What such a file says is carried
+//! over, named as done in another way, or refused where leaving it out would change what is run; nothing is dropped
+//! in silence. Which is which: docs/how-to/import-jobs.md.
+//!
+//! Pure and bounded: the readers of job files are used, and what comes out is a job that they take.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod format;
+mod instance_types;
+mod kubernetes;
+mod quantity;
+pub mod replay_trace;
+mod skypilot;
+#[cfg(test)]
+mod skypilot_tests;
+mod wish;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde_json::Value as Json;
+use starling_base::text::shell_quoted as quoted;
+use starling_model::input::{Field, Mistake, Mistakes, Node, Value, documents, from_json, from_yaml};
+use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
+use starling_model::spec_input::{SpecErrors, job_before_upload};
+
+pub use self::format::Format;
+
+/// Documents of one file that are looked at.
+const DOCUMENTS_MAX: usize = 64;
+/// Keys of one mapping.
+const KEYS_MAX: usize = 1_000;
+
+/// What a file is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// An object of Kubernetes: it has `apiVersion` and `kind`.
+    Kubernetes,
+    /// A SkyPilot task: it has keys that only SkyPilot knows, and none that only Starling knows.
+    SkyPilot,
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Kind::Kubernetes => "Kubernetes manifest",
+            Kind::SkyPilot => "SkyPilot task",
+        })
+    }
+}
+
+/// A job document, and what is to be said about it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Brought {
+    /// What it was.
+    pub kind: Kind,
+    /// The job.
+    pub document: Json,
+    /// What is done in another way, or not at all, and is no harm.
+    pub notes: Vec<Mistake>,
+    /// If the file allows several jobs, the top-level keys in which they differ, in order of preference. `document` has
+    /// those of the first. A key whose value is null is left out.
+    pub alternatives: Vec<Json>,
+}
+
+impl Brought {
+    /// Makes a SkyPilot task run in a copy of its `workdir`, and returns that folder, which the caller must upload.
+    /// Without this call, the task runs in the folder itself.
+    pub fn take_workdir(&mut self) -> Option<String> {
+        let workdir = self.document.get_mut("workdir").filter(|_| self.kind == Kind::SkyPilot)?;
+        std::mem::replace(workdir, ".".into()).as_str().map(str::to_owned)
+    }
+}
+
+/// Every line that cannot be carried over and would change what is run. Nothing is to be submitted.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Refused {
+    /// What it was.
+    pub kind: Kind,
+    /// One each.
+    pub lines: Vec<Mistake>,
+    /// As in `Brought`.
+    pub notes: Vec<Mistake>,
+}
+
+/// Reads a file of another tool that is submitted from `folder` (an absolute path). None where it is none, or is not
+/// well-formed: it is then read as a job file, which says what is wrong.
+pub fn bring(bytes: &[u8], folder: &str) -> Option<Result<Brought, Refused>> {
+    if bytes.len() > DOCUMENT_BYTES_MAX {
+        return None;
+    }
+    let text = std::str::from_utf8(bytes).ok().filter(|t| !t.contains('\0'))?;
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    import(text, folder, &BTreeMap::new())
+}
+
+/// As [`bring`], for decoded text and with the variables that the command line sets.
+pub fn import(text: &str, folder: &str, env: &BTreeMap<String, String>) -> Option<Result<Brought, Refused>> {
+    import_as(text, folder, env, None)
+}
+
+/// As [`import`], in the given format if there is one. It returns None for job files and sbatch scripts.
+pub fn import_as(
+    text: &str,
+    folder: &str,
+    env: &BTreeMap<String, String>,
+    format: Option<Format>,
+) -> Option<Result<Brought, Refused>> {
+    let mut all = trees(text)?;
+    let forced = match format {
+        Some(Format::Job | Format::Sbatch) => return None,
+        Some(Format::SkyPilot) => Some(Kind::SkyPilot),
+        Some(Format::Kubernetes) => Some(Kind::Kubernetes),
+        None if matches!(&all[..], [(Some(Kind::SkyPilot), node)] if is_job_file(text, node)) => return None,
+        None => None,
+    };
+    all.iter_mut().for_each(|(kind, _)| *kind = forced.or(*kind));
+    let mut said = Said::default();
+    let (kind, document) = if all.iter().any(|(kind, _)| *kind == Some(Kind::Kubernetes)) {
+        (Kind::Kubernetes, kubernetes::job(all.into_iter().map(|(_, node)| node).collect(), &mut said))
+    } else {
+        let (_, node) = all.remove(all.iter().position(|(kind, _)| kind.is_some())?);
+        for (_, other) in all {
+            let want =
+                "cannot be carried over: a pipeline is one job a task; submit each alone, with after: ID";
+            let value = Some("another document".to_owned());
+            said.add(Mistake { key: String::new(), line: other.line, value, want: want.into() });
+        }
+        let root = Keys::open(Field { path: String::new(), node }, &mut said);
+        (Kind::SkyPilot, root.map(|root| skypilot::task(root, folder, env, &mut said)).unwrap_or_default())
+    };
+    let document = Json::Object(document);
+    if said.wrong.is_empty()
+        && let Err(why) = job_before_upload(document.to_string().as_bytes())
+    {
+        said.as_a_job(why);
+    }
+    let notes = said.notes.into_vec();
+    Some(if said.wrong.is_empty() {
+        Ok(Brought { kind, document, notes, alternatives: said.alternatives })
+    } else {
+        Err(Refused { kind, lines: said.wrong.into_vec(), notes })
+    })
+}
+
+/// The reader of jobs skips `service`, so that key is checked here.
+fn is_job_file(text: &str, node: &Node) -> bool {
+    child(node, "service").is_none() && job_before_upload(text.as_bytes()).is_ok()
+}
+
+/// A note for a file that is read as a job file, but may have been written as a SkyPilot task.
+pub fn format_hint(text: &str) -> Option<String> {
+    let sign = skypilot::sign_of_a_task(&trees(text)?.first()?.1)?;
+    Some(format!("{sign}. If this is a SkyPilot task, submit it with --format skypilot"))
+}
+
+/// Whether this is a SkyPilot task whose `workdir` is a local folder. See [`Brought::take_workdir`].
+pub fn uploads_workdir(bytes: &[u8]) -> bool {
+    let text = std::str::from_utf8(bytes).ok().filter(|text| text.len() <= DOCUMENT_BYTES_MAX);
+    let all = text.and_then(|text| trees(text.trim_start_matches('\u{feff}'))).unwrap_or_default();
+    all.iter().any(|(kind, node)| *kind == Some(Kind::SkyPilot) && scalar(node, "workdir").is_some())
+}
+
+/// The documents of a file with what they are. None where one is not well-formed, or there are too many.
+fn trees(text: &str) -> Option<Vec<(Option<Kind>, Node)>> {
+    if text.trim_start().starts_with('{')
+        && let Ok(node) = from_json(text)
+    {
+        return Some(vec![(kind(&node), node)]);
+    }
+    let parts = documents(text);
+    if parts.len() > DOCUMENTS_MAX {
+        return None;
+    }
+    let mut found = Vec::new();
+    for (before, text) in parts {
+        // Empty lines in front keep the numbers.
+        let node = from_yaml(&("\n".repeat(before) + &text)).ok()?;
+        found.push((kind(&node), node));
+    }
+    Some(found)
+}
+
+fn pairs(node: &Node) -> &[(String, Node)] {
+    if let Value::Map(pairs) = &node.value { pairs } else { &[] }
+}
+fn child<'a>(node: &'a Node, key: &str) -> Option<&'a Node> {
+    pairs(node).iter().find(|(k, _)| k == key).map(|(_, n)| n)
+}
+fn scalar<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+    match &child(node, key)?.value {
+        Value::Text(text) => Some(text),
+        _ => None,
+    }
+}
+
+fn kind(node: &Node) -> Option<Kind> {
+    let has = |key: &str| child(node, key).is_some();
+    if has("apiVersion") && has("kind") {
+        return Some(Kind::Kubernetes);
+    }
+    skypilot::is_task(node).then_some(Kind::SkyPilot)
+}
+
+/// What is said about a file.
+#[derive(Default)]
+struct Said {
+    wrong: Mistakes,
+    notes: Mistakes,
+    alternatives: Vec<Json>,
+}
+
+impl Said {
+    fn add(&mut self, mistake: Mistake) {
+        self.wrong.add(mistake);
+    }
+    /// It would change what is run.
+    fn refuse(&mut self, field: &Field, why: &str) {
+        field.wrong(&mut self.wrong, format!("cannot be carried over: {why}"));
+    }
+    /// It is no harm, and is not done, or in another way.
+    fn note(&mut self, field: &Field, why: &str) {
+        field.wrong(&mut self.notes, format!("is not carried over: {why}"));
+    }
+    /// It is done, with something to know about it.
+    fn tell(&mut self, field: &Field, what: impl Into<String>) {
+        field.wrong(&mut self.notes, what);
+    }
+    /// About something that is not there.
+    fn tell_of(&mut self, key: &str, line: Option<u32>, what: impl Into<String>) {
+        self.notes.add(Mistake { key: key.into(), line, value: None, want: what.into() });
+    }
+    /// What the readers of job files say of the result.
+    fn as_a_job(&mut self, why: SpecErrors) {
+        match why {
+            SpecErrors::Mistakes(list) => list.into_iter().for_each(|mut mistake| {
+                // It is a line of what was made, not of the file.
+                mistake.line = None;
+                mistake.key = format!("as a job: {}", mistake.key);
+                self.wrong.add(mistake);
+            }),
+            other => self.wrong.add(Mistake {
+                key: "as a job".into(),
+                line: None,
+                value: None,
+                want: other.to_string(),
+            }),
+        }
+    }
+}
+
+/// What becomes of a key that is not read.
+#[derive(Clone, Copy)]
+enum Left {
+    /// It is no harm.
+    Note,
+    /// It would change what is run.
+    Refuse,
+}
+use Left::{Note, Refuse};
+
+type Table = [(&'static str, Left, &'static str)];
+
+/// The keys of one mapping that are still to be taken.
+struct Keys {
+    path: String,
+    line: Option<u32>,
+    entries: Vec<(String, Field)>,
+}
+
+/// A value that says nothing.
+fn empty(field: &Field) -> bool {
+    match &field.node.value {
+        Value::Null => true,
+        Value::List(items) => items.is_empty(),
+        Value::Map(pairs) => pairs.is_empty(),
+        _ => false,
+    }
+}
+
+impl Keys {
+    /// Opens a mapping; anything else is a mistake.
+    fn open(field: Field, said: &mut Said) -> Option<Self> {
+        let (path, line) = (field.path.clone(), field.node.line);
+        let entries = field.pairs(&mut said.wrong, KEYS_MAX)?;
+        Some(Self { path, line, entries })
+    }
+    /// The same of one that may be missing.
+    fn open_some(field: Option<Field>, said: &mut Said) -> Self {
+        let none = Self { path: String::new(), line: None, entries: Vec::new() };
+        field.and_then(|f| Self::open(f, said)).unwrap_or(none)
+    }
+    /// Takes a key out, even where it says nothing.
+    fn pull(&mut self, key: &str) -> Option<Field> {
+        let at = self.entries.iter().position(|(k, _)| k == key)?;
+        Some(self.entries.remove(at).1)
+    }
+    /// Takes a key out that says something.
+    fn take(&mut self, key: &str) -> Option<Field> {
+        self.pull(key).filter(|f| !empty(f))
+    }
+    fn text(&mut self, key: &str, said: &mut Said) -> Option<String> {
+        self.take(key).and_then(|f| text(f, said))
+    }
+    /// Says what becomes of the keys that are left. One that nobody knows is refused: it may mean anything.
+    fn leave(self, said: &mut Said, table: &Table) {
+        for (key, field) in self.entries.into_iter().filter(|(_, f)| !empty(f)) {
+            match table.iter().find(|(name, ..)| *name == key) {
+                Some((_, Note, why)) => said.note(&field, why),
+                Some((_, Refuse, why)) => said.refuse(&field, why),
+                None => said.refuse(&field, "this key is not supported; remove it"),
+            }
+        }
+    }
+}
+
+/// Text, or a number or boolean as it was spelled.
+fn text(field: Field, said: &mut Said) -> Option<String> {
+    field.spelled(&mut said.wrong, "must be text")
+}
+
+/// The items of a list.
+fn items(field: Option<Field>, said: &mut Said) -> Vec<Field> {
+    field.and_then(|f| f.items(&mut said.wrong, KEYS_MAX)).unwrap_or_default()
+}
+
+/// A name in the alphabet of names.
+fn name(text: &str) -> String {
+    let plain: String = text
+        .chars()
+        .map(|c| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' })
+        .take(starling_model::spec::limits::NAME_BYTES_MAX - 1)
+        .collect();
+    if plain.starts_with(|c: char| c.is_ascii_alphanumeric()) { plain } else { format!("j{plain}") }
+}

@@ -1,0 +1,464 @@
+//! What a SkyPilot task asks of a machine: `resources`, with its alternatives.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value as Json, json};
+use starling_model::gpu;
+use starling_model::gpu_share::{self, GpuShare};
+use starling_model::input::{Field, Value};
+
+use super::{Keys, Note, Refuse, Said, Table, child, instance_types, items, quantity, text};
+
+/// The most combinations of resources that a task may allow.
+const WISHES_MAX: usize = 256;
+/// The most jobs that those may come to.
+const CHOICES_MAX: usize = 32;
+/// The keys that are read, apart from `cpus` and `memory`.
+const READ: &str = "accelerators any_of ordered cloud infra region zone use_spot job_recovery instance_type image_id \
+                    max_hourly_cost";
+const LEFT: &Table = &[
+    ("disk_size", Note, "disk is not counted"),
+    ("disk_tier", Note, "disk is not counted"),
+    ("local_disk", Note, "disk is not counted"),
+    ("ephemeral_storage", Note, "disk is not counted"),
+    ("network_tier", Note, "to choose clusters by their network, use `placement.labels` in a job file"),
+    ("ports", Note, "no port is opened to the outside"),
+    ("labels", Note, "they only label a cloud bill; to charge a team, set `tenant` in a job file"),
+    ("autostop", Note, "no machine is started for the task"),
+    ("autodown", Note, "no machine is started for the task"),
+    ("priority", Note, "Starling has its own scale; set `priority` in a job file"),
+    ("priority_class", Note, "Starling has its own scale; set `priority` in a job file"),
+    ("spot_recovery", Note, "a job that is stopped runs again where there is room"),
+    ("accelerator_args", Refuse, "they are for TPUs, which are not scheduled"),
+    ("volumes", Refuse, "cloud disks are not attached; name a cluster's volume under the task's volumes"),
+];
+
+/// Whether tasks have this key under `resources`, and job files do not.
+pub(super) fn is_skypilots(key: &str) -> bool {
+    READ.split_whitespace().any(|known| known == key) || LEFT.iter().any(|(known, ..)| *known == key)
+}
+
+/// Resources that one job can ask for. An empty list allows any.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct Wish {
+    models: Vec<String>,
+    regions: Vec<String>,
+    zones: Vec<String>,
+    spot: bool,
+    fixed: Fixed,
+}
+
+/// The part of a wish for which a job has no alternatives.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct Fixed {
+    milli_gpus: u64,
+    milli_cpus: Option<u64>,
+    memory: Option<Memory>,
+    labels: BTreeMap<String, String>,
+    /// The image, and whether it has the prefix that marks a container image.
+    image: Option<(String, bool)>,
+    retries: Option<u32>,
+    /// Thousandths of a USD for an hour of one node.
+    milli_cost: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Memory {
+    Mebibytes(u64),
+    /// Thousandths of a GiB for each CPU.
+    PerCpu(u64),
+}
+
+/// A wish, and the accelerators of which it takes any one, each as its model and its thousandths of a GPU.
+#[derive(Clone, Default)]
+struct Candidate {
+    wish: Wish,
+    accelerators: Vec<(String, u64)>,
+}
+
+/// Reads `resources` as the keys of a job document, where null stands for a key that is left out. There is one such
+/// object for each choice that a single job cannot leave open, in the task's order.
+pub(super) fn resources(field: Option<Field>, line: Option<u32>, said: &mut Said) -> Vec<Json> {
+    let mut keys = Keys::open_some(field, said);
+    let (any, ordered) = (keys.take("any_of"), keys.take("ordered"));
+    if let (Some(field), Some(_)) = (&ordered, &any) {
+        said.refuse(field, "keep one of any_of and ordered");
+    }
+    let shown = ordered.as_ref().map(copy);
+    let base = candidate(keys, Candidate::default(), said);
+    let mut candidates = Vec::new();
+    for item in items(any.or(ordered), said) {
+        candidates.extend(Keys::open(item, said).map(|keys| candidate(keys, base.clone(), said)));
+    }
+    if candidates.is_empty() {
+        candidates.push(base);
+    }
+    let wishes: Vec<Wish> = candidates.iter().flat_map(Candidate::wishes).take(WISHES_MAX + 1).collect();
+    let mut choices: Vec<Wish> = Vec::new();
+    for wish in &wishes {
+        if !choices.iter_mut().any(|choice| choice.absorb(wish)) {
+            choices.push(wish.clone());
+        }
+    }
+    // A task with a fraction still runs in a mesh that offers no shares.
+    let is_share = |choice: &&Wish| GpuShare::from_milli(choice.fixed.milli_gpus).is_some();
+    let whole =
+        |choice: &Wish| Wish { fixed: Fixed { milli_gpus: 1_000, ..choice.fixed.clone() }, ..choice.clone() };
+    let fallbacks: Vec<Wish> = choices.iter().filter(is_share).map(whole).collect();
+    let mut refuse = |want: String| {
+        said.add(starling_model::input::Mistake { key: "resources".into(), line, value: None, want });
+    };
+    if wishes.len() > WISHES_MAX || choices.len() > CHOICES_MAX {
+        refuse(format!(
+            "may allow {WISHES_MAX} combinations, of {CHOICES_MAX} sizes and clouds; remove some"
+        ));
+        choices.truncate(1);
+    }
+    if let Some(image) = choices.iter().find_map(Wish::machine_image) {
+        refuse(format!(
+            "image_id {image:?} is a machine image, which cannot be booted here; use docker:IMAGE"
+        ));
+    }
+    if let Some(field) = shown.filter(|_| choices.len() < wishes.len()) {
+        said.tell(
+            &field,
+            "among alternatives of one size, clusters are weighed by time and cost, not by this order",
+        );
+    }
+    if choices.len() > 1 {
+        let what = format!(
+            "its alternatives come to {} different jobs; the first that a cluster can run is submitted, and waits if that \
+             cluster is busy",
+            choices.len()
+        );
+        said.tell_of("resources", line, what);
+    }
+    if choices.iter().any(|choice| choice.fixed.milli_cpus.is_none()) {
+        let what = "is not given: it gets 1 core a node, where SkyPilot would give it a whole machine";
+        said.tell_of("resources.cpus", line, what);
+    }
+    choices.iter().chain(&fallbacks).map(Wish::keys).collect()
+}
+
+impl Candidate {
+    fn wishes(&self) -> Vec<Wish> {
+        let with = |(model, gpus): &(String, u64)| Wish {
+            models: vec![model.clone()],
+            fixed: Fixed { milli_gpus: *gpus, ..self.wish.fixed.clone() },
+            ..self.wish.clone()
+        };
+        if self.accelerators.is_empty() {
+            vec![self.wish.clone()]
+        } else {
+            self.accelerators.iter().map(with).collect()
+        }
+    }
+}
+
+impl Wish {
+    /// Widens this wish by another, if that allows no combination which neither allowed.
+    fn absorb(&mut self, other: &Self) -> bool {
+        let differs = [
+            self.models != other.models,
+            self.regions != other.regions,
+            self.zones != other.zones,
+            self.spot != other.spot,
+        ];
+        if self.fixed != other.fixed || differs.into_iter().filter(|differs| *differs).count() > 1 {
+            return false;
+        }
+        self.spot |= other.spot;
+        let lists = [
+            (&mut self.models, &other.models),
+            (&mut self.regions, &other.regions),
+            (&mut self.zones, &other.zones),
+        ];
+        for (own, others) in lists {
+            if own.is_empty() || others.is_empty() {
+                own.clear();
+            } else {
+                let new: Vec<String> = others.iter().filter(|name| !own.contains(name)).cloned().collect();
+                own.extend(new);
+            }
+        }
+        true
+    }
+
+    /// On Kubernetes, every image is a container image.
+    fn machine_image(&self) -> Option<&String> {
+        let on_kubernetes = self.fixed.labels.get("scheduler").is_some_and(|kind| kind == "kubernetes");
+        self.fixed.image.as_ref().filter(|(_, marked)| !marked && !on_kubernetes).map(|(image, _)| image)
+    }
+
+    fn keys(&self) -> Json {
+        let fixed = &self.fixed;
+        let mebibytes = fixed.memory.map(|memory| match memory {
+            Memory::Mebibytes(n) => n,
+            Memory::PerCpu(milli) => milli
+                .saturating_mul(fixed.milli_cpus.unwrap_or(1_000))
+                .saturating_mul(1_024)
+                .div_ceil(1_000_000),
+        });
+        let list = |names: &[String]| (!names.is_empty()).then(|| json!(names));
+        let share = GpuShare::from_milli(fixed.milli_gpus);
+        let gpus = share.map_or_else(|| json!(fixed.milli_gpus / 1_000), |share| json!(share));
+        let resources = [
+            ("gpus", (fixed.milli_gpus > 0).then_some(gpus)),
+            ("gpu", list(&self.models).filter(|_| fixed.milli_gpus > 0)),
+            ("cpus", fixed.milli_cpus.map(|milli| json!(format!("{milli}m")))),
+            ("memory", mebibytes.map(|n| json!(format!("{n}MiB")))),
+        ];
+        let price = fixed
+            .milli_cost
+            .and_then(|cost| (cost * 1_000).checked_div(fixed.milli_gpus))
+            .map(|milli| milli.min(1_000_000));
+        let placement = [
+            ("regions", list(&self.regions)),
+            ("zones", list(&self.zones)),
+            ("labels", (!fixed.labels.is_empty()).then(|| json!(fixed.labels))),
+            ("price_max", price.map(|milli| json!(milli as f64 / 1e3))),
+        ];
+        let object = |pairs: [(&str, Option<Json>); 4]| {
+            let pairs: Vec<_> = pairs.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+            (!pairs.is_empty()).then(|| pairs.into_iter().collect::<Json>())
+        };
+        json!({
+            "resources": object(resources),
+            "placement": object(placement),
+            "preemptible": self.spot.then_some(true),
+            "image": fixed.image.as_ref().map(|(image, _)| image),
+            "retries": fixed.retries,
+        })
+    }
+}
+
+fn copy(field: &Field) -> Field {
+    Field { path: field.path.clone(), node: field.node.clone() }
+}
+
+/// Takes a key out, as its text and a copy of its field for messages.
+fn take(keys: &mut Keys, key: &str, said: &mut Said) -> Option<(String, Field)> {
+    let field = keys.take(key)?;
+    let shown = copy(&field);
+    Some((text(field, said)?.trim().to_owned(), shown))
+}
+
+/// Reads one mapping of resources over those that it inherits.
+fn candidate(mut keys: Keys, mut found: Candidate, said: &mut Said) -> Candidate {
+    match keys.pull("accelerators") {
+        Some(field) if super::empty(&field) => found.accelerators.clear(),
+        Some(field) => found.accelerators = accelerators(field, said),
+        None => {}
+    }
+    let Candidate { wish, accelerators } = &mut found;
+    if let Some((number, field)) = take(&mut keys, "cpus", said) {
+        wish.fixed.milli_cpus = quantity::milli(number.trim_end_matches('+')).filter(|milli| *milli > 0);
+        if wish.fixed.milli_cpus.is_none() {
+            field.wrong(&mut said.wrong, "must be a number of CPUs such as 8 or 8+");
+        }
+    }
+    if let Some((size, field)) = take(&mut keys, "memory", said) {
+        wish.fixed.memory = memory(&size);
+        if wish.fixed.memory.is_none() {
+            field.wrong(
+                &mut said.wrong,
+                "must be a size in GB such as 32 or 32+, or GB for each CPU such as 4x",
+            );
+        }
+    }
+    if let Some((name, field)) = take(&mut keys, "instance_type", said) {
+        match instance_types::find(&name) {
+            None if accelerators.is_empty() => {
+                said.refuse(
+                    &field,
+                    "this instance type is not known here; write accelerators, cpus and memory",
+                );
+            }
+            instance => {
+                let (gpus, cpus) = instance.map_or((None, None), |instance| (instance.gpus, instance.cpus));
+                if accelerators.is_empty() {
+                    accelerators.extend(gpus.map(|(model, count)| (model.to_owned(), count * 1_000)));
+                }
+                wish.fixed.milli_cpus = wish.fixed.milli_cpus.or(cpus.map(|cpus| cpus * 1_000));
+                said.tell(
+                    &field,
+                    "only its GPUs, or else its CPUs, are asked for; write cpus and memory for the rest",
+                );
+            }
+        }
+    }
+    location(&mut keys, wish, said);
+    if let Some((word, field)) = take(&mut keys, "use_spot", said) {
+        // SkyPilot reads YAML 1.1, which has more words for these.
+        match word.to_ascii_lowercase().as_str() {
+            "true" | "yes" | "on" => wish.spot = true,
+            "false" | "no" | "off" => wish.spot = false,
+            _ => field.wrong(&mut said.wrong, "must be true or false"),
+        }
+        if wish.spot {
+            said.tell(
+                &field,
+                "it may be stopped for a job of a higher priority, unless it writes to a bucket",
+            );
+        }
+    }
+    if let Some(field) = keys.take("image_id") {
+        wish.fixed.image = image(field, said);
+    }
+    if let Some(field) = keys.take("max_hourly_cost") {
+        said.tell(&field, "limits only the price of the task's GPUs");
+        wish.fixed.milli_cost = field.milli(&mut said.wrong, 1..=1_000_000);
+    }
+    if let Some(field) = keys.take("job_recovery") {
+        recovery(field, wish, said);
+    }
+    keys.leave(said, LEFT);
+    found
+}
+
+/// SkyPilot's gigabytes have 1024 megabytes.
+fn memory(size: &str) -> Option<Memory> {
+    let size = size.trim_end_matches('+').to_ascii_uppercase();
+    let number = size.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let milli = quantity::milli(number.trim()).filter(|milli| *milli > 0)?;
+    let mebibytes: u64 = match &size[number.len()..] {
+        "X" => return Some(Memory::PerCpu(milli)),
+        "" | "G" | "GB" | "GI" | "GIB" => 1 << 10,
+        "M" | "MB" | "MI" | "MIB" => 1,
+        "T" | "TB" | "TI" | "TIB" => 1 << 20,
+        _ => return None,
+    };
+    Some(Memory::Mebibytes(milli.checked_mul(mebibytes)?.div_ceil(1_000)))
+}
+
+fn image(field: Field, said: &mut Said) -> Option<(String, bool)> {
+    if let Some(node) = child(&field.node, "docker") {
+        let image = text(Field { path: field.path.clone(), node: node.clone() }, said)?;
+        return Some((image.trim().trim_start_matches("docker:").to_owned(), true));
+    }
+    if matches!(field.node.value, Value::Map(_)) {
+        said.refuse(&field, "images for each region are not supported; use docker:IMAGE");
+        return None;
+    }
+    let shown = copy(&field);
+    let image = text(field, said)?.trim().to_owned();
+    if image.starts_with("skypilot:") {
+        said.note(&shown, "in place of SkyPilot's stock image, the task has the cluster's own software");
+        return None;
+    }
+    Some(image.strip_prefix("docker:").map_or_else(|| (image.clone(), false), |name| (name.to_owned(), true)))
+}
+
+/// Reads `infra`, or `cloud`, `region` and `zone`.
+fn location(keys: &mut Keys, wish: &mut Wish, said: &mut Said) {
+    let mut parts = ["cloud", "region", "zone"].map(|key| take(keys, key, said));
+    if let Some((whole, field)) = take(keys, "infra", said) {
+        for (_, other) in parts.iter().flatten() {
+            said.refuse(other, "`infra` sets this too; keep only one of them");
+        }
+        let mut words = whole.trim_end_matches('/').splitn(3, '/');
+        parts = [(); 3].map(|()| Some((words.next().unwrap_or("*").to_owned(), copy(&field))));
+    }
+    let [cloud, region, zone] = parts;
+    if let Some((name, field)) = cloud {
+        wish.fixed.labels = cloud_label(&name.to_ascii_lowercase(), &field, said).into_iter().collect();
+    }
+    let on_a_scheduler = wish.fixed.labels.contains_key("scheduler");
+    for (part, list, is_region) in [(region, &mut wish.regions, true), (zone, &mut wish.zones, false)] {
+        let Some((name, field)) = part else { continue };
+        list.clear();
+        match name.as_str() {
+            "" | "*" => {}
+            _ if on_a_scheduler && is_region => {
+                said.tell(
+                    &field,
+                    "names a cluster as only SkyPilot knows it; the task may run at any cluster of that kind",
+                );
+            }
+            _ if on_a_scheduler => {}
+            _ if name.contains('/') => said.refuse(&field, "must be CLOUD/REGION/ZONE, with * for any"),
+            _ => list.push(name),
+        }
+    }
+}
+
+fn cloud_label(name: &str, field: &Field, said: &mut Said) -> Option<(String, String)> {
+    let (key, value) = match name {
+        "" | "*" => return None,
+        "k8s" | "kubernetes" => ("scheduler", "kubernetes"),
+        "slurm" => ("scheduler", "slurm"),
+        "ssh" | "local" => {
+            said.refuse(field, "name the cluster under placement: {clusters: …} in a job file");
+            return None;
+        }
+        other => {
+            let what = format!("the task runs only at clusters whose peer has the label cloud = {other:?}");
+            said.tell(field, what);
+            ("cloud", other)
+        }
+    };
+    Some((key.into(), value.into()))
+}
+
+fn recovery(field: Field, wish: &mut Wish, said: &mut Said) {
+    let restarts = "a job that is stopped runs again where there is room";
+    if !matches!(field.node.value, Value::Map(_)) {
+        return said.note(&field, restarts);
+    }
+    let mut keys = Keys::open_some(Some(field), said);
+    if let Some(n) = keys.take("max_restarts_on_errors") {
+        wish.fixed.retries = n.whole32(&mut said.wrong, 0..=starling_model::spec::limits::RETRIES_MAX);
+    }
+    let codes = "every exit code other than 0 is tried again, max_restarts_on_errors times";
+    keys.leave(said, &[("strategy", Note, restarts), ("recover_on_exit_codes", Refuse, codes)]);
+}
+
+/// `A100:8`, `A100`, `{A100: 8}`, `{A100:8, H100:8}` or `[A100:8, H100:8]`.
+fn accelerators(field: Field, said: &mut Said) -> Vec<(String, u64)> {
+    let mut written: Vec<(String, Field)> = Vec::new();
+    if matches!(field.node.value, Value::Map(_)) {
+        for (key, value) in field.pairs(&mut said.wrong, super::KEYS_MAX).unwrap_or_default() {
+            let shown = copy(&value);
+            // A set has keys only.
+            let count = if super::empty(&value) { None } else { text(value, said) };
+            written.push((count.map_or_else(|| key.clone(), |count| format!("{key}:{count}")), shown));
+        }
+    } else {
+        for item in field.one_or_many(&mut said.wrong, super::KEYS_MAX) {
+            let shown = copy(&item);
+            written.extend(text(item, said).map(|word| (word, shown)));
+        }
+    }
+    written.iter().filter_map(|(word, field)| accelerator(word, field, said)).collect()
+}
+
+fn accelerator(word: &str, field: &Field, said: &mut Said) -> Option<(String, u64)> {
+    let (model, count) =
+        word.rsplit_once(':').map_or((word.trim(), "1"), |(model, n)| (model.trim(), n.trim()));
+    let lower = model.to_ascii_lowercase();
+    let is_size = lower.trim_end_matches('+').strip_suffix("gb").is_some_and(|n| n.parse::<u32>().is_ok());
+    let milli = quantity::milli(count);
+    let why = match (gpu::canonical(model), milli) {
+        _ if lower.starts_with("tpu") => "TPUs are not scheduled".to_owned(),
+        (Ok(name), Some(milli)) if !is_size && !model.contains(':') => {
+            if gpu::vendor(&name).is_none() {
+                said.tell(field, "is no model that is known here: it is compared as it is written");
+            }
+            if GpuShare::from_milli(milli).is_some() {
+                said.tell(
+                    field,
+                    "is a share of a GPU; if no cluster offers such a share, the task gets a whole GPU",
+                );
+                return Some((name, milli));
+            }
+            if milli % 1_000 != 0 {
+                said.tell(field, format!("is rounded up, because a fraction must be {}", gpu_share::RULE));
+            }
+            return Some((name, milli.div_ceil(1_000).saturating_mul(1_000)));
+        }
+        (Err(why), Some(_)) if !is_size => why.to_string(),
+        _ => "write MODEL:COUNT; GPUs cannot be chosen by their maker or memory".to_owned(),
+    };
+    said.refuse(field, &why);
+    None
+}
