@@ -10,7 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The crates that do no I/O. Cargo keeps imports going one way.
-const PURE: [&str; 8] = ["base", "model", "import", "scheduler", "protocol", "alerts", "serving", "core"];
+const PURE: [&str; 9] =
+    ["base", "model", "import", "scheduler", "protocol", "alerts", "serving", "membership", "core"];
 /// Source files with an `impl Peer` block. New subsystems borrow a `Context` instead, so this only shrinks.
 const IMPL_PEER_FILES: usize = 24;
 const LINES_MAX: usize = 500;

@@ -54,7 +54,7 @@ pub mod client {
 
 /// Keeps an operator's decisions about one peer, such as a drain or a silence, across restarts.
 pub mod decisions {
-    pub use starling_server::decisions::DecisionFile;
+    pub use starling_control::decisions::DecisionFile;
 }
 
 /// The JSON documents of the API, shared by the server and the client.
@@ -165,9 +165,67 @@ pub mod measure {
 
 /// Typed access to objects of any `Kind`, for API handlers and for a peer's background tasks.
 pub mod objects {
-    pub use starling_server::objects::{
-        Listing, create, delete, get, known, known_version, list, load_catalog, replace, update,
-    };
+    use std::collections::BTreeMap;
+
+    use starling_control::objects;
+    pub use starling_control::objects::Listing;
+    use starling_model::object::{Draft, Edit, Kind, Object};
+    use starling_runtime::PeerHandle;
+    use starling_server::api::ApiResult;
+
+    /// Reads an object. The result reflects every write that was acknowledged before, at any peer.
+    pub async fn get<K: Kind>(peer: &dyn PeerHandle, name: &str) -> ApiResult<Option<Object<K>>> {
+        Ok(objects::get::<K>(peer, name).await?)
+    }
+
+    /// The names and versions in this peer's catalog. This asks no other peer, so it may be a little stale.
+    pub async fn known<K: Kind>(peer: &dyn PeerHandle) -> ApiResult<BTreeMap<String, u64>> {
+        Ok(objects::known::<K>(peer).await?)
+    }
+
+    /// The same for one name. Only a peer that has not loaded its catalog asks the others, if they are all up.
+    pub async fn known_version<K: Kind>(peer: &dyn PeerHandle, name: &str) -> ApiResult<Option<u64>> {
+        Ok(objects::known_version::<K>(peer, name).await?)
+    }
+
+    /// Makes a new disk load the catalog now, while the members that it needs for that are likely to be up.
+    pub async fn load_catalog(peer: &dyn PeerHandle) -> ApiResult<()> {
+        Ok(objects::load_catalog(peer).await?)
+    }
+
+    /// Reads every object that this peer's catalog names.
+    pub async fn list<K: Kind>(peer: &dyn PeerHandle) -> ApiResult<Listing<K>> {
+        Ok(objects::list::<K>(peer).await?)
+    }
+
+    /// Creates an object. Of several requests for one name, at any peers, only one succeeds.
+    pub async fn create<K: Kind>(peer: &dyn PeerHandle, name: &str, draft: Draft<K>) -> ApiResult<Object<K>> {
+        Ok(objects::create::<K>(peer, name, draft).await?)
+    }
+
+    /// Replaces an object, unless it was written since it was read.
+    pub async fn replace<K: Kind>(
+        peer: &dyn PeerHandle,
+        old: &Object<K>,
+        draft: Draft<K>,
+    ) -> ApiResult<Object<K>> {
+        Ok(objects::replace::<K>(peer, old, draft).await?)
+    }
+
+    /// Reads an object, asks `edit` what to do with it, and does that. If another write comes between, it starts over.
+    /// Returns the object as it is afterwards.
+    pub async fn update<K, F>(peer: &dyn PeerHandle, name: &str, edit: F) -> ApiResult<Option<Object<K>>>
+    where
+        K: Kind,
+        F: FnMut(Option<&Object<K>>) -> ApiResult<Edit<K>>,
+    {
+        objects::update(peer, name, edit).await
+    }
+
+    /// Deletes an object and releases its trees. Returns whether it existed.
+    pub async fn delete<K: Kind>(peer: &dyn PeerHandle, name: &str) -> ApiResult<bool> {
+        Ok(objects::delete::<K>(peer, name).await?)
+    }
 }
 
 /// Exports traces to an OpenTelemetry collector.
@@ -178,7 +236,7 @@ pub mod otlp {
 /// The resource pool: its routes, and the controller that keeps the teams' quotas at their percentages of the
 /// mesh.
 pub mod pool {
-    pub use starling_server::pool::control;
+    pub use starling_server::controllers::control_pool as control;
 }
 
 /// Adapts the parsers and reports of `model` to the form that the user-facing code needs.
@@ -188,7 +246,31 @@ pub mod seams {
 
 /// Stores and reads tenants' secrets, and spreads and rotates their keys.
 pub mod secrets {
-    pub use starling_server::secrets::{keep_keys, read, read_all, rotate_key};
+    use starling_client::documents::SecretKeyDocument;
+    use starling_control::secrets;
+    pub use starling_control::secrets::keep_keys;
+    use starling_model::secret::{SecretRef, SecretValues};
+    use starling_runtime::PeerHandle;
+    use starling_server::api::ApiResult;
+
+    /// A secret's value, or none if there is no such secret.
+    pub async fn read(peer: &dyn PeerHandle, secret: &SecretRef) -> ApiResult<Option<String>> {
+        Ok(secrets::read(peer, secret).await?)
+    }
+
+    /// The values of a job's secrets. The inner error says what the job's owner must change, and the outer one may pass.
+    pub async fn read_all(
+        peer: &dyn PeerHandle,
+        tenant: &str,
+        names: &[String],
+    ) -> ApiResult<Result<SecretValues, String>> {
+        Ok(secrets::read_all(peer, tenant, names).await?)
+    }
+
+    /// Encrypts every secret under a new key. A mesh that has never had a secret is left as it is.
+    pub async fn rotate_key(peer: &dyn PeerHandle) -> ApiResult<SecretKeyDocument> {
+        Ok(secrets::rotate_key(peer).await?)
+    }
 }
 
 /// Sets up the API's listeners: a Unix socket, loopback TCP with a token, and TLS with either a client certificate
@@ -201,7 +283,8 @@ pub mod serve {
 
 /// Runs the controllers of inference services.
 pub mod services {
-    pub use starling_server::services::{Board, Reports, Traffic, control};
+    pub use starling_control::services::{Board, Reports, Traffic};
+    pub use starling_server::controllers::control_services as control;
 }
 
 /// Single sign-on: verifies the JSON Web Tokens of the mesh's OpenID Connect provider, without asking anybody.

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
 use starling_base::{Instant, PeerName, Span};
+use starling_control::objects;
 use starling_host::clock;
 use starling_model::dataset::Dataset;
 use starling_model::files::{DatasetUse, Restriction, dataset_sources};
 use starling_model::flow::Flow;
 use starling_model::object::Object;
 use starling_model::report::View;
-use starling_server::objects;
 use tokio::sync::{Mutex, watch};
 
 use super::Node;

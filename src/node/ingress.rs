@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use starling_base::PeerName;
 use starling_base::address::Address;
+use starling_control::{objects, services};
 use starling_host::supervisor::essential;
 use starling_host::{network, private};
 use starling_ingress::{Certificate, Ingress, IngressThreads, Known, Route, Stream};
@@ -20,7 +21,6 @@ use starling_runtime::gossip::Facet;
 use starling_runtime::handle::PeerHandle;
 use starling_runtime::mesh::Mesh;
 use starling_server::api::Watched;
-use starling_server::{objects, services};
 use starling_serving::Service;
 use starling_transport::{MemberStream, Net, RecvStream, SERVICES_HEAD, SERVICES_PRIORITY, SendStream};
 use tokio::net::TcpStream;
@@ -154,8 +154,8 @@ pub(super) fn control(
 ) -> impl Future<Output = ()> + use<> {
     let (ingress, url) = (node.ingress().clone(), listening.map(|address| url(settings, address)));
     let traffic = services::Traffic { reports: Box::new(move |name| ingress.reports(name)), url };
-    let pool = starling_server::pool::control(node.clone());
-    let services = services::control(node.clone(), watched, traffic);
+    let pool = starling_server::controllers::control_pool(node.clone());
+    let services = starling_server::controllers::control_services(node.clone(), watched, traffic);
     async move {
         tokio::join!(services, pool);
     }

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use starling_base::{Epoch, JobId, PeerName, Span, WallTime};
+use starling_control::objects;
 use starling_ingress::{Connect, Replica, Stream};
 use starling_model::object::Draft;
 use starling_protocol::api::AttemptKey;
 use starling_runtime::handle::PeerHandle;
-use starling_server::objects;
 use starling_serving::{Service, ServiceFile};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

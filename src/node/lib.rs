@@ -47,6 +47,7 @@ pub use open::{OpenError, Opened, Wish};
 use seeing::Seeing;
 pub use settings::{OnShutdown, Settings};
 use starling_backend::Backend;
+use starling_control::decisions::DecisionFile;
 use starling_core::Peer;
 use starling_driver::DriverParts;
 use starling_host::clock;
@@ -61,7 +62,6 @@ use starling_runtime::gossip::{Facet, GossipConfig};
 use starling_runtime::keyring::Keyring;
 use starling_runtime::mesh::{Mesh, MeshConfig, MeshParts, reconnect_at_start};
 use starling_runtime::reactor::Reactor;
-use starling_server::decisions::DecisionFile;
 use starling_store::StoreError;
 use starling_transport::{Net, NetError};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -381,8 +381,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         "secret keys",
         cancel.clone().run_until_cancelled_owned(async move {
             // If this fails the peer is stopping, and its next start loads the catalog.
-            let _ = starling_server::objects::load_catalog(&*loader).await;
-            starling_server::secrets::keep_keys(loader).await;
+            let _ = starling_control::objects::load_catalog(&*loader).await;
+            starling_control::secrets::keep_keys(loader).await;
         }),
     ));
     let router = starling_server::api::router_with(node.clone(), watched.clone());

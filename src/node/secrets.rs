@@ -9,13 +9,13 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use starling_backend::hold::open;
 use starling_backend::secrets::{NoSecrets, SecretSource};
+use starling_control::secrets;
 use starling_host::clock;
 use starling_model::secret::{SecretRef, SecretValues};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::PeerHandle;
 use starling_s3::ConfigSecrets;
-use starling_server::secrets;
 use tokio::time::Instant;
 
 use super::Node;

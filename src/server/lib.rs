@@ -4,14 +4,11 @@
 
 pub mod api;
 pub mod auth;
-pub mod decisions;
+pub mod controllers;
 pub mod incidents;
 pub mod measure;
-pub mod objects;
 pub mod otlp;
-pub mod pool;
 pub mod seams;
-pub mod secrets;
 pub mod serve;
 pub mod services;
 pub mod sso;

@@ -15,6 +15,7 @@ use futures::StreamExt;
 use starling_backend::Backend;
 use starling_backend::hold::open;
 use starling_base::{PeerName, Span};
+use starling_control::decisions::DecisionFile;
 use starling_driver::{BackendWork, CoreHandle};
 use starling_host::clock;
 use starling_model::alert::Alert;
@@ -26,7 +27,6 @@ use starling_model::samples::{SampledAttempt, Samples, Series};
 use starling_model::{JobSpec, JobState, Outcome};
 use starling_protocol::api::{AttemptKey, ClientError, Event, NodeShare};
 use starling_protocol::{BackendCommand, BackendEvent, ClientRequest, ClientResponse, Input};
-use starling_server::decisions::DecisionFile;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 

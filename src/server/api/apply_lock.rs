@@ -11,6 +11,7 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use starling_base::WallTime;
 use starling_client::documents::{APPLY_LOCK_MS, ApplyLockBody, ApplyLockDocument, wall_now};
+use starling_control::objects;
 use starling_model::access::{Principal, Role};
 use starling_model::input::words;
 use starling_model::object::{Draft, Edit, Kind, Object};
@@ -19,7 +20,6 @@ use starling_model::timestamp::to_rfc3339;
 use super::files::error;
 use super::input::{Bounded, NoBody, Segment};
 use super::{Api, ApiError, ApiResult, audit};
-use crate::objects;
 
 /// The name of the one object of this kind.
 const NAME: &str = "mesh";
@@ -111,7 +111,7 @@ async fn change(
         edit(&mut lock, Holder::new(id, api.principal(), wall_now()))?;
         Ok(if lock == before { Edit::Keep } else { Edit::Put(Draft::new("default", lock)) })
     };
-    objects::update(&*api.handle, NAME, edit).await.map(drop)
+    objects::update::<_, ApiError>(&*api.handle, NAME, edit).await.map(drop)
 }
 
 /// `PUT /v1/apply-locks/{id}`

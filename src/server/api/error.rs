@@ -331,3 +331,9 @@ impl IntoResponse for ApiError {
 
 /// What every handler gives.
 pub type ApiResult<T> = Result<T, ApiError>;
+
+/// A 409 `refused` with a hint of its own.
+pub(super) fn refused(message: String, hint: impl Into<String>) -> ApiError {
+    let body = ErrorBody { code: "refused".into(), message, hint: hint.into(), details: Vec::new() };
+    ApiError::Passed(StatusCode::CONFLICT, body)
+}

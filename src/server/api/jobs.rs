@@ -85,7 +85,7 @@ pub(super) struct Named {
     parents: Mutex<BTreeMap<String, Arc<OnceCell<Parent>>>>,
     /// A warning for each named job that stands for a later one.
     pub(super) followed: Mutex<BTreeSet<String>>,
-    datasets: super::datasets::submit::Lookups,
+    datasets: starling_control::datasets::submit::Lookups,
     secrets: super::secrets::Checks,
     intervals: super::checkpoint_interval::Lookups,
 }

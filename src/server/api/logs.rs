@@ -131,7 +131,7 @@ pub async fn logs(
     let job = resolve::resolve(&api, &id.0).await?;
     let record = resolve::get(&api, job).await?;
     super::audit::concerns_job(&record);
-    super::files::inside::require_inside_for(&api, &record).await?;
+    starling_control::datasets::inside::require_inside_for(&api, &record).await?;
     let document = JobDocument::new(&record, false);
     if !document.groups.is_empty() {
         let names: Vec<&str> = document.groups.iter().map(|g| g.name.as_str()).collect();

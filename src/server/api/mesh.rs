@@ -247,7 +247,7 @@ pub async fn token(State(api): State<Api>, body: Bounded) -> ApiResult<Response>
     if ttl == Span::ZERO {
         return Err(ApiError::BadRequest("ttl: not above 0".into()));
     }
-    super::census::check_authority(&api)?;
+    starling_control::members::check_authority(&api)?;
     let admit = admit.unwrap_or(true);
     if !admit {
         super::trust::check_keyless_join(&api).await?;

@@ -7,8 +7,8 @@ mod access;
 mod apply_lock;
 pub(crate) mod audit;
 mod batch;
-mod census;
 mod checkpoint_interval;
+mod control;
 pub(crate) mod datasets;
 mod doctor;
 mod endpoints;
@@ -37,7 +37,6 @@ mod operator;
 mod parameters;
 pub(crate) mod permission;
 mod proxy;
-mod recovery;
 mod reservations;
 pub(crate) mod resolve;
 mod resume;
@@ -63,6 +62,8 @@ mod access_tests;
 #[cfg(test)]
 #[path = "../../../simulations/system/conforms.rs"]
 mod conforms;
+#[cfg(test)]
+mod control_tests;
 #[cfg(test)]
 mod openapi_tests;
 #[cfg(test)]
@@ -104,8 +105,8 @@ pub(crate) struct Parts {
     pub measures: Arc<std::sync::Mutex<crate::measure::Measures>>,
     pub desk: Arc<crate::incidents::Desk>,
     pub exported: Arc<crate::otlp::Counters>,
-    pub services: Arc<crate::services::Board>,
-    pub datasets: datasets::Work,
+    pub services: Arc<starling_control::services::Board>,
+    pub datasets: starling_control::datasets::Work,
     pub live_trees: files::live::LiveTrees,
     pub audit: audit::Throttle,
     pub failure_rate: checkpoint_interval::FailureRate,

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::files::{error, upload};
 use super::input::{self, Bounded, Segment};
 use super::limits::MoreTime;
-use super::{Api, ApiError, ApiResult, audit, datasets, jobs, resolve, secrets};
+use super::{Api, ApiError, ApiResult, audit, jobs, resolve, secrets};
 
 /// How long one request waits for the old job's files, and then for its record to name the new job.
 const STORED_WITHIN: Duration = Duration::from_secs(3);
@@ -109,7 +109,7 @@ async fn submit(
     })?;
     apply(api, changes, &mut spec)?;
     jobs::admit(api, &mut spec, true, false)?;
-    datasets::submit::require_stored(api, &spec).await?;
+    starling_control::datasets::submit::require_stored(api, &spec).await?;
     if !spec.secrets.is_empty() {
         secrets::Checks::default().check(api, &spec).await?;
     }

@@ -6,13 +6,12 @@ use axum::Router;
 use axum::routing::{MethodRouter, delete, get, patch, post, put};
 use starling_runtime::PeerHandle;
 
-use super::datasets::{self, copies};
 use super::files::{download, live, upload};
 use super::parameters::*;
 use super::permission::{ForCaller, Permission, Routes};
 use super::{
-    Api, batch, census, doctor, events, history, incidents, jobs, local, logs, membership, mesh, metrics,
-    openapi, operator, recovery, reservations, services, tenants, trace, users,
+    Api, batch, datasets, doctor, events, history, incidents, jobs, local, logs, membership, mesh, metrics,
+    openapi, operator, reservations, services, tenants, trace, users,
 };
 use crate::web::{self, Memory};
 
@@ -77,17 +76,17 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("POST" "/v1/jobs/{id}/checkpoint" Use "Publish a checkpoint; an attempt that has been replaced is refused" &[], JSON, post(jobs::checkpoint)),
     route!("GET" "/v1/datasets" View "List the stored datasets" &[], JSON, get(datasets::list)),
     route!("GET" "/v1/datasets/{name}" View "Get a dataset, with its versions and their copies" &[], JSON, get(datasets::show)),
-    route!("DELETE" "/v1/datasets/{name}" Use "Remove a dataset, or one version of it" REMOVE_DATASET, JSON, delete(datasets::remove::remove)),
-    route!("POST" "/v1/datasets/{name}/check" Use "Check that a put would be accepted, and get its limits" &[], JSON, post(datasets::put::check)),
+    route!("DELETE" "/v1/datasets/{name}" Use "Remove a dataset, or one version of it" REMOVE_DATASET, JSON, delete(datasets::remove)),
+    route!("POST" "/v1/datasets/{name}/check" Use "Check that a put would be accepted, and get its limits" &[], JSON, post(datasets::check)),
     route!("POST" "/v1/datasets/{name}/trees/{tree}/{action}" View "Upload or download a dataset's files with the tree protocol" &[], BYTES, post(datasets::transfer)),
-    route!("POST" "/v1/datasets/{name}/versions" Use "Start a put, which adds a version; poll it until it is durable" &[], JSON, post(datasets::put::start)),
-    route!("GET" "/v1/puts/{id}" View "Get the progress of a put at this peer" &[], JSON, get(datasets::put::progress)),
-    route!("POST" "/v1/datasets/{name}/prefetch" Use "Start copying a version into the caches of clusters" &[], JSON, post(copies::prefetch)),
-    route!("POST" "/v1/datasets/{name}/pin" Use "Keep a copy of a version at clusters" &[], JSON, post(copies::pin)),
-    route!("POST" "/v1/datasets/{name}/unpin" Use "Let clusters evict a pinned copy again" &[], JSON, post(copies::unpin)),
-    route!("GET" "/v1/clusters/{name}/trees/{tree}" View "Get how much of a tree has arrived at a cluster" &[], JSON, get(copies::arrival)),
-    route!("GET" "/v1/local/trees/{tree}" View "Get how much of a tree has arrived at this cluster" &[], JSON, get(copies::local_arrival)),
-    route!("POST" "/v1/local/prefetch" Use "Start copying a version of a dataset into this cluster's cache" &[], JSON, post(copies::local_prefetch)),
+    route!("POST" "/v1/datasets/{name}/versions" Use "Start a put, which adds a version; poll it until it is durable" &[], JSON, post(datasets::start)),
+    route!("GET" "/v1/puts/{id}" View "Get the progress of a put at this peer" &[], JSON, get(datasets::progress)),
+    route!("POST" "/v1/datasets/{name}/prefetch" Use "Start copying a version into the caches of clusters" &[], JSON, post(datasets::prefetch)),
+    route!("POST" "/v1/datasets/{name}/pin" Use "Keep a copy of a version at clusters" &[], JSON, post(datasets::pin)),
+    route!("POST" "/v1/datasets/{name}/unpin" Use "Let clusters evict a pinned copy again" &[], JSON, post(datasets::unpin)),
+    route!("GET" "/v1/clusters/{name}/trees/{tree}" View "Get how much of a tree has arrived at a cluster" &[], JSON, get(datasets::arrival)),
+    route!("GET" "/v1/local/trees/{tree}" View "Get how much of a tree has arrived at this cluster" &[], JSON, get(datasets::local_arrival)),
+    route!("POST" "/v1/local/prefetch" Use "Start copying a version of a dataset into this cluster's cache" &[], JSON, post(datasets::local_prefetch)),
     route!("GET" "/v1/secrets" Use "List the secrets of the caller's tenants, without their values" SECRETS, JSON, get(super::secrets::list)),
     route!("PUT" "/v1/secrets/{name}" Use "Store a secret, or replace its value" SECRET, JSON, put(super::secrets::set)),
     route!("DELETE" "/v1/secrets/{name}" Use "Remove a secret" SECRET, JSON, delete(super::secrets::remove)),
@@ -112,15 +111,15 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/members" View "List the members of the mesh" &[], JSON, get(mesh::members)),
     route!("DELETE" "/v1/members/{name}" Administer "Move everything off a member, and remove it permanently" REMOVE, JSON, delete(membership::remove)),
     route!("GET" "/v1/members/{name}/removal" Administer "Count what a forced removal of a member would strand" &[], JSON, get(membership::dry_run)),
-    route!("GET" "/v1/recovery" Administer "List the unreachable members, and the records that have no majority without them" &[], JSON, get(recovery::plan)),
-    route!("POST" "/v1/recovery" Administer "Remove the lost members permanently, and rebuild the stranded records" RECOVER, JSON, post(recovery::recover)),
+    route!("GET" "/v1/recovery" Administer "List the unreachable members, and the records that have no majority without them" &[], JSON, get(membership::plan)),
+    route!("POST" "/v1/recovery" Administer "Remove the lost members permanently, and rebuild the stranded records" RECOVER, JSON, post(membership::recover)),
     route!("GET" "/v1/tenants" View "List the tenants that have quotas, as this peer last saw them" &[], JSON, get(tenants::list)),
     route!("GET" "/v1/tenants/{name}" View "Get a tenant's quota, with each cluster's share and usage" &[], JSON, get(tenants::show)),
     route!("PUT" "/v1/tenants/{name}" Administer "Change a tenant's quota; omitted limits stay, and null removes a limit" &[], JSON, put(tenants::set)),
     route!("DELETE" "/v1/tenants/{name}" Administer "Remove a tenant's quota" &[], JSON, delete(tenants::remove)),
     route!("POST" "/v1/tenants/{name}/reclaim" Administer "Confirm that a lost cluster runs nothing, and free its share of the quota" &[], JSON, post(tenants::reclaim)),
-    route!("GET" "/v1/pool" View "Get the resource pool and its size" &[], JSON, get(crate::pool::show)),
-    route!("PUT" "/v1/pool" Administer "Give teams percentages of the mesh, which their quotas then follow" &[], JSON, put(crate::pool::set)),
+    route!("GET" "/v1/pool" View "Get the resource pool and its size" &[], JSON, get(tenants::show_pool)),
+    route!("PUT" "/v1/pool" Administer "Give teams percentages of the mesh, which their quotas then follow" &[], JSON, put(tenants::set_pool)),
     route!("PUT" "/v1/apply-locks/{id}" Use "Take or renew the lock that keeps two runs of apply apart" &[], JSON, put(super::apply_lock::take)),
     route!("DELETE" "/v1/apply-locks/{id}" Use "Release that lock" &[], JSON, delete(super::apply_lock::release)),
     route!("GET" "/v1/reservations" View "List the reservations of the whole mesh, newest first" LIST, JSON, get(reservations::list)),
@@ -181,7 +180,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/local/tenants" View "Get this cluster's share and usage of each quota" &[], JSON, get(tenants::local)),
     route!("GET" "/v1/local/transfers" View "List the running transfers that this peer started" &[], JSON, get(super::transfers::local)),
     route!("GET" "/v1/local/inspect" View "Get this peer's internal state, for debugging" INSPECT, JSON, get(local::inspect)),
-    route!("POST" "/v1/local/census" Administer "Count, move or rebuild what depends on certain members at this peer" &[], JSON, post(census::local)),
+    route!("POST" "/v1/local/census" Administer "Count, move or rebuild what depends on certain members at this peer" &[], JSON, post(membership::census)),
     route!("GET" "/v1/openapi.json" View "Get this OpenAPI 3.1 document" &[], JSON, get(openapi::document)),
     route!("GET" "/v1/doctor" AdministerCluster "Check the health of this peer and the mesh, and suggest fixes" &[], JSON, get(doctor::doctor)),
     route!("GET" "/metrics" View "Get the metrics in the OpenMetrics text format" &[], "application/openmetrics-text", get(metrics::metrics)),
@@ -199,7 +198,7 @@ pub struct Watched {
     /// For the page.
     pub memory: Arc<Memory>,
     /// For the state of services.
-    pub services: Arc<crate::services::Board>,
+    pub services: Arc<starling_control::services::Board>,
     /// For `/metrics`.
     pub measures: Arc<std::sync::Mutex<crate::measure::Measures>>,
     /// Incidents.

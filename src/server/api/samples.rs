@@ -42,7 +42,7 @@ pub async fn newest(api: &Api, record: &JobRecord) -> Option<SamplesWithNotices>
 
 async fn of(api: &Api, record: &JobRecord, epoch: Option<Epoch>) -> ApiResult<SamplesWithNotices> {
     // Reported metrics are a part of the job's output.
-    files::inside::require_inside_for(api, record).await?;
+    starling_control::datasets::inside::require_inside_for(api, record).await?;
     let job = record.id();
     let attempt =
         record.attempts.iter().rfind(|a| epoch.map_or(a.started_at.is_some(), |epoch| a.epoch == epoch));

@@ -7,6 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::Deserialize;
 use starling_client::documents::{SecretBody, SecretDocument, SecretKeyDocument, SecretList};
+use starling_control::{objects, secrets};
 use starling_model::JobSpec;
 use starling_model::input::words;
 use starling_model::object::{Edit, Object};
@@ -16,7 +17,6 @@ use tokio::sync::Mutex;
 use super::files::error;
 use super::input::{Bounded, NoBody, Q, Segment};
 use super::{Api, ApiError, ApiResult, audit};
-use crate::{objects, secrets};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -92,7 +92,7 @@ pub async fn remove(
         removed = stored.map(|stored| document(&secret.tenant, &stored.body));
         Ok(Edit::Delete)
     };
-    objects::update(&*api.handle, &secret.object_name(), delete).await?;
+    objects::update::<_, ApiError>(&*api.handle, &secret.object_name(), delete).await?;
     removed.map(Json).ok_or_else(|| {
         let message = format!("tenant {} has no secret {}", secret.tenant, secret.name);
         error(StatusCode::NOT_FOUND, "not_found", message, "list the secrets with `starling secret list`")
@@ -101,7 +101,7 @@ pub async fn remove(
 
 /// `POST /v1/secret-key`
 pub async fn rotate_key(State(api): State<Api>, _: NoBody) -> ApiResult<Json<SecretKeyDocument>> {
-    secrets::rotate_key(&*api.handle).await.map(Json)
+    Ok(Json(secrets::rotate_key(&*api.handle).await?))
 }
 
 /// A tenant and the names of some of its secrets.
@@ -124,7 +124,7 @@ impl Checks {
         let hint = "`starling secret list` shows the secrets that you can use";
         let refused = |why: String| error(StatusCode::UNPROCESSABLE_ENTITY, "invalid_spec", why, hint);
         let read = secrets::read_all(&*api.handle, &spec.tenant, &spec.secrets).await;
-        let result = read.and_then(|values| values.map(drop).map_err(refused));
+        let result = read.map_err(ApiError::from).and_then(|values| values.map(drop).map_err(refused));
         done.insert(wanted, result.clone());
         result
     }

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use starling_client::documents::*;
+use starling_control::objects;
 use starling_model::JobSpec;
 use starling_model::files::split_entry;
 use starling_model::spec_input::Preview;
@@ -13,7 +14,6 @@ use super::input::{Bounded, Segment};
 use super::jobs::Named;
 use super::services::{self, refused, visible};
 use super::{Api, ApiError, ApiResult, images};
-use crate::objects;
 
 /// A service file without credentials, and whether it had any.
 fn written(job: &JobSpec, settings: &Settings) -> ApiResult<(String, bool)> {

@@ -8,6 +8,8 @@ use axum::http::StatusCode;
 use ring::rand::{SecureRandom, SystemRandom};
 use starling_base::{PeerName, Span};
 use starling_client::documents::*;
+use starling_control::objects;
+use starling_control::services::plans;
 use starling_model::JobSpec;
 use starling_model::files::{Restriction, Role};
 use starling_model::object::{Draft, Edit, Kind, Object, TreeEdit};
@@ -21,8 +23,7 @@ use super::files::{error, upload};
 use super::input::{Bounded, NoBody, Segment};
 use super::jobs::{self, Named};
 use super::{Api, ApiError, ApiResult, audit};
-use crate::objects;
-use crate::services::documents::{self, describe};
+use crate::services::{describe, redacted};
 
 /// How many clusters keep the code of a revision.
 const CODE_COPIES: u8 = 2;
@@ -79,12 +80,12 @@ async fn change(
         edit(&mut draft.body)?;
         Ok(if draft.body == object.body { Edit::Keep } else { Edit::Put(draft) })
     };
-    objects::update(&*api.handle, name, edit).await?.ok_or_else(|| no_service(name))
+    objects::update::<_, ApiError>(&*api.handle, name, edit).await?.ok_or_else(|| no_service(name))
 }
 
 /// `GET /v1/services`
 pub async fn list(State(api): State<Api>) -> ApiResult<Json<ServiceList>> {
-    documents::list(&api).await.map(Json)
+    crate::services::list(&api).await.map(Json)
 }
 
 /// `GET /v1/services/{name}`
@@ -96,9 +97,9 @@ pub async fn show(State(api): State<Api>, name: Segment) -> ApiResult<Json<Servi
 /// `GET /v1/local/services/{name}`
 pub async fn plan(State(api): State<Api>, name: Segment) -> ApiResult<Json<ServicePlanDocument>> {
     visible(&api, &name.0, objects::get(&*api.handle, &name.0).await?.as_ref())?;
-    let plan = api.services.plans().get(&name.0).cloned();
+    let plan = plans(&api.services).get(&name.0).cloned();
     let plan = plan.ok_or_else(|| ApiError::NotFound(format!("plan for service {} at this peer", name.0)))?;
-    Ok(Json(documents::redacted(&api, plan)))
+    Ok(Json(redacted(&api, plan)))
 }
 
 /// `POST /v1/services`
@@ -124,7 +125,8 @@ pub async fn apply(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Serv
             _ => Edit::Put(draft(current, service, source.as_ref())),
         })
     };
-    let object = objects::update(&*api.handle, &name, edit).await?.ok_or_else(|| no_service(&name))?;
+    let object =
+        objects::update::<_, ApiError>(&*api.handle, &name, edit).await?.ok_or_else(|| no_service(&name))?;
     if source.is_some() && !await_code(&api, &name, object.body.current().number).await {
         warnings.push("the service's code is still being copied, and is lost if its first cluster is".into());
     }
@@ -151,7 +153,7 @@ pub(super) async fn admit(api: &Api, body: &[u8], new_quota: Option<NewQuota>) -
     audit::object(&file.job.name);
     let longest = match new_quota {
         Some(quota) => quota.grace_ms.map(Span::millis),
-        None => documents::limits(api, &tenant).await?.and_then(|limits| limits.grace),
+        None => starling_control::quotas::limits(api).await?.remove(&tenant).and_then(|limits| limits.grace),
     };
     if let Some(longest) = longest {
         file = ServiceFile::parse(body, longest.min(GRACE_DEFAULT)).map_err(invalid)?;

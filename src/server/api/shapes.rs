@@ -9,7 +9,7 @@ use starling_model::files::Tree;
 use starling_model::report_json::StatusReport;
 use starling_protocol::census::{Census, CensusRequest};
 
-use super::{incidents, jobs, mesh, operator, recovery, reservations, tenants, users};
+use super::{incidents, jobs, membership, mesh, operator, reservations, tenants, users};
 
 /// Makes the schema of a type; what it refers to goes into the components.
 pub(super) type Make = fn(&mut SchemaGenerator) -> Schema;
@@ -232,7 +232,7 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "POST" "/v1/datasets/{name}/unpin" takes of::<CopiesRequest>, gives 200 of::<DatasetDocument>;
     "GET" "/v1/clusters/{name}/trees/{tree}" gives 200 of::<ArrivalDocument>;
     "GET" "/v1/local/trees/{tree}" gives 200 of::<ArrivalDocument>;
-    "POST" "/v1/local/prefetch" takes of::<super::datasets::copies::LocalPrefetch>, gives 200 of::<ArrivalDocument>; fails 404;
+    "POST" "/v1/local/prefetch" takes of::<super::datasets::LocalPrefetch>, gives 200 of::<ArrivalDocument>; fails 404;
     "GET" "/v1/secrets" gives 200 of::<SecretList>;
     "PUT" "/v1/secrets/{name}" takes of::<SecretBody>, gives 200 of::<SecretDocument>;
     "DELETE" "/v1/secrets/{name}" gives 200 of::<SecretDocument>;
@@ -258,7 +258,7 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "DELETE" "/v1/members/{name}" gives 200 of::<RemovedDocument>;
     "GET" "/v1/members/{name}/removal" gives 200 of::<RemovalDocument>;
     "GET" "/v1/recovery" gives 200 of::<RecoveryPlan>; fails 409;
-    "POST" "/v1/recovery" takes of::<recovery::RecoverBody>, gives 200 of::<RecoveryDocument>;
+    "POST" "/v1/recovery" takes of::<membership::RecoverBody>, gives 200 of::<RecoveryDocument>;
     "GET" "/v1/tenants" gives 200 of::<TenantList>;
     "GET" "/v1/tenants/{name}" gives 200 of::<TenantDocument>;
     "PUT" "/v1/tenants/{name}" takes of::<tenants::LimitsPatchBody>, gives 200 of::<TenantDocument>; fails 422;

@@ -11,40 +11,26 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use starling_base::{Bytes, MilliCpu, PeerName, Span};
 use starling_client::documents::*;
+use starling_control::datasets::quota as storage;
+use starling_control::pool;
+use starling_control::quotas::{asked, change, known};
 use starling_model::input::words;
 use starling_model::report::Liveness;
 use starling_model::tenant::LimitsPatch;
-use starling_protocol::tenants::TenantReport;
-use starling_protocol::{ClientRequest, ClientResponse};
+use starling_protocol::ClientRequest;
 
-use super::datasets::quota as storage;
 use super::input::{Bounded, NoBody, Segment};
-use super::{Api, ApiError, ApiResult, recovery, resolve, round};
-use crate::pool;
+use super::{Api, ApiError, ApiResult, resolve, round};
 
 /// Clusters asked at once, and how long each may take.
 const ASKED_AT_ONCE: usize = 16;
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
-
-pub(crate) async fn known(api: &Api) -> ApiResult<Vec<TenantReport>> {
-    match api.call(ClientRequest::Tenants).await? {
-        ClientResponse::Tenants(list) => Ok(list),
-        _ => Err(ApiError::Internal("tenants")),
-    }
-}
 
 fn named(tenant: &Segment) -> ApiResult<String> {
     if words::name(&tenant.0) {
         return Ok(tenant.0.clone());
     }
     Err(ApiError::BadRequest(format!("tenant: {}", words::NAME)))
-}
-
-async fn asked(api: &Api, request: ClientRequest) -> ApiResult<TenantDocument> {
-    match api.call(request).await? {
-        ClientResponse::Tenant(report) => Ok(TenantDocument::from(*report)),
-        _ => Err(ApiError::Internal("tenant")),
-    }
 }
 
 /// `GET /v1/tenants`: as this peer last saw them.
@@ -75,12 +61,12 @@ pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<Ten
     api.require_sight(&tenant)?;
     let document = with_clusters(&api, tenant.clone()).await;
     match storage::is_known(&api, &tenant).await {
-        true => storage::added(&api, &tenant, document).await.map(Json),
-        false => document.map(Json),
+        true => Ok(Json(storage::added(&api, &tenant, document).await?)),
+        false => Ok(Json(document?)),
     }
 }
 
-async fn with_clusters(api: &Api, tenant: String) -> ApiResult<TenantDocument> {
+async fn with_clusters(api: &Api, tenant: String) -> starling_control::Result<TenantDocument> {
     let mut document = asked(api, ClientRequest::TenantGet { tenant: tenant.clone() }).await?;
     let me = api.handle.about().name;
     let view = api.handle.view();
@@ -140,20 +126,9 @@ pub async fn set(State(api): State<Api>, tenant: Segment, body: Bounded) -> ApiR
         storage::set(&api, &tenant, limit).await?;
     }
     match limit.is_some() || storage::is_known(&api, &tenant).await {
-        true => storage::added(&api, &tenant, document).await.map(Json),
-        false => document.map(Json),
+        true => Ok(Json(storage::added(&api, &tenant, document).await?)),
+        false => Ok(Json(document?)),
     }
-}
-
-pub(crate) async fn change(
-    api: &Api,
-    tenant: String,
-    patch: Option<Box<LimitsPatch>>,
-) -> ApiResult<TenantDocument> {
-    if let Some(report) = known(api).await?.iter().find(|report| report.card.tenant == tenant) {
-        recovery::rebuild_quota(api, &report.card).await?;
-    }
-    asked(api, ClientRequest::TenantSet { tenant, patch }).await
 }
 
 /// `DELETE /v1/tenants/{name}`: nothing is limited any more.
@@ -161,10 +136,10 @@ pub async fn remove(State(api): State<Api>, tenant: Segment, _: NoBody) -> ApiRe
     let tenant = named(&tenant)?;
     pool::require_unmanaged(&api, &tenant, |_| true).await?;
     if !storage::is_known(&api, &tenant).await {
-        return change(&api, tenant, None).await.map(Json);
+        return Ok(Json(change(&api, tenant, None).await?));
     }
     storage::set(&api, &tenant, None).await?;
-    storage::added(&api, &tenant, change(&api, tenant.clone(), None).await).await.map(Json)
+    Ok(Json(storage::added(&api, &tenant, change(&api, tenant.clone(), None).await).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -189,7 +164,7 @@ pub async fn reclaim(
     }
     // As a quorum holds it now, so that the word is about this very share.
     asked(&api, ClientRequest::TenantGet { tenant: tenant.clone() }).await?;
-    asked(&api, ClientRequest::TenantReclaim { tenant, cluster }).await.map(Json)
+    Ok(Json(asked(&api, ClientRequest::TenantReclaim { tenant, cluster }).await?))
 }
 
 fn wrong(field: &str, want: &str) -> ApiError {
@@ -357,4 +332,18 @@ mod tests {
             assert!(matches!(read(bad.clone()), Err(ApiError::BadRequest(_))), "{bad}");
         }
     }
+}
+
+/// `GET /v1/pool`
+pub async fn show_pool(State(api): State<Api>) -> ApiResult<Json<PoolDocument>> {
+    Ok(Json(pool::show(&api).await?))
+}
+
+/// `PUT /v1/pool`
+pub async fn set_pool(State(api): State<Api>, body: Bounded) -> ApiResult<Json<PoolDocument>> {
+    let pool: ResourcePool = body.json()?;
+    pool.check().map_err(ApiError::BadRequest)?;
+    super::audit::object(&pool.name);
+    super::audit::outcome(&serde_json::to_string(&pool).unwrap_or_default());
+    Ok(Json(pool::set(&api, pool).await?))
 }

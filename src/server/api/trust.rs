@@ -11,10 +11,12 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_base::PeerName;
 use starling_client::documents::{TrustDocument, TrustedMember};
+use starling_control::members::check_authority;
+use starling_membership::census::names;
 use starling_runtime::trust::{Trust, members_digest};
 use tokio::time::Instant;
 
-use super::census::{check_authority, names, refused};
+use super::error::refused;
 use super::input::Bounded;
 use super::users::checks_roles;
 use super::{Api, ApiError, ApiResult};
@@ -95,7 +97,7 @@ pub async fn rotate(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Tru
         let followed =
             now.members.iter().all(|member| member.root.is_none_or(|number| number >= root.number));
         if followed || Instant::now() >= deadline {
-            let secrets = crate::secrets::follow_trust_rotation(&*api.handle).await;
+            let secrets = starling_control::secrets::follow_trust_rotation(&*api.handle).await;
             return Ok(Json(TrustDocument { secrets, ..now }));
         }
         tokio::time::sleep(Duration::from_millis(200)).await;

@@ -10,8 +10,9 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_base::{PeerName, Span};
+use starling_base::Span;
 use starling_client::documents::*;
+use starling_membership::census::names;
 use starling_model::access::{Principal, Role};
 use starling_model::feature::Feature;
 use starling_model::report::{Liveness, MemberView};
@@ -19,6 +20,7 @@ use starling_runtime::directory::{Directory, DirectoryError, Edit, Lines};
 use starling_runtime::users::{self, Rights, TokenInfo, User};
 use starling_runtime::{CallError, PeerHandle};
 
+use super::error::refused;
 use super::files::error;
 use super::input::{self, Bounded, NoBody, Segment};
 use super::{Api, ApiError, ApiResult, Caller, audit};
@@ -37,14 +39,6 @@ impl From<DirectoryError> for ApiError {
             other => refused(other.to_string(), "ask another peer that has the CA key, with --peer"),
         }
     }
-}
-
-fn refused(message: String, hint: &str) -> ApiError {
-    error(StatusCode::CONFLICT, "refused", message, hint)
-}
-
-fn names<'a>(peers: impl Iterator<Item = &'a PeerName>) -> String {
-    peers.map(PeerName::as_str).collect::<Vec<_>>().join(", ")
 }
 
 fn directory(api: &Api) -> ApiResult<Arc<Directory>> {

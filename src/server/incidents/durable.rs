@@ -5,10 +5,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use starling_client::documents::wall_now;
+use starling_control::decisions::DecisionFile;
 use starling_model::alert::{Mark, Silence};
 
 use super::Desk;
-use crate::decisions::DecisionFile;
 
 /// The file's contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

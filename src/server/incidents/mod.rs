@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use starling_alerts::{Book, Marks, ServiceHealth, Silences, is_about_service};
 use starling_base::{IncidentId, PeerName, WallTime};
 use starling_client::documents::*;
+use starling_control::decisions::DecisionFile;
 use starling_model::alert::{AlertKind, AlertsReport, Severity, Silence};
 use starling_model::config::AlertsConfig;
 use tokio::sync::Notify;
@@ -27,7 +28,6 @@ use tokio::time::Instant;
 pub use watch::watch;
 
 use crate::api::Api;
-use crate::decisions::DecisionFile;
 
 /// What the watch is told at its start.
 #[derive(Debug, Clone, Default)]

@@ -6,12 +6,13 @@ use std::time::Duration;
 use starling_alerts::ServiceHealth;
 use starling_base::WallTime;
 use starling_client::documents::{ReplicaDocument, ServiceDocument, boottime_now, wall_now};
+use starling_control::objects;
+use starling_control::services::plans;
 use starling_model::object::Kind;
 use starling_serving::Service;
 
 use crate::api::Api;
-use crate::objects;
-use crate::services::documents::describe;
+use crate::services::describe;
 
 /// Clusters report rates over ten seconds, so samples this far apart miss no request.
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
@@ -26,7 +27,7 @@ pub(super) async fn follow(api: Api) {
 }
 
 async fn sample(api: &Api) {
-    let names: Vec<String> = api.services.plans().keys().cloned().collect();
+    let names: Vec<String> = plans(&api.services).keys().cloned().collect();
     let found = futures::future::join_all(names.iter().map(|name| read(api, name))).await;
     let mut held = api.desk.held();
     let mut before: BTreeMap<_, _> = held.services.drain(..).map(|s| (s.name, s.requests)).collect();
@@ -103,7 +104,7 @@ mod tests {
             .expect("stored");
         let watched = crate::api::Watched::default();
         let (api, app) = (Api::new(fake.clone(), watched.clone()), crate::api::router_with(fake, watched));
-        api.services.plans().insert("chat".into(), services::document().plan.expect("a plan"));
+        plans(&api.services).insert("chat".into(), services::document().plan.expect("a plan"));
         let metrics = async || {
             sample(&api).await;
             let request = axum::http::Request::get("/metrics").body(axum::body::Body::empty());
@@ -116,7 +117,7 @@ mod tests {
             let line = format!("starling_service_{name}{{service=\"chat\",tenant=\"lab\"}} {value}\n");
             assert!(text.contains(&line), "{line}{text}");
         }
-        api.services.plans().clear();
+        plans(&api.services).clear();
         assert!(!metrics().await.contains("chat"));
     }
 }

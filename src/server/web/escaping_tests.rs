@@ -142,7 +142,7 @@ async fn in_datasets() {
         Draft::new("team", Dataset { copies: 1, last: 1, versions: vec![version], removed: false });
     let tree = Tree { id: TreeId::from_bytes([1; 32]), files: 1, bytes: Bytes(1) };
     draft.trees.push(TreeEdit::Add { version: 1, tree, source: name("a"), copies: 1, in_place: true });
-    crate::objects::create(&*a, "set", draft).await.expect("created");
+    starling_control::objects::create(&*a, "set", draft).await.expect("created");
     assert!(page(&a, "/datasets").await.contains("href=\"/datasets/set\""));
     stays_text(&page(&a, "/datasets/set").await, "source");
 }

@@ -46,12 +46,12 @@ async fn fill(fake: &Fake, log: &EventLog, tenant: &str, user: &str) -> JobId {
         Draft::new(tenant, Dataset { copies: 1, last: 1, versions: vec![version], removed: false });
     let tree = Tree { id: TreeId::from_bytes([1; 32]), files: 1, bytes: Bytes::gib(3) };
     draft.trees.push(TreeEdit::Add { version: 1, tree, source: fake.me.clone(), copies: 1, in_place: false });
-    crate::objects::create(fake, &format!("{tenant}-data"), draft).await.expect("created");
+    starling_control::objects::create(fake, &format!("{tenant}-data"), draft).await.expect("created");
     let quota = Draft::new(tenant, StorageQuota { limit: Bytes::gib(4), reservations: Vec::new() });
-    crate::objects::create(fake, tenant, quota).await.expect("created");
+    starling_control::objects::create(fake, tenant, quota).await.expect("created");
     let service = format!("{tenant}-chat");
     let draft = Draft::new(tenant, crate::fake::services::stored(&service, tenant));
-    crate::objects::create(fake, &service, draft).await.expect("created");
+    starling_control::objects::create(fake, &service, draft).await.expect("created");
     let mut state = fake.state.lock().expect("state");
     state.attempts.push(AttemptView {
         job,

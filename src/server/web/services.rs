@@ -15,7 +15,7 @@ use crate::api::{self, Api, ApiError, escape};
 
 /// The list.
 pub async fn services(State(api): State<Api>) -> Response {
-    let page = crate::services::documents::list(&api).await.map(|list| Page {
+    let page = crate::services::list(&api).await.map(|list| Page {
         title: "Services".into(),
         live: "tick",
         body: html! { div.head { h1 { "Services" } } (isolated(&api)) (table(&list)) },

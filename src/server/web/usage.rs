@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use starling_base::{Bytes, PeerName};
+use starling_control::objects;
 use starling_model::dataset::{self, Dataset};
 use starling_model::report::Liveness;
 use starling_protocol::api::Look;
 use tokio::time::Instant;
 
 use crate::api::{Api, local, round};
-use crate::objects;
 
 /// A count is reused for at least this long.
 const FRESH_MIN: Duration = Duration::from_secs(1);

@@ -48,7 +48,7 @@ async fn quota(api: &Api, tenant: &str) -> String {
     };
     let card = known.into_iter().map(|r| r.card).find(|card| card.tenant == tenant && !card.removed);
     let limits = card.map(|card| serde_json::to_string(&card.limits).unwrap_or_default());
-    let limits = match (limits, crate::api::datasets::quota::known_limit(api, tenant).await) {
+    let limits = match (limits, starling_control::datasets::quota::known_limit(api, tenant).await) {
         (limits, Some(storage)) => {
             format!("storage {storage} {}", limits.unwrap_or_default()).trim_end().to_owned()
         }

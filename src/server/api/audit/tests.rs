@@ -83,7 +83,9 @@ async fn an_administrators_calls_are_found_by_tenant_once_there_are_users() {
     let job = a.fake.put(Fake::spec("tenant: vision\nrun: x\n"));
     a.fake.place(job, "a");
     let dataset = Dataset { copies: 1, last: 0, versions: Vec::new(), removed: false };
-    crate::objects::create(&*a.fake, "scans", Draft::new("vision", dataset)).await.expect("created");
+    starling_control::objects::create(&*a.fake, "scans", Draft::new("vision", dataset))
+        .await
+        .expect("created");
     let (publish, checkpoint) = (format!("/v1/jobs/{job}/checkpoint"), r#"{"epoch": 1, "uri": "x"}"#);
     for (method, path, body) in [
         ("POST", publish.as_str(), checkpoint),

@@ -15,6 +15,7 @@ use starling_client::client::escape_bytes;
 use starling_client::documents::{
     JobDetails, OutputDocument, OutputList, OutputsState, ResultDocument, ResultState,
 };
+use starling_control::datasets::inside::require_inside_for;
 use starling_data::{Entry, Kind, Route};
 use starling_model::files::{ResultLayer, Role};
 use starling_model::{JobRecord, JobState};
@@ -22,7 +23,6 @@ use starling_protocol::api::{ClientError, JobFilter};
 use starling_runtime::data::DataService;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::inside::require_inside_for;
 use super::{Bulk, Location, OpenTree, error};
 use crate::api::input::{Q, Segment};
 use crate::api::{Api, ApiError, ApiResult, audit, resolve};

@@ -5,7 +5,6 @@
 
 pub(crate) mod download;
 pub(super) mod entitled;
-pub(super) mod inside;
 pub(crate) mod live;
 #[cfg(test)]
 mod tests;

@@ -150,7 +150,7 @@ pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     };
     found?;
     // The sender has not shown that it has these bytes, so they may be ones that it must not get.
-    api.datasets.restrictions.check(api, code.id, &spec.upload_placement()).await
+    Ok(api.datasets.restrictions.check(api, code.id, &spec.upload_placement()).await?)
 }
 
 /// The peer that has received the upload of a job's code, if the job has code.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-pub(crate) use starling_host::private::replace;
+use starling_host::private::replace;
 
 /// The most bytes that are read of a file.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -11,7 +11,7 @@ use starling_protocol::objects::{ObjectError, ObjectRequest, ObjectResponse};
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::PeerHandle;
 
-use crate::api::{ApiError, ApiResult};
+use crate::{Error, Result};
 
 /// How often an update starts over before it reports the conflict.
 const TRIES_MAX: u32 = 32;
@@ -34,17 +34,17 @@ pub struct Listing<K> {
 }
 
 /// Reads an object. The result reflects every write that was acknowledged before, at any peer.
-pub async fn get<K: Kind>(peer: &dyn PeerHandle, name: &str) -> ApiResult<Option<Object<K>>> {
+pub async fn get<K: Kind>(peer: &dyn PeerHandle, name: &str) -> Result<Option<Object<K>>> {
     Ok(read(peer, name).await?.1)
 }
 
 /// The names and versions in this peer's catalog. This asks no other peer, so it may be a little stale.
-pub async fn known<K: Kind>(peer: &dyn PeerHandle) -> ApiResult<BTreeMap<String, u64>> {
+pub async fn known<K: Kind>(peer: &dyn PeerHandle) -> Result<BTreeMap<String, u64>> {
     Ok(catalog::<K>(peer, None).await?.0)
 }
 
 /// The same for one name. Only a peer that has not loaded its catalog asks the others, if they are all up.
-pub async fn known_version<K: Kind>(peer: &dyn PeerHandle, name: &str) -> ApiResult<Option<u64>> {
+pub async fn known_version<K: Kind>(peer: &dyn PeerHandle, name: &str) -> Result<Option<u64>> {
     let (versions, loaded) = catalog::<K>(peer, Some(name)).await?;
     if loaded
         || versions.contains_key(name)
@@ -58,12 +58,12 @@ pub async fn known_version<K: Kind>(peer: &dyn PeerHandle, name: &str) -> ApiRes
 }
 
 /// Makes a new disk load the catalog now, while the members that it needs for that are likely to be up.
-pub async fn load_catalog(peer: &dyn PeerHandle) -> ApiResult<()> {
+pub async fn load_catalog(peer: &dyn PeerHandle) -> Result<()> {
     call(peer, ObjectRequest::Known { kind: String::new(), name: None }).await.map(drop)
 }
 
 /// Reads every object that this peer's catalog names.
-pub async fn list<K: Kind>(peer: &dyn PeerHandle) -> ApiResult<Listing<K>> {
+pub async fn list<K: Kind>(peer: &dyn PeerHandle) -> Result<Listing<K>> {
     let (mut unread, complete) = catalog::<K>(peer, None).await?;
     let names: Vec<String> = unread.keys().cloned().collect();
     let reads = futures::stream::iter(names).map(|name| async move { (get::<K>(peer, &name).await, name) });
@@ -81,7 +81,7 @@ pub async fn list<K: Kind>(peer: &dyn PeerHandle) -> ApiResult<Listing<K>> {
 }
 
 /// Creates an object. Of several requests for one name, at any peers, only one succeeds.
-pub async fn create<K: Kind>(peer: &dyn PeerHandle, name: &str, draft: Draft<K>) -> ApiResult<Object<K>> {
+pub async fn create<K: Kind>(peer: &dyn PeerHandle, name: &str, draft: Draft<K>) -> Result<Object<K>> {
     let created = update(peer, name, |current| match current {
         Some(_) => Err(error(ObjectError::Exists(ObjectName::of::<K>(name)))),
         None => Ok(Edit::Put(draft.clone())),
@@ -90,22 +90,18 @@ pub async fn create<K: Kind>(peer: &dyn PeerHandle, name: &str, draft: Draft<K>)
 }
 
 /// Replaces an object, unless it was written since it was read.
-pub async fn replace<K: Kind>(
-    peer: &dyn PeerHandle,
-    old: &Object<K>,
-    draft: Draft<K>,
-) -> ApiResult<Object<K>> {
+pub async fn replace<K: Kind>(peer: &dyn PeerHandle, old: &Object<K>, draft: Draft<K>) -> Result<Object<K>> {
     let replaced = write(peer, &old.name, old.version, Some(draft)).await?;
     replaced.ok_or_else(|| deleted_at_once::<K>(&old.name))
 }
 
 /// Reads an object, asks `edit` what to do with it, and does that. If another write comes between, it starts over.
 /// Returns the object as it is afterwards.
-pub async fn update<K, F>(peer: &dyn PeerHandle, name: &str, mut edit: F) -> ApiResult<Option<Object<K>>>
-where
-    K: Kind,
-    F: FnMut(Option<&Object<K>>) -> ApiResult<Edit<K>>,
-{
+pub async fn update<K: Kind, E: From<Error>>(
+    peer: &dyn PeerHandle,
+    name: &str,
+    mut edit: impl FnMut(Option<&Object<K>>) -> Result<Edit<K>, E>,
+) -> Result<Option<Object<K>>, E> {
     for _ in 0..TRIES_MAX {
         let (version, current) = read(peer, name).await?;
         let draft = match edit(current.as_ref())? {
@@ -114,56 +110,56 @@ where
             Edit::Delete | Edit::Keep => return Ok(current),
         };
         match write(peer, name, version, draft).await {
-            Err(ApiError::Core(ClientError::Object(ObjectError::Conflict(_)))) => {}
-            done => return done,
+            Err(Error::Core(ClientError::Object(ObjectError::Conflict(_)))) => {}
+            done => return Ok(done?),
         }
     }
-    Err(error(ObjectError::Conflict(ObjectName::of::<K>(name))))
+    Err(error(ObjectError::Conflict(ObjectName::of::<K>(name))).into())
 }
 
 /// Deletes an object and releases its trees. Returns whether it existed.
-pub async fn delete<K: Kind>(peer: &dyn PeerHandle, name: &str) -> ApiResult<bool> {
+pub async fn delete<K: Kind>(peer: &dyn PeerHandle, name: &str) -> Result<bool> {
     let mut existed = false;
     let edit = |current: Option<&Object<K>>| {
         existed = current.is_some();
         Ok(Edit::Delete)
     };
-    update(peer, name, edit).await?;
+    update::<K, Error>(peer, name, edit).await?;
     Ok(existed)
 }
 
-fn error(error: ObjectError) -> ApiError {
+fn error(error: ObjectError) -> Error {
     ClientError::Object(error).into()
 }
 
 /// A write that had to be repeated answers with the newest value, which may be a later deletion.
-fn deleted_at_once<K: Kind>(name: &str) -> ApiError {
-    ApiError::Conflict(format!(
+fn deleted_at_once<K: Kind>(name: &str) -> Error {
+    Error::Conflict(format!(
         "{} was written, and another request deleted it at once",
         ObjectName::of::<K>(name)
     ))
 }
 
-async fn call(peer: &dyn PeerHandle, request: ObjectRequest) -> ApiResult<ObjectResponse> {
+async fn call(peer: &dyn PeerHandle, request: ObjectRequest) -> Result<ObjectResponse> {
     match peer.call(ClientRequest::Object(Box::new(request))).await? {
         ClientResponse::Object(response) => Ok(response),
         ClientResponse::Error(error) => Err(error.into()),
-        _ => Err(ApiError::Internal("a request about an object")),
+        _ => Err(Error::Internal("a request about an object")),
     }
 }
 
 async fn catalog<K: Kind>(
     peer: &dyn PeerHandle,
     name: Option<&str>,
-) -> ApiResult<(BTreeMap<String, u64>, bool)> {
+) -> Result<(BTreeMap<String, u64>, bool)> {
     match call(peer, ObjectRequest::Known { kind: K::KIND.into(), name: name.map(Into::into) }).await? {
         ObjectResponse::Known { versions, loaded } => Ok((versions, loaded)),
-        ObjectResponse::Record(_) => Err(ApiError::Internal("a look at the catalog")),
+        ObjectResponse::Record(_) => Err(Error::Internal("a look at the catalog")),
     }
 }
 
 /// The version that a write must be based on, and the object if it exists.
-async fn read<K: Kind>(peer: &dyn PeerHandle, name: &str) -> ApiResult<(u64, Option<Object<K>>)> {
+async fn read<K: Kind>(peer: &dyn PeerHandle, name: &str) -> Result<(u64, Option<Object<K>>)> {
     if check_name(name).is_err() {
         return Ok((0, None));
     }
@@ -175,7 +171,7 @@ async fn write<K: Kind>(
     name: &str,
     based_on: u64,
     draft: Option<Draft<K>>,
-) -> ApiResult<Option<Object<K>>> {
+) -> Result<Option<Object<K>>> {
     let invalid = |why| error(ObjectError::Invalid(why));
     let (content, trees) = match draft {
         Some(Draft { tenant, restriction, body, trees }) => {
@@ -189,11 +185,11 @@ async fn write<K: Kind>(
     Ok(typed(call(peer, request).await?)?.1)
 }
 
-fn typed<K: Kind>(response: ObjectResponse) -> ApiResult<(u64, Option<Object<K>>)> {
+fn typed<K: Kind>(response: ObjectResponse) -> Result<(u64, Option<Object<K>>)> {
     let record: Box<ObjectRecord> = match response {
         ObjectResponse::Record(Some(record)) => record,
         ObjectResponse::Record(None) => return Ok((0, None)),
-        ObjectResponse::Known { .. } => return Err(ApiError::Internal("a read of an object")),
+        ObjectResponse::Known { .. } => return Err(Error::Internal("a read of an object")),
     };
     let unreadable = |cause| {
         let why =
@@ -201,68 +197,4 @@ fn typed<K: Kind>(response: ObjectResponse) -> ApiResult<(u64, Option<Object<K>>
         error(ObjectError::Invalid(why))
     };
     Ok((record.version, Object::of(&record).map_err(unreadable)?))
-}
-
-#[cfg(test)]
-mod tests {
-    use serde::{Deserialize, Serialize};
-
-    use super::*;
-    use crate::fake::Fake;
-
-    /// All that a new kind needs.
-    #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-    struct Counter(u32);
-
-    impl Kind for Counter {
-        const KIND: &'static str = "counter";
-        fn validate(&self) -> Result<(), String> {
-            if self.0 < 100 { Ok(()) } else { Err("a counter stays below 100".into()) }
-        }
-    }
-
-    fn draft(count: u32) -> Draft<Counter> {
-        Draft::new("team", Counter(count))
-    }
-
-    /// Handlers and spawned tasks need these futures to be `Send`.
-    fn send<T: Send>(future: T) -> T {
-        future
-    }
-
-    #[tokio::test]
-    async fn an_object_is_created_once_listed_deleted_and_created_again() {
-        let peer = &*Fake::new("a");
-        let first = send(create(peer, "n", draft(1))).await.unwrap();
-        assert_eq!(create(peer, "n", draft(2)).await.unwrap_err().to_string(), "counter n already exists");
-        assert_eq!(send(list::<Counter>(peer)).await.unwrap().objects, std::slice::from_ref(&first));
-        assert!(send(delete::<Counter>(peer, "n")).await.unwrap());
-        assert!(!delete::<Counter>(peer, "n").await.unwrap());
-        assert_eq!(send(known_version::<Counter>(peer, "n")).await.unwrap(), None);
-        assert_eq!(create(peer, "n", draft(3)).await.unwrap().version, 3);
-        assert_eq!(replace(peer, &first, draft(4)).await.unwrap_err().code(), "conflict");
-        assert_eq!(get::<Counter>(peer, "n").await.unwrap().unwrap().body, Counter(3));
-    }
-
-    #[tokio::test]
-    async fn an_update_starts_over_after_another_write() {
-        let peer = &*Fake::new("a");
-        let mut rival = Some(create(peer, "n", draft(1)).await.unwrap());
-        let add_one = |current: Option<&Object<Counter>>| {
-            if let Some(old) = rival.take() {
-                futures::FutureExt::now_or_never(replace(peer, &old, draft(10))).unwrap().unwrap();
-            }
-            Ok(Edit::Put(draft(current.unwrap().body.0 + 1)))
-        };
-        assert_eq!(update(peer, "n", add_one).await.unwrap().unwrap().body, Counter(11));
-    }
-
-    #[tokio::test]
-    async fn a_bad_name_or_value_is_refused() {
-        let peer = &*Fake::new("a");
-        assert!(create(peer, "n", draft(100)).await.unwrap_err().to_string().contains("below 100"));
-        assert!(create(peer, "a/b", draft(1)).await.unwrap_err().to_string().contains("a name has"));
-        assert_eq!(get::<Counter>(peer, "a/b").await.unwrap(), None);
-        assert!(known::<Counter>(peer).await.unwrap().is_empty());
-    }
 }

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use starling_base::PeerName;
 use starling_model::JobRecord;
 use starling_model::files::Restriction;
 use starling_model::report::{Liveness, MemberView, View};
 use tokio::time::Instant;
 
-use super::error;
-use crate::api::{Api, ApiError, ApiResult};
+use crate::error::{error, refused};
+use crate::{Code, Context, Error, Result};
 
 /// A peer that has just started waits this long for its own first report.
 const REPORT_WITHIN: Duration = Duration::from_secs(5);
@@ -18,13 +17,13 @@ const REPORT_WITHIN: Duration = Duration::from_secs(5);
 const SUGGESTED_MAX: usize = 3;
 
 /// Refuses to pass on `what` unless this peer is inside its restriction.
-pub async fn require_inside(api: &Api, restriction: &Restriction, what: &str) -> ApiResult<()> {
+pub async fn require_inside(cx: &dyn Context, restriction: &Restriction, what: &str) -> Result<()> {
     if restriction.is_none() {
         return Ok(());
     }
-    let (here, begun) = (api.handle.about().name, Instant::now());
+    let (here, begun) = (cx.peer().about().name, Instant::now());
     loop {
-        let view = api.handle.view();
+        let view = cx.peer().view();
         match view.members.get(&here).and_then(|me| restriction.allows(me)) {
             Some(true) => return Ok(()),
             None if begun.elapsed() < REPORT_WITHIN => tokio::time::sleep(Duration::from_millis(50)).await,
@@ -34,29 +33,29 @@ pub async fn require_inside(api: &Api, restriction: &Restriction, what: &str) ->
 }
 
 /// Refuses to pass on the outputs or logs of a job unless its datasets allow that.
-pub async fn require_inside_for(api: &Api, record: &JobRecord) -> ApiResult<()> {
+pub async fn require_inside_for(cx: &dyn Context, record: &JobRecord) -> Result<()> {
     let Some(restriction) = record.spec.restriction() else { return Ok(()) };
-    require_inside(api, restriction, &format!("the data of job {}", record.id().short())).await
+    require_inside(cx, restriction, &format!("the data of job {}", record.id().short())).await
 }
 
 /// Refuses to store `what` unless this peer is inside its restriction, and stores files at all.
-pub async fn require_storage(api: &Api, restriction: &Restriction, what: &str) -> ApiResult<()> {
-    let (here, view) = (api.handle.about().name, api.handle.view());
+pub async fn require_storage(cx: &dyn Context, restriction: &Restriction, what: &str) -> Result<()> {
+    let (here, view) = (cx.peer().about().name, cx.peer().view());
     if view.members.get(&here).is_some_and(|me| me.witness) {
         let message = format!("{here} is a witness, which stores no files");
-        return Err(error(StatusCode::CONFLICT, "refused", message, &suggestion(&view, restriction)));
+        return Err(refused(message, &suggestion(&view, restriction)));
     }
-    require_inside(api, restriction, what).await
+    require_inside(cx, restriction, what).await
 }
 
 /// The refusal for a cluster that is outside.
-pub fn outside(view: &View, cluster: &PeerName, restriction: &Restriction, what: &str) -> ApiError {
+pub fn outside(view: &View, cluster: &PeerName, restriction: &Restriction, what: &str) -> Error {
     let message = format!(
         "{what} is restricted to {restriction}, and {cluster} is outside; {}",
         suggestion(view, restriction)
     );
     let hint = "`starling clusters` shows each cluster's region, and --peer sends a command to another peer";
-    error(StatusCode::CONFLICT, "restricted", message, hint)
+    error(Code::Restricted, message, hint)
 }
 
 fn suggestion(view: &View, restriction: &Restriction) -> String {

@@ -1,11 +1,9 @@
 //! Adds a version to a dataset: reads its source, gives it a number, and waits until it is durable.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::State;
-use axum::http::StatusCode;
 use starling_base::Bytes;
 use starling_client::documents::{
     CopyDocument, PutDocument, PutRequest, PutState, UploadLimitsDocument, VersionDocument, wall_now,
@@ -22,15 +20,11 @@ use starling_model::spec::limits::LIST_MAX;
 use starling_runtime::CallError;
 use tokio::time::Instant;
 
+use super::inside::require_storage;
 use super::tasks::{Reporter, Task};
-use super::{LIMITS, check_name, copies, existing, failed, in_place, no_version, quota, refused};
-use crate::api::files::entitled::require_import;
-use crate::api::files::error;
-use crate::api::files::inside::require_storage;
-use crate::api::input::{Bounded, Segment};
-use crate::api::permission::Permission;
-use crate::api::{Api, ApiError, ApiResult};
-use crate::objects;
+use super::{LIMITS, Work, check_name, existing, failed, in_place, no_version, quota};
+use crate::error::{error, refused};
+use crate::{Code, Context, Error, Result, objects};
 
 /// A request about a put is answered after this long, or as soon as the put has ended.
 const ANSWER_AFTER: Duration = Duration::from_secs(1);
@@ -41,91 +35,75 @@ const FAILING_FOR: Duration = Duration::from_secs(15);
 /// It also stops when no byte has arrived anywhere for this long. Syncing a million files takes minutes.
 const STALLED_FOR: Duration = Duration::from_secs(1_800);
 
-/// `POST /v1/datasets/{name}/check`
-pub async fn check(
-    State(api): State<Api>,
-    name: Segment,
-    body: Bounded,
-) -> ApiResult<Json<UploadLimitsDocument>> {
-    let request: PutRequest = body.json()?;
-    let (current, draft) = admit(&api, &name.0, &request).await?;
+/// Checks that a put would be accepted, and returns its limits.
+pub async fn check(cx: &dyn Context, name: &str, request: PutRequest) -> Result<UploadLimitsDocument> {
+    let (current, draft) = admit(cx, name, &request).await?;
     if let Some(tree) = request.tree
-        && let Step::Add(draft) = step(&api, &name.0, current.as_ref(), draft, &request, tree)?
+        && let Step::Add(draft) = step(cx, name, current.as_ref(), draft, &request, tree)?
     {
-        quota::check(&api, &draft.tenant, reservation(&name.0, &draft, tree)).await?;
+        quota::check(cx, &draft.tenant, reservation(name, &draft, tree)).await?;
     }
-    Ok(Json(UploadLimitsDocument { bytes_max: LIMITS.bytes, files_max: LIMITS.files }))
+    Ok(UploadLimitsDocument { bytes_max: LIMITS.bytes, files_max: LIMITS.files })
 }
 
-/// `POST /v1/datasets/{name}/versions`
-pub async fn start(State(api): State<Api>, name: Segment, body: Bounded) -> ApiResult<Json<PutDocument>> {
-    let (name, mut request): (String, PutRequest) = (name.0, body.json()?);
-    let sources = [request.tree.is_some(), request.s3.is_some(), request.in_place.is_some()];
-    if sources.into_iter().filter(|given| *given).count() != 1 {
-        return Err(ApiError::BadRequest("body: give exactly one of tree, s3 and in_place".into()));
-    }
-    let (current, draft) = admit(&api, &name, &request).await?;
-    request.tenant = Some(draft.tenant);
-    let is_version =
-        |tree: &Tree| current.iter().flat_map(|d| d.versions()).any(|(_, stored)| stored.tree == *tree);
-    if let Some(tree) = request.tree.filter(|tree| !is_version(tree)) {
-        api.require_uploaded(tree.id)?;
-    }
-    let (key, own) = ((name.clone(), request.clone()), api.clone());
-    let task = api.datasets.puts.start(api.data()?.runtime(), key, |reporter| {
+/// Starts a put that was [admitted](admit), or joins the same one if it is running.
+pub async fn start(
+    cx: Arc<dyn Context>,
+    work: &Work,
+    name: String,
+    request: PutRequest,
+) -> Result<PutDocument> {
+    let task = work.puts.start(cx.data()?.runtime(), (name.clone(), request.clone()), |reporter| {
         reporter.update(|put| put.name.clone_from(&name));
-        run(own, name, request, reporter)
+        let cx = cx.clone();
+        async move { run(&*cx, name, request, reporter).await }
     })?;
-    report(&api, task).await
+    report(&*cx, task).await
 }
 
-/// `GET /v1/puts/{id}`
-pub async fn progress(State(api): State<Api>, id: Segment) -> ApiResult<Json<PutDocument>> {
-    let number = id.0.strip_prefix(&format!("{}-", api.handle.about().boot)).and_then(|n| n.parse().ok());
-    let visible =
-        |(_, put): &(String, PutRequest)| put.tenant.as_ref().is_some_and(|tenant| api.sees(tenant));
-    let task = number.and_then(|number| api.datasets.puts.numbered(number, visible)).ok_or_else(|| {
+/// The progress of a put at this peer.
+pub async fn progress(cx: &dyn Context, work: &Work, id: &str) -> Result<PutDocument> {
+    let number = id.strip_prefix(&format!("{}-", cx.peer().about().boot)).and_then(|n| n.parse().ok());
+    let visible = |(_, put): &(String, PutRequest)| {
+        put.tenant.as_ref().is_some_and(|tenant| cx.principal().sees(tenant))
+    };
+    let task = number.and_then(|number| work.puts.numbered(number, visible)).ok_or_else(|| {
         let message = "this peer does not know the put; it may have restarted".into();
-        error(StatusCode::NOT_FOUND, "not_found", message, "run the same put again; it resumes")
+        error(Code::NotFound, message, "run the same put again; it resumes")
     })?;
-    report(&api, task).await
+    report(cx, task).await
 }
 
-async fn report(api: &Api, task: Task<PutDocument>) -> ApiResult<Json<PutDocument>> {
-    let id = format!("{}-{}", api.handle.about().boot, task.number);
+async fn report(cx: &dyn Context, task: Task<PutDocument>) -> Result<PutDocument> {
+    let id = format!("{}-{}", cx.peer().about().boot, task.number);
     let status = task.status(ANSWER_AFTER).await;
     status.outcome.transpose()?;
-    Ok(Json(PutDocument { id, ..status.progress }))
+    Ok(PutDocument { id, ..status.progress })
 }
 
 /// Checks that this peer may take the put's bytes. Returns the dataset's object, and a draft with the put's settings.
-pub(super) async fn admit(
-    api: &Api,
+pub async fn admit(
+    cx: &dyn Context,
     name: &str,
     request: &PutRequest,
-) -> ApiResult<(Option<Object<Dataset>>, Draft<Dataset>)> {
+) -> Result<(Option<Object<Dataset>>, Draft<Dataset>)> {
     check_name(name)?;
     check_request(request)?;
-    let current = objects::get::<Dataset>(&*api.handle, name).await?;
-    api.require(Permission::Use)?;
+    let current = objects::get::<Dataset>(&**cx.peer(), name).await?;
+    let default_tenant = cx.default_tenant()?;
     // A removed dataset keeps its name from other tenants, because jobs that follow the name would read their versions.
-    if current.as_ref().is_some_and(|dataset| !api.sees_shared(&dataset.tenant)) {
+    if current.as_ref().is_some_and(|dataset| !cx.sees_shared(&dataset.tenant)) {
         return Err(refused(format!("the name {name} is taken by another tenant"), "choose another name"));
     }
-    let draft = settings(current.as_ref(), request, api.only_tenant().unwrap_or("default"))?;
-    crate::api::audit::concerns(&draft.tenant);
-    api.require_control(&draft.tenant)?;
-    if let Some(address) = &request.s3 {
-        require_import(api, address, &draft.tenant)?;
-    }
-    if request.in_place.is_some() && !api.allows(Permission::AdministerCluster) {
-        return Err(api.denied("cannot register a folder of the peer's machine in place"));
-    }
-    require_storage(api, &draft.restriction, &format!("dataset {name}")).await?;
+    let draft = settings(current.as_ref(), request, default_tenant)?;
+    cx.audit_tenant(&draft.tenant);
+    cx.require_control(&draft.tenant)?;
+    cx.require_source(request, &draft.tenant)?;
+    require_storage(cx, &draft.restriction, &format!("dataset {name}")).await?;
     Ok((current, draft))
 }
 
-fn check_request(request: &PutRequest) -> ApiResult<()> {
+fn check_request(request: &PutRequest) -> Result<()> {
     let places = |list: &[String]| list.len() <= LIST_MAX && list.iter().all(|name| words::place(name));
     let mistake = match request {
         PutRequest { tenant: Some(tenant), .. } if !words::name(tenant) => format!("tenant: {}", words::NAME),
@@ -140,7 +118,7 @@ fn check_request(request: &PutRequest) -> ApiResult<()> {
         }
         _ => return Ok(()),
     };
-    Err(ApiError::BadRequest(mistake))
+    Err(Error::BadRequest(mistake))
 }
 
 fn sorted(names: &[String]) -> Vec<String> {
@@ -152,7 +130,7 @@ fn settings(
     current: Option<&Object<Dataset>>,
     request: &PutRequest,
     default_tenant: &str,
-) -> ApiResult<Draft<Dataset>> {
+) -> Result<Draft<Dataset>> {
     let asked = Restriction { regions: sorted(&request.regions), compliance: sorted(&request.compliance) };
     let Some(dataset) = current.filter(|dataset| !dataset.body.removed) else {
         let last = current.map_or(0, |removed| removed.body.last);
@@ -187,20 +165,20 @@ enum Step {
 }
 
 fn step(
-    api: &Api,
+    cx: &dyn Context,
     name: &str,
     current: Option<&Object<Dataset>>,
     mut draft: Draft<Dataset>,
     request: &PutRequest,
     tree: Tree,
-) -> ApiResult<Step> {
-    let (here, in_place) = (api.handle.about().name, request.in_place.is_some());
+) -> Result<Step> {
+    let (here, in_place) = (cx.peer().about().name, request.in_place.is_some());
     let copies = if in_place { 1 } else { draft.body.copies };
     let source = request.s3.as_ref().or(request.in_place.as_ref());
     let source = source.map(|text| starling_base::text::words(text, SOURCE_BYTES_MAX));
     if let Some(dataset) = current
         && let Some((version, stored)) = dataset.versions().next_back()
-        && let Some(newest) = VersionDocument::new(dataset, version.number, &api.handle.view())
+        && let Some(newest) = VersionDocument::new(dataset, version.number, &cx.peer().view())
         && stored.tree == tree
     {
         // Putting the content again is also how a version whose holders are all gone is restored.
@@ -245,13 +223,13 @@ fn reservation(name: &str, draft: &Draft<Dataset>, tree: Tree) -> Reservation {
 }
 
 async fn run(
-    api: Api,
+    cx: &dyn Context,
     name: String,
     mut request: PutRequest,
     reporter: Reporter<PutDocument>,
-) -> ApiResult<()> {
+) -> Result<()> {
     // The hold protects the tree until this peer has pinned it.
-    let hold = read_source(&api, &name, &mut request, &reporter).await?;
+    let hold = read_source(cx, &name, &mut request, &reporter).await?;
     let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
     if tree.files == 0 {
         return Err(refused(
@@ -260,25 +238,25 @@ async fn run(
         ));
     }
     if request.in_place.is_none() {
-        refuse_if_in_place_elsewhere(&api, tree).await?;
+        refuse_if_in_place_elsewhere(cx, tree).await?;
     }
-    let (number, created) = add_version(&api, &name, &request, tree).await?;
+    let (number, created) = add_version(cx, &name, &request, tree).await?;
     reporter.update(|put| put.created = created);
-    await_durable(&api, &name, number, &reporter).await
+    await_durable(cx, &name, number, &reporter).await
 }
 
 /// A cluster that has the same content in place would confirm that folder as a durable copy. This peer has just stored
 /// the bytes, so only the others matter.
-async fn refuse_if_in_place_elsewhere(api: &Api, tree: Tree) -> ApiResult<()> {
-    let here = api.handle.about().name;
-    for dataset in objects::list::<Dataset>(&*api.handle).await?.objects {
+async fn refuse_if_in_place_elsewhere(cx: &dyn Context, tree: Tree) -> Result<()> {
+    let here = cx.peer().about().name;
+    for dataset in objects::list::<Dataset>(&**cx.peer()).await?.objects {
         for (version, stored) in dataset.versions() {
             if stored.tree.id == tree.id
                 && dataset.is_in_place(version.number)
                 && let Some(copy) = stored.copies.first().filter(|copy| copy.holder.peer != here)
             {
                 let (label, peer) = (format!("{}@{}", dataset.name, version.number), &copy.holder.peer);
-                if !api.sees_shared(&dataset.tenant) {
+                if !cx.sees_shared(&dataset.tenant) {
                     let message = format!("the same content is registered in place at {peer}");
                     return Err(refused(message, &format!("run the put at {peer}")));
                 }
@@ -296,19 +274,17 @@ async fn refuse_if_in_place_elsewhere(api: &Api, tree: Tree) -> ApiResult<()> {
 
 /// Brings the source into this peer's store. A path to register in place is replaced by its real path.
 async fn read_source(
-    api: &Api,
+    cx: &dyn Context,
     name: &str,
     request: &mut PutRequest,
     reporter: &Reporter<PutDocument>,
-) -> ApiResult<Hold> {
-    let (data, own) = (api.data()?, reporter.clone());
+) -> Result<Hold> {
+    let (data, own) = (cx.data()?, reporter.clone());
     let progress =
         move |Progress { done, total }| own.update(|put| (put.done_bytes, put.total_bytes) = (done, total));
     if let Some(address) = &request.s3 {
-        let s3 = api
-            .handle
-            .s3()
-            .ok_or_else(|| refused("this peer has no object stores".into(), "put a folder"))?;
+        let s3 =
+            cx.peer().s3().ok_or_else(|| refused("this peer has no object stores".into(), "put a folder"))?;
         let tenant = request.tenant.as_deref().unwrap_or("default");
         let listed = data.track(&Flow::new(Class::Result, tenant, format!("dataset {name}")), address, "");
         let progress = move |now: Progress| {
@@ -341,24 +317,19 @@ async fn read_source(
     }
     request.tree.and_then(|tree| data.store().hold_own(tree.id)).ok_or_else(|| {
         let message = "the tree has not been uploaded to this peer, or is no longer stored".into();
-        error(
-            StatusCode::NOT_FOUND,
-            "no_such_tree",
-            message,
-            "upload it first; `starling data put` does that",
-        )
+        error(Code::NoSuchTree, message, "upload it first; `starling data put` does that")
     })
 }
 
 /// Returns the version that has this content, and whether it is new.
-async fn add_version(api: &Api, name: &str, request: &PutRequest, tree: Tree) -> ApiResult<(u64, bool)> {
+async fn add_version(cx: &dyn Context, name: &str, request: &PutRequest, tree: Tree) -> Result<(u64, bool)> {
     let mut tries = 0;
     loop {
-        let (current, draft) = admit(api, name, request).await?;
-        let draft = match step(api, name, current.as_ref(), draft, request, tree)? {
+        let (current, draft) = admit(cx, name, request).await?;
+        let draft = match step(cx, name, current.as_ref(), draft, request, tree)? {
             Step::Unchanged(number) => {
                 if let Some((dataset, address)) = current.as_ref().zip(request.s3.as_ref()) {
-                    note_source(api, dataset, number, address).await?;
+                    note_source(cx, dataset, number, address).await?;
                 }
                 return Ok((number, false));
             }
@@ -367,23 +338,23 @@ async fn add_version(api: &Api, name: &str, request: &PutRequest, tree: Tree) ->
         let number = draft.body.last;
         let added = async {
             if request.in_place.is_none() {
-                quota::reserve(api, &draft.tenant, reservation(name, &draft, tree)).await?;
+                quota::reserve(cx, &draft.tenant, reservation(name, &draft, tree)).await?;
             }
             match &current {
-                Some(dataset) => objects::replace(&*api.handle, dataset, draft).await,
-                None => objects::create(&*api.handle, name, draft).await,
+                Some(dataset) => objects::replace(&**cx.peer(), dataset, draft).await,
+                None => objects::create(&**cx.peer(), name, draft).await,
             }
         };
         tries += 1;
         match added.await {
-            Err(lost) if lost.code() == "conflict" && tries < TRIES_MAX => {}
+            Err(lost) if lost.is_lost_race() && tries < TRIES_MAX => {}
             result => return result.map(|_| (number, true)),
         }
     }
 }
 
 /// Records the address at which a version's content was found last, so that `starling apply` need not read it again.
-async fn note_source(api: &Api, dataset: &Object<Dataset>, number: u64, address: &str) -> ApiResult<()> {
+async fn note_source(cx: &dyn Context, dataset: &Object<Dataset>, number: u64, address: &str) -> Result<()> {
     let mut draft = dataset.edit();
     for version in draft.body.versions.iter_mut().filter(|version| version.number == number) {
         version.source = Some(starling_base::text::words(address, SOURCE_BYTES_MAX));
@@ -391,36 +362,35 @@ async fn note_source(api: &Api, dataset: &Object<Dataset>, number: u64, address:
     if draft.body == dataset.body {
         return Ok(());
     }
-    match objects::replace(&*api.handle, dataset, draft).await {
+    match objects::replace(&**cx.peer(), dataset, draft).await {
         // Another put has come between, and its source is the newer one.
-        Err(lost) if lost.code() == "conflict" => Ok(()),
+        Err(lost) if lost.is_lost_race() => Ok(()),
         result => result.map(drop),
     }
 }
 
 async fn await_durable(
-    api: &Api,
+    cx: &dyn Context,
     name: &str,
     number: u64,
     reporter: &Reporter<PutDocument>,
-) -> ApiResult<()> {
+) -> Result<()> {
     let (mut most, mut advanced_at, mut healthy_at) = (0, Instant::now(), Instant::now());
     let mut pause = Duration::from_millis(5);
     loop {
         tokio::time::sleep(pause).await;
         pause = (pause * 3 / 2).min(Duration::from_secs(1));
-        let dataset = match existing(api, name).await {
+        let dataset = match existing(cx, name).await {
             Ok(dataset) => dataset,
-            Err(cause) if cause.code() == "no_such_dataset" || advanced_at.elapsed() > STALLED_FOR => {
-                return Err(cause);
-            }
+            Err(cause @ Error::Explained(Code::NoSuchDataset, ..)) => return Err(cause),
+            Err(cause) if advanced_at.elapsed() > STALLED_FOR => return Err(cause),
             // Too few replicas answer at the moment.
             Err(_) => continue,
         };
-        let version = VersionDocument::new(&dataset, number, &api.handle.view());
+        let version = VersionDocument::new(&dataset, number, &cx.peer().view());
         let version = version.ok_or_else(|| no_version(&dataset, Some(number)))?;
         let missing = || version.copies.iter().filter(|copy| !copy.confirmed && !version.durable);
-        let arrivals = missing().map(|copy| copies::arrival_at(api, &copy.cluster, version.tree));
+        let arrivals = missing().map(|copy| cx.arrival(&copy.cluster, version.tree));
         let arrivals = futures::future::join_all(arrivals).await;
         let done = arrivals.iter().map(|arrival| arrival.as_ref().map_or(0, |a| a.done_bytes)).min();
         let done = done.unwrap_or(version.bytes);
@@ -444,7 +414,7 @@ async fn await_durable(
                 "the clusters keep trying. Run the put again to wait for them, lower --copies, or give up with \
                  `starling data rm {name}@{number}`"
             );
-            return Err(error(StatusCode::SERVICE_UNAVAILABLE, "not_durable", message, &hint));
+            return Err(error(Code::NotDurable, message, &hint));
         }
     }
 }

@@ -11,13 +11,12 @@ use starling_model::object::Object;
 use tokio::sync::{Mutex, OnceCell};
 
 use super::{no_dataset, usable, visible};
-use crate::api::{Api, ApiError, ApiResult};
-use crate::objects;
+use crate::{Context, Error, Result, objects};
 
 /// How long a submit looks for a name that this peer has not heard of.
 pub(super) const LOOKUP_WITHIN: Duration = Duration::from_secs(3);
 
-type Lookup = ApiResult<Option<Arc<Object<Dataset>>>>;
+type Lookup = Result<Option<Arc<Object<Dataset>>>>;
 
 /// The datasets that the jobs of one request name. Each is read once, so all of them get the same version.
 #[derive(Default)]
@@ -25,7 +24,7 @@ pub struct Lookups(Mutex<BTreeMap<String, Arc<OnceCell<Lookup>>>>);
 
 impl Lookups {
     /// Fills in the spec's datasets. A job file has no key for them, so clients cannot.
-    pub async fn resolve(&self, api: &Api, spec: &mut JobSpec) -> ApiResult<()> {
+    pub async fn resolve(&self, cx: &dyn Context, spec: &mut JobSpec) -> Result<()> {
         for entry in spec.data.clone() {
             let Some((name, version)) = split_entry(&entry) else { continue };
             if spec.datasets().iter().any(|used| used.entry == entry) {
@@ -33,8 +32,8 @@ impl Lookups {
             }
             let staged = spec.files.as_ref().is_some_and(|files| files.stage.contains_key(&entry));
             let dataset = match version.is_some() || staged {
-                true => Some(self.read(api, name).await?.ok_or_else(|| no_dataset(name))?),
-                false => self.read_if_stored(api, name).await?,
+                true => Some(self.read(cx, name).await?.ok_or_else(|| no_dataset(name))?),
+                false => self.read_if_stored(cx, name).await?,
             };
             let Some(dataset) = dataset else { continue };
             let used = DatasetUse { entry, ..usable(&dataset, version)? };
@@ -44,23 +43,23 @@ impl Lookups {
         Ok(())
     }
 
-    async fn read(&self, api: &Api, name: &str) -> Lookup {
+    async fn read(&self, cx: &dyn Context, name: &str) -> Lookup {
         let known = self.0.lock().await.entry(name.to_owned()).or_default().clone();
-        let read = || async { Ok(visible(api, name).await?.map(Arc::new)) };
+        let read = || async { Ok(visible(cx, name).await?.map(Arc::new)) };
         known.get_or_init(read).await.clone()
     }
 
     /// Reads a name that may as well be one of `[[datasets]]`. Such a job must not wait for other peers, or fail with them.
-    async fn read_if_stored(&self, api: &Api, name: &str) -> Lookup {
-        let view = api.handle.view();
+    async fn read_if_stored(&self, cx: &dyn Context, name: &str) -> Lookup {
+        let view = cx.peer().view();
         let mut inventories =
             view.members.values().filter_map(|member| member.report.as_ref()?.data.as_ref());
         let declared = inventories.any(|inventory| inventory.size(name).is_some());
-        let dataset = match objects::known_version::<Dataset>(&*api.handle, name).await {
-            Ok(Some(_)) => self.read(api, name).await?,
+        let dataset = match objects::known_version::<Dataset>(&**cx.peer(), name).await {
+            Ok(Some(_)) => self.read(cx, name).await?,
             _ if declared => None,
             // It may have been put a moment ago at another peer.
-            _ => tokio::time::timeout(LOOKUP_WITHIN, self.read(api, name))
+            _ => tokio::time::timeout(LOOKUP_WITHIN, self.read(cx, name))
                 .await
                 .ok()
                 .and_then(Result::ok)
@@ -72,9 +71,9 @@ impl Lookups {
 }
 
 /// Fails unless the caller can still read the versions that an earlier job was given.
-pub async fn require_stored(api: &Api, spec: &JobSpec) -> ApiResult<()> {
+pub async fn require_stored(cx: &dyn Context, spec: &JobSpec) -> Result<()> {
     for used in spec.datasets().iter().filter(|used| split_entry(&used.entry).is_some()) {
-        let dataset = visible(api, &used.name).await?.ok_or_else(|| no_dataset(&used.name))?;
+        let dataset = visible(cx, &used.name).await?.ok_or_else(|| no_dataset(&used.name))?;
         if usable(&dataset, Some(used.version))?.tree != used.tree {
             return Err(no_dataset(&used.label()));
         }
@@ -82,7 +81,7 @@ pub async fn require_stored(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     Ok(())
 }
 
-fn narrow(spec: &mut JobSpec, dataset: &Object<Dataset>) -> ApiResult<()> {
+fn narrow(spec: &mut JobSpec, dataset: &Object<Dataset>) -> Result<()> {
     if spec.restrict(&dataset.restriction) {
         return Ok(());
     }
@@ -92,5 +91,5 @@ fn narrow(spec: &mut JobSpec, dataset: &Object<Dataset>) -> ApiResult<()> {
     let mistake = format!(
         "data: dataset {name} is restricted to {allowed}, but the job is limited to {so_far} by {limited_by}"
     );
-    Err(ApiError::InvalidSpec(vec![mistake]))
+    Err(Error::InvalidSpec(mistake))
 }

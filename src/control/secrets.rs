@@ -14,9 +14,8 @@ use starling_protocol::objects::ObjectError;
 use starling_runtime::PeerHandle;
 use starling_runtime::keyring::Keyring;
 
-use crate::api::files::error;
-use crate::api::{ApiError, ApiResult};
-use crate::objects;
+use crate::error::refused;
+use crate::{Error, Result, objects};
 
 /// How often a peer looks into its own catalog for a new key.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -32,30 +31,25 @@ const PROBLEMS_MAX: usize = 100;
 const ROTATION_TRIES: u32 = 5;
 const ROTATION_WITHIN: Duration = Duration::from_secs(12);
 
-fn unavailable(why: String) -> ApiError {
+fn unavailable(why: String) -> Error {
     ClientError::Object(ObjectError::Unavailable(why)).into()
 }
 
-fn keyring(peer: &dyn PeerHandle) -> ApiResult<Arc<Keyring>> {
+fn keyring(peer: &dyn PeerHandle) -> Result<Arc<Keyring>> {
     peer.keyring().ok_or_else(|| unavailable("this peer keeps no secrets".into()))
 }
 
 /// Fails while a member runs a version that would ignore a job's secrets.
-pub(crate) fn require_upgraded(peer: &dyn PeerHandle) -> ApiResult<()> {
+pub fn require_upgraded(peer: &dyn PeerHandle) -> Result<()> {
     let view = peer.view();
     let Some(older) = view.members.values().find(|member| member.predates_secrets()) else { return Ok(()) };
     let message = format!("secrets cannot be used until every member is upgraded, and {} is not", older.peer);
     let hint = "upgrade or remove that member; `starling doctor` compares the members' versions";
-    Err(error(axum::http::StatusCode::CONFLICT, "refused", message, hint))
+    Err(refused(message, hint))
 }
 
 /// Creates a secret or replaces its value.
-pub(crate) async fn set(
-    peer: &dyn PeerHandle,
-    secret: &SecretRef,
-    value: &str,
-    by: &str,
-) -> ApiResult<Secret> {
+pub async fn set(peer: &dyn PeerHandle, secret: &SecretRef, value: &str, by: &str) -> Result<Secret> {
     require_upgraded(peer)?;
     let mut key = match current_key(peer).await? {
         Some(key) => key,
@@ -63,10 +57,10 @@ pub(crate) async fn set(
     };
     loop {
         let encrypted = with_keys(peer, std::slice::from_ref(&key)).await?.encrypt(&key, secret, value);
-        let value = encrypted.ok_or(ApiError::Internal("the encryption of a secret"))?;
+        let value = encrypted.ok_or(Error::Internal("the encryption of a secret"))?;
         let stored = Secret { name: secret.name.clone(), value, set_at: wall_now(), set_by: by.into() };
         let draft = Draft::new(&secret.tenant, stored.clone());
-        objects::update(peer, &secret.object_name(), |_| Ok(Edit::Put(draft.clone()))).await?;
+        objects::update::<_, Error>(peer, &secret.object_name(), |_| Ok(Edit::Put(draft.clone()))).await?;
         // A rotation that began meanwhile may have missed this write.
         match current_key(peer).await {
             Ok(Some(newer)) if newer != key => key = newer,
@@ -76,7 +70,7 @@ pub(crate) async fn set(
 }
 
 /// A secret's value, or none if there is no such secret.
-pub async fn read(peer: &dyn PeerHandle, secret: &SecretRef) -> ApiResult<Option<String>> {
+pub async fn read(peer: &dyn PeerHandle, secret: &SecretRef) -> Result<Option<String>> {
     match objects::get::<Secret>(peer, &secret.object_name()).await? {
         Some(stored) => decrypt(peer, secret, &stored.body).await.map(Some),
         None => Ok(None),
@@ -88,7 +82,7 @@ pub async fn read_all(
     peer: &dyn PeerHandle,
     tenant: &str,
     names: &[String],
-) -> ApiResult<Result<SecretValues, String>> {
+) -> Result<Result<SecretValues, String>> {
     let secrets: Vec<SecretRef> = names.iter().map(|name| SecretRef::new(tenant, name)).collect();
     let values = futures::future::try_join_all(secrets.iter().map(|secret| read(peer, secret))).await?;
     let mut all = SecretValues::default();
@@ -106,7 +100,7 @@ pub async fn read_all(
     })
 }
 
-async fn decrypt(peer: &dyn PeerHandle, secret: &SecretRef, stored: &Secret) -> ApiResult<String> {
+async fn decrypt(peer: &dyn PeerHandle, secret: &SecretRef, stored: &Secret) -> Result<String> {
     let keyring = with_keys(peer, std::slice::from_ref(&stored.value.key)).await?;
     keyring.decrypt(secret, &stored.value).ok_or_else(|| {
         let why = format!("the stored value of the secret {secret} is damaged; set it again");
@@ -115,7 +109,7 @@ async fn decrypt(peer: &dyn PeerHandle, secret: &SecretRef, stored: &Secret) -> 
 }
 
 /// Encrypts every secret under a new key. A mesh that has never had a secret is left as it is.
-pub async fn rotate_key(peer: &dyn PeerHandle) -> ApiResult<SecretKeyDocument> {
+pub async fn rotate_key(peer: &dyn PeerHandle) -> Result<SecretKeyDocument> {
     if current_key(peer).await?.is_none() {
         return Ok(SecretKeyDocument { key: None, reencrypted: 0, problems: Vec::new() });
     }
@@ -134,7 +128,7 @@ pub async fn rotate_key(peer: &dyn PeerHandle) -> ApiResult<SecretKeyDocument> {
 
 /// Rotates the key after the trust root has changed, because whoever had the old root's key may have this one too. The
 /// root has changed whatever happens here, so a failure is only reported. None means that the mesh has no secrets.
-pub(crate) async fn follow_trust_rotation(peer: &dyn PeerHandle) -> Option<SecretKeyDocument> {
+pub async fn follow_trust_rotation(peer: &dyn PeerHandle) -> Option<SecretKeyDocument> {
     if objects::known::<SecretKeys>(peer).await.is_ok_and(|known| known.is_empty()) {
         return None;
     }
@@ -148,13 +142,12 @@ pub(crate) async fn follow_trust_rotation(peer: &dyn PeerHandle) -> Option<Secre
         }
         rotate_key(peer).await
     };
-    let done = tokio::time::timeout(ROTATION_WITHIN, rotation).await;
-    let done = done.unwrap_or(Err(ApiError::TooSlow(ROTATION_WITHIN.as_secs())));
-    Some(done.unwrap_or_else(|error| SecretKeyDocument {
-        key: None,
-        reencrypted: 0,
-        problems: vec![error.to_string()],
-    }))
+    let problem = match tokio::time::timeout(ROTATION_WITHIN, rotation).await {
+        Ok(Ok(done)) => return Some(done),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("no answer within {} s: the outcome is unknown", ROTATION_WITHIN.as_secs()),
+    };
+    Some(SecretKeyDocument { key: None, reencrypted: 0, problems: vec![problem] })
 }
 
 async fn reencrypt(peer: &dyn PeerHandle, stored: Object<Secret>, key: &str) -> Result<(), String> {
@@ -162,28 +155,28 @@ async fn reencrypt(peer: &dyn PeerHandle, stored: Object<Secret>, key: &str) -> 
     let write = async {
         let value = keyring(peer)?.encrypt(key, &secret, &decrypt(peer, &secret, &stored.body).await?);
         let mut draft = stored.edit();
-        draft.body.value = value.ok_or(ApiError::Internal("the encryption of a secret"))?;
+        draft.body.value = value.ok_or(Error::Internal("the encryption of a secret"))?;
         match objects::replace(peer, &stored, draft).await {
             // Whoever set it meanwhile looks for a new key afterwards.
-            Ok(_) | Err(ApiError::Core(ClientError::Object(ObjectError::Conflict(_)))) => Ok(()),
+            Ok(_) | Err(Error::Core(ClientError::Object(ObjectError::Conflict(_)))) => Ok(()),
             Err(error) => Err(error),
         }
     };
     write.await.map_err(|error| format!("{secret}: {error}"))
 }
 
-async fn key_ids(peer: &dyn PeerHandle) -> ApiResult<Vec<String>> {
+async fn key_ids(peer: &dyn PeerHandle) -> Result<Vec<String>> {
     let keys = objects::get::<SecretKeys>(peer, SecretKeys::NAME).await?;
     Ok(keys.map(|keys| keys.body.ids).unwrap_or_default())
 }
 
-async fn current_key(peer: &dyn PeerHandle) -> ApiResult<Option<String>> {
+async fn current_key(peer: &dyn PeerHandle) -> Result<Option<String>> {
     Ok(key_ids(peer).await?.pop())
 }
 
 /// Makes a key, has a majority of the members store it, and then makes it the current one. Unless it is `rotating`, it
 /// gives way to a key that another peer has added meanwhile. Returns the current key's id.
-async fn add_key(peer: &dyn PeerHandle, rotating: bool) -> ApiResult<String> {
+async fn add_key(peer: &dyn PeerHandle, rotating: bool) -> Result<String> {
     let keyring = keyring(peer)?;
     let made = keyring.generate().await;
     let new = [made.map_err(|error| unavailable(format!("this peer cannot store a new key: {error}")))?];
@@ -201,13 +194,13 @@ async fn add_key(peer: &dyn PeerHandle, rotating: bool) -> ApiResult<String> {
         if !rotating && !keys.ids.is_empty() {
             return Ok(Edit::Keep);
         } else if keys.ids.len() >= KEYS_MAX {
-            return Err(ApiError::Conflict(format!("a mesh can have at most {KEYS_MAX} keys for secrets")));
+            return Err(Error::Conflict(format!("a mesh can have at most {KEYS_MAX} keys for secrets")));
         }
         keys.ids.extend(new.clone());
         Ok(Edit::Put(Draft::new("default", keys)))
     };
-    let keys = objects::update(peer, SecretKeys::NAME, add).await?;
-    let current = keys.and_then(|mut keys| keys.body.ids.pop()).ok_or(ApiError::Internal("a new key"))?;
+    let keys = objects::update::<_, Error>(peer, SecretKeys::NAME, add).await?;
+    let current = keys.and_then(|mut keys| keys.body.ids.pop()).ok_or(Error::Internal("a new key"))?;
     let [new] = new;
     Ok(if rotating { new } else { current })
 }
@@ -222,7 +215,7 @@ fn others(peer: &dyn PeerHandle) -> Vec<PeerName> {
 }
 
 /// The keyring, once it has these keys.
-async fn with_keys(peer: &dyn PeerHandle, ids: &[String]) -> ApiResult<Arc<Keyring>> {
+async fn with_keys(peer: &dyn PeerHandle, ids: &[String]) -> Result<Arc<Keyring>> {
     let keyring = keyring(peer)?;
     let missing: Vec<String> = ids.iter().filter(|id| !keyring.has(id)).cloned().collect();
     if missing.is_empty() {
@@ -244,7 +237,7 @@ async fn with_keys(peer: &dyn PeerHandle, ids: &[String]) -> ApiResult<Arc<Keyri
 }
 
 /// Fetches the keys that this peer lacks, unless the list of keys still has the version `fetched`. Returns its version.
-pub(crate) async fn fetch_keys(peer: &dyn PeerHandle, fetched: Option<u64>) -> ApiResult<Option<u64>> {
+pub async fn fetch_keys(peer: &dyn PeerHandle, fetched: Option<u64>) -> Result<Option<u64>> {
     let version = objects::known::<SecretKeys>(peer).await?.remove(SecretKeys::NAME);
     if version != fetched {
         with_keys(peer, &key_ids(peer).await?).await?;

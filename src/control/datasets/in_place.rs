@@ -4,13 +4,13 @@ use std::path::{Component, Path, PathBuf};
 
 use starling_model::input::words;
 
-use super::refused;
-use crate::api::{ApiError, ApiResult};
+use crate::error::refused;
+use crate::{Error, Result};
 
 /// The folder's real path, if that is under one of the roots. Blocks.
-pub(super) fn allowed_folder(path: &str, roots: &[PathBuf]) -> ApiResult<PathBuf> {
+pub(super) fn allowed_folder(path: &str, roots: &[PathBuf]) -> Result<PathBuf> {
     if !words::absolute(path) {
-        return Err(ApiError::BadRequest("in_place: give an absolute path of at most 1024 bytes".into()));
+        return Err(Error::BadRequest("in_place: give an absolute path of at most 1024 bytes".into()));
     }
     let real_roots: Vec<PathBuf> = roots.iter().filter_map(|root| root.canonicalize().ok()).collect();
     let inside = |path: &Path| real_roots.iter().any(|root| path.starts_with(root));

@@ -2,33 +2,19 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
 use starling_base::{PeerName, Span};
 use starling_client::documents::{
-    FailedStartDocument, ReplicaDocument, RevisionDocument, ServiceClusterDocument, ServiceDocument,
-    ServiceList, ServicePlanDocument, ServiceState,
+    RevisionDocument, ServiceClusterDocument, ServiceDocument, ServiceList, ServicePlanDocument, ServiceState,
 };
+use starling_control::objects;
+use starling_control::services::{self, controller_of};
 use starling_model::object::{Kind, Object};
-use starling_model::tenant::Limits;
-use starling_protocol::{ClientRequest, ClientResponse};
-use starling_serving::planner::{FailedStart, ReplicaStatus, Status};
 use starling_serving::{Revision, Service, ServiceReport};
 
-use super::controller_of;
-use crate::api::{Api, ApiError, ApiResult, resolve};
-use crate::objects;
+use crate::api::{Api, ApiResult, resolve};
 
 /// How long another peer has to send its plan.
 const PLAN_WITHIN: Duration = Duration::from_secs(2);
-
-/// The limits of a tenant as this peer knows them, if it has a quota.
-pub(crate) async fn limits(api: &Api, tenant: &str) -> ApiResult<Option<Limits>> {
-    let ClientResponse::Tenants(reports) = api.call(ClientRequest::Tenants).await? else {
-        return Err(ApiError::Internal("tenants"));
-    };
-    let mut cards = reports.into_iter().map(|report| report.card);
-    Ok(cards.find(|card| card.tenant == tenant && !card.removed).map(|card| card.limits))
-}
 
 /// The services that the caller sees.
 pub(crate) async fn list(api: &Api) -> ApiResult<ServiceList> {
@@ -42,7 +28,7 @@ pub(crate) async fn list(api: &Api) -> ApiResult<ServiceList> {
 /// Describes a service that has been validated.
 pub(crate) async fn describe(api: &Api, object: &Object<Service>) -> ServiceDocument {
     let (name, service) = (&object.name, &object.body);
-    let reports = super::reports(api, name);
+    let reports = services::reports(api, &api.services, name);
     let active = reports.iter().filter(|(_, report)| **report != ServiceReport::default());
     let clusters: Vec<ServiceClusterDocument> = active.map(|(peer, report)| cluster(peer, report)).collect();
     let ready = clusters.iter().map(|cluster| cluster.ready).sum();
@@ -52,7 +38,7 @@ pub(crate) async fn describe(api: &Api, object: &Object<Service>) -> ServiceDocu
         created_at_ms: revision.created.0,
         applied_by: revision.job.submitted_by.clone(),
     };
-    let url = api.services.traffic.get().and_then(|traffic| traffic.url.as_ref());
+    let url = services::url(&api.services);
     ServiceDocument {
         name: name.clone(),
         tenant: object.tenant.clone(),
@@ -106,7 +92,7 @@ fn cluster(peer: &PeerName, report: &ServiceReport) -> ServiceClusterDocument {
 async fn ask_controller(api: &Api, name: &str) -> Option<ServicePlanDocument> {
     let controller = controller_of(&api.handle.view(), name)?.clone();
     if controller == api.name {
-        return api.services.plans().get(name).cloned();
+        return services::plans(&api.services).get(name).cloned();
     }
     let answer = resolve::ask(api, &controller, "GET", format!("/v1/local/services/{name}"));
     serde_json::from_slice(&tokio::time::timeout(PLAN_WITHIN, answer).await.ok()?.ok()?).ok()
@@ -118,35 +104,4 @@ pub(crate) fn redacted(api: &Api, mut plan: ServicePlanDocument) -> ServicePlanD
     let failure = plan.last_failure.iter_mut().map(|failure| &mut failure.why);
     notes.chain(failure).chain(&mut plan.reasons).for_each(|text| api.redact(text));
     plan
-}
-
-pub(super) fn plan(controller: &PeerName, status: Status) -> ServicePlanDocument {
-    let replica = |replica: ReplicaStatus| ReplicaDocument {
-        number: replica.number,
-        revision: replica.revision,
-        state: word(replica.phase),
-        class: word(replica.class),
-        job: replica.job,
-        cluster: replica.cluster,
-        note: replica.note,
-    };
-    let failure = |FailedStart { replica, revision, job, why }| FailedStartDocument {
-        replica,
-        revision,
-        job,
-        why,
-        in_a_row: status.failures,
-    };
-    ServicePlanDocument {
-        last_failure: status.last_failure.map(failure),
-        controller: controller.clone(),
-        wanted: status.wanted,
-        reasons: status.reasons,
-        replicas: status.replicas.into_iter().map(replica).collect(),
-    }
-}
-
-/// A variant's name as in JSON.
-fn word(variant: impl Serialize) -> String {
-    serde_json::json!(variant).as_str().unwrap_or_default().to_owned()
 }

@@ -1,41 +1,39 @@
 //! Sets, shows and enforces tenants' storage quotas. `starling_model::dataset` explains how racing puts stay within one.
 
-use axum::http::StatusCode;
 use starling_base::Bytes;
 use starling_client::documents::{StorageDocument, TenantDocument};
 use starling_model::dataset::{Dataset, Reservation, StorageQuota, usage};
 use starling_model::object::{Draft, Edit, Object};
 use starling_protocol::api::ClientError;
 
-use crate::api::files::error;
-use crate::api::{Api, ApiError, ApiResult};
-use crate::objects;
+use crate::error::error;
+use crate::{Code, Context, Error, Result, objects};
 
 /// Refuses a version for which its tenant has no room now.
-pub(super) async fn check(api: &Api, tenant: &str, new: Reservation) -> ApiResult<()> {
-    with_reservation(api, tenant, new).await.map(drop)
+pub(super) async fn check(cx: &dyn Context, tenant: &str, new: Reservation) -> Result<()> {
+    with_reservation(cx, tenant, new).await.map(drop)
 }
 
 /// Reserves room for a version. The error `conflict` means that another put came first, so this one must count again.
-pub(super) async fn reserve(api: &Api, tenant: &str, new: Reservation) -> ApiResult<()> {
-    let Some((quota, body)) = with_reservation(api, tenant, new).await? else { return Ok(()) };
-    objects::replace(&*api.handle, &quota, Draft { body, ..quota.edit() }).await.map(drop)
+pub(super) async fn reserve(cx: &dyn Context, tenant: &str, new: Reservation) -> Result<()> {
+    let Some((quota, body)) = with_reservation(cx, tenant, new).await? else { return Ok(()) };
+    objects::replace(&**cx.peer(), &quota, Draft { body, ..quota.edit() }).await.map(drop)
 }
 
 /// The tenant's quota as it is, and with the reservation; none if it has no quota.
 async fn with_reservation(
-    api: &Api,
+    cx: &dyn Context,
     tenant: &str,
     new: Reservation,
-) -> ApiResult<Option<(Object<StorageQuota>, StorageQuota)>> {
-    let peer = &*api.handle;
+) -> Result<Option<(Object<StorageQuota>, StorageQuota)>> {
+    let peer = &**cx.peer();
     let Some(quota) = objects::get::<StorageQuota>(peer, tenant).await? else { return Ok(None) };
     let mut listing = objects::list::<Dataset>(peer).await?;
     if !listing.complete || !listing.unreadable.is_empty() {
         let message =
             format!("the storage of tenant {tenant} cannot be counted, because some datasets cannot be read");
         let hint = "`starling data list` names them; try again when their replicas are back";
-        return Err(error(StatusCode::SERVICE_UNAVAILABLE, "unreachable", message, hint));
+        return Err(error(Code::Unreachable, message, hint));
     }
     for Reservation { dataset: name, .. } in &quota.body.reservations {
         if listing.objects.iter().all(|dataset| dataset.name != *name) {
@@ -44,13 +42,13 @@ async fn with_reservation(
     }
     let body = quota.body.reserve(tenant, &listing.objects, new).map_err(|why| {
         let hint = format!("remove versions with `starling data rm`, or raise it: `starling tenant set {tenant} --storage SIZE`");
-        error(StatusCode::UNPROCESSABLE_ENTITY, "over_quota", why, &hint)
+        error(Code::OverQuota, why, &hint)
     })?;
     Ok(Some((quota, body)))
 }
 
 /// Sets a tenant's storage quota, or removes it.
-pub async fn set(api: &Api, tenant: &str, limit: Option<Bytes>) -> ApiResult<()> {
+pub async fn set(cx: &dyn Context, tenant: &str, limit: Option<Bytes>) -> Result<()> {
     let edit = |current: Option<&Object<StorageQuota>>| {
         let reservations = current.map(|quota| quota.body.reservations.clone());
         Ok(match (limit, reservations) {
@@ -61,44 +59,44 @@ pub async fn set(api: &Api, tenant: &str, limit: Option<Bytes>) -> ApiResult<()>
             }
         })
     };
-    objects::update::<StorageQuota, _>(&*api.handle, tenant, edit).await.map(drop)
+    objects::update::<_, Error>(&**cx.peer(), tenant, edit).await.map(drop)
 }
 
 /// Whether this peer has heard of a storage quota for the tenant. It asks no other peer.
-pub async fn is_known(api: &Api, tenant: &str) -> bool {
-    matches!(objects::known_version::<StorageQuota>(&*api.handle, tenant).await, Ok(Some(_)))
+pub async fn is_known(cx: &dyn Context, tenant: &str) -> bool {
+    matches!(objects::known_version::<StorageQuota>(&**cx.peer(), tenant).await, Ok(Some(_)))
 }
 
 /// The tenant's storage quota, if this peer has heard of one and can read it.
-pub async fn known_limit(api: &Api, tenant: &str) -> Option<Bytes> {
-    if !is_known(api, tenant).await {
+pub async fn known_limit(cx: &dyn Context, tenant: &str) -> Option<Bytes> {
+    if !is_known(cx, tenant).await {
         return None;
     }
-    Some(objects::get::<StorageQuota>(&*api.handle, tenant).await.ok()??.body.limit)
+    Some(objects::get::<StorageQuota>(&**cx.peer(), tenant).await.ok()??.body.limit)
 }
 
 /// Adds the storage quota to a tenant's other limits, of which it may have none.
-pub async fn added(api: &Api, tenant: &str, others: ApiResult<TenantDocument>) -> ApiResult<TenantDocument> {
+pub async fn added(cx: &dyn Context, tenant: &str, others: Result<TenantDocument>) -> Result<TenantDocument> {
     let mut document = match others {
-        Err(ApiError::Core(ClientError::NoSuchTenant(_))) => {
+        Err(Error::Core(ClientError::NoSuchTenant(_))) => {
             TenantDocument { tenant: tenant.into(), ..TenantDocument::default() }
         }
         others => others?,
     };
-    if let Some(quota) = objects::get::<StorageQuota>(&*api.handle, tenant).await? {
-        describe(&mut document, &quota, &objects::list::<Dataset>(&*api.handle).await?);
+    if let Some(quota) = objects::get::<StorageQuota>(&**cx.peer(), tenant).await? {
+        describe(&mut document, &quota, &objects::list::<Dataset>(&**cx.peer()).await?);
     }
     Ok(document)
 }
 
 /// Adds every storage quota that can be read to a list of tenants.
-pub async fn add_all(api: &Api, tenants: &mut Vec<TenantDocument>) -> ApiResult<()> {
-    let mut quotas = objects::list::<StorageQuota>(&*api.handle).await?.objects;
-    quotas.retain(|quota| api.sees_shared(&quota.name));
+pub async fn add_all(cx: &dyn Context, tenants: &mut Vec<TenantDocument>) -> Result<()> {
+    let mut quotas = objects::list::<StorageQuota>(&**cx.peer()).await?.objects;
+    quotas.retain(|quota| cx.sees_shared(&quota.name));
     if quotas.is_empty() {
         return Ok(());
     }
-    let datasets = objects::list::<Dataset>(&*api.handle).await?;
+    let datasets = objects::list::<Dataset>(&**cx.peer()).await?;
     for quota in quotas {
         if tenants.iter().all(|document| document.tenant != quota.name) {
             tenants.push(TenantDocument { tenant: quota.name.clone(), ..TenantDocument::default() });

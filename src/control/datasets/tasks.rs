@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::api::{ApiError, ApiResult};
+use crate::{Error, Result};
 
 /// The most tasks of one kind that run at once.
 const RUNNING_MAX: usize = 64;
@@ -19,7 +19,7 @@ const ENDED_KEPT: usize = 256;
 pub(super) struct Status<T> {
     pub progress: T,
     /// None while it runs.
-    pub outcome: Option<ApiResult<()>>,
+    pub outcome: Option<Result<()>>,
 }
 
 /// Lets a task report its progress.
@@ -72,14 +72,9 @@ impl<K, T> Default for Tasks<K, T> {
 
 impl<K: PartialEq, T: Clone + Default + Send + Sync + 'static> Tasks<K, T> {
     /// Starts `work` on `runtime`, unless a task with this key is running already.
-    pub fn start<F>(
-        &self,
-        runtime: &Handle,
-        key: K,
-        work: impl FnOnce(Reporter<T>) -> F,
-    ) -> ApiResult<Task<T>>
+    pub fn start<F>(&self, runtime: &Handle, key: K, work: impl FnOnce(Reporter<T>) -> F) -> Result<Task<T>>
     where
-        F: Future<Output = ApiResult<()>> + Send + 'static,
+        F: Future<Output = Result<()>> + Send + 'static,
     {
         let mut tasks = self.lock();
         if let Some((_, task)) = tasks.values().find(|(other, task)| *other == key && task.runs()) {
@@ -87,7 +82,7 @@ impl<K: PartialEq, T: Clone + Default + Send + Sync + 'static> Tasks<K, T> {
         }
         let ended: Vec<u64> = tasks.iter().filter(|(_, (_, task))| !task.runs()).map(|(n, _)| *n).collect();
         if tasks.len() - ended.len() >= RUNNING_MAX {
-            return Err(ApiError::Overloaded);
+            return Err(Error::Overloaded);
         }
         ended.iter().rev().skip(ENDED_KEPT).for_each(|number| drop(tasks.remove(number)));
         let number = tasks.last_key_value().map_or(1, |(last, _)| last + 1);
@@ -128,12 +123,12 @@ mod tests {
         let (go, gate) = tokio::sync::oneshot::channel::<()>();
         let work = |reporter: Reporter<u32>| {
             reporter.update(|done| *done = 7);
-            async { gate.await.map_err(|_| ApiError::Internal("gate")) }
+            async { gate.await.map_err(|_| Error::Internal("gate")) }
         };
         let status = tasks.start(&runtime, "a", work).expect("starts").status(Duration::ZERO).await;
         assert_eq!((status.progress, status.outcome.is_none()), (7, true));
 
-        let fails = |_| async { Err(ApiError::Overloaded) };
+        let fails = |_| async { Err(Error::Overloaded) };
         let joined = tasks.start(&runtime, "a", fails).expect("joins");
         go.send(()).expect("it still runs");
         assert!(matches!(joined.status(Duration::MAX).await.outcome, Some(Ok(()))));

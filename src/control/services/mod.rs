@@ -2,7 +2,6 @@
 //! from its name. Two controllers at once are harmless, because they act only on what the service's record holds.
 
 mod controller;
-pub(crate) mod documents;
 mod jobs;
 
 use std::collections::BTreeMap;
@@ -13,12 +12,10 @@ use ring::digest;
 use starling_base::PeerName;
 use starling_client::documents::ServicePlanDocument;
 use starling_model::report::{Liveness, View};
-use starling_runtime::PeerHandle;
 use starling_serving::{Service, ServiceReport};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::api::{Api, Watched};
-use crate::objects;
+use crate::{Context, objects};
 
 const STEP_EVERY: Duration = Duration::from_secs(1);
 
@@ -40,23 +37,28 @@ pub struct Board {
     plans: Mutex<BTreeMap<String, ServicePlanDocument>>,
 }
 
-impl Board {
-    /// The last plan of each service that this peer controls.
-    pub(crate) fn plans(&self) -> MutexGuard<'_, BTreeMap<String, ServicePlanDocument>> {
-        self.plans.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+// These are not methods, because those of the exported `Board` would be public.
+
+/// The last plan of each service that this peer controls.
+pub fn plans(board: &Board) -> MutexGuard<'_, BTreeMap<String, ServicePlanDocument>> {
+    board.plans.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Where this peer takes requests for services, if it does.
+pub fn url(board: &Board) -> Option<&str> {
+    board.traffic.get()?.url.as_deref()
 }
 
 /// What the live clusters report about a service. Gossip keeps the last words of the others, which are stale.
-fn reports(api: &Api, name: &str) -> Reports {
-    let mut reports = api.services.traffic.get().map(|traffic| (traffic.reports)(name)).unwrap_or_default();
-    let view = api.handle.view();
+pub fn reports(cx: &dyn Context, board: &Board, name: &str) -> Reports {
+    let mut reports = board.traffic.get().map(|traffic| (traffic.reports)(name)).unwrap_or_default();
+    let view = cx.peer().view();
     reports.retain(|peer, _| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive));
     reports
 }
 
 /// The member that controls a service, or something else with a name, by rendezvous hashing among the live ones.
-pub(crate) fn controller_of<'v>(view: &'v View, service: &str) -> Option<&'v PeerName> {
+pub fn controller_of<'v>(view: &'v View, service: &str) -> Option<&'v PeerName> {
     let able = view.members.values().filter(|member| {
         member.liveness == Liveness::Alive && member.report.is_some() && !member.predates_requirements()
     });
@@ -65,19 +67,23 @@ pub(crate) fn controller_of<'v>(view: &'v View, service: &str) -> Option<&'v Pee
 }
 
 /// Controls this peer's share of the services, until the future is dropped.
-pub async fn control(handle: Arc<dyn PeerHandle>, watched: Watched, traffic: Traffic) {
-    let api = Api::new(handle, watched);
-    api.services.traffic.get_or_init(|| traffic);
+pub async fn control(cx: Arc<dyn Context>, board: Arc<Board>, traffic: Traffic) {
+    board.traffic.get_or_init(|| traffic);
     let mut running: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
-        if let Ok(mut names) = objects::known::<Service>(&*api.handle).await {
-            let view = api.handle.view();
-            names.retain(|name, _| controller_of(&view, name) == Some(&api.name));
+        if let Ok(mut names) = objects::known::<Service>(&**cx.peer()).await {
+            let view = cx.peer().view();
+            names.retain(|name, _| controller_of(&view, name) == Some(cx.name()));
             running.retain(|name, task| names.contains_key(name) && !task.is_finished());
-            api.services.plans().retain(|name, _| names.contains_key(name));
+            plans(&board).retain(|name, _| names.contains_key(name));
             for name in names.into_keys() {
-                let start =
-                    || AbortOnDropHandle::new(tokio::spawn(controller::run(api.clone(), name.clone())));
+                let start = || {
+                    AbortOnDropHandle::new(tokio::spawn(controller::run(
+                        cx.clone(),
+                        board.clone(),
+                        name.clone(),
+                    )))
+                };
                 running.entry(name.clone()).or_insert_with(start);
             }
         }

@@ -18,14 +18,18 @@ use starling_serving::planner::{Job, JobState};
 use starling_serving::{Place, ReplicaState, Service};
 
 use super::Reports;
-use crate::api::jobs::staging;
-use crate::api::{Api, ApiError, ApiResult, resolve};
+use crate::{Context, Error, Result};
 
 /// How many records are read or changed at once.
 pub(super) const CALLS_MAX: usize = 16;
 
 /// Brings the jobs up to date. A job that cannot be read keeps its last state.
-pub(super) async fn refresh(api: &Api, service: &Service, reports: &Reports, jobs: &mut BTreeMap<u64, Job>) {
+pub(super) async fn refresh(
+    cx: &dyn Context,
+    service: &Service,
+    reports: &Reports,
+    jobs: &mut BTreeMap<u64, Job>,
+) {
     jobs.retain(|number, _| service.replica(*number).is_some());
     let listed = reports.values().flat_map(|report| &report.replicas);
     let ready: BTreeSet<JobId> = listed.filter(|r| r.state == ReplicaState::Ready).map(|r| r.job).collect();
@@ -40,32 +44,31 @@ pub(super) async fn refresh(api: &Api, service: &Service, reports: &Reports, job
             _ => wanted.push((replica.number, id)),
         }
     }
-    let reads =
-        futures::stream::iter(wanted).map(|(number, id)| async move { (number, read(api, id).await) });
+    let reads = futures::stream::iter(wanted).map(|(number, id)| async move { (number, read(cx, id).await) });
     let read: Vec<(u64, Option<Job>)> = reads.buffer_unordered(CALLS_MAX).collect().await;
     jobs.extend(read.into_iter().filter_map(|(number, job)| Some((number, job?))));
 }
 
-async fn read(api: &Api, id: JobId) -> Option<Job> {
-    match resolve::get(api, id).await {
-        Ok(record) => {
+async fn read(cx: &dyn Context, id: JobId) -> Option<Job> {
+    match cx.call(ClientRequest::Get { job: id }).await {
+        Ok(ClientResponse::Job(record)) => {
             let mut job = of_record(&record);
             // Weights and images are fetched while a job queues, and the planner must not move it away from them.
-            if matches!(job.state, JobState::Waiting(_)) && is_fetching(api, &record).await {
+            if matches!(job.state, JobState::Waiting(_)) && is_fetching(cx, &record).await {
                 job.state = JobState::Preparing;
             }
             Some(job)
         }
-        Err(ApiError::Core(ClientError::NoSuchJob(_))) => {
+        Err(Error::Core(ClientError::NoSuchJob(_))) => {
             Some(Job { id: Some(id), cluster: None, state: JobState::Ended("its record is gone".into()) })
         }
-        Err(_) => None,
+        _ => None,
     }
 }
 
-async fn is_fetching(api: &Api, record: &JobRecord) -> bool {
+async fn is_fetching(cx: &dyn Context, record: &JobRecord) -> bool {
     let coming = |part: &Part| matches!(part.state, PartState::Waits | PartState::Comes);
-    staging(api, record).await.is_some_and(|staging| staging.parts.iter().any(coming))
+    cx.staging(record).await.is_some_and(|staging| staging.parts.iter().any(coming))
 }
 
 fn of_record(record: &JobRecord) -> Job {
@@ -87,21 +90,21 @@ fn of_record(record: &JobRecord) -> Job {
 }
 
 /// Submits the job of a replica. None means that the outcome is unknown, so that it must be submitted again.
-pub(super) async fn create(api: &Api, service: &Object<Service>, number: u64) -> Option<Job> {
+pub(super) async fn create(cx: &dyn Context, service: &Object<Service>, number: u64) -> Option<Job> {
     let replica = service.body.replica(number)?;
     let (mut spec, key) = service.body.job_of(replica)?;
     if let Place::Region(region) = &replica.place {
-        name_clusters(&api.handle.view(), region, &service.body.revision(replica.revision)?.job, &mut spec);
+        name_clusters(&cx.peer().view(), region, &service.body.revision(replica.revision)?.job, &mut spec);
     }
     let submitted = async {
-        let _kept = bring_code(api, service, replica.revision, &spec).await?;
-        api.call(ClientRequest::Submit { spec: Box::new(spec), key: Some(key) }).await
+        let _kept = bring_code(cx, service, replica.revision, &spec).await?;
+        cx.call(ClientRequest::Submit { spec: Box::new(spec), key: Some(key) }).await
     };
     match submitted.await {
-        Ok(ClientResponse::Submitted { job, .. }) | Err(ApiError::Core(ClientError::KeyReused(job))) => {
+        Ok(ClientResponse::Submitted { job, .. }) | Err(Error::Core(ClientError::KeyReused(job))) => {
             Some(Job { id: Some(job), cluster: None, state: JobState::Preparing })
         }
-        Err(ApiError::Core(
+        Err(Error::Core(
             refusal @ (ClientError::FitsNowhere { .. }
             | ClientError::OverQuota(_)
             | ClientError::TooLarge(_)
@@ -131,26 +134,26 @@ fn name_clusters(view: &View, region: &str, revision: &JobSpec, job: &mut JobSpe
 
 /// A job's code is first looked for at the peer that submits it, so the controller fetches it if it may store it.
 async fn bring_code(
-    api: &Api,
+    cx: &dyn Context,
     service: &Object<Service>,
     revision: u32,
     spec: &JobSpec,
-) -> ApiResult<Option<starling_data::Hold>> {
-    let view = api.handle.view();
+) -> Result<Option<starling_data::Hold>> {
+    let view = cx.peer().view();
     let may_store =
-        view.members.get(&api.name).and_then(|member| holders::may_store(member, &spec.placement));
+        view.members.get(cx.name()).and_then(|member| holders::may_store(member, &spec.placement));
     let Some(stored) = service.tree(revision.into()).filter(|_| may_store == Some(true)) else {
         return Ok(None);
     };
     let from: Vec<PeerName> = stored.copies.iter().map(|copy| copy.holder.peer.clone()).collect();
-    let fetched = api.data()?.fetch(stored.tree.id, &from, &Flow::of_job(Class::Start, spec, "code")).await;
+    let fetched = cx.data()?.fetch(stored.tree.id, &from, &Flow::of_job(Class::Start, spec, "code")).await;
     let missing = |cause| ClientError::NoStorage(format!("the revision's code cannot be fetched: {cause}"));
     Ok(Some(fetched.map_err(missing)?))
 }
 
 /// Cancels a replica's job. A failure needs no handling, because the planner asks until the record shows the cancellation.
-pub(super) async fn cancel(api: &Api, service: &str, job: JobId) {
-    if let Err(cause) = api.call(ClientRequest::Cancel { job, by: format!("service {service}") }).await {
+pub(super) async fn cancel(cx: &dyn Context, service: &str, job: JobId) {
+    if let Err(cause) = cx.call(ClientRequest::Cancel { job, by: format!("service {service}") }).await {
         tracing::debug!("cannot cancel job {job} of service {service} yet: {cause}");
     }
 }

@@ -1,0 +1,18 @@
+//! The control plane above the core: member removal, recovery, objects, datasets, secrets, the resource pool and the
+//! controllers of services. It knows no routes or statuses, and reaches the API through [`Context`].
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod context;
+pub mod datasets;
+pub mod decisions;
+mod error;
+pub mod members;
+pub mod objects;
+pub mod pool;
+pub mod quotas;
+pub mod secrets;
+pub mod services;
+
+pub use context::Context;
+pub use error::{Code, Error, Result};

@@ -1,0 +1,143 @@
+//! One round of the census over the whole mesh: who is asked, and what silence means.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use starling_base::{Instant, PeerName, Span};
+use starling_model::feature::Feature;
+use starling_model::report::{Liveness, View};
+use starling_protocol::census::{Census, CensusRequest, StrandedRecord};
+
+use crate::{Input, Output, Procedure, Refusal, refused};
+
+/// How long a member has to answer.
+pub const ANSWERS_WITHIN: Span = Span::secs(4);
+
+/// What the peer that runs a procedure knows at one moment.
+pub struct Mesh {
+    /// Its name.
+    pub me: PeerName,
+    /// The time since it started.
+    pub up_for: Span,
+    /// The present members.
+    pub members: BTreeSet<PeerName>,
+    /// The former members.
+    pub removed: BTreeSet<PeerName>,
+    /// What it has heard of the members.
+    pub view: Arc<View>,
+}
+
+impl Mesh {
+    /// The members that may be up.
+    pub fn reachable(&self) -> Vec<PeerName> {
+        self.members.iter().filter(|name| self.liveness(name) != Liveness::Lost).cloned().collect()
+    }
+
+    fn liveness(&self, name: &PeerName) -> Liveness {
+        match self.view.members.get(name) {
+            _ if *name == self.me => Liveness::Alive,
+            member => member.map_or(Liveness::Lost, |member| member.liveness),
+        }
+    }
+}
+
+/// One round of the census.
+#[derive(Debug, Default)]
+pub struct Round {
+    /// The census of each member that answered.
+    pub answers: BTreeMap<PeerName, Census>,
+    /// They are up, and their version has no census.
+    pub older: BTreeSet<PeerName>,
+    /// They do not look alive, and did not answer.
+    pub down: BTreeSet<PeerName>,
+    /// They look alive, and did not answer or have an outdated member list.
+    pub late: BTreeSet<PeerName>,
+}
+
+impl Round {
+    /// Classifies the members. `answers` lacks the silent ones, and has `None` for those that do not know the request.
+    pub fn new(mesh: &Mesh, mut answers: BTreeMap<PeerName, Option<Census>>) -> Self {
+        let mut round = Self::default();
+        for peer in &mesh.members {
+            let group = match answers.remove(peer) {
+                Some(Some(census)) => {
+                    round.answers.insert(peer.clone(), census);
+                    continue;
+                }
+                Some(None) => &mut round.older,
+                None if mesh.liveness(peer) != Liveness::Alive => &mut round.down,
+                None if *peer != mesh.me && mesh.view.supports(peer, Feature::Operations).is_no() => {
+                    &mut round.older
+                }
+                None => &mut round.late,
+            };
+            group.insert(peer.clone());
+        }
+        round
+    }
+
+    /// Fails unless it is clear of every member whether it is up.
+    pub fn settled(self) -> Result<Self, Refusal> {
+        if self.late.is_empty() {
+            return Ok(self);
+        }
+        Err(refused(
+            format!(
+                "these members look alive, but did not answer or have an outdated member list: {}",
+                names(&self.late)
+            ),
+            "try again in a few seconds; `starling member list` shows which members are up",
+        ))
+    }
+
+    /// The largest of each count.
+    pub fn most(&self) -> Census {
+        Census::most(self.answers.values())
+    }
+
+    /// The distinct stranded records that the peers listed, and how many there are at least.
+    pub fn stranded(&self) -> (Vec<StrandedRecord>, u64) {
+        let listed = self.answers.values().flat_map(|census| &census.listed);
+        let distinct: BTreeMap<_, _> = listed.map(|record| ((&record.kind, &record.id), record)).collect();
+        let total = self.most().stranded.max(distinct.len() as u64);
+        (distinct.into_values().cloned().collect(), total)
+    }
+
+    /// Whether a record may be missing from [`Self::stranded`], because a list was cut short or all its copies are on
+    /// members that were not counted.
+    pub fn is_incomplete(&self) -> bool {
+        let (most, uncounted) = (self.most(), self.older.len() + self.down.len() + self.late.len());
+        self.answers.values().any(|census| census.stranded > census.listed.len() as u64)
+            || 2 * uncounted > most.replicas.min(most.members.len())
+    }
+}
+
+/// Takes one census, whoever is silent.
+pub struct Count(pub CensusRequest, pub Round);
+
+impl Procedure for Count {
+    fn next(&mut self, _: Instant, _: &Mesh, input: Input) -> Result<Output, Refusal> {
+        let Input::Counted(round) = input else { return Ok(Output::Census(self.0.clone())) };
+        self.1 = round;
+        Ok(Output::Done)
+    }
+}
+
+/// A number of jobs whose files are at risk, with those that the census names.
+pub fn jobs(count: u64, census: &Census) -> String {
+    let ids: Vec<String> = census.files_of.iter().map(|job| job.short().to_string()).collect();
+    if !census.objects_of.is_empty() {
+        let named: Vec<String> = census.objects_of.iter().cloned().chain(ids).collect();
+        return format!("{count} job(s) or stored object(s), among them {}", named.join(", "));
+    }
+    match ids.len() as u64 {
+        0 => format!("{count} job(s)"),
+        named if named < count => format!("{count} job(s), among them {}", ids.join(", ")),
+        _ => format!("{count} job(s): {}", ids.join(", ")),
+    }
+}
+
+/// The names, separated by commas.
+pub fn names<'a>(peers: impl IntoIterator<Item = &'a PeerName>) -> String {
+    peers.into_iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,66 @@
+//! The order of each machine's outputs, for given answers.
+
+use super::recovery::Recovery;
+use super::removal::Evacuation;
+use super::*;
+
+const DEADLINE: Instant = Instant(20_000_000);
+
+fn peers<T: FromIterator<PeerName>>(names: &str) -> T {
+    names.split_whitespace().map(|name| PeerName::new(name).unwrap()).collect()
+}
+
+fn counted(members: &str) -> Census {
+    Census { members: peers(members), replicas: 3, ..Census::default() }
+}
+
+/// Runs a procedure at `a` in the mesh `a b c`. In each round, those that are `up` give the next answer.
+fn trace(procedure: impl Procedure, up: &str, answers: &[&Census]) -> String {
+    let (me, view) = (PeerName::new("a").unwrap(), Default::default());
+    let mut mesh = Mesh { me, up_for: Span::secs(60), members: peers("a b c"), removed: peers(""), view };
+    let (mut machine, mut answers) = (Machine::new(procedure), answers.iter().copied());
+    let (mut input, mut trace) = (Input::Proceed, String::new());
+    loop {
+        match machine.step(Instant(0), &mesh, std::mem::replace(&mut input, Input::Proceed)) {
+            Ok(Output::Census(request)) => {
+                let answer = answers.next().expect(&trace);
+                let all = peers::<Vec<_>>(up).into_iter().map(|peer| (peer, Some(answer.clone())));
+                input = Input::Counted(Round::new(&mesh, all.collect()));
+                trace += &format!("{:?} ", request.action);
+            }
+            Ok(Output::Remove(lost)) => {
+                mesh.members.retain(|peer| !lost.contains(peer));
+                mesh.removed.extend(lost);
+                trace += "Remove ";
+            }
+            Ok(Output::Drain(_)) => trace += "Drain ",
+            Ok(Output::Sleep(_)) => {}
+            Ok(last) => return format!("{trace}{last:?}"),
+            Err(Refusal::Unsafe(..)) => return trace + "Unsafe",
+            Err(Refusal::Unfinished(..)) => return trace + "Unfinished",
+        }
+    }
+}
+
+#[test]
+fn a_live_member_is_drained_only_if_it_can_leave_and_must_be_empty_twice_in_a_row() {
+    let until = |deadline| Evacuation::new(PeerName::new("c").unwrap(), deadline);
+    let empty = &counted("a b c");
+    let (moving, stuck) =
+        (&Census { records: 1, ..empty.clone() }, &Census { immovable: 1, ..empty.clone() });
+    assert_eq!(trace(until(DEADLINE), "a b c", &[stuck]), "Count Unsafe");
+    assert_eq!(trace(until(DEADLINE), "a b", &[empty]), "Count Done");
+    assert_eq!(trace(until(Instant(0)), "a b c", &[moving; 2]), "Count Drain Evacuate Unfinished");
+    let steps = trace(until(DEADLINE), "a b c", &[empty, empty, moving, empty, empty]);
+    assert_eq!(steps, "Count Drain Evacuate Evacuate Evacuate Evacuate Done");
+}
+
+#[test]
+fn a_recovery_removes_only_the_named_members_and_rebuilds_once_all_know_that() {
+    let of = |lost| Recovery::new(peers(lost), DEADLINE);
+    let (before, after) = (&Census { stranded: 1, ..counted("a b c") }, &counted("a"));
+    assert_eq!(trace(of("b"), "a", &[before; 2]), "Count Count Unsafe");
+    assert_eq!(trace(of("b c"), "a", &[&counted("a b c"); 2]), "Count Count Done");
+    let steps = trace(of("b c"), "a", &[before, before, before, after, after]);
+    assert_eq!(steps, "Count Count Remove Count Count Recover Done");
+}

@@ -1,0 +1,19 @@
+//! Starts the controllers of `starling_control` with the rights of the peer itself.
+
+use std::sync::Arc;
+
+use starling_control::services::Traffic;
+use starling_runtime::PeerHandle;
+
+use crate::api::{Api, Watched};
+
+/// Controls this peer's share of the services, until the future is dropped.
+pub async fn control_services(handle: Arc<dyn PeerHandle>, watched: Watched, traffic: Traffic) {
+    let board = watched.services.clone();
+    starling_control::services::control(Arc::new(Api::new(handle, watched)), board, traffic).await;
+}
+
+/// Keeps the pool's quotas at their percentages whenever it is this peer's turn, until the future is dropped.
+pub async fn control_pool(handle: Arc<dyn PeerHandle>) {
+    starling_control::pool::control(&Api::new(handle, Watched::default())).await;
+}
