@@ -11,7 +11,7 @@ use starling_client::documents::ErrorDocument;
 use super::parameters;
 use super::permission::Permission;
 use super::routes::{ROUTES, Route};
-use super::shapes::{ERRORS, SHAPES, Shape};
+use super::shapes::ERRORS;
 
 /// It never changes while the peer runs.
 static DOCUMENT: LazyLock<Value> = LazyLock::new(build);
@@ -45,9 +45,8 @@ pub fn build() -> Value {
     let mut schemas = Schemas::default();
     let mut paths: Map<String, Value> = Map::new();
     for route in ROUTES {
-        let shape = SHAPES.iter().find(|s| (s.method, s.path) == (route.method, route.path));
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
-        path[route.method.to_ascii_lowercase()] = operation(route, shape, &mut schemas);
+        path[route.method.to_ascii_lowercase()] = operation(route, &mut schemas);
     }
     let error = schemas.written.subschema_for::<ErrorDocument>();
     let Schemas { mut read, mut written } = schemas;
@@ -123,15 +122,15 @@ fn error_responses(error: &Schema) -> Map<String, Value> {
     out
 }
 
-fn operation(route: &Route, shape: Option<&Shape>, schemas: &mut Schemas) -> Value {
+fn operation(route: &Route, schemas: &mut Schemas) -> Value {
     let mut responses = Map::new();
-    for (status, make) in shape.iter().flat_map(|s| s.gives) {
+    for (status, make) in route.gives {
         let schema = make(&mut schemas.written);
         let content = json!({ route.answers: { "schema": schema } });
         responses
             .insert(status.to_string(), json!({ "description": described(*status), "content": content }));
     }
-    for status in shape.map(Shape::errors).unwrap_or_default() {
+    for status in route.errors() {
         let name = ERRORS.iter().find(|(s, ..)| *s == status).map_or("Error", |(_, name, _)| name);
         let reference = json!({ "$ref": format!("#/components/responses/{name}") });
         responses.entry(status.to_string()).or_insert(reference);
@@ -147,7 +146,7 @@ fn operation(route: &Route, shape: Option<&Shape>, schemas: &mut Schemas) -> Val
     if route.permission == Permission::Public {
         operation["security"] = json!([]);
     }
-    if let Some(make) = shape.and_then(|s| s.body) {
+    if let Some(make) = route.body {
         let schema = make(&mut schemas.read);
         let media_type = schema.get("contentMediaType").and_then(Value::as_str).unwrap_or("application/json");
         let mut content = json!({ media_type: { "schema": schema } });

@@ -8,7 +8,7 @@ use starling_protocol::api::ClientError;
 use starling_runtime::CallError;
 
 use super::routes::ROUTES;
-use super::shapes::{ERRORS, SHAPES};
+use super::shapes::ERRORS;
 use super::{conforms, openapi};
 
 /// Every `$ref` below a value.
@@ -25,17 +25,14 @@ fn references<'a>(value: &'a Value, out: &mut Vec<&'a str>) {
 
 #[test]
 fn every_operation_says_what_it_takes_and_gives() {
-    let routes: Vec<_> = ROUTES.iter().map(|r| (r.method, r.path)).collect();
-    let shapes: Vec<_> = SHAPES.iter().map(|s| (s.method, s.path)).collect();
-    assert_eq!(routes, shapes);
     let document = openapi::build();
-    for (route, shape) in ROUTES.iter().zip(SHAPES) {
+    for route in ROUTES {
         let operation = &document["paths"][route.path][route.method.to_ascii_lowercase()];
-        let good = &operation["responses"][shape.gives[0].0.to_string()];
+        let good = &operation["responses"][route.gives[0].0.to_string()];
         let schema = &good["content"][route.answers]["schema"];
         assert!(schema.is_object(), "{} {}: {good}", route.method, route.path);
-        assert_eq!(operation["requestBody"].is_object(), shape.body.is_some(), "{}", route.path);
-        for status in shape.errors() {
+        assert_eq!(operation["requestBody"].is_object(), route.body.is_some(), "{}", route.path);
+        for status in route.errors() {
             assert!(ERRORS.iter().any(|(s, ..)| *s == status), "{}: {status} has no name", route.path);
         }
     }

@@ -22,6 +22,7 @@ use tower::ServiceExt;
 use super::access::OwnClusterOnly;
 use super::limits::{BODY_BYTES_MAX, Caller};
 use super::permission::Permission;
+use super::routes::ROUTES;
 use super::{Api, ApiError, ApiResult};
 
 const URI_BYTES_MAX: usize = 4_096;
@@ -81,47 +82,17 @@ impl Api {
     }
 }
 
-/// Paths another peer may ask, exactly or, with `{}`, with any one part there. None of them asks a
-/// third peer, so that requests cannot go round in circles.
-const ALLOWED: &[(&str, &str)] = &[
-    ("GET", "/v1/local/jobs"),
-    ("GET", "/v1/local/jobs/{}/why"),
-    ("GET", "/v1/local/jobs/{}/logs"),
-    ("GET", "/v1/local/jobs/{}/samples"),
-    ("POST", "/v1/local/jobs/{}/live-files"),
-    ("GET", "/v1/local/nodes"),
-    ("GET", "/v1/local/services/{}"),
-    ("GET", "/v1/local/tenants"),
-    ("GET", "/v1/local/touched"),
-    ("GET", "/v1/local/transfers"),
-    ("GET", "/v1/local/inspect"),
-    ("GET", "/v1/local/history"),
-    ("GET", "/v1/local/audit"),
-    ("GET", "/v1/local/usage"),
-    ("GET", "/v1/local/trees/{}"),
-    ("POST", "/v1/local/prefetch"),
-    ("GET", "/v1/peer"),
-    ("GET", "/healthz"),
-    ("POST", "/v1/local/census"),
-    ("POST", "/v1/local/images/prefetch"),
-    ("POST", "/v1/drain"),
-    ("POST", "/v1/undrain"),
-    ("POST", "/v1/cordon"),
-    ("POST", "/v1/uncordon"),
-];
-
 fn allowed(method: &str, uri: &str) -> bool {
     let (path, query) = uri.split_once('?').unwrap_or((uri, ""));
     let same = |pattern: &str| {
         let mut parts = path.split('/');
-        pattern
-            .split('/')
-            .all(|want| parts.next().is_some_and(|got| (want == "{}" && !got.is_empty()) || want == got))
-            && parts.next().is_none()
+        pattern.split('/').all(|want| {
+            parts.next().is_some_and(|got| (want.starts_with('{') && !got.is_empty()) || want == got)
+        }) && parts.next().is_none()
     };
     // `?cluster=` would pass it on again.
     let local = method == "GET" || query.is_empty();
-    local && ALLOWED.iter().any(|(m, pattern)| *m == method && same(pattern))
+    local && ROUTES.iter().any(|route| route.for_peers && route.method == method && same(route.path))
 }
 
 /// Answers the request of a peer that is trusted like this one, and whose name is not known.

@@ -10,7 +10,7 @@ use starling_model::dataset::Dataset;
 use starling_model::object::Draft;
 use starling_runtime::eventlog::{AuditNote, EventLog};
 
-use super::actions::{ACTIONS, UNRECORDED, of_route};
+use super::actions::of_route;
 use crate::api::routes::ROUTES;
 use crate::api::tests::{json_of, send};
 use crate::api::{Caller, router};
@@ -42,7 +42,7 @@ impl Peer {
 
 #[test]
 fn every_change_has_an_action_that_the_manual_lists() {
-    for route in ROUTES.iter().filter(|route| route.method != "GET" && !UNRECORDED.contains(&route.path)) {
+    for route in ROUTES.iter().filter(|route| route.method != "GET" && !route.unaudited) {
         assert!(
             of_route(route.method, route.path).is_some(),
             "{} {} has no action",
@@ -51,8 +51,7 @@ fn every_change_has_an_action_that_the_manual_lists() {
         );
     }
     let manual = include_str!("../../../../docs/how-to/audit.md");
-    for (method, path, action) in ACTIONS {
-        assert!(ROUTES.iter().any(|route| (route.method, route.path) == (*method, *path)), "{method} {path}");
+    for action in ROUTES.iter().filter_map(|route| route.action) {
         assert!(manual.contains(&format!("`{action}`")), "audit.md lacks {action}");
     }
 }
