@@ -1,13 +1,15 @@
 //! The HTTP API, the web UI, the command line, and the demo.
 
 pub use starling_server::serve::serve;
-pub use starling_server::{ApiListeners, router, serve_proxy, serve_proxy_from};
+pub use starling_server::{ApiListeners, serve_proxy, serve_proxy_from};
+pub use starling_web::router;
 
 /// The HTTP API under `/v1`.
 pub mod api {
     pub use starling_server::api::{
-        Address, ApiError, ApiResult, Caller, Watched, router, router_with, serve_proxy, serve_proxy_from,
+        Address, ApiError, ApiResult, Caller, Watched, serve_proxy, serve_proxy_from,
     };
+    pub use starling_web::{router, router_with};
 }
 
 /// Authentication: finds out who makes a request.
@@ -294,16 +296,16 @@ pub mod sso {
 
 /// The web UI ("the page").
 pub mod web {
-    pub use starling_server::web::{Memory, watch};
+    pub use starling_server::memory::{Memory, watch};
 
     /// Gives the API's TLS listener a certificate that browsers can use.
     pub mod certificate {
-        pub use starling_server::web::certificate::{FILE, also_for_browsers};
+        pub use starling_server::certificate::{FILE, also_for_browsers};
     }
 
     /// Draws charts over time as inline SVG.
     pub mod chart {
-        pub use starling_server::web::chart::{COLOURS, Series, lines, stacked_bars};
+        pub use starling_web::chart::{COLOURS, Series, lines, stacked_bars};
     }
 }
 

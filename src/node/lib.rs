@@ -385,7 +385,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
             starling_control::secrets::keep_keys(loader).await;
         }),
     ));
-    let router = starling_server::api::router_with(node.clone(), watched.clone());
+    let router = starling_web::router_with(node.clone(), watched.clone());
     let asked = (router.clone(), tokio::runtime::Handle::current());
     let services = (data.clone(), serving.ingress.clone(), keyring, net.clone());
     let incoming = tasks::incoming(core.clone(), mesh.clone(), services, asked, incoming, cancel.clone());

@@ -8,7 +8,7 @@ use starling_model::config::AlertsConfig;
 use starling_runtime::eventlog::EventLog;
 use starling_server::api::Watched;
 use starling_server::incidents::{self, Setup};
-use starling_server::{measure, web};
+use starling_server::{measure, memory};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -58,7 +58,7 @@ impl Seeing {
         ));
         self.tracker.spawn(essential(
             "web UI history",
-            web::watch(node.clone(), watched.memory.clone(), stop.clone()),
+            memory::watch(node.clone(), watched.memory.clone(), stop.clone()),
         ));
         self.tracker.spawn(essential(
             "measurements",

@@ -2,6 +2,7 @@
 
 mod objects;
 pub mod services;
+pub mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

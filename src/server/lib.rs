@@ -1,18 +1,19 @@
-//! The HTTP API, the web UI, metrics, trace export and incident notifications.
+//! The HTTP API, metrics, trace export and incident notifications.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod api;
 pub mod auth;
+pub mod certificate;
 pub mod controllers;
 pub mod incidents;
 pub mod measure;
+pub mod memory;
 pub mod otlp;
 pub mod seams;
 pub mod serve;
 pub mod services;
 pub mod sso;
-pub mod web;
 
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]

@@ -28,8 +28,7 @@ use super::api::{ApiError, Caller};
 use super::auth::gate::Gate;
 pub use super::auth::load_or_create_token;
 use super::auth::lobby::Lobby;
-use super::auth::{ApiToken, Authenticator, ending};
-use super::web;
+use super::auth::{ApiToken, Authenticator, ending, origin};
 
 /// Connections at once over all listeners.
 const CONNECTIONS_MAX: usize = 1_024;
@@ -256,13 +255,10 @@ impl Server {
                 request.extensions_mut().insert(MoveConnection(mover.clone()));
             }
             async move {
-                if let Some(why) = web::guard::refusal(request.headers(), plain) {
+                if let Some(why) = origin::refusal(request.headers(), plain) {
                     return Ok(ApiError::Forbidden(why.into()).into_response());
                 }
-                let mut ended = match gate.admit(&mut request, pool.is_none()).await {
-                    Ok(ended) => ended,
-                    Err(answer) => return Ok(*answer),
-                };
+                let mut ended = gate.admit(&mut request, pool.is_none()).await;
                 let reads = request.method() == Method::GET;
                 let request = request.map(Body::new);
                 let Ok(response) = match pool {

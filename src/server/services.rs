@@ -17,7 +17,7 @@ use crate::api::{Api, ApiResult, resolve};
 const PLAN_WITHIN: Duration = Duration::from_secs(2);
 
 /// The services that the caller sees.
-pub(crate) async fn list(api: &Api) -> ApiResult<ServiceList> {
+pub async fn list(api: &Api) -> ApiResult<ServiceList> {
     let listing = objects::list::<Service>(&*api.handle).await?;
     let seen = || listing.objects.iter().filter(|object| api.sees_shared(&object.tenant));
     let readable: Vec<_> = seen().filter(|o| o.body.validate().is_ok()).map(|o| describe(api, o)).collect();

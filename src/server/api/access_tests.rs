@@ -16,14 +16,14 @@ use starling_scheduler::placement::{Candidate, Reason, reserved_words};
 use tower::ServiceExt;
 
 use super::permission::{Permission, Routes};
-use super::{Api, Caller, Watched, router, routes};
+use super::{Api, Caller, Watched, router};
 use crate::fake::{Fake, name};
 
 /// Who may call what. This is the policy, written without the table of routes: do not generate one from the other.
 const POLICY: [(Least, &str); 5] = [
     (
         Least::Stranger,
-        "GET /healthz /v1/ca /v1/sso /page/style.css /page/script.js /page/icon.svg /favicon.ico
+        "GET /healthz /v1/ca /v1/sso
          POST /v1/sso/start /v1/sso/token",
     ),
     (
@@ -38,10 +38,7 @@ const POLICY: [(Least, &str); 5] = [
          /v1/local/tenants /v1/local/transfers /v1/local/inspect
          /v1/services /v1/services/{name} /v1/local/services/{name} /v1/services/{name}/file /v1/pool
          /v1/nodes /v1/local/nodes /v1/jobs/{id}/samples /v1/local/jobs/{id}/samples
-         / /jobs /jobs/{id} /my-jobs /services /services/{name}
-         /tenants /tenants/{name} /datasets /datasets/{name} /clusters /clusters/{name}
-         /links /transfers /ring /events /page/live
-         /usage /v1/usage /v1/local/usage
+         /v1/usage /v1/local/usage
          POST /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
     ),
     (
@@ -141,7 +138,7 @@ fn peer(me: &str) -> Arc<Fake> {
 #[tokio::test]
 async fn every_route_admits_exactly_the_callers_of_the_policy() {
     let named: BTreeSet<_> = policy().into_iter().map(|(_, method, path)| (method, path)).collect();
-    let served: BTreeSet<_> = routes::all().list().into_iter().collect();
+    let served: BTreeSet<_> = Routes::default().with_api().list().into_iter().collect();
     let mut wrong: Vec<String> =
         named.symmetric_difference(&served).map(|route| format!("{route:?} is in only one list")).collect();
 

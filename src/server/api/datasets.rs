@@ -120,6 +120,7 @@ pub async fn progress(State(api): State<Api>, id: Segment) -> ApiResult<Json<Put
     Ok(Json(put::progress(&api, &api.datasets, &id.0).await?))
 }
 
+/// The query of a removal.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveQuery {

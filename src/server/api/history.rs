@@ -34,6 +34,7 @@ pub struct HistoryQuery {
     since: Option<String>,
     since_ms: Option<u64>,
     until_ms: Option<u64>,
+    /// The kinds of events to list.
     pub kind: String,
     job: Option<String>,
     tenant: Option<String>,

@@ -39,6 +39,7 @@ const QUEUES_ASKED_MAX: usize = 8;
 const QUEUE_ANSWERS_WITHIN: Span = Span::secs(1);
 const AHEAD_MAX: usize = 5;
 
+/// The query of a submit.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubmitQuery {
@@ -402,6 +403,7 @@ pub async fn cancel(
     }
 }
 
+/// The query of a wait.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WaitQuery {

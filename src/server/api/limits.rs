@@ -85,7 +85,7 @@ impl std::fmt::Display for Caller {
 }
 
 /// Counting semaphores and counters of one router.
-pub(crate) struct Limits {
+pub struct Limits {
     requests: Arc<Semaphore>,
     streams: Arc<Semaphore>,
     local: Arc<Semaphore>,
@@ -137,7 +137,7 @@ fn is_long(route: &str) -> bool {
 
 /// Lets a submit outlast the usual time limit of a request while the job's code is copied.
 #[derive(Clone, Default)]
-pub(crate) struct MoreTime(Arc<AtomicU64>);
+pub struct MoreTime(Arc<AtomicU64>);
 
 impl MoreTime {
     /// Allows a wait of this length, and then the usual time again to conclude.

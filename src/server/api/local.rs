@@ -73,6 +73,7 @@ pub async fn report_of(api: &Api, name: &PeerName, look: Look, within: Span) -> 
     Ok(core)
 }
 
+/// The query of an inspection.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct InspectQuery {

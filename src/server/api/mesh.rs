@@ -43,6 +43,7 @@ pub async fn clusters(State(api): State<Api>) -> Json<ClusterList> {
     Json(ClusterList { clusters, isolated: view.isolated })
 }
 
+/// The query of a request for one cluster.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterQuery {
@@ -68,6 +69,7 @@ pub async fn cluster(
     })
 }
 
+/// The query of a request for a queue.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QueueQuery {
@@ -259,6 +261,7 @@ pub async fn token(State(api): State<Api>, body: Bounded) -> ApiResult<Response>
     Ok((axum::http::StatusCode::CREATED, [("cache-control", "no-store")], Json(document)).into_response())
 }
 
+/// The query of a drain.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DrainQuery {

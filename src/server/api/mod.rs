@@ -9,25 +9,25 @@ pub(crate) mod audit;
 mod batch;
 mod checkpoint_interval;
 mod control;
-pub(crate) mod datasets;
+pub mod datasets;
 mod doctor;
 mod endpoints;
 mod error;
 mod events;
-pub(crate) mod files;
-pub(crate) mod history;
+pub mod files;
+pub mod history;
 pub(crate) mod images;
 mod incidents;
-pub(crate) mod input;
+pub mod input;
 mod job_inputs;
-pub(crate) mod jobs;
+pub mod jobs;
 mod join;
 mod limits;
 mod listing;
-pub(crate) mod local;
+pub mod local;
 mod logs;
 mod membership;
-pub(crate) mod mesh;
+pub mod mesh;
 mod metrics;
 mod metrics_encoder;
 mod metrics_health;
@@ -35,26 +35,26 @@ mod nodes;
 mod openapi;
 mod operator;
 mod parameters;
-pub(crate) mod permission;
+pub mod permission;
 mod proxy;
 mod reservations;
-pub(crate) mod resolve;
+pub mod resolve;
 mod resume;
-pub(crate) mod round;
+pub mod round;
 mod routes;
-pub(crate) mod samples;
+pub mod samples;
 mod scope;
 mod secrets;
 mod service_files;
-pub(crate) mod services;
+pub mod services;
 mod shapes;
 mod sso;
-pub(crate) mod tenants;
-pub(crate) mod trace;
-pub(crate) mod transfers;
+pub mod tenants;
+pub mod trace;
+pub mod transfers;
 mod trust;
 mod unreachable;
-pub(crate) mod usage;
+pub mod usage;
 pub(crate) mod users;
 
 #[cfg(test)]
@@ -76,14 +76,14 @@ use std::sync::Arc;
 pub use error::{ApiError, ApiResult};
 pub use limits::{Address, Caller};
 pub use proxy::{serve_proxy, serve_proxy_from};
-pub(crate) use resolve::escape;
+pub use resolve::escape;
 pub use routes::{Watched, router, router_with};
 use starling_base::PeerName;
 use starling_runtime::PeerHandle;
 
 /// What every handler has: the peer, and the rights of the request's caller.
 #[derive(Clone)]
-pub(crate) struct Api {
+pub struct Api {
     parts: Arc<Parts>,
     access: access::Access,
 }
@@ -96,20 +96,23 @@ impl std::ops::Deref for Api {
 }
 
 /// What is in it.
-pub(crate) struct Parts {
+pub struct Parts {
     /// This peer's name.
     pub name: PeerName,
+    /// The peer.
     pub handle: Arc<dyn PeerHandle>,
+    /// The limits on concurrent requests.
     pub limits: Arc<limits::Limits>,
-    pub memory: Arc<crate::web::Memory>,
-    pub measures: Arc<std::sync::Mutex<crate::measure::Measures>>,
-    pub desk: Arc<crate::incidents::Desk>,
-    pub exported: Arc<crate::otlp::Counters>,
-    pub services: Arc<starling_control::services::Board>,
-    pub datasets: starling_control::datasets::Work,
-    pub live_trees: files::live::LiveTrees,
-    pub audit: audit::Throttle,
-    pub failure_rate: checkpoint_interval::FailureRate,
+    /// What the web UI remembers.
+    pub memory: Arc<crate::memory::Memory>,
+    pub(crate) measures: Arc<std::sync::Mutex<crate::measure::Measures>>,
+    pub(crate) desk: Arc<crate::incidents::Desk>,
+    pub(crate) exported: Arc<crate::otlp::Counters>,
+    pub(crate) services: Arc<starling_control::services::Board>,
+    pub(crate) datasets: starling_control::datasets::Work,
+    pub(crate) live_trees: files::live::LiveTrees,
+    pub(crate) audit: audit::Throttle,
+    pub(crate) failure_rate: checkpoint_interval::FailureRate,
 }
 
 impl Api {

@@ -19,7 +19,7 @@ use super::{
     Api, batch, datasets, doctor, events, history, incidents, jobs, local, logs, membership, mesh, metrics,
     openapi, operator, reservations, services, tenants, trace, users,
 };
-use crate::web::{self, Memory};
+use crate::memory::Memory;
 
 /// One route: what the router does, what the OpenAPI document says, and what the audit log records.
 pub(crate) struct Route {
@@ -380,12 +380,12 @@ pub(crate) static ROUTES: &[Route] = &[
         gives 200 of::<HealthDocument>, 503 of::<HealthDocument>).for_peers(),
 ];
 
-/// The API of one peer.
+/// The API of one peer, without the web UI.
 pub fn router(handle: Arc<dyn PeerHandle>) -> Router {
     router_with(handle, Watched::default())
 }
 
-/// What is gathered beside the API, by `web::watch`, `measure::watch` and `incidents::watch`.
+/// What is gathered beside the API, by `memory::watch`, `measure::watch` and `incidents::watch`.
 #[derive(Clone, Default)]
 pub struct Watched {
     /// For the page.
@@ -406,12 +406,14 @@ pub fn router_with(handle: Arc<dyn PeerHandle>, watched: Watched) -> Router {
 }
 
 pub(crate) fn build(api: Api) -> Router {
-    all().guarded(&api)
+    Routes::default().with_api().guarded(&api)
 }
 
-/// The routes of the API and of the web UI.
-pub(super) fn all() -> Routes {
-    let add =
-        |all: Routes, route: &Route| all.add(route.method, route.path, route.permission, (route.handler)());
-    ROUTES.iter().fold(Routes::default(), add).merge(web::routes())
+impl Routes {
+    /// Adds the routes of the API.
+    pub fn with_api(self) -> Self {
+        ROUTES
+            .iter()
+            .fold(self, |all, route| all.add(route.method, route.path, route.permission, (route.handler)()))
+    }
 }

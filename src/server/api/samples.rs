@@ -17,6 +17,7 @@ use super::{Api, ApiError, ApiResult, files, resolve};
 /// A job's page does not wait longer for its charts.
 const SHOWN_WITHIN: Duration = Duration::from_secs(1);
 
+/// The query of a request for samples.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SamplesQuery {

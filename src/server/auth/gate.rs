@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::http::Request;
-use axum::response::Response;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
@@ -12,7 +11,6 @@ use hyper::body::Incoming;
 use super::lobby::Ticket;
 use super::{Authenticator, Expires, Proof, Refusal};
 use crate::api::{Address, Caller};
-use crate::web;
 
 /// What is known of a connection.
 pub(crate) struct Gate {
@@ -26,13 +24,13 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// Marks a request with its caller, or answers it. Unless the request is `brief`, returns a future that resolves when
+    /// Marks a request with its caller. Unless the request is `brief`, returns a future that resolves when
     /// its token no longer holds.
     pub async fn admit(
         &self,
         request: &mut Request<Incoming>,
         brief: bool,
-    ) -> Result<Option<BoxFuture<'static, Refusal>>, Box<Response>> {
+    ) -> Option<BoxFuture<'static, Refusal>> {
         let honoured = self.certificate.as_ref().is_none_or(|der| self.authenticator.honours(der));
         let proved = self.proved.as_ref().filter(|_| honoured);
         let (proof, ended) = match self.authenticator.authenticate(proved, request.headers()).await {
@@ -46,9 +44,6 @@ impl Gate {
                 (proof, ended)
             }
             Err(refusal) => {
-                if let Some(page) = web::before_token(request) {
-                    return Err(page.into());
-                }
                 // The router lets it call public routes only. Elsewhere it answers with this refusal, and audits it.
                 request.extensions_mut().insert(refusal);
                 (Proof::from(Caller::Anonymous), None)
@@ -65,6 +60,6 @@ impl Gate {
         if !brief {
             extensions.insert(self.authenticator.clone());
         }
-        Ok(ended)
+        ended
     }
 }

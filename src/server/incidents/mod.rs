@@ -205,7 +205,7 @@ async fn with_jobs(
 }
 
 /// All of them; those that last with the jobs that they touch, as far as they are known in time.
-pub(crate) async fn list(api: &Api, now: WallTime) -> IncidentList {
+pub async fn list(api: &Api, now: WallTime) -> IncidentList {
     let (mut open, past): (Vec<_>, Vec<_>) = {
         let held = api.desk.held();
         let key = |i: &starling_alerts::Incident| (i.id, i.severity, i.opened);
@@ -220,4 +220,27 @@ pub(crate) async fn list(api: &Api, now: WallTime) -> IncidentList {
     }
     out.past = past.iter().filter_map(|incident| visible(api, IncidentDocument::new(incident))).collect();
     out
+}
+
+/// How many open incidents of each severity the caller sees.
+pub fn visible_counts(api: &Api) -> BTreeMap<Severity, u64> {
+    api.desk.counts_where(|kind, subject| sees_alert(api, kind, subject))
+}
+
+/// A state in which a warning of each kind and subject is open, for the tests of other crates.
+#[cfg(feature = "test-util")]
+pub fn with_warnings<const N: usize>(alerts: [(AlertKind, &str); N]) -> crate::api::Watched {
+    use starling_client::documents::{boottime_now, wall_now};
+
+    let seen = alerts.map(|(kind, subject)| {
+        let (subject, severity) = (subject.to_owned(), Severity::Warning);
+        let alert = starling_model::alert::Alert { kind, subject, severity, text: String::new() };
+        starling_alerts::Seen { alert, under: None }
+    });
+    let (watched, rules, begun) = (crate::api::Watched::default(), AlertsConfig::default(), boottime_now());
+    for mono in [begun, begun + rules.holds(AlertKind::Quota)] {
+        let now = starling_protocol::Now { mono, wall: wall_now() };
+        watched.desk.held().book.step(now, &seen, false, &rules);
+    }
+    watched
 }

@@ -274,42 +274,6 @@ async fn facts_do_not_look_into_the_queue() {
     assert_eq!(fake.state.lock().expect("state").looks, [starling_protocol::api::Look::default()]);
 }
 
-#[tokio::test]
-async fn the_web_ui_counts_and_lists_only_the_incidents_that_the_caller_sees() {
-    use starling_model::access::{Principal, Role};
-    use tower::ServiceExt;
-
-    let alerts = [
-        (AlertKind::Quota, "vision"),
-        (AlertKind::Quota, "speech"),
-        (AlertKind::ServiceHalted, "vision/chat"),
-        (AlertKind::ServiceErrors, "speech/vision"),
-    ];
-    let seen = alerts.map(|(kind, subject)| {
-        let (subject, severity) = (subject.to_owned(), Severity::Warning);
-        let alert = starling_model::alert::Alert { kind, subject, severity, text: String::new() };
-        starling_alerts::Seen { alert, under: None }
-    });
-    let (watched, rules, begun) = (crate::api::Watched::default(), AlertsConfig::default(), boottime_now());
-    for mono in [begun, begun + rules.holds(AlertKind::Quota)] {
-        let now = starling_protocol::Now { mono, wall: wall_now() };
-        watched.desk.held().book.step(now, &seen, false, &rules);
-    }
-    let app = crate::api::router_with(crate::fake::Fake::new("a"), watched);
-    let page = async |role, path: &str| {
-        let ada =
-            Principal { role, tenants: ["vision".to_owned()].into(), ..Principal::administrator("ada") };
-        let request = axum::http::Request::get(path).extension(crate::api::Caller::User(Arc::new(ada)));
-        let response = app.clone().oneshot(request.body(axum::body::Body::empty()).expect("a request")).await;
-        let bytes = axum::body::to_bytes(response.expect("an answer").into_body(), 1 << 22).await;
-        String::from_utf8_lossy(&bytes.expect("a body")).into_owned()
-    };
-    for (role, count) in [(Role::Admin, "4 open incidents"), (Role::Member, "2 open incidents")] {
-        assert!(page(role, "/").await.contains(count), "{role}");
-        assert_eq!(page(role, "/events").await.contains("speech"), role == Role::Admin, "{role}");
-    }
-}
-
 #[test]
 fn unreachable_attempts_keep_their_format_and_are_an_alert() {
     let state: starling_protocol::api::Unreachable =

@@ -30,6 +30,7 @@ use crate::api::{Api, ApiError, ApiResult, audit, resolve};
 const LIST_DEFAULT: usize = 1_000;
 const LIST_MAX: usize = 10_000;
 
+/// The query of a list of outputs.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ListQuery {

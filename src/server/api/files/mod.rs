@@ -3,7 +3,7 @@
 //! A peer stores only what the job's placement allows it to, and streams everything else to or from a peer that may.
 //! Transfers run on the data service's threads, together with their connection.
 
-pub(crate) mod download;
+pub mod download;
 pub(super) mod entitled;
 pub(crate) mod live;
 #[cfg(test)]
@@ -69,7 +69,7 @@ pub(super) fn download_of(record: &JobRecord, part: &str) -> Flow {
 }
 
 /// The means to answer a request with bulk bytes away from the commit thread.
-pub(crate) struct Bulk(Option<MoveConnection>);
+pub struct Bulk(Option<MoveConnection>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Bulk {
     type Rejection = std::convert::Infallible;

@@ -21,6 +21,7 @@ const ASKED_AT_ONCE: usize = 64;
 /// What a tenant holds on one cluster.
 #[derive(Clone, Copy, Default)]
 pub struct Running {
+    /// Attempts that hold capacity.
     pub attempts: u64,
     /// Thousandths of a GPU.
     pub gpus_milli: u64,
@@ -29,8 +30,11 @@ pub struct Running {
 /// What one tenant uses.
 #[derive(Clone, Default)]
 pub struct TenantUsage {
+    /// What it holds on each cluster.
     pub clusters: BTreeMap<PeerName, Running>,
+    /// How many datasets it has.
     pub datasets: u64,
+    /// Their size.
     pub storage: Bytes,
 }
 
@@ -48,11 +52,13 @@ impl TenantUsage {
 /// The usage of the caller's tenants.
 #[derive(Clone, Default)]
 pub struct Usage {
+    /// By name.
     pub tenants: BTreeMap<String, TenantUsage>,
     /// The clusters whose attempts are not counted.
     pub unanswered: Vec<PeerName>,
     /// Whether every dataset could be read.
     pub has_all_datasets: bool,
+    /// The time since the count began.
     pub age_ms: u64,
 }
 

@@ -5,12 +5,12 @@ use axum::response::Response;
 use maud::{Markup, html};
 use starling_base::Bytes;
 use starling_client::documents::{DatasetDocument, DatasetList, JobDocument, VersionDocument, wall_now};
+use starling_server::api::input::Segment;
+use starling_server::api::{Api, ApiError, datasets};
 
 use super::html::{self, UNKNOWN, ago, count, cut, panel};
 use super::layout::{Page, answer};
 use super::notices::{fetched_now, isolated};
-use crate::api::input::Segment;
-use crate::api::{Api, ApiError, datasets};
 
 /// The list.
 pub async fn datasets(State(api): State<Api>) -> Response {

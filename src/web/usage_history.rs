@@ -7,13 +7,13 @@ use serde::Deserialize;
 use starling_base::Bytes;
 use starling_client::documents::{UsageDocument, UsageQuery, UsageRow, wall_now};
 use starling_runtime::usage::{Dimension, HOUR_MS};
+use starling_server::api::input::Q;
+use starling_server::api::{self, Api, ApiError};
 
 use super::chart::{self, COLOURS, Series};
 use super::html::{self, UNKNOWN, cell, clock, cut, number, panel, remark};
 use super::layout::{Page, answer};
 use super::notices;
-use crate::api::input::Q;
-use crate::api::{self, Api, ApiError};
 
 const ROWS_MAX: usize = 200;
 /// Each period's name, label, hours in a step, and steps.

@@ -3,9 +3,9 @@
 use maud::{Markup, html};
 use starling_base::PeerName;
 use starling_client::documents::{ClusterDocument, ClusterList};
+use starling_server::api::Api;
 
 use super::html::{self, ago, brief};
-use crate::api::Api;
 
 /// The age of these clusters' reports, and how many of the clusters have never reported.
 pub fn reported<'a>(clusters: impl IntoIterator<Item = &'a ClusterDocument>) -> Markup {

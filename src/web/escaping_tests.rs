@@ -15,11 +15,11 @@ use starling_model::{Checkpoint, Outcome};
 use starling_protocol::api::{AttemptView, Candidate, ClaimView, Event};
 use starling_runtime::eventlog::EventLog;
 use starling_scheduler::placement::Reason;
+use starling_server::api::escape;
+use starling_server::fake::{Fake, name};
 
 use super::tests::get;
 use super::*;
-use crate::api::escape;
-use crate::fake::{Fake, name};
 
 /// A text that would end an attribute and open an element. It names its field, and is too short to be cut.
 fn hostile(field: &str) -> String {
@@ -149,7 +149,7 @@ async fn in_datasets() {
 
 #[test]
 fn in_services() {
-    let mut s = crate::fake::services::document();
+    let mut s = starling_server::fake::services::document();
     (s.name, s.tenant, s.url) = (hostile("name"), hostile("tenant"), Some(hostile("url")));
     (s.keys, s.halted, s.revisions[0].applied_by) =
         (vec![hostile("key")], Some(hostile("halted")), Some(hostile("user")));
@@ -263,4 +263,20 @@ async fn control_characters_are_replaced_but_a_resubmission_keeps_them() {
     let body = text.split("data-body=\"").nth(1).and_then(|rest| rest.split('"').next()).expect("a request");
     let body: serde_json::Value = serde_json::from_str(&body.replace("&quot;", "\"")).expect("JSON");
     assert_eq!(body["spec"], starling_model::spec_input::render_spec(&spec));
+}
+
+#[tokio::test]
+async fn names_in_the_usage_history_stay_text() {
+    let [a, b] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+    let app = router(starling_server::fake::usage::mesh(a.path(), b.path()));
+    let request = axum::http::Request::get("/usage?by=user&since=24h").body(axum::body::Body::empty());
+    let page =
+        tower::ServiceExt::oneshot(app, request.expect("a request")).await.expect("an answer").into_body();
+    let page = axum::body::to_bytes(page, 1 << 20).await.expect("a body");
+    let page = String::from_utf8_lossy(&page);
+    assert!(
+        page.contains("&lt;i&gt;ada") && !page.contains("<i>") && page.contains("<rect class=\"b0\""),
+        "{page}"
+    );
+    assert!(page.contains("did not answer: c."), "{page}");
 }

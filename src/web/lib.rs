@@ -1,28 +1,26 @@
 //! The web UI ("the page"). Every peer serves the same UI, renders it from what that peer knows, and shows the age of
 //! every figure.
 //!
-//! The server renders all HTML with `maud` templates, which escape every value.
+//! It renders all HTML with `maud` templates, which escape every value.
 //! One plain script follows links without reloading, fetches the view again when
 //! `/page/live` reports a change, and makes ordinary API calls. There is no build step, and the content security policy
-//! forbids external resources. `guard` refuses requests from other sites, and every view shows only what the caller's
+//! forbids external resources. The server refuses requests from other sites, and every view shows only what the caller's
 //! `Api` sees. `session.js` signs in.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
 
-pub mod certificate;
 pub mod chart;
 mod cluster;
 mod datasets;
 mod events;
 mod files;
-pub(crate) mod guard;
 mod html;
 mod incidents;
 mod job;
 mod jobs;
 mod layout;
 mod links;
-mod listing;
 mod live;
-mod memory;
 mod notices;
 mod overview;
 mod ring;
@@ -30,7 +28,6 @@ mod samples;
 mod services;
 mod tenants;
 mod transfers;
-mod usage;
 mod usage_history;
 mod waterfall;
 
@@ -43,13 +40,15 @@ mod seen_tests;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
+
+use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-pub use memory::{Memory, watch};
-
-use super::api::permission::{Permission, Routes};
-use super::api::{Api, ApiError};
+use starling_runtime::PeerHandle;
+use starling_server::api::permission::{Permission, Routes};
+use starling_server::api::{Api, ApiError, Watched};
 
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = concat!(include_str!("session.js"), include_str!("script.js"));
@@ -77,9 +76,19 @@ const VIEWS: [(&str, &str); 12] = [
     ("/events", "Events"),
 ];
 
+/// The API and the web UI of one peer.
+pub fn router(handle: Arc<dyn PeerHandle>) -> Router {
+    router_with(handle, Watched::default())
+}
+
+/// The same with what is gathered beside it.
+pub fn router_with(handle: Arc<dyn PeerHandle>, watched: Watched) -> Router {
+    routes().with_api().guarded(&Api::new(handle, watched))
+}
+
 /// The page's routes, beside the API's.
-pub(crate) fn routes() -> Routes {
-    Routes::default()
+fn routes() -> Routes {
+    Routes::with_sign_in(before_token)
         .get("/", Permission::View, overview::overview)
         .get("/jobs", Permission::View, jobs::jobs)
         .get("/jobs/{id}", Permission::View, job::job)
@@ -137,7 +146,7 @@ fn seal(headers: &mut HeaderMap) {
 
 /// What a browser gets that has shown no token yet: the same for every address of the page, with nothing of the mesh
 /// in it, and the script that asks for the token. None for every other request.
-pub(crate) fn before_token(request: &Request<hyper::body::Incoming>) -> Option<Response> {
+fn before_token(request: &Request<axum::body::Body>) -> Option<Response> {
     if request.method() != Method::GET {
         return None;
     }
@@ -164,7 +173,7 @@ pub(crate) fn before_token(request: &Request<hyper::body::Incoming>) -> Option<R
 
 /// The clusters as this peer sees them, sorted by name.
 async fn clusters(api: &Api) -> starling_client::documents::ClusterList {
-    crate::api::mesh::clusters(State(api.clone())).await.0
+    starling_server::api::mesh::clusters(State(api.clone())).await.0
 }
 
 /// Refuses filters that are longer than any name or useful search text.

@@ -8,12 +8,12 @@ use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
 use starling_client::documents::{ClusterDocument, LinkDocument};
+use starling_server::api::input::Q;
+use starling_server::api::{Api, ApiError, mesh};
 
 use super::html::{self, UNKNOWN, ago, brief, number, panel, region, tenths};
 use super::layout::{Page, answer};
 use super::{clusters, notices};
-use crate::api::input::Q;
-use crate::api::{Api, ApiError, mesh};
 
 /// A measurement older than this is shown as old.
 const OLD_MS: u64 = 60_000;

@@ -8,10 +8,10 @@ use starling_model::report::Liveness;
 use starling_protocol::api::{AttemptView, Candidate, ClaimView, Event, Look};
 use starling_runtime::eventlog::EventLog;
 use starling_scheduler::placement::Reason;
+use starling_server::fake::{Fake, State as FakeState, name};
 
 use super::tests::get;
 use super::*;
-use crate::fake::{Fake, State as FakeState, name};
 
 async fn page(fake: &Arc<Fake>, path: &str) -> String {
     let (status, _, text) = get(fake, path).await;

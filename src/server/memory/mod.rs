@@ -1,21 +1,70 @@
 //! Keeps the web UI's in-memory state: a history of utilization and a briefly cached job list. The state is bounded and
 //! is lost when the process exits, which the UI points out.
 
+pub mod listing;
+pub mod usage;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use starling_base::PeerName;
-use starling_client::documents::{ClusterDocument, wall_now};
+use starling_client::documents::{ClusterDocument, GpuCount, wall_now};
 use starling_runtime::PeerHandle;
 use tokio_util::sync::CancellationToken;
-
-use super::html::Gpus;
 
 /// Between two samples of use.
 pub const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 /// Samples kept: an hour.
 const SAMPLES_MAX: usize = 360;
+
+/// GPUs of some clusters: what is used, reserved, free, and what is down with its cluster.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Gpus {
+    /// Held by attempts.
+    pub used: u64,
+    /// Held by grants.
+    pub reserved: u64,
+    /// To be had.
+    pub free: u64,
+    /// Of clusters that are not alive.
+    pub down: u64,
+}
+
+impl Gpus {
+    /// Adds what one cluster says of one model.
+    pub fn add(&mut self, count: &GpuCount, alive: bool) {
+        if alive {
+            self.free += count.free;
+            self.reserved += count.reserved;
+            self.used += count.total.saturating_sub(count.free + count.reserved);
+        } else {
+            self.down += count.total;
+        }
+    }
+
+    /// Of one cluster, all models.
+    pub fn of(c: &ClusterDocument) -> Self {
+        let mut sum = Self::default();
+        for count in c.gpus.values() {
+            sum.add(count, c.liveness == "alive");
+        }
+        sum
+    }
+
+    /// Adds up.
+    pub fn plus(&mut self, other: Self) {
+        self.used += other.used;
+        self.reserved += other.reserved;
+        self.free += other.free;
+        self.down += other.down;
+    }
+
+    /// In all.
+    pub fn total(self) -> u64 {
+        self.used + self.reserved + self.free + self.down
+    }
+}
 
 /// Use at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,8 +83,8 @@ pub struct Sample {
 #[derive(Default)]
 pub struct Memory {
     samples: Mutex<VecDeque<Sample>>,
-    pub(super) jobs: super::listing::Cache,
-    pub(super) usage: super::usage::Cache,
+    jobs: listing::Cache,
+    usage: usage::Cache,
 }
 
 impl Memory {

@@ -10,14 +10,14 @@ use starling_client::documents::{AmountDocument, TenantDocument};
 use starling_model::JobState;
 use starling_model::access::ALL_TENANTS;
 use starling_model::input::words;
+use starling_server::api::input::Segment;
+use starling_server::api::{self, Api, ApiError, escape};
+use starling_server::memory::listing::{self, Listing};
+use starling_server::memory::usage::{self, TenantUsage, Usage};
 
 use super::html::{self, UNKNOWN, ago, cell, cut, number, panel, remark, tenths};
 use super::layout::{Page, answer};
-use super::listing::{self, Listing};
 use super::notices::isolated;
-use super::usage::{self, TenantUsage, Usage};
-use crate::api::input::Segment;
-use crate::api::{self, Api, ApiError, escape};
 
 const ROWS_MAX: usize = 500;
 const NO_LIMIT: &str = "no limit";

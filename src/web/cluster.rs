@@ -10,14 +10,15 @@ use starling_base::Bytes;
 use starling_client::documents::{ClusterDocument, HistoryEntry};
 use starling_model::gpu_share;
 use starling_protocol::api::{InspectReport, Look};
+use starling_server::api::input::Segment;
+use starling_server::api::{Api, ApiError, history, local};
+use starling_server::memory::Gpus;
+use starling_server::memory::Sample;
 
-use super::html::{self, Gpus, UNKNOWN, ago, and_more, brief, cell, cut, panel, percent, remark};
+use super::html::{self, UNKNOWN, ago, and_more, brief, cell, cut, panel, percent, remark};
 use super::layout::{Page, answer};
-use super::memory::Sample;
 use super::notices::{fetched_now, isolated, own_tenants_only, reachability, reported};
 use super::overview::utilization;
-use crate::api::input::Segment;
-use crate::api::{Api, ApiError, history, local};
 
 /// Rows of a queue that are shown.
 const ROWS_MAX: usize = 200;
@@ -162,7 +163,7 @@ fn details(c: &ClusterDocument) -> Markup {
     }
     let gpus = Gpus::of(c);
     let body = html! {
-        (gpus.bar())
+        (html::gpu_bar(gpus))
         dl.facts {
             dt { "GPUs" }
             dd {

@@ -12,13 +12,13 @@ use starling_model::spec_input::render_spec;
 use starling_model::staging::{PartState, Staging};
 use starling_model::stop_cause::StopCause;
 use starling_model::{JobRecord, Outcome};
+use starling_server::api::input::Segment;
+use starling_server::api::{Api, ApiError, jobs, resolve, samples, trace};
 
 use super::html::{self, UNKNOWN, ago, clock, count, cut, exact, panel, sentence};
 use super::layout::{Page, answer, is_deceptive};
 use super::notices::{fetched_now, isolated};
 use super::waterfall::waterfall;
-use crate::api::input::Segment;
-use crate::api::{Api, ApiError, jobs, resolve, samples, trace};
 
 /// Events that the page shows and makes its trace of.
 const EVENTS_MAX: usize = 200;
@@ -29,7 +29,7 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Respo
         let id = resolve::resolve(&api, &id?.0).await?;
         let record = resolve::get(&api, id).await?;
         let staging = jobs::staging(&api, &record).await;
-        let mut job = crate::api::files::download::shown(&api, &record).await;
+        let mut job = starling_server::api::files::download::shown(&api, &record).await;
         job.staging = staging;
         let why = if job.done {
             None

@@ -15,13 +15,14 @@ use starling_client::documents::{ClusterDocument, JobDetails};
 use starling_protocol::api::Look;
 use starling_protocol::ring::Ring;
 use starling_runtime::eventlog::HistoryFilter;
+use starling_server::api::input::Q;
+use starling_server::api::{Api, ApiError, escape, history, local, round};
+use starling_server::memory::listing;
 
+use super::clusters;
 use super::html::{self, cell, panel, remark};
 use super::layout::{Page, answer};
 use super::notices::{fetched_now, missing_jobs, own_tenants_only, reachability};
-use super::{clusters, listing};
-use crate::api::input::Q;
-use crate::api::{Api, ApiError, escape, history, local, round};
 
 /// With more peers than this the view begins with regions, and shows the peers of one; of those it shows, and asks how
 /// many records they hold, so many.

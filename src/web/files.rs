@@ -6,10 +6,10 @@ use maud::{Markup, html};
 use starling_base::Bytes;
 use starling_client::documents::{JobDocument, OutputDocument, OutputList, OutputsState};
 use starling_model::JobRecord;
+use starling_server::api::Api;
+use starling_server::api::files::download::listing;
 
 use super::html::{self, cut, panel};
-use crate::api::Api;
-use crate::api::files::download::listing;
 
 /// How many output files are listed.
 const FILES_SHOWN: usize = 200;

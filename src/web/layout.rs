@@ -4,10 +4,10 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use starling_client::documents::wall_now;
+use starling_server::api::{Api, ApiError};
 
 use super::html::{clock, cut, sentence};
 use super::{ICON, MY_JOBS, VIEWS};
-use crate::api::{Api, ApiError};
 
 /// A rendered view.
 pub struct Page {

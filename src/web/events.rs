@@ -6,12 +6,12 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use starling_client::documents::{HistoryEntry, wall_now};
 use starling_runtime::eventlog::HistoryFilter;
+use starling_server::api::input::Q;
+use starling_server::api::{Api, ApiError, history};
 
 use super::html::{self, ago, clock, cut, panel};
 use super::layout::{Page, answer};
 use super::{check_filters, incidents, notices};
-use crate::api::input::Q;
-use crate::api::{Api, ApiError, history};
 
 /// Events on the page.
 const SHOWN: usize = 300;

@@ -7,14 +7,15 @@ use axum::response::Response;
 use maud::{Markup, html};
 use starling_client::documents::{ClusterDocument, ClusterList, wall_now};
 use starling_model::JobState;
+use starling_server::api::Api;
+use starling_server::memory::Gpus;
+use starling_server::memory::listing::{self, Listing};
+use starling_server::memory::{SAMPLE_EVERY, Sample};
 
-use super::html::{self, Gpus, UNKNOWN, cell, number, panel, percent};
+use super::html::{self, UNKNOWN, cell, number, panel, percent};
 use super::layout::{Page, answer};
-use super::listing::{self, Listing};
-use super::memory::{SAMPLE_EVERY, Sample};
 use super::notices::{reachability, reported};
 use super::{clusters, incidents};
-use crate::api::Api;
 
 /// With more clusters than this, node groups are on the clusters' own pages only.
 const NODES_SHOWN_UP_TO: usize = 12;
@@ -111,7 +112,7 @@ pub(super) fn models(list: &ClusterList) -> Markup {
         @for (model, gpus) in &models {
             tr data-key={ "m-" (model) } {
                 th.tight scope="row" { (model) }
-                td { (gpus.bar()) }
+                td { (html::gpu_bar(*gpus)) }
                 @for n in [gpus.used, gpus.reserved, gpus.free, gpus.down, gpus.total()] { (cell(n)) }
             }
         }
@@ -196,7 +197,7 @@ fn branch(level: u8, name: &str, contents: &str, clusters: &[&ClusterDocument]) 
         tr class={ "l" (level) } data-key={ "t" (level) "-" (name) } {
             th scope="row" { (name) }
             td.opt { (contents) }
-            td { (gpus.bar()) }
+            td { (html::gpu_bar(gpus)) }
             (cell(gpus.free)) (cell(gpus.total())) (cell(running))
             // A job queues at several clusters at once, so a sum would count it several times.
             td {}

@@ -10,15 +10,15 @@ use serde::Deserialize;
 use starling_client::documents::{JobDetails, wall_now};
 use starling_model::JobState;
 use starling_protocol::api::JobFilter;
+use starling_server::api::input::Q;
+use starling_server::api::permission::Permission;
+use starling_server::api::resolve::LIST_MAX;
+use starling_server::api::{Api, ApiError, escape};
+use starling_server::memory::listing::{self, Listing, STATES};
 
 use super::html::{self, cut, number};
 use super::layout::{Page, answer};
-use super::listing::{self, Listing, STATES};
 use super::{MY_JOBS, check_filters, notices};
-use crate::api::input::Q;
-use crate::api::permission::Permission;
-use crate::api::resolve::LIST_MAX;
-use crate::api::{Api, ApiError, escape};
 
 /// Jobs on one page.
 const PER_PAGE: usize = 50;

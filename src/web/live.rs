@@ -11,11 +11,10 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 use starling_model::report::View;
+use starling_server::api::{Api, ApiResult};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-
-use crate::api::{Api, ApiResult};
 
 /// Changes are gathered for this long, so that a storm of them is one line.
 const GATHER: Duration = Duration::from_millis(250);

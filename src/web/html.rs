@@ -3,7 +3,8 @@
 
 use maud::{Markup, Render, html};
 use starling_base::{JobId, PeerName};
-use starling_client::documents::{ClusterDocument, GpuCount, JobDetails};
+use starling_client::documents::{ClusterDocument, JobDetails};
+use starling_server::memory::Gpus;
 
 /// Shown in place of a figure that is not known, which is different from zero.
 pub const UNKNOWN: &str = "–";
@@ -135,7 +136,7 @@ pub fn reported_cell(c: &ClusterDocument, n: u64) -> Markup {
 /// A cluster's GPUs as a bar, or a dash if the cluster has never reported.
 pub fn reported_bar(c: &ClusterDocument) -> Markup {
     if c.age_ms.is_some() {
-        Gpus::of(c).bar()
+        gpu_bar(Gpus::of(c))
     } else {
         html! { (UNKNOWN) }
     }
@@ -180,82 +181,34 @@ pub fn cluster_link(name: &PeerName) -> Markup {
 
 /// A tenant's name, linked to its page.
 pub fn tenant_link(name: &str) -> Markup {
-    html! { a href={ "/tenants/" (crate::api::escape(name)) } { (cut(name, 48)) } }
+    html! { a href={ "/tenants/" (starling_server::api::escape(name)) } { (cut(name, 48)) } }
 }
 
-/// GPUs of some clusters: what is used, reserved, free, and what is down with its cluster.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Gpus {
-    /// Held by attempts.
-    pub used: u64,
-    /// Held by grants.
-    pub reserved: u64,
-    /// To be had.
-    pub free: u64,
-    /// Of clusters that are not alive.
-    pub down: u64,
-}
-
-impl Gpus {
-    /// Adds what one cluster says of one model.
-    pub fn add(&mut self, count: &GpuCount, alive: bool) {
-        if alive {
-            self.free += count.free;
-            self.reserved += count.reserved;
-            self.used += count.total.saturating_sub(count.free + count.reserved);
-        } else {
-            self.down += count.total;
-        }
+/// A bar of the four shares with an accessible name.
+pub fn gpu_bar(gpus: Gpus) -> Markup {
+    let Gpus { used, reserved, free, down } = gpus;
+    let total = gpus.total();
+    if total == 0 {
+        return html! { span.soft { "no GPUs" } };
     }
-
-    /// Of one cluster, all models.
-    pub fn of(c: &ClusterDocument) -> Self {
-        let mut sum = Self::default();
-        for count in c.gpus.values() {
-            sum.add(count, c.liveness == "alive");
-        }
-        sum
-    }
-
-    /// Adds up.
-    pub fn plus(&mut self, other: Self) {
-        self.used += other.used;
-        self.reserved += other.reserved;
-        self.free += other.free;
-        self.down += other.down;
-    }
-
-    /// In all.
-    pub fn total(self) -> u64 {
-        self.used + self.reserved + self.free + self.down
-    }
-
-    /// A bar of the four shares with an accessible name.
-    pub fn bar(self) -> Markup {
-        let Self { used, reserved, free, down } = self;
-        let total = self.total();
-        if total == 0 {
-            return html! { span.soft { "no GPUs" } };
-        }
-        let x = |n: u64| tenths(200.0 * n as f64 / total as f64);
-        let parts = [
-            ("used", 0, used),
-            ("reserved", used, reserved),
-            ("free", used + reserved, free),
-            ("down", total - down, down),
-        ];
-        let label = format!("{used} used, {reserved} reserved, {free} free, {down} down of {total} GPUs");
-        html! {
-            svg.bar viewBox="0 0 200 10" preserveAspectRatio="none" role="img" aria-label=(label) {
-                @for (kind, before, n) in parts {
-                    @if n > 0 { rect class={ "f-" (kind) } x=(x(before)) width=(x(n)) height="10" {} }
-                }
+    let x = |n: u64| tenths(200.0 * n as f64 / total as f64);
+    let parts = [
+        ("used", 0, used),
+        ("reserved", used, reserved),
+        ("free", used + reserved, free),
+        ("down", total - down, down),
+    ];
+    let label = format!("{used} used, {reserved} reserved, {free} free, {down} down of {total} GPUs");
+    html! {
+        svg.bar viewBox="0 0 200 10" preserveAspectRatio="none" role="img" aria-label=(label) {
+            @for (kind, before, n) in parts {
+                @if n > 0 { rect class={ "f-" (kind) } x=(x(before)) width=(x(n)) height="10" {} }
             }
         }
     }
 }
 
-/// The legend for [`Gpus::bar`].
+/// The legend for [`gpu_bar`].
 pub fn gpu_key() -> Markup {
     html! {
         p.key {
@@ -319,6 +272,8 @@ pub fn and_more(n: u64) -> Markup {
 
 #[cfg(test)]
 mod tests {
+    use starling_client::documents::GpuCount;
+
     use super::*;
 
     #[test]
@@ -344,7 +299,7 @@ mod tests {
         gpus.add(&GpuCount { total: 8, free: 3, reserved: 1 }, true);
         gpus.add(&GpuCount { total: 8, free: 8, reserved: 0 }, false);
         assert_eq!(gpus, Gpus { used: 4, reserved: 1, free: 3, down: 8 });
-        assert!(gpus.bar().0.contains("4 used, 1 reserved, 3 free, 8 down of 16 GPUs"));
-        assert!(Gpus::default().bar().0.contains("no GPUs"));
+        assert!(gpu_bar(gpus).0.contains("4 used, 1 reserved, 3 free, 8 down of 16 GPUs"));
+        assert!(gpu_bar(Gpus::default()).0.contains("no GPUs"));
     }
 }

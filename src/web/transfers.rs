@@ -6,11 +6,11 @@ use maud::{Markup, html};
 use starling_base::Bytes;
 use starling_client::documents::TransferList;
 use starling_model::transfer::{Bottleneck, TransferReport};
+use starling_server::api::{self, Api};
 
 use super::html::{self, UNKNOWN, brief, cut, panel, percent, tenths};
 use super::layout::{Page, answer};
 use super::notices;
-use crate::api::{self, Api};
 
 const ROWS_MAX: usize = 200;
 

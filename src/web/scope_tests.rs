@@ -8,16 +8,17 @@ use futures::StreamExt;
 use starling_base::{Bytes, Epoch, JobId, Span, TreeId, WallTime};
 use starling_client::documents::wall_now;
 use starling_model::access::{Principal, Role};
+use starling_model::alert::AlertKind;
 use starling_model::dataset::{Dataset, StorageQuota, Version};
 use starling_model::files::Tree;
 use starling_model::object::{Draft, TreeEdit};
 use starling_protocol::api::{AttemptView, ClaimView, Event};
 use starling_runtime::eventlog::EventLog;
+use starling_server::api::Caller;
+use starling_server::fake::{Fake, name};
 use tower::ServiceExt;
 
 use super::*;
-use crate::api::Caller;
-use crate::fake::{Fake, name};
 
 /// Two peers, on both of which the tenants `vision` and `speech` have one of everything.
 struct Scene {
@@ -50,7 +51,7 @@ async fn fill(fake: &Fake, log: &EventLog, tenant: &str, user: &str) -> JobId {
     let quota = Draft::new(tenant, StorageQuota { limit: Bytes::gib(4), reservations: Vec::new() });
     starling_control::objects::create(fake, tenant, quota).await.expect("created");
     let service = format!("{tenant}-chat");
-    let draft = Draft::new(tenant, crate::fake::services::stored(&service, tenant));
+    let draft = Draft::new(tenant, starling_server::fake::services::stored(&service, tenant));
     starling_control::objects::create(fake, &service, draft).await.expect("created");
     let mut state = fake.state.lock().expect("state");
     state.attempts.push(AttemptView {
@@ -212,5 +213,29 @@ async fn the_live_stream_is_silent_about_other_tenants() {
         scene.fake.events.send(event.into()).expect("the stream listens");
         let line = stream.next().await.expect("a line").expect("bytes");
         assert_eq!(String::from_utf8_lossy(&line).contains("jobs"), reported, "{line:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_web_ui_counts_and_lists_only_the_incidents_that_the_caller_sees() {
+    let alerts = [
+        (AlertKind::Quota, "vision"),
+        (AlertKind::Quota, "speech"),
+        (AlertKind::ServiceHalted, "vision/chat"),
+        (AlertKind::ServiceErrors, "speech/vision"),
+    ];
+    let watched = starling_server::incidents::with_warnings(alerts);
+    let app = router_with(Fake::new("a"), watched);
+    let page = async |role, path: &str| {
+        let ada =
+            Principal { role, tenants: ["vision".to_owned()].into(), ..Principal::administrator("ada") };
+        let request = Request::get(path).extension(Caller::User(Arc::new(ada)));
+        let response = app.clone().oneshot(request.body(Body::empty()).expect("a request")).await;
+        let bytes = axum::body::to_bytes(response.expect("an answer").into_body(), 1 << 22).await;
+        String::from_utf8_lossy(&bytes.expect("a body")).into_owned()
+    };
+    for (role, count) in [(Role::Admin, "4 open incidents"), (Role::Member, "2 open incidents")] {
+        assert!(page(role, "/").await.contains(count), "{role}");
+        assert_eq!(page(role, "/events").await.contains("speech"), role == Role::Admin, "{role}");
     }
 }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
+use starling_server::fake::Fake;
 use tower::ServiceExt;
 
 use super::*;
-use crate::fake::Fake;
 
 pub(super) async fn get(fake: &Arc<Fake>, path: &str) -> (StatusCode, HeaderMap, String) {
     let router = crate::router(fake.clone());
@@ -113,8 +113,8 @@ async fn a_dead_or_unmeasured_peer_has_no_link_figures() {
     {
         let mut state = fake.state.lock().expect("state");
         state.measures = true;
-        state.away.insert(crate::fake::name("c"), starling_model::report::Liveness::Lost);
-        state.unheard.insert(crate::fake::name("b"));
+        state.away.insert(starling_server::fake::name("c"), starling_model::report::Liveness::Lost);
+        state.unheard.insert(starling_server::fake::name("b"));
     }
     let list: serde_json::Value = serde_json::from_str(&get(&fake, "/v1/links").await.2).expect("JSON");
     assert_eq!(list["links"].as_array().map(Vec::len), Some(1), "{list}");
@@ -136,7 +136,7 @@ async fn a_long_queue_hides_no_older_job_from_filters_or_counts() {
     fake.place(running, "b");
     let oldest = fake.put(Fake::spec("name: needle\ntenant: rare\nrun: x\n"));
     let spec = Fake::spec("name: waits\nrun: x\n");
-    for _ in 0..=crate::api::resolve::LIST_MAX {
+    for _ in 0..=starling_server::api::resolve::LIST_MAX {
         fake.put(spec.clone());
     }
     for (query, id) in
@@ -163,7 +163,7 @@ async fn a_job_without_a_majority_is_not_shown_as_running() {
     fake.knows("b", None);
     {
         let mut state = fake.state.lock().expect("state");
-        let b = crate::fake::name("b");
+        let b = starling_server::fake::name("b");
         state.away.insert(b.clone(), starling_model::report::Liveness::Lost);
         let record = state.records.get_mut(&id).expect("the job");
         let mut homes = record.homes().to_vec();
@@ -178,7 +178,7 @@ async fn a_job_without_a_majority_is_not_shown_as_running() {
 
 #[test]
 fn a_service_shows_its_totals_its_clusters_and_its_reasons() {
-    let page = services::render(&crate::fake::services::document()).0;
+    let page = services::render(&starling_server::fake::services::document()).0;
     for part in [
         "<b>2 <small>of 3</small></b><span>replicas ready",
         "<b>12.5</b><span>requests per second",
@@ -190,5 +190,30 @@ fn a_service_shows_its_totals_its_clusters_and_its_reasons() {
         "Demand needs 3 replicas.",
     ] {
         assert!(page.contains(part), "{part}: {page}");
+    }
+}
+
+#[tokio::test]
+async fn strangers_get_only_assets_and_the_sign_in_page_and_viewers_get_every_view() {
+    use starling_model::access::{Principal, Role};
+    use starling_server::api::Caller;
+    use starling_server::auth::Refusal;
+
+    let app = router(Fake::new("a"));
+    let viewer = Caller::User(Arc::new(Principal { role: Role::Viewer, ..Principal::administrator("vic") }));
+    for (_, path) in routes().list() {
+        let ask = async |caller: &Caller, accept: &str| {
+            let request = Request::get(path.replace(['{', '}'], "")).header("accept", accept);
+            let request = request.extension(caller.clone()).extension(Refusal::Missing);
+            app.clone().oneshot(request.body(axum::body::Body::empty()).unwrap()).await.unwrap()
+        };
+        let public = ["/page/style.css", "/page/script.js", "/page/icon.svg", "/favicon.ico"].contains(&path);
+        assert_eq!(ask(&Caller::Anonymous, "*/*").await.status(), if public { 200 } else { 401 }, "{path}");
+        assert!(!matches!(ask(&viewer, "*/*").await.status().as_u16(), 401 | 403), "{path}");
+        if !public && path != "/page/live" {
+            let page = ask(&Caller::Anonymous, "text/html").await.into_body();
+            let page = axum::body::to_bytes(page, usize::MAX).await.unwrap();
+            assert!(String::from_utf8_lossy(&page).contains("id=\"signin\""), "{path}");
+        }
     }
 }

@@ -3,11 +3,11 @@
 use maud::{Markup, html};
 use starling_client::documents::{IncidentDocument, IncidentList, TouchedList, wall_now};
 use starling_model::alert::Severity;
+use starling_server::api::Api;
+use starling_server::incidents;
 
 use super::html::{self, ago, brief, clock, cut, number, panel, sentence};
 use super::notices::fetched_now;
-use crate::api::Api;
-use crate::incidents;
 
 /// How many of an incident's jobs are listed.
 const JOBS_SHOWN: usize = 100;
@@ -43,7 +43,7 @@ pub(super) fn render(list: &IncidentList) -> Markup {
 
 /// A line for the overview, if there are critical incidents or warnings.
 pub(super) fn banner(api: &Api) -> Markup {
-    let counts = api.desk.counts_where(|kind, subject| incidents::sees_alert(api, kind, subject));
+    let counts = incidents::visible_counts(api);
     let n = |s: Severity| counts.get(&s).copied().unwrap_or(0);
     let (critical, warning) = (n(Severity::Critical), n(Severity::Warning));
     let class = if critical > 0 { "bad" } else { "warn" };

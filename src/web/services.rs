@@ -6,16 +6,16 @@ use maud::{Markup, html};
 use starling_client::documents::{
     ServiceClusterDocument, ServiceDocument, ServiceList, ServicePlanDocument, wall_now,
 };
+use starling_server::api::input::Segment;
+use starling_server::api::{self, Api, ApiError, escape};
 
 use super::html::{self, UNKNOWN, ago, count, cut, panel, sentence};
 use super::layout::{Page, answer};
 use super::notices::{fetched_now, isolated};
-use crate::api::input::Segment;
-use crate::api::{self, Api, ApiError, escape};
 
 /// The list.
 pub async fn services(State(api): State<Api>) -> Response {
-    let page = crate::services::list(&api).await.map(|list| Page {
+    let page = starling_server::services::list(&api).await.map(|list| Page {
         title: "Services".into(),
         live: "tick",
         body: html! { div.head { h1 { "Services" } } (isolated(&api)) (table(&list)) },
