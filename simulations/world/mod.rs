@@ -38,6 +38,8 @@ pub use network::RttMatrix;
 #[allow(unused_imports, reason = "the command draws its faults")]
 pub use scenario::Faults;
 pub use scenario::{Bug, FAULTS, Fixed, Scenario};
+#[allow(unused_imports, reason = "only the tests use it")]
+pub use shapes::with_groups;
 use starling_base::{Instant, PeerName, Rng, Span, StoreId};
 use starling_model::Outcome;
 use starling_protocol::api::{AttemptKey, Flash};

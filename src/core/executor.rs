@@ -8,6 +8,7 @@
 // tidy: long because admission, attempts and their ends change the same rows in one step
 
 mod attempt;
+mod bundles;
 mod claims;
 mod cluster;
 mod elsewhere;

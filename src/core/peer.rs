@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(crate) use crate::context::Timer;
+use crate::jobs::groups::turns::QUOTA_TURN;
 use starling_base::{Home, Instant, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::policy::Policies;
 use starling_model::report::View;
@@ -333,6 +334,9 @@ impl Peer {
             Message::Object(_) if !self.disk_confirmed() => {}
             Message::Object(message) => match *message {
                 ObjectMessage::Hold(origin) => self.with(|parts, cx| parts.files.on_object_hint(cx, origin)),
+                ObjectMessage::Named { name, body } if name == QUOTA_TURN => {
+                    self.parts.turns.on_message(&self.parts.quota, body, self.now.mono);
+                }
                 message => self.with_objects(|objects, cx| objects.on_message(cx, from, message)),
             },
         }

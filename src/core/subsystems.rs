@@ -9,6 +9,7 @@ use crate::completion::Purpose;
 use crate::files::Files;
 use crate::idempotency::Keys;
 use crate::jobs::array_cancel::ArrayCancels;
+use crate::jobs::groups::turns::Turns;
 use crate::objects::Objects;
 use crate::quota::Quota;
 use crate::register::Register;
@@ -23,6 +24,7 @@ pub(crate) struct Subsystems {
     pub files: Files,
     pub objects: Objects,
     pub array_cancels: ArrayCancels,
+    pub turns: Turns,
 }
 
 impl Subsystems {
@@ -42,6 +44,7 @@ impl Subsystems {
             files: Files::recover(meta)?,
             objects: Objects::recover(meta, seed)?,
             array_cancels: ArrayCancels::default(),
+            turns: Turns::default(),
         })
     }
 }

@@ -78,6 +78,8 @@ features! {
     Earmarks = "earmarks", Some(0x530e);
     /// Jobs with [`JobOptions`](crate::options::JobOptions), and jobs that read other jobs' outputs.
     JobOptions = "job-options", None;
+    /// Jobs with groups give way to the one that is first in line for their tenant's quota.
+    QuotaTurns = "quota-turns", None;
 }
 
 impl Feature {

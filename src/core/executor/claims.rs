@@ -54,6 +54,7 @@ impl Executor {
         self.arrived.insert((waiting.arrived, job));
         self.blocked.extend(waiting.blocked.then_some(job));
         *self.tenants.entry(waiting.claim.birth.tenant.clone()).or_default() += 1;
+        self.bundles.join(job, &waiting);
         self.claims.insert(job, waiting);
     }
 
@@ -64,6 +65,7 @@ impl Executor {
         self.heard.remove(&(waiting.heard, *job));
         self.arrived.remove(&(waiting.arrived, *job));
         self.blocked.remove(job);
+        self.bundles.leave(*job, &waiting);
         let tenant = &waiting.claim.birth.tenant;
         match self.tenants.get_mut(tenant) {
             Some(claims) if *claims > 1 => *claims -= 1,

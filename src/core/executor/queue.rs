@@ -529,7 +529,13 @@ impl Peer {
         let held = held.into_inner();
         self.note_keeps();
         self.quota_holds(&limits, &held, one.is_none());
-        let decisions = if limits.0.is_empty() { decisions } else { self.quota_trim(&limits, decisions) };
+        let mut decisions = if limits.0.is_empty() { decisions } else { self.quota_trim(&limits, decisions) };
+        let (revoked, again) = self.exec.trim_bundles(&mut decisions, now);
+        revoked.into_iter().for_each(|job| self.tell_place(job, false));
+        if again {
+            self.exec.released = true;
+            self.timer_in(Span::ZERO, Timer::Grants);
+        }
         for decision in decisions {
             match decision {
                 Decision::Grant { key, .. } => {

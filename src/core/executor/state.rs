@@ -31,6 +31,7 @@ pub(crate) struct Executor {
     /// The number of claims of each tenant.
     pub(super) tenants: BTreeMap<String, usize>,
     pub(super) lines: lines::Lines,
+    pub(super) bundles: super::bundles::Bundles,
     /// Blocked claims whose transfer has ended, with the reason if it failed. They are worked off in slices.
     pub(super) fetched: VecDeque<(JobId, Option<Arc<str>>)>,
     pub(super) grants: BTreeMap<JobId, Granted>,
@@ -105,6 +106,7 @@ impl Executor {
             held_back: BTreeSet::new(),
             tenants: BTreeMap::new(),
             lines: Default::default(),
+            bundles: Default::default(),
             fetched: VecDeque::new(),
             grants: BTreeMap::new(),
             prefetches: Default::default(),

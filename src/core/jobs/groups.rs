@@ -12,11 +12,12 @@
 mod follow;
 mod gather;
 mod state;
+pub(crate) mod turns;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use starling_base::{BoundedVec, ContactId, Epoch, Home, Instant, JobId, PeerName, Span};
+use starling_base::{BoundedVec, ContactId, Epoch, Home, JobId, PeerName, Span};
 use starling_model::feature::Feature;
 use starling_model::groups::GroupsChange;
 use starling_model::record::{Change, contact_id};
@@ -24,7 +25,7 @@ use starling_model::{JobRecord, JobState, Placement};
 use starling_protocol::message::{Message, Origin, Prospects};
 use starling_protocol::prefetch::Needs;
 
-use self::follow::{ASK_EVERY, ASK_IDLE, Child, Step};
+use self::follow::{ASK_EVERY, ASK_IDLE, Step};
 use self::gather::{CLAIM_EVERY, Gather, Next, TRIES_MAX};
 use self::state::Gang;
 pub(crate) use self::state::Gangs;
@@ -126,6 +127,15 @@ impl Peer {
         }
         if now.since(from) < record.hold {
             return self.drive_at(job, from + record.hold);
+        }
+        let gather = self.gangs.jobs.get(&job).and_then(|gang| gang.gather.as_ref());
+        let gives_way = gather.is_none_or(Gather::may_give_way);
+        if let Some(first) = self.parts.turns.ahead_of(record, now).filter(|_| gives_way) {
+            self.give_back(job, &format!("job {} is first in line for the tenant's quota", first.short()));
+            return self.drive_at(job, now + CLAIM_EVERY);
+        }
+        if gather.is_some_and(|gather| gather.short_of_quota) {
+            self.with(|parts, cx| parts.turns.take(cx, &parts.quota, record));
         }
         let epoch = record.epoch.next();
         let children: Vec<JobId> =
@@ -380,21 +390,6 @@ impl Peer {
         self.propose(origin, task, Purpose::Group { job, index }, PATIENCE);
     }
 
-    /// Whether a group's record may be asked about again.
-    fn due(&self, child: &Child, every: Span) -> Option<Instant> {
-        let now = self.now.mono;
-        if child.busy {
-            return Some(now + CLAIM_EVERY);
-        }
-        let newer = self
-            .acceptor
-            .job(&child.id)
-            .is_some_and(|hint| child.seen.as_ref().is_some_and(|seen| hint.version > seen.version));
-        let every = if newer { Span::millis(100) } else { every };
-        let at = child.asked.map_or(now, |at| at + every);
-        (at > now).then_some(at)
-    }
-
     fn follow_groups(&mut self, job: JobId, record: &JobRecord) {
         let now = self.now.mono;
         let Some(state) = &record.groups else { return };
@@ -415,7 +410,7 @@ impl Peer {
                     continue;
                 }
             };
-            match self.due(child, every) {
+            match child.due(&self.acceptor, every, now) {
                 Some(at) => next = next.min(at),
                 None => {
                     self.ask_group(job, record, index, change);
@@ -446,7 +441,7 @@ impl Peer {
             open = true;
             let reason = format!("its job ended as {}: {}", ending.as_str(), record.reason);
             let change = GroupsChange::Finish { state: ending, reason, at: self.now.wall };
-            match self.due(child, ASK_EVERY.scale(1, 2)) {
+            match child.due(&self.acceptor, ASK_EVERY.scale(1, 2), now) {
                 Some(at) => next = next.min(at),
                 None => self.ask_group(job, record, index, Some(change)),
             }

@@ -113,6 +113,8 @@ pub struct Scheduler<K> {
     reservations: Vec<Reservation<K>>,
     /// Requests whose victims are on their way out: first of their class until then.
     pinned: BTreeMap<K, Pin<K>>,
+    /// Requests that are first of their class because another part of their job has had its turn.
+    first: BTreeSet<K>,
     /// The oldest first.
     earmarks: Vec<Earmark<K>>,
     mix: Mix,
@@ -154,6 +156,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             running: BTreeMap::new(),
             reservations: Vec::new(),
             pinned: BTreeMap::new(),
+            first: BTreeSet::new(),
             earmarks: Vec::new(),
             mix: Mix::default(),
             mean: MeanRuntime::default(),
@@ -291,14 +294,15 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// All that wait, in order.
     pub fn in_order(&self, now: Instant) -> impl Iterator<Item = K> + '_ {
         let share = |key: &K| self.waiting.get(key).map_or(0.0, |w| w.share);
-        let pinned = self.pinned.keys().filter(|k| self.waiting.contains_key(k)).copied();
+        let pinned = self.pinned.keys().chain(&self.first).filter(|k| self.waiting.contains_key(k)).copied();
         let mut pinned: Vec<(u8, K)> =
             pinned.map(|k| (self.waiting.get(&k).map_or(0, |w| w.request.priority), k)).collect();
         pinned.sort_unstable_by(|a, b| a.cmp(b).reverse());
+        pinned.dedup();
         let mut rest = self.queue.in_order(&self.accounts, now, share).peekable();
         let mut first = pinned.into_iter().peekable();
         std::iter::from_fn(move || {
-            while rest.peek().is_some_and(|k| self.pinned.contains_key(k)) {
+            while rest.peek().is_some_and(|k| self.pinned.contains_key(k) || self.first.contains(k)) {
                 rest.next();
             }
             let mut of_rest = || rest.peek().and_then(|k| self.waiting.get(k)).map(|w| w.request.priority);
@@ -313,6 +317,14 @@ impl<K: Copy + Ord> Scheduler<K> {
         self.queue.at_least(priority).saturating_sub(1)
     }
 
+    /// Puts exactly these requests first of their priority. Returns whether one of them is new there.
+    #[doc(hidden)]
+    pub fn put_first(&mut self, keys: BTreeSet<K>) -> bool {
+        let new = !keys.is_subset(&self.first);
+        self.changes += u64::from(keys != self.first);
+        self.first = keys;
+        new
+    }
     /// Who may take back what from now on.
     pub fn set_standings(&mut self, standings: Standings<K>) {
         self.changes += u64::from(self.standings != standings);

@@ -206,8 +206,9 @@ impl<K: Copy + Ord> Scheduler<K> {
         self.mean.note(span);
     }
 
-    /// A grant that nobody took: it waits again, as old as it was.
+    /// A grant that nobody took, or an earmark, is undone: the request waits again, as old as it was.
     pub fn take_back(&mut self, key: &K, now: Instant) {
+        self.drop_earmark(key);
         if let Some(r) = self.end(key, now) {
             self.enqueue(*key, r.request, now);
         }

@@ -6,6 +6,9 @@ use starling_base::{Instant, JobId, Span, WallTime};
 use starling_model::groups::{GroupsChange, PlacedGroup};
 use starling_model::{JobRecord, JobState, Outcome};
 
+use super::gather::CLAIM_EVERY;
+use crate::register::acceptor::Acceptor;
+
 /// A group's record is read again after this at first, while it shall change,
 pub(super) const ASK_EVERY: Span = Span::secs(1);
 /// and this often while nothing is expected of it.
@@ -30,6 +33,19 @@ pub(super) enum Step {
 }
 
 impl Child {
+    /// When its record may be asked about again, unless that is now.
+    pub fn due(&self, acceptor: &Acceptor, every: Span, now: Instant) -> Option<Instant> {
+        if self.busy {
+            return Some(now + CLAIM_EVERY);
+        }
+        let newer = acceptor
+            .job(&self.id)
+            .zip(self.seen.as_ref())
+            .is_some_and(|(hint, seen)| hint.version > seen.version);
+        let every = if newer { Span::millis(100) } else { every };
+        self.asked.map(|at| at + every).filter(|at| *at > now)
+    }
+
     /// Whether its program runs under the job's epoch.
     pub fn runs(&self, job: &JobRecord) -> bool {
         let runs = |seen: &JobRecord| seen.placement.is_some() && seen.state == JobState::Running;

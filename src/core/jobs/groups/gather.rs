@@ -1,9 +1,9 @@
 //! The state of one attempt to gather capacity for all groups of a job, and what to do next.
 //!
-//! The owner sends placement requests ("claims") in an order that all jobs share: by cluster name, then by the group's
-//! position in the job. A later cluster is asked only while all earlier ones hold capacity for the job. This prevents
-//! deadlock: if two jobs each want half of two clusters, one gets the first cluster and the other waits for it while holding
-//! nothing. The owner keeps what is held by repeating its claims, for at most `GATHER_MAX`.
+//! The owner sends placement requests ("claims") to the clusters in the order of their names. A later cluster is asked only
+//! while all earlier ones hold capacity for the job. This prevents deadlock between clusters: if two jobs each want half of
+//! two clusters, one gets the first cluster and the other waits for it while holding nothing. `executor::bundles` prevents it
+//! within a cluster, and `turns` on a quota. The owner keeps what is held by repeating its claims, for at most `GATHER_MAX`.
 //!
 //! **Staging.** If the job needs datasets or an image, all planned clusters first bring them at once and offer nothing.
 //! Otherwise the first group's GPUs would be held while the last group's data is still on its way.
@@ -44,6 +44,8 @@ pub(super) struct Asked {
     /// Until when the cluster's earmark is believed.
     earmarked: Option<Instant>,
     keep_at: Instant,
+    /// Since when the cluster has said that a limit holds the claim back.
+    limited: Option<Instant>,
     /// The last claim asked only for the group's data.
     stages: bool,
     /// What the cluster is still bringing for the group.
@@ -59,6 +61,7 @@ impl Asked {
     pub fn grant(&mut self, terms: GrantTerms, held: Span, now: Instant) {
         (self.granted, self.earmarked) = (Some((now + held, terms)), None);
         (self.tries, self.ahead) = (0, Some(0));
+        self.limited = None;
         self.staging.clear();
         self.keep_at = now + Span(held.0 / KEEP_PART);
     }
@@ -68,6 +71,7 @@ impl Asked {
         let (was_staged, was_held) = (self.is_staged(), self.is_held());
         (self.ahead, self.tries, self.granted) = (Some(ahead), 0, None);
         self.earmarked = prospects.earmarked.then_some(now + EARMARK_FOR);
+        self.limited = self.limited.or(Some(now)).filter(|_| !prospects.waits.is_empty());
         self.staging.clone_from(&prospects.staging);
         (self.stages && !was_staged && self.is_staged()) || (!was_held && self.is_held())
     }
@@ -95,6 +99,8 @@ pub(super) struct Gather {
     earmarks: bool,
     /// The claims carry the preemption token.
     preempts: bool,
+    /// A limit has kept one group waiting while others held capacity, and some group still has none.
+    pub short_of_quota: bool,
 }
 
 /// What a gathering needs next.
@@ -120,7 +126,24 @@ impl Gather {
         now: Instant,
     ) -> Self {
         let (asked, prefetches) = (BTreeMap::new(), staging);
-        Self { epoch, order, asked, holds: None, since: now, prefetches, staging, earmarks, preempts: false }
+        Self {
+            epoch,
+            order,
+            asked,
+            holds: None,
+            since: now,
+            prefetches,
+            staging,
+            earmarks,
+            preempts: false,
+            short_of_quota: false,
+        }
+    }
+
+    /// Whether giving up would waste no preemption, no transfer, and no complete set of grants.
+    pub fn may_give_way(&self) -> bool {
+        let held = self.asked.values().filter(|asked| asked.is_held()).count();
+        !self.preempts && !self.staging && held < self.order.len()
     }
 
     /// From now on the claims carry the token. All are sent again at once.
@@ -149,7 +172,7 @@ impl Gather {
         }
         let Some(first) = self.order.iter().position(|(_, group)| !has(group, Asked::is_held)) else {
             // The victims' notice may be longer than `GATHER_MAX`. The clusters limit that wait.
-            (self.holds, self.since) = (None, now);
+            (self.holds, self.since, self.short_of_quota) = (None, now, false);
             return if self.preempts { self.claims(self.order.len(), now) } else { Next::Preempt };
         };
         let held = self.asked.values().any(Asked::is_held);
@@ -157,7 +180,11 @@ impl Gather {
         if now.since(self.holds.unwrap_or(self.since)) >= GATHER_MAX {
             return Next::TimedOut { cluster: self.order[first].0.clone(), held };
         }
-        self.claims(if self.staging || self.preempts { self.order.len() } else { first + 1 }, now)
+        // A cluster needs a moment to get a share even of a quota that has room.
+        let limited = |asked: &Asked| asked.limited.is_some_and(|at| now.since(at) >= Span::secs(1));
+        self.short_of_quota |= held && self.asked.values().any(limited);
+        let reached = self.order.partition_point(|(cluster, _)| *cluster <= self.order[first].0);
+        self.claims(if self.staging || self.preempts { self.order.len() } else { reached }, now)
     }
 
     /// Those of the first `count` claims that are due.
@@ -172,6 +199,7 @@ impl Gather {
                 granted: None,
                 earmarked: None,
                 keep_at: now,
+                limited: None,
                 stages: false,
                 staging: Vec::new(),
             });
