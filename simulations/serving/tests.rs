@@ -54,6 +54,18 @@ fn random_faults_keep_the_invariants() {
 }
 
 #[test]
+fn a_late_refusal_is_excused_only_by_a_burst_that_the_service_follows() {
+    let (setup, requests) = seeds::scenario(932);
+    let mut outcome = run(&setup, &requests);
+    assert_eq!(seeds::verdict(&setup, &outcome), Ok(()));
+    let overloaded = std::mem::take(&mut outcome.overloaded);
+    assert!(seeds::verdict(&setup, &outcome).is_err(), "a slot was free");
+    outcome.overloaded = overloaded;
+    outcome.ready.fill([1, 1, 0, 0, 0, 0]);
+    assert!(seeds::verdict(&setup, &outcome).is_err(), "no replica was coming");
+}
+
+#[test]
 fn a_seed_gives_one_run() {
     let (setup, requests) = seeds::scenario(9);
     assert!(run(&setup, &requests) == run(&setup, &requests));

@@ -100,6 +100,8 @@ pub struct Outcome {
     /// When each of the other requests was turned away, or broke.
     pub rejected: Vec<Instant>,
     pub broken: Vec<Instant>,
+    /// Those of `rejected` at which the service had no free slot anywhere.
+    pub overloaded: Vec<Instant>,
     /// Requests that were served outside the region in which they entered.
     pub left_region: usize,
     pub replica_gpu_seconds: u64,

@@ -190,6 +190,9 @@ impl World<'_> {
         self.sites[entry].meter.rejected(self.now);
         if self.requests[request].at >= at(self.setup.measure_from) {
             self.outcome.rejected.push(self.now);
+            let slots = || self.sites.iter().map(|site| &site.slots);
+            let full = slots().all(|slots| slots.free() == 0) && slots().any(|slots| slots.total() > 0);
+            self.outcome.overloaded.extend(full.then_some(self.now));
         }
     }
 
