@@ -10,12 +10,13 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use starling_base::Span;
 
-use crate::world::{Bug, FAULTS, Fixed, Outcomes, RttMatrix, Scenario, World};
+use crate::world::{Bug, FAULTS, Fixed, Form, Mix, Outcomes, RttMatrix, Scenario, World};
 
 pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]
                [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--files] [--checkpoints]
-               [--datasets] [--objects] [--queue] [--members | --recover] [--threads T] [--trace] [--json]
+               [--datasets] [--objects] [--queue] [--arrays] [--dependencies] [--shares] [--keys] [--members] [--recover]
+               [--upgrade] [--only] [--threads T] [--trace] [--json]
 simulate bugs  [--count N] [--seed S] [--bug NAME] [--threads T] [--json]
 simulate model [NAME] [--bug NAME|all] [--large] [--trace] [--json]";
 
@@ -44,17 +45,7 @@ fn read(args: &[String], count: u64) -> Result<Ask, String> {
         match name.as_str() {
             "--json" => ask.json = true,
             "--trace" => ask.fixed.trace = true,
-            "--limited" => ask.fixed.limited = true,
-            "--groups" => ask.fixed.groups = true,
-            "--reserved" => ask.fixed.reserved = true,
-            "--datasets" => ask.fixed.datasets = true,
-            "--files" => ask.fixed.files = true,
-            "--checkpoints" => ask.fixed.checkpoints = true,
-            "--objects" => ask.fixed.objects = true,
-            "--queue" => ask.fixed.queue = true,
-            "--five" => ask.fixed.five = true,
-            "--members" => ask.fixed.members = true,
-            "--recover" => ask.fixed.recover = true,
+            "--only" => ask.fixed.only = true,
             "--count" | "--seeds" | "--seed" | "--peers" | "--jobs" | "--threads" | "--rtt" | "--without"
             | "--bug" => {
                 let text = args.next().ok_or(format!("{name} wants a value"))?;
@@ -80,12 +71,11 @@ fn read(args: &[String], count: u64) -> Result<Ask, String> {
                     }
                 }
             }
-            other => return Err(format!("what is {other:?}?")),
+            other => {
+                let form = Form::all().find(|form| other.strip_prefix("--") == Some(&form.name()));
+                ask.fixed.forced.add(form.ok_or(format!("what is {other:?}?"))?);
+            }
         }
-    }
-    let Fixed { members, recover, reserved, .. } = ask.fixed;
-    if [members, recover, reserved].iter().filter(|asked| **asked).count() > 1 {
-        return Err("--members, --recover and --reserved cannot be combined; choose one".into());
     }
     Ok(ask)
 }
@@ -129,13 +119,16 @@ struct Totals {
     worst_share: f64,
     step_work: u64,
     failing: BTreeMap<u64, Vec<String>>,
-    /// Where a key ran again after its first job was forgotten.
+    /// In how many seeds two features both had an effect.
+    met: BTreeMap<(Form, Form), u64>,
+    /// Where a key ran twice, within a documented limit.
     run_again: BTreeSet<u64>,
 }
 
 impl Totals {
     fn add(&mut self, seen: Outcomes) {
         self.seeds += 1;
+        seen.used.pairs().for_each(|pair| *self.met.entry(pair).or_default() += 1);
         for (kind, n) in &seen.faults {
             *self.faults.entry(kind).or_default() += n;
         }
@@ -151,6 +144,7 @@ impl Totals {
             ("jobs_at_five_homes", seen.at_five_homes as u64),
             ("reservations_kept", seen.reserved as u64),
             ("keys_run_twice_after_forgetting", seen.twice_forgotten as u64),
+            ("keys_run_twice_at_other_replicas", seen.twice_apart as u64),
             ("copies_made", seen.copies_made as u64),
             ("datasets_fetched", seen.datasets_fetched as u64),
             ("copies_deleted", seen.copies_deleted as u64),
@@ -171,10 +165,18 @@ impl Totals {
             self.worst = self.worst.max((settled, seen.seed));
             self.worst_share = self.worst_share.max(settled.as_secs_f64() / seen.settle_bound.as_secs_f64());
         }
-        self.run_again.extend((seen.twice_forgotten > 0).then_some(seen.seed));
+        self.run_again.extend((seen.twice_forgotten + seen.twice_apart > 0).then_some(seen.seed));
         if !seen.violations.is_empty() {
             self.failing.insert(seen.seed, seen.violations);
         }
+    }
+
+    /// Every pair of features, and in how many seeds it met.
+    fn pairs(&self) -> BTreeMap<String, u64> {
+        let count = |(a, b): (Form, Form)| {
+            (format!("{}+{}", a.name(), b.name()), self.met.get(&(a, b)).copied().unwrap_or(0))
+        };
+        Form::all().collect::<Mix>().pairs().map(count).collect()
     }
 
     fn json(&self, wall: f64, threads: u64) -> Value {
@@ -184,6 +186,7 @@ impl Totals {
             "failing_seeds": self.failing.keys().collect::<Vec<_>>(),
             "seeds_with_a_key_run_twice": self.run_again,
             "faults": self.faults.values().sum::<u64>(),
+            "pairs": self.pairs(),
             "faults_by_kind": self.faults,
             "simulated_s": self.simulated.round(),
             "simulated_years": self.simulated / 31_557_600.0,
@@ -221,29 +224,9 @@ fn replay(fixed: &Fixed, seed: u64) -> String {
     add("--jobs", fixed.jobs.map(|n| n.to_string()));
     add("--bug", fixed.bug.map(|b| b.name().to_owned()));
     add("--rtt", fixed.rtt.as_ref().map(|_| "FILE".to_owned()));
-    let words = [
-        ("--groups", fixed.groups),
-        ("--reserved", fixed.reserved),
-        ("--limited", fixed.limited),
-        ("--five", fixed.five),
-        ("--datasets", fixed.datasets),
-        ("--files", fixed.files),
-        ("--checkpoints", fixed.checkpoints),
-        ("--objects", fixed.objects),
-        ("--queue", fixed.queue),
-        ("--members", fixed.members),
-        ("--recover", fixed.recover),
-    ];
-    for (word, _) in words.iter().filter(|(_, asked)| *asked) {
-        line.push_str(&format!(" {word}"));
-    }
-    let mut add = |name: &str, value: Option<String>| {
-        if let Some(value) = value {
-            line.push_str(&format!(" {name} {value}"));
-        }
-    };
     add("--without", (!fixed.without.is_empty()).then(|| fixed.without.join(",")));
-    line + " --trace"
+    line.extend(fixed.forced.forms().map(|form| format!(" --{}", form.name())));
+    line + if fixed.only { " --only --trace" } else { " --trace" }
 }
 
 /// `simulate seeds`.
@@ -257,7 +240,9 @@ pub fn seeds(args: &[String]) -> Result<ExitCode, String> {
             bar.suspend(|| eprintln!("seed {}: {violation}", seen.seed));
         }
         if !seen.violations.is_empty() {
-            bar.suspend(|| eprintln!("seed {}: alone: {}", seen.seed, replay(&ask.fixed, seen.seed)));
+            bar.suspend(|| {
+                eprintln!("seed {} ({:?}): {}", seen.seed, seen.mix, replay(&ask.fixed, seen.seed))
+            });
         }
         totals.lock().expect("no thread panicked").add(seen);
         bar.inc(1);
@@ -289,9 +274,18 @@ pub fn seeds(args: &[String]) -> Result<ExitCode, String> {
             sum("histories_undecided"),
         );
         println!(
-            "stated limit: a second job of a key ran {} times after the first was forgotten",
+            "stated limits: a key ran again {} times after its job was forgotten, and {} times at other replicas",
             sum("keys_run_twice_after_forgetting"),
+            sum("keys_run_twice_at_other_replicas")
         );
+        let pairs = totals.pairs();
+        if let Some((rarest, seeds)) = pairs.iter().min_by_key(|(_, seeds)| **seeds) {
+            println!(
+                "{} of {} pairs of features met; the rarest, {rarest}, in {seeds} seeds",
+                totals.met.len(),
+                pairs.len()
+            );
+        }
         println!(
             "settled within {:.1} s of healing at worst (seed {}; {:.0} % of the seed's bound)",
             totals.worst.0.as_secs_f64(),

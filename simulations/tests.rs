@@ -8,7 +8,8 @@ mod trace;
 mod world;
 
 use starling_base::{Rng, Span};
-use world::{Bug, FAULTS, Faults, Fixed, Outcomes, RttMatrix, Scenario, World};
+use world::Form::*;
+use world::{Bug, FAULTS, Faults, Fixed, Form, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
 const PLANTED: [(Bug, u64); 23] = [
@@ -41,6 +42,16 @@ fn run(seed: u64, fixed: &Fixed) -> Outcomes {
     World::new(Scenario::draw(seed, fixed)).run()
 }
 
+/// Idempotency keys and these features, and no others.
+fn with<const N: usize>(forms: [Form; N]) -> Fixed {
+    Fixed::only(forms.into_iter().chain([Keys]))
+}
+
+/// One feature, and each of some others in turn.
+fn in_turn(seed: u64, form: Form, others: &[Form]) -> Fixed {
+    with([form, others[seed as usize % others.len()]])
+}
+
 fn holds(outcome: &Outcomes) {
     assert_eq!(outcome.violations, Vec::<String>::new(), "seed {}", outcome.seed);
     assert_eq!(outcome.undecided, 0, "seed {}: a history too long to decide", outcome.seed);
@@ -54,7 +65,7 @@ fn seeds_hold_under_every_fault() {
     let mut kinds = std::collections::BTreeSet::new();
     let (mut faults, mut moved, mut cancelled, mut ops) = (0, 0, 0, 0);
     for seed in 1..=60 {
-        let outcome = run(seed, &Fixed::default());
+        let outcome = run(seed, &with([]));
         holds(&outcome);
         kinds.extend(outcome.faults.keys().copied());
         faults += outcome.faults.values().sum::<u64>();
@@ -75,7 +86,7 @@ fn seeds_hold_under_every_fault() {
 fn a_tenants_limit_holds_under_every_fault() {
     let (mut moved, mut faults) = (0, 0);
     for seed in 200..=240 {
-        let outcome = run(seed, &Fixed { limited: true, ..Fixed::default() });
+        let outcome = run(seed, &with([Limited]));
         holds(&outcome);
         (moved, faults) = (moved + outcome.moved, faults + outcome.faults.values().sum::<u64>());
     }
@@ -87,7 +98,7 @@ fn a_tenants_limit_holds_under_every_fault() {
 fn groups_hold_under_every_fault() {
     let (mut grouped, mut spread, mut moved, mut faults, mut preempted) = (0, 0, 0, 0, 0);
     for seed in 400..=440 {
-        let outcome = run(seed, &Fixed { groups: true, ..Fixed::default() });
+        let outcome = run(seed, &with([Groups]));
         holds(&outcome);
         preempted += outcome.preempted_for_groups;
         (grouped, spread) = (grouped + outcome.grouped, spread + outcome.spread);
@@ -105,7 +116,7 @@ fn groups_hold_under_every_fault() {
 fn groups_preempt_with_and_without_faults() {
     let (mut stormy, mut calm) = (0, 0);
     for seed in 400..=411 {
-        let fixed = Fixed { groups: true, peers: Some(2), jobs: Some(16), ..Fixed::default() };
+        let fixed = Fixed { peers: Some(2), jobs: Some(16), ..with([Groups]) };
         let drawn = Scenario::draw(seed, &fixed);
         for (faults, preempted) in [(drawn.faults, &mut stormy), (Faults::NONE, &mut calm)] {
             let outcome = World::new(Scenario { faults, ..drawn.clone() }).run();
@@ -121,7 +132,7 @@ fn groups_preempt_with_and_without_faults() {
 fn files_hold_under_every_fault() {
     let (mut made, mut deleted) = (0, 0);
     for seed in 800..=830 {
-        let outcome = run(seed, &Fixed { files: true, groups: seed % 3 == 0, ..Fixed::default() });
+        let outcome = run(seed, &in_turn(seed, Files, &[Groups, Keys, Keys]));
         holds(&outcome);
         (made, deleted) = (made + outcome.copies_made, deleted + outcome.copies_deleted);
     }
@@ -133,7 +144,7 @@ fn files_hold_under_every_fault() {
 fn checkpoints_hold_under_every_fault() {
     let (mut resumed, mut fell_back) = (0, 0);
     for seed in 900..=930 {
-        let outcome = run(seed, &Fixed { checkpoints: true, groups: seed % 3 == 0, ..Fixed::default() });
+        let outcome = run(seed, &in_turn(seed, Checkpoints, &[Groups, Keys, Keys]));
         holds(&outcome);
         (resumed, fell_back) = (resumed + outcome.resumed, fell_back + outcome.fell_back);
     }
@@ -144,9 +155,8 @@ fn checkpoints_hold_under_every_fault() {
 #[test]
 fn datasets_hold_under_every_fault() {
     let mut fetched = 0;
-    for seed in 900..=911 {
-        let (groups, reserved, limited) = (seed % 3 == 0, seed % 6 == 1, seed % 6 == 2);
-        let outcome = run(seed, &Fixed { datasets: true, groups, reserved, limited, ..Fixed::default() });
+    for seed in 900..=919 {
+        let outcome = run(seed, &in_turn(seed, Datasets, &[Groups, Reserved, Limited, Keys]));
         holds(&outcome);
         fetched += outcome.datasets_fetched;
     }
@@ -159,7 +169,7 @@ fn datasets_hold_under_every_fault() {
 fn reservations_hold_under_every_fault() {
     let (mut kept, mut inside, mut faults) = (0, 0, 0);
     for seed in 600..=625 {
-        let outcome = run(seed, &Fixed { reserved: true, ..Fixed::default() });
+        let outcome = run(seed, &with([Reserved]));
         holds(&outcome);
         (kept, inside) = (kept + outcome.reserved, inside + outcome.inside);
         faults += outcome.faults.values().sum::<u64>();
@@ -172,9 +182,10 @@ fn reservations_hold_under_every_fault() {
 fn objects_hold_under_every_fault() {
     let (mut writes, mut conflicts, mut deleted) = (0, 0, 0);
     for seed in 1..=16 {
-        let (members, recover) = (seed % 4 == 1, seed % 8 == 2);
-        let outcome =
-            run(seed, &Fixed { objects: true, members, recover, jobs: Some(2), ..Fixed::default() });
+        let outcome = run(
+            seed,
+            &Fixed { jobs: Some(2), ..in_turn(seed, Objects, &[Keys, Members, Recover, Keys, Upgrade]) },
+        );
         holds(&outcome);
         (writes, conflicts) = (writes + outcome.object_writes, conflicts + outcome.object_conflicts);
         deleted += outcome.copies_deleted;
@@ -185,7 +196,7 @@ fn objects_hold_under_every_fault() {
 #[test]
 fn the_judge_sees_lost_writes_deleted_trees_and_leaked_pins_of_objects() {
     for (bug, check) in [(Bug::LyingDisk, "O2"), (Bug::PinsForgotten, "O3"), (Bug::NeverUnpins, "O4")] {
-        let fixed = Fixed { objects: true, bug: Some(bug), jobs: Some(1), ..Fixed::default() };
+        let fixed = Fixed { bug: Some(bug), jobs: Some(1), ..with([Objects]) };
         let found = |seed| run(seed, &fixed).violations.iter().any(|v| v.starts_with(check));
         assert!((1..=10).any(found), "{bug:?}");
     }
@@ -196,19 +207,18 @@ fn the_judge_sees_lost_writes_deleted_trees_and_leaked_pins_of_objects() {
 fn five_homes_hold_under_every_fault() {
     let mut five = [0, 0];
     for seed in 800..820 {
-        let outcome = run(seed, &Fixed { five: true, ..Fixed::default() });
+        let outcome = run(seed, &with([Five]));
         holds(&outcome);
         five[seed as usize % 2] += outcome.at_five_homes;
     }
     assert!(five[0] > 50 && five[1] > 20, "{five:?}");
 }
 
-/// Runs 24 seeds of a form, some of them with a quota, groups or files, and counts the faults of the given kinds.
-fn count_faults<const N: usize>(form: &Fixed, kinds: [&str; N]) -> [u64; N] {
+/// Runs 48 seeds of a form, some of them with a quota, groups or files, and counts the faults of the given kinds.
+fn count_faults<const N: usize>(form: Form, kinds: [&str; N]) -> [u64; N] {
     let mut counts = [0; N];
-    for seed in 1..=24 {
-        let (limited, groups, files) = (seed % 4 == 1, seed % 4 == 2, seed % 4 == 3);
-        let outcome = run(seed, &Fixed { limited, groups, files, ..form.clone() });
+    for seed in 1..=48 {
+        let outcome = run(seed, &in_turn(seed, form, &[Keys, Limited, Groups, Files]));
         holds(&outcome);
         for (count, kind) in counts.iter_mut().zip(kinds) {
             *count += outcome.faults.get(kind).copied().unwrap_or(0);
@@ -219,21 +229,19 @@ fn count_faults<const N: usize>(form: &Fixed, kinds: [&str; N]) -> [u64; N] {
 
 #[test]
 fn a_mesh_shrinks_without_losing_a_job() {
-    let form = Fixed { members: true, ..Fixed::default() };
-    let [joins, live, dead] = count_faults(&form, ["join", "remove-live", "remove-dead"]);
-    assert!(joins == 24 && live > 24 && dead > 2, "{joins} {live} {dead}");
+    let [joins, live, dead] = count_faults(Members, ["join", "remove-live", "remove-dead"]);
+    assert!(joins == 48 && live > 48 && dead > 2, "{joins} {live} {dead}");
 }
 
 #[test]
 fn a_mesh_recovers_from_the_loss_of_a_majority() {
-    let form = Fixed { recover: true, ..Fixed::default() };
-    let [lost, released] = count_faults(&form, ["remove-lost", "release-recovered"]);
-    assert!(lost >= 48 && released > 12, "{lost} {released}");
+    let [lost, released] = count_faults(Recover, ["remove-lost", "release-recovered"]);
+    assert!(lost >= 96 && released > 20, "{lost} {released}");
 }
 
 #[test]
 fn the_judge_sees_a_recovered_job_overlap_its_lost_attempt() {
-    let fixed = Fixed { bug: Some(Bug::LostKeepRunning), ..Fixed::default() };
+    let fixed = Fixed { bug: Some(Bug::LostKeepRunning), ..with([]) };
     assert!((1..=10).any(|seed| run(seed, &fixed).violations.iter().any(|v| v.starts_with("I3"))));
 }
 
@@ -242,7 +250,7 @@ fn the_judge_sees_a_recovered_job_overlap_its_lost_attempt() {
 fn the_judge_sees_what_is_promised_and_used_beyond_what_there_is() {
     let seen = |what: &str| {
         (600..=612).any(|seed| {
-            let drawn = Scenario::draw(seed, &Fixed { reserved: true, ..Fixed::default() });
+            let drawn = Scenario::draw(seed, &with([Reserved]));
             let outcome = World::new(Scenario { judged_less: 4, ..drawn }).run();
             outcome.violations.iter().any(|v| v.starts_with(what))
         })
@@ -253,7 +261,7 @@ fn the_judge_sees_what_is_promised_and_used_beyond_what_there_is() {
 #[test]
 fn the_judge_sees_a_limit_that_is_passed() {
     let told_wrong = |seed| {
-        let drawn = Scenario::draw(seed, &Fixed { limited: true, peers: Some(5), ..Fixed::default() });
+        let drawn = Scenario::draw(seed, &Fixed { peers: Some(5), ..with([Limited]) });
         World::new(Scenario { limit: Some(8), limit_told_wrong: 4, jobs: 15, ..drawn }).run()
     };
     let seen = (1..=5).any(|seed| told_wrong(seed).violations.iter().any(|v| v.starts_with("I5")));
@@ -264,26 +272,41 @@ fn the_judge_sees_a_limit_that_is_passed() {
 #[test]
 fn seeds_that_failed_hold() {
     // 442: a record that one home had forgotten, another lost with its disk, and the third moved for ever.
-    holds(&run(442, &Fixed::default()));
+    holds(&run(442, &with([])));
     // Two dead members were removed in turn, and had the only two copies of a record.
-    let members = Fixed { members: true, ..Fixed::default() };
+    let members = Fixed::only([Members]);
     holds(&run(36, &members));
     // A search for a job counted a removed member's answer in place of a silent member's.
-    holds(&run(1, &Fixed { groups: true, files: true, limited: true, ..members }));
+    holds(&run(1, &Fixed::only([Members, Groups, Files, Limited])));
+    // Of a pair of replicas, one had a tombstone and the other an old copy.
+    holds(&run(1703, &members));
+    // A tombstone left the mesh with its only replica, while others kept the job's files or waited for it.
+    holds(&run(50, &Fixed::only([Members, Files])));
+    holds(&run(66, &Fixed::only([Members, Checkpoints])));
+    // A job waited for one that was lost with all of its replicas.
+    holds(&run(332, &with([Objects, Dependencies, Recover])));
+    let with_short_queue = |seed| {
+        let fixed = Fixed::only(world::Mix::draw(seed).forms());
+        Fixed { jobs: Some(Scenario::draw(seed, &fixed).jobs / 4), ..fixed }
+    };
+    // An array waited for outputs that were lost with their cluster.
+    holds(&run(62, &with_short_queue(62)));
+    // A name was decided only after the recovery, for replicas that were lost.
+    holds(&run(171, &with_short_queue(171)));
 }
 
 #[test]
 fn small_meshes_hold() {
     for peers in [1, 2] {
         for seed in 100..110 {
-            holds(&run(seed, &Fixed { peers: Some(peers), ..Fixed::default() }));
+            holds(&run(seed, &Fixed { peers: Some(peers), ..with([]) }));
         }
     }
 }
 
 #[test]
 fn fifty_peers_hold() {
-    let fixed = Fixed { peers: Some(50), jobs: Some(40), ..Fixed::default() };
+    let fixed = Fixed { peers: Some(50), jobs: Some(40), ..with([]) };
     // Who is not answered until the healing gives up, and a single draw may have many of them.
     let mut submitted = Vec::new();
     for seed in [8, 9, 13] {
@@ -325,7 +348,7 @@ fn faults_can_be_left_out_one_by_one() {
 
 #[test]
 fn a_quiet_world_is_quick() {
-    let fixed = Fixed { peers: Some(5), ..Fixed::default() };
+    let fixed = Fixed { peers: Some(5), ..with([]) };
     let quiet = Scenario { faults: Faults::NONE, drift_milli: 0, ..Scenario::draw(3, &fixed) };
     let outcome = World::new(quiet).run();
     holds(&outcome);
@@ -354,7 +377,7 @@ fn round_trips_are_read_from_a_table() {
 #[test]
 fn planted_bugs_are_found() {
     for (bug, within) in PLANTED {
-        let fixed = Fixed { bug: Some(bug), ..Fixed::default() };
+        let fixed = Fixed { bug: Some(bug), ..with([]) };
         let found = (1..=within).find(|&seed| !run(seed, &fixed).violations.is_empty());
         assert!(found.is_some(), "{} was not found within {within} seeds", bug.name());
     }

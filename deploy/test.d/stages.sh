@@ -303,30 +303,23 @@ expect() {
     [[ $(jq "$1" <<<"$summary") == true ]] || fail "this does not hold: $1"
 }
 
-# seeds FIRST COUNT [FORM]
+# seeds FILTER FIRST COUNT [OPTION...]: the seeds must also have done something, and every history must be decided.
 seeds() {
-    local check=".seeds == $2 and .violations == 0"
-    # The plain form must also show that the seeds did something, and that every history was decided.
-    (($# == 3)) || check+=" and .histories_undecided == 0 and .faults > $2 and .succeeded > $2"
+    local check=".seeds == $3 and .violations == 0 and .histories_undecided == 0 and .faults > $3 and .succeeded > $3"
     [[ -e $logs/optimised ]] || stage_build
-    show "simulate seeds --seed $1 --count $2 ${3:-}"
-    expect "$check" "$logs/simulate" seeds --seed "$1" --count "$2" "${@:3}" --json
+    show "simulate seeds --seed $2 --count $3 ${*:4}"
+    expect "$check and $1" "$logs/simulate" seeds --seed "$2" --count "$3" "${@:4}" --json
 }
 
-# all_forms FIRST COUNT: also with a limited tenant, groups over clusters, reservations, five replicas, files,
-# checkpoints, objects, membership changes, recovery, and a long queue.
-all_forms() {
-    local form
-    seeds "$1" "$2"
-    for form in --limited --groups --reserved --five --files; do seeds "$1" $(($2 / 4)) "$form"; done
-    for form in --checkpoints --members --recover; do seeds "$1" $(($2 / 10)) "$form"; done
-    seeds "$1" $(($2 / 20)) --objects
-    seeds "$1" $(($2 / 50)) --queue
+# mixed_seeds FIRST COUNT: every pair of features must meet. The longest queue is too costly to be drawn.
+mixed_seeds() {
+    seeds '(.pairs | length > 0 and all(. > 0))' "$1" "$2"
+    seeds true 16 1 --only --queue --keys
 }
 
-stage_simulation_short() { seeds 1 200; }
-stage_simulation() { all_forms 1 1000; }
-stage_simulation_fresh() { all_forms "$seed" 20000; }
+stage_simulation_short() { seeds true 1 100; }
+stage_simulation() { mixed_seeds 1 700; }
+stage_simulation_fresh() { mixed_seeds "$seed" 20000; }
 
 # ---- The binary's own demonstrations
 

@@ -1,5 +1,7 @@
 //! The bugs that can be planted to show that the judge finds them.
 
+use super::Form;
+
 /// Bugs that the world can plant around the core: in the guard, the disk, the clock, the wire, the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Bug {
@@ -103,6 +105,20 @@ impl Bug {
             Bug::NeverUnpins => "never-unpins",
             Bug::RemovesAtOnce => "removes-at-once",
             Bug::LostKeepRunning => "lost-keep-running",
+        }
+    }
+
+    /// The features of the runs in which it is looked for.
+    pub fn needs(self) -> &'static [Form] {
+        match self {
+            Bug::StartsOver => &[Form::Keys, Form::Checkpoints],
+            Bug::GrantsUnfetched => &[Form::Keys, Form::Datasets],
+            Bug::PinsForgotten | Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence | Bug::NeverUnpins => {
+                &[Form::Keys, Form::Files]
+            }
+            Bug::RemovesAtOnce => &[Form::Members],
+            Bug::LostKeepRunning => &[Form::Recover],
+            _ => &[Form::Keys],
         }
     }
 

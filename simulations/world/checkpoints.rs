@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use starling_base::{JobId, Rng, Span, TreeId, WallTime};
+use starling_model::feature::Feature;
 use starling_model::files::{CheckpointId, Checkpointing, Role, Snapshot, Taken, Unsaved};
 use starling_model::spec::CheckpointSpec;
 use starling_model::{JobRecord, JobSpec, JobState, Outcome};
@@ -35,6 +36,7 @@ pub struct CheckpointsSeen {
     pub(super) started: BTreeMap<AttemptKey, Option<CheckpointId>>,
     /// Checkpoints of which every copy is corrupt or gone.
     destroyed: BTreeSet<TreeId>,
+    taken: BTreeMap<TreeId, (JobId, CheckpointId)>,
     pub resumed: usize,
     pub fell_back: usize,
 }
@@ -83,6 +85,9 @@ impl World {
                     });
                     spool.committed = if committed { sequence } else { spool.committed };
                     trees.made.insert(tree.id);
+                    self.checkpoints
+                        .taken
+                        .insert(tree.id, (key.job, CheckpointId { epoch: key.epoch, sequence }));
                 }
                 let event = match spool.unlisted.front() {
                     _ if !known => {
@@ -221,6 +226,15 @@ impl World {
         }
     }
 
+    /// Whether this is a checkpoint that is corrupt or has a successor, or whose job has gone on or finished.
+    pub(super) fn is_spent_checkpoint(&self, tree: TreeId) -> bool {
+        let seen = &self.checkpoints;
+        let Some((job, id)) = seen.taken.get(&tree) else { return false };
+        seen.destroyed.contains(&tree)
+            || seen.taken.values().any(|(of, later)| of == job && later > id)
+            || self.ledger.iter().any(|run| run.job == *job && (run.finished || run.epoch > id.epoch.0))
+    }
+
     fn refuse(&mut self, i: usize, key: AttemptKey, why: &str) -> bool {
         let (at, m) = (WallTime(self.t.0 / 1000), &mut self.machines[i]);
         m.ever_started.insert(key);
@@ -231,19 +245,20 @@ impl World {
 
     /// A user gives up the checkpoints for which a job would wait for ever.
     fn reject_destroyed(&mut self) {
-        let submitted = self.users.jobs.iter().filter_map(|job| job.id);
-        let jobs: BTreeSet<JobId> =
-            self.checkpoints.started.keys().map(|key| key.job).chain(submitted).collect();
         let waits = |record: &&JobRecord| record.state == JobState::Pending;
         let hopeless = |record: &JobRecord| match record.checkpoint_to_restore() {
             Some((id, stored)) => (stored.durable && self.is_lost(stored)).then_some((record.id(), Some(id))),
             None => record.files.checkpoints_lost().then_some((record.id(), None)),
         };
-        let all: Vec<_> =
-            jobs.iter().filter_map(|job| self.newest(job)).filter(waits).filter_map(hopeless).collect();
+        let all: Vec<_> = self
+            .births
+            .keys()
+            .filter_map(|job| self.newest(job))
+            .filter(waits)
+            .filter_map(hopeless)
+            .collect();
         for (job, checkpoint) in all {
-            let Some(i) = self.any_peer().filter(|i| self.wire_of(*i) >= starling_model::files::WIRE_DATA)
-            else {
+            let Some(i) = self.any_peer().filter(|i| self.supports(*i, Feature::Data)) else {
                 continue;
             };
             self.checkpoints.destroyed.extend(checkpoint.map(|id| tree_of(job, id).id));

@@ -1,6 +1,6 @@
 //! Attempts that crash or run out of time, and jobs that resume others or read their outputs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use starling_base::{JobId, Rng};
 use starling_model::array::{After, On};
@@ -17,8 +17,6 @@ const BAD_ATTEMPTS: u32 = 3;
 /// What users and the judge remember.
 #[derive(Debug, Default)]
 pub struct Continuations {
-    /// Each job's spec, because a submit that is repeated must be the same.
-    specs: BTreeMap<usize, JobSpec>,
     /// The jobs that continue at their time limit, and so may be given one.
     unsteady: BTreeSet<JobId>,
     timed_out: BTreeSet<JobId>,
@@ -28,15 +26,15 @@ pub struct Continuations {
 
 impl World {
     /// Makes some jobs unsteady, and has others resume an ended job or read another's outputs.
-    pub(super) fn continue_others(&mut self, n: usize, spec: &mut JobSpec, shape: &mut Rng) {
-        if spec.checkpointing().is_none() || !spec.groups.list.is_empty() {
+    pub(super) fn continue_others(&self, spec: &mut JobSpec, shape: &mut Rng) {
+        if spec.checkpointing().is_none() || spec.array.is_some() || !spec.groups.list.is_empty() {
             return;
         }
         let answered = self.users.jobs.iter().filter(|job| job.answered);
         let others: Vec<&JobRecord> = answered.filter_map(|job| self.newest(&job.id?)).collect();
         let resumed =
             others.iter().find_map(|other| other.spec.checkpointing().and(other.resumed_spec().ok()));
-        let source = others.iter().find(|other| other.spec.code().is_some() && other.groups.is_none());
+        let source = others.iter().find(|other| other.spec.code().is_some() && other.children() == 0);
         let mut options = spec.options();
         match (shape.below(4), resumed, source) {
             (0 | 1, Some(resumed), _) => {
@@ -59,7 +57,6 @@ impl World {
             (options.continue_at_limit, spec.retries) = (true, BAD_ATTEMPTS);
         }
         spec.set_options(&options);
-        *spec = self.continuations.specs.entry(n).or_insert_with(|| spec.clone()).clone();
     }
 
     /// How an attempt ends instead of succeeding, if it does.
@@ -111,8 +108,16 @@ impl World {
     }
 
     /// Whether a job may end without having finished. It has no record if it was forgotten.
-    pub(super) fn may_end_early(&self, n: usize, job: JobId, record: Option<&JobRecord>) -> bool {
-        let depends = self.continuations.specs.get(&n).is_some_and(|spec| !spec.after.is_empty());
+    pub(super) fn may_end_early(&self, spec: &JobSpec, job: JobId, record: Option<&JobRecord>) -> bool {
+        let unmet = |after: &After| {
+            let (other, options) = (after.birth.id(), spec.options());
+            let failed = self.newest(&other).is_none_or(|other| other.state != JobState::Succeeded);
+            options.resumes.is_some()
+                || options.reads_outputs
+                || (after.on == On::Ok && (failed || self.recovers() || self.result_in_doubt(other)))
+        };
+        let depends = spec.after.iter().any(unmet)
+            || (spec.array.is_some() && self.array_finished(job) && self.result_in_doubt(job));
         let Some(record) = record else { return depends || self.continuations.timed_out.contains(&job) };
         match record.attempts.last() {
             None => depends,

@@ -14,7 +14,7 @@ use starling_protocol::{Input, Message};
 
 use super::files::DataWork;
 use super::scenario::Bug;
-use super::{Event, World};
+use super::{Event, Form, World};
 
 /// The requests that the data services are working on or holding.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub struct Caches {
 impl World {
     /// Makes most jobs read one or two of four datasets. Each dataset is kept for good by one or two machines.
     pub(super) fn read_datasets(&self, spec: &mut JobSpec, shape: &mut Rng) {
-        if !self.scenario.datasets || shape.chance(0.2) {
+        if !self.has(Form::Datasets) || shape.chance(0.2) {
             return;
         }
         let first = shape.below(4) as usize;
@@ -39,7 +39,9 @@ impl World {
             let tree =
                 Tree { id: TreeId::from_bytes([100 + number as u8; 32]), files: 1, bytes: Bytes::mib(64) };
             let holder = |at: usize| self.machines[at % self.machines.len()].name.clone();
-            let holders = (number..=number + number % 2).map(holder).collect();
+            // These copies never move, so where members leave, one is on the machine that stays.
+            let holders = (number..=number + number % 2).chain(self.scenario.plan.map(|_| 0));
+            let holders = holders.map(holder).collect();
             let files = spec.files.get_or_insert_default();
             if shape.chance(0.2) {
                 files.stage.insert(name.clone(), StageMode::Stream);
@@ -99,7 +101,7 @@ impl World {
 
     /// D1: a cluster offers capacity only while it has every dataset that the job waits for.
     pub(super) fn check_grant(&mut self, i: usize, message: &Message) {
-        let (true, Message::Grant { job, .. }) = (self.scenario.datasets, message) else { return };
+        let (true, Message::Grant { job, .. }) = (self.has(Form::Datasets), message) else { return };
         let Some(JobRecord { spec, .. }) = self.newest(job).or_else(|| self.parent_of(job)) else { return };
         let mut awaited =
             spec.datasets().iter().filter(|dataset| spec.stage_of(dataset) != StageMode::Stream);

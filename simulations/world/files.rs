@@ -5,18 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Bytes, JobId, PeerName, Rng, Span, TreeId};
-use starling_model::files::{FilesSpec, Role, StoredTree, Tree, WIRE_FILES, holders};
+use starling_model::feature::Feature;
+use starling_model::files::{FilesSpec, Role, StoredTree, Tree, holders};
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::Input;
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::data::{DataCommand, DataEvent, EarlierOutputs};
-use starling_protocol::message::RANKS_KEYS;
-use starling_protocol::message::SPEAKS;
 
 use super::checkpoints::Spool;
 use super::scenario::Bug;
 use super::users::Act;
-use super::{Event, World};
+use super::{Event, Form, World};
 
 /// The trees on one machine.
 #[derive(Debug, Default)]
@@ -47,6 +46,8 @@ pub struct FilesSeen {
     audited: bool,
     /// The attempts whose outputs each tree has.
     pub(super) contents: BTreeMap<TreeId, BTreeSet<AttemptKey>>,
+    /// The jobs of which some outputs could not be stored at first.
+    pub(super) lacking: BTreeSet<JobId>,
     pub fetched: usize,
     pub deleted: usize,
 }
@@ -59,40 +60,24 @@ pub(super) fn tree(kind: u8, name: &[u8], epoch: u64) -> Tree {
 }
 
 impl World {
-    /// The wire version that a peer announces. In every fourth seed one peer of a large mesh is not upgraded yet.
-    pub(super) fn wire_of(&self, i: usize) -> u16 {
-        if self.scenario.plan.is_some() || self.scenario.datasets {
-            return SPEAKS;
-        }
-        let older = self.scenario.seed.is_multiple_of(4) && self.machines.len() >= 5 && i == 4;
-        if (self.scenario.objects || self.scenario.queue) && !older {
-            return SPEAKS;
-        }
-        match self.scenario.files && !older {
-            true if self.scenario.checkpoints => SPEAKS,
-            true => WIRE_FILES,
-            false => RANKS_KEYS,
-        }
-    }
-
     /// Gives most jobs code, which several of them share, and uploads it as the API of peer `i` would.
-    pub(super) fn upload(&mut self, i: usize, n: usize, spec: &mut JobSpec, shape: &mut Rng) -> bool {
-        if !self.scenario.files || shape.chance(0.25) {
+    pub(super) fn upload(&mut self, i: usize, spec: &mut JobSpec, shape: &mut Rng) -> bool {
+        if !self.has(Form::Files) || shape.chance(0.25) {
             return true;
         }
         let code = tree(1, &[], shape.below(4));
         spec.files = Some(FilesSpec { code: Some(code), ..FilesSpec::default() });
-        if self.scenario.checkpoints {
+        if self.has(Form::Checkpoints) {
             super::checkpoints::keep_checkpoints(spec, shape);
         }
         if shape.chance(0.3) && spec.groups.list.is_empty() {
             spec.placement.regions = vec![format!("r{}", self.net.region[0])];
         }
-        self.continue_others(n, spec, shape);
+        self.continue_others(spec, shape);
         let m = &self.machines[i];
         let first = holders::candidates(&m.views[1], &spec.placement, &code.id, &m.name);
         let Some(at) = first.first().map(|member| self.index[&member.peer]) else { return false };
-        if !self.runs(at) || self.wire_of(i) < WIRE_FILES {
+        if !self.runs(at) || !self.supports(i, Feature::Files) {
             return false;
         }
         self.machines[at].trees.made.insert(code.id);
@@ -119,6 +104,9 @@ impl World {
             DataCommand::Prefetch { ticket, what } => return self.prefetch(i, ticket, *what),
             DataCommand::Release { ticket } => return self.release_prefetch(i, ticket),
             DataCommand::Pin(tree) => {
+                if !self.supports(i, Feature::Files) {
+                    self.violation(format!("U1: the older peer {i} is to keep {tree}"));
+                }
                 self.machines[i].trees.pinned.insert(tree);
                 return;
             }
@@ -176,27 +164,6 @@ impl World {
             || from.iter().map(|peer| self.index[peer]).any(|at| has(at) && self.runs(at) && !self.cut(at, i))
     }
 
-    /// M3: the last copy of a tree that survived the loss is deleted only when it is replaced or removed.
-    fn check_survives_recovery(&mut self, i: usize, unpinned: TreeId) {
-        let holders = (0..self.machines.len()).filter(|at| self.machines[*at].trees.kept.contains(&unpinned));
-        if !self.survived(&unpinned) || self.objects.released.contains(&unpinned) || !holders.eq([i]) {
-            return;
-        }
-        let replaced = self.ledger.iter().any(|run| {
-            [2, 3].iter().any(|kind| tree(*kind, &run.job.0, run.epoch).id == unpinned)
-                && self.ledger.iter().any(|later| later.job == run.job && later.epoch > run.epoch)
-        });
-        if !replaced {
-            self.violation(format!(
-                "M3: peer {i} deletes the last copy of {unpinned} after the recovery began"
-            ));
-        }
-    }
-
-    fn survived(&self, tree: &TreeId) -> bool {
-        self.membership.trees.as_ref().is_some_and(|trees| trees.contains(tree))
-    }
-
     /// The planted bug: a peer that hears nobody takes that for proof that its copies are not needed.
     pub(super) fn unpin_on_silence(&mut self, i: usize) {
         let m = &mut self.machines[i];
@@ -205,12 +172,9 @@ impl World {
         }
     }
 
-    /// An attempt with files starts only at an upgraded peer, and is told where its code is.
-    pub(super) fn check_code(&mut self, i: usize, start: &StartCommand) {
+    /// An attempt with files is told where its code is.
+    pub(super) fn check_code(&mut self, start: &StartCommand) {
         let Some(code) = start.spec.code() else { return };
-        if self.wire_of(i) < WIRE_FILES {
-            self.violation(format!("F5: {} starts at peer {i}, which cannot move files", start.key));
-        }
         let named = start.code_from.iter().any(|peer| self.machines[self.index[peer]].trees.has(&code.id));
         // A job of a group lists no holders, and its cluster's view may be cut off from them.
         let exact = !start.spec.env.contains_key("STARLING_GROUP_JOB_ID");
@@ -245,7 +209,7 @@ impl World {
 
     /// F1 at any moment. A disk that was put back keeps its id until it is found out, so such seeds are judged at the end.
     fn check_confirmed(&mut self) {
-        if !self.scenario.files || self.scenario.faults.roll_back > Span::ZERO {
+        if !self.has(Form::Files) || self.scenario.faults.roll_back > Span::ZERO {
             return;
         }
         let records = self.users.jobs.iter().filter_map(|job| self.chosen(&job.id?));
@@ -267,9 +231,9 @@ impl World {
         let lacks = |peer: &PeerName| {
             self.machines[self.index[peer]].core.as_ref().is_none_or(|core| core.hint(&record.id()).is_none())
         };
-        self.scenario.retain.is_some()
-            && record.state.is_final()
-            && record.homes().iter().any(|home| lacks(&home.peer))
+        let expired_here = record.state.is_final() && record.homes().iter().any(|home| lacks(&home.peer));
+        let expired_after_moving = record.sealed.is_some() && self.users.buried.contains(&record.id());
+        self.scenario.retain.is_some() && (expired_here || expired_after_moving)
     }
 
     /// No listed disk has the tree.
@@ -291,8 +255,8 @@ impl World {
 
     /// Whether the files have settled after the jobs' end. The first time they have, all peers restart.
     pub(super) fn files_settled(&mut self) -> bool {
-        if !self.scenario.files {
-            return true;
+        if !self.has(Form::Files) {
+            return !self.has(Form::Objects) || self.leaked_tree().is_none();
         }
         if self.unsettled_copies().is_some() {
             return false;
@@ -304,21 +268,19 @@ impl World {
             }
             return false;
         }
-        self.leaked_pin().is_none()
+        self.leaked_tree().is_none()
     }
 
     /// What is wrong with the files at the end of a run in which the jobs themselves have ended.
     pub(super) fn judge_files(&mut self) {
-        if self.scenario.files && self.reading_since.is_some() && self.settled.is_none() {
-            let wrong = self.unsettled_copies().or_else(|| self.leaked_pin());
+        if self.reading_since.is_some() && self.settled.is_none() {
+            let wrong = self.unsettled_copies().or_else(|| self.leaked_tree());
             wrong.into_iter().for_each(|wrong| self.violation(wrong));
         }
     }
 
     fn unsettled_copies(&self) -> Option<String> {
-        let submitted = self.users.jobs.iter().filter_map(|job| job.id);
-        let jobs: BTreeSet<JobId> = submitted.chain(self.ledger.iter().map(|run| run.job)).collect();
-        jobs.iter().filter_map(|job| self.chosen(job)).find_map(|record| {
+        self.births.keys().filter_map(|job| self.chosen(job)).find_map(|record| {
             let job = record.id();
             let collector = record.files.collecting.and_then(|epoch| record.cluster_of(epoch));
             if let Some(at) = collector {
@@ -332,15 +294,12 @@ impl World {
 
     fn unsettled_tree(&self, record: &JobRecord, stored: &StoredTree) -> Option<&'static str> {
         let regions = &record.spec.placement.regions;
-        let eligible = |i: usize| {
-            self.wire_of(i) >= WIRE_FILES
-                && (regions.is_empty() || regions.contains(&format!("r{}", self.net.region[i])))
-        };
+        let eligible = |i: usize| regions.is_empty() || regions.contains(&format!("r{}", self.net.region[i]));
         let mut good = 0;
         for copy in &stored.copies {
             let i = self.index[&copy.holder.peer];
             if !eligible(i) {
-                return Some("F5: a copy is outside the job's regions, or at a peer that cannot store it");
+                return Some("F5: a copy is outside the job's regions");
             }
             if copy.confirmed && self.machines[i].has_disk(copy.holder.store) {
                 if !self.machines[i].trees.kept.contains(&stored.tree.id) {
@@ -357,31 +316,6 @@ impl World {
         // A job that was cancelled before its code was durable needs no copies.
         let needed = stored.durable || stored.role != Role::Code;
         (short && needed && !self.is_lost(stored)).then_some("F2: a tree has too few copies")
-    }
-
-    fn leaked_pin(&self) -> Option<String> {
-        let submitted = self.users.jobs.iter().filter_map(|job| job.id);
-        let jobs: BTreeSet<JobId> = submitted.chain(self.ledger.iter().map(|run| run.job)).collect();
-        // Any replica's value will do: a record that some of them still hold is not proven to be forgotten.
-        let cores = || self.machines.iter().filter_map(|m| m.core.as_ref());
-        let records: Vec<&JobRecord> =
-            cores().flat_map(|core| jobs.iter().filter_map(|job| core.hint(job))).collect();
-        self.machines.iter().find_map(|m| {
-            let listed = |tree: &TreeId| {
-                let mut copies = records.iter().flat_map(|record| record.files.copies());
-                copies.any(|(stored, copy)| stored.tree.id == *tree && copy.holder.store == m.store)
-            };
-            // Code may also be pinned for a job of which no user was told and which never ran.
-            let unknown_job =
-                |tree: &TreeId| tree.as_bytes()[0] == 1 && self.users.jobs.iter().any(|job| !job.answered);
-            // A recovery deletes nothing, even where the record is lost.
-            let leaked = m
-                .trees
-                .kept
-                .iter()
-                .find(|tree| !listed(tree) && !unknown_job(tree) && !self.survived(tree))?;
-            Some(format!("F3: {} keeps {leaked}, which no record lists there", m.name))
-        })
     }
 }
 

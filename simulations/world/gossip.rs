@@ -91,6 +91,9 @@ impl World {
                 if report.queue.as_ref() != soft.queue.as_deref() {
                     report.queue = soft.queue.as_deref().cloned();
                 }
+                if report.build.as_ref().is_none_or(|build| build.wire != soft.wire) {
+                    report.build = Some(BuildReport::speaking(soft.wire));
+                }
                 report.contact.clone_from(&soft.contact);
                 report.health = Some(HealthReport { disk_full: soft.disk_full, ..HealthReport::default() });
                 (report.store, report.heard_at) = (other.store, m.clock(at));
@@ -114,7 +117,7 @@ impl World {
             queue: None,
             contact: None,
             health: None,
-            build: Some(BuildReport::speaking(self.wire_of(i))),
+            build: None,
             links: Vec::new(),
             data: None,
             images: None,

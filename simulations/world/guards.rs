@@ -7,7 +7,7 @@ use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
 use starling_protocol::{BackendCommand, BackendEvent};
 
 use super::scenario::Bug;
-use super::{Event, World};
+use super::{Event, Form, World};
 
 /// One execution, as the machine saw it.
 #[derive(Debug, Clone)]
@@ -15,19 +15,30 @@ pub struct Execution {
     pub job: JobId,
     /// The job of which it is a group.
     pub parent: Option<JobId>,
+    /// The array of which it is a job.
+    pub array: Option<JobId>,
     pub epoch: u64,
     pub peer: usize,
     pub from: Instant,
     pub until: Option<Instant>,
     pub finished: bool,
-    pub gpus: u32,
+    /// Thousandths of GPUs.
+    pub milli: u32,
     /// The peer that started it knew that the tenant is limited.
     pub limited: bool,
 }
 
+impl Execution {
+    /// The job that a user submitted.
+    pub fn submitted(&self) -> JobId {
+        self.parent.or(self.array).unwrap_or(self.job)
+    }
+}
+
 /// An attempt that runs.
 pub struct Running {
-    pub gpus: u32,
+    /// Thousandths of GPUs.
+    pub milli: u32,
     pub tenant: String,
     pub grace: Option<Span>,
     pub binding: (ContactId, u64),
@@ -115,7 +126,7 @@ impl World {
         lease.0 = lease.0.max(start.renewed_at);
         let wall = WallTime(self.t.0 / 1000);
         let running = Running {
-            gpus: start.spec.resources.gpus,
+            milli: start.spec.gpus_milli() as u32,
             tenant: start.spec.tenant.clone(),
             grace: start.spec.on_lost_contact.grace,
             binding: start.binding,
@@ -134,19 +145,25 @@ impl World {
             self.machines[i].ended.insert(key, (outcome, None, wall));
             return self.report_end(i, key);
         }
-        self.check_start(i, key, running.gpus);
-        self.check_code(i, &start);
+        self.check_start(i, key, running.milli);
+        if !self.can_read(i, &start.spec) {
+            self.violation(format!("U1: {key} starts at the older peer {i}"));
+        }
+        self.note_use(Form::Shares, start.spec.requirements.gpu_share.is_some());
+        self.check_code(&start);
         self.check_continuation(&start);
         let (job, epoch) = (key.job, key.epoch.0);
-        let gpus = running.gpus;
+        let milli = running.milli;
         let limited = running.tenant == super::shapes::TENANT && self.knows_the_limit(i);
         let parent = start.spec.env.get("STARLING_GROUP_JOB_ID").and_then(|id| id.parse().ok());
         self.check_groups(i, key, parent);
         self.check_released(key, parent.unwrap_or(job));
-        self.check_one_job(&start.spec.name, parent.unwrap_or(job));
+        let array = start.spec.env.get("STARLING_ARRAY_JOB_ID").and_then(|id| id.parse().ok());
         let (from, until, finished) = (self.t, None, false);
-        let begins = Execution { job, parent, epoch, peer: i, from, until, finished, gpus, limited };
+        let begins = Execution { job, parent, array, epoch, peer: i, from, until, finished, milli, limited };
+        self.check_one_job(&start.spec.name, begins.submitted());
         self.ledger.push(begins);
+        self.check_order();
         self.check_limit(i, key);
         let work = Span(500_000 + self.rng.below(self.scenario.work_max.0 - 500_000));
         let running = Running { done_at: self.t + work, ..running };

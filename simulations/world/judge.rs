@@ -1,6 +1,6 @@
 //! The judge: what the ledger, the users' histories and production's own counters must never show.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{JobId, Span};
 use starling_core::STEP_WORK_MAX;
@@ -8,16 +8,20 @@ use starling_model::linear::Verdict;
 use starling_model::linear::job::JobHistory;
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::AttemptKey;
+use starling_protocol::{Table, Write};
 
 use super::guards::Execution;
 use super::membership::was_recovered;
 use super::users::Act;
-use super::{Event, World, shapes};
+use super::{Event, Form, Mix, World, shapes};
 
 /// What a run showed.
 #[derive(Debug, Clone, Default)]
 pub struct Outcomes {
     pub seed: u64,
+    /// The features that were drawn or forced, and those of them that had an effect.
+    pub mix: Mix,
+    pub used: Mix,
     pub peers: usize,
     pub submitted: usize,
     pub succeeded: usize,
@@ -49,6 +53,8 @@ pub struct Outcomes {
     pub object_conflicts: usize,
     /// Keys under which a second job ran, where that is a stated limit: the first one was forgotten.
     pub twice_forgotten: usize,
+    /// The same where the two were given different replicas.
+    pub twice_apart: usize,
     /// Faults injected, by kind; lost and repeated messages are counted apart.
     pub faults: BTreeMap<&'static str, u64>,
     pub messages: u64,
@@ -77,6 +83,41 @@ impl World {
         }
     }
 
+    /// Learns of jobs, and of their tombstones, from what a peer writes.
+    pub(super) fn note_write(&mut self, i: usize, write: &Write) {
+        let (Table::Acceptors, [kind, id @ ..], Some(_)) = (write.table, &*write.key, &write.value) else {
+            return;
+        };
+        let Ok(job) = id.try_into().map(JobId) else { return };
+        if *kind == b't' {
+            self.users.buried.insert(job);
+        } else if !self.births.contains_key(&job) {
+            let record = self.machines[i].core.as_ref().and_then(|core| core.hint(&job));
+            self.births.extend(record.map(|record| (job, record.birth.clone())));
+        }
+    }
+
+    fn note_uses(&mut self, seen: &Outcomes) {
+        let happened = |kind| seen.faults.contains_key(kind);
+        for (form, used) in [
+            (Form::Files, !self.files.contents.is_empty()),
+            (Form::Checkpoints, seen.resumed > 0),
+            (Form::Datasets, seen.datasets_fetched > 0),
+            (Form::Objects, seen.object_writes > 0),
+            (Form::Groups, self.ledger.iter().any(|run| run.parent.is_some())),
+            (Form::Limited, self.ledger.iter().any(|run| run.limited)),
+            (Form::Reserved, seen.reserved > 0),
+            (Form::Arrays, self.ledger.iter().any(|run| run.array.is_some())),
+            (Form::Keys, self.users.jobs.iter().any(|job| job.answered && job.key.is_some())),
+            (Form::Five, self.births.values().any(|birth| birth.homes.len() == 5)),
+            (Form::Members, happened("remove-live") || happened("remove-dead")),
+            (Form::Recover, happened("remove-lost")),
+            (Form::Upgrade, happened("upgrade")),
+        ] {
+            self.note_use(form, used);
+        }
+    }
+
     /// No step may take longer for there being more jobs.
     pub(super) fn check_work(&mut self, i: usize, work: u64) {
         if work > STEP_WORK_MAX.max(self.step_work) {
@@ -101,7 +142,7 @@ impl World {
     }
 
     /// I2, I3 and I6 at the moment of a start: nothing newer ever ran, nothing else runs, and it fits.
-    pub(super) fn check_start(&mut self, i: usize, key: AttemptKey, gpus: u32) {
+    pub(super) fn check_start(&mut self, i: usize, key: AttemptKey, milli: u32) {
         let mut wrong = Vec::new();
         for other in self.ledger.iter().filter(|e| e.job == key.job) {
             if other.until.is_none() && !self.sleeps_past_its_end(other) {
@@ -117,9 +158,9 @@ impl World {
                 ));
             }
         }
-        let used: u32 = self.machines[i].attempts.values().map(|r| r.gpus).sum();
-        if used + gpus > shapes::GPUS {
-            wrong.push(format!("I6: peer {i} runs {} GPUs of {}", used + gpus, shapes::GPUS));
+        let used = (self.machines[i].attempts.values().map(|r| r.milli).sum::<u32>() + milli).div_ceil(1_000);
+        if used > shapes::GPUS {
+            wrong.push(format!("I6: peer {i} runs {used} GPUs of {}", shapes::GPUS));
         }
         wrong.into_iter().for_each(|w| self.violation(w));
     }
@@ -155,7 +196,7 @@ impl World {
     pub(super) fn check_limit(&mut self, i: usize, key: AttemptKey) {
         let Some(limit) = self.scenario.limit else { return };
         let counts = |e: &&Execution| e.limited && e.until.is_none() && !self.sleeps_past_its_end(e);
-        let used: u32 = self.ledger.iter().filter(counts).map(|e| e.gpus).sum();
+        let used: u32 = self.ledger.iter().filter(counts).map(|e| e.milli).sum::<u32>().div_ceil(1_000);
         if used > limit {
             self.violation(format!("I5: with {key} at peer {i} the tenant runs {used} GPUs of {limit}"));
         }
@@ -170,7 +211,7 @@ impl World {
 
     /// S2t as docs/explanation/guarantees.md promises it: a suspended machine runs nothing, and when it wakes its guard needs a
     /// moment; only the fenced path covers that moment. Both only past the attempt's own deadline.
-    fn sleeps_past_its_end(&self, other: &Execution) -> bool {
+    pub(super) fn sleeps_past_its_end(&self, other: &Execution) -> bool {
         let m = &self.machines[other.peer];
         let running = m.attempts.iter().find(|(k, _)| k.job == other.job && k.epoch.0 == other.epoch);
         let end = running.and_then(|(_, r)| self.deadline(other.peer, r)).map(|(end, _)| end);
@@ -194,7 +235,7 @@ impl World {
         }
     }
 
-    /// One key is one job, also where nobody was told of the first. One after the first was forgotten is counted.
+    /// One key is one job, also where nobody was told of the first. The documented limits are only counted.
     pub(super) fn check_one_job(&mut self, name: &str, job: JobId) {
         let ran = self.users.ran_as.entry(name.to_owned()).or_default();
         if ran.contains(&job) {
@@ -208,9 +249,19 @@ impl World {
         if self.scenario.retain.is_some() && self.is_over(&first) && self.users.buried.contains(&first) {
             self.note(|_| format!("LIMIT {name} ran as {first}, was forgotten, and runs as {job}"));
             self.users.twice_forgotten += 1;
+        } else if self.born_apart(&first, &job) {
+            self.users.twice_apart += 1;
         } else {
             self.violation(format!("S2: {name} ran as {first}, and runs as {job}"));
         }
+    }
+
+    /// Whether the ring gave two jobs different replicas, because members changed or `replicas` was being raised.
+    fn born_apart(&self, a: &JobId, b: &JobId) -> bool {
+        let peers =
+            |job| Some(self.births.get(job)?.homes.iter().map(|home| &home.peer).collect::<BTreeSet<_>>());
+        let (Some(a), Some(b)) = (peers(a), peers(b)) else { return false };
+        (self.scenario.plan.is_some() && a != b) || (self.has(Form::Five) && a.len() != b.len())
     }
 
     pub(super) fn newest(&self, job: &JobId) -> Option<&JobRecord> {
@@ -285,9 +336,13 @@ impl World {
             object_conflicts: self.objects.conflicts,
             preempted_for_groups: self.preemptions.len(),
             twice_forgotten: self.users.twice_forgotten,
+            twice_apart: self.users.twice_apart,
+            mix: self.scenario.mix,
             ..Outcomes::default()
         };
         (0..self.machines.len()).for_each(|i| self.count_violations(i));
+        self.note_uses(&seen);
+        seen.used = self.used;
         self.judge_files();
         self.judge_membership();
         self.judge_preemptions();
@@ -295,16 +350,16 @@ impl World {
         let jobs = std::mem::take(&mut self.users.jobs);
         for (n, job) in jobs.into_iter().enumerate() {
             let Some(id) = job.id else { continue };
-            let of = |e: &&Execution| e.job == id || e.parent == Some(id);
+            let of = |e: &&Execution| e.submitted() == id;
             let runs: Vec<&Execution> = self.ledger.iter().filter(of).collect();
             seen.moved += usize::from(runs.iter().any(|e| e.epoch > 1));
             let finished = match job.last.first().filter(|record| record.groups.is_some()) {
                 Some(record) => self.groups_finished(record),
+                None if runs.iter().any(|e| e.array.is_some()) => self.array_finished(id),
                 None => runs.iter().any(|e| e.finished),
             };
             seen.grouped += usize::from(runs.iter().any(|e| e.parent.is_some()));
-            let apart: std::collections::BTreeSet<usize> =
-                runs.iter().filter(|e| e.parent.is_some()).map(|e| e.peer).collect();
+            let apart: BTreeSet<usize> = runs.iter().filter(|e| e.parent.is_some()).map(|e| e.peer).collect();
             seen.spread += usize::from(apart.len() > 1);
             seen.at_five_homes += usize::from(job.last.first().is_some_and(|r| r.homes().len() == 5));
             if job.answered {
@@ -334,13 +389,13 @@ impl World {
     }
 
     fn judge_end(&mut self, n: usize, job: &super::users::UserJob, finished: bool, seen: &mut Outcomes) {
-        let id = job.id.unwrap_or_default();
+        let (id, spec) = job.id.zip(job.spec.as_ref()).expect("an answered job was submitted");
         if job.gone {
             // Whatever was read of it before, it is gone for good, and only what had ended may go.
             match (finished, job.cancelled) {
                 (true, _) => seen.succeeded += 1,
                 (false, true) => seen.cancelled += 1,
-                (false, false) if self.may_end_early(n, id, None) => seen.cancelled += 1,
+                (false, false) if self.may_end_early(spec, id, None) => seen.cancelled += 1,
                 (false, false) => {
                     self.violation(format!("S1: job {n} ({id}) is forgotten and had never finished"));
                 }
@@ -369,7 +424,7 @@ impl World {
         match first.state {
             JobState::Succeeded if finished => seen.succeeded += 1,
             JobState::Cancelled if job.cancelled => seen.cancelled += 1,
-            JobState::Failed | JobState::Cancelled if self.may_end_early(n, id, Some(first)) => {
+            JobState::Failed | JobState::Cancelled if self.may_end_early(spec, id, Some(first)) => {
                 seen.cancelled += 1
             }
             state => {
@@ -394,6 +449,23 @@ impl World {
             }
             let here: Vec<_> = m.attempts.keys().chain(m.ended.keys()).filter(|k| k.job == *job).collect();
             eprintln!("  peer {i}: attempts {here:?} {}", core.explain(job));
+        }
+        let record = self.newest(job);
+        let parts = record.into_iter().flat_map(|r| {
+            (0..r.children())
+                .filter_map(|n| r.child_birth(n))
+                .chain(r.waits_for().map(|(_, after)| after.birth.clone()))
+        });
+        for r in parts.filter_map(|birth| self.newest(&birth.id())).chain(record) {
+            eprintln!(
+                "  record {} {:?} epoch {} {:?} {:?} {:?}",
+                r.id(),
+                r.state,
+                r.epoch,
+                r.reason,
+                r.ext,
+                r.files
+            );
         }
         eprintln!("  ledger {:?}", self.ledger.iter().filter(|e| e.job == *job).collect::<Vec<_>>());
     }

@@ -31,6 +31,7 @@ pub struct Soft {
     pub contact: Option<ContactReport>,
     pub disk_full: bool,
     pub draining: bool,
+    pub wire: u16,
 }
 
 /// How an attempt ended here: outcome, start, end.
@@ -48,6 +49,8 @@ pub struct Machine {
     /// It has not joined yet, or it was removed or is dead. It does not boot.
     pub absent: bool,
     pub list: MemberList,
+    /// The wire version that it announces.
+    pub wire: u16,
 
     pub disk: DiskImage,
     /// The planted lying disk: what it really holds.
@@ -105,6 +108,7 @@ impl Machine {
             core: None,
             life: 0,
             absent: false,
+            wire: starling_protocol::message::SPEAKS,
             list: MemberList::default(),
             disk: DiskImage::default(),
             flushed: DiskImage::default(),
@@ -168,7 +172,7 @@ impl Machine {
     }
 
     pub fn publish(&mut self, t: Instant, change: impl FnOnce(&mut Soft)) {
-        let mut soft = self.soft();
+        let mut soft = Soft { wire: self.wire, ..self.soft() };
         change(&mut soft);
         self.published.push_back((t, Arc::new(soft)));
         while self.published.len() > 2 && t.since(self.published[1].0) > Span::secs(12) {
@@ -369,11 +373,7 @@ impl World {
                 Output::Write(write) => {
                     self.hash = fnv(self.hash, &write.key);
                     self.hash = fnv(self.hash, write.value.as_deref().unwrap_or_default());
-                    if let (Table::Acceptors, [b't', id @ ..], Some(_)) =
-                        (write.table, &*write.key, &write.value)
-                    {
-                        self.users.buried.extend(id.try_into().map(starling_base::JobId));
-                    }
+                    self.note_write(i, &write);
                     batch.writes.push(write);
                 }
                 Output::Send { durable: false, to, message } => self.post(i, &to, message),

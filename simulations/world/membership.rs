@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Instant, JobId, Rng, Span, TreeId};
 use starling_model::JobRecord;
+use starling_model::feature::Feature;
 use starling_model::recovery::{JUMP, recoveries};
 use starling_model::report::Liveness;
 use starling_protocol::api::AttemptKey;
@@ -14,7 +15,7 @@ use starling_protocol::{ClientRequest, ClientResponse, Input};
 
 use super::scenario::{Bug, Fixed};
 use super::users::{Act, UserJob};
-use super::{Event, World};
+use super::{Event, Form, Mix, World};
 
 /// How often the operator takes a step.
 const STEP: Span = Span::millis(500);
@@ -26,29 +27,36 @@ const PATIENCE: Span = Span::secs(3);
 pub enum Plan {
     /// The last machine joins late, and members are removed until `to` are left. The first of them may be dead.
     Shrink { to: usize, first_dies: bool },
-    /// All machines but this many are lost for good, and the operator recovers the mesh.
+    /// All machines but this many are lost for good, and the operator recovers the mesh. With `Form::Members`,
+    /// the last machine then joins, and one member is removed.
     Recover { survivors: usize },
 }
 
 impl Plan {
     /// The plan of a seed, with its number of machines and its `replicas` setting.
-    pub fn draw(seed: u64, fixed: &Fixed) -> Option<(Plan, usize, usize)> {
+    pub fn draw(seed: u64, fixed: &Fixed, mix: Mix) -> Option<(Plan, usize, usize)> {
         let mut rng = Rng::new(seed ^ 0x706c_616e);
         let mut between =
             |low: usize, high: usize| low + rng.below((high.max(low) - low + 1) as u64) as usize;
         // Some jobs with groups need two clusters.
-        let least = 1 + usize::from(fixed.groups);
-        if fixed.recover || fixed.bug == Some(Bug::LostKeepRunning) {
-            let peers = fixed.peers.unwrap_or_else(|| between(2 * least + 1, 7));
-            return Some((Plan::Recover { survivors: between(least, (peers - 1) / 2) }, peers, 3));
+        let least = 1 + usize::from(mix.has(Form::Groups));
+        let five = if mix.has(Form::Five) { 5 } else { 0 };
+        if mix.has(Form::Recover) {
+            let late = usize::from(mix.has(Form::Members));
+            let peers = fixed.peers.unwrap_or_else(|| between(five.max(2 * least + 1) + late, 7));
+            return Some((
+                Plan::Recover { survivors: between(least, peers.saturating_sub(1 + late) / 2) },
+                peers,
+                3,
+            ));
         }
         let hasty = fixed.bug == Some(Bug::RemovesAtOnce);
-        if !fixed.members && !hasty {
+        if !mix.has(Form::Members) {
             return None;
         }
-        let peers = fixed.peers.unwrap_or_else(|| between(least + 1, 6));
+        let peers = fixed.peers.unwrap_or_else(|| between(five.max(least + 1), 6));
         let to = if between(0, 1) == 0 { least } else { between(least, peers - 1) };
-        let replicas = if between(0, 3) == 0 || hasty { 1 } else { 3 };
+        let replicas = if (between(0, 3) == 0 && five == 0) || hasty { 1 } else { 3 };
         // Only a record with three replicas outlives one of them.
         let first_dies = between(0, 2) == 0 && replicas == 3 && peers > 3;
         Some((Plan::Shrink { to, first_dies }, peers, replicas))
@@ -94,6 +102,8 @@ struct Round {
 /// The operator's progress, and what the judge remembers of it.
 #[derive(Default)]
 pub struct Membership {
+    /// The part of the plan that is being carried out.
+    plan: Option<Plan>,
     joiner: Option<usize>,
     /// The member that is being removed.
     target: Option<usize>,
@@ -110,7 +120,7 @@ pub struct Membership {
     quota_asked: Option<Instant>,
     /// The epoch at which the operator last released a job.
     released: BTreeMap<JobId, u64>,
-    /// The trees that the survivors kept when the recovery began.
+    /// The trees that the survivors had or were fetching when the recovery began.
     pub trees: Option<BTreeSet<TreeId>>,
 }
 
@@ -121,7 +131,7 @@ pub fn was_recovered(record: &JobRecord) -> bool {
 
 impl World {
     pub(super) fn recovers(&self) -> bool {
-        matches!(self.scenario.plan, Some(Plan::Recover { .. }))
+        self.has(Form::Recover)
     }
 
     /// The machines that have joined, and are neither removed nor dead.
@@ -133,12 +143,15 @@ impl World {
     pub(super) fn plan_membership(&mut self) {
         let Some(plan) = self.scenario.plan else { return };
         let (last, chaos) = (self.machines.len() - 1, self.scenario.chaos_for.0);
-        if matches!(plan, Plan::Shrink { .. }) && last > 0 {
+        self.membership.plan = Some(plan);
+        if self.has(Form::Members) && last > 0 {
             self.membership.joiner = Some(last);
             self.machines[last].absent = true;
             self.machines[..last].iter_mut().for_each(|m| _ = m.list.unknown.insert(last));
             let joins = Span::secs(2) + Span(self.rng.below(chaos * 2 / 3));
-            self.at(joins, Event::Membership(Step::Join));
+            if !self.recovers() {
+                self.at(joins, Event::Membership(Step::Join));
+            }
         }
         let begins = Span::secs(8) + Span(self.rng.below(chaos / 2));
         self.at(begins, Event::Membership(Step::Begin));
@@ -165,7 +178,7 @@ impl World {
             }
             Step::Operate => {
                 self.at(STEP, Event::Membership(Step::Operate));
-                match self.scenario.plan {
+                match self.membership.plan {
                     _ if self.membership.finished => self.use_changed_mesh(),
                     _ if self.membership.round.is_some() => self.close_round(),
                     Some(Plan::Shrink { to, .. }) => self.shrink(to),
@@ -188,11 +201,12 @@ impl World {
     }
 
     fn begin_plan(&mut self) {
-        if self.scenario.limit.is_some() && !self.users.limit_known {
+        let older = (0..self.machines.len()).any(|i| !self.supports(i, Feature::Operations));
+        if older || (self.scenario.limit.is_some() && !self.users.limit_known) {
             return self.at(STEP, Event::Membership(Step::Begin));
         }
         let deaths = match self.scenario.plan {
-            Some(Plan::Recover { survivors }) => self.machines.len().saturating_sub(survivors),
+            Some(Plan::Recover { survivors }) => self.present().len().saturating_sub(survivors),
             Some(Plan::Shrink { first_dies, to }) => usize::from(first_dies && self.present().len() > to),
             None => 0,
         };
@@ -291,7 +305,7 @@ impl World {
             self.remove(via, lost, "remove-lost");
         }
         if self.lists_agree() {
-            let kept = self.machines.iter().flat_map(|m| m.trees.kept.iter().copied());
+            let kept = self.machines.iter().flat_map(|m| m.trees.pinned.union(&m.trees.made).copied());
             self.membership.trees.get_or_insert_with(|| kept.collect());
             self.open_round(via, CensusAction::Recover);
         }
@@ -350,6 +364,11 @@ impl World {
             // A core learns the member list a moment after its peer does.
             let agreed = silent.is_empty() && answers.values().all(|one| one.members.len() == answers.len());
             self.membership.finished = agreed && most.stranded + most.rebuilding == 0;
+            if self.membership.finished && self.membership.joiner.is_some() {
+                self.membership.plan = Some(Plan::Shrink { to: answers.len(), first_dies: false });
+                self.membership.finished = false;
+                self.join();
+            }
             return;
         };
         let alive = answers.contains_key(&target);
@@ -371,7 +390,11 @@ impl World {
 
     /// Releases recovered jobs. After the healing, it also sets the quota again and submits one more job.
     fn use_changed_mesh(&mut self) {
-        let records = self.users.jobs.iter().filter_map(|job| self.newest(&job.id?));
+        let records = self
+            .births
+            .keys()
+            .filter_map(|job| self.newest(job))
+            .filter(|r| r.group_of.is_none() && !r.state.is_final());
         let held: Vec<_> = records.filter(|r| r.held_by_recovery()).map(|r| (r.id(), r.epoch.0)).collect();
         for (job, epoch) in held {
             let Some(i) = self.any_peer() else { return };

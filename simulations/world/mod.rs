@@ -6,6 +6,7 @@
 //! then everything heals, then all jobs must end within a stated bound.
 #![allow(dead_code, reason = "shared by the tests and the command, which read different parts of it")]
 
+mod batches;
 mod bugs;
 mod checkpoints;
 mod continuation;
@@ -14,8 +15,10 @@ mod files;
 mod gossip;
 mod guards;
 mod judge;
+mod keepers;
 mod machine;
 mod membership;
+mod mix;
 mod nemesis;
 mod network;
 mod objects;
@@ -24,6 +27,7 @@ mod preemption;
 mod reserved;
 mod scenario;
 mod shapes;
+mod upgrade;
 mod users;
 
 use std::collections::BTreeMap;
@@ -32,6 +36,7 @@ use std::sync::Arc;
 use guards::{Execution, GAP};
 pub use judge::Outcomes;
 use machine::Machine;
+pub use mix::{Form, Mix};
 use nemesis::Fault;
 use network::Network;
 pub use network::RttMatrix;
@@ -40,8 +45,9 @@ pub use scenario::Faults;
 pub use scenario::{Bug, FAULTS, Fixed, Scenario};
 #[allow(unused_imports, reason = "only the tests use it")]
 pub use shapes::with_groups;
-use starling_base::{Instant, PeerName, Rng, Span, StoreId};
+use starling_base::{Instant, JobId, PeerName, Rng, Span, StoreId};
 use starling_model::Outcome;
+use starling_model::record::Birth;
 use starling_protocol::api::{AttemptKey, Flash};
 use starling_protocol::message::DiskWord;
 use starling_protocol::{BackendEvent, Input, Message};
@@ -66,6 +72,7 @@ pub enum Event {
     Fault(Fault),
     CrashAtWrite(usize, u64),
     Restart(usize),
+    Upgrade(usize),
     RollBack(usize),
     Quarantine(usize, u64),
     DrainOver(usize),
@@ -129,6 +136,7 @@ impl Event {
             Event::DrainOver(i) => (26, *i),
             Event::Data(i, ..) => (27, *i),
             Event::Membership(_) => (28, 0),
+            Event::Upgrade(i) => (29, *i),
         };
         [kind, i as u8, (i >> 8) as u8]
     }
@@ -154,6 +162,10 @@ pub struct World {
     membership: membership::Membership,
     objects: objects::Objects,
     preemptions: Vec<preemption::Preemption>,
+    /// Every job that a disk has held, whether or not a user was told of it.
+    births: BTreeMap<JobId, Birth>,
+    /// The features that have had an effect.
+    used: Mix,
     ledger: Vec<Execution>,
     violations: Vec<String>,
     faults: BTreeMap<&'static str, u64>,
@@ -226,6 +238,8 @@ impl World {
             membership: membership::Membership::default(),
             objects: objects::Objects::default(),
             preemptions: Vec::new(),
+            births: BTreeMap::new(),
+            used: Mix::default(),
             ledger: Vec::new(),
             violations: Vec::new(),
             faults: BTreeMap::new(),
@@ -236,6 +250,16 @@ impl World {
             step_work: 0,
             hash: 0xcbf2_9ce4_8422_2325,
             scenario,
+        }
+    }
+
+    fn has(&self, form: Form) -> bool {
+        self.scenario.mix.has(form)
+    }
+
+    fn note_use(&mut self, form: Form, used: bool) {
+        if used && self.has(form) {
+            self.used.add(form);
         }
     }
 
@@ -254,6 +278,7 @@ impl World {
     pub fn run(mut self) -> Outcomes {
         self.note(|w| format!("{:?}", w.scenario));
         self.plan_membership();
+        self.plan_upgrade();
         for i in 0..self.machines.len() {
             self.boot(i);
             let first = Span(self.rng.below(500_000));
@@ -298,7 +323,9 @@ impl World {
             Event::Deliver { to, from, message } => {
                 if let Some(message) = self.arrives(from, to, message) {
                     self.note(|w| format!("{from} to {to}: {}", w.sketch(&message)));
-                    self.check_not_older(to, &message);
+                    if from != to {
+                        self.check_not_older(to, &message);
+                    }
                     // Whoever is down hears nothing.
                     if let Message::Disk(DiskWord::Mark { mark, .. }) = &*message
                         && self.machines[to].core.is_some()
@@ -353,6 +380,7 @@ impl World {
                     self.boot(i);
                 }
             }
+            Event::Upgrade(i) => self.upgrade(i),
             Event::RollBack(i) => self.roll_back(i),
             Event::Quarantine(i, life) => {
                 if self.machines[i].life == life {

@@ -149,7 +149,7 @@ impl World {
         m.trees = Default::default();
         for running in m.attempts.values_mut().filter(|_| unseen) {
             // The scheduler below keeps their GPUs apart.
-            (running.unseen, running.gpus) = (true, 0);
+            (running.unseen, running.milli) = (true, 0);
         }
         if machine_too || unseen {
             m.ended.clear();

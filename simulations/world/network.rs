@@ -7,7 +7,7 @@ use starling_protocol::Message;
 use starling_protocol::message::{AnswerBody, DiskWord, RegisterAnswer, RegisterBody};
 
 use super::scenario::Bug;
-use super::{Event, World};
+use super::{Event, Form, World};
 
 /// Round trips between regions, in microseconds.
 #[derive(Clone, PartialEq, Eq)]
@@ -145,6 +145,9 @@ impl World {
         let Some(&to) = self.index.get(to) else { return };
         self.net.messages += 1;
         self.check_grant(from, &message);
+        if let Message::ClaimWith { terms, .. } = &message {
+            self.note_use(Form::Queue, terms.line.is_some_and(|line| line.dormant > 0));
+        }
         if self.scenario.bug.is_some_and(Bug::of_a_disk)
             && let Message::Disk(word) = &message
         {

@@ -4,23 +4,23 @@
 //! - **O2**: an answer is at least as new as every answer before its request, and a refused write never shows.
 //! - **O3**: a confirmed copy is on its disk, and every tree ends with its copies and pins.
 //! - **O4**: in the end no disk keeps a tree that no object lists there, and every catalog is up to date.
-//! - **O5**: after the healing every name can be written, and an older peer never hears of an object.
+//! - **O5**: after the healing every name can be written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Bytes, Instant, Span, TreeId};
-use starling_model::files::{Role, StoredTree, Tree, WIRE_DATA};
+use starling_model::feature::Feature;
+use starling_model::files::{Role, StoredTree, Tree};
 use starling_model::object::{Content, ObjectName, ObjectOrigin, ObjectRecord, TreeEdit};
 use starling_protocol::api::ClientError;
-use starling_protocol::message::RecordKey;
 use starling_protocol::objects::{Entry, ObjectError, ObjectRequest, ObjectResponse};
-use starling_protocol::{ClientRequest, ClientResponse, Input, Message, Table};
+use starling_protocol::{ClientRequest, ClientResponse, Input, Table};
 
 use super::users::Act;
-use super::{Event, World};
+use super::{Event, Form, World};
 
 /// The first byte of the ids of objects' trees.
-const TREE_KIND: u8 = 9;
+pub const TREE_KIND: u8 = 9;
 /// Users turn to a new name this often, so that creations race throughout the faults.
 const NEW_NAME_EVERY: Span = Span::secs(5);
 /// After this long without an answer, a request was lost with its peer's process.
@@ -104,7 +104,7 @@ impl World {
     }
 
     fn read_object(&mut self, name: usize) {
-        if let Some(peer) = self.any_peer().filter(|i| self.wire_of(*i) >= WIRE_DATA) {
+        if let Some(peer) = self.any_peer().filter(|i| self.supports(*i, Feature::Data)) {
             self.ask_object(peer, name, ObjectRequest::Get(object_name(name)), None);
         }
     }
@@ -186,18 +186,8 @@ impl World {
         wrong.into_iter().for_each(|wrong| self.violation(format!("{wrong}, of name {}", open.name)));
     }
 
-    pub(super) fn check_not_older(&mut self, to: usize, message: &Message) {
-        let about_objects = match message {
-            Message::Register(request) => matches!(request.key, RecordKey::Object(_)),
-            other => matches!(other, Message::Object(_)),
-        };
-        if about_objects && self.wire_of(to) < WIRE_DATA {
-            self.violation(format!("O5: the older peer {to} is sent {message:?}"));
-        }
-    }
-
     /// For each name, the newest value that most of its replicas hold.
-    fn chosen_objects(&self) -> BTreeMap<&ObjectName, &ObjectRecord> {
+    pub(super) fn chosen_objects(&self) -> BTreeMap<&ObjectName, &ObjectRecord> {
         let cores = self.machines.iter().filter_map(|m| m.core.as_ref());
         let mut hints: Vec<&ObjectRecord> = cores.flat_map(|core| core.object_hints()).collect();
         hints.sort_by_key(|record| record.revision);
@@ -234,7 +224,7 @@ impl World {
 
     /// What has yet to settle before a run may end. It is a violation if it never does.
     pub(super) fn unsettled_objects(&self) -> Option<String> {
-        if !self.scenario.objects {
+        if !self.has(Form::Objects) {
             return None;
         }
         if !self.objects.calm
@@ -255,19 +245,11 @@ impl World {
                 return Some(format!("{wrong}: {record:?}"));
             }
         }
-        // A recovery deletes nothing that the surviving record did not list.
-        self.machines.iter().filter(|_| !self.recovers()).find_map(|m| {
-            let listed = |tree: &TreeId| {
-                let mut copies = chosen.values().flat_map(|record| record.files.copies());
-                copies.any(|(stored, copy)| stored.tree.id == *tree && copy.holder.store == m.store)
-            };
-            let leaked = m.trees.kept.iter().find(|tree| tree.as_bytes()[0] == TREE_KIND && !listed(tree))?;
-            Some(format!("O4: {} keeps {leaked}, which no object lists there", m.name))
-        })
+        None
     }
 
-    fn upgraded(&self) -> impl Iterator<Item = usize> {
-        (0..self.machines.len()).filter(|i| !self.machines[*i].absent && self.wire_of(*i) >= WIRE_DATA)
+    fn members(&self) -> impl Iterator<Item = usize> {
+        (0..self.machines.len()).filter(|i| !self.machines[*i].absent)
     }
 
     fn stale_catalog(&self, record: &ObjectRecord) -> Option<String> {
@@ -277,9 +259,7 @@ impl World {
             let entry = row.and_then(|row| serde_json::from_slice(row).ok());
             matches!(entry, Some(Entry::Card(card)) if card.origin == record.origin && card.version == record.version)
         };
-        self.upgraded()
-            .find(|i| !up_to_date(i))
-            .map(|i| format!("O4: the catalog of peer {i} is out of date"))
+        self.members().find(|i| !up_to_date(i)).map(|i| format!("O4: the catalog of peer {i} is out of date"))
     }
 
     fn unsettled_object_tree(&self, record: &ObjectRecord, stored: &StoredTree) -> Option<String> {
@@ -294,12 +274,12 @@ impl World {
         }
         let pins = record.keeping_of(stored).map(|keeping| keeping.pinned.clone()).unwrap_or_default();
         let pinned = |i: usize| pins.contains(&self.machines[i].name);
-        let usual = self.upgraded().count().min(stored.target.into());
+        let usual = self.members().count().min(stored.target.into());
         let right = stored.durable
             && copies.iter().all(|(_, kept)| *kept)
             && copies.len() >= usual
             && copies.iter().filter(|(i, _)| !pinned(*i)).count() <= usual
-            && self.upgraded().filter(|i| pinned(*i)).all(|i| copies.contains(&(i, true)));
+            && self.members().filter(|i| pinned(*i)).all(|i| copies.contains(&(i, true)));
         (!right).then(|| format!("O3: {tree} has the copies {copies:?}"))
     }
 }

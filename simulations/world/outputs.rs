@@ -36,6 +36,7 @@ impl World {
             outputs.lacks(Shortfall::Lost, "its folder is gone");
         } else if !self.healed && self.rng.chance(0.1) {
             outputs.lacks(Shortfall::LeftBehind, "no room");
+            self.files.lacking.insert(key.job);
         } else {
             let reached = earlier.iter().filter(|earlier| self.can_fetch(i, earlier.tree.id, &earlier.from));
             outputs.includes = reached.map(|earlier| earlier.tree.id).collect();

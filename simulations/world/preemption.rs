@@ -3,8 +3,8 @@
 use starling_base::{Instant, JobId, Rng, Span};
 use starling_model::JobSpec;
 
-use super::World;
 use super::scenario::Faults;
+use super::{Form, World};
 
 /// The victims' notice, and time for the placement that follows.
 const STARTS_WITHIN: Span = Span::secs(30 + 10);
@@ -22,7 +22,7 @@ impl World {
         let mut rng = Rng::new(self.scenario.seed ^ 0x7572_6765_6e74 ^ (n as u64) << 48);
         if !spec.groups.list.is_empty() && rng.chance(0.35) {
             spec.priority = 80;
-        } else if self.scenario.groups && rng.chance(0.7) {
+        } else if self.has(Form::Groups) && rng.chance(0.7) {
             spec.preemptible = Some(true);
         }
     }

@@ -16,7 +16,7 @@ use starling_protocol::api::NodeShare;
 use starling_protocol::{ClientRequest, ClientResponse, Input, Table};
 
 use super::users::Act;
-use super::{Event, World, shapes};
+use super::{Event, Form, World, shapes};
 
 /// Reservations asked for, always two at once.
 const PAIRS: usize = 3;
@@ -54,7 +54,7 @@ pub struct Reservations {
 
 impl World {
     pub(super) fn employ_reservers(&mut self) {
-        if !self.scenario.reserved {
+        if !self.has(Form::Reserved) {
             return;
         }
         self.reserved.ids = vec![None; 2 * PAIRS];
@@ -74,7 +74,7 @@ impl World {
 
     /// A job of a world with reservations: some are of tenants that reserve, some may be stopped, some say when they end.
     pub(super) fn reserving_shape(&self, spec: &mut starling_model::JobSpec, shape: &mut Rng) {
-        if !self.scenario.reserved {
+        if !self.has(Form::Reserved) {
             return;
         }
         match shape.below(6) {
@@ -133,14 +133,14 @@ impl World {
     }
 
     fn rows(&self, i: usize) -> Vec<Row> {
-        let meta = self.machines[i].disk.tables.get(&Table::Meta);
+        let meta = self.machines[i].disk.tables.get(&Table::Meta).filter(|_| !self.machines[i].absent);
         let all = meta.into_iter().flatten().filter(|(key, _)| key.starts_with(b"reserve/"));
         all.filter_map(|(_, row)| serde_json::from_slice(row).ok()).collect()
     }
 
     /// R1 and R2 at one cluster, now and then.
     pub(super) fn check_reserved(&mut self, i: usize) {
-        if !self.scenario.reserved {
+        if !self.has(Form::Reserved) {
             return;
         }
         let all = shapes::GPUS - self.scenario.judged_less;
@@ -192,13 +192,13 @@ impl World {
         if !kept.is_empty() {
             let mut runs: BTreeMap<String, u32> = BTreeMap::new();
             for running in self.machines[i].attempts.values() {
-                *runs.entry(running.tenant.clone()).or_default() += running.gpus;
+                *runs.entry(running.tenant.clone()).or_default() += running.milli;
             }
             for (tenant, gpus) in &kept {
                 let used = runs.entry(tenant.clone()).or_default();
-                *used = (*used).max(*gpus);
+                *used = (*used).max(gpus * 1_000);
             }
-            let sum: u32 = runs.values().sum();
+            let sum = runs.values().sum::<u32>().div_ceil(1_000);
             if sum > all {
                 wrong.push(format!("R2: peer {i} keeps {kept:?}, and with what runs that is {sum} GPUs"));
             }
@@ -212,14 +212,14 @@ impl World {
     pub(super) fn reservations_over(&self) -> bool {
         let mut ids = self.reserved.ids.iter().flatten();
         let over = |id: &JobId| self.newest(id).is_none_or(|r| r.state.is_final());
-        !self.scenario.reserved
+        !self.has(Form::Reserved)
             || (ids.all(over) && (0..self.machines.len()).all(|i| self.rows(i).is_empty()))
     }
 
     /// R3, once all has had its time since the healing.
     pub(super) fn check_kept(&mut self) {
         let since = self.t.since(self.healed_at);
-        if !self.scenario.reserved || since < KNOWN_WITHIN {
+        if !self.has(Form::Reserved) || since < KNOWN_WITHIN {
             return;
         }
         let wall = WallTime(self.t.0 / 1000);

@@ -7,6 +7,7 @@ use starling_core::STEP_WORK_MAX;
 
 pub use super::bugs::Bug;
 use super::membership::Plan;
+use super::mix::{Form, Mix};
 use super::network::RttMatrix;
 
 /// One run.
@@ -15,6 +16,8 @@ pub struct Scenario {
     pub seed: u64,
     pub peers: usize,
     pub jobs: usize,
+    /// So many of them are plain, equal and bound to the first cluster.
+    pub backlog: usize,
     /// Faults are injected for this long; then the world heals.
     pub chaos_for: Span,
     /// Grace of all jobs.
@@ -40,20 +43,7 @@ pub struct Scenario {
     pub limit: Option<u32>,
     /// Starling is told that many more: the judge must see it.
     pub limit_told_wrong: u32,
-    /// Most jobs have groups, which start together, in as many clusters as they take.
-    pub groups: bool,
-    /// GPUs are reserved for tenants, two at a time for the same ones.
-    pub reserved: bool,
-    /// Most jobs read stored datasets. This implies `files`.
-    pub datasets: bool,
-    /// Most jobs have code and outputs, and logs are copied. Without it, peers announce a version that has no files.
-    pub files: bool,
-    /// The mesh keeps the checkpoints of most jobs with files.
-    pub checkpoints: bool,
-    /// Users race to create, change and delete named objects.
-    pub objects: bool,
-    /// Many short jobs of a few kinds come at the start, so that most of them are dormant.
-    pub queue: bool,
+    pub mix: Mix,
     /// From which of its starts on a peer wants five homes for each record, not three.
     pub five_from_start: Option<u64>,
     /// How many replicas a record has otherwise.
@@ -231,47 +221,57 @@ pub struct Fixed {
     pub peers: Option<usize>,
     pub jobs: Option<usize>,
     pub bug: Option<Bug>,
-    /// The tenant of all jobs is limited.
-    pub limited: bool,
-    /// Most jobs have groups.
-    pub groups: bool,
-    /// GPUs are reserved.
-    pub reserved: bool,
-    /// Most jobs read stored datasets. This implies `files`.
-    pub datasets: bool,
-    /// Most jobs have code and outputs.
-    pub files: bool,
-    /// The mesh keeps the checkpoints of most jobs with files.
-    pub checkpoints: bool,
-    /// Users also work on named objects.
-    pub objects: bool,
-    /// The queue is long.
-    pub queue: bool,
-    /// Records have five homes: from the beginning in even seeds, in odd ones raised as peers start again.
-    pub five: bool,
-    /// A peer joins, and members are removed.
-    pub members: bool,
-    /// A majority is lost, and the mesh is recovered.
-    pub recover: bool,
+    /// The features that every seed uses.
+    pub forced: Mix,
+    /// Seeds draw no further features.
+    pub only: bool,
     pub rtt: Option<Arc<RttMatrix>>,
     pub without: Vec<String>,
     pub trace: bool,
+}
+
+impl Fixed {
+    /// Exactly these features.
+    pub fn only(forms: impl IntoIterator<Item = Form>) -> Self {
+        Self { forced: forms.into_iter().collect(), only: true, ..Self::default() }
+    }
+
+    fn mix(&self, seed: u64) -> Mix {
+        let more = match self.bug {
+            Some(bug) => bug.needs().iter().copied().collect(),
+            None if self.only => Mix::default(),
+            None => Mix::draw(seed),
+        };
+        // A mesh that is too small for a feature does not draw it.
+        let fits = |form: &Form| {
+            !matches!(form, Form::Five | Form::Members | Form::Recover)
+                || self.peers.is_none_or(|peers| peers > 5)
+                || self.bug.is_some()
+        };
+        self.forced.forms().chain(more.forms().filter(fits)).collect()
+    }
 }
 
 impl Scenario {
     /// The run of one seed.
     pub fn draw(seed: u64, fixed: &Fixed) -> Self {
         let mut rng = Rng::new(seed ^ 0x5363_656e_6172_696f);
+        let mix = fixed.mix(seed);
         let peers = [1, 2, 3, 3, 4, 5, 5, 5, 6, 7][rng.below(10) as usize];
         // A bug needs a mesh that can be split, and five homes need five peers.
-        let peers = if fixed.bug.is_some() || fixed.five { 5 + peers % 3 } else { peers };
-        let (plan, peers, replicas) = match Plan::draw(seed, fixed) {
+        let peers = if fixed.bug.is_some() || mix.has(Form::Five) { 5 + peers % 3 } else { peers };
+        let (plan, peers, replicas) = match Plan::draw(seed, fixed, mix) {
             Some((plan, peers, replicas)) => (Some(plan), peers, replicas),
             None => (None, fixed.peers.unwrap_or(peers), 3),
         };
         let few = peers < 3;
         let jobs = if few { 3 + rng.below(4) } else { 6 + rng.below(10) };
-        let jobs = if fixed.queue { jobs * 20 } else { jobs };
+        // A queue that is only drawn must cost less. It has just enough equal jobs for some to be dormant at each owner.
+        let (jobs, backlog) = match mix.has(Form::Queue) {
+            true if fixed.forced.has(Form::Queue) => (jobs * 20, 0),
+            true if fixed.jobs.is_none() => (jobs * 3, 16 * peers.clamp(2, 5)),
+            _ => (jobs, 0),
+        };
         // What came later is drawn apart, so that seeds of before stay what they were.
         let mut more = Rng::new(seed ^ 0x6d6f_7265);
         let (never, retain) = (more.chance(0.35), more.chance(0.3));
@@ -295,35 +295,31 @@ impl Scenario {
         let drawn = Scenario {
             seed,
             peers,
-            jobs: fixed.jobs.unwrap_or(jobs as usize),
+            jobs: fixed.jobs.unwrap_or(jobs as usize + backlog),
+            backlog,
             chaos_for,
             grace: grace + Span::secs(3 * big),
             renew_every: Span::secs(1) + Span::millis(400 * big),
-            work_max: Span::secs(if fixed.queue { 2 } else { 18 }),
+            work_max: Span::secs(if mix.has(Form::Queue) { 2 } else { 18 }),
             drift_milli: if fixed.bug == Some(Bug::Drift) { 400 } else { rng.below(11) },
             faults,
             cut_for,
             only_cut: None,
             never_of: if fixed.bug.is_some() { 0 } else { never_of },
-            retain: retain.filter(|_| fixed.bug.is_none() && !matches!(plan, Some(Plan::Recover { .. }))),
+            retain: retain.filter(|_| fixed.bug.is_none() && !mix.has(Form::Recover)),
             bug: fixed.bug,
-            limit: fixed.limited.then_some(8 + (seed % 9) as u32),
+            limit: mix.has(Form::Limited).then_some(8 + (seed % 9) as u32),
             limit_told_wrong: 0,
-            groups: fixed.groups,
-            reserved: fixed.reserved,
-            checkpoints: fixed.checkpoints,
-            datasets: fixed.datasets,
-            files: fixed.files || fixed.checkpoints || fixed.datasets,
-            objects: fixed.objects,
-            queue: fixed.queue,
-            five_from_start: fixed.five.then_some(1 + seed % 2),
+            mix,
+            five_from_start: mix.has(Form::Five).then_some(1 + seed % 2),
             replicas,
             plan,
             judged_less: 0,
             rtt: fixed.rtt.clone(),
             trace: fixed.trace,
         };
-        if fixed.queue && seed.is_multiple_of(16) && plan.is_none() && fixed.bug.is_none() {
+        let plain = fixed.only && mix.forms().all(|form| matches!(form, Form::Queue | Form::Keys));
+        if mix.has(Form::Queue) && seed.is_multiple_of(16) && plain && fixed.bug.is_none() {
             return drawn.with_longest_queue(fixed);
         }
         fixed.bug.map_or(drawn.clone(), |bug| drawn.with_chance_for(bug))
@@ -375,13 +371,9 @@ impl Scenario {
                 self.faults.lost_disk = Span::ZERO;
             }
             Bug::ConfirmedAlive => self.never_of = 1,
-            Bug::StartsOver => (self.files, self.checkpoints) = (true, true),
-            Bug::GrantsUnfetched => (self.files, self.datasets) = (true, true),
-            Bug::PinsForgotten => self.files = true,
-            Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence => {
-                (self.files, self.faults.partition) = (true, Span::secs(5))
-            }
-            Bug::NeverUnpins => (self.files, self.retain) = (true, Some(Span::secs(5))),
+            Bug::StartsOver | Bug::GrantsUnfetched | Bug::PinsForgotten => {}
+            Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence => self.faults.partition = Span::secs(5),
+            Bug::NeverUnpins => self.retain = Some(Span::secs(5)),
             Bug::RemovesAtOnce | Bug::LostKeepRunning => self.jobs *= 2,
             Bug::ForgedAccept | Bug::StaleRead => self.faults.partition = Span::secs(8),
         }
@@ -406,26 +398,30 @@ impl Scenario {
     /// After the world has healed every job must be final within this: two takeovers in a row, operations
     /// that run into their patience, claims and back-off, and the work itself, queued.
     pub fn settle_bound(&self) -> Span {
-        let rounds = 2 + self.jobs.div_ceil(self.peers) as u64;
+        let rounds = 2 + (self.jobs.div_ceil(self.peers) + self.backlog) as u64;
         // Under a limit jobs may have to run one after another, each after another cluster's share has come back: idle
         // for 10 s, or lost, and asked for again at most 16 s later.
         let turns = if self.limit.is_some() { self.jobs as u64 } else { 0 };
         let turn = self.work_max + Span::secs(30);
         // Jobs with groups may run one after another, each after a gathering that was given up, or two.
-        let gathered = if self.groups { self.jobs as u64 } else { 0 };
+        let gathered = if self.mix.has(Form::Groups) { self.jobs as u64 } else { 0 };
         self.takeover_after().scale(2, 1)
             + Span::secs(50)
             + self.work_max.scale(rounds, 1)
             + turn.scale(turns, 1)
             + (self.work_max + Span::secs(60)).scale(gathered, 1)
             // Jobs bound to one region may run one after another, and holders pause up to a minute between tries.
-            + if self.files { Span::secs(150) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
+            + if self.mix.has(Form::Files) { Span::secs(150) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
             // Holders pause up to a minute between tries, and users wait for lost requests.
-            + if self.objects { Span::secs(150) } else { Span::ZERO }
+            + if self.mix.has(Form::Objects) { Span::secs(150) } else { Span::ZERO }
+            // Jobs may form one chain, and each looks at the one before it every 30 s at least.
+            + if self.mix.has(Form::Dependencies) { turn.scale(self.jobs as u64, 1) } else { Span::ZERO }
+            // An array is several jobs.
+            + if self.mix.has(Form::Arrays) { self.work_max.scale(2 * rounds, 1) + turn.scale(turns, 1) } else { Span::ZERO }
             // Members leave one after another, and one cluster may be left to run every job.
             + self.plan.map_or(Span::ZERO, |_| Span::secs(60).scale(self.peers as u64, 1) + self.work_max.scale(self.jobs as u64, 1))
             // The last one begins half a minute after it was asked for, and lasts 100 s; what waited for its end runs then.
-            + if self.reserved { Span::secs(260) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
+            + if self.mix.has(Form::Reserved) { Span::secs(260) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
     }
 }
 

@@ -27,7 +27,7 @@ pub fn nodes() -> Vec<NodeCapacity> {
 }
 
 pub fn capacity(region: usize) -> CapacityReport {
-    CapacityReport {
+    let mut report = CapacityReport {
         backend: "fake".into(),
         region: format!("r{region}"),
         zone: String::new(),
@@ -39,7 +39,9 @@ pub fn capacity(region: usize) -> CapacityReport {
         terms: Default::default(),
         nodes_out: Default::default(),
         slurm: None,
-    }
+    };
+    report.terms.gpu_sharing = starling_model::gpu_share::local(&report.nodes);
+    report
 }
 
 pub fn spec(name: &str, gpus: u32, grace: Option<Span>) -> JobSpec {

@@ -4,15 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{JobId, Span};
+use starling_model::gpu_share::GpuShare;
 use starling_model::linear::Interval;
 use starling_model::linear::job::{Ask, Op, Told};
 use starling_model::tenant::LimitsPatch;
-use starling_model::{JobRecord, JobState};
+use starling_model::{JobRecord, JobSpec, JobState};
 use starling_protocol::api::{AttemptKey, ClientError};
 use starling_protocol::{ClientRequest, ClientResponse, Input};
 
 use super::scenario::Bug;
-use super::{Event, World, shapes};
+use super::{Event, Form, World, shapes};
 
 /// What a user does next, about the nth job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +49,8 @@ pub struct UserJob {
     /// No surviving disk had it when a majority was lost, so it counts as never answered.
     pub written_off: bool,
     pub key: Option<String>,
+    /// What was submitted first, because a submit that is repeated must be the same.
+    pub spec: Option<Box<JobSpec>>,
     pub cancelled: bool,
     pub ops: Vec<Op>,
     /// After the world had healed nobody knew of it any more.
@@ -77,6 +80,8 @@ pub struct Users {
     pub ran_as: BTreeMap<String, Vec<JobId>>,
     /// and second ones that came after the first was forgotten.
     pub twice_forgotten: usize,
+    /// Second ones that were given other replicas than the first.
+    pub twice_apart: usize,
     /// Jobs of which some disk was given a tombstone.
     pub buried: BTreeSet<JobId>,
     /// The operator's question.
@@ -102,28 +107,31 @@ impl World {
         if self.scenario.limit.is_some() {
             self.at(Span::millis(800), Event::User(Act::Limit));
         }
-        if self.scenario.objects {
+        if self.has(Form::Objects) {
             self.at(Span::secs(1), Event::User(Act::UseObjects));
         }
-        if self.scenario.never_of > 0 {
+        if self.scenario.never_of > 0 || self.has(Form::Limited) {
             self.at(Span::secs(5), Event::User(Act::Operate));
         }
-        if self.scenario.files {
+        if self.has(Form::Files) {
             self.at(Span::secs(3), Event::User(Act::TendFiles));
         }
-        if self.scenario.checkpoints {
+        if self.has(Form::Checkpoints) {
             self.at(Span::secs(3), Event::User(Act::TendCheckpoints));
         }
         self.users.jobs = vec![UserJob::default(); self.scenario.jobs];
         for n in 0..self.scenario.jobs {
-            let within = if self.scenario.queue { Span::secs(8) } else { chaos - Span::secs(4) };
+            let within = if self.has(Form::Queue) { Span::secs(8) } else { chaos - Span::secs(4) };
             let when = Span::secs(3) + Span(self.rng.below(within.0.max(1)));
             self.at(when, Event::User(Act::Submit(n)));
+            if n < self.scenario.backlog {
+                continue;
+            }
             for _ in 0..1 + self.rng.below(8) {
                 let read = when + Span(self.rng.below(25_000_000));
                 self.at(read, Event::User(Act::Read(n)));
             }
-            if self.rng.chance(if self.scenario.checkpoints { 0.6 } else { 0.1 }) {
+            if self.rng.chance(if self.has(Form::Checkpoints) { 0.6 } else { 0.1 }) {
                 let goes = when + Span(self.rng.below(20_000_000));
                 self.at(goes, Event::User(Act::Move(n)));
             }
@@ -183,12 +191,20 @@ impl World {
 
     fn operate(&mut self) {
         self.at(Span::secs(3), Event::User(Act::Operate));
-        let ids: Vec<(usize, JobId)> =
-            self.users.jobs.iter().enumerate().filter_map(|(n, j)| Some((n, j.id?))).collect();
-        for (n, job) in ids {
+        let told = self.users.jobs.iter().enumerate().filter_map(|(n, j)| Some((Some(n), j.id?)));
+        let untold =
+            self.births.keys().filter(|job| !self.users.by_id.contains_key(job)).map(|job| (None, *job));
+        for (n, job) in told.chain(untold).collect::<Vec<_>>() {
             let Some(record) = self.newest(&job) else { continue };
-            let never = record.spec.on_lost_contact.grace.is_none();
-            if never && self.users.limit_known && record.state == JobState::Pending {
+            let gpus: u32 = record.spec.groups.list.iter().map(|group| group.resources.gpus).sum();
+            let never = record.spec.on_lost_contact.grace.is_none()
+                || self.scenario.limit.is_some_and(|limit| gpus > limit);
+            if let Some(n) = n
+                && never
+                && record.spec.tenant == shapes::TENANT
+                && self.users.limit_known
+                && record.state == JobState::Pending
+            {
                 // Taken in by a peer that did not know the limits yet: these let it run nowhere, and `why` says so.
                 let Some(i) = self.any_peer() else { continue };
                 self.users.jobs[n].cancelled = true;
@@ -256,7 +272,7 @@ impl World {
     /// A job with a key is tried again at any peer, until it is answered.
     fn submit(&mut self, n: usize) {
         let job = self.users.jobs[n].clone();
-        if job.answered || (self.healed && n < self.scenario.jobs) {
+        if job.answered || job.written_off || (self.healed && n < self.scenario.jobs) {
             return;
         }
         if self.scenario.limit.is_some() && !self.users.limit_set {
@@ -266,14 +282,21 @@ impl World {
             return;
         }
         let Some(i) = self.any_peer() else { return };
+        if n < self.scenario.backlog {
+            let mut spec =
+                Box::new(shapes::spec(&format!("job-{n}"), shapes::GPUS, Some(self.scenario.grace)));
+            spec.placement.clusters = vec![self.machines[0].name.clone()];
+            self.users.jobs[n].spec = Some(spec.clone());
+            return self.ask(i, n, Ask::Submit, ClientRequest::Submit { spec, key: None }, false);
+        }
         let mut shape = starling_base::Rng::new(self.scenario.seed ^ (n as u64) << 32);
         let gpus = [1, 1, 2, 4, 8][shape.below(5) as usize];
-        // One key may give two jobs while the members change, which is a documented limit.
-        let key = (shape.chance(0.5) && self.scenario.plan.is_none()).then(|| format!("key-{n}"));
+        let key = (shape.chance(0.5) && self.has(Form::Keys)).then(|| format!("key-{n}"));
         let never = self.scenario.never_of;
-        let grouped = self.scenario.groups && shape.chance(0.7);
-        // Not both: an operator's word is about a job, and its groups have records of their own.
-        let never = never > 0 && shape.below(never) == 0 && !grouped && n < self.scenario.jobs;
+        let grouped = self.has(Form::Groups) && shape.chance(0.7);
+        let array = !grouped && self.has(Form::Arrays) && shape.chance(0.3);
+        // An operator's word is about a job, and its groups or elements have records of their own.
+        let never = never > 0 && shape.below(never) == 0 && !grouped && !array && n < self.scenario.jobs;
         let grace = (!never).then_some(self.scenario.grace);
         let mut spec = Box::new(shapes::spec(&format!("job-{n}"), gpus, grace));
         if grouped {
@@ -284,12 +307,21 @@ impl World {
             };
             *spec = shapes::with_groups(*spec, sizes[shape.below(4) as usize]);
         }
+        spec.array = array.then(super::batches::array);
+        if !grouped && self.has(Form::Shares) && shape.chance(0.5) {
+            (spec.resources.gpus, spec.requirements.gpu_share) =
+                (1, GpuShare::from_milli(250 * (1 + shape.below(3))));
+        }
         self.urgency(&mut spec, n);
         self.reserving_shape(&mut spec, &mut shape);
-        if !self.upload(i, n, &mut spec, &mut shape) {
+        let uploaded = self.upload(i, &mut spec, &mut shape);
+        self.read_datasets(&mut spec, &mut shape);
+        self.depend(&mut spec, &mut shape);
+        let spec = job.spec.unwrap_or(spec);
+        if !uploaded || !self.can_read(i, &spec) {
             return self.at(Span::secs(1), Event::User(Act::Submit(n)));
         }
-        self.read_datasets(&mut spec, &mut shape);
+        self.users.jobs[n].spec = Some(spec.clone());
         if key.is_some() {
             self.users.jobs[n].key = key.clone();
             let again = Span::secs(11) + Span(self.rng.below(4_000_000));

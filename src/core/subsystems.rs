@@ -10,6 +10,7 @@ use crate::files::Files;
 use crate::idempotency::Keys;
 use crate::jobs::array_cancel::ArrayCancels;
 use crate::jobs::groups::turns::Turns;
+use crate::jobs::inquests::Inquests;
 use crate::objects::Objects;
 use crate::quota::Quota;
 use crate::register::Register;
@@ -25,6 +26,7 @@ pub(crate) struct Subsystems {
     pub objects: Objects,
     pub array_cancels: ArrayCancels,
     pub turns: Turns,
+    pub inquests: Inquests,
 }
 
 impl Subsystems {
@@ -45,6 +47,7 @@ impl Subsystems {
             objects: Objects::recover(meta, seed)?,
             array_cancels: ArrayCancels::default(),
             turns: Turns::default(),
+            inquests: Inquests::default(),
         })
     }
 }

@@ -3,7 +3,7 @@
 use starling_base::{Epoch, Span};
 use starling_model::JobRecord;
 use starling_model::extension::Amendment;
-use starling_model::files::{CheckpointChange, OutputsChange};
+use starling_model::files::{CheckpointChange, OutputsChange, StoredTree};
 use starling_model::report::{Liveness, View};
 use starling_protocol::data::EarlierOutputs;
 use starling_protocol::message::Message;
@@ -11,6 +11,7 @@ use starling_protocol::message::Message;
 use super::hint_holders;
 use crate::completion::Purpose;
 use crate::context::Context;
+use crate::members::Members;
 use crate::register::proposer::Task;
 
 /// How long a job waits for a cluster that is lost, unless it has a grace period of its own.
@@ -25,6 +26,28 @@ const MEMBERS_KNOWN_AFTER: Span = Span::secs(60);
 /// The attempt whose cluster has yet to hand something over.
 pub(super) fn awaited(record: &JobRecord) -> Option<Epoch> {
     record.files.checkpointing.saving.or(record.files.collecting)
+}
+
+/// Whether an ended job's result will never be whole, because outputs left the mesh with the only disk that had them.
+pub(crate) fn result_is_lost(members: Members, record: &JobRecord) -> bool {
+    let age = record.finished_at.map(|at| Span::millis(members.now.wall.0.saturating_sub(at.0)));
+    if age.is_none_or(|age| age < MEMBERS_KNOWN_AFTER)
+        || awaited(record).is_some()
+        || members.view.members.is_empty()
+    {
+        return false;
+    }
+    // The first copy is the source of the others.
+    let is_gone = |stored: &StoredTree| {
+        stored.copies.first().is_some_and(|copy| members.disk_gone(&copy.holder))
+            && stored.copies.iter().all(|copy| copy.problem.is_some() || members.disk_gone(&copy.holder))
+    };
+    if record.files.copying_outputs() {
+        return record.files.outputs().is_some_and(is_gone);
+    }
+    let mut left = record.attempts.iter().filter(|attempt| record.outputs_left_behind(attempt.epoch));
+    left.any(|attempt| !members.view.members.contains_key(&attempt.cluster))
+        || record.result_layers().iter().any(|layer| is_gone(&layer.stored))
 }
 
 /// Where an attempt gets the outputs of those before it.

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use checkpoints::{Checkpoints, Reporter, Step};
 use collector::Collector;
 use exporter::Exporter;
-pub(crate) use hand_over::chase_outputs;
+pub(crate) use hand_over::{chase_outputs, result_is_lost};
 use holder::{Holder, Owner};
 use pins::Pins;
 use starling_base::{Home, JobId, PeerName, Span, TreeId};

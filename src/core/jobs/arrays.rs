@@ -18,6 +18,7 @@ use starling_model::{JobRecord, JobState};
 use starling_protocol::message::Origin;
 
 use crate::completion::Purpose;
+use crate::files::result_is_lost;
 use crate::peer::Peer;
 use crate::register::acceptor::Value;
 use crate::register::proposer::{Fresh, OpResult, PATIENCE, Task};
@@ -90,7 +91,15 @@ impl Peer {
             OpResult::Forgotten => None,
             _ => return,
         };
-        let status = record.dependency_status(after, other.as_deref());
+        let mut status = record.dependency_status(after, other.as_deref());
+        if status == DependencyStatus::Waiting
+            && other.as_ref().is_some_and(|other| result_is_lost(self.members(), other))
+        {
+            let id = after.birth.id().short();
+            status = DependencyStatus::Unmet(format!(
+                "never started: the outputs of job {id} were lost with their cluster"
+            ));
+        }
         if (&status, after.on) == (&DependencyStatus::Met, On::Ok)
             && let Some(group) = other.as_ref().and_then(|other| other.next_group_with_files())
         {
@@ -245,6 +254,7 @@ impl Peer {
     }
 
     pub(crate) fn child_asked(&mut self, job: JobId, rank: u32, result: OpResult) {
+        let lost = matches!(&result, OpResult::Value { value: Value::Job(child), .. } if result_is_lost(self.members(), child));
         let Some(opening) = self.arrays.open.get_mut(&job) else { return };
         opening.in_flight = opening.in_flight.saturating_sub(1);
         let end = match result {
@@ -260,6 +270,7 @@ impl Peer {
                 // Jobs that wait for the array rely on every result.
                 let cancelled = opening.chosen.as_ref().is_some_and(|array| array.cancel.is_some());
                 match (End::from(state), child.result_status()) {
+                    (End::Ok, ResultStatus::Pending) if lost => End::Failed,
                     (End::Ok, ResultStatus::Pending) if !cancelled => return,
                     (End::Ok, ResultStatus::Incomplete(_)) => End::Failed,
                     (end, _) => end,

@@ -3,5 +3,6 @@
 pub(crate) mod array_cancel;
 pub(crate) mod arrays;
 pub(crate) mod groups;
+pub(crate) mod inquests;
 pub(crate) mod owner;
 pub mod requests;

@@ -10,9 +10,10 @@ use crate::completion::Purpose;
 use crate::context::Timer;
 use crate::files;
 use crate::idempotency::{Decided, Keys};
+use crate::jobs::inquests;
 use crate::objects::{self, Objects};
 use crate::peer::Peer;
-use crate::register::census::Known;
+use crate::register::census::{Known, stranded};
 use crate::register::deferred_replication::rests;
 use crate::register::proposer::{OpResult, PATIENCE, Task};
 use crate::register::{Cx, Finished, Handler, Notice, SLICE, Upkeep, leaving, recovery};
@@ -61,7 +62,15 @@ impl Peer {
         }
     }
 
-    fn on_finished(&mut self, Finished { key, purpose, result, holders, began }: Finished<Purpose>) {
+    fn on_finished(&mut self, Finished { key, purpose, mut result, holders, began }: Finished<Purpose>) {
+        match (key, &result) {
+            (RecordKey::Job(job), OpResult::Timeout { .. }) => {
+                result =
+                    self.with(|parts, cx| parts.inquests.on_timeout(cx, job, &purpose)).unwrap_or(result);
+            }
+            (RecordKey::Job(job), _) => self.parts.inquests.close(&job),
+            _ => {}
+        }
         if let OpResult::Value { value, .. } = &result {
             match value {
                 Value::Ledger(ledger) => self.with(|parts, cx| parts.quota.on_chosen(cx, ledger)),
@@ -115,6 +124,12 @@ impl Peer {
         if recovery::is_answer(&answer) {
             let quotas = self.parts.quota.cards().clone();
             return self.with_register(|register| register.on_survey_answer(from, answer, &quotas));
+        }
+        if inquests::is_answer(&answer) {
+            if let Some(job) = self.with(|parts, cx| parts.inquests.on_answer(cx, from, answer)) {
+                self.acceptor.forget(&job).into_iter().for_each(|write| self.write(write));
+            }
+            return;
         }
         self.sight_answer(&from, &answer);
         self.with_register(|register| register.on_answer(from, answer));
@@ -209,6 +224,11 @@ impl Peer {
         };
         let found = self.parts.register.census(self.members(), &self.acceptor, request, known);
         let mut census = found.census;
+        if request.quota.is_none() {
+            // A name that is still being decided may turn out to have lost its replicas, and is rebuilt only then.
+            census.rebuilding +=
+                self.parts.objects.unborn().filter(|homes| stranded(&self.view, homes)).count() as u64;
+        }
         if request.without.contains(&self.cfg.name) {
             census.attempts = self.exec.attempts_count() + self.parts.files.collecting() as u64;
         } else {

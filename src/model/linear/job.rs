@@ -5,7 +5,7 @@
 //! from what was known: by the production's own `JobRecord::apply` where nothing lies in between, else by
 //! the invariants that every chain of changes keeps.
 
-use crate::array::ArrayChange;
+use crate::array::{ArrayChange, End};
 use crate::extension::Amendment;
 use crate::files::holders::Plan;
 use crate::files::{CheckpointChange, CheckpointId, DropCause, FilesChange, Role, Snapshot};
@@ -318,6 +318,19 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
         let at = newest.and_then(|a| a.ended_at.or(a.started_at)).unwrap_or_default();
         tries.push(Change::Groups(GroupsChange::Seen { epoch: new.epoch, started, ended, at }));
         tries.push(Change::Groups(GroupsChange::Over { at: new.finished_at.unwrap_or_default() }));
+    }
+    if let (Some(was), Some(array)) = (&old.array, &new.array) {
+        let ends = [
+            (End::Ok, array.ok, was.ok),
+            (End::Failed, array.failed, was.failed),
+            (End::Cancelled, array.cancelled, was.cancelled),
+        ];
+        let ends = ends.into_iter().flat_map(|(end, now, before)| (before..now).map(move |_| end));
+        let ranks = was.living().filter(|rank| array.has_ended(*rank)).zip(ends).collect();
+        tries.extend(
+            [ArrayChange::Open { to: array.opened }, ArrayChange::Ended { ranks, at }, ArrayChange::Rehome]
+                .map(Change::Array),
+        );
     }
     tries.extend(files_changes(old, new).map(Change::Files));
     for (which, _) in old.waits_for() {
