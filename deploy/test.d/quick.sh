@@ -58,5 +58,5 @@ plan_quick() {
 is_ordinary() {
     if among "$1" "chaos slurm kubernetes system frameworks"; then return 1; fi
     if [[ ! -v touched || $1 == tidy ]] || is_touched target "$1"; then return 0; fi
-    if [[ $1 == page ]]; then is_touched edited starling-server; else is_touched folder "$2"; fi
+    if [[ $1 == page ]]; then is_touched edited starling-server || is_touched edited starling-web; else is_touched folder "$2"; fi
 }

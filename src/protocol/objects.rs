@@ -8,7 +8,7 @@ use starling_model::object::{Content, ObjectName, ObjectOrigin, ObjectRecord, Tr
 
 use crate::message::Ballot;
 
-/// A request about objects. `starling_server::objects` is the typed form.
+/// A request about objects. `starling_control::objects` is the typed form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ObjectRequest {
     /// Reads an object through its register.
