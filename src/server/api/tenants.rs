@@ -277,6 +277,20 @@ fn patch(body: Map<String, Value>) -> ApiResult<LimitsPatch> {
     Ok(patch)
 }
 
+/// `GET /v1/pool`
+pub async fn show_pool(State(api): State<Api>) -> ApiResult<Json<PoolDocument>> {
+    Ok(Json(pool::show(&api).await?))
+}
+
+/// `PUT /v1/pool`
+pub async fn set_pool(State(api): State<Api>, body: Bounded) -> ApiResult<Json<PoolDocument>> {
+    let pool: ResourcePool = body.json()?;
+    pool.check().map_err(ApiError::BadRequest)?;
+    super::audit::object(&pool.name);
+    super::audit::outcome(&serde_json::to_string(&pool).unwrap_or_default());
+    Ok(Json(pool::set(&api, pool).await?))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -332,18 +346,4 @@ mod tests {
             assert!(matches!(read(bad.clone()), Err(ApiError::BadRequest(_))), "{bad}");
         }
     }
-}
-
-/// `GET /v1/pool`
-pub async fn show_pool(State(api): State<Api>) -> ApiResult<Json<PoolDocument>> {
-    Ok(Json(pool::show(&api).await?))
-}
-
-/// `PUT /v1/pool`
-pub async fn set_pool(State(api): State<Api>, body: Bounded) -> ApiResult<Json<PoolDocument>> {
-    let pool: ResourcePool = body.json()?;
-    pool.check().map_err(ApiError::BadRequest)?;
-    super::audit::object(&pool.name);
-    super::audit::outcome(&serde_json::to_string(&pool).unwrap_or_default());
-    Ok(Json(pool::set(&api, pool).await?))
 }
