@@ -90,6 +90,7 @@ impl Inquests {
             inquest.round = Some(Round { begun: now, open, ..Round::default() });
         }
         let absent_for = inquest.absent.map_or(Span::ZERO, |(first, last)| last.since(first));
+        let is_draining = members.get(&cx.cfg.name).is_some_and(|own| own.draining);
         match purpose {
             Purpose::Submit { .. } => None,
             // A user must not be told that a job is gone while the next one may still be shown a copy.
@@ -98,6 +99,12 @@ impl Inquests {
             _ if absent_for < CERTAIN_AFTER => None,
             // The files of a lost job stay as long as those of one that has just ended.
             Purpose::Files(FilesPurpose::Hold(_)) if absent_for < cx.cfg.retain => Some(OpResult::Missing),
+            // An attempt's folder may hold the only copy of its outputs. It goes early only so that this peer can leave.
+            Purpose::Files(FilesPurpose::Add(_)) | Purpose::Close(_)
+                if absent_for < cx.cfg.retain && !is_draining =>
+            {
+                None
+            }
             Purpose::Files(_) | Purpose::Close(_) | Purpose::After { .. } => Some(OpResult::Forgotten),
             _ => None,
         }
