@@ -1,16 +1,19 @@
 //! Changes of the member list: a late join, removals down to a small mesh, and recovery after a majority is lost.
 //!
-//! The operator here takes the same steps as `starling member remove` and `starling recover`.
+//! The operator here runs the state machines of `starling member remove` and `starling recover`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{Instant, JobId, Rng, Span, TreeId};
+use starling_base::{Instant, JobId, PeerName, Rng, Span, TreeId};
+use starling_membership::census::{ANSWERS_WITHIN, Mesh, Round};
+use starling_membership::recovery::Recovery;
+use starling_membership::removal::Evacuation;
+use starling_membership::{Input as Outcome, Machine, Output};
 use starling_model::JobRecord;
 use starling_model::feature::Feature;
 use starling_model::recovery::{JUMP, recoveries};
-use starling_model::report::Liveness;
 use starling_protocol::api::AttemptKey;
-use starling_protocol::census::{Census, CensusAction, CensusRequest, Removal};
+use starling_protocol::census::{Census, CensusAction, CensusRequest};
 use starling_protocol::{ClientRequest, ClientResponse, Input};
 
 use super::scenario::{Bug, Fixed};
@@ -19,8 +22,10 @@ use super::{Event, Form, Mix, World};
 
 /// How often the operator takes a step.
 const STEP: Span = Span::millis(500);
-/// How long the operator waits for the answers to a census.
-const PATIENCE: Span = Span::secs(3);
+/// How often a running command is looked at.
+const POLL: Span = Span::millis(50);
+/// How long a command waits for records to move, before the operator repeats it.
+const WAIT: Span = Span::secs(20);
 
 /// What happens to the members of a mesh. The first machine always stays, because some jobs are bound to its region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,15 +93,27 @@ pub enum Step {
     Ask(usize, u64, CensusRequest),
 }
 
-/// One census of the mesh, taken through the peer `via`.
-struct Round {
+enum Procedure {
+    Remove(usize, Box<Machine<Evacuation>>),
+    /// With the machines that are named as lost.
+    Recover(Vec<usize>, Box<Machine<Recovery>>),
+}
+
+/// A command that runs at the peer `via`, and ends with that peer's process.
+struct Command {
     via: usize,
     life: u64,
-    since: Instant,
-    action: CensusAction,
+    procedure: Procedure,
+    /// The end of its sleep, or of its wait for answers.
+    due: Instant,
+    census: Option<OpenCensus>,
+}
+
+struct OpenCensus {
+    mesh: Mesh,
     /// The peers that have not answered yet, by token.
-    open: BTreeMap<u64, usize>,
-    answers: BTreeMap<usize, Census>,
+    open: BTreeMap<u64, PeerName>,
+    answers: BTreeMap<PeerName, Option<Census>>,
 }
 
 /// The operator's progress, and what the judge remembers of it.
@@ -109,11 +126,8 @@ pub struct Membership {
     target: Option<usize>,
     /// The same member, once it is drained. The drain survives restarts.
     pub drained: Option<usize>,
-    evacuating: bool,
-    round: Option<Round>,
-    /// The peer through which the last round found the target ready, if it did.
-    ready_at: Option<usize>,
-    /// The last result of a census, for the judge's message.
+    command: Option<Command>,
+    /// The last refusal, for the judge's message.
     last: String,
     /// The member list has its final form, and a recovery has nothing left to do.
     finished: bool,
@@ -177,13 +191,14 @@ impl World {
                 }
             }
             Step::Operate => {
-                self.at(STEP, Event::Membership(Step::Operate));
                 match self.membership.plan {
                     _ if self.membership.finished => self.use_changed_mesh(),
-                    _ if self.membership.round.is_some() => self.close_round(),
+                    _ if self.membership.command.is_some() => self.continue_command(),
                     Some(Plan::Shrink { to, .. }) => self.shrink(to),
                     _ => self.recover(),
                 }
+                let pause = if self.membership.command.is_some() { POLL } else { STEP };
+                self.at(pause, Event::Membership(Step::Operate));
             }
         }
     }
@@ -275,116 +290,153 @@ impl World {
             self.membership.finished = self.membership.joiner.is_none() && self.lists_agree();
             return;
         };
-        let Some(via) = self.membership.ready_at.or_else(|| self.any_peer()) else { return };
-        if via == target || !self.runs(via) || !self.machines[via].list.has(target) {
-            self.membership.ready_at = None;
-        } else if self.scenario.bug == Some(Bug::RemovesAtOnce) {
-            self.remove(via, target, "remove-live");
-        } else if self.membership.evacuating {
-            if self.membership.drained.is_some() && self.runs(target) {
-                self.set_drain(target, true);
-            }
-            self.open_round(via, CensusAction::Evacuate);
-        } else {
-            self.open_round(via, CensusAction::Count);
+        let able = self.any_peer().filter(|via| *via != target && self.machines[*via].list.has(target));
+        let Some(via) = able else { return };
+        if self.scenario.bug == Some(Bug::RemovesAtOnce) {
+            return self.remove(via, target, "remove-live");
         }
+        let evacuation = Evacuation::new(self.machines[target].name.clone(), self.t + WAIT);
+        self.start_command(via, Procedure::Remove(target, Box::new(Machine::new(evacuation))));
     }
 
     fn remove(&mut self, via: usize, target: usize, kind: &'static str) {
         self.fault(kind);
         self.note(|w| format!("{} REMOVES {}: {kind}", w.machines[via].name, w.machines[target].name));
         self.machines[via].list.removed.insert(target);
-        (self.membership.target, self.membership.drained, self.membership.ready_at) = (None, None, None);
-        self.membership.evacuating = false;
+        (self.membership.target, self.membership.drained) = (None, None);
         self.stop_for_good(target);
     }
 
     fn recover(&mut self) {
         let Some(via) = self.any_peer() else { return };
-        while let Some(lost) = self.unremoved() {
-            self.remove(via, lost, "remove-lost");
-        }
-        if self.lists_agree() {
-            let kept = self.machines.iter().flat_map(|m| m.trees.pinned.union(&m.trees.made).copied());
-            self.membership.trees.get_or_insert_with(|| kept.collect());
-            self.open_round(via, CensusAction::Recover);
+        let is_lost = |i: &usize| self.machines[*i].absent && self.machines[via].list.has(*i);
+        let lost: Vec<usize> = (0..self.machines.len()).filter(is_lost).collect();
+        let recovery =
+            Recovery::new(lost.iter().map(|i| self.machines[*i].name.clone()).collect(), self.t + WAIT);
+        self.start_command(via, Procedure::Recover(lost, Box::new(Machine::new(recovery))));
+    }
+
+    fn start_command(&mut self, via: usize, procedure: Procedure) {
+        let life = self.machines[via].life;
+        self.membership.command = Some(Command { via, life, procedure, due: self.t, census: None });
+    }
+
+    fn mesh_at(&self, via: usize) -> Mesh {
+        let (m, name) = (&self.machines[via], |i: usize| self.machines[i].name.clone());
+        Mesh {
+            me: name(via),
+            // This operator names only machines that are really lost, so the peer's age does not matter.
+            up_for: WAIT,
+            members: (0..self.machines.len()).filter(|i| m.list.has(*i)).map(name).collect(),
+            removed: m.list.removed.iter().copied().map(name).collect(),
+            view: m.views[1].clone(),
         }
     }
 
-    fn open_round(&mut self, via: usize, action: CensusAction) {
-        let without = self.membership.target.iter().map(|i| self.machines[*i].name.clone()).collect();
-        let request = CensusRequest { without, action: action.clone(), ..CensusRequest::default() };
-        let mut open = BTreeMap::new();
+    /// Whether a request of `via` reaches this peer, and its answer comes back.
+    fn can_ask(&mut self, via: usize, i: usize) -> bool {
+        let direct = !self.cut(via, i) && !self.cut(i, via);
+        let relayed = self.net.relays && self.relay(via, i).is_some() && self.relay(i, via).is_some();
+        self.runs(i) && (direct || relayed)
+    }
+
+    /// Steps the command's machine once its last output has a result, and carries out the next one.
+    fn continue_command(&mut self) {
+        let now = self.t;
+        let is_due = |c: &mut Command| now >= c.due || c.census.as_ref().is_some_and(|c| c.open.is_empty());
+        let Some(mut command) = self.membership.command.take_if(is_due) else { return };
+        let (via, mesh) = (command.via, self.mesh_at(command.via));
+        if self.machines[via].life != command.life || !self.runs(via) {
+            return;
+        }
+        let counted = |census: OpenCensus| Outcome::Counted(Round::new(&census.mesh, census.answers));
+        let outcome = command.census.take().map_or(Outcome::Proceed, counted);
+        self.note(|_| format!("OPERATOR at {} gets {outcome:?}", mesh.me));
+        let output = match &mut command.procedure {
+            Procedure::Remove(_, machine) => machine.step(now, &mesh, outcome),
+            Procedure::Recover(_, machine) => machine.step(now, &mesh, outcome),
+        };
+        self.note(|_| format!("OPERATOR at {} does {output:?}", mesh.me));
+        command.due = now;
+        match (output, &command.procedure) {
+            (Ok(Output::Census(request)), _) => {
+                (command.census, command.due) =
+                    (Some(self.open_census(via, mesh, &request)), now + ANSWERS_WITHIN);
+            }
+            (Ok(Output::Sleep(span)), _) => command.due = now + span,
+            (Ok(Output::Drain(_)), &Procedure::Remove(target, _)) if self.can_ask(via, target) => {
+                self.membership.drained = Some(target);
+                self.set_drain(target, true);
+            }
+            (Ok(Output::Remove(_)), Procedure::Recover(lost, _)) => self.remove_lost(via, lost),
+            (Ok(Output::Done), &Procedure::Remove(target, _)) => {
+                let kind = if self.can_ask(via, target) { "remove-live" } else { "remove-dead" };
+                return self.remove(via, target, kind);
+            }
+            (Ok(Output::Done), Procedure::Recover(lost, machine)) => {
+                return self.after_recovery(via, lost, &machine.procedure);
+            }
+            // A refusal, or a request to a member that does not answer.
+            (failed, _) => {
+                self.membership.last = format!("{failed:?}");
+                return;
+            }
+        }
+        self.membership.command = Some(command);
+    }
+
+    fn remove_lost(&mut self, via: usize, lost: &[usize]) {
+        lost.iter().for_each(|i| self.remove(via, *i, "remove-lost"));
+    }
+
+    /// The operator repeats the command until every survivor answers and nothing is stranded.
+    fn after_recovery(&mut self, via: usize, lost: &[usize], recovery: &Recovery) {
+        if recovery.removed.is_empty() {
+            // A recovery leaves members that strand nothing to a forced removal.
+            self.remove_lost(via, lost);
+        }
+        if !lost.is_empty() || recovery.found > 0 || recovery.left.is_some() || !self.lists_agree() {
+            return;
+        }
+        self.note_surviving_trees();
+        self.membership.finished = self.membership.joiner.is_none();
+        if !self.membership.finished {
+            self.membership.plan = Some(Plan::Shrink { to: self.present().len(), first_dies: false });
+            self.join();
+        }
+    }
+
+    fn note_surviving_trees(&mut self) {
+        let kept = self.machines.iter().flat_map(|m| m.trees.pinned.iter().copied());
+        self.membership.trees.get_or_insert_with(|| kept.collect());
+    }
+
+    fn open_census(&mut self, via: usize, mesh: Mesh, request: &CensusRequest) -> OpenCensus {
+        if request.action == CensusAction::Recover {
+            self.note_surviving_trees();
+        }
+        let (asked, mut open) = (mesh.reachable(), BTreeMap::new());
         for i in self.present() {
-            let direct = !self.cut(via, i) && !self.cut(i, via);
-            let relayed = self.net.relays && self.relay(via, i).is_some() && self.relay(i, via).is_some();
-            if self.machines[via].list.has(i) && self.runs(i) && (direct || relayed) {
+            if asked.contains(&self.machines[i].name) && self.can_ask(via, i) {
                 let token = self.users.token();
-                open.insert(token, i);
+                open.insert(token, self.machines[i].name.clone());
                 let way = self.net.rtt.one_way(self.net.region[via], self.net.region[i]);
                 self.at(way, Event::Membership(Step::Ask(i, token, request.clone())));
             }
         }
-        let (life, since, answers) = (self.machines[via].life, self.t, BTreeMap::new());
-        self.membership.round = Some(Round { via, life, since, action, open, answers });
+        OpenCensus { mesh, open, answers: BTreeMap::new() }
     }
 
-    /// Takes a peer's answer to the open round.
+    /// Takes a peer's answer to the open census.
     pub(super) fn answered_census(&mut self, token: u64, response: &ClientResponse) {
-        if let (Some(round), ClientResponse::Census(census)) = (&mut self.membership.round, response)
-            && let Some(i) = round.open.remove(&token)
+        if let Some(Command { census: Some(census), .. }) = &mut self.membership.command
+            && let ClientResponse::Census(answer) = response
+            && let Some(peer) = census.open.remove(&token)
         {
-            round.answers.insert(i, (**census).clone());
-        }
-    }
-
-    fn close_round(&mut self) {
-        let now = self.t;
-        let over = |round: &mut Round| round.open.is_empty() || now.since(round.since) >= PATIENCE;
-        let Some(Round { via, life, action, answers, .. }) = self.membership.round.take_if(over) else {
-            return;
-        };
-        let was_ready = self.membership.ready_at.take().is_some();
-        let m = &self.machines[via];
-        let silent: Vec<usize> =
-            (0..self.machines.len()).filter(|i| m.list.has(*i) && !answers.contains_key(i)).collect();
-        let looks_alive = |i: &usize| {
-            m.views[1].members.get(&self.machines[*i].name).is_some_and(|m| m.liveness == Liveness::Alive)
-        };
-        if m.life != life || !self.runs(via) || !answers.contains_key(&via) || silent.iter().any(looks_alive)
-        {
-            return;
-        }
-        let most = Census::most(answers.values());
-        self.membership.last = format!("{most:?}");
-        self.note(|w| {
-            format!("CENSUS at {via}, {action:?} {:?}, silent {silent:?}: {answers:?}", w.membership.target)
-        });
-        let Some(target) = self.membership.target else {
-            // A core learns the member list a moment after its peer does.
-            let agreed = silent.is_empty() && answers.values().all(|one| one.members.len() == answers.len());
-            self.membership.finished = agreed && most.stranded + most.rebuilding == 0;
-            if self.membership.finished && self.membership.joiner.is_some() {
-                self.membership.plan = Some(Plan::Shrink { to: answers.len(), first_dies: false });
-                self.membership.finished = false;
-                self.join();
-            }
-            return;
-        };
-        let alive = answers.contains_key(&target);
-        // Files that died with the machine cannot be saved, so the operator accepts their loss.
-        let most = if self.machines[target].absent { Census { files: 0, ..most } } else { most };
-        match most.removal(alive, silent.len()) {
-            _ if alive && self.membership.drained.is_none() => {
-                (self.membership.drained, self.membership.evacuating) = (Some(target), true);
-            }
-            Removal::Moving => self.membership.evacuating = true,
-            Removal::Ready if !alive && (was_ready || action == CensusAction::Count) => {
-                self.remove(via, target, "remove-dead");
-            }
-            Removal::Ready if was_ready => self.remove(via, target, "remove-live"),
-            Removal::Ready => self.membership.ready_at = Some(via),
-            _ => {}
+            // Files that died with the machine cannot be saved, so the operator accepts their loss.
+            let died = self.membership.target.is_some_and(|target| self.machines[target].absent);
+            let files = if died { 0 } else { answer.files };
+            census.answers.insert(peer, Some(Census { files, ..(**answer).clone() }));
         }
     }
 
@@ -431,7 +483,7 @@ impl World {
         if !self.membership.finished && self.scenario.plan.is_some() {
             let Membership { target, last, .. } = &self.membership;
             self.violation(format!(
-                "M1: the operator never finishes; removing {target:?}, last census {last}"
+                "M1: the operator never finishes; removing {target:?}, last refusal {last}"
             ));
         } else if !self.membership_settled() {
             self.violation("M1: the changed mesh accepts no new quota or no new job".into());
