@@ -8,7 +8,7 @@ mod common;
 #[path = "common/detection.rs"]
 mod detection;
 #[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/system/harness.rs"]
+#[path = "../simulations/real/system/harness.rs"]
 mod harness;
 #[path = "compare/mesh.rs"]
 mod mesh;
@@ -17,7 +17,7 @@ mod nomad;
 #[path = "compare/report.rs"]
 mod report;
 #[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/slurm/sandbox.rs"]
+#[path = "../simulations/real/slurm/sandbox.rs"]
 mod sandbox;
 #[allow(dead_code, reason = "shared with other benches, which use more of it")]
 #[path = "common/serf.rs"]

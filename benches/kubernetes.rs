@@ -2,14 +2,14 @@
 //! CPU beside many pods of others.
 //!
 //! `cargo bench --bench kubernetes -- [--starts N] [--pods N] [--changes PER_SECOND] [--seconds S] [--json]`. It starts
-//! a real cluster as simulations/kubernetes does, which needs root; otherwise it says so in one line.
+//! a real cluster as simulations/real/kubernetes does, which needs root; otherwise it says so in one line.
 #![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
 
 #[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/kubernetes/cluster.rs"]
+#[path = "../simulations/real/kubernetes/cluster.rs"]
 mod cluster;
 #[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/system/harness.rs"]
+#[path = "../simulations/real/system/harness.rs"]
 mod harness;
 mod ground {
     pub const NAMESPACE: &str = "starling";

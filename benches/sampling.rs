@@ -38,7 +38,7 @@ fn main() -> ExitCode {
 
 /// Builds the stand-in, and returns a program that starts a peer with it.
 fn with_gpus(folder: &Path) -> anyhow::Result<String> {
-    fs::write(folder.join("nvml.c"), include_str!("../simulations/system/nvml.c"))?;
+    fs::write(folder.join("nvml.c"), include_str!("../simulations/real/system/nvml.c"))?;
     let built = Command::new("cc")
         .args(["-shared", "-fPIC", "-o", "libnvidia-ml.so.1", "nvml.c"])
         .current_dir(folder)

@@ -2,20 +2,20 @@
 //! clusters through the mesh against one cluster by sbatch; reads per interval with few and with many jobs.
 //!
 //! `cargo bench --bench slurm -- [--starts N] [--jobs N] [--seconds S] [--json]`. Makes its clusters itself, as
-//! simulations/slurm does; needs root and Slurm's packages, else it says so in one line.
+//! simulations/real/slurm does; needs root and Slurm's packages, else it says so in one line.
 //!
 //! With `--foreign N` it measures instead a peer's memory and CPU time beside N pending jobs of another user, over
 //! `--seconds` (120).
 #![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
 
 #[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/system/harness.rs"]
+#[path = "../simulations/real/system/harness.rs"]
 mod harness;
 #[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/slurm/peers.rs"]
+#[path = "../simulations/real/slurm/peers.rs"]
 mod peers;
 #[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/slurm/sandbox.rs"]
+#[path = "../simulations/real/slurm/sandbox.rs"]
 mod sandbox;
 
 use std::fs;

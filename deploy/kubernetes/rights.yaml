@@ -1,4 +1,4 @@
-# What the peer's account may: what its calls need, and no more (simulations/kubernetes/deploy.rs holds both together).
+# What the peer's account may: what its calls need, and no more (simulations/real/kubernetes/deploy.rs holds both together).
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -40,7 +40,7 @@ install_minio() {
 # The identity provider of the single sign-on tests. Debian 12's Node.js is too old for it, so conda-forge's is used if
 # the system has none of version 20 or later. Without either, those tests report that they were skipped.
 install_provider() {
-    local source=simulations/system/provider folder=$STARLING_OIDC_PROVIDER
+    local source=simulations/real/system/provider folder=$STARLING_OIDC_PROVIDER
     local PATH=$folder/node/bin:$PATH
     if ! command -v npm >/dev/null || ! node -e 'process.exit(parseInt(process.versions.node) >= 20 ? 0 : 1)'; then
         command -v micromamba >/dev/null || return 0
@@ -65,7 +65,7 @@ install_packages() {
 
 # Where no cluster can run, the stage `kubernetes` reports its scenarios as skipped, with the reason.
 stage_kubernetes_tools() {
-    if simulations/kubernetes/cluster.sh check; then simulations/kubernetes/cluster.sh fetch; fi
+    if simulations/real/kubernetes/cluster.sh check; then simulations/real/kubernetes/cluster.sh fetch; fi
 }
 
 # The unit tests, the binary, and every test target except the simulator's.
@@ -236,7 +236,7 @@ stage_imitations() { suite frameworks --test-threads 3; }
 # Moves real training runs over all three backends.
 stage_pytorch() {
     local why
-    why=$(simulations/kubernetes/cluster.sh check 2>&1) || { skip "${why#error: }"; return; }
+    why=$(simulations/real/kubernetes/cluster.sh check 2>&1) || { skip "${why#error: }"; return; }
     with_frameworks suite kubernetes --run --ignored pytorch::
 }
 
@@ -263,11 +263,11 @@ stage_fuzz() {
     command -v cargo-fuzz >/dev/null || cargo install --locked --debug --root "$work" cargo-fuzz
     STARLING_WRITE_CORPUS=$work/corpus suite parsers
     # The same versions of the dependencies as the product has.
-    cp Cargo.lock simulations/fuzz/
+    cp Cargo.lock simulations/checks/fuzz/
     for corpus in "$work"/corpus/*; do
         show "fuzzing ${corpus##*/}"
         # The project has no unsafe code, so no sanitizer is needed, and stable Rust will do.
-        STARLING_PARSER=${corpus##*/} cargo fuzz run --fuzz-dir simulations/fuzz --target-dir "$work" --sanitizer none \
+        STARLING_PARSER=${corpus##*/} cargo fuzz run --fuzz-dir simulations/checks/fuzz --target-dir "$work" --sanitizer none \
             "${profile[@]}" parsers "$corpus" -- -max_total_time="${STARLING_FUZZ_SECONDS:-60}" -timeout=10 -rss_limit_mb=1024
     done
 }

@@ -15,7 +15,7 @@ def folder: sub("/[^/]*$"; "");
 | def owners:
     ($root + "/" + .) as $path
     | if test("^(Cargo\\.(toml|lock)|clippy\\.toml)$") then $packages[] | {package: .name, everything: true}
-      elif . == "simulations/runner.rs" then {target: ("chaos", "slurm", "kubernetes")}
+      elif . == "simulations/real/runner.rs" then {target: ("chaos", "slurm", "kubernetes")}
       elif test("^simulations/(tidy|deploy)\\.rs$") then {target: "tidy"}
       elif test("^(src|simulations)/") then
           [($suites[], ($packages[] | {package: .name, folder})) | select(.folder as $f | $path | startswith($f + "/"))]

@@ -1,6 +1,6 @@
 //! The decisions behind inference services, without I/O. The caller supplies the time and carries out the results.
 //!
-//! docs/reference/service.md explains the design, and `simulations/serving/` runs all of it together.
+//! docs/reference/service.md explains the design, and `simulations/simulated/serving/` runs all of it together.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

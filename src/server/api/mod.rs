@@ -60,7 +60,7 @@ pub(crate) mod users;
 #[cfg(test)]
 mod access_tests;
 #[cfg(test)]
-#[path = "../../../simulations/system/conforms.rs"]
+#[path = "../../../simulations/real/system/conforms.rs"]
 mod conforms;
 #[cfg(test)]
 mod control_tests;

@@ -1,4 +1,4 @@
-//! Tests the verifier with tokens that a real provider would never issue. simulations/system/sso.rs uses a real one.
+//! Tests the verifier with tokens that a real provider would never issue. simulations/real/system/sso.rs uses a real one.
 
 use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;

@@ -1,4 +1,4 @@
-//! Tests of single decisions. `simulations/serving/` tests whole stories, with requests.
+//! Tests of single decisions. `simulations/simulated/serving/` tests whole stories, with requests.
 
 use starling_base::Span;
 

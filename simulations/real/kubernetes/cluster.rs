@@ -8,7 +8,7 @@ use super::harness::STARLING;
 
 /// Tells a scenario's process the folder of the cluster that it runs in.
 const FOLDER: &str = "STARLING_TEST_CLUSTER";
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/simulations/kubernetes/cluster.sh");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/simulations/real/kubernetes/cluster.sh");
 /// The manifests that users apply.
 pub const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/kubernetes");
 

@@ -15,7 +15,7 @@ use super::round_trip::{fetch, settled, submit_file};
 use super::sandbox::{self, Cluster, Munge};
 use super::script::{Script, TRAINER, output_of};
 
-const SCRIPT: &str = include_str!("../../docs/examples/pytorch/train.py");
+const SCRIPT: &str = include_str!("../../../docs/examples/pytorch/train.py");
 const COMPARE: &str = "import sys, torch; a, b = map(torch.load, sys.argv[1:]); \
     assert len(a) == 6 and a.keys() == b.keys() and all(torch.equal(a[k], b[k]) for k in a)";
 

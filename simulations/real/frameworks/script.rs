@@ -97,10 +97,10 @@ impl Script {
         if self.is_real {
             copy_source(&format!("docs/examples/{name}"), project);
         } else {
-            copy_source("simulations/frameworks/imitations", project);
+            copy_source("simulations/real/frameworks/imitations", project);
             fs::rename(project.join(format!("like_{name}.py")), project.join("train.py")).expect("renamed");
         }
-        copy_source("simulations/frameworks/faults", channel);
+        copy_source("simulations/real/frameworks/faults", channel);
         let plan =
             serde_json::json!({"save_file": save_file, "saves": SAVES_BEFORE_FAULT, "pytorch": self.is_real});
         fs::write(channel.join("plan.json"), plan.to_string()).expect("written");

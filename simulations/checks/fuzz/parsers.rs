@@ -4,7 +4,7 @@
 //! after it has been written and read again. `target.rs` runs them under libFuzzer, and `seeded.rs` in every test run.
 
 // The server keeps this parser private, so its source is compiled here too.
-#[path = "../../src/server/sso/jwt.rs"]
+#[path = "../../../src/server/sso/jwt.rs"]
 mod jwt;
 
 use starling_data::Manifest;

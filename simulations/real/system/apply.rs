@@ -52,8 +52,8 @@ fn files_are_applied_once_exported_without_credentials_and_the_pool_follows_the_
     };
     let service = "kind: InferenceService\nname: chat\ntenant: inference\nworkdir: code\ndata: [weights]\n\
                    env: {HF_TOKEN: hf_0123456789abcdefghijklmn}\nrun: sh serve.sh\nservice: {ready: /health, replicas: {min: 0}}\n";
-    write("pool.yaml", include_str!("../../docs/examples/mesh/pool.yaml"));
-    write("teams.yaml", include_str!("../../docs/examples/mesh/teams.yaml"));
+    write("pool.yaml", include_str!("../../../docs/examples/mesh/pool.yaml"));
+    write("teams.yaml", include_str!("../../../docs/examples/mesh/teams.yaml"));
     write("weights.yaml", "kind: Dataset\nname: weights\ntenant: inference\nsource: weights\n");
     write("weights/model", "1");
     write("demo.yaml", &reservation(2));

@@ -196,8 +196,9 @@ fn a_report_is_one_json_object() {
 
 #[test]
 fn the_page_names_every_bug_and_model() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/development/models.md"))
-        .expect("page");
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/development/models.md"))
+            .expect("page");
     let row = |name: &str| format!("| `{name}` |");
     for name in BUGS.iter().map(|b| b.name).chain(MODELS) {
         assert!(page.contains(&row(name)), "docs/development/models.md has no row for {name}");

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Write the state folder fixtures with a released binary. Needs Python 3.9, zstd, and a few minutes.
 
-    ./write_state_folders.py "$(../../deploy/build-baseline)" FOLDER
+    ./write_state_folders.py "$(../../../deploy/build-baseline)" FOLDER
 
 Each archive holds a peer's state folder (state/), its configuration (starling.toml), and what the peer's API answered
 just before it stopped (expected.json). state_folders.rs opens them with today's binary.

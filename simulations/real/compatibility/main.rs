@@ -27,5 +27,5 @@ const RELEASES: [&str; 2] = ["f094a87", "56d6686f"];
 
 /// A file that a release wrote.
 fn fixture(release: &str, name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("simulations/compatibility").join(release).join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("simulations/real/compatibility").join(release).join(name)
 }
