@@ -70,8 +70,8 @@ pub trait Procedure: Send {
     fn next(&mut self, now: Instant, mesh: &Mesh, input: Input) -> Result<Output, Refusal>;
 }
 
-/// Runs a procedure. A peer that has not heard of a recent removal counts a majority that is gone, so the machine
-/// repeats such a census before the procedure sees it.
+/// Runs a procedure. A peer that has not heard of a recent removal counts a majority that is gone, and one that has
+/// just started knows no members and counts nothing. The machine repeats such a census before the procedure sees it.
 pub struct Machine<P: ?Sized = dyn Procedure> {
     /// The open census, and until when it may be repeated.
     census: Option<(CensusRequest, Instant)>,
@@ -91,7 +91,9 @@ impl<P: Procedure + ?Sized> Machine<P> {
     pub fn step(&mut self, now: Instant, mesh: &Mesh, mut input: Input) -> Result<Output, Refusal> {
         if let Some((request, until)) = &self.census {
             let Input::Counted(round) = &mut input else { return Ok(Output::Census(request.clone())) };
-            let behind = round.answers.iter().filter(|(_, one)| !one.members.is_disjoint(&mesh.removed));
+            let behind = round.answers.iter().filter(|(peer, one)| {
+                !one.members.is_disjoint(&mesh.removed) || !one.members.contains(*peer)
+            });
             if behind.clone().next().is_some() && now < *until {
                 return Ok(Output::Sleep(ASKS_AGAIN_AFTER));
             }

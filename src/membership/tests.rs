@@ -64,3 +64,12 @@ fn a_recovery_removes_only_the_named_members_and_rebuilds_once_all_know_that() {
     let steps = trace(of("b c"), "a", &[before, before, before, after, after]);
     assert_eq!(steps, "Count Count Remove Count Count Recover Done");
 }
+
+#[test]
+fn the_census_of_a_peer_that_knows_no_members_yet_is_repeated() {
+    let (blind, empty) = (&counted(""), &counted("a b c"));
+    let stranded = &Census { stranded: 1, ..empty.clone() };
+    let steps =
+        trace(Recovery::new(peers(""), DEADLINE), "a b c", &[blind, blind, stranded, stranded, empty, empty]);
+    assert_eq!(steps, "Count Count Count Count Remove Count Recover Done");
+}

@@ -6,6 +6,7 @@ use starling_base::{JobId, Span};
 use starling_core::STEP_WORK_MAX;
 use starling_model::linear::Verdict;
 use starling_model::linear::job::JobHistory;
+use starling_model::recovery::recoveries;
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{Table, Write};
@@ -73,6 +74,16 @@ pub struct Outcomes {
     pub settle_bound: Span,
 }
 
+/// A record in one line of the trace.
+fn summary(record: &JobRecord) -> String {
+    let JobRecord { generation, version, state, epoch, reason, .. } = record;
+    let homes: Vec<_> = record.homes().iter().map(|home| &home.peer).collect();
+    let next: Vec<_> = record.sealed.iter().flat_map(|next| next.iter()).map(|home| &home.peer).collect();
+    let copies: Vec<_> =
+        record.files.copies().map(|(tree, copy)| (tree.role, &copy.holder.peer, copy.confirmed)).collect();
+    format!("g{generation} v{version} {homes:?} to {next:?} {state:?} epoch {epoch} {reason:?} {copies:?}")
+}
+
 impl World {
     pub(super) fn violation(&mut self, what: String) {
         self.note(|w| {
@@ -91,9 +102,12 @@ impl World {
         let Ok(job) = id.try_into().map(JobId) else { return };
         if *kind == b't' {
             self.users.buried.insert(job);
-        } else if !self.births.contains_key(&job) {
-            let record = self.machines[i].core.as_ref().and_then(|core| core.hint(&job));
-            self.births.extend(record.map(|record| (job, record.birth.clone())));
+        } else if let Some(record) = self.machines[i].core.as_ref().and_then(|core| core.hint(&job)) {
+            self.note(|w| format!("{} STORES {job} {}", w.machines[i].name, summary(record)));
+            self.births.entry(job).or_insert_with(|| record.birth.clone());
+            for stored in &record.files.trees {
+                self.membership.listed.entry((stored.tree.id, job)).or_insert(recoveries(record.generation));
+            }
         }
     }
 

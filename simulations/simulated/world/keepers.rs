@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use starling_base::{StoreId, TreeId};
 use starling_model::files::Files;
+use starling_model::recovery::recoveries;
 
 use super::files::tree;
 use super::{Form, World, objects};
@@ -26,12 +27,9 @@ impl World {
         // A lost hint delays the release of a job's logs until the restart with which only runs with files end.
         let is_due = |tree: &&TreeId| self.has(Form::Files) || tree.as_bytes()[0] == objects::TREE_KIND;
         self.machines.iter().find_map(|m| {
-            let leaked = m
-                .trees
-                .kept
-                .iter()
-                .filter(is_due)
-                .find(|tree| !listed.contains(&(m.store, **tree)) && !self.survived(tree))?;
+            let leaked = m.trees.kept.iter().filter(is_due).find(|tree| {
+                !listed.contains(&(m.store, **tree)) && !self.survived(tree) && !self.predates_recovery(tree)
+            })?;
             let check = if leaked.as_bytes()[0] == objects::TREE_KIND { "O4" } else { "F3" };
             Some(format!("{check}: {} keeps {leaked}, which no record lists there", m.name))
         })
@@ -52,6 +50,13 @@ impl World {
                 "M3: peer {i} deletes the last copy of {unpinned} after the recovery began"
             ));
         }
+    }
+
+    /// A job keeps what it listed before its recovery until it expires (`Files::dropped`), also if it is pinned only later.
+    fn predates_recovery(&self, tree: &TreeId) -> bool {
+        self.membership.listed.iter().any(|((listed, job), then)| {
+            listed == tree && self.newest(job).is_some_and(|record| recoveries(record.generation) > *then)
+        })
     }
 
     fn survived(&self, tree: &TreeId) -> bool {

@@ -136,6 +136,10 @@ pub struct Membership {
     released: BTreeMap<JobId, u64>,
     /// The trees that the survivors had or were fetching when the recovery began.
     pub trees: Option<BTreeSet<TreeId>>,
+    /// How many recoveries a job had been through when it first listed a tree.
+    pub listed: BTreeMap<(TreeId, JobId), u32>,
+    /// When a member was last removed.
+    pub removed_at: Instant,
 }
 
 /// Whether a recovery has rebuilt this record or given up its attempt.
@@ -303,6 +307,7 @@ impl World {
         self.fault(kind);
         self.note(|w| format!("{} REMOVES {}: {kind}", w.machines[via].name, w.machines[target].name));
         self.machines[via].list.removed.insert(target);
+        self.membership.removed_at = self.t;
         (self.membership.target, self.membership.drained) = (None, None);
         self.stop_for_good(target);
     }

@@ -218,7 +218,7 @@ impl World {
 
     /// R3, once all has had its time since the healing.
     pub(super) fn check_kept(&mut self) {
-        let since = self.t.since(self.healed_at);
+        let since = self.t.since(self.healed_at.max(self.membership.removed_at));
         if !self.has(Form::Reserved) || since < KNOWN_WITHIN {
             return;
         }

@@ -1,5 +1,7 @@
 //! Answers questions about the executor's attempts and claims, without changing them.
 
+use std::collections::BTreeSet;
+
 use starling_base::{ContactId, Epoch, Instant, JobId, Span, TraceId};
 use starling_model::gpu_share;
 use starling_model::spec::JobSpec;
@@ -57,6 +59,10 @@ impl Executor {
     /// An attempt of this job is here and not closed.
     pub fn runs(&self, job: &JobId) -> bool {
         self.of_job(job).any(|(_, a)| a.phase != Phase::Closed)
+    }
+    /// How many attempts of these jobs have ended without their records knowing it.
+    pub fn ended_count(&self, jobs: &BTreeSet<JobId>) -> u64 {
+        jobs.iter().flat_map(|job| self.of_job(job)).filter(|(_, a)| a.phase == Phase::Closed).count() as u64
     }
     pub(super) fn of_job(&self, job: &JobId) -> impl Iterator<Item = (&AttemptKey, &Attempt)> {
         let low = AttemptKey { job: *job, epoch: Epoch(0) };

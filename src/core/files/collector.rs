@@ -5,10 +5,10 @@
 //! again. A row on disk remembers the work until the record lists the trees, so it survives a restart. While the
 //! record says that outputs were left behind, the row and the attempt's folder stay, and the collection is repeated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Epoch, Home, Instant, Span};
+use starling_base::{Epoch, Home, Instant, JobId, Span};
 use starling_model::extension::Amendment;
 use starling_model::files::{AttemptOutputs, CheckpointChange, FilesChange, OutputsChange, Tree, holders};
 use starling_model::record::{Birth, Change};
@@ -150,8 +150,8 @@ impl Collector {
         }
     }
 
-    pub fn pending(&self) -> usize {
-        self.0.values().filter(|(row, _)| row.left_pause.is_none()).count()
+    pub fn pending(&self, except: &BTreeSet<JobId>) -> usize {
+        self.0.iter().filter(|(key, (row, _))| row.left_pause.is_none() && !except.contains(&key.job)).count()
     }
 
     pub fn outputs_pending(&self) -> usize {

@@ -95,8 +95,8 @@ impl Files {
     }
 
     /// The number of ended attempts whose outputs or logs their records do not list yet.
-    pub fn collecting(&self) -> usize {
-        self.collector.pending()
+    pub fn collecting(&self, except: &BTreeSet<JobId>) -> usize {
+        self.collector.pending(except)
     }
 
     /// Does what is due. `leaving` names the members that have been lost or draining long enough to be replaced.

@@ -47,6 +47,12 @@ struct Inquest {
     absent: Option<(Instant, Instant)>,
 }
 
+impl Inquest {
+    fn absent_for(&self) -> Span {
+        self.absent.map_or(Span::ZERO, |(first, last)| last.since(first))
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Inquests(BTreeMap<JobId, Inquest>);
 
@@ -56,6 +62,15 @@ pub(crate) fn is_answer(answer: &RegisterAnswer) -> bool {
 }
 
 impl Inquests {
+    /// The jobs of whose records no member has a copy.
+    pub fn lost(&self) -> BTreeSet<JobId> {
+        self.0
+            .iter()
+            .filter(|(_, inquest)| inquest.absent_for() >= CERTAIN_AFTER)
+            .map(|(job, _)| *job)
+            .collect()
+    }
+
     /// The record's replicas have answered.
     pub fn close(&mut self, job: &JobId) {
         self.0.remove(job);
@@ -89,8 +104,7 @@ impl Inquests {
             }
             inquest.round = Some(Round { begun: now, open, ..Round::default() });
         }
-        let absent_for = inquest.absent.map_or(Span::ZERO, |(first, last)| last.since(first));
-        let is_draining = members.get(&cx.cfg.name).is_some_and(|own| own.draining);
+        let absent_for = inquest.absent_for();
         match purpose {
             Purpose::Submit { .. } => None,
             // A user must not be told that a job is gone while the next one may still be shown a copy.
@@ -99,9 +113,9 @@ impl Inquests {
             _ if absent_for < CERTAIN_AFTER => None,
             // The files of a lost job stay as long as those of one that has just ended.
             Purpose::Files(FilesPurpose::Hold(_)) if absent_for < cx.cfg.retain => Some(OpResult::Missing),
-            // An attempt's folder may hold the only copy of its outputs. It goes early only so that this peer can leave.
-            Purpose::Files(FilesPurpose::Add(_)) | Purpose::Close(_)
-                if absent_for < cx.cfg.retain && !is_draining =>
+            // An attempt's folder may hold the only copy of its outputs and snapshots.
+            Purpose::Files(FilesPurpose::Add(_) | FilesPurpose::Checkpoint(..)) | Purpose::Close(_)
+                if absent_for < cx.cfg.retain =>
             {
                 None
             }

@@ -2,13 +2,14 @@
 // tidy: long because each request of a user is taken, passed on and answered here, and read side by side
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::files;
 use starling_base::{BoundedVec, Epoch, Home, Instant, JobId, KeyId, PeerName, Span, TraceId, WallTime};
 use starling_model::files::{CheckpointChange, FilesChange};
 use starling_model::groups::{HOMES_BYTES, PLACED_BYTES};
 use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent, Refused, key_id};
-use starling_model::report::Liveness;
+use starling_model::report::{Liveness, View};
 use starling_model::spec::JobSpec;
 use starling_model::staging::{Part, Staging};
 use starling_model::trace::{self, SpanNote};
@@ -42,8 +43,23 @@ struct Locate {
     request: ClientRequest,
     asked: BTreeSet<PeerName>,
     denied: BTreeSet<PeerName>,
+    /// The mesh when the search began.
+    view: Arc<View>,
     wide: bool,
     begun: Instant,
+}
+
+impl Locate {
+    /// How many members have denied having the record, and how many must. One that was removed during the search
+    /// still counts, because it may have handed the record to a member that had already answered.
+    fn denials(&self, me: &PeerName, view: &View) -> (usize, usize) {
+        let members: BTreeSet<_> =
+            self.view.members.keys().chain(view.members.keys()).chain(&self.asked).collect();
+        (
+            1 + members.iter().filter(|peer| **peer != me && self.denied.contains(**peer)).count(),
+            members.len(),
+        )
+    }
 }
 
 /// Requests that wait for somebody.
@@ -312,6 +328,7 @@ impl Peer {
             request,
             asked: BTreeSet::new(),
             denied: BTreeSet::new(),
+            view: self.view.clone(),
             wide: false,
             begun: self.now.mono,
         };
@@ -368,10 +385,7 @@ impl Peer {
         if locate.wide {
             // The second timer: nobody who answered knows it.
             if let Some(locate) = self.clients.locates.remove(&id) {
-                // A member that was removed since its answer does not stand in for one that is silent.
-                let denied = |peer: &&PeerName| **peer == self.cfg.name || locate.denied.contains(*peer);
-                let answered = self.view.members.keys().filter(denied).count().max(1);
-                let needed = self.view.members.len();
+                let (answered, needed) = locate.denials(&self.cfg.name, &self.view);
                 let error = if needed > 0 && answered >= needed {
                     ClientError::NoSuchJob(locate.job)
                 } else {
@@ -402,14 +416,15 @@ impl Peer {
     /// Ends a search early once every member that can be reached has denied.
     fn locate_check(&mut self, id: u64) {
         let Some(locate) = self.clients.locates.get(&id) else { return };
-        let me = &self.cfg.name;
-        let mut reachable =
-            self.view.members.values().filter(|m| m.peer != *me && m.liveness != Liveness::Lost);
-        let all_alive_denied = reachable.all(|m| locate.denied.contains(&m.peer));
-        let any_lost = self.view.members.values().any(|m| m.peer != *me && m.liveness == Liveness::Lost);
+        let (me, members) = (&self.cfg.name, &self.view.members);
+        let all_denied = locate.denied.len() + 1 >= members.len() && {
+            let (answered, needed) = locate.denials(me, &self.view);
+            answered >= needed
+        };
+        let any_lost = members.values().any(|m| m.peer != *me && m.liveness == Liveness::Lost);
         // Without a view yet (just started) nothing is known of the others: that is not "no such job".
         if !self.view.members.is_empty()
-            && all_alive_denied
+            && all_denied
             && !any_lost
             && let Some(locate) = self.clients.locates.remove(&id)
         {

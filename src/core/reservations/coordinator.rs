@@ -282,6 +282,9 @@ impl Gatherings {
         };
         if refused.is_none() {
             let kind = match record.state {
+                JobState::Running if record.parts().iter().any(|part| part.lost.is_some()) => {
+                    "reservation.lost"
+                }
                 JobState::Running => "reservation.confirmed",
                 JobState::Failed => "reservation.refused",
                 _ => "reservation.ended",
@@ -315,6 +318,21 @@ impl Gatherings {
             g.looked = Some(now);
             for cluster in &silent {
                 cx.send(cluster.clone(), Message::Look { birth: record.birth.clone() }, false);
+            }
+            // A member whose join is merely unknown here corrects this when it reads the record.
+            let members = &cx.view.members;
+            let removed = record
+                .parts()
+                .iter()
+                .find(|part| part.lost.is_none() && !members.contains_key(&part.cluster));
+            if let Some(part) = removed.filter(|_| members.contains_key(&cx.cfg.name)) {
+                let lost = Some("it was removed from the mesh".into());
+                return self.change_reservation(
+                    cx,
+                    job,
+                    record,
+                    ReserveChange::Part { cluster: part.cluster.clone(), lost },
+                );
             }
         }
         let idle = if silent.is_empty() { Span::secs(30) } else { LOOK_EVERY };

@@ -230,7 +230,10 @@ impl Peer {
                 self.parts.objects.unborn().filter(|homes| stranded(&self.view, homes)).count() as u64;
         }
         if request.without.contains(&self.cfg.name) {
-            census.attempts = self.exec.attempts_count() + self.parts.files.collecting() as u64;
+            // No record can take the results of a lost job. They stay on this disk, and do not hold up its removal.
+            let lost = self.parts.inquests.lost();
+            census.attempts = self.exec.attempts_count() - self.exec.ended_count(&lost)
+                + self.parts.files.collecting(&lost) as u64;
         } else {
             let rest = leaving::without(&self.staying, |peer| request.without.contains(peer));
             let named = |homes: &[Home]| homes.iter().any(|home| request.without.contains(&home.peer));
