@@ -251,7 +251,9 @@ impl JobRecord {
                     return Err(Refused::Held("it waits for other jobs".into()));
                 }
                 let whole = placements.len() == self.spec.groups.list.len() && !placements.is_empty();
-                if *epoch != self.epoch.next() || *epoch == self.epoch || !whole {
+                // If the record has moved since, a member among these homes may be about to leave.
+                let moved = state.placed.is_empty() && *homes != self.group_homes();
+                if *epoch != self.epoch.next() || *epoch == self.epoch || !whole || moved {
                     return Err(Refused::Stale(*epoch));
                 }
                 let first = placements[0].clone();
@@ -297,6 +299,14 @@ impl JobRecord {
                     return Err(Refused::Stale(*epoch));
                 }
                 of.clusters.clone_from(clusters);
+                // The lost replicas of a recovered group may have begun this epoch, unless its job was recovered too.
+                if self.held.take().is_some() && epoch.0 - self.epoch.0 < u64::from(JUMP / 2) {
+                    return self.groups_apply(&GroupsChange::Halt {
+                        epoch: *epoch,
+                        why: RECOVERED.into(),
+                        at: placement.at,
+                    });
+                }
                 of.halt = None;
                 (self.epoch, self.state) = (*epoch, JobState::Placed);
                 self.reason = format!("placed at {}", placement.cluster);
@@ -326,7 +336,7 @@ impl JobRecord {
                     (_, Some(held)) => return Err(Refused::Placed(held.cluster.clone(), self.epoch)),
                     (_, None) => {
                         // It had not begun, and never will under this epoch.
-                        self.epoch = *epoch;
+                        (self.epoch, self.held) = (*epoch, None);
                         let cluster = of.clusters.get(of.index as usize).cloned();
                         self.attempts.push_rolling(AttemptSummary {
                             epoch: *epoch,
@@ -359,6 +369,7 @@ impl JobRecord {
                 if !state.is_final() {
                     return Err(Refused::Stale(self.epoch));
                 }
+                self.held = None;
                 self.finish(*state, reason.clone(), *at);
             }
         }
@@ -482,7 +493,9 @@ impl JobRecord {
                 self.epoch == *epoch && (at || closed(epoch))
             }
             GroupsChange::Halt { epoch, .. } => {
-                closed(epoch) || self.group_of.as_ref().is_some_and(|of| of.halt == Some(*epoch))
+                // A recovered job halts whichever earlier epoch runs.
+                let halt = self.group_of.as_ref().and_then(|of| of.halt);
+                closed(epoch) || halt.is_some_and(|halt| halt <= *epoch)
             }
         }
     }

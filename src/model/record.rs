@@ -821,8 +821,7 @@ impl JobRecord {
             }
             Change::Release { by } => {
                 next.losses_in_a_row = 0;
-                if self.held.is_some() {
-                    next.held = None;
+                if next.held.take().is_some() && self.cancel.is_none() {
                     next.reason = match self.waits_for().count() {
                         0 => format!("released by {by}"),
                         n => format!("released by {by}; waits for {n} jobs to end"),
@@ -901,7 +900,8 @@ impl JobRecord {
         // A backend is told only to drain the attempt; the record knows why.
         let is_move = self.moving.is_some() && outcome.stop_cause() == Some(StopCause::Drain);
         let outcome = if is_move { StopCause::Move.outcome() } else { outcome };
-        let cluster = self.placement.take().map(|p| p.cluster.to_string()).unwrap_or_default();
+        self.placement = None;
+        let cluster = self.cluster_of(epoch).map(PeerName::to_string).unwrap_or_default();
         if let Some(last) = self.attempts.as_mut_slice().iter_mut().rfind(|a| a.epoch == epoch) {
             last.started_at = last.started_at.or(started_at);
             last.ended_at = Some(at);

@@ -35,6 +35,10 @@ impl JobRecord {
         let mut next = JobRecord { generation, version, moved_to: only(home), sealed: None, ..self.clone() };
         next.files.recovered();
         next.hold_recovered(at);
+        if next.group_of.is_some() && !next.state.is_final() {
+            // Until its job gives it an epoch, because this copy may have missed the last one.
+            next.held = Some(RECOVERED.into());
+        }
         next
     }
 

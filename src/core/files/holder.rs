@@ -9,6 +9,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, Instant, PeerName, Span, StoreId, TreeId};
 use starling_model::JobRecord;
+use starling_model::files::holders::Plan;
 use starling_model::files::{FilesChange, StoredTree};
 use starling_model::object::{ObjectChange, ObjectOrigin};
 use starling_model::record::{Birth, Change};
@@ -115,6 +116,17 @@ pub(super) struct Holder {
     /// The members that were alive at the last tick.
     alive: BTreeSet<PeerName>,
     review: Review,
+}
+
+/// The record's entry for a tree, if it lists no copy here and none that can be reached. A copy that was dropped while
+/// this peer was away may then be the last one.
+fn last_resort<'a>(cx: &Context, record: Subject<'a>, tree: &TreeId) -> Option<&'a StoredTree> {
+    record.files().trees.iter().find(|stored| {
+        stored.tree.id == *tree
+            && !stored.copies.is_empty()
+            && stored.copies.iter().all(|copy| !cx.is_me(&copy.holder))
+            && stored.holders().all(|home| !cx.members().home_alive(home))
+    })
 }
 
 impl Holder {
@@ -268,7 +280,11 @@ impl Holder {
             OpResult::Value { value, refused } => {
                 let Some(record) = Subject::of(value) else { return };
                 self.match_pins(cx, pins, key, record);
-                match self.next_change(cx, pins, record).filter(|_| refused.is_none()) {
+                match self
+                    .next_change(cx, pins, record)
+                    .or_else(|| self.relist(cx, key, record))
+                    .filter(|_| refused.is_none())
+                {
                     Some(change) => self.start(cx, key, Some(change)),
                     None => self.rest(cx, key, record),
                 }
@@ -290,7 +306,7 @@ impl Holder {
     fn match_pins(&mut self, cx: &mut Context, pins: &mut Pins, key: RecordKey, record: Subject) {
         let Some(followed) = self.records.get(&key) else { return };
         let mut kept = followed.row.pins.clone();
-        kept.retain(|number, _| !record.dropped(*number));
+        kept.retain(|number, tree| !record.dropped(*number) || last_resort(cx, record, tree).is_some());
         let mine = record.files().copies().filter(|(_, copy)| cx.is_me(&copy.holder));
         kept.extend(mine.map(|(stored, copy)| (copy.number, stored.tree.id)));
         self.keep_pins(cx, pins, key, kept);
@@ -331,6 +347,23 @@ impl Holder {
         change.or_else(|| self.repair(cx, record))
     }
 
+    /// Lists a dropped copy again if every confirmed one has left the mesh.
+    fn relist(&self, cx: &Context, key: RecordKey, record: Subject) -> Option<FilesChange> {
+        let is_gone = |home: &Home| cx.members().disk_gone(home);
+        let mut spare =
+            self.records.get(&key)?.row.pins.values().filter_map(|tree| last_resort(cx, record, tree));
+        let stored = spare.find(|stored| stored.holders().all(is_gone))?;
+        let me = Home { peer: cx.cfg.name.clone(), store: cx.cfg.store };
+        let drop = stored
+            .copies
+            .iter()
+            .filter(|copy| !copy.confirmed && is_gone(&copy.holder))
+            .map(|copy| copy.number)
+            .collect();
+        let plan = Plan { add: vec![me], drop, wanted: stored.wanted };
+        Some(FilesChange::Replan { role: stored.role, based_on: record.files().next, plan })
+    }
+
     /// The first live holder of a confirmed copy replaces the others when they are gone.
     fn repair(&self, cx: &mut Context, record: Subject) -> Option<FilesChange> {
         // A view without this peer is not loaded yet, and an isolated peer believes everybody else to be lost.
@@ -367,6 +400,8 @@ impl Holder {
         followed.short = mine.iter().any(|stored| {
             stored.holders().filter(stays).count() < usize::from(stored.target) || record.awaits_pin(stored)
         });
+        let has_spare = followed.row.pins.values().any(|tree| last_resort(cx, record, tree).is_some());
+        followed.short |= has_spare;
         self.orphans.remove(&key);
         let elsewhere = |home: &Home| {
             !cx.is_me(home) && cx.view.members.get(&home.peer).is_some_and(|m| m.store == home.store)
@@ -381,7 +416,7 @@ impl Holder {
             followed.reminded = Some(cx.now.mono);
             record.hint_holders(cx);
         }
-        self.pause(cx, key, settled);
+        self.pause(cx, key, settled && !has_spare);
     }
 
     /// Schedules the next read, or stops following a record of which nothing is pinned.

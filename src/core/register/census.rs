@@ -249,6 +249,7 @@ impl<P> Counter<'_, P> {
     fn children(&mut self, parent: &JobRecord) {
         if let Some(homes) = parent.next_children_homes() {
             self.found.census.leases += u64::from(self.names(homes));
+            self.endangers(homes, 1);
             self.found.census.rebuilding += u64::from(stranded(&self.rest, homes));
         }
         // One replica of the parent is enough to look after them, and only one may rebuild them from nothing.
@@ -268,7 +269,10 @@ impl<P> Counter<'_, P> {
                 continue;
             }
             let (generation, homes) = self.proposer.place_of(self.acceptor, &key, &origin);
-            self.found.census.leases += u64::from(generation == 0 && self.names(&homes));
+            if generation == 0 {
+                self.found.census.leases += u64::from(self.names(&homes));
+                self.endangers(&homes, 1);
+            }
             if stranded(&self.rest, &homes) {
                 let seed = || parent.child(rank).or_else(|| parent.group(rank)).map(Value::job);
                 self.candidate(|| Some(Candidate { key, origin, generation, seed: Some(seed()?) }));

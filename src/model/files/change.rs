@@ -182,6 +182,9 @@ impl JobRecord {
                     files.trees.retain(|stored| stored.role != Role::Logs(oldest));
                 }
             }
+            FilesChange::Replan { role: Role::Code, .. } if self.state.is_final() && files.awaits_code() => {
+                return Err(Refused::NoCopy);
+            }
             FilesChange::Replan { .. } | FilesChange::Report { .. } => {
                 files.apply_holder(change, COPIES_MAX)?
             }

@@ -401,9 +401,9 @@ fn files_changes(old: &JobRecord, new: &JobRecord) -> impl Iterator<Item = Files
 /// The same for the checkpoint changes that add nothing.
 fn checkpoint_changes(old: &JobRecord, new: &JobRecord) -> Vec<CheckpointChange> {
     let note = &new.files.checkpointing.note;
-    let saved =
-        old.files.checkpointing.saving.map(|epoch| CheckpointChange::Saved { epoch, note: note.clone() });
-    let mut tries = Vec::from_iter(saved);
+    // The note may be an earlier one, or that of a fallback.
+    let saved = |epoch| [None, note.clone()].map(|note| CheckpointChange::Saved { epoch, note });
+    let mut tries: Vec<_> = old.files.checkpointing.saving.into_iter().flat_map(saved).collect();
     let Some(note) = note else { return tries };
     tries.push(CheckpointChange::StartOver { note: note.clone() });
     for (checkpoint, _) in old.files.checkpoints() {

@@ -135,7 +135,7 @@ impl Peer {
         }
         self.drive_checkpoint(job, &record);
         match record.placement.clone() {
-            None if record.files.awaits_code() => self.drive_upload(job, &record),
+            None if record.files.awaits_code() && record.cancel.is_none() => self.drive_upload(job, &record),
             None if record.is_reservation() => {
                 self.with(|parts, cx| parts.gatherings.drive(cx, job, &record))
             }
