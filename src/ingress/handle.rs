@@ -167,6 +167,11 @@ impl Ingress {
         others.chain(own).collect()
     }
 
+    /// The replicas that run at this cluster and are not being stopped.
+    pub fn replicas(&self) -> Vec<Replica> {
+        lock(&self.shared.replicas).serving()
+    }
+
     /// Begins to probe a replica, as soon as its service is known. A second call for the attempt does nothing.
     pub fn replica_started(&self, replica: Replica, connect: Arc<dyn Connect>) {
         listener::make_room_for(self.shared.config.connections);

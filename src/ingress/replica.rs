@@ -50,6 +50,10 @@ pub struct Registry {
 }
 
 impl Registry {
+    pub fn serving(&self) -> Vec<Replica> {
+        self.running.values().filter(|one| !one.draining).map(|one| one.local.replica.clone()).collect()
+    }
+
     pub fn add(&mut self, replica: Replica, connect: Arc<dyn Connect>) {
         let draining = self.drained_early.contains(&replica.attempt);
         self.running.entry(replica.attempt).or_insert_with(|| {

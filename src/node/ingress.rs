@@ -16,12 +16,14 @@ use starling_control::{objects, services};
 use starling_host::supervisor::essential;
 use starling_host::{network, private};
 use starling_ingress::{Certificate, Ingress, IngressThreads, Known, Route, Stream};
+use starling_protocol::ClientRequest;
 use starling_runtime::data::DataService;
 use starling_runtime::gossip::Facet;
 use starling_runtime::handle::PeerHandle;
 use starling_runtime::mesh::Mesh;
 use starling_server::api::Watched;
 use starling_serving::Service;
+use starling_serving::jobs::is_orphan;
 use starling_transport::{MemberStream, Net, RecvStream, SERVICES_HEAD, SERVICES_PRIORITY, SendStream};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
@@ -36,6 +38,7 @@ const TCP_WITHIN: Duration = Duration::from_secs(3);
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// Callers with wrong keys can cause polls no more often than this.
 const POLL_PAUSE: Duration = Duration::from_millis(100);
+const ORPHANS_EVERY: Duration = Duration::from_secs(10);
 const READS_MAX: usize = 16;
 
 /// The ingress's way to the mesh.
@@ -156,8 +159,27 @@ pub(super) fn control(
     let traffic = services::Traffic { reports: Box::new(move |name| ingress.reports(name)), url };
     let pool = starling_server::controllers::control_pool(node.clone());
     let services = starling_server::controllers::control_services(node.clone(), watched, traffic);
+    let orphans = cancel_orphans(node.clone());
     async move {
-        tokio::join!(services, pool);
+        tokio::join!(services, pool, orphans);
+    }
+}
+
+/// Cancels the replicas here that their service has lost track of, as after a recovery.
+async fn cancel_orphans(node: Arc<Node>) {
+    loop {
+        sleep(ORPHANS_EVERY).await;
+        let cached = node.ingress().services();
+        for replica in node.ingress().replicas() {
+            let (name, job) = (&replica.service, replica.attempt.job);
+            if is_orphan(cached.get(name).map(|known| &*known.service), replica.number, job)
+                && let Ok(stored) = objects::get::<Service>(&*node, name).await
+                && is_orphan(stored.as_ref().map(|object| &object.body), replica.number, job)
+            {
+                let by = format!("its cluster, because service {name} no longer lists it");
+                let _tried_again = node.call(ClientRequest::Cancel { job, by }).await;
+            }
+        }
     }
 }
 

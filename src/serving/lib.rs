@@ -6,6 +6,7 @@
 
 pub mod autoscaler;
 pub mod file;
+pub mod jobs;
 pub mod meter;
 pub mod planner;
 pub mod probe;

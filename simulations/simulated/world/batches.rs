@@ -8,6 +8,7 @@ use starling_model::array::{After, ArraySpec, On};
 use starling_model::files::ResultStatus;
 
 use super::guards::Execution;
+use super::membership::was_recovered;
 use super::{Form, World};
 
 /// The jobs of every array, and how many of them may be unfinished at once.
@@ -68,8 +69,11 @@ impl World {
     }
 
     pub(super) fn array_finished(&self, array: JobId) -> bool {
-        self.runs_of(array).filter(|run| run.finished).map(|run| run.job).collect::<BTreeSet<_>>().len()
-            == ELEMENTS
+        let finished: BTreeSet<_> =
+            self.runs_of(array).filter(|run| run.finished).map(|run| run.job).collect();
+        // A recovered array may not know of jobs that it had created, and creates them anew once it is released.
+        finished.len() == ELEMENTS
+            || (finished.len() > ELEMENTS && self.newest(&array).is_some_and(was_recovered))
     }
 
     /// Whether a job, or a part of it, has expired or has an incomplete result. Those that wait for it count that as a failure.

@@ -41,6 +41,19 @@ pub struct CheckpointsSeen {
     pub fell_back: usize,
 }
 
+impl CheckpointsSeen {
+    /// A recovery loses the checkpoints that only the lost replicas knew to be durable.
+    pub(super) fn rebuilt(&mut self, record: &JobRecord) {
+        let durable = record
+            .files
+            .checkpoints()
+            .rfind(|(_, stored)| stored.durable && stored.committed())
+            .map(|(id, _)| id);
+        let promised = self.promised.remove(&record.id()).min(durable);
+        self.promised.extend(promised.map(|id| (record.id(), id)));
+    }
+}
+
 fn tree_of(job: JobId, id: CheckpointId) -> starling_model::files::Tree {
     tree(4, &job.0, id.epoch.0 << 20 | id.sequence)
 }

@@ -93,6 +93,7 @@ impl World {
         let m = &self.machines[i];
         let mut requests = self.caches.requests.range((i, m.life, 0)..=(i, m.life, u64::MAX));
         dataset.holders.contains(&m.name)
+            || m.trees.kept.contains(&dataset.tree.id)
             || requests.any(|(_, (what, arrived))| {
                 *arrived
                     && matches!(what, Prefetch::Dataset { dataset: held, .. } if held.tree == dataset.tree)

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{Bytes, JobId, PeerName, Rng, Span, TreeId};
+use starling_base::{Bytes, Instant, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::feature::Feature;
 use starling_model::files::{FilesSpec, Role, StoredTree, Tree, holders};
 use starling_model::{JobRecord, JobSpec};
@@ -42,8 +42,8 @@ pub enum DataWork {
 pub struct FilesSeen {
     /// Jobs whose code was seen confirmed on two disks: no single fault may lose it.
     safe: BTreeSet<JobId>,
-    /// Every peer was restarted after the jobs had ended, which makes it check all of its pins.
-    audited: bool,
+    /// When every peer was last restarted after the jobs had ended, which makes it check all of its pins.
+    audited: Option<Instant>,
     /// The attempts whose outputs each tree has.
     pub(super) contents: BTreeMap<TreeId, BTreeSet<AttemptKey>>,
     /// The jobs of which some outputs could not be stored at first.
@@ -196,6 +196,17 @@ impl World {
                 continue;
             };
             let (job, twice, lost) = (record.id(), code.holders().count() >= 2, self.is_lost(code));
+            let is_input = |stored: &&StoredTree| matches!(stored.role, Role::Version { .. });
+            if record
+                .files
+                .trees
+                .iter()
+                .filter(is_input)
+                .any(|input| self.is_lost(input) && (self.recovers() || input.holders().count() < 2))
+            {
+                self.user(Act::Cancel(n));
+                continue;
+            }
             // The loss of a majority may take both copies.
             let twice = twice && !self.recovers();
             self.files.safe.extend(twice.then_some(job));
@@ -261,7 +272,9 @@ impl World {
         if self.unsettled_copies().is_some() {
             return false;
         }
-        if !std::mem::replace(&mut self.files.audited, true) {
+        // A record may drop a copy just after the restart, and its holder would check again only in half an hour.
+        if self.files.audited.is_none_or(|at| self.t.since(at) > Span::secs(300)) {
+            self.files.audited = Some(self.t);
             for i in 0..self.machines.len() {
                 self.stop_process(i);
                 self.boot(i);

@@ -3,6 +3,7 @@
 
 use starling_base::{ContactId, Instant, JobId, Span, WallTime};
 use starling_model::Outcome;
+use starling_model::replica::ReplicaOf;
 use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
 use starling_protocol::{BackendCommand, BackendEvent};
 
@@ -40,6 +41,7 @@ pub struct Running {
     /// Thousandths of GPUs.
     pub milli: u32,
     pub tenant: String,
+    pub replica: Option<ReplicaOf>,
     pub grace: Option<Span>,
     pub binding: (ContactId, u64),
     /// The binding before, while it is not known which one the record names.
@@ -128,6 +130,7 @@ impl World {
         let running = Running {
             milli: start.spec.gpus_milli() as u32,
             tenant: start.spec.tenant.clone(),
+            replica: start.spec.requirements.replica.clone(),
             grace: start.spec.on_lost_contact.grace,
             binding: start.binding,
             and: None,
@@ -161,7 +164,10 @@ impl World {
         let array = start.spec.env.get("STARLING_ARRAY_JOB_ID").and_then(|id| id.parse().ok());
         let (from, until, finished) = (self.t, None, false);
         let begins = Execution { job, parent, array, epoch, peer: i, from, until, finished, milli, limited };
-        self.check_one_job(&start.spec.name, begins.submitted());
+        // A service that is lost with its majority is created anew, and counts its replicas from 1 again.
+        if running.replica.is_none() || !self.recovers() {
+            self.check_one_job(&start.spec.name, begins.submitted());
+        }
         self.ledger.push(begins);
         self.check_order();
         self.check_limit(i, key);
@@ -169,7 +175,9 @@ impl World {
         let running = Running { done_at: self.t + work, ..running };
         self.note(|w| format!("{} STARTS {} epoch {}", w.machines[i].name, key.job.short(), key.epoch));
         self.machines[i].attempts.insert(key, running);
-        self.at(work, Event::WorkDone(i, key));
+        if start.spec.requirements.replica.is_none() {
+            self.at(work, Event::WorkDone(i, key));
+        }
         self.at(Span::millis(100), Event::GuardLooks(i, key));
         let publish = Span(1_000_000 + self.rng.below(6_000_000));
         self.at(publish, Event::PublishDue(i, key));

@@ -105,6 +105,9 @@ impl World {
         } else if let Some(record) = self.machines[i].core.as_ref().and_then(|core| core.hint(&job)) {
             self.note(|w| format!("{} STORES {job} {}", w.machines[i].name, summary(record)));
             self.births.entry(job).or_insert_with(|| record.birth.clone());
+            if recoveries(record.generation) > 0 && self.membership.rebuilt.insert(job) {
+                self.checkpoints.rebuilt(record);
+            }
             for stored in &record.files.trees {
                 self.membership.listed.entry((stored.tree.id, job)).or_insert(recoveries(record.generation));
             }
@@ -286,6 +289,7 @@ impl World {
     fn all_final(&self) -> bool {
         self.reservations_over()
             && self.membership_settled()
+            && self.unsettled_service().is_none()
             && self.machines.iter().all(|m| m.attempts.is_empty())
             && self.users.jobs.iter().filter(|j| j.answered).all(|j| j.id.is_some_and(|id| self.is_over(&id)))
     }
@@ -360,6 +364,7 @@ impl World {
         self.judge_files();
         self.judge_membership();
         self.judge_preemptions();
+        self.unsettled_service().into_iter().for_each(|wrong| self.violation(wrong.into()));
         self.unsettled_objects().into_iter().for_each(|wrong| self.violation(wrong));
         let jobs = std::mem::take(&mut self.users.jobs);
         for (n, job) in jobs.into_iter().enumerate() {
@@ -398,6 +403,9 @@ impl World {
                 }
             }
         }
+        if self.settled.is_none() && self.violations.is_empty() {
+            self.violation("S4: the run never settles".into());
+        }
         seen.violations = self.violations;
         seen
     }
@@ -418,7 +426,8 @@ impl World {
         }
         let Some(first) = job.last.first() else {
             let newest = self.newest(&id).map(|r| (r.version, r.state, r.reason.clone()));
-            let ended = newest.as_ref().is_some_and(|(_, state, _)| state.is_final());
+            let ended =
+                newest.as_ref().map_or(self.users.buried.contains(&id), |(_, state, _)| state.is_final());
             // Where nothing was read since another job never ended, the hint must do.
             if !ended || self.reading_since.is_some() {
                 let bound = self.scenario.settle_bound();

@@ -45,7 +45,13 @@ impl World {
             [2, 3].iter().any(|kind| tree(*kind, &run.job.0, run.epoch).id == unpinned)
                 && self.ledger.iter().any(|later| later.job == run.job && later.epoch > run.epoch)
         });
-        if !replaced && !self.is_spent_checkpoint(unpinned) {
+        // A job that ends before its code is durable was never acknowledged by the API, and keeps no code.
+        let abandoned = self.births.keys().filter_map(|job| self.newest(job)).any(|record| {
+            record.state.is_final()
+                && record.files.awaits_code()
+                && record.spec.code().is_some_and(|code| code.id == unpinned)
+        });
+        if !replaced && !abandoned && !self.is_spent_checkpoint(unpinned) {
             self.violation(format!(
                 "M3: peer {i} deletes the last copy of {unpinned} after the recovery began"
             ));
@@ -53,7 +59,7 @@ impl World {
     }
 
     /// A job keeps what it listed before its recovery until it expires (`Files::dropped`), also if it is pinned only later.
-    fn predates_recovery(&self, tree: &TreeId) -> bool {
+    pub(super) fn predates_recovery(&self, tree: &TreeId) -> bool {
         self.membership.listed.iter().any(|((listed, job), then)| {
             listed == tree && self.newest(job).is_some_and(|record| recoveries(record.generation) > *then)
         })

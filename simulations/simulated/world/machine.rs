@@ -310,6 +310,7 @@ impl World {
             m.ended.clear();
         }
         self.users_lose(i);
+        self.services.forget(i);
     }
 
     /// Of the batches that were not synced `keep` reach the log; the others are the commit under way, of which any part may be

@@ -138,6 +138,8 @@ pub struct Membership {
     pub trees: Option<BTreeSet<TreeId>>,
     /// How many recoveries a job had been through when it first listed a tree.
     pub listed: BTreeMap<(TreeId, JobId), u32>,
+    /// The jobs whose records a recovery has rebuilt.
+    pub rebuilt: BTreeSet<JobId>,
     /// When a member was last removed.
     pub removed_at: Instant,
 }

@@ -21,10 +21,11 @@ pub enum Form {
     Members,
     Recover,
     Upgrade,
+    Services,
 }
 
 /// The part of the seeds that draws each. The costly ones are rarer.
-const CHANCES: [(Form, f64); 16] = [
+const CHANCES: [(Form, f64); 17] = [
     (Form::Files, 0.2),
     (Form::Checkpoints, 0.2),
     (Form::Datasets, 0.15),
@@ -41,6 +42,7 @@ const CHANCES: [(Form, f64); 16] = [
     (Form::Members, 0.2),
     (Form::Recover, 0.15),
     (Form::Upgrade, 0.25),
+    (Form::Services, 0.15),
 ];
 
 impl Form {

@@ -26,6 +26,7 @@ mod outputs;
 mod preemption;
 mod reserved;
 mod scenario;
+mod services;
 mod shapes;
 mod upgrade;
 mod users;
@@ -161,6 +162,7 @@ pub struct World {
     continuations: continuation::Continuations,
     membership: membership::Membership,
     objects: objects::Objects,
+    services: services::Services,
     preemptions: Vec<preemption::Preemption>,
     /// Every job that a disk has held, whether or not a user was told of it.
     births: BTreeMap<JobId, Birth>,
@@ -237,6 +239,7 @@ impl World {
             continuations: continuation::Continuations::default(),
             membership: membership::Membership::default(),
             objects: objects::Objects::default(),
+            services: services::Services::default(),
             preemptions: Vec::new(),
             births: BTreeMap::new(),
             used: Mix::default(),

@@ -30,7 +30,8 @@ impl World {
     ) -> AttemptOutputs {
         let mut outputs = AttemptOutputs::default();
         if !self.machines[i].ended.contains_key(&key) {
-            if self.folders_last() {
+            // A recovery may take a record back to before it listed the outputs.
+            if self.folders_last() && !self.predates_recovery(&tree(2, &key.job.0, key.epoch.0).id) {
                 self.violation(format!("F4: the folder of {key} was removed before its outputs were stored"));
             }
             outputs.lacks(Shortfall::Lost, "its folder is gone");
@@ -61,7 +62,7 @@ impl World {
     pub(super) fn has_all_outputs(&self, record: &JobRecord) -> bool {
         let content = record.files.outputs().and_then(|stored| self.files.contents.get(&stored.tree.id));
         content.is_some_and(|has| {
-            self.contributors(record.id(), record.epoch)
+            self.contributors(record.id(), record.attempts.last().map_or(record.epoch, |last| last.epoch))
                 .iter()
                 .all(|epoch| has.contains(&AttemptKey { job: record.id(), epoch: *epoch }))
         })

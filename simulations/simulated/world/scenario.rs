@@ -416,6 +416,8 @@ impl Scenario {
             + if self.mix.has(Form::Objects) { Span::secs(150) } else { Span::ZERO }
             // Jobs may form one chain, and each looks at the one before it every 30 s at least.
             + if self.mix.has(Form::Dependencies) { turn.scale(self.jobs as u64, 1) } else { Span::ZERO }
+            // Starts that the faults have failed delay the next ones, and large jobs may have to wait for the service's end.
+            + if self.mix.has(Form::Services) { Span::secs(600) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
             // An array is several jobs.
             + if self.mix.has(Form::Arrays) { self.work_max.scale(2 * rounds, 1) + turn.scale(turns, 1) } else { Span::ZERO }
             // Members leave one after another, and one cluster may be left to run every job.

@@ -22,7 +22,10 @@ impl World {
         }
         let release = RELEASES[self.more.below(RELEASES.len() as u64) as usize];
         let machines = self.machines.len();
-        if machines == 3 && self.has(Form::Objects) && !Feature::Data.comes_with(release) {
+        if machines == 3
+            && (self.has(Form::Objects) || self.has(Form::Services))
+            && !Feature::Data.comes_with(release)
+        {
             // Until the third is upgraded an object has two replicas, and a pair does not outlive one of its disks.
             (self.scenario.faults.lost_disk, self.scenario.faults.roll_back) = (Span::ZERO, Span::ZERO);
         }

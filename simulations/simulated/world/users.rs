@@ -37,6 +37,7 @@ pub enum Act {
     /// Users look after their jobs' code.
     TendFiles,
     TendCheckpoints,
+    TendService,
 }
 
 /// A job as its users know it.
@@ -107,6 +108,9 @@ impl World {
         if self.scenario.limit.is_some() {
             self.at(Span::millis(800), Event::User(Act::Limit));
         }
+        if self.has(Form::Services) {
+            self.at(Span::secs(1), Event::User(Act::TendService));
+        }
         if self.has(Form::Objects) {
             self.at(Span::secs(1), Event::User(Act::UseObjects));
         }
@@ -155,6 +159,7 @@ impl World {
             Act::Unreserve(n) => self.unreserve(n),
             Act::UseObjects => self.use_objects(),
             Act::Limit => self.limit(),
+            Act::TendService => self.tend_service(),
             Act::Operate => self.operate(),
             Act::TendFiles => self.tend_files(),
             Act::TendCheckpoints => self.tend_checkpoints(),
@@ -272,7 +277,11 @@ impl World {
     /// A job with a key is tried again at any peer, until it is answered.
     fn submit(&mut self, n: usize) {
         let job = self.users.jobs[n].clone();
-        if job.answered || job.written_off || (self.healed && n < self.scenario.jobs) {
+        if job.answered
+            || job.written_off
+            || (self.healed && n < self.scenario.jobs)
+            || self.reading_since.is_some()
+        {
             return;
         }
         if self.scenario.limit.is_some() && !self.users.limit_set {
@@ -387,6 +396,7 @@ impl World {
         }
         self.answered_census(token, &response);
         self.answered_object(token, &response);
+        self.answered_service(token, &response);
         if self.answered_reserver(token, &response) {
             return;
         }

@@ -1,21 +1,19 @@
 //! Creates, reads and cancels the jobs of one service's replicas.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use futures::StreamExt;
 use starling_base::{JobId, PeerName};
 use starling_model::files::holders;
 use starling_model::flow::{Class, Flow};
 use starling_model::object::Object;
-use starling_model::report::View;
-use starling_model::spec::PlacementSpec;
-use starling_model::spec::limits::LIST_MAX;
 use starling_model::staging::{Part, PartState};
-use starling_model::{JobRecord, JobSpec, JobState as Recorded, Outcome};
+use starling_model::{JobRecord, JobSpec};
 use starling_protocol::api::ClientError;
 use starling_protocol::{ClientRequest, ClientResponse};
+use starling_serving::Service;
+use starling_serving::jobs::{after_read, after_submit, submission, to_read};
 use starling_serving::planner::{Job, JobState};
-use starling_serving::{Place, ReplicaState, Service};
 
 use super::Reports;
 use crate::{Context, Error, Result};
@@ -30,40 +28,30 @@ pub(super) async fn refresh(
     reports: &Reports,
     jobs: &mut BTreeMap<u64, Job>,
 ) {
-    jobs.retain(|number, _| service.replica(*number).is_some());
-    let listed = reports.values().flat_map(|report| &report.replicas);
-    let ready: BTreeSet<JobId> = listed.filter(|r| r.state == ReplicaState::Ready).map(|r| r.job).collect();
-    let mut wanted: Vec<(u64, JobId)> = Vec::new();
-    for replica in &service.replicas {
-        let known = jobs.get(&replica.number);
-        let Some(id) = replica.job.or(known.and_then(|job| job.id)) else { continue };
-        // The record of a replica that serves has nothing new to say, so a steady service costs no reads of jobs.
-        match known.filter(|job| job.id == Some(id)).map(|job| &job.state) {
-            Some(JobState::Ended(_)) => {}
-            Some(JobState::Running) if ready.contains(&id) && !replica.stopping => {}
-            _ => wanted.push((replica.number, id)),
-        }
-    }
+    let wanted = to_read(service, reports, jobs);
     let reads = futures::stream::iter(wanted).map(|(number, id)| async move { (number, read(cx, id).await) });
     let read: Vec<(u64, Option<Job>)> = reads.buffer_unordered(CALLS_MAX).collect().await;
     jobs.extend(read.into_iter().filter_map(|(number, job)| Some((number, job?))));
 }
 
-async fn read(cx: &dyn Context, id: JobId) -> Option<Job> {
-    match cx.call(ClientRequest::Get { job: id }).await {
-        Ok(ClientResponse::Job(record)) => {
-            let mut job = of_record(&record);
-            // Weights and images are fetched while a job queues, and the planner must not move it away from them.
-            if matches!(job.state, JobState::Waiting(_)) && is_fetching(cx, &record).await {
-                job.state = JobState::Preparing;
-            }
-            Some(job)
-        }
-        Err(Error::Core(ClientError::NoSuchJob(_))) => {
-            Some(Job { id: Some(id), cluster: None, state: JobState::Ended("its record is gone".into()) })
-        }
-        _ => None,
+/// The core's answer or refusal, unless the call failed in another way.
+fn answer(result: Result<ClientResponse>) -> Option<ClientResponse> {
+    match result {
+        Err(Error::Core(refusal)) => Some(ClientResponse::Error(refusal)),
+        other => other.ok(),
     }
+}
+
+async fn read(cx: &dyn Context, id: JobId) -> Option<Job> {
+    let answer = answer(cx.call(ClientRequest::Get { job: id }).await)?;
+    let mut job = after_read(id, &answer)?;
+    // Weights and images are fetched while a job queues, and the planner must not move it away from them.
+    if let (JobState::Waiting(_), ClientResponse::Job(record)) = (&job.state, &answer)
+        && is_fetching(cx, record).await
+    {
+        job.state = JobState::Preparing;
+    }
+    Some(job)
 }
 
 async fn is_fetching(cx: &dyn Context, record: &JobRecord) -> bool {
@@ -71,65 +59,18 @@ async fn is_fetching(cx: &dyn Context, record: &JobRecord) -> bool {
     cx.staging(record).await.is_some_and(|staging| staging.parts.iter().any(coming))
 }
 
-fn of_record(record: &JobRecord) -> Job {
-    let not_started = record.attempts.last().and_then(|attempt| match &attempt.outcome {
-        Some(Outcome::NotStarted(why)) => Some(why),
-        _ => None,
-    });
-    let state = match record.state {
-        state if state.is_final() => JobState::Ended(record.reason.clone()),
-        _ if record.cancel.is_some() => JobState::Cancelling,
-        Recorded::Running => JobState::Running,
-        _ if not_started.is_some() => JobState::NotStarted(not_started.cloned().unwrap_or_default()),
-        Recorded::Pending if !record.files.awaits_code() => JobState::Waiting(record.reason.clone()),
-        _ => JobState::Preparing,
-    };
-    let last = || record.attempts.last().map(|attempt| attempt.cluster.clone());
-    let cluster = record.placement.as_ref().map(|placement| placement.cluster.clone()).or_else(last);
-    Job { id: Some(record.id()), cluster, state }
-}
-
 /// Submits the job of a replica. None means that the outcome is unknown, so that it must be submitted again.
 pub(super) async fn create(cx: &dyn Context, service: &Object<Service>, number: u64) -> Option<Job> {
     let replica = service.body.replica(number)?;
-    let (mut spec, key) = service.body.job_of(replica)?;
-    if let Place::Region(region) = &replica.place {
-        name_clusters(&cx.peer().view(), region, &service.body.revision(replica.revision)?.job, &mut spec);
-    }
+    let (spec, key) = submission(&cx.peer().view(), &service.body, number)?;
     let submitted = async {
         let _kept = bring_code(cx, service, replica.revision, &spec).await?;
         cx.call(ClientRequest::Submit { spec: Box::new(spec), key: Some(key) }).await
     };
-    match submitted.await {
-        Ok(ClientResponse::Submitted { job, .. }) | Err(Error::Core(ClientError::KeyReused(job))) => {
-            Some(Job { id: Some(job), cluster: None, state: JobState::Preparing })
-        }
-        Err(Error::Core(
-            refusal @ (ClientError::FitsNowhere { .. }
-            | ClientError::OverQuota(_)
-            | ClientError::TooLarge(_)
-            | ClientError::NoStorage(_)),
-        )) => Some(Job { id: None, cluster: None, state: JobState::Ended(refusal.to_string()) }),
-        Ok(_) => None,
-        Err(cause) => {
-            tracing::debug!("cannot submit replica {number} of service {} yet: {cause}", service.name);
-            None
-        }
-    }
-}
-
-/// Keeps a job in a region by naming that region's clusters. `placement.regions` would also confine the job's code, whose
-/// copies may all be elsewhere.
-fn name_clusters(view: &View, region: &str, revision: &JobSpec, job: &mut JobSpec) {
-    let allowed = &revision.placement.clusters;
-    let inside = view.members.values().filter(|member| {
-        let capacity = member.report.as_ref().and_then(|report| report.capacity.as_ref());
-        capacity.is_some_and(|c| c.region == region) && (allowed.is_empty() || allowed.contains(&member.peer))
-    });
-    let clusters: Vec<PeerName> = inside.map(|member| member.peer.clone()).take(LIST_MAX).collect();
-    if !clusters.is_empty() {
-        job.placement = PlacementSpec { clusters, ..revision.placement.clone() };
-    }
+    let log = |cause: &Error| {
+        tracing::debug!("cannot submit replica {number} of service {}: {cause}", service.name)
+    };
+    after_submit(&answer(submitted.await.inspect_err(log))?)
 }
 
 /// A job's code is first looked for at the peer that submits it, so the controller fetches it if it may store it.

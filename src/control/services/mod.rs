@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use ring::digest;
 use starling_base::PeerName;
 use starling_client::documents::ServicePlanDocument;
-use starling_model::report::{Liveness, View};
+use starling_model::report::Liveness;
+pub use starling_serving::jobs::controller_of;
 use starling_serving::{Service, ServiceReport};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -55,15 +55,6 @@ pub fn reports(cx: &dyn Context, board: &Board, name: &str) -> Reports {
     let view = cx.peer().view();
     reports.retain(|peer, _| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive));
     reports
-}
-
-/// The member that controls a service, or something else with a name, by rendezvous hashing among the live ones.
-pub fn controller_of<'v>(view: &'v View, service: &str) -> Option<&'v PeerName> {
-    let able = view.members.values().filter(|member| {
-        member.liveness == Liveness::Alive && member.report.is_some() && !member.predates_requirements()
-    });
-    let hash = |peer: &PeerName| digest::digest(&digest::SHA256, format!("{service}/{peer}").as_bytes());
-    able.map(|member| &member.peer).min_by_key(|peer| hash(peer).as_ref().to_vec())
 }
 
 /// Controls this peer's share of the services, until the future is dropped.
