@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 const PURE: [&str; 9] =
     ["base", "model", "import", "scheduler", "protocol", "alerts", "serving", "membership", "core"];
 /// Source files with an `impl Peer` block. New subsystems borrow a `Context` instead, so this only shrinks.
-const IMPL_PEER_FILES: usize = 24;
+const IMPL_PEER_FILES: usize = 8;
 const LINES_MAX: usize = 500;
 /// The words of a file that is longer, in front of its reason.
 const EXCUSE: &str = "// tidy: long because ";
@@ -215,11 +215,12 @@ fn crate_paths(code: &str) -> impl Iterator<Item = String> + '_ {
 /// Each of these folders of the core may import itself, `members` and what is listed.
 #[test]
 fn subsystems_import_only_what_is_below_them() {
-    let layers: [(&str, &[&str]); 4] = [
+    let layers: [(&str, &[&str]); 5] = [
         ("register", &["context::Scope", "context::Timer"]),
         ("idempotency", &["register", "context::Timer"]),
-        ("quota", &["register", "context", "completion::Purpose", "lease::Contacts"]),
+        ("quota", &["register", "context", "completion::Purpose", "lease::Leases"]),
         ("reservations", &["register", "context", "completion::Purpose"]),
+        ("executor", &["register", "quota", "files::checkpoints", "step_cost"]),
     ];
     let (sources, mut wrong) = (sources(), Vec::new());
     for (folder, below) in layers {

@@ -1,12 +1,14 @@
 //! Routes the result of a finished register operation to the subsystem that started it.
 
 use crate::files::FilesPurpose;
-use starling_base::{ContactId, Instant, JobId, WallTime};
+use starling_base::{ContactId, JobId, WallTime};
 use starling_model::record::ContactRecord;
 use starling_protocol::api::{AttemptKey, ClientRequest};
 
 use super::peer::Peer;
 use crate::context::Context;
+use crate::jobs::coordinator::{on_copy_read, on_unsettled_read};
+use crate::lease::SentRenewal;
 use crate::objects::{ObjectPurpose, Objects};
 use crate::quota::TenantPurpose;
 use crate::register::proposer::OpResult;
@@ -20,9 +22,7 @@ pub enum Purpose {
     Nothing,
     /// A user's submit.
     Submit {
-        /// Whom to answer.
         token: u64,
-        /// The job.
         job: JobId,
         /// When the request came, and when it was proposed.
         begun: (WallTime, WallTime),
@@ -31,47 +31,30 @@ pub enum Purpose {
     },
     /// A user's read, cancel or publish.
     Client {
-        /// Whom to answer.
         token: u64,
-        /// The job.
         job: JobId,
-        /// What was asked.
         request: Box<ClientRequest>,
         /// When it was proposed.
         begun: WallTime,
     },
-    /// The owner places a job.
+    /// The coordinator places a job.
     Place(JobId),
-    /// The owner reads a record to refresh its hint.
-    OwnerRead,
-    /// A home that does not act reads a record that it may be alone to hold.
+    /// The coordinator checks whether this disk's copy of a record is current.
+    CheckCopy,
+    /// A standby replica reads a record that no other replica may have.
     Unsettled(JobId),
-    /// The owner frees a job whose cluster was given up.
+    /// The coordinator frees a job whose cluster was given up.
     Free(JobId),
-    /// An observer reads a contact it has not seen yet.
+    /// An observer reads a lease it has not seen yet.
     Observe(ContactId),
-    /// An observer takes an incarnation over on behalf of this job, or of a tenant's ledger.
-    TakeOver(ContactId, Option<JobId>),
-    /// This cluster begins a contact record.
-    ContactCreate(Box<ContactRecord>),
+    /// A lease term is revoked on behalf of this job, or of a quota record.
+    Revoke(ContactId, Option<JobId>),
+    /// This cluster begins a lease record.
+    LeaseCreate(Box<ContactRecord>),
     /// This cluster renews.
-    Renew {
-        /// Which contact.
-        contact: ContactId,
-        /// Its incarnation then.
-        incarnation: u64,
-        /// When the first request left.
-        sent_at: Instant,
-        /// No renewal of it has counted since this start.
-        first: bool,
-    },
-    /// This cluster claims the next incarnation.
-    ContactClaim {
-        /// Which contact.
-        contact: ContactId,
-        /// When the first request left.
-        sent_at: Instant,
-    },
+    Renew(SentRenewal),
+    /// This cluster begins a new term of its revoked lease.
+    LeaseReacquire(SentRenewal),
     /// The executor looks at a record that somebody said concerns it.
     Look(JobId),
     /// The executor moves a binding.
@@ -82,32 +65,17 @@ pub enum Purpose {
     Close(AttemptKey),
     /// The register repairs or garbage-collects a record.
     Upkeep(Upkeep),
-    /// The owner reads a job that another waits for.
-    After {
-        /// Which waits.
-        job: JobId,
-        /// For which of its `after`.
-        which: u32,
-    },
-    /// The owner makes, reads or cancels a job of an array.
-    ArrayChild {
-        /// Which array.
-        job: JobId,
-        /// Which of its jobs.
-        rank: u32,
-    },
+    /// The coordinator reads a job that another waits for.
+    After { job: JobId, which: u32 },
+    /// The coordinator makes, reads or cancels a job of an array.
+    ArrayChild { job: JobId, rank: u32 },
     /// A user's cancel of an array reaches one of its elements.
-    ArrayCancel {
-        /// Whom to answer.
-        token: u64,
-        /// Which element.
-        rank: u32,
-    },
-    /// The owner changed an array, or a job that waits.
+    ArrayCancel { token: u64, rank: u32 },
+    /// The coordinator changed an array, or a job that waits.
     ArrayChanged(JobId),
     /// Which value of an array's record is chosen.
     ArraySettled(JobId),
-    /// About a tenant's ledger.
+    /// About a tenant's quota record.
     Tenant(TenantPurpose),
     /// About a job's files.
     Files(FilesPurpose),
@@ -115,17 +83,12 @@ pub enum Purpose {
     Object(ObjectPurpose),
     /// About a reservation.
     Reserve(ReservePurpose),
-    /// The owner changed or read the record of a job with groups.
+    /// The coordinator changed or read the record of a job with groups.
     GroupsJob(JobId),
-    /// The owner places all groups of a job.
+    /// The coordinator places all groups of a job.
     GroupsPlace(JobId),
-    /// The owner made, read or changed the record of a group.
-    Group {
-        /// Of which job.
-        job: JobId,
-        /// Which.
-        index: u32,
-    },
+    /// The coordinator made, read or changed the record of a group.
+    Group { job: JobId, index: u32 },
 }
 
 impl From<Upkeep> for Purpose {
@@ -141,8 +104,7 @@ impl Requester for Purpose {
             Self::Client { .. } => Role::Client,
             Self::Files(_) => Role::Files,
             Self::Upkeep(Upkeep::Move(_)) => Role::Move,
-            Self::Renew { first, .. } => Role::Lease { first: *first },
-            Self::ContactClaim { .. } => Role::Lease { first: false },
+            Self::Renew(sent) | Self::LeaseReacquire(sent) => Role::Lease { first: sent.first },
             _ => Role::Other,
         }
     }
@@ -167,38 +129,54 @@ impl Peer {
             Purpose::Client { token, job, request, begun } => {
                 self.client_done(token, job, *request, begun, result);
             }
-            Purpose::Place(job) => self.owner_placed(job, result),
-            Purpose::OwnerRead => self.owner_read(result),
-            Purpose::Unsettled(job) => self.unsettled_read(job, result),
-            Purpose::Free(job) => self.owner_freed(job, result),
-            Purpose::Observe(contact) => self.observe_result(contact, result),
-            Purpose::TakeOver(contact, job) => self.took_over(contact, job, result),
-            Purpose::ContactCreate(record) => self.contact_created(*record, result),
-            Purpose::Renew { contact, incarnation, sent_at, .. } => {
-                self.renewed(contact, incarnation, sent_at, result)
+            Purpose::Place(job) => self.with(|parts, cx| parts.coordinator.on_placed(cx, job, result)),
+            Purpose::CheckCopy => self.with(|_, cx| on_copy_read(cx, result)),
+            Purpose::Unsettled(job) => self.with(|_, cx| on_unsettled_read(cx, job, result)),
+            Purpose::Free(job) => self.with(|parts, cx| parts.coordinator.on_freed(cx, job, result)),
+            Purpose::Observe(id) => self.with(|parts, cx| parts.coordinator.on_lease_read(cx, id, result)),
+            Purpose::Revoke(lease, job) => {
+                self.with(|parts, cx| parts.coordinator.on_revoked(cx, lease, job, result))
             }
-            Purpose::ContactClaim { contact, sent_at } => self.contact_claimed(contact, sent_at, result),
-            Purpose::Look(job) => self.looked(job, result),
-            Purpose::Rebind(key, to) => self.rebound(key, to, result),
-            Purpose::Started(key) => self.started_recorded(key, result),
-            Purpose::Close(key) => self.closed_recorded(key, result),
+            Purpose::LeaseCreate(record) => {
+                self.with(|parts, cx| parts.leases.on_created(cx, *record, result))
+            }
+            Purpose::Renew(sent) => self.with(|parts, cx| parts.leases.on_renewed(cx, sent, result)),
+            Purpose::LeaseReacquire(sent) => {
+                self.with(|parts, cx| parts.leases.on_reacquired(cx, sent, result))
+            }
+            Purpose::Look(job) => self.on_job_read(job, result),
+            Purpose::Rebind(key, to) => self.with(|parts, cx| parts.executor.rebound(cx, key, to, result)),
+            Purpose::Started(key) => self.with(|parts, cx| parts.executor.on_start_recorded(cx, key, result)),
+            Purpose::Close(key) => self.with(|parts, cx| parts.executor.on_end_recorded(cx, key, result)),
             Purpose::Upkeep(upkeep) => self.upkeep_done(upkeep, result),
-            Purpose::After { job, which } => self.after_read(job, which, result),
-            Purpose::ArrayChild { job, rank } => self.child_asked(job, rank, result),
+            Purpose::After { job, which } => {
+                self.with(|parts, cx| parts.coordinator.after_read(cx, job, which, result))
+            }
+            Purpose::ArrayChild { job, rank } => {
+                self.with(|parts, cx| parts.coordinator.child_asked(cx, job, rank, result))
+            }
             Purpose::ArrayCancel { token, rank } => {
                 self.with(|parts, cx| parts.array_cancels.on_result(cx, token, rank, result));
             }
-            Purpose::ArraySettled(job) => self.array_settled(job, &result),
-            Purpose::ArrayChanged(job) => self.array_changed(job, result),
+            Purpose::ArraySettled(job) => {
+                self.with(|parts, cx| parts.coordinator.array_settled(cx, job, &result))
+            }
+            Purpose::ArrayChanged(job) => {
+                self.with(|parts, cx| parts.coordinator.array_changed(cx, job, result))
+            }
             Purpose::Tenant(purpose) => self.tenant_done(purpose, result),
             Purpose::Reserve(purpose) => self.reserve_done(purpose, result),
             Purpose::Files(purpose) => self.with(|parts, cx| parts.files.on_result(cx, purpose, &result)),
             Purpose::Object(purpose) => {
                 self.with_objects(|objects, cx| objects.on_result(cx, purpose, result))
             }
-            Purpose::GroupsJob(job) => self.groups_read(job, result),
-            Purpose::GroupsPlace(job) => self.groups_placed(job, result),
-            Purpose::Group { job, index } => self.group_asked(job, index, result),
+            Purpose::GroupsJob(job) => self.with(|parts, cx| parts.coordinator.groups_read(cx, job, result)),
+            Purpose::GroupsPlace(job) => {
+                self.with(|parts, cx| parts.coordinator.groups_placed(cx, job, result))
+            }
+            Purpose::Group { job, index } => {
+                self.with(|parts, cx| parts.coordinator.group_asked(cx, job, index, result))
+            }
         }
     }
 }

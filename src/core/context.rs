@@ -1,23 +1,27 @@
 //! The small part of a peer that its subsystems may use.
 //!
-//! A subsystem is a struct with its own state, whose methods take `cx: &mut Context`. It cannot reach other subsystems.
+//! A subsystem is a struct with its own state, whose methods take `cx: &mut Context`. It reaches only what it is lent.
 //! It asks for register operations and other [`Effect`]s, which the peer carries out once the method has returned. Each
 //! result is routed back by its [`Purpose`]. `jobs::array_cancel` is a small example.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
+use std::sync::Arc;
 
 use starling_base::{Home, Instant, JobId, KeyId, PeerName, Rng, Span};
-use starling_model::record::Birth;
+use starling_model::JobRecord;
+use starling_model::record::{Birth, Renewal};
 use starling_model::report::View;
-use starling_protocol::api::{AttemptKey, ClientResponse, CoreConfig, Event, Now, Output, Table, Write};
+use starling_protocol::api::{
+    AttemptKey, BackendCommand, ClientResponse, CoreConfig, Event, Now, Output, Table, Write,
+};
 use starling_protocol::message::{Message, Origin, RecordKey};
 use starling_protocol::ring::Ring;
 
 use crate::completion::Purpose;
 use crate::members::Members;
 use crate::register::acceptor::Acceptor;
-use crate::register::proposer::Task;
+use crate::register::proposer::{PATIENCE, Task};
 
 /// What wakes the core.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,25 +32,25 @@ pub(crate) enum Timer {
     OpRetry(u64),
     /// An operation gives up.
     OpDeadline(u64),
-    /// The contact is renewed.
+    /// The lease is renewed.
     Renew,
-    /// The queue drops what expired and grants what fits; comes again by itself.
+    /// The queue's periodic pass, which drops what has expired and offers what fits.
     Queue,
-    /// The same once: a grant expires, or a report is due.
-    Grants,
-    /// A search for a job's homes ends.
+    /// A single extra pass, because an offer expires or a report is due.
+    Offers,
+    /// A search for a job's replicas ends.
     Locate(u64),
     /// The cancel of an array, named by its request's token, reads the elements that were starting.
     ArrayCancel(u64),
-    /// A key's question goes out again, or ends.
+    /// An inquiry about an idempotency key is repeated, or ends.
     Key(KeyId),
     /// The executor tries a close or a start report again.
     Attempt(AttemptKey),
-    /// Home sets that are not what they should be, and records that were kept long enough.
+    /// Records are re-replicated and garbage-collected.
     Sweep,
-    /// What others have seen of this disk, and are told of it.
+    /// Peers exchange the marks that detect a restored backup.
     Past,
-    /// Spare homes are told what was put off.
+    /// Deferred writes go to the spare replicas.
     Later,
     /// A search for an object's name repeats its round, starts over or ends.
     Objects,
@@ -59,14 +63,14 @@ pub(crate) enum Timer {
 /// What a subsystem asks of the rest of the peer.
 #[allow(clippy::large_enum_variant, reason = "a call has few effects, and most are proposals")]
 pub(crate) enum Effect {
-    /// Start a register operation.
-    Propose(Origin, Task, Purpose),
+    /// Start a register operation, which times out after this long.
+    Propose(Origin, Task, Purpose, Span),
     /// A record has moved to this generation and these replicas.
     Learn(RecordKey, u32, Vec<Home>),
-    /// The owner looks at a job no later than this.
+    /// The coordinator looks at a job no later than this.
     DriveAt(JobId, Instant),
-    /// The owner looks at the waiting jobs of a tenant whose limits have changed.
-    WakeTenant(String),
+    /// The coordinator looks at its waiting jobs, because a tenant's limits have changed.
+    LimitsChanged,
     /// This cluster may begin to offer capacity.
     ClusterOpened,
     /// This cluster's report is out of date.
@@ -75,6 +79,14 @@ pub(crate) enum Effect {
     Rebind,
     /// The queue may have room for more.
     QueueChanged,
+    /// Revoke another cluster's lease, if this is still its last renewal.
+    RevokeLease(Origin, Renewal, Purpose),
+    /// This record has the attempt's end, so its files can be collected.
+    AttemptClosed(AttemptKey, Arc<JobRecord>),
+    /// The executor no longer needs the attempt's folder.
+    ForgetAttempt(AttemptKey),
+    /// The outputs from this index on wait in the list until the earlier effects have been carried out.
+    Barrier(usize, Vec<Output>),
 }
 
 /// What a subsystem above the register borrows for the time of one call.
@@ -84,7 +96,7 @@ pub(crate) type Context<'a> = Scope<'a, &'a Acceptor, Effect>;
 pub(crate) struct Scope<'a, A, E> {
     pub cfg: &'a CoreConfig,
     pub now: Now,
-    pub view: &'a View,
+    pub view: &'a Arc<View>,
     /// The view without the members that are being removed.
     pub staying: &'a View,
     pub ring: &'a Ring,
@@ -108,7 +120,40 @@ impl Context<'_> {
 
     /// Asks for an operation on any record.
     pub fn propose_on(&mut self, origin: Origin, task: Task, purpose: Purpose) {
-        self.effects.push(Effect::Propose(origin, task, purpose));
+        self.effects.push(Effect::Propose(origin, task, purpose, PATIENCE));
+    }
+
+    /// Puts the outputs of the effects so far ahead of what this call emits from here on. Otherwise they come last.
+    pub fn barrier(&mut self) {
+        self.effects.push(Effect::Barrier(self.out.len(), Vec::new()));
+    }
+
+    /// Asks for an effect, followed by a barrier.
+    pub fn in_order(&mut self, effect: Effect) {
+        self.effects.push(effect);
+        self.barrier();
+    }
+
+    /// Asks for an operation on a job's record, followed by a barrier.
+    pub fn propose_in_order(&mut self, birth: &Birth, task: Task, purpose: Purpose) {
+        self.propose(birth, task, purpose);
+        self.barrier();
+    }
+
+    /// Prompts a peer to read a job's record.
+    pub fn prompt(&mut self, to: PeerName, record: &JobRecord) {
+        self.send(to, Message::Look { birth: record.birth.clone() }, false);
+    }
+
+    /// Prompts the job's coordinator, if that is another peer. It may not have accepted this value yet.
+    pub fn prompt_coordinator(&mut self, record: &JobRecord) {
+        if let Some(to) = self.members().coordinator_of(record).filter(|to| *to != self.cfg.name) {
+            self.prompt(to, record);
+        }
+    }
+
+    pub fn backend(&mut self, command: BackendCommand) {
+        self.out.push(Output::Backend(command));
     }
 
     pub fn drive_at(&mut self, job: JobId, at: Instant) {
@@ -137,9 +182,15 @@ impl<'a, A: Deref<Target = Acceptor>, E> Scope<'a, A, E> {
 
     /// Emits an event, with the job's tenant and trace if this disk has its record.
     pub fn event(&mut self, kind: &str, job: Option<JobId>, text: String) {
-        let record = job.and_then(|job| self.acceptor.job(&job));
-        let (tenant, trace) = record.map(|record| (record.spec.tenant.clone(), record.trace)).unzip();
-        self.out.push(Output::Event(Event { tenant, trace, ..Event::new(kind, job, text) }));
+        self.emit(Event::new(kind, job, text));
+    }
+
+    /// Like `event`, for an event with more details.
+    pub fn emit(&mut self, mut event: Event) {
+        if let Some(record) = event.job.and_then(|job| self.acceptor.job(&job)) {
+            (event.tenant, event.trace) = (Some(record.spec.tenant.clone()), Some(record.trace));
+        }
+        self.out.push(Output::Event(event));
     }
 
     /// Sends a message. A `durable` one leaves only after the writes before it are on disk.

@@ -32,7 +32,7 @@ impl Members<'_> {
         *member == self.cfg.name || self.view.supports(member, feature).is_yes()
     }
 
-    /// Whether the home's peer looks alive and still has that disk.
+    /// Whether the replica's peer looks alive and still has that disk.
     pub fn home_alive(&self, home: &Home) -> bool {
         if home.peer == self.cfg.name {
             return home.store == self.cfg.store;
@@ -41,7 +41,7 @@ impl Members<'_> {
         member.is_some_and(|m| m.store == home.store && m.liveness == Liveness::Alive)
     }
 
-    /// Whether the home has said that its disk has no room for records.
+    /// Whether the replica has said that its disk has no room for records.
     pub fn home_full(&self, home: &Home) -> bool {
         match home.peer == self.cfg.name {
             true => self.disk_full,
@@ -49,7 +49,7 @@ impl Members<'_> {
         }
     }
 
-    /// Whether the home's member was removed, or has another disk now.
+    /// Whether the replica's member was removed, or has another disk now.
     pub fn disk_gone(&self, home: &Home) -> bool {
         if home.peer == self.cfg.name {
             return home.store != self.cfg.store;
@@ -58,14 +58,14 @@ impl Members<'_> {
             && self.view.members.get(&home.peer).is_none_or(|member| member.store != home.store)
     }
 
-    /// Whether a disk of the record's first homes is gone. That disk may have been part of the majority that chose it.
+    /// Whether a disk of the record's first replicas is gone. That disk may have been part of the majority that chose it.
     pub fn home_lost(&self, origin: &Origin) -> bool {
         origin.homes().iter().any(|home| self.disk_gone(home))
     }
 
-    /// Whether so many of these homes are lost that the others are no majority.
+    /// Whether so many of these replicas are lost that the others are no majority.
     ///
-    /// Unlike in `View::has_majority`, a suspected home counts as present, because it may well answer.
+    /// Unlike in `View::has_majority`, a suspected replica counts as present, because it may well answer.
     pub fn majority_lost(&self, homes: &[Home]) -> bool {
         let is_lost = |home: &&Home| {
             self.disk_gone(home)
@@ -74,26 +74,26 @@ impl Members<'_> {
         2 * homes.iter().filter(is_lost).count() >= homes.len()
     }
 
-    /// Whether this peer acts as the job's owner.
+    /// Whether this peer acts as the job's coordinator.
     pub fn acts_for(&self, record: &JobRecord) -> bool {
         !(self.view.isolated && record.homes().len() > 1)
-            && self.owner_of(record).is_some_and(|owner| owner == self.cfg.name)
+            && self.coordinator_of(record).is_some_and(|owner| owner == self.cfg.name)
     }
 
-    /// Whether this peer acts for a record that all of these homes can read.
+    /// Whether this peer acts for a record that all of these replicas can read.
     pub fn acts_for_homes(&self, homes: &[Home]) -> bool {
         !(self.view.isolated && homes.len() > 1)
             && self.acting(homes.iter()).is_some_and(|home| home.peer == self.cfg.name)
     }
 
-    /// Who acts as the job's owner, seen from here.
-    pub fn owner_of(&self, record: &JobRecord) -> Option<PeerName> {
+    /// Who acts as the job's coordinator, seen from here.
+    pub fn coordinator_of(&self, record: &JobRecord) -> Option<PeerName> {
         // A replica of an older version cannot read the record of a job with files or secrets, so it does not hold it.
         let reads = |home: &&Home| !cannot_read(self.view, &home.peer, &record.spec);
         self.acting(record.homes().iter().filter(reads)).map(|home| home.peer.clone())
     }
 
-    /// The first live home, preferring those with room on their disks: a full one may never have taken the record.
+    /// The first live replica, preferring those with room on their disks: a full one may never have taken the record.
     fn acting<'h>(&self, homes: impl Iterator<Item = &'h Home> + Clone) -> Option<&'h Home> {
         let mut alive = homes.filter(|home| self.home_alive(home));
         alive.clone().find(|home| !self.home_full(home)).or_else(|| alive.next())

@@ -1,6 +1,6 @@
 //! Bounds and counts the work of a step, and identifies the steps that concern only single jobs.
 //!
-//! Work is counted in the records, jobs and claims that a step visits. Whatever concerns many of them is done in slices,
+//! Work is counted in the records, jobs and requests that a step visits. Whatever concerns many of them is done in slices,
 //! so that lease renewals and requests are served in between. The simulator checks the bound after every step.
 
 use starling_base::{Instant, work};
@@ -18,19 +18,19 @@ pub(crate) const LOOKS_PER_STEP: usize = 24;
 pub(crate) const LOOKS_PER_INPUT: usize = 4;
 /// The units of work: a look at a job,
 pub(crate) const JOB: &str = "job";
-/// and a claim that is answered or dropped. The register counts "record".
-pub(crate) const CLAIM: &str = "claim";
+/// and a placement request that is answered or dropped. The register counts "record".
+pub(crate) const REQUEST: &str = "claim";
 
 /// The work that cores have done on this thread so far.
 pub fn work_done() -> u64 {
-    ["record", JOB, CLAIM].into_iter().map(work::done).sum()
+    ["record", JOB, REQUEST].into_iter().map(work::done).sum()
 }
 
 impl Peer {
     /// These inputs, all taken at `now`, and the timers that are due then, concern single jobs.
     pub fn is_brief(&self, now: Instant, inputs: &[Input]) -> bool {
         let mut due = self.timers.iter().take_while(|(at, _)| *at <= now);
-        let looks = self.owner.agenda.deadline(now).is_some_and(|at| at <= now);
+        let looks = self.parts.coordinator.agenda.deadline(now).is_some_and(|at| at <= now);
         !looks && due.all(|(_, timer)| *timer == Timer::Later) && inputs.iter().all(of_one_job)
     }
 }

@@ -41,7 +41,7 @@ impl Firm {
 }
 
 impl Sim<'_> {
-    /// As `core/jobs/owner/primary_claim.rs` chooses: the fewest ahead, of equals the largest; it moves where less than half as many are ahead.
+    /// As `core/jobs/coordinator/primary_request.rs` chooses: the fewest ahead, of equals the largest; it moves where less than half as many are ahead.
     /// Where the job is first in line, the drain costs decide.
     /// Here all answers are there at once, and nobody is sent away: so without that rule's moves to a larger cluster while the
     /// answers are still coming, and without the preemption token.

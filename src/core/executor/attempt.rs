@@ -8,7 +8,7 @@ use starling_model::record::Birth;
 use starling_model::spec::JobSpec;
 use starling_model::staging::Staging;
 use starling_model::{JobRecord, Outcome, Placement};
-use starling_protocol::api::{AttemptKey, NodeShare, Unreachable};
+use starling_protocol::api::{AttemptKey, NodeShare, Now, Unreachable};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Phase {
@@ -37,19 +37,19 @@ pub(super) struct Row {
     pub(super) spec: JobSpec,
     pub(super) shares: Vec<NodeShare>,
     pub(super) binding: (ContactId, u64),
-    /// A swap to this binding was sent, and whether it was chosen is not known yet.
+    /// A rebinding that was proposed, and whose outcome is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) moving_to: Option<NextBinding>,
-    /// It was told to stop for a more urgent job: which, in words.
+    /// Why it was preempted or evicted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) preempted: Option<String>,
     pub(super) closed: Option<Closed>,
-    /// What its spans need.
+    /// What its trace spans need.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) trail: Option<Trail>,
 }
 
-/// Of the record that placed an attempt, for its trace.
+/// The parts of a job's record that an attempt's trace needs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Trail {
     pub(super) trace: TraceId,
@@ -69,7 +69,7 @@ impl Trail {
     }
 }
 
-/// The contact that an attempt moves to.
+/// The lease that an attempt moves to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NextBinding {
     pub(super) to: (ContactId, u64),
@@ -87,10 +87,10 @@ pub(super) struct Attempt {
     pub(super) recorded: bool,
     pub(super) rebinding: bool,
     pub(super) busy: bool,
-    /// When the backend was told to start it, and when the record was told last, in this run of the peer.
+    /// When the backend was told to start it, and when its end was last proposed. A restart forgets both.
     pub(super) handed: Option<WallTime>,
     pub(super) telling: WallTime,
-    /// How far what it needs has come.
+    /// The progress of staging its files and image.
     pub(super) staging: Option<Staging>,
     /// What its backend says of its end.
     pub(super) note: Option<String>,
@@ -100,10 +100,30 @@ pub(super) struct Attempt {
     pub(super) unreachable: Option<Unreachable>,
 }
 
-/// Attempts remembered as closed.
+impl Attempt {
+    pub(super) fn new(row: Row, now: Now) -> Self {
+        Self {
+            phase: if row.closed.is_some() { Phase::Closed } else { Phase::Starting },
+            row,
+            admitted: now.mono,
+            started_at: None,
+            recorded: false,
+            rebinding: false,
+            busy: false,
+            handed: None,
+            telling: now.wall,
+            staging: None,
+            note: None,
+            nodes: None,
+            unreachable: None,
+        }
+    }
+}
+
+/// How many closed attempts are remembered.
 pub(super) const DONE_MAX: usize = 4_096;
 
-/// The last that were closed. Every claim asks for its own.
+/// The most recently closed attempts, indexed because every placement request is checked against them.
 #[derive(Debug, Default)]
 pub(super) struct Done {
     pub(super) order: VecDeque<AttemptKey>,

@@ -1,8 +1,8 @@
 //! Keeps jobs with several groups at this cluster from each holding a part of what the others need.
 //!
-//! The placement requests ("claims") of one job here are a bundle. Only one bundle, the leader, may hold capacity while
-//! some of its claims wait, and those claims go first. Every other bundle gets all that it asks for, or nothing. Taking a
-//! part back is safe, because a job is placed only once all of its claims are granted.
+//! The placement requests of one job here are a bundle. Only one bundle, the leader, may hold capacity while some of its
+//! requests wait, and those requests go first. Every other bundle gets all that it asks for, or nothing. Taking a part back
+//! is safe, because a job is placed only once all of its requests are offered capacity.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use starling_protocol::api::AttemptKey;
 use starling_scheduler::schedule::{Decision, Why};
 
 use super::Executor;
-use super::claims::Waiting;
+use super::requests::QueuedRequest;
 
 /// The bits of a group's sequence number that hold its position in the job. See `JobRecord::child_birth`.
 const POSITION_BITS: u32 = 14;
@@ -21,39 +21,39 @@ struct BundleId {
     minter: PeerName,
     sequence: u64,
     epoch: Epoch,
-    owner: PeerName,
+    coordinator: PeerName,
 }
 
 impl BundleId {
-    fn of(Waiting { claim, terms, owner, .. }: &Waiting) -> Option<Self> {
+    fn of(QueuedRequest { claim, terms, coordinator, .. }: &QueuedRequest) -> Option<Self> {
         terms.gathers.then(|| Self {
             minter: claim.birth.minter.clone(),
             sequence: claim.birth.sequence >> POSITION_BITS,
             epoch: claim.epoch,
-            owner: owner.clone(),
+            coordinator: coordinator.clone(),
         })
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Bundles {
-    claims: BTreeMap<BundleId, BTreeSet<AttemptKey>>,
-    /// Grants that passed a job for which capacity is kept. The rest of their bundle has no right to go first.
+    requests: BTreeMap<BundleId, BTreeSet<AttemptKey>>,
+    /// Offers that passed a job for which capacity is kept. The rest of their bundle has no right to go first.
     backfilled: BTreeSet<AttemptKey>,
     leader: Option<BundleId>,
 }
 
 impl Bundles {
-    pub fn join(&mut self, job: JobId, waiting: &Waiting) {
+    pub fn join(&mut self, job: JobId, waiting: &QueuedRequest) {
         if let Some(id) = BundleId::of(waiting) {
-            self.claims.entry(id).or_default().insert(waiting.key(job));
+            self.requests.entry(id).or_default().insert(waiting.key(job));
         }
     }
 
-    pub fn leave(&mut self, job: JobId, waiting: &Waiting) {
+    pub fn leave(&mut self, job: JobId, waiting: &QueuedRequest) {
         let Some(id) = BundleId::of(waiting) else { return };
-        if self.claims.get_mut(&id).is_some_and(|keys| keys.remove(&waiting.key(job)) && keys.is_empty()) {
-            self.claims.remove(&id);
+        if self.requests.get_mut(&id).is_some_and(|keys| keys.remove(&waiting.key(job)) && keys.is_empty()) {
+            self.requests.remove(&id);
         }
     }
 }
@@ -69,19 +69,19 @@ struct Partial {
 }
 
 impl Executor {
-    /// Chooses the leader after a pass, and takes back what the other partial bundles hold. Returns the claims that lost
-    /// a grant of which their owner knows, and whether another pass may grant more.
+    /// Chooses the leader after a pass, and takes back what the other partial bundles hold. Returns the requests that lost
+    /// an offer of which their coordinator knows, and whether another pass may offer more.
     pub(super) fn trim_bundles(
         &mut self,
         decisions: &mut Vec<Decision<AttemptKey>>,
         now: Instant,
     ) -> (Vec<JobId>, bool) {
-        if self.bundles.claims.is_empty() && self.bundles.leader.is_none() {
+        if self.bundles.requests.is_empty() && self.bundles.leader.is_none() {
             return (Vec::new(), false);
         }
-        self.bundles.backfilled.retain(|key| self.grants.contains_key(&key.job));
+        self.bundles.backfilled.retain(|key| self.offers.contains_key(&key.job));
         let mut holders: Vec<JobId> =
-            self.grants.keys().copied().chain(self.sched.pinned().map(|key| key.job)).collect();
+            self.offers.keys().copied().chain(self.sched.pinned().map(|key| key.job)).collect();
         for decision in decisions.iter() {
             if let Decision::Grant { key, why, .. } = decision {
                 holders.push(key.job);
@@ -103,7 +103,7 @@ impl Executor {
         let mut revoked = Vec::new();
         for key in lost {
             self.sched.take_back(&key, now);
-            revoked.extend(self.grants.remove(&key.job).map(|_| key.job));
+            revoked.extend(self.offers.remove(&key.job).map(|_| key.job));
         }
         self.report_dirty |= !revoked.is_empty();
         let again = reordered || !revoked.is_empty();
@@ -115,10 +115,10 @@ impl Executor {
         let holds = |key: &AttemptKey| earmarked.contains(key) || self.sched.running().contains_key(key);
         let mut seen = BTreeSet::new();
         let partial = |job: &JobId| {
-            let waiting = self.claims.get(job)?;
+            let waiting = self.requests.get(job)?;
             let id = BundleId::of(waiting).filter(|id| seen.insert(id.clone()))?;
             let (held, mut lacking): (BTreeSet<_>, _) =
-                self.bundles.claims.get(&id)?.iter().copied().partition(holds);
+                self.bundles.requests.get(&id)?.iter().copied().partition(holds);
             lacking.retain(|key| self.sched.waits_for(key));
             let (priority, preempts) = (waiting.claim.priority, waiting.terms.token);
             (!lacking.is_empty()).then_some(Partial { id, priority, preempts, held, lacking })

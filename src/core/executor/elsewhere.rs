@@ -8,28 +8,25 @@ use starling_scheduler::schedule::elsewhere::{Elsewhere, Keep};
 
 use super::*;
 
-/// What is told at most: one for each reservation.
+/// The most jobs that a report names, one for each backfill reservation.
 const TOLD_MAX: usize = starling_scheduler::schedule::RESERVATIONS_MAX;
 
-impl Peer {
-    /// Tells the queue what the last view shows.
-    pub(super) fn note_elsewhere(&mut self) {
-        if !std::mem::take(&mut self.exec.elsewhere_due) {
+impl Executor {
+    /// Tells the scheduler for which jobs other clusters keep nodes free.
+    pub(super) fn note_elsewhere(&mut self, cx: &Context) {
+        if !std::mem::take(&mut self.elsewhere_due) {
             return;
         }
-        let pools = self.exec.sched.books().pools();
+        let pools = self.sched.books().pools();
         let index: BTreeMap<&String, u16> =
             (0..).zip(pools).filter_map(|(n, model)| Some((model.as_ref()?, n))).collect();
         let mut elsewhere = Elsewhere { keeps: Vec::new(), gpus: vec![0; pools.len()] };
         let mut own = QueueReport::default();
-        self.exec.sched.books().report(&mut own);
-        let heard = self
-            .view
-            .members
-            .iter()
-            .filter(|(name, m)| **name != self.cfg.name && m.liveness != Liveness::Lost);
+        self.sched.books().report(&mut own);
+        let heard =
+            cx.view.members.iter().filter(|(name, m)| **name != cx.cfg.name && m.liveness != Liveness::Lost);
         let heard = heard.filter_map(|(_, m)| m.report.as_ref()?.queue.as_ref());
-        let (mono, wall) = (i64::try_from(self.now.mono.0).unwrap_or(i64::MAX), self.now.wall);
+        let (mono, wall) = (i64::try_from(cx.now.mono.0).unwrap_or(i64::MAX), cx.now.wall);
         for queue in heard.chain([&own]) {
             for (model, n) in &queue.gpus_total {
                 if let Some(sum) = index.get(model).and_then(|pool| elsewhere.gpus.get_mut(*pool as usize)) {
@@ -48,30 +45,30 @@ impl Peer {
                 });
             }
         }
-        self.exec.sched.set_elsewhere(elsewhere);
+        self.sched.set_elsewhere(elsewhere);
     }
 
-    /// For whom nodes are held here is news for the others.
-    pub(super) fn note_keeps(&mut self) {
-        let keeps = self.exec.sched.keeps(self.now.mono).map(|(key, _)| *key);
-        if !keeps.eq(self.exec.kept.iter().copied()) {
-            self.exec.kept = self.exec.sched.keeps(self.now.mono).map(|(key, _)| *key).collect();
-            self.exec.report_dirty = true;
+    /// Marks the report as outdated if nodes are now kept for other jobs.
+    pub(super) fn note_keeps(&mut self, cx: &Context) {
+        let keeps = self.sched.keeps(cx.now.mono).map(|(key, _)| *key);
+        if !keeps.eq(self.kept.iter().copied()) {
+            self.kept = self.sched.keeps(cx.now.mono).map(|(key, _)| *key).collect();
+            self.report_dirty = true;
         }
     }
 
-    pub(super) fn report_keeps(&self, queue: &mut QueueReport) {
-        let sched = &self.exec.sched;
-        let mono = i64::try_from(self.now.mono.0).unwrap_or(i64::MAX);
+    pub(super) fn report_keeps(&self, cx: &Context, queue: &mut QueueReport) {
+        let sched = &self.sched;
+        let mono = i64::try_from(cx.now.mono.0).unwrap_or(i64::MAX);
         let pools = sched.books().pools();
-        let keeps = sched.keeps(self.now.mono).take(TOLD_MAX).map(|(key, request)| {
+        let keeps = sched.keeps(cx.now.mono).take(TOLD_MAX).map(|(key, request)| {
             let waited = u64::try_from(mono.saturating_sub(request.since)).unwrap_or(0) / 1_000;
             let model = |pool: &u16| pools.get(*pool as usize).cloned().flatten();
             KeepReport {
                 job: key.job,
                 epoch: key.epoch,
                 priority: request.priority,
-                since: WallTime(self.now.wall.0.saturating_sub(waited)),
+                since: WallTime(cx.now.wall.0.saturating_sub(waited)),
                 gpus: request.gpus(),
                 models: request.need.pools.iter().filter_map(model).collect(),
             }

@@ -1,8 +1,8 @@
-//! Tracks the dormant jobs that stand behind this cluster's placement requests ("claims").
+//! Tracks the dormant jobs that stand behind this cluster's placement requests.
 //!
-//! An owner sends claims only for the head of each line of equal jobs, and says how many follow. Those count in the
-//! queue's length and positions. They also keep their turn: once all claims of a line are granted, the cluster grants
-//! nothing more until the owner has sent the next ones, which takes a round trip.
+//! A coordinator sends requests only for the head of each line of equal jobs, and says how many follow. Those count in the
+//! queue's length and positions. They also keep their turn: once all requests of a line are offered capacity, the cluster
+//! offers nothing more until the coordinator has sent the next ones, which takes a round trip.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ const PAUSE_MAX: Span = Span::secs(1);
 /// The dormant jobs of at most this many lines are known.
 const RESTS_MAX: usize = 4_096;
 
-/// A line's owner, and that owner's name for it.
+/// A line's coordinator, and that coordinator's name for it.
 pub(super) type LineKey = (PeerName, u64);
 
 /// The dormant jobs of one line.
@@ -44,27 +44,27 @@ pub(super) fn since(now: Instant, waited: Span) -> i64 {
     signed(now.0).saturating_sub(signed(waited.0))
 }
 
-/// The lines that have claims here.
+/// The lines that have requests here.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
-    claims: BTreeMap<LineKey, BTreeSet<JobId>>,
+    requests: BTreeMap<LineKey, BTreeSet<JobId>>,
     rests: BTreeMap<LineKey, Rest>,
-    /// The line whose next claims are awaited, and until when.
+    /// The line whose next requests are awaited, and until when.
     pause: Option<(LineKey, Instant)>,
 }
 
 impl Lines {
-    /// Takes what a claim says of its line. True if the number of dormant jobs has changed.
+    /// Takes what a request says of its line. True if the number of dormant jobs has changed.
     pub fn join(
         &mut self,
-        owner: &PeerName,
+        coordinator: &PeerName,
         job: JobId,
         line: &Line,
         request: &Request,
         now: Instant,
     ) -> bool {
-        let key = (owner.clone(), line.id);
-        let new = self.claims.entry(key.clone()).or_default().insert(job);
+        let key = (coordinator.clone(), line.id);
+        let new = self.requests.entry(key.clone()).or_default().insert(job);
         if let Some((_, until)) = self.pause.as_mut().filter(|(awaited, _)| new && *awaited == key) {
             *until = now;
         }
@@ -77,18 +77,18 @@ impl Lines {
     }
 
     pub fn leave(&mut self, key: &LineKey, job: &JobId) {
-        if self.claims.get_mut(key).is_some_and(|claims| claims.remove(job) && claims.is_empty()) {
-            self.claims.remove(key);
+        if self.requests.get_mut(key).is_some_and(|requests| requests.remove(job) && requests.is_empty()) {
+            self.requests.remove(key);
             self.rests.remove(key);
         }
     }
 
-    /// The claims of a line, if dormant jobs stand behind them.
+    /// The requests of a line, if dormant jobs stand behind them.
     pub fn head(&self, key: &LineKey) -> Option<&BTreeSet<JobId>> {
-        self.claims.get(key).filter(|_| self.rests.contains_key(key))
+        self.requests.get(key).filter(|_| self.rests.contains_key(key))
     }
 
-    /// Begins to wait for a line's next claims, and returns when the wait ends at the latest.
+    /// Begins to wait for a line's next requests, and returns when the wait ends at the latest.
     pub fn pause(&mut self, key: LineKey, now: Instant) -> Instant {
         self.pause.insert((key, now + PAUSE_MAX)).1
     }

@@ -1,8 +1,8 @@
 //! Tracks the datasets and images that are brought for queued jobs.
 //!
-//! Each thing is requested from the data service once, however many jobs need it, and is released when the last of them
-//! has neither a placement request ("claim") nor an attempt here. Only a job's primary claim causes a transfer. Nothing
-//! is stored on disk: after a restart the claims are repeated, and the transfers resume.
+//! Each thing is requested from the data service once, however many jobs need it, and is released when the last of them has
+//! neither a placement request nor an attempt here. Only a job's primary request causes a transfer. Nothing is stored on
+//! disk: after a restart the requests are repeated, and the transfers resume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ struct Request {
     /// Jobs no longer wait for it.
     done: bool,
     users: BTreeSet<JobId>,
-    /// The users whose primary claim is here.
+    /// The users whose primary request is here.
     fetchers: BTreeSet<JobId>,
 }
 
@@ -58,12 +58,12 @@ pub(super) struct Prefetches {
     tickets: BTreeMap<u64, Key>,
     next_ticket: u64,
     jobs: BTreeMap<JobId, Vec<Key>>,
-    /// Jobs whose claim or attempt has ended in this step.
-    unclaimed: Vec<JobId>,
+    /// Jobs whose request or attempt has ended in this step.
+    unused: Vec<JobId>,
 }
 
 impl Prefetches {
-    /// Takes what a claim needs, in place of what the job's previous claim needed.
+    /// Takes what a request needs, in place of what the job's previous request needed.
     pub fn want(&mut self, job: JobId, tenant: &str, terms: &Terms, now: Instant, out: &mut Vec<Output>) {
         let wanted = requests_of(tenant, terms);
         let before = self.jobs.remove(&job).unwrap_or_default();
@@ -127,19 +127,19 @@ impl Prefetches {
         }
     }
 
-    /// Notes that the job may need nothing any more. [`Self::release`] decides, because an attempt may follow a claim.
-    pub fn unclaim(&mut self, job: JobId) {
+    /// Notes that the job may need nothing any more. [`Self::release`] decides, because an attempt may follow a request.
+    pub fn mark_unused(&mut self, job: JobId) {
         if self.jobs.contains_key(&job) {
-            self.unclaimed.push(job);
+            self.unused.push(job);
         }
     }
 
-    /// The jobs noted by [`Self::unclaim`].
-    pub fn take_unclaimed(&mut self) -> Vec<JobId> {
-        std::mem::take(&mut self.unclaimed)
+    /// The jobs noted by [`Self::mark_unused`].
+    pub fn take_unused(&mut self) -> Vec<JobId> {
+        std::mem::take(&mut self.unused)
     }
 
-    /// The job has neither a claim nor an attempt here.
+    /// The job has neither a request nor an attempt here.
     pub fn release(&mut self, job: JobId, out: &mut Vec<Output>) {
         for key in self.jobs.remove(&job).unwrap_or_default() {
             self.leave(job, &key, out);
@@ -160,7 +160,7 @@ impl Prefetches {
             }
             (PartState::Fails, Key::Dataset(..)) => {
                 let why = format!("cannot get dataset {}: {}", request.part.name, request.part.note);
-                // The next claim tries again.
+                // The next request tries again.
                 self.remove(&key, out);
                 News::Failed(why)
             }

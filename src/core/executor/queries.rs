@@ -1,8 +1,8 @@
-//! Answers questions about the executor's attempts and claims, without changing them.
+//! Answers questions about the executor's attempts and requests, without changing them.
 
 use std::collections::BTreeSet;
 
-use starling_base::{ContactId, Epoch, Instant, JobId, Span, TraceId};
+use starling_base::{ContactId, Epoch, Instant, JobId, Span};
 use starling_model::gpu_share;
 use starling_model::spec::JobSpec;
 use starling_protocol::api::{AttemptKey, AttemptView, NodeShare};
@@ -12,18 +12,24 @@ use super::attempt::{Attempt, Phase, Row};
 use crate::files::checkpoints::Reporter;
 
 impl Executor {
+    pub fn is_draining(&self) -> bool {
+        self.handover_until.is_some()
+    }
+    pub(super) fn attempts_where(&self, test: impl Fn(&Attempt) -> bool) -> Vec<AttemptKey> {
+        self.attempts.iter().filter(|(_, attempt)| test(attempt)).map(|(key, _)| *key).collect()
+    }
     pub fn attempts_count(&self) -> u64 {
         (self.attempts.len() + self.strays.len()) as u64
     }
-    pub fn claims_count(&self) -> u64 {
-        self.claims.len() as u64
+    pub fn requests_count(&self) -> u64 {
+        self.requests.len() as u64
     }
-    /// The dormant jobs behind the claims.
+    /// The dormant jobs behind the requests.
     pub fn dormant_count(&self) -> u64 {
         self.lines.totals().0
     }
-    /// How long the oldest of all claims has waited.
-    pub fn oldest_claim(&self, now: Instant) -> Option<Span> {
+    /// How long the oldest of all requests has waited.
+    pub fn oldest_request(&self, now: Instant) -> Option<Span> {
         self.arrived.first().map(|(arrived, _)| now.since(*arrived))
     }
 
@@ -36,14 +42,8 @@ impl Executor {
     pub fn explain(&self, job: &JobId) -> String {
         let attempts: Vec<_> =
             self.of_job(job).map(|(k, a)| (k.epoch, a.phase, a.busy, a.recorded)).collect();
-        let (claim, grant) = (self.claims.contains_key(job), self.grants.contains_key(job));
-        format!("attempts {attempts:?} claim {claim} grant {grant} looking {}", self.looking.contains(job))
-    }
-
-    /// The tenant and the trace of a job that has an attempt here.
-    pub fn of_trace(&self, job: &JobId) -> Option<(String, TraceId)> {
-        let mut all = self.of_job(job);
-        all.find_map(|(_, a)| Some((a.row.spec.tenant.clone(), a.row.trail.as_ref()?.trace)))
+        let (claim, offer) = (self.requests.contains_key(job), self.offers.contains_key(job));
+        format!("attempts {attempts:?} claim {claim} grant {offer} looking {}", self.looking.contains(job))
     }
 
     /// What is needed to list this attempt's snapshots, if it is here and the mesh keeps its checkpoints.
@@ -56,7 +56,7 @@ impl Executor {
         })
     }
 
-    /// An attempt of this job is here and not closed.
+    /// Whether the job has an open attempt here.
     pub fn runs(&self, job: &JobId) -> bool {
         self.of_job(job).any(|(_, a)| a.phase != Phase::Closed)
     }
@@ -73,7 +73,7 @@ impl Executor {
     pub fn epochs_of(&self, job: &JobId) -> impl Iterator<Item = u64> {
         self.of_job(job).map(|(k, _)| k.epoch.0)
     }
-    /// What attempts that are not closed hold, one of them left out.
+    /// The nodes and GPUs of all open attempts except this one.
     pub fn shares_but(&self, key: AttemptKey) -> impl Iterator<Item = (&AttemptKey, &NodeShare)> {
         let held = self.attempts.iter().filter(move |(k, a)| **k != key && a.phase != Phase::Closed);
         held.flat_map(|(key, a)| a.row.shares.iter().map(move |share| (key, share)))
@@ -82,14 +82,14 @@ impl Executor {
     pub fn milli_held(&self, key: &AttemptKey) -> u64 {
         self.sched.running().get(key).map_or(gpu_share::WHOLE, |r| r.request.need.milli).into()
     }
-    /// Claims of this tenant wait here.
+    /// Whether the tenant has placement requests here.
     pub fn waits_for(&self, tenant: &str) -> bool {
         self.tenants.contains_key(tenant)
     }
 
-    pub fn bound_to(&self, contact: &ContactId) -> bool {
+    pub fn bound_to(&self, lease: &ContactId) -> bool {
         let follows = |row: &Row| {
-            row.binding.0 == *contact || row.moving_to.as_ref().is_some_and(|next| next.to.0 == *contact)
+            row.binding.0 == *lease || row.moving_to.as_ref().is_some_and(|next| next.to.0 == *lease)
         };
         self.attempts.values().any(|a| a.phase != Phase::Closed && follows(&a.row))
     }

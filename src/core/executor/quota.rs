@@ -1,5 +1,5 @@
-//! Tracks what each tenant uses at this cluster, and the placement requests ("claims") that wait because of a quota.
-//! `crate::quota` decides whether a tenant may use more.
+//! Tracks what each tenant uses at this cluster, and the placement requests that wait because of a quota. `crate::quota`
+//! decides whether a tenant may use more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,14 +9,14 @@ use starling_model::tenant::Amount;
 use starling_protocol::message::Claim;
 use starling_scheduler::schedule::{Decision, Request, Running, Scheduler, Standings};
 
-use super::claims::Waiting;
+use super::requests::QueuedRequest;
 use super::*;
 use crate::quota::{Room, TenantRoom};
 
-/// Claims that were held back of which it is found, in one pass, whether they would fit.
+/// One pass checks at most this many quota-limited requests for whether they would fit.
 const HELD_MAX: usize = 32;
 
-/// What a request holds; GPU time only where that counts.
+/// What a request counts against a quota. GPU time is included only with `hours`.
 fn amount_of(r: &Request, hours: bool) -> Amount {
     let (n, need) = (u64::from(r.ranks), &r.need);
     let gpus = r.gpus();
@@ -31,7 +31,7 @@ fn amount_of(r: &Request, hours: bool) -> Amount {
     .shared(need.share)
 }
 
-/// Claims of limited tenants for which others are sent away: so much of their shares is taken already.
+/// The requests of limited tenants that are preempting, and so already count against their shares.
 #[derive(Debug, Default)]
 pub(super) struct Promises {
     keys: BTreeSet<AttemptKey>,
@@ -39,10 +39,14 @@ pub(super) struct Promises {
 }
 
 impl Promises {
-    pub fn of_pinned(room: &Room, sched: &Scheduler<AttemptKey>, claims: &BTreeMap<JobId, Waiting>) -> Self {
+    pub fn of_pinned(
+        room: &Room,
+        sched: &Scheduler<AttemptKey>,
+        requests: &BTreeMap<JobId, QueuedRequest>,
+    ) -> Self {
         let mut promises = Self::default();
         for key in sched.pinned().filter(|_| !room.0.is_empty()) {
-            if let Some(waiting) = claims.get(&key.job) {
+            if let Some(waiting) = requests.get(&key.job) {
                 promises.add(room, *key, &waiting.claim);
             }
         }
@@ -62,7 +66,7 @@ impl Promises {
         self.of.get(tenant).copied().unwrap_or_default()
     }
 
-    /// This claim fits what its tenant may take: one of these as if it were alone, another beside them.
+    /// Whether a request fits its tenant's share. One that is preempting is judged alone, and any other on top of those.
     pub fn lets(&self, room: &Room, key: &AttemptKey, claim: &Claim) -> bool {
         let others = if self.keys.contains(key) { Amount::ZERO } else { self.of(&claim.birth.tenant) };
         room.lets_beside(claim, others)
@@ -70,15 +74,15 @@ impl Promises {
 }
 
 impl Executor {
-    /// What a tenant's attempts and grants hold, but one of them; GPU time only where that is limited.
+    /// What a tenant's attempts and offers hold, except `but`. GPU time is included only with `hours`.
     pub fn used_by(&self, tenant: &str, hours: bool, but: Option<&AttemptKey>) -> Amount {
         let held =
             self.sched.running().iter().filter(|(key, r)| r.request.tenant == tenant && Some(*key) != but);
         held.map(|(_, r)| amount_of(&r.request, hours)).fold(Amount::ZERO, Amount::plus)
     }
 
-    /// Attempts of a tenant that would have to go so that its limit lets a request of this priority start: preemptible
-    /// ones of a lower priority, the lowest and youngest first. None where that would not help.
+    /// The tenant's own attempts to preempt so that its quota admits a request of this priority, the least important and
+    /// youngest first. `None` if that would not be enough.
     fn own_victims(
         &self,
         tenant: &str,
@@ -107,7 +111,7 @@ impl Executor {
         used.plus(more).within(&room.share).then_some(victims)
     }
 
-    /// The contact incarnations that a tenant's living attempts are bound to, or may be soon.
+    /// The lease terms that a tenant's open attempts are bound or moving to.
     pub fn bound_by(&self, tenant: &str) -> BTreeSet<(ContactId, u64)> {
         let living =
             self.attempts.values().filter(|a| a.phase != Phase::Closed && a.row.spec.tenant == tenant);
@@ -117,7 +121,7 @@ impl Executor {
             .collect()
     }
 
-    /// Whose an attempt is.
+    /// An attempt's tenant.
     pub fn tenant_of(&self, key: &AttemptKey) -> Option<&str> {
         self.attempts.get(key).map(|a| a.row.spec.tenant.as_str())
     }
@@ -128,65 +132,75 @@ impl Executor {
         self.sched.books().report(&mut report);
         report.gpus_free.values().map(|n| u64::from(*n)).sum()
     }
-}
 
-impl Peer {
-    /// Tells the queue who has less than its guaranteed share, and what others have borrowed here; and the tenants'
-    /// weights. Before every pass: what was granted or has gone counts at once.
-    pub(super) fn note_standings(&mut self) {
-        let limited: Vec<String> = self.parts.quota.limited_tenants();
+    /// What limited tenants may still take here, for one pass over the queue.
+    pub fn quota_room(&self, leases: &Leases, quota: &Quota) -> Room {
+        quota.room(self, leases.newest().map(|c| (c.id, c.incarnation)))
+    }
+
+    /// Gives the scheduler each tenant's weight, unused guarantee and borrowed GPUs. It runs before every pass, so that new
+    /// offers and ended attempts count at once.
+    pub(super) fn note_standings(&mut self, cx: &Context, quota: &Quota) {
+        let limited: Vec<String> = quota.limited_tenants();
         let mut standings = Standings::default();
         for tenant in limited {
-            let standing = self.standing(&tenant);
-            self.exec.sched.set_weight(&tenant, standing.weight.saturating_mul(1_000));
+            let standing = quota.standing(cx.cfg, self, &tenant);
+            self.sched.set_weight(&tenant, standing.weight.saturating_mul(1_000));
             let owns = standing.guaranteed.saturating_sub(standing.held);
             let borrowed = standing.borrowed().min(standing.here);
             if owns > 0 {
                 standings.owns.insert(tenant.clone(), owns);
             }
             if borrowed > 0 && standing.guaranteed > 0 {
-                // What is on loan goes back, whatever its priority; not what said that it must not be stopped.
+                // Borrowed GPUs can be reclaimed at any priority, unless the job forbids preemption.
                 let lent = |(_, a): &(&AttemptKey, &Attempt)| {
                     a.phase != Phase::Closed
                         && a.row.spec.tenant == tenant
                         && a.row.spec.preemptible != Some(false)
                 };
-                standings.loans.extend(self.exec.attempts.iter().filter(lent).map(|(key, _)| *key));
+                standings.loans.extend(self.attempts.iter().filter(lent).map(|(key, _)| *key));
                 standings.borrowed.insert(tenant, borrowed);
             }
         }
-        self.exec.sched.set_standings(standings);
+        self.sched.set_standings(standings);
     }
 
-    /// These claims would pass their tenants' shares: more is asked for where they would start, and their owners hear
-    /// why they wait.
-    pub(super) fn quota_holds(&mut self, room: &Room, held: &[AttemptKey], whole: bool) {
-        // Where nothing is limited any more, what was said before is taken back.
-        if room.0.is_empty() && !self.exec.limits_said {
+    /// Handles the requests that exceed their tenants' shares. For those that could otherwise start, it asks for a larger
+    /// share and tells their coordinators why they wait.
+    pub(super) fn quota_holds(
+        &mut self,
+        cx: &mut Context,
+        gates: &mut Gates,
+        room: &Room,
+        held: &[AttemptKey],
+        whole: bool,
+    ) {
+        // After the last quota is removed, one more pass withdraws the reasons that were given.
+        if room.0.is_empty() && !self.limits_said {
             return;
         }
-        let promises = Promises::of_pinned(room, &self.exec.sched, &self.exec.claims);
+        let promises = Promises::of_pinned(room, &self.sched, &self.requests);
         if whole {
-            self.parts.quota.forget_wants();
-            promises.of.iter().for_each(|(tenant, amount)| self.parts.quota.pin(tenant, *amount));
+            gates.quota.forget_wants();
+            promises.of.iter().for_each(|(tenant, amount)| gates.quota.pin(tenant, *amount));
         }
         for key in held.iter().take(HELD_MAX) {
-            let Some(waiting) = self.exec.claims.get(&key.job) else { continue };
+            let Some(waiting) = self.requests.get(&key.job) else { continue };
             let tenant = waiting.claim.birth.tenant.clone();
             let Some(of) = room.0.get(&tenant) else { continue };
             let amount = of.amount(&waiting.claim);
-            let request = self.request_of_claim(&waiting.claim, &waiting.terms);
-            // It would start, also once those are gone whom it may send away.
+            let request = self.queue_entry(cx, &waiting.claim, &waiting.terms);
+            // It also fits if it may preempt enough attempts.
             let sends = || {
-                let victims = self.exec.sched.victims_of(key, self.now.mono);
+                let victims = self.sched.victims_of(key, cx.now.mono);
                 (request.token || request.earmark) && victims.is_some_and(|n| n > 0)
             };
-            let fits = self.exec.sched.fit_now(&request, self.now.mono).is_some() || sends();
-            // More was refused by the ledger: what is left is to send its own lower ones away.
-            let short = self.parts.quota.was_refused(&tenant);
-            let victims = self.exec.own_victims(&tenant, *of, amount, request.priority).filter(|_| short);
+            let fits = self.sched.fit_now(&request, cx.now.mono).is_some() || sends();
+            // If the share cannot grow, the tenant can only preempt its own less important attempts.
+            let short = gates.quota.was_refused(&tenant);
+            let victims = self.own_victims(&tenant, *of, amount, request.priority).filter(|_| short);
             let leave = |victims: &Vec<AttemptKey>| {
-                let held = victims.iter().filter_map(|key| self.exec.sched.running().get(key));
+                let held = victims.iter().filter_map(|key| self.sched.running().get(key));
                 held.map(|r| u64::from(r.request.need.gpus) * u64::from(r.request.ranks)).sum::<u64>()
             };
             let victims = victims.filter(|victims| fits || leave(victims) >= amount.gpus);
@@ -194,55 +208,55 @@ impl Peer {
                 continue;
             }
             let count = victims.as_ref().map_or(0, |v| u32::try_from(v.len()).unwrap_or(u32::MAX));
-            let why =
-                self.parts.quota.want_more(&self.exec, &tenant, of.used.plus(promises.of(&tenant)), amount);
-            self.say_why(key.job, why, count);
+            let why = gates.quota.want_more(self, &tenant, of.used.plus(promises.of(&tenant)), amount);
+            self.say_why(cx, gates.keeping, key.job, why, count);
             if let Some(victims) = victims.filter(|v| !v.is_empty() && request.token) {
-                self.preempt(*key, victims);
+                self.preempt(cx, *key, victims);
             }
         }
         if !whole {
             return;
         }
         let free = |job: &&JobId| {
-            self.exec.claims.get(*job).is_some_and(|w| promises.lets(room, &w.key(**job), &w.claim))
+            self.requests.get(*job).is_some_and(|w| promises.lets(room, &w.key(**job), &w.claim))
         };
-        let free: Vec<JobId> = self.exec.held_back.iter().filter(free).copied().collect();
+        let free: Vec<JobId> = self.held_back.iter().filter(free).copied().collect();
         for job in free {
-            self.say_why(job, String::new(), 0);
+            self.say_why(cx, gates.keeping, job, String::new(), 0);
         }
-        self.exec.limits_said &= !room.0.is_empty();
+        self.limits_said &= !room.0.is_empty();
     }
 
-    fn say_why(&mut self, job: JobId, why: String, victims: u32) {
-        let news = |w: &&mut Waiting| w.prospects.waits != why || w.own_victims != victims;
-        if let Some(waiting) = self.exec.claims.get_mut(&job).filter(news) {
+    fn say_why(&mut self, cx: &mut Context, keeping: &Keeping, job: JobId, why: String, victims: u32) {
+        let news = |w: &&mut QueuedRequest| w.prospects.waits != why || w.own_victims != victims;
+        if let Some(waiting) = self.requests.get_mut(&job).filter(news) {
             match why.is_empty() && victims == 0 {
-                true => self.exec.held_back.remove(&job),
-                false => self.exec.held_back.insert(job),
+                true => self.held_back.remove(&job),
+                false => self.held_back.insert(job),
             };
             (waiting.prospects.waits, waiting.own_victims) = (why, victims);
-            self.exec.limits_said = true;
-            if !self.exec.grants.contains_key(&job) {
-                self.tell_place(job, false);
+            self.limits_said = true;
+            if !self.offers.contains_key(&job) {
+                self.tell_place(cx, keeping, job, false);
             }
         }
     }
 
-    /// Each of these fits its tenant's share, and several together may not: the last ones wait.
+    /// Takes back the last offers of a pass if they fit their tenant's share singly but not together.
     pub(super) fn quota_trim(
         &mut self,
+        cx: &Context,
         room: &Room,
         mut decisions: Vec<Decision<AttemptKey>>,
     ) -> Vec<Decision<AttemptKey>> {
         for at in (0..decisions.len()).rev() {
             let Some(Decision::Grant { key, .. }) = decisions.get(at) else { continue };
             let key = *key;
-            let running = self.exec.sched.running().get(&key);
+            let running = self.sched.running().get(&key);
             let Some(of) = running.and_then(|r| room.0.get(&r.request.tenant)) else { continue };
             let tenant = running.map(|r| r.request.tenant.clone()).unwrap_or_default();
-            if !self.exec.used_by(&tenant, of.hours, None).within(&of.share.max(of.used)) {
-                self.exec.sched.take_back(&key, self.now.mono);
+            if !self.used_by(&tenant, of.hours, None).within(&of.share.max(of.used)) {
+                self.sched.take_back(&key, cx.now.mono);
                 decisions.remove(at);
             }
         }
@@ -250,14 +264,14 @@ impl Peer {
     }
 
     /// Counts the GPU time of an attempt that has ended.
-    pub(super) fn quota_counts(&mut self, key: &AttemptKey) {
-        let Some(attempt) = self.exec.attempts.get(key) else { return };
+    pub(super) fn quota_counts(&mut self, cx: &mut Context, quota: &mut Quota, key: &AttemptKey) {
+        let Some(attempt) = self.attempts.get(key) else { return };
         let Some(Closed { started_at: Some(from), at, .. }) = &attempt.row.closed else { return };
-        // The clock for people may jump: no more than has passed here since it was admitted, and than it may run.
-        let ran = Span::millis(at.0.saturating_sub(from.0)).min(self.now.mono.since(attempt.admitted));
+        // The wall clock may jump, so the time since admission and the time limit both cap the result.
+        let ran = Span::millis(at.0.saturating_sub(from.0)).min(cx.now.mono.since(attempt.admitted));
         let ran = ran.min(attempt.row.spec.max_runtime.unwrap_or(Span::FOREVER));
         let (tenant, gpus) = (attempt.row.spec.tenant.clone(), attempt.row.spec.gpus_total());
         let milli = gpu_share::milli(1, attempt.row.spec.requirements.gpu_share);
-        self.with(|parts, cx| parts.quota.attempt_ended(cx, &tenant, gpus, ran.scale(milli, 1_000)));
+        quota.attempt_ended(cx, &tenant, gpus, ran.scale(milli, 1_000));
     }
 }

@@ -10,81 +10,80 @@ use starling_model::spec::JobSpec;
 use starling_protocol::api::{AttemptKey, CoreConfig, Now};
 use starling_scheduler::schedule::{Request, Scheduler};
 
-use super::attempt::{Attempt, Done, Phase, Row};
-use super::claims::{Granted, Waiting};
+use super::attempt::{Attempt, Done, Row};
+use super::requests::{HeldOffer, QueuedRequest};
 use super::{lines, prefetch};
 use crate::register::acceptor::ValueError;
 
-/// All that this cluster holds. What waits and what holds capacity, grants and attempts, is also in the scheduler.
+/// This cluster's placement requests, offers and attempts. The scheduler has an entry for each that waits or holds capacity.
 pub(crate) struct Executor {
     pub(super) sched: Scheduler<AttemptKey>,
     pub(super) attempts: BTreeMap<AttemptKey, Attempt>,
-    pub(super) claims: BTreeMap<JobId, Waiting>,
-    /// When each claim was repeated last, the oldest first.
+    pub(super) requests: BTreeMap<JobId, QueuedRequest>,
+    /// When each request was repeated last, the oldest first.
     pub(super) heard: BTreeSet<(Instant, JobId)>,
-    /// When each came first.
+    /// When each request first arrived.
     pub(super) arrived: BTreeSet<(Instant, JobId)>,
-    /// The claims that wait for datasets or an image.
+    /// The requests that wait for datasets or an image.
     pub(super) blocked: BTreeSet<JobId>,
-    /// The claims that were told that their tenant's limits hold them back.
+    /// The requests that were told that their tenant's limits hold them back.
     pub(super) held_back: BTreeSet<JobId>,
-    /// The number of claims of each tenant.
+    /// The number of requests of each tenant.
     pub(super) tenants: BTreeMap<String, usize>,
     pub(super) lines: lines::Lines,
     pub(super) bundles: super::bundles::Bundles,
-    /// Blocked claims whose transfer has ended, with the reason if it failed. They are worked off in slices.
+    /// Blocked requests whose transfer has ended, with the reason if it failed. They are worked off in slices.
     pub(super) fetched: VecDeque<(JobId, Option<Arc<str>>)>,
-    pub(super) grants: BTreeMap<JobId, Granted>,
+    pub(super) offers: BTreeMap<JobId, HeldOffer>,
     pub(super) prefetches: prefetch::Prefetches,
     /// While the cluster drains: when the replicas of services are stopped too.
     pub(super) handover_until: Option<Instant>,
-    /// Some of them were taken back: others may start.
+    /// Offers were taken back, so another scheduling pass is due.
     pub(super) released: bool,
     pub(super) looking: BTreeSet<JobId>,
-    /// They run and this peer's disk knows nothing of them (it is a new one): until they have been stopped,
-    /// nobody knows what is free here, and their epochs are not to be answered for.
+    /// Running attempts that predate this disk. Until they stop, the free capacity is unknown and their records are left alone.
     pub(super) strays: BTreeSet<AttemptKey>,
-    /// Without a row here, and the backend has said that they have ended.
+    /// Attempts without a row whose end the backend has reported.
     pub(super) ended_unknown: Done,
-    /// Closed lately, so that a late read cannot start one again within this run.
+    /// Recently closed attempts, which a late read must not start again.
     pub(super) done: Done,
-    /// The scheduler below takes nothing new; why.
+    /// Why the backend's scheduler accepts no new jobs.
     pub(crate) closed_below: Option<String>,
     pub report_dirty: bool,
-    /// A view came since the queue was told what others hold for whom;
+    /// The view has changed since the scheduler learned for which jobs other clusters keep nodes.
     pub elsewhere_due: bool,
-    /// and for whom this cluster told last that it holds nodes.
+    /// The jobs for which this cluster last reported keeping nodes.
     pub(super) kept: Vec<AttemptKey>,
     pub(super) reported: Option<Instant>,
-    /// The thousandths of a GPU that all claims ask for.
+    /// The thousandths of a GPU that all requests ask for.
     pub(super) queued_gpus: u64,
-    /// What others wait for in the queue of the scheduler below.
+    /// Other users' demand in the backend's own queue.
     pub(super) waiting_below: starling_protocol::api::Waiting,
     pub(super) flashed: Option<(Instant, BTreeMap<String, u32>)>,
-    /// When places and estimates were made, and of which state of the queue.
+    /// When queue positions were last computed, and the scheduler's change count then.
     pub(super) places_of: Option<(Instant, u64)>,
-    /// Who was told last that it is first in line.
+    /// The request that was last told that it is first in line.
     pub(super) told_first: Option<AttemptKey>,
-    /// Of whom they are.
+    /// The jobs that have a computed position.
     pub(super) placed: Vec<JobId>,
     pub(super) priced_at: Option<Instant>,
-    /// Some claim may have been told that its tenant's limits hold it back.
+    /// Some request may have been told that its tenant's limits hold it back.
     pub(super) limits_said: bool,
     /// When the tenants' usage was put on disk.
     usage_at: Instant,
 }
 
-/// Under which the tenants' usage is kept.
+/// The key of the row with the tenants' usage.
 pub(super) const USAGE_KEY: &[u8] = b"usage";
-/// It is put on disk this often,
+/// The usage is saved this often.
 const USAGE_EVERY: Span = Span::secs(60);
-/// of so many tenants, those who used most.
+/// Only this many of the heaviest users are saved.
 const USAGE_MAX: usize = 1_024;
 
 /// The tenants' usage as it was saved.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Usage {
-    /// By the clock for people, milliseconds.
+    /// Wall-clock milliseconds.
     at: u64,
     used: Vec<(String, f64)>,
 }
@@ -99,7 +98,7 @@ impl Executor {
         let mut exec = Executor {
             sched: Scheduler::new(&cfg.nodes, cfg.schedule.clone()),
             attempts: BTreeMap::new(),
-            claims: BTreeMap::new(),
+            requests: BTreeMap::new(),
             heard: BTreeSet::new(),
             arrived: BTreeSet::new(),
             blocked: BTreeSet::new(),
@@ -108,7 +107,7 @@ impl Executor {
             lines: Default::default(),
             bundles: Default::default(),
             fetched: VecDeque::new(),
-            grants: BTreeMap::new(),
+            offers: BTreeMap::new(),
             prefetches: Default::default(),
             handover_until: None,
             released: false,
@@ -131,7 +130,7 @@ impl Executor {
             limits_said: false,
             usage_at: now,
         };
-        // Soft: an unreadable row is as good as none. The clock for people may have jumped back.
+        // Usage is only advisory, so an unreadable row is ignored. The wall clock may have jumped back.
         let usage = meta.get(USAGE_KEY).and_then(|row| serde_json::from_slice::<Usage>(row).ok());
         let Usage { at, used } = usage.unwrap_or_default();
         let halves = Span::millis(wall.0.saturating_sub(at)).as_secs_f64()
@@ -142,27 +141,11 @@ impl Executor {
         for bytes in rows.values() {
             let row: Row = serde_json::from_slice(bytes).map_err(|e| ValueError::Malformed(e.to_string()))?;
             let key = AttemptKey { job: row.birth.id(), epoch: row.epoch };
-            let phase = if row.closed.is_some() { Phase::Closed } else { Phase::Starting };
-            if phase != Phase::Closed {
+            if row.closed.is_none() {
                 let request = exec.request_of(&row.spec, &row.birth, now);
                 exec.sched.start(key, request, row.shares.clone(), now);
             }
-            let attempt = Attempt {
-                row,
-                phase,
-                admitted: Instant(0),
-                started_at: None,
-                recorded: false,
-                rebinding: false,
-                busy: false,
-                handed: None,
-                telling: WallTime(0),
-                staging: None,
-                note: None,
-                nodes: None,
-                unreachable: None,
-            };
-            exec.attempts.insert(key, attempt);
+            exec.attempts.insert(key, Attempt::new(row, Now::default()));
         }
         Ok(exec)
     }
@@ -183,7 +166,7 @@ impl Executor {
         }
     }
 
-    /// What the tenants used, once a minute where somebody used something: to be put on disk.
+    /// The usage row, if it is due to be saved and is not empty.
     pub(super) fn usage_row(&mut self, now: Instant, wall: WallTime) -> Option<Vec<u8>> {
         if now.since(self.usage_at) < USAGE_EVERY {
             return None;
@@ -194,7 +177,7 @@ impl Executor {
         (!used.is_empty()).then(|| serde_json::to_vec(&Usage { at: wall.0, used }).ok()).flatten()
     }
 
-    /// Queue and books.
+    /// The queue and the allocation table.
     pub fn scheduler(&self) -> &Scheduler<AttemptKey> {
         &self.sched
     }

@@ -8,9 +8,10 @@ use starling_protocol::api::{AttemptView, CoreConfig, DiskImage, NodeShare, Now}
 use starling_protocol::message::{Claim, Prospects, Terms};
 
 use super::attempt::{DONE_MAX, Done, NextBinding};
-use super::claims::{Granted, Waiting};
+use super::requests::{HeldOffer, QueuedRequest};
 use super::state::USAGE_KEY;
 use super::*;
+use crate::Peer;
 use crate::register::rollback_detection::MARK_KEY;
 use crate::testing::{config, name, spec};
 
@@ -18,8 +19,8 @@ const STORE: StoreId = StoreId([1; 16]);
 
 /// A peer that finds the row of an ended attempt on its disk; the record's home is another peer.
 fn peer() -> (Peer, AttemptKey, Birth) {
-    let home = Home { peer: name("b"), store: StoreId([2; 16]) };
-    let homes = BoundedVec::try_from(vec![home]).expect("one");
+    let replica = Home { peer: name("b"), store: StoreId([2; 16]) };
+    let homes = BoundedVec::try_from(vec![replica]).expect("one");
     let birth = Birth { tenant: "t".into(), minter: name("b"), sequence: 1, homes };
     let at = WallTime(5);
     let row = Row {
@@ -69,7 +70,7 @@ fn second_claim(birth: Birth) -> Claim {
 fn a_job_that_ended_here_is_not_claimed_again_before_that_is_told() {
     let (mut peer, key, birth) = peer();
     let claim = second_claim(birth);
-    peer.on_claim(name("b"), claim.clone(), Terms::default());
+    peer.on_placement_request(name("b"), claim.clone(), Terms::default());
     let said = peer.out.iter().find_map(|o| match o {
         Output::Send { message: Message::ClaimState { refused, .. }, .. } => refused.clone(),
         _ => None,
@@ -80,8 +81,8 @@ fn a_job_that_ended_here_is_not_claimed_again_before_that_is_told() {
     assert!(peer.out.iter().any(told), "{:?}", peer.out);
     // Once it is told another reason counts: this peer runs nothing at all.
     peer.out.clear();
-    peer.closed_recorded(key, OpResult::Forgotten);
-    peer.on_claim(name("b"), claim, Terms::default());
+    peer.with(|parts, cx| parts.executor.on_end_recorded(cx, key, OpResult::Forgotten));
+    peer.on_placement_request(name("b"), claim, Terms::default());
     let refusals: Vec<&Output> = peer.out.iter().filter(|o| matches!(o, Output::Send { .. })).collect();
     assert!(format!("{refusals:?}").contains("does not fit"), "{refusals:?}");
 }
@@ -91,7 +92,7 @@ fn how_far_it_has_come_is_bounded_shown_while_it_starts_and_in_its_spans() {
     use starling_base::Bytes;
     use starling_model::staging::{Part, PartKind, PartState, Staging};
     let (mut peer, key, _) = peer();
-    let attempt = peer.exec.attempts.get_mut(&key).expect("its row");
+    let attempt = peer.parts.executor.attempts.get_mut(&key).expect("its row");
     let trail = Trail { trace: TraceId([5; 16]), placed_at: WallTime(1_000), from: None, submitted_at: None };
     (attempt.phase, attempt.handed) = (Phase::Starting, Some(WallTime(2_000)));
     (attempt.row.closed, attempt.row.trail) = (None, Some(trail));
@@ -106,7 +107,7 @@ fn how_far_it_has_come_is_bounded_shown_while_it_starts_and_in_its_spans() {
         peer.on_backend(BackendEvent::Staging { key, staging });
     };
     say(&mut peer, vec![image(PartState::Comes, 10); 1_000]);
-    let view = peer.exec.attempts_view(Instant(1)).remove(0).staging.expect("while it starts");
+    let view = peer.parts.executor.attempts_view(Instant(1)).remove(0).staging.expect("while it starts");
     assert_eq!((view.parts.len(), view.parts[0].name.as_str()), (64, "s3://REDACTED@h/x"));
     let data = Part::needed(PartKind::Data, "there").there(Some(Bytes(99)));
     say(&mut peer, vec![data, image(PartState::Comes, 70)]);
@@ -128,9 +129,9 @@ fn how_far_it_has_come_is_bounded_shown_while_it_starts_and_in_its_spans() {
     assert_eq!((brought[0].from, brought[0].to), (WallTime(2_100), WallTime(3_000)));
     // A word that comes late changes nothing.
     say(&mut peer, vec![image(PartState::Comes, 1)]);
-    assert_eq!(peer.exec.attempts_view(Instant(1))[0].staging, None, "it runs");
+    assert_eq!(peer.parts.executor.attempts_view(Instant(1))[0].staging, None, "it runs");
     // What the version before says of an attempt is read.
-    let mut old = serde_json::to_value(&peer.exec.attempts_view(Instant(1))[0]).expect("plain");
+    let mut old = serde_json::to_value(&peer.parts.executor.attempts_view(Instant(1))[0]).expect("plain");
     old.as_object_mut().expect("an object").remove("staging");
     assert!(serde_json::from_value::<AttemptView>(old).is_ok());
 }
@@ -138,18 +139,18 @@ fn how_far_it_has_come_is_bounded_shown_while_it_starts_and_in_its_spans() {
 #[test]
 fn where_it_runs_is_told_to_the_record_with_its_start_and_kept_to_its_end() {
     let (mut peer, key, _) = peer();
-    let attempt = peer.exec.attempts.get_mut(&key).expect("its row");
+    let attempt = peer.parts.executor.attempts.get_mut(&key).expect("its row");
     (attempt.phase, attempt.row.closed, attempt.busy) = (Phase::Starting, None, false);
     peer.out.clear();
     peer.on_backend(BackendEvent::Where { key, nodes: "n[1-2]".repeat(100) });
     peer.on_backend(BackendEvent::Started { key, at: WallTime(3_000) });
-    let attempt = peer.exec.attempts.get_mut(&key).expect("its row");
+    let attempt = peer.parts.executor.attempts.get_mut(&key).expect("its row");
     assert_eq!(attempt.nodes.as_ref().map(String::len), Some(300), "bounded");
     assert!(attempt.nodes.as_ref().is_some_and(|n| n.ends_with('…')), "and says so");
     attempt.busy = true;
     let at = WallTime(4_000);
     peer.on_backend(BackendEvent::Ended { key, outcome: Outcome::Exited(0), started_at: None, at });
-    let row = &peer.exec.attempts[&key].row;
+    let row = &peer.parts.executor.attempts[&key].row;
     let mut text = serde_json::to_value(row).expect("plain");
     assert!(text["closed"]["nodes"].as_str().is_some_and(|n| n.starts_with("n[1-2]n")), "{text}");
     // What the version before wrote is read.
@@ -161,12 +162,12 @@ fn where_it_runs_is_told_to_the_record_with_its_start_and_kept_to_its_end() {
 #[test]
 fn what_a_backend_says_of_an_end_is_kept_with_it_and_bounded() {
     let (mut peer, key, _) = peer();
-    let attempt = peer.exec.attempts.get_mut(&key).expect("its row");
+    let attempt = peer.parts.executor.attempts.get_mut(&key).expect("its row");
     (attempt.phase, attempt.row.closed, attempt.busy) = (Phase::Running, None, true);
     peer.on_backend(BackendEvent::Note { key, text: "killed for memory ".repeat(100) });
     let at = WallTime(4_000);
     peer.on_backend(BackendEvent::Ended { key, outcome: Outcome::Signaled(9), started_at: None, at });
-    let row = &peer.exec.attempts[&key].row;
+    let row = &peer.parts.executor.attempts[&key].row;
     let note = row.closed.as_ref().and_then(|c| c.note.clone()).expect("kept");
     assert_eq!((note.len(), note.starts_with("killed for memory")), (300, true));
     // The version before writes none.
@@ -186,14 +187,16 @@ fn the_words_of_a_scheduler_are_told_as_one_short_line() {
     let long = format!("unknown: Slurm does not answer (\u{1b}[2J\n{})", "né ".repeat(1_000));
     let state = ClusterState { closed: Some(long.clone()), ..ClusterState::default() };
     peer.on_backend(BackendEvent::Cluster(Box::new(state)));
-    let why = peer.closed_for().expect("nothing is taken");
+    let why = peer
+        .with(|parts, cx| parts.executor.closed_for(cx.disk_full, &parts.quota))
+        .expect("nothing is taken");
     assert!(fits(&why) && why.starts_with("unknown: Slurm does not answer (") && why.ends_with('…'), "{why}");
 
-    let attempt = peer.exec.attempts.get_mut(&key).expect("its row");
+    let attempt = peer.parts.executor.attempts.get_mut(&key).expect("its row");
     (attempt.phase, attempt.row.closed, attempt.busy) = (Phase::Starting, None, true);
     let (outcome, at) = (Outcome::NotStarted(long), WallTime(4_000));
     peer.on_backend(BackendEvent::Ended { key, outcome, started_at: None, at });
-    let closed = peer.exec.attempts[&key].row.closed.as_ref().expect("its end");
+    let closed = peer.parts.executor.attempts[&key].row.closed.as_ref().expect("its end");
     let Outcome::NotStarted(why) = &closed.outcome else { panic!("{closed:?}") };
     assert!(fits(why) && why.ends_with('…'), "{why}");
 }
@@ -201,11 +204,13 @@ fn the_words_of_a_scheduler_are_told_as_one_short_line() {
 #[test]
 fn an_end_that_nobody_is_left_to_hear_is_dropped() {
     let (mut peer, key, _) = peer();
-    peer.closed_recorded(key, OpResult::Timeout { answered: 0, needed: 1 });
-    assert!(peer.exec.attempts.contains_key(&key), "unknown is not forgotten");
+    peer.with(|parts, cx| {
+        parts.executor.on_end_recorded(cx, key, OpResult::Timeout { answered: 0, needed: 1 })
+    });
+    assert!(peer.parts.executor.attempts.contains_key(&key), "unknown is not forgotten");
     peer.out.clear();
-    peer.closed_recorded(key, OpResult::Forgotten);
-    assert!(peer.exec.attempts.is_empty());
+    peer.with(|parts, cx| parts.executor.on_end_recorded(cx, key, OpResult::Forgotten));
+    assert!(peer.parts.executor.attempts.is_empty());
     let gone = |o: &Output| matches!(o, Output::Write(w) if w.key == row_key(&key) && w.value.is_none());
     assert!(peer.out.iter().any(gone), "{:?}", peer.out);
 }
@@ -213,10 +218,10 @@ fn an_end_that_nobody_is_left_to_hear_is_dropped() {
 #[test]
 fn a_forgotten_job_runs_no_further() {
     let (mut peer, key, _) = peer();
-    if let Some(attempt) = peer.exec.attempts.get_mut(&key) {
+    if let Some(attempt) = peer.parts.executor.attempts.get_mut(&key) {
         (attempt.phase, attempt.row.closed) = (Phase::Running, None);
     }
-    peer.looked(key.job, OpResult::Forgotten);
+    peer.on_job_read(key.job, OpResult::Forgotten);
     let stops = |o: &Output| {
         matches!(o, Output::Backend(BackendCommand::Stop { reason: StopReason::Superseded, .. }))
     };
@@ -229,10 +234,10 @@ fn a_forgotten_job_runs_no_further() {
 fn a_binding_moves_only_after_both_contacts_are_on_disk() {
     let (mut peer, key, _) = peer();
     let next = NextBinding { to: (ContactId([4; 20]), 1), series: 2, homes: Vec::new() };
-    if let Some(attempt) = peer.exec.attempts.get_mut(&key) {
+    if let Some(attempt) = peer.parts.executor.attempts.get_mut(&key) {
         (attempt.phase, attempt.row.closed, attempt.row.moving_to) = (Phase::Running, None, Some(next));
     }
-    peer.propose_rebind(key);
+    peer.with(|parts, cx| parts.executor.propose_rebind(cx, key));
     let sent: Vec<bool> = peer
         .out
         .iter()
@@ -243,11 +248,11 @@ fn a_binding_moves_only_after_both_contacts_are_on_disk() {
         .collect();
     assert_eq!(sent, [true]);
     // A start later it is not known yet: before anything is renewed the guard is told again.
-    if let Some(attempt) = peer.exec.attempts.get_mut(&key) {
+    if let Some(attempt) = peer.parts.executor.attempts.get_mut(&key) {
         attempt.rebinding = false;
     }
     peer.out.clear();
-    peer.rebind_attempts();
+    peer.with_executor(|exec, cx, gates| exec.rebind_attempts(cx, gates));
     let told = |o: &Output| {
         matches!(o, Output::Backend(BackendCommand::Rebind { to, and, .. })
             if *to == (ContactId([4; 20]), 1) && *and == Some((ContactId([3; 20]), 1)))
@@ -284,13 +289,13 @@ fn usage_outlives_a_restart() {
 #[test]
 fn a_start_does_not_look_at_all_attempts() {
     let (mut peer, key, _) = peer();
-    let attempt = peer.exec.attempts.get_mut(&key).expect("its row");
+    let attempt = peer.parts.executor.attempts.get_mut(&key).expect("its row");
     (attempt.phase, attempt.row.closed) = (Phase::Starting, None);
     attempt.admitted = Instant(1);
     for n in 0..50 {
         let other = AttemptKey { job: JobId([n; 20]), epoch: Epoch(1) };
-        let attempt = peer.exec.attempts[&key].clone();
-        peer.exec.attempts.insert(other, attempt);
+        let attempt = peer.parts.executor.attempts[&key].clone();
+        peer.parts.executor.attempts.insert(other, attempt);
     }
     peer.now.mono = Instant(7_000_001);
     peer.out.clear();
@@ -310,16 +315,20 @@ fn an_admission_is_held_against_its_own_nodes() {
     let (mut peer, key, _) = peer();
     for n in 0..50 {
         let other = AttemptKey { job: JobId([n; 20]), epoch: Epoch(1) };
-        let mut attempt = peer.exec.attempts[&key].clone();
+        let mut attempt = peer.parts.executor.attempts[&key].clone();
         (attempt.phase, attempt.row.closed) = (Phase::Running, None);
         attempt.row.shares = vec![NodeShare { node: u32::from(n), gpus: vec![0, 1] }];
-        peer.exec.attempts.insert(other, attempt);
+        peer.parts.executor.attempts.insert(other, attempt);
     }
     let before = starling_base::work::done("gpus gathered");
-    peer.watch_admit(key, &[NodeShare { node: 3, gpus: vec![2] }]);
+    peer.with(|parts, cx| {
+        parts.executor.watch_admit(cx, &parts.quota, key, &[NodeShare { node: 3, gpus: vec![2] }])
+    });
     assert_eq!(starling_base::work::done("gpus gathered") - before, 2);
     assert_eq!(peer.counters().get("invariant_I6_violated"), None);
-    peer.watch_admit(key, &[NodeShare { node: 3, gpus: vec![1] }]);
+    peer.with(|parts, cx| {
+        parts.executor.watch_admit(cx, &parts.quota, key, &[NodeShare { node: 3, gpus: vec![1] }])
+    });
     assert_eq!(peer.counters().get("invariant_I6_violated"), Some(&1));
 }
 
@@ -371,8 +380,8 @@ fn a_new_disk_does_not_close_what_an_older_one_may_have_begun() {
     let record = crate::tests::register::record().apply(&place).expect("it is pending");
     let key = AttemptKey { job: record.id(), epoch: record.epoch };
     let closes = |peer: &mut Peer| {
-        peer.looked(key.job, OpResult::Value { value: Value::job(record.clone()), refused: None });
-        peer.exec.attempts.get(&key).map(|attempt| attempt.phase) == Some(Phase::Closed)
+        peer.on_job_read(key.job, OpResult::Value { value: Value::job(record.clone()), refused: None });
+        peer.parts.executor.attempts.get(&key).map(|attempt| attempt.phase) == Some(Phase::Closed)
     };
     let (mut new, ..) = peer();
     new.on_backend(BackendEvent::Adopted { running: Vec::new() });
@@ -382,7 +391,7 @@ fn a_new_disk_does_not_close_what_an_older_one_may_have_begun() {
 
     let (mut old, ..) = peer();
     let meta = [(b"former contacts".to_vec(), serde_json::to_vec(&[contact]).expect("plain"))].into();
-    old.contacts = crate::lease::Contacts::recover(&meta).expect("reads");
+    old.parts.leases = crate::lease::Leases::recover(&meta, Instant(0)).expect("reads");
     assert!(closes(&mut old), "it would have a row of it");
 }
 
@@ -404,18 +413,19 @@ fn a_grant_names_a_contact_that_is_renewed_and_keeps_it_for_its_placement() {
             ext: BTreeMap::new(),
         };
         let chosen = OpResult::Value { value: Value::Contact(Box::new(record.clone())), refused: None };
-        peer.contact_created(record, chosen.clone());
+        peer.with(|parts, cx| parts.leases.on_created(cx, record, chosen.clone()));
         (id, chosen)
     };
     let (old, chosen) = begin(&mut peer, 1);
-    peer.renewed(old, 1, peer.now.mono, chosen.clone());
+    let renewal = |sent_at| crate::lease::SentRenewal { id: old, term: 1, sent_at, first: false };
+    peer.with(|parts, cx| parts.leases.on_renewed(cx, renewal(cx.now.mono), chosen.clone()));
     begin(&mut peer, 2);
     let (since, until) = (peer.now.mono, peer.now.mono + Span::secs(4));
     let claim = second_claim(birth.clone());
-    let waiting = Waiting {
+    let waiting = QueuedRequest {
         claim,
         terms: Terms::default(),
-        owner: name("b"),
+        coordinator: name("b"),
         arrived: since,
         heard: since,
         prospects: Prospects::default(),
@@ -423,17 +433,17 @@ fn a_grant_names_a_contact_that_is_renewed_and_keeps_it_for_its_placement() {
         own_victims: 0,
         blocked: false,
     };
-    peer.exec.put_claim(key.job, waiting);
-    peer.exec.grants.insert(key.job, Granted { epoch: Epoch(2), since, until });
+    peer.parts.executor.put_request(key.job, waiting);
+    peer.parts.executor.offers.insert(key.job, HeldOffer { epoch: Epoch(2), since, until });
     peer.out.clear();
-    peer.send_grant(&key.job);
+    peer.with(|parts, cx| parts.executor.send_offer(cx, &mut parts.leases, &key.job));
     let names_old = |o: &Output| matches!(o, Output::Send { message: Message::Grant { contact, .. }, .. } if *contact == old);
     assert!(peer.out.iter().any(names_old), "the new one has no renewal yet: {:?}", peer.out);
     for (now, kept) in [(since, true), (until + Span::secs(9), true), (until + PATIENCE, false)] {
         peer.now.mono = now;
-        peer.renew();
-        assert_eq!(peer.contacts.get(&old).is_some(), kept, "at {now:?}");
-        peer.renewed(old, 1, now, chosen.clone());
+        peer.with(|parts, cx| parts.leases.renew(cx, |lease| parts.executor.bound_to(lease)));
+        assert_eq!(peer.parts.leases.get(&old).is_some(), kept, "at {now:?}");
+        peer.with(|parts, cx| parts.leases.on_renewed(cx, renewal(now), chosen.clone()));
     }
 }
 
@@ -442,12 +452,12 @@ fn a_grant_names_a_contact_that_is_renewed_and_keeps_it_for_its_placement() {
 fn a_tenant_that_is_not_allowed_gets_no_capacity_and_causes_no_transfer() {
     let ask = |allowed: &str| {
         let (mut peer, key, birth) = peer();
-        peer.closed_recorded(key, OpResult::Forgotten);
+        peer.with(|parts, cx| parts.executor.on_end_recorded(cx, key, OpResult::Forgotten));
         peer.cfg.allowed_tenants.0 = Some([allowed.to_owned()].into());
         peer.out.clear();
         let needs = starling_protocol::prefetch::Needs { image: Some("a/b:1".into()), ..Default::default() };
         let terms = Terms { needs: Some(needs.into()), ..Terms::default() };
-        peer.on_claim(name("b"), second_claim(birth), terms);
+        peer.on_placement_request(name("b"), second_claim(birth), terms);
         assert!(!peer.out.iter().any(|output| matches!(output, Output::Data(_))), "{:?}", peer.out);
         format!("{:?}", peer.out)
     };

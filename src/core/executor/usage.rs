@@ -1,6 +1,6 @@
 //! Describes this cluster's attempts for the usage history, which is kept outside the core.
 
-use starling_protocol::api::{AttemptKey, Output};
+use starling_protocol::api::AttemptKey;
 use starling_protocol::usage::AttemptUsage;
 
 use super::{Attempt, Executor};
@@ -11,11 +11,9 @@ impl Executor {
         self.attempts.iter().map(|(key, attempt)| self.usage_of(*key, attempt)).collect()
     }
 
-    /// Adds an attempt's description to the event that was just emitted about it.
-    pub(super) fn attach_usage(&self, key: AttemptKey, out: &mut [Output]) {
-        if let (Some(Output::Event(event)), Some(attempt)) = (out.last_mut(), self.attempts.get(&key)) {
-            event.usage = Some(Box::new(self.usage_of(key, attempt)));
-        }
+    /// An attempt's description, for an event about it.
+    pub(super) fn usage(&self, key: AttemptKey) -> Option<Box<AttemptUsage>> {
+        Some(Box::new(self.usage_of(key, self.attempts.get(&key)?)))
     }
 
     fn usage_of(&self, key: AttemptKey, attempt: &Attempt) -> AttemptUsage {

@@ -1,38 +1,64 @@
-//! Explains to users, in words and figures, why each placement request ("claim") in this cluster's queue is waiting.
+//! Explains to users, in words and figures, why each placement request in this cluster's queue is waiting.
 
 use starling_model::report::Liveness;
 use starling_protocol::api::{ClaimView, Look};
 use starling_scheduler::placement::Reason;
 use starling_scheduler::schedule::stand::{Looked, Stand};
 
-use super::claims::{Waiting, gpus_of};
+use super::requests::{QueuedRequest, gpus_of};
 use super::*;
 use crate::quota::Room;
 
-/// Of the first so many in line that hold no grant it is said.
+/// At most this many waiting requests are explained.
 const SAID_MAX: usize = 256;
 
-impl Peer {
-    /// The claims: those that hold a grant, then the others in order, then those that wait for data.
-    pub(crate) fn queue_view(&self, look: Look) -> Vec<ClaimView> {
-        let (exec, now) = (&self.exec, self.now.mono);
-        let made = exec.places_of.map_or(now, |(at, _)| at);
-        let mut why = Why::new(self, look);
-        let granted = exec.grants.keys().copied();
-        let blocked = exec.blocked.iter().copied();
-        let order = granted.chain(exec.sched.in_order(now).map(|key| key.job)).chain(blocked);
-        let known = order.filter_map(|job| Some((job, exec.claims.get(&job)?)));
+/// What the explanations in one listing of the queue share.
+struct Explanations<'a> {
+    mesh: Members<'a>,
+    quota: &'a Quota,
+    keeping: &'a Keeping,
+    /// How many more requests get one.
+    left: usize,
+    /// Why nothing at all starts.
+    of_all: Option<String>,
+    limits: Room,
+    looked: Looked,
+}
+
+impl Executor {
+    /// The requests: those that hold an offer, then the others in order, then those that wait for data.
+    pub fn queue_view(
+        &self,
+        mesh: Members,
+        leases: &Leases,
+        quota: &Quota,
+        keeping: &Keeping,
+        look: Look,
+    ) -> Vec<ClaimView> {
+        let now = mesh.now.mono;
+        let made = self.places_of.map_or(now, |(at, _)| at);
+        let closed =
+            self.closed_for(mesh.disk_full, quota).map(|why| format!("nothing starts here now: {why}"));
+        let stale = || "nothing starts here until the cluster renews its lease".to_owned();
+        let of_all = closed.or_else(|| leases.fresh(mesh.cfg, now).is_none().then(stale));
+        let (wanted, looked) = (look.reasons && look.claims > 0, Looked::default());
+        let limits = if wanted { self.quota_room(leases, quota) } else { Room::default() };
+        let mut why = Explanations { mesh, quota, keeping, left: SAID_MAX, of_all, limits, looked };
+        let offered = self.offers.keys().copied();
+        let blocked = self.blocked.iter().copied();
+        let order = offered.chain(self.sched.in_order(now).map(|key| key.job)).chain(blocked);
+        let known = order.filter_map(|job| Some((job, self.requests.get(&job)?)));
         known
             .take(look.claims)
             .map(|(job, w)| ClaimView {
                 job,
-                owner: w.owner.clone(),
+                owner: w.coordinator.clone(),
                 priority: w.claim.priority,
                 gpus: gpus_of(&w.claim),
                 gpu_share: w.claim.gpu_share,
-                granted: exec.grants.contains_key(&job),
+                granted: self.offers.contains_key(&job),
                 age: now.since(w.arrived),
-                why: why.of(&job, w),
+                why: if wanted { self.why_queued(&mut why, &job, w) } else { String::new() },
                 starts_in: w.prospects.starts_in.map(|wait| wait - now.since(made)),
                 tenant: Some(w.claim.birth.tenant.clone()),
                 place: None,
@@ -40,66 +66,35 @@ impl Peer {
             .collect()
     }
 
-    /// Why no claim at all is granted.
-    fn why_nothing_starts(&self) -> Option<String> {
-        let closed = self.closed_for().map(|why| format!("nothing starts here now: {why}"));
-        let stale = || "nothing starts here until the cluster renews its lease".to_owned();
-        closed.or_else(|| self.contact_fresh().is_none().then(stale))
-    }
-
     /// What is kept free here, in words.
     pub(super) fn buffer_words(&self) -> String {
-        let (kept, priority) = self.exec.sched.buffer();
+        let (kept, priority) = self.sched.buffer();
         format!("{kept} GPUs are kept free for restarted jobs and priority {priority} or higher")
     }
-}
 
-/// One look at a queue: what holds for many is found once.
-struct Why<'a> {
-    peer: &'a Peer,
-    /// Of so many more.
-    left: usize,
-    reasons: bool,
-    of_all: Option<String>,
-    limits: Room,
-    looked: Looked,
-}
-
-impl<'a> Why<'a> {
-    fn new(peer: &'a Peer, look: Look) -> Self {
-        let (left, of_all, limits) = match look.reasons && look.claims > 0 {
-            true => (SAID_MAX, peer.why_nothing_starts(), peer.quota_room()),
-            false => (0, None, Room::default()),
-        };
-        Self { peer, left, reasons: look.reasons, of_all, limits, looked: Looked::default() }
-    }
-
-    /// Empty where it is not said.
-    fn of(&mut self, job: &JobId, w: &Waiting) -> String {
-        let peer = self.peer;
-        let (sched, now) = (&peer.exec.sched, peer.now.mono);
-        if let Some(grant) = peer.exec.grants.get(job) {
-            return match self.reasons {
-                true => format!(
-                    "capacity is on offer for another {}; the job's coordinator has not accepted it yet",
-                    grant.until.since(now)
-                ),
-                false => String::new(),
-            };
+    /// Why a request waits, or an empty text once enough have been explained.
+    fn why_queued(&self, shared: &mut Explanations, job: &JobId, w: &QueuedRequest) -> String {
+        let Explanations { mesh, quota, keeping, .. } = *shared;
+        let (sched, now) = (&self.sched, mesh.now.mono);
+        if let Some(offer) = self.offers.get(job) {
+            let left = offer.until.since(now);
+            return format!(
+                "capacity is on offer for another {left}; the job's coordinator has not accepted it yet"
+            );
         }
-        let Some(left) = self.left.checked_sub(1) else { return String::new() };
-        self.left = left;
+        let Some(left) = shared.left.checked_sub(1) else { return String::new() };
+        shared.left = left;
         #[cfg(test)]
         starling_base::work::count("reasons of claims");
-        if let Some(why) = &self.of_all {
+        if let Some(why) = &shared.of_all {
             return why.clone();
         }
-        let away = peer.view.members.get(&w.owner).is_some_and(|m| m.liveness == Liveness::Lost);
-        if away && w.owner != peer.cfg.name {
-            return format!("the job's coordinator, {}, is unreachable", w.owner);
+        let away = mesh.view.members.get(&w.coordinator).is_some_and(|m| m.liveness == Liveness::Lost);
+        if away && w.coordinator != mesh.cfg.name {
+            return format!("the job's coordinator, {}, is unreachable", w.coordinator);
         }
         if w.blocked {
-            let first = peer.exec.prefetches.missing(job).first().map(|part| part.words(peer.now.wall));
+            let first = self.prefetches.missing(job).first().map(|part| part.words(mesh.now.wall));
             return first
                 .unwrap_or_else(|| "it waits until the other groups of its job have their data".into());
         }
@@ -107,9 +102,9 @@ impl<'a> Why<'a> {
             return w.prospects.waits.clone();
         }
         let key = w.key(*job);
-        let lets = self.limits.lets(&w.claim);
-        let Some(stand) = sched.stand(&key, now, &mut self.looked) else {
-            return if lets { String::new() } else { peer.parts.quota.why_waits(&w.claim.birth.tenant) };
+        let lets = shared.limits.lets(&w.claim);
+        let Some(stand) = sched.stand(&key, now, &mut shared.looked) else {
+            return if lets { String::new() } else { quota.why_waits(&w.claim.birth.tenant) };
         };
         match stand {
             Stand::Sends(1) => "1 attempt is being preempted for it".into(),
@@ -120,12 +115,12 @@ impl<'a> Why<'a> {
             }
             Stand::Lacks(lack) if sched.yields(&key) => format!("{lack}; {}", Reason::OlderFirst),
             Stand::Lacks(lack) => lack.to_string(),
-            Stand::Promised(id) => peer.parts.keeping.reserved_says(&id),
+            Stand::Promised(id) => keeping.reserved_says(&id),
             // A pass asks for more only for the first that are held back.
-            _ if !lets => peer.parts.quota.why_waits(&w.claim.birth.tenant),
-            Stand::Buffer => peer.buffer_words(),
+            _ if !lets => quota.why_waits(&w.claim.birth.tenant),
+            Stand::Buffer => self.buffer_words(),
             Stand::BehindBuffer(first) => {
-                format!("there is room, kept for {} ahead of it; {}", first.job.short(), peer.buffer_words())
+                format!("there is room, kept for {} ahead of it; {}", first.job.short(), self.buffer_words())
             }
             Stand::Behind(first, Some(wait)) => {
                 format!("there is room, kept for {} ahead of it, which starts in {wait}", first.job.short())

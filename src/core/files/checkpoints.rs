@@ -248,7 +248,7 @@ pub(crate) fn chase(cx: &mut Context, record: &JobRecord, waited: Span) {
     if let Some(epoch) = hand_over::awaited(record) {
         if waited > Span::ZERO && !hand_over::expire(cx, record, epoch, waited) {
             // This replica may have missed the last change, or the cluster may have lost its disk.
-            cx.propose(&record.birth, Task::Read, Purpose::OwnerRead);
+            cx.propose(&record.birth, Task::Read, Purpose::CheckCopy);
             let member = record.cluster_of(epoch).and_then(|cluster| cx.view.members.get(cluster));
             if let Some(member) = member.filter(|member| member.liveness != Liveness::Lost) {
                 cx.send(member.peer.clone(), Message::Look { birth: record.birth.clone() }, false);
@@ -262,6 +262,6 @@ pub(crate) fn chase(cx: &mut Context, record: &JobRecord, waited: Span) {
             "checkpoint {checkpoint} was dropped, because it was not durable yet when its cluster was lost"
         );
         let change = CheckpointChange::Drop { checkpoint, cause: DropCause::Unreachable, note };
-        cx.propose(&record.birth, Task::Job(change.into()), Purpose::OwnerRead);
+        cx.propose(&record.birth, Task::Job(change.into()), Purpose::CheckCopy);
     }
 }

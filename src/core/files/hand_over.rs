@@ -94,12 +94,12 @@ fn give_up(cx: &mut Context, record: &JobRecord, epoch: Epoch, why: String) {
         cx.propose(
             &record.birth,
             Task::Job(CheckpointChange::Saved { epoch, note }.into()),
-            Purpose::OwnerRead,
+            Purpose::CheckCopy,
         );
     }
     if record.files.collecting == Some(epoch) {
         let change = Amendment::Outputs(OutputsChange::GiveUp { epoch, why });
-        cx.propose(&record.birth, Task::Amend(change), Purpose::OwnerRead);
+        cx.propose(&record.birth, Task::Amend(change), Purpose::CheckCopy);
     }
 }
 
@@ -107,7 +107,7 @@ fn give_up(cx: &mut Context, record: &JobRecord, epoch: Epoch, why: String) {
 /// if that cluster was removed.
 pub(crate) fn chase_outputs(cx: &mut Context, record: &JobRecord) {
     // This replica may merely have missed the last change. The read then brings it up to date.
-    cx.propose(&record.birth, Task::Read, Purpose::OwnerRead);
+    cx.propose(&record.birth, Task::Read, Purpose::CheckCopy);
     // Holders do not notice by themselves that a job has ended while it waited, which makes its export due.
     let Some(epoch) = awaited(record) else {
         return hint_holders(cx, record, !record.files.copying_outputs());

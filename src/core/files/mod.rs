@@ -248,7 +248,7 @@ pub(crate) fn hint_holders(cx: &mut Context, record: &JobRecord, ending: bool) {
 pub(crate) fn chase_code(cx: &mut Context, record: &JobRecord, waited: Span) {
     if waited >= UPLOAD_WAITS {
         let change = Change::Files(FilesChange::Abandon { at: cx.now.wall });
-        cx.propose(&record.birth, Task::Job(change), Purpose::OwnerRead);
+        cx.propose(&record.birth, Task::Job(change), Purpose::CheckCopy);
     } else if waited > Span::ZERO {
         hint_holders(cx, record, false);
     }

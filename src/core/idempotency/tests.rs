@@ -15,7 +15,7 @@ use super::inquiry::WAITING_MAX;
 use super::*;
 use crate::Peer;
 use crate::register::acceptor::{Room, Value};
-use crate::tests::replicas::Mesh;
+use crate::tests::mesh::Mesh;
 
 mod rivals;
 

@@ -6,19 +6,17 @@ use std::sync::Arc;
 
 use crate::files;
 use starling_base::{BoundedVec, Epoch, Home, Instant, JobId, KeyId, PeerName, Span, TraceId, WallTime};
+use starling_model::JobRecord;
 use starling_model::files::{CheckpointChange, FilesChange};
 use starling_model::groups::{HOMES_BYTES, PLACED_BYTES};
 use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent, Refused, key_id};
 use starling_model::report::{Liveness, View};
 use starling_model::spec::JobSpec;
-use starling_model::staging::{Part, Staging};
 use starling_model::trace::{self, SpanNote};
-use starling_model::{JobRecord, JobState, Outcome};
-use starling_protocol::api::{Candidate, ClientError, ClientRequest, ClientResponse, Output, WhyReport};
+use starling_protocol::api::{ClientError, ClientRequest, ClientResponse, Output};
 use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::message::{Message, Origin, RecordKey};
 use starling_scheduler::placement;
-use starling_scheduler::placement::groups::GroupPlan;
 
 use crate::completion::Purpose;
 use crate::idempotency::{Submit, homes_of_key};
@@ -72,6 +70,10 @@ pub(crate) struct Clients {
 }
 
 impl Peer {
+    fn event(&mut self, kind: &str, job: JobId, text: String, spans: Vec<SpanNote>) {
+        self.with(|parts, cx| cx.emit(parts.executor.job_event(kind, job, text, spans)));
+    }
+
     fn reply(&mut self, token: u64, response: ClientResponse) {
         self.out.push(Output::Reply { token, response });
     }
@@ -89,7 +91,11 @@ impl Peer {
             }
             ClientRequest::Local { filter } => self.with_register(|register| register.list(token, filter)),
             ClientRequest::WhySpec { spec } => {
-                let report = self.why_spec(&spec);
+                let mut report = self.with(|parts, cx| parts.coordinator.why_spec(cx, &parts.quota, &spec));
+                if let Err(why) = self.can_take(&spec) {
+                    (report.summary, report.refused) =
+                        (format!("would be refused: {why}"), Some(why.to_string()));
+                }
                 self.reply(token, ClientResponse::Why(Box::new(report)));
             }
             ClientRequest::TenantSet { tenant, patch } => {
@@ -99,20 +105,21 @@ impl Peer {
                 self.with(|parts, cx| parts.quota.tenant_get(cx, token, tenant))
             }
             ClientRequest::Tenants => {
-                let tenants = self.parts.quota.reports(&self.exec);
+                let tenants = self.parts.quota.reports(&self.parts.executor);
                 self.reply(token, ClientResponse::Tenants(tenants));
             }
             ClientRequest::TenantReclaim { tenant, cluster } => {
                 self.with(|parts, cx| parts.quota.tenant_reclaim(cx, token, tenant, &cluster))
             }
             ClientRequest::Diagnose => {
-                let tenants = self.parts.quota.reports(&self.exec);
+                let tenants = self.parts.quota.reports(&self.parts.executor);
                 let quotas = tenants.iter().map(|tenant| &tenant.card);
                 let mut found = Diagnosis::of(&self.cfg.name, &self.view, std::iter::empty(), quotas);
                 census::diagnose_jobs(self.members(), &self.acceptor, &mut found);
                 found.add_objects(&self.view, self.parts.objects.cards());
-                found.backend_closed = self.exec.closed_below.clone().filter(|_| !self.draining);
-                found.unreachable = self.exec.unreachable();
+                found.backend_closed =
+                    self.parts.executor.closed_below.clone().filter(|_| !self.parts.executor.is_draining());
+                found.unreachable = self.parts.executor.unreachable();
                 self.reply(token, ClientResponse::Diagnosis(Box::new(found)));
             }
             ClientRequest::Census(request) => {
@@ -250,16 +257,17 @@ impl Peer {
         } else if let Some(why) = self.parts.quota.never_fits(spec) {
             return Err(ClientError::OverQuota(why));
         }
-        self.placer.update(&self.view);
+        let placer = &mut self.parts.coordinator.placer;
+        placer.update(&self.view);
         if !spec.groups.list.is_empty() {
-            let why = self.placer.plan_groups(spec).why_not;
+            let why = placer.plan_groups(spec).why_not;
             let hint = no_gpus_hint(&self.view, spec);
             return why.map_or(Ok(()), |why| Err(ClientError::GroupsFitNowhere(why + hint)));
         }
-        if self.placer.fits_somewhere(spec) {
+        if placer.fits_somewhere(spec) {
             return Ok(());
         }
-        let rows = placement::explained(&mut self.placer, spec, self.now.mono, &[]);
+        let rows = placement::explained(placer, spec, self.now.mono, &[]);
         // Sorted by distance: the first that is no witness is the nearest.
         let nearest = rows.iter().find(|c| self.view.members.get(&c.cluster).is_none_or(|m| !m.witness));
         let Some(nearest) = nearest.or(rows.first()) else { return Ok(()) };
@@ -288,7 +296,7 @@ impl Peer {
                             .note(format!("new record at {}", homes.join(", "))),
                     ];
                     let text = format!("{} taken by {me}", record.spec.name);
-                    self.event_with("job.submitted", Some(job), text, spans);
+                    self.event("job.submitted", job, text, spans);
                 }
                 self.with_register(|register| register.move_on(job, &record));
                 if record.files.awaits_code() {
@@ -514,10 +522,12 @@ impl Peer {
             (ClientRequest::Publish { epoch, uri, .. }, None) => {
                 let span = SpanNote::new(trace::CHECKPOINT, epoch, begun, self.now.wall).note(uri.as_str());
                 let text = format!("epoch {epoch} published {uri}");
-                self.event_with("job.checkpoint", Some(job), text, vec![span]);
+                self.event("job.checkpoint", job, text, vec![span]);
                 ClientResponse::Published
             }
-            (ClientRequest::Why { .. }, None) => ClientResponse::Why(Box::new(self.why(&record))),
+            (ClientRequest::Why { .. }, None) => ClientResponse::Why(Box::new(
+                self.with(|parts, cx| parts.coordinator.why(cx, &parts.quota, &record)),
+            )),
             _ => ClientResponse::Job(Box::new((*record).clone())),
         };
         self.reply(token, response);
@@ -527,164 +537,20 @@ impl Peer {
     fn tell_about(&mut self, kind: &str, record: &JobRecord) {
         let job = record.id();
         // A cancel may be its end.
-        self.event_with(kind, Some(job), record.reason.clone(), trace::whole(record).into_iter().collect());
+        self.event(kind, job, record.reason.clone(), trace::whole(record).into_iter().collect());
         self.with(|_, cx| reservations::tell_parts(cx, record));
         if let Some(placement) = &record.placement {
             self.send(placement.cluster.clone(), Message::Look { birth: record.birth.clone() }, false);
         }
         self.out.push(Output::Flash(starling_protocol::api::Flash::Look { job }));
-        if record.groups.is_some()
-            && let Some(owner) = self.owner_of(record).filter(|o| *o != self.cfg.name)
-        {
-            self.send(owner, Message::Look { birth: record.birth.clone() }, false);
+        if record.groups.is_some() {
+            self.with(|_, cx| cx.prompt_coordinator(record));
         }
-    }
-
-    /// The same for a job that was not submitted; of its groups a plan.
-    fn why_spec(&mut self, spec: &JobSpec) -> WhyReport {
-        self.placer.update(&self.view);
-        let clusters = placement::explained(&mut self.placer, &of_one(spec), self.now.mono, &[]);
-        let groups = (!spec.groups.list.is_empty()).then(|| self.placer.plan_groups(spec));
-        let members = self.view.members.len();
-        let sizes = (members, self.ring.set_size(members, self.cfg.replicas));
-        let deferred = match self.parts.quota.has_ceiling(&spec.tenant) {
-            true => None,
-            false => self.owner.deferral_preview(&mut self.placer, spec, sizes, self.now.wall),
-        };
-        let summary =
-            groups.as_ref().map(GroupPlan::summary).or(deferred).unwrap_or_else(|| summarize(&clusters));
-        let policy = self.placer.weights_of(spec);
-        let refused = self.can_take(spec).err().map(|why| why.to_string());
-        let summary = refused.as_ref().map_or(summary, |why| format!("would be refused: {why}"));
-        WhyReport { summary, state: None, owner: None, policy, groups, refused, clusters, staging: None }
-    }
-
-    pub(crate) fn why(&mut self, record: &JobRecord) -> WhyReport {
-        self.placer.update(&self.view);
-        let told = self.told(&record.id());
-        let mut clusters =
-            placement::explained(&mut self.placer, &of_one(&record.spec), self.now.mono, &told);
-        self.note_claims(record, &mut clusters);
-        let owner = self.owner_of(record);
-        let coming = self.prefetching(&record.id());
-        let at = |(cluster, part): &(&PeerName, &Part)| Part {
-            name: format!("{} for {cluster}", part.name),
-            ..(*part).clone()
-        };
-        let staging = Some(Staging { parts: coming.iter().map(at).collect(), at: self.now.wall });
-        let staging =
-            staging.filter(|staging| record.state == JobState::Pending && !staging.parts.is_empty());
-        let fetching =
-            coming.first().map(|(at, part)| format!("it waits until {at} has fetched {}", part.name));
-        let summary = match (&record.placement, record.state) {
-            (_, state) if state.is_final() => format!("{}: {}", state.as_str(), record.reason),
-            (Some(placement), JobState::Placed) => {
-                let earlier = record.attempts.iter().rev().nth(1).and_then(|a| match &a.outcome {
-                    Some(Outcome::NotStarted(why)) => {
-                        Some(format!("; it failed to start at {}: {why}", a.cluster))
-                    }
-                    _ => None,
-                });
-                format!(
-                    "placed at {}, which has not started it yet{}",
-                    placement.cluster,
-                    earlier.unwrap_or_default()
-                )
-            }
-            (None, JobState::Running | JobState::Placed) => record.reason.clone(),
-            (None, _) if record.group_of.is_some() => record.reason.clone(),
-            (Some(placement), _) => format!("runs at {} as epoch {}", placement.cluster, record.epoch),
-            (None, _) => {
-                let deferred = self.owner.deferral_text(record);
-                let for_capacity =
-                    deferred.is_none() && record.held.is_none() && record.waits_for().next().is_none();
-                let why = match self
-                    .parts
-                    .quota
-                    .never_fits(&record.spec)
-                    .or_else(|| files::waits(&self.view, record))
-                    .or_else(|| files::checkpoints::waits(&self.view, &self.acceptor, record))
-                    .or(deferred)
-                {
-                    Some(never) => never,
-                    None if record.held.is_some() => {
-                        format!("it waits for `starling job {} release`", record.id().short())
-                    }
-                    None if record.groups.is_some() => self.gathering(record),
-                    None => fetching.unwrap_or_else(|| summarize(&clusters)),
-                };
-                let why = match self.owner.lines.behind(&record.id()).filter(|_| for_capacity) {
-                    Some(behind) => {
-                        format!("{why}; it is behind at least {} equal jobs", behind.awake + behind.rank)
-                    }
-                    None => why,
-                };
-                format!("pending ({}): {why}", record.reason)
-            }
-        };
-        let policy = self.placer.weights_of(&record.spec);
-        let waits = record.groups.is_some() && record.state == JobState::Pending;
-        let groups = waits.then(|| self.placer.plan_groups(&record.spec));
-        WhyReport {
-            summary,
-            state: Some(record.state),
-            owner,
-            policy,
-            groups,
-            refused: None,
-            clusters,
-            staging,
-        }
-    }
-
-    /// A home that missed a write: puts the present value on all homes again.
-    pub(crate) fn write_back(&mut self, record: &JobRecord) {
-        self.propose(Origin::Job(record.birth.clone()), Task::Settle, Purpose::Nothing, PATIENCE);
     }
 
     /// Homes of a record, for people.
     pub fn homes(record: &JobRecord) -> &[Home] {
         record.homes()
-    }
-}
-
-/// What the table of clusters is made for: of a job with groups the largest one.
-fn of_one(spec: &JobSpec) -> std::borrow::Cow<'_, JobSpec> {
-    match spec.groups.list.is_empty() {
-        true => std::borrow::Cow::Borrowed(spec),
-        false => std::borrow::Cow::Owned(JobSpec { groups: Default::default(), ..spec.clone() }),
-    }
-}
-
-fn summarize(clusters: &[Candidate]) -> String {
-    let now = clusters.iter().filter(|c| c.fits_now).count();
-    let ever = clusters.iter().filter(|c| c.fits_ever).count();
-    match (clusters.first(), now, ever) {
-        (None, ..) => "no cluster is known yet".into(),
-        (Some(first), 0, 0) => {
-            format!("fits nowhere; nearest is {}: {}", first.cluster, first.words())
-        }
-        (Some(first), 0, 1) => {
-            format!("one cluster could run it, {}, but not now: {}", first.cluster, first.words())
-        }
-        (Some(first), 0, n) => format!(
-            "{n} clusters could run it, none now; first in line is {}: {}",
-            first.cluster,
-            first.words()
-        ),
-        (Some(first), 1, _) if first.fits_now => format!("one cluster could start it now: {}", first.cluster),
-        (Some(first), n, _) if first.fits_now => {
-            format!("{n} clusters could start it now, best is {}", first.cluster)
-        }
-        (Some(first), n, _) => {
-            let wait = first.estimate.as_ref().map_or(Span::ZERO, |e| e.start);
-            let others = if n == 1 {
-                "one cluster could start it now and is".to_owned()
-            } else {
-                format!("{n} clusters could start it now and are")
-            };
-            format!("best is {}, in about {wait}; {others} worse by its policy", first.cluster)
-        }
     }
 }
 
@@ -696,40 +562,4 @@ fn no_gpus_hint(view: &starling_model::report::View, spec: &JobSpec) -> &'static
     }
     "; this mesh has no GPUs: to try GPU jobs without real ones, start a peer with \
      `starling up --virtual-gpus H100:8`"
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// One cluster is one cluster, and many are many.
-    #[test]
-    fn a_summary_counts_as_people_do() {
-        let row = |name: &str, fits_ever, fits_now| Candidate {
-            cluster: PeerName::new(name).expect("a name"),
-            fits_ever,
-            fits_now,
-            reasons: Vec::new(),
-            score: None,
-            terms: Default::default(),
-            estimate: None,
-            claim: None,
-            report_age: None,
-        };
-        let (now, later, never) = (("a", true, true), ("b", true, false), ("c", false, false));
-        for (rows, many) in [
-            (vec![now, never], None),
-            (vec![later, never], None),
-            (vec![later, now], None),
-            (vec![now, ("d", true, true)], Some("2 clusters could start it now, best is a")),
-            (vec![later, ("d", true, false)], Some("2 clusters could run it, none now")),
-            (vec![later, now, ("d", true, true)], Some("2 clusters could start it now and are worse")),
-        ] {
-            let text = summarize(&rows.into_iter().map(|(n, e, f)| row(n, e, f)).collect::<Vec<_>>());
-            match many {
-                None => assert!(text.contains("one cluster could") && !text.contains("clusters"), "{text}"),
-                Some(many) => assert!(text.contains(many), "{text}"),
-            }
-        }
-    }
 }

@@ -29,7 +29,7 @@ pub(crate) trait Usage {
 /// What the size of a tenant's share depends on.
 pub(crate) struct Cluster<'a> {
     pub usage: &'a dyn Usage,
-    pub contacts: &'a mut Contacts,
+    pub leases: &'a mut Leases,
     pub leaving: &'a Leaving,
     /// The GPUs that are reserved for the tenant and idle.
     pub reserved: u64,
@@ -317,11 +317,11 @@ impl Quota {
 
     /// Resizes this cluster's share of a tenant's quota, if there is a reason to.
     pub(crate) fn move_share(&mut self, cx: &mut Context, cluster: Cluster, tenant: &str) {
-        let Cluster { usage, contacts, leaving, reserved } = cluster;
+        let Cluster { usage, leases, leaving, reserved } = cluster;
         let now = cx.now.mono;
         let Some(card) = self.cards.get(tenant).cloned() else { return };
         let used = usage.used_by(tenant, card.limits.gpu_ms.is_some(), None);
-        let newest = contacts.fresh(cx.cfg, now).and_then(|c| {
+        let newest = leases.fresh(cx.cfg, now).and_then(|c| {
             let homes = BoundedVec::try_from(c.homes.clone()).ok()?;
             Some(Binding { contact: c.id, series: c.series, homes, incarnation: c.incarnation })
         });
@@ -398,7 +398,7 @@ impl Quota {
         let known = |id: &(ContactId, u64)| {
             let kept = spender.row.bindings.iter().find(|b| (b.contact, b.incarnation) == *id).cloned();
             kept.or_else(|| {
-                let c = contacts.get(&id.0)?;
+                let c = leases.get(&id.0)?;
                 let homes = BoundedVec::try_from(c.homes.clone()).ok()?;
                 Some(Binding { contact: c.id, series: c.series, homes, incarnation: id.1 })
             })
@@ -419,7 +419,7 @@ impl Quota {
         spender.row.escrow.leaves(held, &ids(&bindings));
         let spent = spender.row.escrow.spent;
         spender.told_at = now;
-        let nonce = contacts.nonce(cx.cfg);
+        let nonce = leases.nonce(cx.cfg);
         let home = Home { peer: me, store: cx.cfg.store };
         let change = LedgerChange::Share { home, held, spent, bindings: bindings.clone(), adopts, nonce };
         if let Some(spender) = self.spenders.get_mut(tenant) {

@@ -4,7 +4,7 @@ use starling_protocol::api::ClientRequest;
 
 use super::*;
 use crate::testing::name;
-use crate::tests::replicas::Mesh;
+use crate::tests::mesh::Mesh;
 
 const FIVE: &[&str] = &["a", "b", "c", "d", "e"];
 

@@ -36,7 +36,7 @@ pub use starling_protocol::tenants::{Card, SpendReport, TenantReport};
 
 use crate::completion::Purpose;
 use crate::context::{Context, Effect};
-use crate::lease::Contacts;
+use crate::lease::Leases;
 use crate::register::acceptor::{Value, ValueError};
 use crate::register::proposer::{Fresh, OpResult, Task};
 
@@ -206,7 +206,7 @@ impl Quota {
         let others = before != Some(terms(&next));
         self.cards.insert(tenant.clone(), next);
         if others {
-            cx.effects.push(Effect::WakeTenant(tenant));
+            cx.effects.push(Effect::LimitsChanged);
         }
         true
     }
@@ -354,7 +354,7 @@ impl Quota {
         &mut self,
         cx: &mut Context,
         usage: &dyn Usage,
-        contacts: &mut Contacts,
+        leases: &mut Leases,
         token: u64,
         patch: Option<Box<LimitsPatch>>,
         result: OpResult,
@@ -372,7 +372,7 @@ impl Quota {
             removed: patch.is_none(),
             reset_hours: patch.is_some_and(|p| p.reset_hours),
             expect: ledger.limits_version,
-            nonce: contacts.nonce(cx.cfg),
+            nonce: leases.nonce(cx.cfg),
         };
         let (tenant, origin) = (ledger.tenant.clone(), Card::of(&ledger).origin());
         let purpose = Purpose::Tenant(TenantPurpose::Answer { token, tenant });
@@ -410,13 +410,13 @@ impl Quota {
         &mut self,
         cx: &mut Context,
         usage: &dyn Usage,
-        contacts: &mut Contacts,
+        leases: &mut Leases,
         purpose: TenantPurpose,
         result: OpResult,
     ) {
         match purpose {
             TenantPurpose::Begin { token, patch } => {
-                self.tenant_begun(cx, usage, contacts, token, patch, result)
+                self.tenant_begun(cx, usage, leases, token, patch, result)
             }
             TenantPurpose::Answer { token, tenant } => self.tenant_answer(cx, usage, token, tenant, result),
             TenantPurpose::Share(tenant, nonce) => self.share_moved(cx, &tenant, nonce, result),

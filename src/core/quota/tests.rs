@@ -1,128 +1,66 @@
 //! Tests quotas in a mesh of one peer. Its messages to itself arrive at once, and every attempt that it starts runs.
 
-use std::collections::VecDeque;
-
-use starling_base::{Bytes, MilliCpu, StoreId, WallTime};
-use starling_model::report::{Liveness, MemberView, NodeCapacity, View};
+use starling_base::StoreId;
 use starling_model::{JobState, Outcome};
-use starling_protocol::api::{
-    AttemptKey, BackendCommand, BackendEvent, ClientRequest, DiskImage, Input, Now,
-};
+use starling_protocol::api::{AttemptKey, BackendEvent, ClientRequest, Input};
 
 use super::*;
 use crate::Peer;
 use crate::register::proposer::PATIENCE;
 use crate::testing;
-use starling_protocol::api::Output;
+use crate::tests::mesh::{Mesh, node};
 
 pub(crate) struct Solo {
-    pub peer: Peer,
-    now: u64,
-    token: u64,
-    disk: DiskImage,
+    mesh: Mesh,
     pub running: Vec<AttemptKey>,
     /// What the newest attempt was told to begin from.
     pub checkpoint: Option<String>,
-    answers: BTreeMap<u64, ClientResponse>,
-    asks: Vec<(PeerName, Message)>,
-}
-
-fn node() -> NodeCapacity {
-    NodeCapacity {
-        name: "n".into(),
-        count: 1,
-        gpu_model: Some("H100".into()),
-        gpus: 8,
-        gpu_memory: Bytes::gib(80),
-        cpus: MilliCpu(64_000),
-        memory: Bytes::gib(256),
-        declared: true,
-    }
 }
 
 impl Solo {
-    fn config() -> starling_protocol::CoreConfig {
-        starling_protocol::CoreConfig {
-            replicas: 1,
-            nodes: vec![node()],
-            ..testing::config("a", StoreId([1; 16]))
-        }
-    }
-
     pub(crate) fn new() -> Self {
-        let (peer, _) = Peer::recover(Self::config(), &DiskImage::default(), Now::default()).expect("empty");
-        let mut solo = Solo {
-            peer,
-            now: 0,
-            token: 0,
-            disk: DiskImage::default(),
-            running: Vec::new(),
-            checkpoint: None,
-            answers: BTreeMap::new(),
-            asks: Vec::new(),
-        };
-        solo.look_around();
-        solo.pass(3);
-        solo
+        let mut mesh = Mesh::new(&[], 1);
+        mesh.configure = |cfg| (cfg.nodes, cfg.renew_every) = (vec![node(8)], Span::secs(1));
+        mesh.join("a", &"\x01".repeat(16));
+        mesh.set("a", |member| member.report = None);
+        mesh.run(Span::secs(3));
+        Solo { mesh, running: Vec::new(), checkpoint: None }
     }
 
-    fn look_around(&mut self) {
-        let name = testing::name("a");
-        let member = MemberView {
-            peer: name.clone(),
-            store: StoreId([1; 16]),
-            witness: false,
-            liveness: Liveness::Alive,
-            draining: false,
-            report: None,
-        };
-        let view = View { members: BTreeMap::from([(name, member)]), isolated: false };
-        self.give(Input::View(view.into()));
+    fn peer(&mut self) -> &mut Peer {
+        self.mesh.peer("a")
     }
 
     pub(crate) fn give(&mut self, input: Input) {
-        let mut inputs = VecDeque::from([input]);
-        while let Some(input) = inputs.pop_front() {
-            let now = Now { mono: Instant(self.now), wall: WallTime(self.now / 1000) };
-            for output in self.peer.step(now, input) {
-                match output {
-                    Output::Write(write) => {
-                        let table = self.disk.tables.entry(write.table).or_default();
-                        match write.value {
-                            Some(value) => drop(table.insert(write.key, value)),
-                            None => drop(table.remove(&write.key)),
-                        }
-                    }
-                    Output::Send { to, message, .. } if to.as_str() == "a" => {
-                        inputs.push_back(Input::Message { from: to, message });
-                    }
-                    Output::Send { to, message, .. } => self.asks.push((to, message)),
-                    Output::Reply { token, response } => drop(self.answers.insert(token, response)),
-                    Output::Backend(BackendCommand::Start(start)) if !self.running.contains(&start.key) => {
-                        self.running.push(start.key);
-                        self.checkpoint = start.checkpoint;
-                        let at = WallTime(self.now / 1000);
-                        inputs.push_back(Input::Backend(BackendEvent::Started { key: start.key, at }));
-                    }
-                    _ => {}
-                }
+        self.mesh.input(&testing::name("a"), input);
+        self.mesh.settle();
+        while let Some(start) = self.mesh.starts.pop_front() {
+            if !self.running.contains(&start.key) {
+                self.running.push(start.key);
+                self.checkpoint = start.checkpoint;
+                self.give(Input::Backend(BackendEvent::Started {
+                    key: start.key,
+                    at: self.mesh.time().wall,
+                }));
             }
         }
     }
 
     pub(crate) fn pass(&mut self, secs: u64) {
         for _ in 0..secs * 10 {
-            self.now += 100_000;
+            self.mesh.now = self.mesh.now + Span::millis(100);
             self.give(Input::Tick);
         }
     }
 
     pub(crate) fn ask(&mut self, request: ClientRequest) -> ClientResponse {
-        self.token += 1;
-        let token = self.token;
-        self.give(Input::Client { token, request });
+        self.give(Input::Client { token: 0, request });
         self.pass(1);
-        self.answers.remove(&token).expect("an answer")
+        self.mesh.replies.remove(&0).expect("an answer")
+    }
+
+    fn report(&mut self) -> TenantReport {
+        self.peer().with(|parts, _| parts.quota.reports(&parts.executor).remove(0))
     }
 
     pub(crate) fn submit(&mut self, text: &str) -> ClientResponse {
@@ -136,7 +74,7 @@ impl Solo {
 
     pub(crate) fn end_one(&mut self) {
         let key = self.running.remove(0);
-        let at = WallTime(self.now / 1000);
+        let at = self.mesh.time().wall;
         let outcome = Outcome::Exited(0);
         self.give(Input::Backend(BackendEvent::Ended { key, outcome, started_at: None, at }));
         self.pass(2);
@@ -149,7 +87,11 @@ impl Solo {
         }
     }
     pub(crate) fn broken(&self) -> Vec<&&'static str> {
-        self.peer.counters().keys().filter(|name| name.starts_with("invariant_")).collect()
+        self.mesh.peers[&testing::name("a")]
+            .counters()
+            .keys()
+            .filter(|name| name.starts_with("invariant_"))
+            .collect()
     }
 }
 
@@ -167,7 +109,7 @@ fn a_cluster_runs_no_more_of_a_tenant_than_its_limit() {
     assert_eq!(solo.running.len(), 2, "one of each tenant");
     assert_eq!(solo.ledger().total().gpus, 4);
     // Why the second waits can be read.
-    let waits = solo.peer.parts.quota.reports(&solo.peer.exec).remove(0).here.waits.expect("asked in vain");
+    let waits = solo.report().here.waits.expect("asked in vain");
     assert!(waits.contains("0 of 4 GPUs are left"), "{waits}");
     solo.end_one();
     solo.pass(20);
@@ -177,7 +119,7 @@ fn a_cluster_runs_no_more_of_a_tenant_than_its_limit() {
     solo.end_one();
     solo.pass(30);
     assert_eq!(solo.ledger().total().gpus, 0);
-    assert_eq!(solo.peer.parts.quota.reports(&solo.peer.exec).remove(0).here.waits, None, "nobody waits");
+    assert_eq!(solo.report().here.waits, None, "nobody waits");
     assert_eq!(solo.broken(), Vec::<&&str>::new());
 }
 
@@ -260,7 +202,7 @@ fn gpu_hours_run_out() {
     solo.submit(FOUR);
     solo.submit(FOUR);
     solo.pass(1800);
-    let seen = solo.peer.parts.quota.reports(&solo.peer.exec).remove(0);
+    let seen = solo.report();
     assert_eq!(solo.running.len(), 1, "four of seven GPU-hours are held for the first: {:?}", seen.here);
     solo.end_one();
     // It ran for half an hour: two GPU-hours are used, five are left.
@@ -279,10 +221,8 @@ fn a_restart_spends_no_more_than_before() {
     solo.submit(FOUR);
     solo.submit(FOUR);
     solo.pass(2);
-    let config = starling_protocol::CoreConfig { boot: 2, ..Solo::config() };
-    let now = Now { mono: Instant(solo.now), wall: WallTime(solo.now / 1000) };
-    (solo.peer, _) = Peer::recover(config, &solo.disk, now).expect("its own disk");
-    solo.look_around();
+    solo.mesh.start("a");
+    solo.mesh.views();
     let running = solo.running.clone();
     solo.give(Input::Backend(BackendEvent::Adopted { running }));
     solo.pass(30);
@@ -307,23 +247,23 @@ fn peers_agree_on_one_of_two_ledgers_and_keep_the_newest_limits() {
     let (first, second) = (card(1, 1, 4), card(2, 1, 5));
     let (low, high) = if first.id() < second.id() { (first, second) } else { (second, first) };
     for (a, b) in [(&low, &high), (&high, &low)] {
-        solo.peer.with(|parts, cx| parts.quota.learn_card(cx, a));
-        solo.peer.with(|parts, cx| parts.quota.learn_card(cx, b));
-        assert_eq!(solo.peer.parts.quota.cards["t"].id(), low.id());
+        solo.peer().with(|parts, cx| parts.quota.learn_card(cx, a));
+        solo.peer().with(|parts, cx| parts.quota.learn_card(cx, b));
+        assert_eq!(solo.peer().parts.quota.cards["t"].id(), low.id());
     }
     let newer =
         Card { limits_version: 3, limits: Limits { gpus: Some(9), ..Limits::default() }, ..low.clone() };
     assert!(
-        solo.peer.with(|parts, cx| parts.quota.learn_card(cx, &newer))
-            && !solo.peer.with(|parts, cx| parts.quota.learn_card(cx, &low))
+        solo.peer().with(|parts, cx| parts.quota.learn_card(cx, &newer))
+            && !solo.peer().with(|parts, cx| parts.quota.learn_card(cx, &low))
     );
-    assert_eq!(solo.peer.parts.quota.cards["t"].limits.gpus, Some(9));
+    assert_eq!(solo.peer().parts.quota.cards["t"].limits.gpus, Some(9));
     let moved = Card { generation: 2, held_by: home(7), ..low };
-    assert!(solo.peer.with(|parts, cx| parts.quota.learn_card(cx, &moved)));
-    let known = &solo.peer.parts.quota.cards["t"];
+    assert!(solo.peer().with(|parts, cx| parts.quota.learn_card(cx, &moved)));
+    let known = &solo.peer().parts.quota.cards["t"];
     assert_eq!((known.limits.gpus, known.held_by.clone()), (Some(9), home(7)));
     let absurd = Card { limits: Limits { weight: 0, ..Limits::default() }, ..card(3, 9, 1) };
-    assert!(!solo.peer.with(|parts, cx| parts.quota.learn_card(cx, &absurd)));
+    assert!(!solo.peer().with(|parts, cx| parts.quota.learn_card(cx, &absurd)));
 }
 
 /// Two GPUs in the ledger for this disk of a peer.
@@ -337,11 +277,11 @@ fn share(solo: &mut Solo, peer: &str, disk: u8) {
         incarnation: 1,
     };
     let held = Amount { gpus: 2, ..Amount::ZERO };
-    let nonce = solo.peer.fresh_nonce();
+    let nonce = solo.peer().with(|parts, cx| parts.leases.nonce(cx.cfg));
     let bindings = vec![binding];
     let change = LedgerChange::Share { home, held, spent: 0, bindings, adopts: None, nonce };
-    let origin = solo.peer.parts.quota.cards["t"].origin();
-    solo.peer.propose(origin, Task::Ledger(change), Purpose::Nothing, PATIENCE);
+    let origin = solo.peer().parts.quota.cards["t"].origin();
+    solo.peer().propose(origin, Task::Ledger(change), Purpose::Nothing, PATIENCE);
     solo.pass(1);
 }
 
@@ -353,7 +293,7 @@ fn of_a_cluster_with_a_new_disk_an_operator_reclaims_the_old_ones_share() {
     share(&mut solo, "a", 1);
     let disks = |solo: &mut Solo| solo.ledger().shares.iter().map(|s| s.home.store.0[0]).collect::<Vec<_>>();
     assert_eq!(disks(&mut solo), [1, 2]);
-    solo.peer.with(|parts, cx| parts.quota.tenant_reclaim(cx, 9, "t".into(), &testing::name("a")));
+    solo.peer().with(|parts, cx| parts.quota.tenant_reclaim(cx, 9, "t".into(), &testing::name("a")));
     solo.pass(1);
     assert!(!disks(&mut solo).contains(&2));
 }
@@ -368,7 +308,7 @@ fn what_only_the_ledger_counts_goes_back_while_more_is_wanted() {
     solo.submit(FOUR);
     share(&mut solo, "a", 1);
     assert_eq!(solo.ledger().total().gpus, 4);
-    solo.peer.parts.quota.spenders.get_mut("t").expect("of the tenant").unsure = true;
+    solo.peer().parts.quota.spenders.get_mut("t").expect("of the tenant").unsure = true;
     solo.pass(30);
     assert_eq!((solo.ledger().total().gpus, solo.running.len()), (2, 0));
 }

@@ -5,7 +5,7 @@ use starling_protocol::api::ClientResponse;
 use starling_protocol::message::{ASKS_KEYS, HOLDS_JOBS_MAX, HomesWord, Message, RecordKey, RegisterBody};
 use starling_protocol::{ClientRequest, Input};
 
-use super::replicas::Mesh;
+use super::mesh::Mesh;
 use crate::step_cost::LOOKS_PER_STEP;
 use crate::testing::{name, spec};
 

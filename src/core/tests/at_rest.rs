@@ -7,7 +7,7 @@ use starling_protocol::census::{CensusAction, CensusRequest};
 use starling_protocol::message::{HomesWord, Message, RANKS_KEYS};
 use starling_protocol::{ClientRequest, Input};
 
-use super::replicas::Mesh;
+use super::mesh::Mesh;
 use crate::register::SLICE;
 use crate::testing::{name, spec};
 

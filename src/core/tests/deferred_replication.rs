@@ -6,7 +6,7 @@ use starling_protocol::Message;
 use starling_protocol::api::{ClientRequest, ClientResponse};
 use starling_protocol::message::{RecordKey, RegisterBody, RegisterRequest};
 
-use super::replicas::Mesh;
+use super::mesh::Mesh;
 use crate::register::deferred_replication::WAITS;
 use crate::testing::{name, spec};
 

@@ -1,6 +1,6 @@
 //! Views of a mesh, for tests of single subsystems.
 
-use starling_base::{Instant, Now, PeerName, StoreId};
+use starling_base::{Now, PeerName, StoreId};
 use starling_model::report::{BuildReport, Liveness, MemberView, Report, View};
 use starling_protocol::api::DiskImage;
 use starling_protocol::message::SPEAKS;
@@ -10,22 +10,8 @@ use crate::testing::{config, name};
 
 /// A live member that runs this wire version.
 pub fn member(peer: &str, wire: Option<u16>) -> (PeerName, MemberView) {
-    let (peer, store) = (name(peer), StoreId([1; 16]));
-    let build = wire.map(|wire| BuildReport { version: String::new(), wire });
-    let report = Report {
-        peer: peer.clone(),
-        store,
-        capacity: None,
-        queue: None,
-        contact: None,
-        health: None,
-        build,
-        links: vec![],
-        data: None,
-        images: None,
-        alerts: None,
-        heard_at: Instant(0),
-    };
+    let (store, build) = (StoreId([1; 16]), wire.map(BuildReport::speaking));
+    let (peer, report) = (name(peer), Report { store, build, ..super::mesh::report(peer, "", SPEAKS) });
     let (liveness, report) = (Liveness::Alive, Some(std::sync::Arc::new(report)));
     let member = MemberView { peer: peer.clone(), store, witness: false, liveness, draining: false, report };
     (peer, member)

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use starling_base::{Bytes, Instant, JobId, MilliCpu, PeerName, Span, StoreId, WallTime};
 use starling_model::report::{
-    BuildReport, CapacityReport, ContactReport, HealthReport, Liveness, MemberView, NodeCapacity,
-    QueueReport, Report, View,
+    CapacityReport, ContactReport, HealthReport, Liveness, MemberView, NodeCapacity, QueueReport, Report,
+    View,
 };
 use starling_model::spec::JobSpec;
 use starling_model::{JobRecord, JobState, Outcome};
@@ -82,16 +82,7 @@ struct Mesh {
 }
 
 fn nodes(gpus: u32) -> Vec<NodeCapacity> {
-    vec![NodeCapacity {
-        name: "n".into(),
-        count: 1,
-        gpu_model: Some("H100-80G".into()),
-        gpus,
-        gpu_memory: Bytes::gib(80),
-        cpus: MilliCpu(64_000),
-        memory: Bytes::gib(256),
-        declared: true,
-    }]
+    vec![super::mesh::node(gpus)]
 }
 
 fn job(gpus: u32, priority: u8) -> JobSpec {
@@ -160,7 +151,6 @@ impl Mesh {
         let member = |(n, (peer, site)): (usize, (&PeerName, &Site))| {
             let store = StoreId([n as u8 + 1; 16]);
             let report = Report {
-                peer: peer.clone(),
                 store,
                 capacity: (!self.unheard.contains(peer)).then(|| CapacityReport {
                     backend: "fake".into(),
@@ -182,12 +172,8 @@ impl Mesh {
                 queue: site.told.0.clone(),
                 contact: site.told.1.clone(),
                 health: Some(HealthReport::default()),
-                build: Some(BuildReport::speaking(self.wire)),
-                links: Vec::new(),
-                data: None,
-                images: None,
-                alerts: None,
                 heard_at: self.now,
+                ..super::mesh::report(peer.as_str(), "", self.wire)
             };
             let member = MemberView {
                 peer: peer.clone(),

@@ -1,290 +1,17 @@
-//! Tests the reconfiguration of replica sets ("homes") and the garbage collection of records, in a small mesh of real
-//! cores. Every message arrives at once unless a test drops it, and every write is durable at once.
-// tidy: long because the small mesh serves all of these tests
+//! Tests the reconfiguration of replica sets ("homes") and the garbage collection of records.
+// tidy: long because moving and forgetting a record race with each other, so they are tested together
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{Bytes, Home, Instant, JobId, MilliCpu, PeerName, Span, StoreId, WallTime, work};
-use starling_model::report::{
-    BuildReport, HealthReport, LinkSample, Liveness, MemberView, NodeCapacity, Report, View,
-};
+use starling_base::{Home, JobId, PeerName, Span, WallTime, work};
+use starling_model::report::{Liveness, View};
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::*;
 use starling_protocol::message::*;
 use starling_protocol::{Input, Message};
 
-use crate::Peer;
-use crate::testing::{config, name, spec};
-
-pub(crate) type Filter = fn(&str, &str, &Message) -> bool;
-
-pub(crate) struct Mesh {
-    pub peers: BTreeMap<PeerName, Peer>,
-    disks: BTreeMap<PeerName, DiskImage>,
-    /// The messages that members say they read.
-    pub wire: BTreeMap<PeerName, u16>,
-    members: BTreeMap<PeerName, MemberView>,
-    boots: u64,
-    pub now: Instant,
-    pub replies: BTreeMap<u64, ClientResponse>,
-    tokens: u64,
-    replicas: usize,
-    retain: Span,
-    /// How far a peer's clock is ahead.
-    ahead: BTreeMap<PeerName, Span>,
-    /// True drops the message.
-    pub drop: Filter,
-    /// Everything that was ever sent.
-    pub sent: Vec<(PeerName, PeerName, Message)>,
-    pub lines: VecDeque<(PeerName, PeerName, Message)>,
-}
-
-pub(crate) fn store(text: &str) -> StoreId {
-    let mut id = [0; 16];
-    id[..text.len().min(16)].copy_from_slice(&text.as_bytes()[..text.len().min(16)]);
-    StoreId(id)
-}
-
-fn report(peer: &str, disk: &str, wire: u16) -> Report {
-    Report {
-        peer: name(peer),
-        store: store(disk),
-        capacity: None,
-        queue: None,
-        contact: None,
-        health: None,
-        build: Some(BuildReport::speaking(wire)),
-        links: Vec::new(),
-        data: None,
-        images: None,
-        alerts: None,
-        heard_at: Instant(0),
-    }
-}
-
-impl Mesh {
-    pub(crate) fn new(names: &[&str], replicas: usize) -> Self {
-        let mut mesh = Mesh {
-            peers: BTreeMap::new(),
-            disks: BTreeMap::new(),
-            wire: BTreeMap::new(),
-            members: BTreeMap::new(),
-            boots: 0,
-            now: Instant(1_000_000),
-            replies: BTreeMap::new(),
-            tokens: 0,
-            replicas,
-            retain: Span::secs(1_000_000),
-            ahead: BTreeMap::new(),
-            drop: |_, _, _| false,
-            sent: Vec::new(),
-            lines: VecDeque::new(),
-        };
-        for n in names {
-            mesh.join(n, n);
-        }
-        mesh
-    }
-
-    pub(crate) fn join(&mut self, peer: &str, disk: &str) {
-        let member = MemberView {
-            peer: name(peer),
-            store: store(disk),
-            witness: false,
-            liveness: Liveness::Alive,
-            draining: false,
-            report: Some(report(peer, disk, self.wire.get(&name(peer)).copied().unwrap_or(SPEAKS)).into()),
-        };
-        self.members.insert(name(peer), member);
-        self.start(peer);
-        self.views();
-    }
-
-    /// It comes back with an empty disk.
-    pub(crate) fn replace_disk(&mut self, peer: &str, disk: &str) {
-        self.disks.remove(&name(peer));
-        self.join(peer, disk);
-    }
-
-    pub(crate) fn start(&mut self, peer: &str) {
-        self.boots += 1;
-        let peer = name(peer);
-        let node = NodeCapacity {
-            name: "n".into(),
-            count: 1,
-            gpu_model: None,
-            gpus: 0,
-            gpu_memory: Bytes(0),
-            cpus: MilliCpu(1),
-            memory: Bytes::gib(1),
-            declared: true,
-        };
-        let cfg = CoreConfig {
-            boot: self.boots,
-            replicas: self.replicas,
-            renew_every: Span::secs(5),
-            rehome_after: Span::secs(60),
-            retain: self.retain,
-            nodes: vec![node],
-            seed: self.boots,
-            ..config(peer.as_str(), self.members[&peer].store)
-        };
-        let now = self.time_at(&peer);
-        let (core, out) =
-            Peer::recover(cfg, self.disks.entry(peer.clone()).or_default(), now).expect("its disk");
-        self.peers.insert(peer.clone(), core);
-        self.take(&peer, out);
-    }
-
-    pub(crate) fn time(&self) -> Now {
-        Now { mono: self.now, wall: WallTime(self.now.0 / 1000) }
-    }
-
-    fn time_at(&self, peer: &PeerName) -> Now {
-        let mut now = self.time();
-        now.wall.0 += self.ahead.get(peer).map_or(0, |ahead| ahead.as_millis());
-        now
-    }
-
-    pub(crate) fn views(&mut self) {
-        let view = std::sync::Arc::new(View { members: self.members.clone(), isolated: false });
-        let names: Vec<PeerName> = self.peers.keys().cloned().collect();
-        for peer in names {
-            self.input(&peer, Input::View(view.clone()));
-        }
-        self.settle();
-    }
-
-    pub(crate) fn input(&mut self, peer: &PeerName, input: Input) {
-        let now = self.time_at(peer);
-        let Some(core) = self.peers.get_mut(peer) else { return };
-        let out = core.step(now, input);
-        self.take(peer, out);
-    }
-
-    fn take(&mut self, peer: &PeerName, out: Vec<Output>) {
-        for output in out {
-            match output {
-                Output::Write(w) => {
-                    let table =
-                        self.disks.entry(peer.clone()).or_default().tables.entry(w.table).or_default();
-                    match w.value {
-                        Some(value) => table.insert(w.key, value),
-                        None => table.remove(&w.key),
-                    };
-                }
-                Output::Send { to, message, .. } => {
-                    self.sent.push((peer.clone(), to.clone(), message.clone()));
-                    if !(self.drop)(peer.as_str(), to.as_str(), &message) {
-                        self.lines.push_back((peer.clone(), to, message));
-                    }
-                }
-                Output::Reply { token, response } => {
-                    self.replies.insert(token, response);
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Whoever answers each refusal at once with the next attempt would talk for ever: here no time passes meanwhile.
-    pub(crate) fn settle(&mut self) {
-        for heard in 0.. {
-            let Some((from, to, message)) = self.lines.pop_front() else { break };
-            assert!(heard < 10_000, "a conversation without an end: {from} says to {to} {message:?}");
-            // A removed member is not listened to, as in production.
-            if self.members.contains_key(&from) {
-                self.input(&to, Input::Message { from, message });
-            }
-        }
-    }
-
-    pub(crate) fn run(&mut self, span: Span) {
-        let end = self.now + span;
-        while self.now < end {
-            self.now = (self.now + Span::millis(100)).min(end);
-            let names: Vec<PeerName> = self.peers.keys().cloned().collect();
-            for peer in names {
-                self.input(&peer, Input::Tick);
-            }
-            self.settle();
-        }
-    }
-
-    pub(crate) fn ask(&mut self, peer: &str, request: ClientRequest) -> ClientResponse {
-        self.tokens += 1;
-        let token = self.tokens;
-        self.input(&name(peer), Input::Client { token, request });
-        self.settle();
-        for _ in 0..120 {
-            if let Some(answer) = self.replies.remove(&token) {
-                return answer;
-            }
-            self.run(Span::millis(100));
-        }
-        panic!("no answer at {peer}")
-    }
-
-    /// A job that no cluster has the CPUs for yet: it stays pending.
-    pub(crate) fn submit(&mut self, peer: &str) -> JobId {
-        let spec = spec();
-        match self.ask(peer, ClientRequest::Submit { spec: Box::new(spec), key: None }) {
-            ClientResponse::Submitted { job, .. } => job,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    pub(crate) fn get(&mut self, peer: &str, job: JobId) -> Result<JobRecord, ClientError> {
-        match self.ask(peer, ClientRequest::Get { job }) {
-            ClientResponse::Job(record) => Ok(*record),
-            ClientResponse::Error(error) => Err(error),
-            other => panic!("{other:?}"),
-        }
-    }
-
-    pub(crate) fn end(&mut self, peer: &str, job: JobId) {
-        let answer = self.ask(peer, ClientRequest::Cancel { job, by: "test".into() });
-        assert_eq!(answer, ClientResponse::Cancelled { state: JobState::Cancelled });
-    }
-
-    pub(crate) fn held(&self, peer: &str) -> usize {
-        self.peers[&name(peer)].acceptor.counts().0
-    }
-
-    pub(crate) fn set(&mut self, peer: &str, change: impl Fn(&mut MemberView)) {
-        change(self.members.get_mut(&name(peer)).expect("a member"));
-        self.views();
-    }
-
-    /// The others see that its disk is full.
-    pub(crate) fn tell_full(&mut self, peer: &str) {
-        let health = HealthReport { disk_full: true, ..HealthReport::default() };
-        let told = Report { health: Some(health), ..report(peer, peer, SPEAKS) };
-        self.set(peer, |m| m.report = Some(told.clone().into()));
-    }
-
-    /// Of all its links it has measured only this one.
-    pub(crate) fn tell_near(&mut self, peer: &str, to: &str) {
-        let (to, at) = (name(to), WallTime(0));
-        let link = LinkSample {
-            to,
-            rtt_us: 1,
-            loss_ppm: 0,
-            bandwidth_bps: None,
-            bandwidth_at: None,
-            at,
-            direct: true,
-        };
-        let told = Report { links: vec![link], ..report(peer, peer, SPEAKS) };
-        self.set(peer, |m| m.report = Some(told.clone().into()));
-    }
-
-    fn remove(&mut self, peer: &str) {
-        self.members.remove(&name(peer));
-        self.peers.remove(&name(peer));
-        self.views();
-    }
-}
+use super::mesh::{Mesh, store};
+use crate::testing::{name, spec};
 
 fn homes(record: &JobRecord) -> BTreeSet<&str> {
     record.homes().iter().map(|h| h.peer.as_str()).collect()
@@ -883,12 +610,16 @@ fn a_full_home_that_lacks_a_record_is_passed_over() {
     };
     let first = asked("a", &mesh.sent);
     assert!((2..=20).contains(&first), "asked {first} times by two in a minute");
-    assert!(!mesh.peers[&name("b")].acts_for(&record), "nobody told b");
+    assert!(!mesh.peers[&name("b")].members().acts_for(&record), "nobody told b");
 
     mesh.tell_full("a");
     let next = record.homes()[1].peer.clone();
-    let acting: Vec<&PeerName> =
-        mesh.peers.iter().filter(|(_, core)| core.acts_for(&record)).map(|(peer, _)| peer).collect();
+    let acting: Vec<&PeerName> = mesh
+        .peers
+        .iter()
+        .filter(|(_, core)| core.members().acts_for(&record))
+        .map(|(peer, _)| peer)
+        .collect();
     assert_eq!(acting, [&next]);
     mesh.sent.clear();
     mesh.run(Span::secs(60));
@@ -899,7 +630,7 @@ fn a_full_home_that_lacks_a_record_is_passed_over() {
         mesh.input(&name(peer), Input::DiskFull(true));
         mesh.tell_full(peer);
     }
-    assert!(mesh.peers[&name("a")].acts_for(&record));
+    assert!(mesh.peers[&name("a")].members().acts_for(&record));
 }
 
 /// Leases run down while a link is broken. However long the break was, the contact is fresh again within half a

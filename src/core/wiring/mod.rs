@@ -1,17 +1,19 @@
 //! Connects the subsystems: lends each its context, and carries out what it asks of the others.
 //!
-//! Subsystems never call each other. Work that involves several of them is a short method of the peer in this folder.
+//! A subsystem reaches only what it is lent. Work that involves several is a short method of the peer in this folder.
 
 mod quota;
 mod register;
 mod reservations;
 
-use crate::context::{Context, Effect};
-use crate::executor::Executor;
-use crate::lease::Contacts;
+use starling_model::record::ContactChange;
+use starling_protocol::api::{BackendCommand, BackendEvent, Output};
+
+use crate::context::{Context, Effect, Timer};
+use crate::executor::{Executor, Gates};
 use crate::members::Members;
 use crate::peer::Peer;
-use crate::register::proposer::PATIENCE;
+use crate::register::proposer::{PATIENCE, Task};
 use crate::subsystems::Subsystems;
 
 /// Builds a `Scope` from single fields of the peer, so that its other fields can be borrowed beside it.
@@ -44,32 +46,74 @@ impl Peer {
 
     /// Lends the context to a subsystem, and then carries out its effects in order.
     pub(crate) fn with<T>(&mut self, call: impl FnOnce(&mut Subsystems, &mut Context) -> T) -> T {
-        self.with_cluster(|parts, cx, _, _| call(parts, cx))
+        let mut cx = scope!(self, &self.acceptor);
+        let result = call(&mut self.parts, &mut cx);
+        let effects = cx.effects;
+        self.carry_out_all(effects);
+        result
     }
 
-    /// Like `with`, for a call that also needs this cluster's books or leases.
-    fn with_cluster<T>(
+    /// Like `with`, for a call of the executor that needs its gates.
+    pub(crate) fn with_executor<T>(
         &mut self,
-        call: impl FnOnce(&mut Subsystems, &mut Context, &mut Executor, &mut Contacts) -> T,
+        call: impl FnOnce(&mut Executor, &mut Context, &mut Gates) -> T,
     ) -> T {
-        let mut cx = scope!(self, &self.acceptor);
-        let result = call(&mut self.parts, &mut cx, &mut self.exec, &mut self.contacts);
-        for effect in cx.effects {
-            self.carry_out(effect);
+        self.with(|Subsystems { executor, leases, quota, keeping, .. }, cx| {
+            call(executor, cx, &mut Gates { leases, quota, keeping })
+        })
+    }
+
+    fn carry_out_all(&mut self, mut effects: Vec<Effect>) {
+        for effect in effects.iter_mut().rev() {
+            if let Effect::Barrier(from, held) = effect {
+                held.extend(self.out.drain(*from..));
+            }
         }
-        result
+        effects.into_iter().for_each(|effect| self.carry_out(effect));
     }
 
     fn carry_out(&mut self, effect: Effect) {
         match effect {
-            Effect::Propose(origin, task, purpose) => self.propose(origin, task, purpose, PATIENCE),
+            Effect::Propose(origin, task, purpose, patience) => self.propose(origin, task, purpose, patience),
             Effect::Learn(key, generation, homes) => self.learn(key, generation, homes),
-            Effect::DriveAt(job, at) => self.drive_at(job, at),
-            Effect::WakeTenant(tenant) => self.wake_tenant(&tenant),
-            Effect::ClusterOpened => self.cluster_opened(),
-            Effect::ReportChanged => self.exec.report_dirty = true,
-            Effect::Rebind => self.rebind_attempts(),
-            Effect::QueueChanged => self.queue_changed(),
+            Effect::DriveAt(job, at) => self.parts.coordinator.drive_at(job, at),
+            Effect::LimitsChanged => self.parts.coordinator.agenda.look_at_waiting(),
+            Effect::ClusterOpened => self.with_executor(Executor::capacity_changed),
+            Effect::ReportChanged => self.parts.executor.report_dirty = true,
+            Effect::Rebind => self.with_executor(|exec, cx, gates| exec.rebind_attempts(cx, gates)),
+            Effect::QueueChanged => self.with_executor(Executor::queue_changed),
+            Effect::RevokeLease(origin, expect, purpose) => {
+                let (nonce, by) = (self.parts.leases.nonce(&self.cfg), self.cfg.name.clone());
+                let change = ContactChange::TakeOver { expect, nonce, by };
+                self.propose(origin, Task::Contact(change), purpose, PATIENCE);
+            }
+            Effect::AttemptClosed(key, record) => {
+                self.with(|parts, cx| parts.files.attempt_closed(cx, key, &record))
+            }
+            // The collector removes the folder once it has the outputs.
+            Effect::ForgetAttempt(key) if self.parts.files.needs_folder(&key) => {}
+            Effect::ForgetAttempt(key) => {
+                self.parts.files.attempt_forgotten(&key);
+                self.out.push(Output::Backend(BackendCommand::Forget { key }));
+            }
+            Effect::Barrier(_, held) => self.out.extend(held),
         }
+    }
+
+    pub(crate) fn on_backend(&mut self, event: BackendEvent) {
+        if let BackendEvent::Cluster(state) = &event
+            && !state.nodes.is_empty()
+        {
+            self.cfg.nodes.clone_from(&state.nodes);
+        }
+        self.with_executor(|exec, cx, gates| exec.on_backend(cx, gates, event));
+    }
+
+    /// The periodic work on this cluster's capacity.
+    pub(crate) fn tend_queue(&mut self) {
+        self.timer_in(self.cfg.pace.queue_every, Timer::Queue);
+        self.parts.quota.tend_shares();
+        self.tend_reservations();
+        self.with_executor(Executor::on_queue_timer);
     }
 }

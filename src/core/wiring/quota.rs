@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use starling_base::{ContactId, Span};
+use starling_base::{ContactId, PeerName, Span};
 use starling_model::Placement;
 use starling_model::tenant::{Amount, Binding, LedgerRecord, Share};
 use starling_protocol::api::AttemptKey;
+use starling_protocol::message::{Claim, Terms};
 
 use crate::executor::Executor;
 use crate::peer::Peer;
-use crate::quota::{Cluster, Room, Standing, TenantPurpose, Usage};
+use crate::quota::{Cluster, Standing, TenantPurpose, Usage};
 use crate::register::proposer::OpResult;
 
 impl Usage for Executor {
@@ -30,7 +31,7 @@ impl Usage for Executor {
 impl Peer {
     /// Where a tenant stands here: input for the order of the queue and for preemption.
     pub fn standing(&self, tenant: &str) -> Standing {
-        self.parts.quota.standing(&self.cfg, &self.exec, tenant)
+        self.parts.quota.standing(&self.cfg, &self.parts.executor, tenant)
     }
 
     /// This cluster knows that the tenant is limited: it keeps to its share.
@@ -38,24 +39,26 @@ impl Peer {
         self.parts.quota.limited(tenant).is_some()
     }
 
-    /// What limited tenants may still take here, for one pass over the queue.
-    pub(crate) fn quota_room(&self) -> Room {
-        self.parts.quota.room(&self.exec, self.contacts.newest().map(|c| (c.id, c.incarnation)))
+    /// A placement request may carry its tenant's limits, which must be known before it is queued.
+    pub(crate) fn on_placement_request(&mut self, from: PeerName, claim: Claim, mut terms: Terms) {
+        if let Some(card) = terms.card.take() {
+            self.with(|parts, cx| parts.quota.learn_card(cx, &card));
+        }
+        self.with_executor(|exec, cx, gates| exec.on_request(cx, gates, from, claim, terms));
     }
 
     pub(crate) fn tenant_done(&mut self, purpose: TenantPurpose, result: OpResult) {
-        self.with_cluster(|parts, cx, exec, contacts| {
-            parts.quota.on_result(cx, exec, contacts, purpose, result)
-        });
+        self.with(|parts, cx| parts.quota.on_result(cx, &parts.executor, &mut parts.leases, purpose, result));
     }
 
     /// Resizes the shares that are due. Called at the end of every step.
     pub(crate) fn flush_quota(&mut self) {
         for tenant in self.parts.quota.shares_due() {
-            let reserved = self.parts.keeping.idle_gpus(self.now, self.exec.scheduler(), &tenant);
-            self.with_cluster(|parts, cx, usage, contacts| {
+            let reserved = self.parts.keeping.idle_gpus(self.now, self.parts.executor.scheduler(), &tenant);
+            self.with(|parts, cx| {
+                let (usage, leases) = (&parts.executor, &mut parts.leases);
                 let leaving = &parts.register.absences.leaving;
-                parts.quota.move_share(cx, Cluster { usage, contacts, leaving, reserved }, &tenant);
+                parts.quota.move_share(cx, Cluster { usage, leases, leaving, reserved }, &tenant);
             });
         }
     }
@@ -88,6 +91,6 @@ impl Peer {
             contact_homes: binding.homes.clone(),
             at: self.now.wall,
         };
-        self.follow_lapse(&placement, grace, None).is_none()
+        self.with(|parts, cx| parts.coordinator.await_expiry(cx, &placement, grace, None)).is_none()
     }
 }

@@ -1,6 +1,7 @@
 //! Connects the register and the idempotency keys to the subsystems above them.
 
-use starling_base::{Home, PeerName, Span};
+use starling_base::{Home, JobId, PeerName, Span};
+use starling_protocol::api::AttemptKey;
 use starling_protocol::census::{Census, CensusAction, CensusRequest};
 use starling_protocol::message::{HomesWord, Message, Origin, RecordKey, RegisterAnswer, RegisterRequest};
 use starling_protocol::value::Value;
@@ -10,6 +11,7 @@ use crate::completion::Purpose;
 use crate::context::Timer;
 use crate::files;
 use crate::idempotency::{Decided, Keys};
+use crate::jobs::coordinator::repair_copy;
 use crate::jobs::inquests;
 use crate::objects::{self, Objects};
 use crate::peer::Peer;
@@ -42,7 +44,7 @@ impl Peer {
         self.with_register(|register| register.propose(origin, task, purpose, patience));
     }
 
-    /// Notes that a record has moved to these homes.
+    /// Notes that a record has moved to these replicas.
     pub(crate) fn learn(&mut self, key: RecordKey, generation: u32, homes: Vec<Home>) {
         self.parts.register.proposer.learn(key, generation, homes);
     }
@@ -55,10 +57,10 @@ impl Peer {
 
     fn on_notice(&mut self, notice: Notice) {
         match notice {
-            Notice::Accepted(key) => self.on_accepted(&key),
-            Notice::Contested(birth) => self.on_look(birth),
-            Notice::Moved(job) => self.drive_soon(job),
-            Notice::Unborn(job) => self.unsettled_read(job, OpResult::Missing),
+            Notice::Accepted(key) => self.with(|parts, cx| parts.coordinator.on_accepted(cx, &key)),
+            Notice::Contested(birth) => self.with(|parts, cx| parts.executor.on_look(cx, birth)),
+            Notice::Moved(job) => self.parts.coordinator.drive_at(job, self.now.mono),
+            Notice::Unborn(job) => self.op_done(Purpose::Unsettled(job), OpResult::Missing),
         }
     }
 
@@ -75,11 +77,14 @@ impl Peer {
             match value {
                 Value::Ledger(ledger) => self.with(|parts, cx| parts.quota.on_chosen(cx, ledger)),
                 Value::Object(record) => self.with_objects(|objects, cx| objects.on_chosen(cx, record)),
-                // The owner of a new job acts on its accept. It is told to look only if it may lack it, as that costs a read.
+                // The coordinator of a new job acts on its accept. It is told to look only if it may lack it, as that costs
+                // a read.
                 Value::Job(record) if matches!(purpose, Purpose::Submit { .. }) && !rests(record) => {
-                    let unaware = |owner: &PeerName| *owner != self.cfg.name && !holders.contains(owner);
-                    if let Some(owner) = self.members().owner_of(record).filter(unaware) {
-                        self.send(owner, Message::Look { birth: record.birth.clone() }, false);
+                    let unaware = |coordinator: &PeerName| {
+                        *coordinator != self.cfg.name && !holders.contains(coordinator)
+                    };
+                    if let Some(coordinator) = self.members().coordinator_of(record).filter(unaware) {
+                        self.send(coordinator, Message::Look { birth: record.birth.clone() }, false);
                     }
                 }
                 Value::Job(_) | Value::Contact(_) => {}
@@ -91,12 +96,27 @@ impl Peer {
         }
     }
 
+    /// This peer was prompted to read a job's record, which may concern any of its subsystems.
+    pub(crate) fn on_job_read(&mut self, job: JobId, result: OpResult) {
+        let Some(record) = self.with(|parts, cx| parts.executor.on_read(cx, job, result)) else { return };
+        self.with(|_, cx| repair_copy(cx, &record));
+        if record.is_reservation() {
+            return self.reservation_seen(&record);
+        }
+        let awaited = record.files.collecting.or(record.files.checkpointing.saving);
+        if let Some(epoch) = awaited.filter(|epoch| self.parts.executor.epochs_of(&job).all(|e| e != epoch.0))
+        {
+            self.with(|parts, cx| parts.files.outputs_awaited(cx, AttemptKey { job, epoch }, &record));
+        }
+        self.with_executor(|exec, cx, gates| exec.follow_record(cx, gates, job, &record));
+    }
+
     /// An operation that the register started by itself has ended.
     pub(crate) fn upkeep_done(&mut self, upkeep: Upkeep, result: OpResult) {
         match (upkeep, &result) {
-            (Upkeep::Refresh, _) => return self.owner_read(result),
-            (Upkeep::Confirm(job), _) => return self.unsettled_read(job, result),
-            (Upkeep::Rehome(job), _) => return self.array_changed(job, result),
+            (Upkeep::Refresh, _) => return self.op_done(Purpose::CheckCopy, result),
+            (Upkeep::Confirm(job), _) => return self.op_done(Purpose::Unsettled(job), result),
+            (Upkeep::Rehome(job), _) => return self.op_done(Purpose::ArrayChanged(job), result),
             (Upkeep::Settle(_), OpResult::Value { value: Value::Job(record), .. })
                 if record.state.is_final() =>
             {
@@ -110,10 +130,10 @@ impl Peer {
     pub(crate) fn on_register(&mut self, from: PeerName, request: RegisterRequest) {
         if let RecordKey::Job(job) = request.key
             && recovery::is_prepare(&request)
-            && self.exec.runs(&job)
+            && self.parts.executor.runs(&job)
         {
             // The recovered record will not know this attempt, so the answer waits until it has ended.
-            return self.supersede(job);
+            return self.with(|parts, cx| parts.executor.supersede(cx, job, None));
         }
         if let Some(answer) = self.with_register(|register| register.answer(&from, request, None)) {
             self.out.push(answer);
@@ -131,7 +151,7 @@ impl Peer {
             }
             return;
         }
-        self.sight_answer(&from, &answer);
+        self.with(|parts, cx| parts.coordinator.sight_answer(cx, &from, &answer));
         self.with_register(|register| register.on_answer(from, answer));
     }
 
@@ -140,10 +160,14 @@ impl Peer {
             HomesWord::Digests { branch, digests } => {
                 self.with_register(|register| register.on_digests(from, *branch, digests))
             }
-            HomesWord::Differs { jobs } => self.with_register(|register| register.on_differs(from, jobs)),
-            HomesWord::Holds { .. } => {}
+            HomesWord::Differs { jobs } => {
+                self.with_register(|register| register.on_differs(from, jobs));
+                for job in jobs.iter() {
+                    self.with(|parts, cx| parts.coordinator.on_differs(cx, from, *job));
+                }
+            }
+            HomesWord::Holds { jobs } => self.with(|parts, cx| parts.coordinator.on_holds(cx, from, jobs)),
         }
-        self.on_homes_word(from, word);
     }
 
     /// The question about an idempotency key is over, so the submits that waited for it go on.
@@ -215,7 +239,7 @@ impl Peer {
             && self.with_register(|register| register.mark_for_removal(&request.without))
         {
             self.staying = self.parts.register.absences.leaving.staying(&self.view);
-            self.contacts_follow_members();
+            self.with(|parts, cx| parts.leases.follow_members(cx));
         }
         let known = Known {
             quotas: self.parts.quota.cards().values().collect(),
@@ -232,14 +256,14 @@ impl Peer {
         if request.without.contains(&self.cfg.name) {
             // No record can take the results of a lost job. They stay on this disk, and do not hold up its removal.
             let lost = self.parts.inquests.lost();
-            census.attempts = self.exec.attempts_count() - self.exec.ended_count(&lost)
+            census.attempts = self.parts.executor.attempts_count() - self.parts.executor.ended_count(&lost)
                 + self.parts.files.collecting(&lost) as u64;
         } else {
             let rest = leaving::without(&self.staying, |peer| request.without.contains(peer));
             let named = |homes: &[Home]| homes.iter().any(|home| request.without.contains(&home.peer));
-            let newest = self.contacts.newest().map(|lease| lease.id);
-            for lease in self.contacts.mine.iter().filter(|lease| named(&lease.homes)) {
-                let bound = self.exec.bound_to(&lease.id);
+            let newest = self.parts.leases.newest().map(|lease| lease.id);
+            for lease in self.parts.leases.mine.iter().filter(|lease| named(&lease.homes)) {
+                let bound = self.parts.executor.bound_to(&lease.id);
                 census.leases += u64::from(bound || Some(lease.id) == newest);
                 census.endangered += u64::from(bound && !rest.has_majority(&lease.homes));
             }

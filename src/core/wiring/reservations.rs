@@ -6,6 +6,7 @@ use starling_model::stop_cause::StopCause;
 use starling_protocol::value::Value;
 
 use crate::context::Context;
+use crate::jobs::coordinator::repair_copy;
 use crate::peer::Peer;
 use crate::register::proposer::OpResult;
 use crate::reservations::{Admission, Keeping, Queue, ReservePurpose, ReserveWord};
@@ -16,14 +17,15 @@ impl Peer {
         &mut self,
         call: impl FnOnce(&mut Keeping, &mut Context, &mut Queue) -> T,
     ) -> T {
-        self.with_cluster(|parts, cx, exec, _| call(&mut parts.keeping, cx, exec.scheduler_mut()))
+        self.with(|parts, cx| call(&mut parts.keeping, cx, parts.executor.scheduler_mut()))
     }
 
     fn admission(&self, tenant: &str) -> Admission {
+        let (executor, quota) = (&self.parts.executor, &self.parts.quota);
         Admission {
-            closed: self.closed_for().is_some(),
-            refusal: self.closed_to(tenant),
-            gpus_max: self.parts.quota.gpus_at_once(tenant),
+            closed: executor.closed_for(self.disk_full, quota).is_some(),
+            refusal: executor.closed_to(self.members(), quota, tenant),
+            gpus_max: quota.gpus_at_once(tenant),
         }
     }
 
@@ -50,7 +52,7 @@ impl Peer {
             ReservePurpose::Changed(job) => {
                 if let OpResult::Value { value: Value::Job(record), .. } = &result {
                     // This home may have missed what others did.
-                    self.heal_hint(record);
+                    self.with(|_, cx| repair_copy(cx, record));
                 }
                 self.with(|parts, cx| parts.gatherings.on_result(cx, job, result));
             }
@@ -80,8 +82,10 @@ impl Peer {
         self.with(|parts, cx| parts.keeping.ask_records(cx, due));
         self.with_keeping(Keeping::repin);
         // Also where nothing new may start here: what is promised is promised.
-        for (id, victims) in self.exec.scheduler_mut().clear_promised(self.now.mono) {
-            self.send_away(victims, &StopCause::Reservation.sentence(id));
+        for (id, victims) in self.parts.executor.scheduler_mut().clear_promised(self.now.mono) {
+            self.with(|parts, cx| {
+                parts.executor.preempt_attempts(cx, victims, &StopCause::Reservation.sentence(id))
+            });
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use starling_base::Span;
 
-/// To about a tenth, so that a report that says nothing new is not gossiped again.
+/// Rounds to about a tenth, so that small changes cause no gossip.
 pub(super) fn coarse(wait: Span) -> Span {
     let secs = wait.0 / 1_000_000;
     let step = [1, 10, 60, 600, 3_600].into_iter().rev().find(|step| secs >= 10 * step).unwrap_or(1);

@@ -42,7 +42,7 @@ fn deferred_jobs_are_dormant_and_start_when_the_price_falls() {
     };
     mesh.run(Span::secs(220));
     assert_eq!((mesh.claims, mesh.gpus.len()), (0, 0));
-    assert!(mesh.sites.values().all(|site| site.core.owner.jobs.len() < 50));
+    assert!(mesh.sites.values().all(|site| site.core.parts.coordinator.jobs.len() < 50));
     mesh.drop = |_| false;
     let ClientResponse::Why(why) = mesh.ask("a", ClientRequest::Why { job: jobs[99] }) else {
         panic!("no answer")
@@ -51,7 +51,13 @@ fn deferred_jobs_are_dormant_and_start_when_the_price_falls() {
     mesh.run(Span::secs(10));
     assert_eq!(mesh.gpus.len(), 100);
     assert!(
-        mesh.sites.values().all(|site| jobs.iter().all(|job| site.core.owner.deferrals.of(job).is_none()))
+        mesh.sites.values().all(|site| jobs.iter().all(|job| site
+            .core
+            .parts
+            .coordinator
+            .deferrals
+            .of(job)
+            .is_none()))
     );
 }
 

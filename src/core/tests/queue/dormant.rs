@@ -30,7 +30,7 @@ fn started(mesh: &Mesh, jobs: &[JobId]) -> usize {
 }
 
 fn awake(mesh: &Mesh) -> usize {
-    mesh.sites.values().map(|site| site.core.owner.jobs.len()).max().unwrap_or(0)
+    mesh.sites.values().map(|site| site.core.parts.coordinator.jobs.len()).max().unwrap_or(0)
 }
 
 fn queued(mesh: &Mesh, peer: &str) -> (u32, u64) {

@@ -168,7 +168,7 @@ fn a_late_grant_leaves_what_was_placed() {
     for owner in ["a", "b"] {
         mesh.lines.clear();
         let message = grant.clone();
-        let owns = mesh.sites[&name(owner)].core.gangs.claims(&groups[1]);
+        let owns = mesh.sites[&name(owner)].core.parts.coordinator.gangs.requests(&groups[1]);
         let now = mesh.time();
         let site = mesh.sites.get_mut(&name(owner)).expect("a site");
         let out = site.core.step(now, Input::Message { from: placement.cluster.clone(), message });

@@ -211,11 +211,23 @@ fn a_cluster_is_asked_last_only_for_real_refusals_and_losses_and_why_says_which(
     let held = mesh.submit("a", JobSpec { hold: true, ..job(1, 50) });
     let core = &mut mesh.sites.get_mut(&name("a")).expect("a site").core;
     for _ in 0..3 {
-        core.strike_for_refusal(&name("a"), "is still recording the end of an earlier attempt");
-        core.strike_for_refusal(&name("a"), "an attempt that ended here is being recorded");
-        core.strike_for_refusal(&name("b"), "the queue is full");
+        core.with(|parts, cx| {
+            parts.coordinator.strike_for_refusal(
+                cx,
+                &name("a"),
+                "is still recording the end of an earlier attempt",
+            )
+        });
+        core.with(|parts, cx| {
+            parts.coordinator.strike_for_refusal(
+                cx,
+                &name("a"),
+                "an attempt that ended here is being recorded",
+            )
+        });
+        core.with(|parts, cx| parts.coordinator.strike_for_refusal(cx, &name("b"), "the queue is full"));
     }
-    core.strike(&name("c"), true);
+    core.with(|parts, cx| parts.coordinator.strike(cx, &name("c"), true));
     let ClientResponse::Why(report) = mesh.ask("a", ClientRequest::Why { job: held }) else {
         panic!("no answer")
     };

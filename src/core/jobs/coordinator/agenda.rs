@@ -1,4 +1,4 @@
-//! Orders the owner's looks at jobs, so that a step takes only a slice of them and running jobs come first.
+//! Orders the coordinator's looks at jobs, so that a step takes only a slice of them and running jobs come first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};

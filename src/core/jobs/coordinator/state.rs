@@ -1,4 +1,4 @@
-//! The owner's soft state: the jobs that are awake, and the lines in which the others are dormant.
+//! The coordinator's soft state: the jobs that are awake, and the lines in which the others are dormant.
 
 use std::collections::BTreeMap;
 
@@ -7,29 +7,33 @@ use starling_model::JobRecord;
 use starling_model::feature::Feature;
 use starling_model::report::{Liveness, View};
 use starling_model::trace::SpanNote;
+use starling_protocol::api::CoreConfig;
 use starling_protocol::message::Line;
-use starling_scheduler::placement::Deferrals;
+use starling_scheduler::placement::{Deferrals, Index};
 
 use super::agenda::Agenda;
 use super::agreement::Agreed;
-use super::claims::{Laid, Offer, Strikes};
+use super::arrays::Arrays;
+use super::groups::{Gangs, turns::Turns};
 use super::lease_expiry::Observed;
 use super::lines::{HEAD, HEAD_BESIDE_OLDER, Lines};
+use super::requests::{Offer, SentRequest, Strikes};
+use crate::register::acceptor::Acceptor;
 
 /// Clusters hear within this time that a line has grown or shrunk.
 const LENGTH_TOLD_AFTER: Span = Span::millis(500);
 
 /// What is kept of a job that is awake.
 #[derive(Debug, Default)]
-pub(crate) struct Driven {
-    pub(super) claims: BTreeMap<PeerName, Laid>,
-    /// Grants that wait for a better one.
+pub(crate) struct AwakeJob {
+    pub(super) requests: BTreeMap<PeerName, SentRequest>,
+    /// Offers that wait for a better one.
     pub(super) offers: BTreeMap<PeerName, Offer>,
-    /// The one cluster that may send others away for this job, and since when it may.
+    /// The only cluster that may preempt for this job, and since when.
     pub(super) token: Option<(PeerName, Instant)>,
-    /// The grant that is being taken.
+    /// The offer that is being taken.
     pub(super) placing: Option<(PeerName, Epoch)>,
-    /// Spans of the wait that the placement under way ends.
+    /// The trace spans of the wait, which are emitted once the placement succeeds.
     pub(super) waited: Vec<SpanNote>,
     pub(super) freeing: bool,
     /// The line in whose head it was last seen.
@@ -43,21 +47,21 @@ pub(crate) struct Driven {
     pub(crate) idle: Option<Idle>,
 }
 
-/// A home that does not act asks now and then whether the one that acts knows the record.
+/// A standby replica's periodic check that the coordinator has the record.
 #[derive(Debug, Clone)]
 pub(crate) struct Idle {
     pub(super) version: u64,
-    /// Since when it is this version.
+    /// When this version was first seen.
     pub(super) since: Instant,
-    /// Whom it counts on, and when it asks next.
-    pub(crate) owner: Option<PeerName>,
+    /// The peer that it takes to be the coordinator.
+    pub(crate) coordinator: Option<PeerName>,
     pub(super) due: Instant,
-    /// It has asked, and nobody said yet that they differ.
+    /// A digest was sent, and no difference has been reported yet.
     pub(crate) asked: bool,
 }
 
-impl Driven {
-    /// Since when the record is as it is, as far as was seen here.
+impl AwakeJob {
+    /// When this peer first saw this version of the record.
     pub(super) fn since(&mut self, record: &JobRecord, now: Instant) -> Instant {
         let from = match self.held_from {
             Some((version, at)) if version == record.version => at,
@@ -68,10 +72,16 @@ impl Driven {
     }
 }
 
-/// Soft state of all jobs that this peer drives or might.
-#[derive(Default)]
-pub(crate) struct Owner {
-    pub(crate) jobs: BTreeMap<JobId, Box<Driven>>,
+/// The soft state of all jobs that this peer coordinates or stands by for.
+pub(crate) struct Coordinator {
+    /// Ranks the clusters for a job.
+    pub(crate) placer: Index,
+    pub(super) arrays: Arrays,
+    pub(crate) gangs: Gangs,
+    pub(crate) turns: Turns,
+    /// The digests that this step sends, by the coordinator that gets them.
+    pub(super) digests: BTreeMap<PeerName, Vec<(JobId, u64)>>,
+    pub(crate) jobs: BTreeMap<JobId, Box<AwakeJob>>,
     pub(crate) agenda: Agenda,
     pub(crate) lines: Lines,
     /// The jobs that wait for cheaper or cleaner electricity.
@@ -87,7 +97,31 @@ pub(crate) struct Owner {
     pub(super) strikes: BTreeMap<PeerName, Strikes>,
 }
 
-impl Owner {
+impl Coordinator {
+    /// Schedules a look at every unfinished job on this disk.
+    pub fn recover(cfg: &CoreConfig, acceptor: &Acceptor, started: Now) -> Self {
+        let mut agenda = Agenda::default();
+        acceptor.placed().for_each(|job| agenda.set_running(job, true));
+        agenda.look_at_running();
+        agenda.load();
+        Self {
+            placer: Index::new(cfg.policies.clone()),
+            arrays: Arrays::default(),
+            gangs: Gangs::default(),
+            turns: Turns::default(),
+            digests: BTreeMap::new(),
+            jobs: BTreeMap::new(),
+            agenda,
+            lines: Lines::default(),
+            deferrals: Deferrals::default(),
+            started,
+            budget: 0,
+            beside_older: false,
+            observed: BTreeMap::new(),
+            strikes: BTreeMap::new(),
+        }
+    }
+
     pub fn explain(&self, job: &JobId) -> String {
         format!("driven {:?} dormant {:?}", self.jobs.get(job), self.lines.behind(job))
     }
@@ -116,9 +150,8 @@ impl Owner {
             self.jobs.entry(job).or_default().line = None;
             return true;
         };
-        let driven = self.jobs.get(&job);
-        let starts =
-            before == Some(id) && driven.is_some_and(|d| d.placing.is_some() || !d.offers.is_empty());
+        let awake = self.jobs.get(&job);
+        let starts = before == Some(id) && awake.is_some_and(|d| d.placing.is_some() || !d.offers.is_empty());
         let head = if acts && self.beside_older { HEAD_BESIDE_OLDER } else { HEAD };
         if !starts {
             self.lines.enter(id, (record.submitted_at, job), head, now.mono);
@@ -128,14 +161,14 @@ impl Owner {
         if self.lines.behind(&job).is_some() {
             return false;
         }
-        let driven = self.jobs.entry(job).or_default();
-        if driven.line.replace(id) != Some(id) && acts {
+        let awake = self.jobs.entry(job).or_default();
+        if awake.line.replace(id) != Some(id) && acts {
             // Nothing has refreshed this copy of the record, so an old one is read at once.
             let submitted = now.mono - Span::millis(now.wall.0.saturating_sub(record.submitted_at.0));
-            driven.read_at = Some(submitted);
+            awake.read_at = Some(submitted);
             if before == Some(id) {
                 // It has woken, and asks as widely as if it had been asking all the time.
-                driven.held_from = Some((record.version, submitted));
+                awake.held_from = Some((record.version, submitted));
             }
         }
         true
@@ -162,14 +195,15 @@ impl Owner {
             self.agenda.look_at(job, now - Span(n));
         }
         let dormant = self.lines.rest(id).map_or(0, |(dormant, ..)| dormant);
-        let outdated = |laid: &Laid| laid.refused.is_none() && laid.dormant != dormant;
-        let tells = |tail: &JobId| self.claims(tail).is_some_and(|claims| claims.values().any(outdated));
+        let outdated = |sent: &SentRequest| sent.refused.is_none() && sent.dormant != dormant;
+        let tells =
+            |tail: &JobId| self.requests(tail).is_some_and(|requests| requests.values().any(outdated));
         if let Some(tail) = self.lines.tail(id).filter(tells) {
             self.agenda.look_at(tail, now + LENGTH_TOLD_AFTER);
         }
     }
 
-    /// What a job's claims say of its line.
+    /// What a job's requests say of its line.
     pub(super) fn line(&self, job: &JobId, now: WallTime) -> Option<Line> {
         let id = self.lines.of(job)?;
         let (dormant, first, last) = self.lines.rest(id).unwrap_or((0, now, now));
@@ -177,18 +211,18 @@ impl Owner {
         Some(Line { id, dormant: u32::try_from(dormant).unwrap_or(u32::MAX), first_waited, last_waited })
     }
 
-    /// The job whose claims speak for this one: itself, or the last of the head if it is dormant.
+    /// The job whose requests speak for this one: itself, or the last of the head if it is dormant.
     pub(super) fn spokesman(&self, job: &JobId) -> JobId {
         self.lines.behind(job).map_or(*job, |behind| behind.tail)
     }
 
-    /// Since when a job's record is as it is.
+    /// When this peer first saw this version of a job's record.
     pub fn waits_since(&mut self, job: &JobId, record: &JobRecord, now: Instant) -> Instant {
-        self.jobs.get_mut(job).map_or(now, |driven| driven.since(record, now))
+        self.jobs.get_mut(job).map_or(now, |awake| awake.since(record, now))
     }
 
-    pub(super) fn claims(&self, job: &JobId) -> Option<&BTreeMap<PeerName, Laid>> {
-        self.jobs.get(job).map(|d| &d.claims)
+    pub(super) fn requests(&self, job: &JobId) -> Option<&BTreeMap<PeerName, SentRequest>> {
+        self.jobs.get(job).map(|d| &d.requests)
     }
 }
 
@@ -198,19 +232,20 @@ mod tests {
     use starling_model::record::Birth;
 
     use super::*;
-    use crate::testing::{name, spec};
+    use crate::testing::{config, name, spec};
 
-    /// It once counted as awake in its line and as dormant for the owner, so that nobody ever looked at it.
+    /// It once counted as awake in its line and as dormant for the coordinator, so that nobody ever looked at it.
     #[test]
     fn a_job_that_comes_while_the_head_grows_is_awake() {
-        let mut owner = Owner::default();
+        let cfg = config("a", StoreId([1; 16]));
+        let mut coordinator = Coordinator::recover(&cfg, &Acceptor::default(), Now::default());
         let mut line_up = |sequence, beside_older| {
             let homes =
                 BoundedVec::try_from(vec![Home { peer: name("a"), store: StoreId([1; 16]) }]).expect("one");
             let birth = Birth { tenant: "t".into(), minter: name("a"), sequence, homes };
             let record = JobRecord::new(birth, spec(), TraceId::default(), WallTime(sequence));
-            owner.beside_older = beside_older;
-            owner.line_up(record.id(), &record, Some(1), true, Now::default())
+            coordinator.beside_older = beside_older;
+            coordinator.line_up(record.id(), &record, Some(1), true, Now::default())
         };
         assert_eq!((0..10).filter(|n| line_up(*n, false)).count(), HEAD);
         assert!(line_up(10, true));

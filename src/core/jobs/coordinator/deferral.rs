@@ -9,41 +9,37 @@ use starling_model::energy::WOULD_WAIT;
 use starling_model::report::{MemberView, View};
 use starling_model::spec::JobSpec;
 use starling_model::timestamp::to_rfc3339;
-use starling_scheduler::placement::{Deferrable, Deferral, Index, START_MARGIN};
+use starling_scheduler::placement::{Deferrable, Deferral, START_MARGIN};
 
-use super::{Owner, class};
+use super::{Context, Coordinator, Quota, class};
 
 /// Timers count on the monotonic clock. So that a jump of the time of day is noticed within the margin, they are this short.
 const RECHECK_EVERY: Span = Span(START_MARGIN.0 / 3);
 /// After a restart, the clusters' reports take a moment to arrive. Without them, no job would go on waiting.
 const REPORTS_ARRIVE_WITHIN: Span = Span::secs(30);
 
-impl Owner {
-    /// Decides whether a job waits. `members` is the size of the mesh.
+impl Coordinator {
+    /// Decides whether a job waits.
     ///
     /// A job under a quota never waits: its tenant's later jobs could use the quota up, and a replica would not notice.
-    pub(super) fn defer(
-        &mut self,
-        placer: &mut Index,
-        record: &JobRecord,
-        members: usize,
-        has_quota: bool,
-    ) -> Option<Deferral> {
+    pub(super) fn defer(&mut self, cx: &Context, quota: &Quota, record: &JobRecord) -> Option<Deferral> {
+        record.spec.requirements.start_by?;
+        self.placer.update(cx.view);
         let id = record.id();
         let starts = self.jobs.get(&id).is_some_and(|d| d.placing.is_some() || !d.offers.is_empty());
         let is_blocked = record.held.is_some() || record.waits_for().next().is_some();
         if starts
             || is_blocked
-            || has_quota
+            || quota.has_ceiling(&record.spec.tenant)
             || !class::is_plain(record)
             || record.spec.requirements.replica.is_some()
         {
             self.deferrals.remove(&id);
             return None;
         }
-        let scale = scale(members, record.homes().len());
+        let scale = scale(cx.view.members.len(), record.homes().len());
         let job = Deferrable { id, spec: &record.spec, submitted_at: record.submitted_at, scale };
-        self.deferrals.decide(placer, &job)
+        self.deferrals.decide(&mut self.placer, &job)
     }
 
     /// Whether a job may have been deferred before this peer's restart, and it is too early to tell.
@@ -63,32 +59,28 @@ impl Owner {
     }
 
     /// What `why` says of a deferred job.
-    pub(crate) fn deferral_text(&self, record: &JobRecord) -> Option<String> {
+    pub fn deferral_text(&self, record: &JobRecord) -> Option<String> {
         let wait = wait_text(self.deferrals.of(&record.id())?, &record.spec, record.submitted_at)?;
         Some(format!("it waits until {wait}"))
     }
 
-    /// What a dry run says of a job that `defer` would keep waiting. The mesh has `members`, and a record has `homes`.
-    pub(crate) fn deferral_preview(
-        &self,
-        placer: &mut Index,
-        spec: &JobSpec,
-        (members, homes): (usize, usize),
-        now: WallTime,
-    ) -> Option<String> {
-        let is_blocked = spec.hold || !spec.after.is_empty();
+    /// What a dry run says of a job that `defer` would keep waiting.
+    pub fn deferral_preview(&mut self, cx: &Context, quota: &Quota, spec: &JobSpec) -> Option<String> {
+        let (members, now) = (cx.view.members.len(), cx.now.wall);
+        let replicas = cx.ring.set_size(members, cx.cfg.replicas);
+        let is_blocked = spec.hold || !spec.after.is_empty() || quota.has_ceiling(&spec.tenant);
         if is_blocked || spec.reserve.is_some() || spec.requirements.replica.is_some() {
             return None;
         }
-        let job = Deferrable { id: JobId([0; 20]), spec, submitted_at: now, scale: scale(members, homes) };
-        let wait = wait_text(&self.deferrals.preview(placer, &job)?, spec, now)?;
+        let job = Deferrable { id: JobId([0; 20]), spec, submitted_at: now, scale: scale(members, replicas) };
+        let wait = wait_text(&self.deferrals.preview(&mut self.placer, &job)?, spec, now)?;
         Some(format!("{WOULD_WAIT} {wait}"))
     }
 }
 
 /// The ring spreads records evenly, so a peer knows one in this many of all jobs.
-fn scale(members: usize, homes: usize) -> f64 {
-    (members as f64 / homes as f64).max(1.0)
+fn scale(members: usize, replicas: usize) -> f64 {
+    (members as f64 / replicas as f64).max(1.0)
 }
 
 /// Until when a job waits, and for what.

@@ -6,7 +6,7 @@ use starling_base::{Instant, JobId, Span, WallTime};
 use starling_model::groups::{GroupsChange, PlacedGroup};
 use starling_model::{JobRecord, JobState, Outcome};
 
-use super::gather::CLAIM_EVERY;
+use super::gather::REQUEST_EVERY;
 use crate::register::acceptor::Acceptor;
 
 /// A group's record is read again after this at first, while it shall change,
@@ -14,7 +14,7 @@ pub(super) const ASK_EVERY: Span = Span::secs(1);
 /// and this often while nothing is expected of it.
 pub(super) const ASK_IDLE: Span = Span::secs(20);
 
-/// What the owner knows of one group's record.
+/// What the coordinator knows of one group's record.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Child {
     pub id: JobId,
@@ -36,7 +36,7 @@ impl Child {
     /// When its record may be asked about again, unless that is now.
     pub fn due(&self, acceptor: &Acceptor, every: Span, now: Instant) -> Option<Instant> {
         if self.busy {
-            return Some(now + CLAIM_EVERY);
+            return Some(now + REQUEST_EVERY);
         }
         let newer = acceptor
             .job(&self.id)
@@ -79,7 +79,7 @@ impl Child {
             Some(seen) => {
                 let outcome =
                     seen.attempts.iter().rfind(|a| a.epoch == epoch).and_then(|a| a.outcome.clone());
-                // Kept no longer than its end is asked for: an attempt that nobody knows of was stopped.
+                // An attempt that the record no longer lists counts as stopped.
                 Step::Ended(outcome.unwrap_or_else(|| Outcome::Stopped("is not known any more".into())))
             }
         }

@@ -1,4 +1,4 @@
-//! What an owner remembers about its jobs with groups. None of it is stored: a new owner starts from the records.
+//! What a coordinator remembers about its jobs with groups. None of it is stored: a new coordinator starts from the records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use starling_protocol::message::Message;
 use super::follow::Child;
 use super::gather::{Asked, Gather};
 
-/// A job that has given its grants back begins anew after this and a random time up to as much again,
+/// After releasing its offers, a job pauses for this long plus a random time.
 const REST: Span = Span::secs(3);
-/// which doubles with each time, so often at most: several that gather in one cluster get out of each other's way.
+/// The random part doubles at most this many times, so that competing jobs get out of each other's way.
 const RESTS_GROW: u32 = 5;
-/// Where nothing can be planned it is tried again after this,
+/// Planning is retried after this long.
 const PLAN_EVERY: Span = Span::secs(2);
-/// which doubles so often: a plan costs, and is made by the one task that does everything.
+/// That interval doubles at most this many times, because planning is expensive.
 const PLANS_GROW: u32 = 3;
 
 /// Soft state of one job with groups.
@@ -39,12 +39,12 @@ pub(super) struct Gang {
     pub why: String,
 }
 
-/// Of all jobs with groups that this peer drives.
+/// The soft state of all jobs with groups that this peer coordinates.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Gangs {
     pub(super) jobs: BTreeMap<JobId, Gang>,
-    /// Groups for which claims stand.
-    pub(super) claimed: BTreeMap<JobId, (JobId, u32)>,
+    /// The job and the index of each group that has a placement request.
+    pub(super) requested: BTreeMap<JobId, (JobId, u32)>,
 }
 
 impl Gang {
@@ -75,9 +75,9 @@ impl Gang {
 }
 
 impl Gangs {
-    /// Claims for this group's record are laid here.
-    pub fn claims(&self, group: &JobId) -> bool {
-        self.claimed.contains_key(group)
+    /// Whether this peer has requested capacity for the group.
+    pub fn requests(&self, group: &JobId) -> bool {
+        self.requested.contains_key(group)
     }
 
     /// What clusters are bringing for a job's groups.
@@ -87,32 +87,32 @@ impl Gangs {
         asked.flat_map(|asked| asked.staging.iter().map(|part| (&asked.cluster, part)))
     }
 
-    /// The job of a group, and the group's claim if it stands at this cluster under this epoch.
+    /// The job of a group, and the group's request if it stands at this cluster under this epoch.
     pub(super) fn asked(
         &mut self,
         child: &JobId,
         epoch: Epoch,
         cluster: &PeerName,
     ) -> Option<(JobId, &mut Asked)> {
-        let (job, group) = *self.claimed.get(child)?;
+        let (job, group) = *self.requested.get(child)?;
         let gather = self.jobs.get_mut(&job)?.gather.as_mut().filter(|g| g.epoch == epoch)?;
         Some((job, gather.asked.get_mut(&group).filter(|a| a.cluster == *cluster)?))
     }
 
     /// Whether the group is placed at this cluster under this epoch, and has not ended.
     pub(super) fn is_placed(&self, child: &JobId, epoch: Epoch, cluster: &PeerName) -> bool {
-        let Some((job, group)) = self.claimed.get(child) else { return false };
+        let Some((job, group)) = self.requested.get(child) else { return false };
         let chosen = self.jobs.get(job).and_then(|gang| gang.chosen.as_ref());
         let state = chosen.filter(|record| record.epoch == epoch).and_then(|record| record.groups.as_ref());
         let placed = state.and_then(|state| state.placed.get(*group as usize));
         placed.is_some_and(|p| p.outcome.is_none() && p.placement.cluster == *cluster)
     }
 
-    /// Ends a job's gathering, and returns the messages that withdraw its claims.
+    /// Ends a job's gathering, and returns the messages that withdraw its requests.
     pub(super) fn give_back(&mut self, job: JobId, why: &str) -> Vec<(PeerName, Message)> {
         // By the ids under which they were asked for.
         let mut ids: BTreeMap<u32, JobId> = BTreeMap::new();
-        self.claimed.retain(|child, (of, group)| {
+        self.requested.retain(|child, (of, group)| {
             if *of == job {
                 ids.insert(*group, *child);
             }

@@ -1,9 +1,9 @@
-//! The job coordinator's ("owner's") handling of job arrays, and of jobs that depend on other jobs.
+//! The job coordinator's handling of job arrays, and of jobs that depend on other jobs.
 //!
 //! An array is expanded a part at a time. Its record first stores how far it is expanded, and then the jobs up to that
-//! index are created; each is identical whichever peer creates it. A job counts as ended once a quorum of its replicas
-//! ("homes") says so. A job's dependencies are read through their registers periodically, and at once when this peer holds
-//! one of them and sees it end.
+//! index are created; each is identical whichever peer creates it. A job counts as ended once a quorum of its replicas says
+//! so. A job's dependencies are read through their registers periodically, and at once when this peer holds one of them and
+//! sees it end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,27 +15,27 @@ use starling_model::extension::Amendment;
 use starling_model::files::ResultStatus;
 use starling_model::record::{CancelIntent, Change};
 use starling_model::{JobRecord, JobState};
-use starling_protocol::message::Origin;
+use starling_protocol::api::Event;
 
+use super::{Context, Coordinator};
 use crate::completion::Purpose;
 use crate::files::result_is_lost;
-use crate::peer::Peer;
 use crate::register::acceptor::Value;
-use crate::register::proposer::{Fresh, OpResult, PATIENCE, Task};
+use crate::register::proposer::{Fresh, OpResult, Task};
 
-/// The owner looks over an array this often,
+/// The coordinator looks at a busy array this often.
 const LOOK_EVERY: Span = Span::secs(1);
-/// asks about one of its jobs again after this long,
+/// An operation on an element is repeated after this long.
 const ASK_EVERY: Span = Span::secs(10);
-/// about so many of them at once,
+/// The most operations on one array's elements at a time.
 const ASKED_MAX: usize = 64;
-/// and opens at most so many more at a time.
+/// The most elements that one change adds.
 const OPEN_MAX: u32 = 64;
-/// A job that is waited for is read this often at first, and ever more seldom up to the second.
+/// The first and the longest interval between reads of a dependency.
 const AFTER_FIRST: Span = Span::secs(2);
 const AFTER_MAX: Span = Span::secs(30);
 
-/// Of one array: soft.
+/// The soft state of one array.
 #[derive(Debug, Default)]
 struct Opening {
     ids: Vec<JobId>,
@@ -52,20 +52,20 @@ struct Opening {
 #[derive(Debug, Default)]
 pub(crate) struct Arrays {
     open: BTreeMap<JobId, Opening>,
-    /// When a waiting job's others are read next, and how long after that.
+    /// When each job's dependencies are read next, and the interval after that.
     after: BTreeMap<JobId, (Instant, Span)>,
 }
 
-impl Peer {
-    /// The jobs that this one waits for have ended as they should. Else they are looked at, and again later.
-    pub(crate) fn after_met(&mut self, job: JobId, record: &JobRecord) -> bool {
-        let now = self.now.mono;
+impl Coordinator {
+    /// Whether the job's dependencies are met. If not, it reads them when that is due.
+    pub fn after_met(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) -> bool {
+        let now = cx.now.mono;
         if record.waits_for().next().is_none() {
             self.arrays.after.remove(&job);
             return true;
         }
         let (due, every) = *self.arrays.after.entry(job).or_insert((now, AFTER_FIRST));
-        let ends_here = |id: &JobId| self.acceptor.job(id).is_some_and(|r| r.state.is_final());
+        let ends_here = |id: &JobId| cx.acceptor.job(id).is_some_and(|r| r.state.is_final());
         let here = record.waits_for().any(|(_, after)| ends_here(&after.birth.id()));
         if now < due && !here {
             self.drive_at(job, due);
@@ -77,14 +77,14 @@ impl Peer {
             let purpose = Purpose::After { job, which };
             let task =
                 if record.resumes(after) { Task::Amend(Amendment::ResumedAs(job)) } else { Task::Read };
-            self.propose(Origin::Job(after.birth.clone()), task, purpose, PATIENCE);
+            cx.propose_in_order(&after.birth, task, purpose);
         }
         self.drive_at(job, next);
         false
     }
 
-    pub(crate) fn after_read(&mut self, job: JobId, which: u32, result: OpResult) {
-        let Some(record) = self.acceptor.job_shared(&job) else { return };
+    pub fn after_read(&mut self, cx: &mut Context, job: JobId, which: u32, result: OpResult) {
+        let Some(record) = cx.acceptor.job_shared(&job) else { return };
         let Some((_, after)) = record.waits_for().find(|(i, _)| *i == which) else { return };
         let other = match result {
             OpResult::Value { value: Value::Job(other), refused: None } => Some(other),
@@ -93,7 +93,7 @@ impl Peer {
         };
         let mut status = record.dependency_status(after, other.as_deref());
         if status == DependencyStatus::Waiting
-            && other.as_ref().is_some_and(|other| result_is_lost(self.members(), other))
+            && other.as_ref().is_some_and(|other| result_is_lost(cx.members(), other))
         {
             let id = after.birth.id().short();
             status = DependencyStatus::Unmet(format!(
@@ -103,7 +103,7 @@ impl Peer {
         if (&status, after.on) == (&DependencyStatus::Met, On::Ok)
             && let Some(group) = other.as_ref().and_then(|other| other.next_group_with_files())
         {
-            return self.propose(Origin::Job(group), Task::Read, Purpose::After { job, which }, PATIENCE);
+            return cx.propose_in_order(&group, Task::Read, Purpose::After { job, which });
         }
         let task = match (status, other) {
             (DependencyStatus::Waiting, other) => {
@@ -111,7 +111,7 @@ impl Peer {
                 if other.is_some_and(|other| {
                     other.state.is_final() && other.result_status() == ResultStatus::Pending
                 }) {
-                    let next = self.now.mono + AFTER_FIRST;
+                    let next = cx.now.mono + AFTER_FIRST;
                     self.arrays.after.insert(job, (next, AFTER_FIRST));
                     self.drive_at(job, next);
                 }
@@ -123,33 +123,33 @@ impl Peer {
 
             (DependencyStatus::Met, _) => Task::Job(Change::Array(ArrayChange::Met { which })),
             (DependencyStatus::Unmet(why), _) => {
-                Task::Job(Change::Array(ArrayChange::Unmet { why, at: self.now.wall }))
+                Task::Job(Change::Array(ArrayChange::Unmet { why, at: cx.now.wall }))
             }
         };
-        self.propose(Origin::Job(record.birth.clone()), task, Purpose::ArrayChanged(job), PATIENCE);
+        cx.propose_in_order(&record.birth, task, Purpose::ArrayChanged(job));
     }
 
     /// One look at an array. Its own record is never placed.
-    pub(crate) fn drive_array(&mut self, job: JobId, record: &JobRecord) {
-        let now = self.now.mono;
+    pub fn drive_array(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
+        let now = cx.now.mono;
         if record.cancel.is_none() {
-            if !self.after_met(job, record) {
+            if !self.after_met(cx, job, record) {
                 return;
             }
             if record.held.is_some() {
-                let from = self.owner.waits_since(&job, record, now);
-                return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
+                let from = self.waits_since(&job, record, now);
+                return self.drive_at(job, now + cx.cfg.pace.idle(now.since(from)));
             }
         }
-        let Some(record) = &self.chosen_array(job, record) else {
+        let Some(record) = &self.chosen_array(cx, job, record) else {
             return self.drive_at(job, now + LOOK_EVERY);
         };
         let (Some(spec), Some(state)) = (&record.spec.array, &record.array) else { return };
-        let unchanged = now.since(self.owner.waits_since(&job, record, now));
+        let unchanged = now.since(self.waits_since(&job, record, now));
         let opening = self.arrays.open.entry(job).or_default();
         // A look at an array costs as much as many looks at plain jobs.
         let elements = state.living().count() + (state.opened as usize).saturating_sub(opening.ids.len());
-        self.owner.budget = self.owner.budget.saturating_sub(elements / 4);
+        self.budget = self.budget.saturating_sub(elements / 4);
         let mut busy = opening.changing || opening.in_flight > 0 || !opening.ended.is_empty();
         for rank in opening.ids.len() as u32..state.opened {
             opening.ids.extend(record.child_birth(rank).map(|birth| birth.id()));
@@ -165,12 +165,12 @@ impl Peer {
                 continue;
             }
             let id = opening.ids.get(rank as usize);
-            if record.cancel.is_none() && id.is_some_and(|id| self.owner.lines.of(id).is_some()) {
+            if record.cancel.is_none() && id.is_some_and(|id| self.lines.of(id).is_some()) {
                 // It waits, and its record need not be read to know that.
                 continue;
             }
-            match id.and_then(|id| self.acceptor.job(id)) {
-                // Not here: made now, or read, if others have made it.
+            match id.and_then(|id| cx.acceptor.job(id)) {
+                // Creating it only reads it if another peer was first.
                 None => makes.push(rank),
                 Some(child) if child.state.is_final() => reads.push(rank),
                 Some(child) if record.cancel.is_some() && child.cancel.is_none() => cancels.push(rank),
@@ -182,59 +182,56 @@ impl Peer {
             opening.asked.insert(*rank, now);
         }
         busy |= opening.in_flight > 0 || record.cancel.is_some() || record.state != JobState::Running;
-        let changing = opening.changing;
         let ended: Vec<(u32, End)> = opening.ended.iter().map(|(rank, end)| (*rank, *end)).collect();
         for rank in reads {
-            self.ask_child(job, record, rank, Task::Read);
+            ask_child(cx, job, record, rank, Task::Read);
         }
         for rank in makes {
             let Some(child) = record.child(rank) else { continue };
-            self.ask_child(job, record, rank, Task::Create(Box::new(Value::job(child)), Fresh::No));
+            ask_child(cx, job, record, rank, Task::Create(Box::new(Value::job(child)), Fresh::No));
         }
         for rank in cancels {
             let by = record.cancel.as_ref().map(|c| c.by.clone()).unwrap_or_default();
-            let intent = CancelIntent { by, at: self.now.wall };
-            self.ask_child(job, record, rank, Task::Job(Change::Cancel { intent }));
+            let intent = CancelIntent { by, at: cx.now.wall };
+            ask_child(cx, job, record, rank, Task::Job(Change::Cancel { intent }));
         }
         let most = state.done().saturating_add(spec.at_once).min(spec.len());
         let to = most.min(state.opened.saturating_add(OPEN_MAX));
         let change = if !ended.is_empty() {
-            Some(ArrayChange::Ended { ranks: ended, at: self.now.wall })
+            Some(ArrayChange::Ended { ranks: ended, at: cx.now.wall })
         } else if to > state.opened
             && record.cancel.is_none()
-            && crate::files::waits(&self.view, record).is_none()
+            && crate::files::waits(cx.view, record).is_none()
         {
             Some(ArrayChange::Open { to })
         } else {
             None
         };
         // An element that ends wakes its array, so one whose elements only wait or run is seldom looked at.
-        let every = if busy || to > state.opened { LOOK_EVERY } else { self.cfg.pace.idle(unchanged) };
-        if let Some(change) = change.filter(|_| !changing) {
-            if let Some(opening) = self.arrays.open.get_mut(&job) {
-                opening.changing = true;
-            }
-            let origin = Origin::Job(record.birth.clone());
-            self.propose(origin, Task::Job(Change::Array(change)), Purpose::ArrayChanged(job), PATIENCE);
+        let every = if busy || to > state.opened { LOOK_EVERY } else { cx.cfg.pace.idle(unchanged) };
+        if let Some(change) = change.filter(|_| !opening.changing) {
+            opening.changing = true;
+            cx.propose_in_order(&record.birth, Task::Job(Change::Array(change)), Purpose::ArrayChanged(job));
         }
         self.drive_at(job, now + every);
     }
 
-    /// Its jobs are records of their own, which nothing takes back: they are made and cancelled only on the word of a chosen value.
-    fn chosen_array(&mut self, job: JobId, held: &JobRecord) -> Option<Arc<JobRecord>> {
+    /// The array's chosen record, if it calls for work. Creating or cancelling an element cannot be undone, so it needs a
+    /// chosen value.
+    fn chosen_array(&mut self, cx: &mut Context, job: JobId, held: &JobRecord) -> Option<Arc<JobRecord>> {
         let opening = self.arrays.open.entry(job).or_default();
         if let Some(chosen) = opening.chosen.clone().filter(|chosen| chosen.version >= held.version) {
-            // Else this home is about to learn that there is nothing to do.
+            // If there is nothing to do, this disk's copy is about to say so too.
             let waits = chosen.held.is_some() && chosen.cancel.is_none();
             return (!chosen.state.is_final() && chosen.sealed.is_none() && !waits).then_some(chosen);
         }
         if !std::mem::replace(&mut opening.changing, true) {
-            self.propose(Origin::Job(held.birth.clone()), Task::Settle, Purpose::ArraySettled(job), PATIENCE);
+            cx.propose_in_order(&held.birth, Task::Settle, Purpose::ArraySettled(job));
         }
         None
     }
 
-    pub(crate) fn array_settled(&mut self, job: JobId, result: &OpResult) {
+    pub fn array_settled(&mut self, cx: &Context, job: JobId, result: &OpResult) {
         let Some(opening) = self.arrays.open.get_mut(&job) else { return };
         opening.changing = false;
         if let OpResult::Value { value: Value::Job(record), .. } = result {
@@ -243,81 +240,76 @@ impl Peer {
             opening.asked.retain(|rank, _| state.is_some_and(|s| !s.has_ended(*rank)));
             if opening.chosen.as_ref().is_none_or(|known| known.version < record.version) {
                 opening.chosen = Some(record.clone());
-                self.drive_soon(job);
+                self.drive_soon(cx, job);
             }
         }
     }
 
-    fn ask_child(&mut self, job: JobId, record: &JobRecord, rank: u32, task: Task) {
-        let Some(birth) = record.child_birth(rank) else { return };
-        self.propose(Origin::Job(birth), task, Purpose::ArrayChild { job, rank }, PATIENCE);
-    }
-
-    pub(crate) fn child_asked(&mut self, job: JobId, rank: u32, result: OpResult) {
-        let lost = matches!(&result, OpResult::Value { value: Value::Job(child), .. } if result_is_lost(self.members(), child));
+    pub fn child_asked(&mut self, cx: &mut Context, job: JobId, rank: u32, result: OpResult) {
+        let lost = matches!(&result, OpResult::Value { value: Value::Job(child), .. } if result_is_lost(cx.members(), child));
         let Some(opening) = self.arrays.open.get_mut(&job) else { return };
         opening.in_flight = opening.in_flight.saturating_sub(1);
         let end = match result {
             OpResult::Value { value: Value::Job(child), .. } => {
-                let (state, birth) = (child.state, child.birth.clone());
-                if !state.is_final() {
-                    // Its own owner need not wait to find out.
-                    if let Some(owner) = self.owner_of(&child).filter(|o| *o != self.cfg.name) {
-                        self.send(owner, starling_protocol::message::Message::Look { birth }, false);
-                    }
-                    return;
+                if !child.state.is_final() {
+                    return cx.prompt_coordinator(&child);
                 }
                 // Jobs that wait for the array rely on every result.
                 let cancelled = opening.chosen.as_ref().is_some_and(|array| array.cancel.is_some());
-                match (End::from(state), child.result_status()) {
+                match (End::from(child.state), child.result_status()) {
                     (End::Ok, ResultStatus::Pending) if lost => End::Failed,
                     (End::Ok, ResultStatus::Pending) if !cancelled => return,
                     (End::Ok, ResultStatus::Incomplete(_)) => End::Failed,
                     (end, _) => end,
                 }
             }
-            // Kept no longer than its array: how it ended is not known any more.
+            // The element's record has expired, so its outcome is unknown.
             OpResult::Forgotten => End::Failed,
             _ => return,
         };
         opening.ended.insert(rank, end);
-        self.drive_soon(job);
+        self.drive_soon(cx, job);
     }
 
-    pub(crate) fn array_changed(&mut self, job: JobId, result: OpResult) {
-        self.array_settled(job, &result);
+    pub fn array_changed(&mut self, cx: &mut Context, job: JobId, result: OpResult) {
+        self.array_settled(cx, job, &result);
         if let OpResult::Value { value: Value::Job(record), .. } = &result
             && !record.spec.after.is_empty()
         {
-            self.with(|_, cx| crate::files::hint_holders(cx, record, false));
+            crate::files::hint_holders(cx, record, false);
         }
         if let OpResult::Value { value: Value::Job(record), refused: None } = &result
             && record.state.is_final()
         {
             let whole = starling_model::trace::whole(record).into_iter().collect();
-            self.event_with("job.closed", Some(job), record.reason.clone(), whole);
+            cx.emit(Event { spans: whole, ..Event::new("job.closed", Some(job), record.reason.clone()) });
         }
-        self.drive_soon(job);
+        self.drive_soon(cx, job);
     }
 
-    /// This home no longer drives the job.
-    pub(crate) fn drop_array(&mut self, job: &JobId) {
+    /// This replica no longer drives the job.
+    pub fn drop_array(&mut self, job: &JobId) {
         self.arrays.open.remove(job);
         self.arrays.after.remove(job);
     }
 
-    /// A job of an array has ended, as far as this disk knows: its array need not wait to find out.
-    pub(crate) fn child_ended(&mut self, record: &JobRecord) {
+    /// Wakes the array of an element that has ended according to this disk.
+    pub fn child_ended(&mut self, cx: &Context, record: &JobRecord) {
         if let Some(of) = record.array_of.filter(|_| record.state.is_final())
-            && self.acceptor.job(&of.parent).is_some_and(|parent| parent.state == JobState::Running)
+            && cx.acceptor.job(&of.parent).is_some_and(|parent| parent.state == JobState::Running)
         {
             if let Some(opening) = self.arrays.open.get_mut(&of.parent) {
                 let rank = opening.ids.iter().position(|id| *id == record.id());
                 rank.and_then(|rank| u32::try_from(rank).ok()).map(|rank| opening.asked.remove(&rank));
             }
-            self.drive_soon(of.parent);
+            self.drive_soon(cx, of.parent);
         }
     }
+}
+
+fn ask_child(cx: &mut Context, job: JobId, record: &JobRecord, rank: u32, task: Task) {
+    let Some(birth) = record.child_birth(rank) else { return };
+    cx.propose_in_order(&birth, task, Purpose::ArrayChild { job, rank });
 }
 
 #[cfg(test)]

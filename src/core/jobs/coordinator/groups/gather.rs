@@ -1,52 +1,52 @@
 //! The state of one attempt to gather capacity for all groups of a job, and what to do next.
 //!
-//! The owner sends placement requests ("claims") to the clusters in the order of their names. A later cluster is asked only
+//! The coordinator sends placement requests to the clusters in the order of their names. A later cluster is asked only
 //! while all earlier ones hold capacity for the job. This prevents deadlock between clusters: if two jobs each want half of
-//! two clusters, one gets the first cluster and the other waits for it while holding nothing. `executor::bundles` prevents it
-//! within a cluster, and `turns` on a quota. The owner keeps what is held by repeating its claims, for at most `GATHER_MAX`.
+//! two clusters, one gets the first cluster and the other waits for it while holding nothing. `executor::bundles` prevents
+//! it within a cluster, and `turns` on a quota. The coordinator keeps what is held by repeating its requests, for at most
+//! `GATHER_MAX`.
 //!
 //! **Staging.** If the job needs datasets or an image, all planned clusters first bring them at once and offer nothing.
 //! Otherwise the first group's GPUs would be held while the last group's data is still on its way.
 //!
 //! **Preemption.** A cluster that has no room, but could make it, earmarks capacity and stops nobody. An earmark counts as
-//! held. Only when every group has a grant or an earmark do the claims carry the preemption token.
+//! held. Only when every group has an offer or an earmark do the requests carry the preemption token.
 
 use std::collections::BTreeMap;
 
-use starling_base::{BoundedVec, ContactId, Epoch, Home, Instant, PeerName, Span};
+use starling_base::{Epoch, Instant, PeerName, Span};
 use starling_model::staging::Part;
-use starling_model::{JobRecord, JobSpec};
+use starling_model::{JobRecord, JobSpec, Placement};
 use starling_protocol::message::{Claim, Prospects, Terms};
 use starling_protocol::prefetch::Needs;
 
-/// A claim is repeated this often until it is granted,
-pub(super) const CLAIM_EVERY: Span = Span::secs(2);
-/// and a grant is kept by repeating it after this part of its time.
+use crate::jobs::coordinator::requests::request_for;
+
+/// A request is repeated this often until it is offered capacity,
+pub(super) const REQUEST_EVERY: Span = Span::secs(2);
+/// and an offer is kept by repeating it after this part of its time.
 const KEEP_PART: u64 = 3;
-/// Claims without an answer count as refused after so many.
+/// Requests without an answer count as refused after so many.
 pub(super) const TRIES_MAX: u32 = 3;
-/// Grants are kept no longer than this while others are waited for; then all are given back.
+/// Offers are kept no longer than this while others are waited for; then all are given back.
 const GATHER_MAX: Span = Span::secs(30);
 /// An earmark is believed for this long after the cluster last confirmed it.
 const EARMARK_FOR: Span = Span::secs(5);
 
-/// What a grant binds to: contact, series, homes, incarnation.
-pub(super) type GrantTerms = (ContactId, u64, BoundedVec<Home, 5>, u64);
-
-/// The claim of one group.
+/// The request of one group.
 #[derive(Debug, Clone)]
 pub(super) struct Asked {
     pub cluster: PeerName,
     sent_at: Instant,
     tries: u32,
     ahead: Option<u32>,
-    pub granted: Option<(Instant, GrantTerms)>,
+    pub offered: Option<(Instant, Placement)>,
     /// Until when the cluster's earmark is believed.
     earmarked: Option<Instant>,
     keep_at: Instant,
-    /// Since when the cluster has said that a limit holds the claim back.
+    /// Since when the cluster has said that a limit holds the request back.
     limited: Option<Instant>,
-    /// The last claim asked only for the group's data.
+    /// The last request asked only for the group's data.
     stages: bool,
     /// What the cluster is still bringing for the group.
     pub staging: Vec<Part>,
@@ -54,22 +54,22 @@ pub(super) struct Asked {
 
 impl Asked {
     fn is_held(&self) -> bool {
-        self.granted.is_some() || self.earmarked.is_some()
+        self.offered.is_some() || self.earmarked.is_some()
     }
 
     /// The cluster offers capacity for the time `held`.
-    pub fn grant(&mut self, terms: GrantTerms, held: Span, now: Instant) {
-        (self.granted, self.earmarked) = (Some((now + held, terms)), None);
+    pub fn offer(&mut self, placement: Placement, held: Span, now: Instant) {
+        (self.offered, self.earmarked) = (Some((now + held, placement)), None);
         (self.tries, self.ahead) = (0, Some(0));
         self.limited = None;
         self.staging.clear();
         self.keep_at = now + Span(held.0 / KEEP_PART);
     }
 
-    /// The cluster queues the claim. Returns whether that lets the gathering go on.
+    /// The cluster queues the request. Returns whether that lets the gathering go on.
     pub fn wait(&mut self, ahead: u32, prospects: &Prospects, now: Instant) -> bool {
         let (was_staged, was_held) = (self.is_staged(), self.is_held());
-        (self.ahead, self.tries, self.granted) = (Some(ahead), 0, None);
+        (self.ahead, self.tries, self.offered) = (Some(ahead), 0, None);
         self.earmarked = prospects.earmarked.then_some(now + EARMARK_FOR);
         self.limited = self.limited.or(Some(now)).filter(|_| !prospects.waits.is_empty());
         self.staging.clone_from(&prospects.staging);
@@ -81,7 +81,7 @@ impl Asked {
     }
 }
 
-/// Claims for one epoch.
+/// Requests for one epoch.
 #[derive(Debug, Clone)]
 pub(super) struct Gather {
     pub epoch: Epoch,
@@ -91,13 +91,13 @@ pub(super) struct Gather {
     /// Since when capacity is held while some group has none.
     holds: Option<Instant>,
     since: Instant,
-    /// The claims name what to bring, which all of their clusters understand.
+    /// The requests name what to bring, which all of their clusters understand.
     prefetches: bool,
-    /// Some cluster is still bringing it, so no grant is asked for.
+    /// Some cluster is still bringing it, so no offer is asked for.
     staging: bool,
-    /// All of the clusters understand earmarks, and keep their grants while victims elsewhere stop.
+    /// All of the clusters understand earmarks, and keep their offers while victims elsewhere stop.
     earmarks: bool,
-    /// The claims carry the preemption token.
+    /// The requests carry the preemption token.
     preempts: bool,
     /// A limit has kept one group waiting while others held capacity, and some group still has none.
     pub short_of_quota: bool,
@@ -105,16 +105,16 @@ pub(super) struct Gather {
 
 /// What a gathering needs next.
 pub(super) enum Next {
-    /// Every group has a grant.
+    /// Every group has an offer.
     Place,
-    /// Every group has a grant or an earmark, and nobody has been preempted yet.
+    /// Every group has an offer or an earmark, and nobody has been preempted yet.
     Preempt,
     /// This cluster has kept the job waiting for too long. `held` says whether others held capacity meanwhile.
     TimedOut { cluster: PeerName, held: bool },
     /// This cluster does not answer.
     Silent(PeerName),
-    /// Send these claims, and look again at that time.
-    Claim(Vec<(PeerName, u32)>, Instant),
+    /// Send these requests, and look again at that time.
+    Request(Vec<(PeerName, u32)>, Instant),
 }
 
 impl Gather {
@@ -140,13 +140,13 @@ impl Gather {
         }
     }
 
-    /// Whether giving up would waste no preemption, no transfer, and no complete set of grants.
+    /// Whether giving up would waste no preemption, no transfer, and no complete set of offers.
     pub fn may_give_way(&self) -> bool {
         let held = self.asked.values().filter(|asked| asked.is_held()).count();
         !self.preempts && !self.staging && held < self.order.len()
     }
 
-    /// From now on the claims carry the token. All are sent again at once.
+    /// From now on the requests carry the token. All are sent again at once.
     pub fn preempt(&mut self, now: Instant) {
         self.preempts = true;
         for asked in self.asked.values_mut() {
@@ -156,7 +156,7 @@ impl Gather {
 
     pub fn next(&mut self, now: Instant) -> Next {
         for asked in self.asked.values_mut() {
-            asked.granted.take_if(|(until, _)| *until <= now);
+            asked.offered.take_if(|(until, _)| *until <= now);
             asked.earmarked.take_if(|until| *until <= now);
         }
         if self.staging {
@@ -167,13 +167,13 @@ impl Gather {
             }
         }
         let has = |group: &u32, what: fn(&Asked) -> bool| self.asked.get(group).is_some_and(what);
-        if self.order.iter().all(|(_, group)| has(group, |a| a.granted.is_some())) {
+        if self.order.iter().all(|(_, group)| has(group, |a| a.offered.is_some())) {
             return Next::Place;
         }
         let Some(first) = self.order.iter().position(|(_, group)| !has(group, Asked::is_held)) else {
             // The victims' notice may be longer than `GATHER_MAX`. The clusters limit that wait.
             (self.holds, self.since, self.short_of_quota) = (None, now, false);
-            return if self.preempts { self.claims(self.order.len(), now) } else { Next::Preempt };
+            return if self.preempts { self.requests(self.order.len(), now) } else { Next::Preempt };
         };
         let held = self.asked.values().any(Asked::is_held);
         self.holds = if held { self.holds.or(Some(now)) } else { None };
@@ -184,29 +184,29 @@ impl Gather {
         let limited = |asked: &Asked| asked.limited.is_some_and(|at| now.since(at) >= Span::secs(1));
         self.short_of_quota |= held && self.asked.values().any(limited);
         let reached = self.order.partition_point(|(cluster, _)| *cluster <= self.order[first].0);
-        self.claims(if self.staging || self.preempts { self.order.len() } else { reached }, now)
+        self.requests(if self.staging || self.preempts { self.order.len() } else { reached }, now)
     }
 
-    /// Those of the first `count` claims that are due.
-    fn claims(&mut self, count: usize, now: Instant) -> Next {
-        let (mut send, mut due) = (Vec::new(), now + CLAIM_EVERY);
+    /// Those of the first `count` requests that are due.
+    fn requests(&mut self, count: usize, now: Instant) -> Next {
+        let (mut send, mut due) = (Vec::new(), now + REQUEST_EVERY);
         for (cluster, group) in self.order[..count].iter().cloned() {
             let asked = self.asked.entry(group).or_insert_with(|| Asked {
                 cluster: cluster.clone(),
                 sent_at: Instant(0),
                 tries: 0,
                 ahead: None,
-                granted: None,
+                offered: None,
                 earmarked: None,
                 keep_at: now,
                 limited: None,
                 stages: false,
                 staging: Vec::new(),
             });
-            let next = match &asked.granted {
+            let next = match &asked.offered {
                 Some(_) => asked.keep_at,
                 None if asked.tries == 0 => now,
-                None => asked.sent_at + CLAIM_EVERY,
+                None => asked.sent_at + REQUEST_EVERY,
             };
             if next > now {
                 due = due.min(next);
@@ -215,14 +215,14 @@ impl Gather {
             if asked.tries >= TRIES_MAX {
                 return Next::Silent(cluster);
             }
-            (asked.sent_at, asked.tries, asked.keep_at) = (now, asked.tries + 1, now + CLAIM_EVERY);
+            (asked.sent_at, asked.tries, asked.keep_at) = (now, asked.tries + 1, now + REQUEST_EVERY);
             asked.stages = self.staging;
             send.push((cluster, group));
         }
-        Next::Claim(send, due)
+        Next::Request(send, due)
     }
 
-    /// The claim for a group, and the terms that follow from the job and the gathering.
+    /// The request for a group, and the terms that follow from the job and the gathering.
     pub fn claim(&self, record: &JobRecord, group: u32) -> Option<(Claim, Terms)> {
         let child = record.group(group)?;
         let spec = &child.spec;
@@ -234,16 +234,7 @@ impl Gather {
             own.keep_shards_of(group as usize, &clusters);
             Box::new(Needs { only: self.staging, ..*Needs::of(&own).unwrap_or_default() })
         });
-        let claim = Claim {
-            birth: child.birth.clone(),
-            epoch: self.epoch,
-            nodes: spec.nodes,
-            resources: spec.resources.clone(),
-            priority: spec.priority,
-            image: spec.image.is_some() || spec.run == starling_model::spec::Run::Image,
-            max_runtime: spec.max_runtime,
-            gpu_share: None,
-        };
+        let claim = Claim { gpu_share: None, ..request_for(&child, self.epoch) };
         let terms = Terms {
             preemptible: spec.may_be_preempted(),
             token: self.preempts,
@@ -262,7 +253,7 @@ impl Gather {
         let one = |(cluster, group): &(PeerName, u32)| {
             let how = match self.asked.get(group) {
                 None => "is next".to_owned(),
-                Some(asked) if asked.granted.is_some() => "is held".to_owned(),
+                Some(asked) if asked.offered.is_some() => "is held".to_owned(),
                 Some(Asked { earmarked: Some(_), .. }) => match self.preempts {
                     true => "waits for preempted jobs to stop".to_owned(),
                     false => "can preempt once all groups have capacity".to_owned(),

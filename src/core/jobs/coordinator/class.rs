@@ -34,11 +34,12 @@ enum Class<'a, R> {
 ///
 /// A job that has run before, or that is in the middle of something, has state of its own and stands in no line.
 ///
-/// The name covers the replicas up to the owner. A change of liveness therefore changes the owner of all jobs of a line or
-/// of none, and it is enough to look at the first of them. A dormant job that is stranded changes its line when it wakes.
+/// The name covers the replicas up to the coordinator. A change of liveness therefore changes the coordinator of all jobs
+/// of a line or of none, and it is enough to look at the first of them. A dormant job that is stranded changes its line
+/// when it wakes.
 pub(super) fn line_of(
     record: &JobRecord,
-    owner: Option<&PeerName>,
+    coordinator: Option<&PeerName>,
     stranded: bool,
     lacks_code: Option<&str>,
     deferral: Option<&Deferral>,
@@ -61,8 +62,9 @@ pub(super) fn line_of(
         (None, None) => Class::Capacity(request(spec)),
     };
     let homes = record.homes();
-    let passed_over = homes.iter().position(|home| Some(&home.peer) == owner).unwrap_or(homes.len());
-    let bytes = serde_json::to_vec(&(class, &homes[..passed_over], owner)).ok()?;
+    let passed_over =
+        homes.iter().position(|replica| Some(&replica.peer) == coordinator).unwrap_or(homes.len());
+    let bytes = serde_json::to_vec(&(class, &homes[..passed_over], coordinator)).ok()?;
     // Cryptographic, so that no tenant can put its jobs in front of another's.
     digest::digest(&digest::SHA256, &bytes).as_ref().first_chunk().map(|head| u64::from_be_bytes(*head))
 }

@@ -1,0 +1,255 @@
+//! Decides when another cluster's lease has expired, and revokes it.
+//!
+//! A renewal is timed from the moment it was sent, and no peer can see it earlier. An observer may therefore time the lease
+//! from when it first saw the renewal, by whatever route, once a *chosen* revocation shows that this was the last renewal
+//! of its lease term ("incarnation"). It does not matter which peer revoked the lease: many job coordinators wait for the
+//! same cluster, and only one of them can be first.
+
+use starling_base::Leeway;
+use starling_model::ContactRecord;
+use starling_model::record::Renewal;
+use starling_model::report::Liveness;
+use starling_protocol::api::{Flash, Output};
+use starling_protocol::message::{AnswerBody, RegisterAnswer};
+
+use super::*;
+
+/// How many renewals are remembered per lease term, and in all. Forgetting a renewal or the end of a term can only lengthen
+/// a wait.
+const SIGHTS_EACH: usize = 4;
+const SIGHTS_MAX: usize = 3 * SIGHTS_EACH;
+/// How many ended terms are remembered.
+const ENDS_MAX: usize = 16;
+/// The time between looks while a read or a revocation is under way.
+const ASK_AGAIN: Span = Span::secs(1);
+
+/// What an observer has seen of one lease record.
+#[derive(Debug, Clone)]
+pub(super) struct Observed {
+    /// The renewal that is timed, and since when it is known.
+    newest: Renewal,
+    first_seen: Instant,
+    /// When each recent renewal was first seen, chosen or not. Any of them may turn out to be the last.
+    sights: BTreeMap<Renewal, Instant>,
+    /// For each ended term, a time after which no successful renewal of it or of an older term was sent.
+    ends: BTreeMap<u64, Instant>,
+    reading: bool,
+    /// A revocation is under way, which serves all jobs bound to this lease.
+    taking: bool,
+    /// When the record was last read because renewals were missing.
+    read_at: Option<Instant>,
+}
+
+impl Observed {
+    fn new(newest: Renewal, now: Instant) -> Self {
+        let (sights, ends) = (BTreeMap::from([(newest, now)]), BTreeMap::new());
+        Self { newest, first_seen: now, sights, ends, reading: false, taking: false, read_at: None }
+    }
+
+    /// When this renewal was first seen; now, if never before.
+    fn sight(&mut self, renewal: Renewal, now: Instant) -> Instant {
+        let first = *self.sights.entry(renewal).or_insert(now);
+        let mut alike = self.sights.keys().filter(|(incarnation, _)| *incarnation == renewal.0);
+        if let Some(oldest) = alike.next().copied().filter(|_| alike.count() >= SIGHTS_EACH) {
+            self.sights.remove(&oldest);
+        }
+        if self.sights.len() > SIGHTS_MAX {
+            self.sights.pop_first();
+        }
+        first
+    }
+
+    fn time(&mut self, renewal: Renewal, now: Instant) {
+        if renewal != self.newest {
+            (self.newest, self.first_seen) = (renewal, self.sight(renewal, now));
+        }
+    }
+
+    /// Takes the chosen record, which alone proves that a term has ended. A revocation that only one replica accepted may
+    /// never be chosen, while renewals go on. Returns whether it shows a new revocation.
+    fn learn(&mut self, record: &ContactRecord, now: Instant) -> bool {
+        let mut news = false;
+        if let Some(last) = record.taken_after {
+            news = !self.ends.contains_key(&last.0);
+            let since = self.sights.get(&last).copied().unwrap_or(now);
+            self.ends.entry(last.0).and_modify(|at| *at = since.min(*at)).or_insert(since);
+        }
+        // All earlier terms have ended, even if an older version revoked them without naming the last renewal.
+        if let Some(before) = record.incarnation.checked_sub(1) {
+            self.ends.entry(before).or_insert(now);
+        }
+        while self.ends.len() > ENDS_MAX {
+            self.ends.pop_first();
+        }
+        self.time((record.incarnation, record.nonce), now);
+        news
+    }
+}
+
+impl Coordinator {
+    /// A lease's renewal was heard or accepted here. It may never have been chosen: it makes an observer wait longer, never
+    /// shorter.
+    pub fn observe(&mut self, id: ContactId, renewal: Renewal, now: Instant) {
+        let seen = self.observed.entry(id).or_insert_with(|| Observed::new(renewal, now));
+        if renewal > seen.newest {
+            seen.time(renewal, now);
+        }
+    }
+
+    /// Frees the job once its cluster's lease has expired. Returns when to look again.
+    pub(super) fn watch_lease(
+        &mut self,
+        cx: &mut Context,
+        job: JobId,
+        record: &JobRecord,
+        placement: &Placement,
+        grace: Span,
+    ) -> Instant {
+        let now = cx.now.mono;
+        if self.jobs.get(&job).is_none_or(|d| !d.freeing) {
+            if let Some(at) = self.await_expiry(cx, placement, grace, Some(job)) {
+                return at.max(now + Span::millis(20));
+            }
+            self.jobs.entry(job).and_modify(|awake| awake.freeing = true);
+            let Placement { contact, incarnation, .. } = *placement;
+            let change = Change::Free { epoch: record.epoch, contact, incarnation, at: cx.now.wall };
+            cx.propose_in_order(&record.birth, Task::Job(change), Purpose::Free(job));
+        }
+        now + Span::secs(1)
+    }
+
+    pub fn on_freed(&mut self, cx: &mut Context, job: JobId, result: OpResult) {
+        self.jobs.entry(job).and_modify(|awake| awake.freeing = false);
+        if let OpResult::Value { value: Value::Job(record), refused: None } = result {
+            cx.count("jobs_freed");
+            if let Some(lost) = record.attempts.last().map(|a| a.cluster.clone()) {
+                self.strike(cx, &lost, true);
+            }
+            let mut spans: Vec<SpanNote> =
+                record.attempts.last().map(SpanNote::of_attempt).into_iter().collect();
+            spans.extend(trace::whole(&record));
+            cx.emit(Event { spans, ..Event::new("job.lost_contact", Some(job), record.reason.clone()) });
+        }
+        self.drive_soon(cx, job);
+    }
+
+    /// Works towards revoking the lease term of a placement, and returns when to call again. `None` means that all attempts
+    /// with this grace period have stopped, allowing for clock drift and the margin.
+    pub fn await_expiry(
+        &mut self,
+        cx: &mut Context,
+        placement: &Placement,
+        grace: Span,
+        job: Option<JobId>,
+    ) -> Option<Instant> {
+        let now = cx.now.mono;
+        let wait = Leeway { rho_milli: cx.cfg.rho_milli, margin: cx.cfg.margin }.outlast(grace);
+        let seen = self.observed.get(&placement.contact);
+        let ended = seen.and_then(|seen| seen.ends.range(placement.incarnation..).map(|(_, at)| *at).min());
+        let timed = seen.filter(|seen| seen.newest.0 == placement.incarnation);
+        match (ended, timed.map(|seen| (seen.newest, seen.first_seen))) {
+            (Some(ended), _) => return Some(ended + wait).filter(|due| *due > now),
+            (None, Some((_, since))) if since + wait > now => {
+                return Some(self.read_silent(cx, placement).min(since + wait));
+            }
+            (None, Some((last, _))) => self.revoke(cx, placement, last, job),
+            // The term is unknown here, or its revocation is not known to be chosen.
+            (None, None) => self.read_lease(cx, placement),
+        }
+        Some(now + ASK_AGAIN)
+    }
+
+    fn revoke(&mut self, cx: &mut Context, placement: &Placement, expect: Renewal, job: Option<JobId>) {
+        let seen = self.observed.get_mut(&placement.contact);
+        if seen.is_some_and(|seen| !std::mem::replace(&mut seen.taking, true)) {
+            cx.count("takeovers_tried");
+            let purpose = Purpose::Revoke(placement.contact, job);
+            cx.in_order(Effect::RevokeLease(lease_origin(placement), expect, purpose));
+        }
+    }
+
+    /// Reads a lease, unless that is under way.
+    fn read_lease(&mut self, cx: &mut Context, placement: &Placement) {
+        if let Some(seen) = self.observed.get_mut(&placement.contact)
+            && std::mem::replace(&mut seen.reading, true)
+        {
+            return;
+        }
+        let purpose = Purpose::Observe(placement.contact);
+        cx.propose_on(lease_origin(placement), Task::Read, purpose);
+        cx.barrier();
+    }
+
+    /// Reads a lease once per period while its cluster is unreachable or a renewal is overdue. Its replicas may hold a
+    /// newer renewal, whose wait begins only once it is seen. Returns when to call again.
+    fn read_silent(&mut self, cx: &mut Context, placement: &Placement) -> Instant {
+        let (now, period) = (cx.now.mono, cx.cfg.renew_every);
+        let alive = cx.view.members.get(&placement.cluster).is_some_and(|m| m.liveness == Liveness::Alive);
+        let seen = self.observed.get_mut(&placement.contact);
+        // A large mesh gossips renewals less often than they happen.
+        let overdue = (period + starling_model::regions::summary_interval(cx.view.members.len())).scale(3, 2);
+        let Some(seen) = seen.filter(|seen| !alive || now.since(seen.first_seen) >= overdue) else {
+            return now + period.scale(2, 1);
+        };
+        if let Some(due) = seen.read_at.map(|at| at + period).filter(|due| *due > now) {
+            return due;
+        }
+        seen.read_at = Some(now);
+        self.read_lease(cx, placement);
+        now + period
+    }
+
+    /// Notes the renewal in any replica's answer, even a late one. A read misses a renewal that only one replica holds, but
+    /// a revocation may find it.
+    pub fn sight_answer(&mut self, cx: &Context, from: &PeerName, answer: &RegisterAnswer) {
+        if let (RecordKey::Contact(id), AnswerBody::State { accepted: Some((_, bytes)) }) =
+            (&answer.key, &answer.body)
+            && let Some(seen) = self.observed.get_mut(id)
+            && let Ok(Value::Contact(record)) = Value::decode(&answer.key, bytes)
+            && record.homes.iter().any(|replica| replica.peer == *from)
+        {
+            seen.sight((record.incarnation, record.nonce), cx.now.mono);
+        }
+    }
+
+    pub fn on_lease_read(&mut self, cx: &Context, lease: ContactId, result: OpResult) {
+        if let Some(seen) = self.observed.get_mut(&lease) {
+            seen.reading = false;
+        }
+        if let OpResult::Value { value: Value::Contact(record), .. } = result {
+            self.learn_lease(cx, lease, &record);
+        }
+    }
+
+    /// The outcome of a revocation on behalf of a job, or of a tenant's quota record. One that was refused shows a newer
+    /// renewal, or somebody else's revocation.
+    pub fn on_revoked(&mut self, cx: &mut Context, lease: ContactId, job: Option<JobId>, result: OpResult) {
+        if let Some(seen) = self.observed.get_mut(&lease) {
+            seen.taking = false;
+        }
+        let OpResult::Value { value: Value::Contact(record), refused } = result else { return };
+        if let Some(job) = job {
+            self.drive_soon(cx, job);
+        }
+        self.learn_lease(cx, lease, &record);
+        if refused.is_none() {
+            cx.count("takeovers");
+            let cluster = record.cluster;
+            let text = format!("{cluster} did not renew its lease within the job's grace period");
+            cx.event("contact.taken_over", job, text);
+            cx.out.push(Output::Flash(Flash::Suspect { cluster }));
+        }
+    }
+
+    fn learn_lease(&mut self, cx: &Context, id: ContactId, record: &ContactRecord) {
+        let (now, renewal) = (cx.now.mono, (record.incarnation, record.nonce));
+        if self.observed.entry(id).or_insert_with(|| Observed::new(renewal, now)).learn(record, now) {
+            // Every job bound there may be due now.
+            self.agenda.look_at_running();
+        }
+    }
+}
+
+fn lease_origin(placement: &Placement) -> Origin {
+    Origin::Contact(placement.cluster.clone(), placement.series, placement.contact_homes.to_vec())
+}

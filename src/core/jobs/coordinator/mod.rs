@@ -1,0 +1,434 @@
+//! The job coordinator: requests capacity, places the job, and fails it over when its cluster's lease expires.
+//!
+//! Any replica of a job may do this work. The order on the hash ring only says which one goes first, so that they do not
+//! race. All of the coordinator's state is soft and is rebuilt from the record, and every step is a compare-and-swap.
+
+mod agenda;
+mod agreement;
+mod arrays;
+mod class;
+mod deferral;
+pub(crate) mod groups;
+mod lease_expiry;
+mod lines;
+mod offers;
+mod primary_request;
+mod requests;
+mod state;
+mod why;
+
+use std::collections::BTreeMap;
+
+use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, work};
+use starling_model::policy::Policies;
+use starling_model::record::Change;
+use starling_model::report::View;
+use starling_model::trace::{self, SpanNote};
+use starling_model::{JobRecord, JobState, Placement};
+use starling_protocol::api::Event;
+use starling_protocol::message::{Message, Origin, RecordKey};
+
+use crate::completion::Purpose;
+use crate::context::{Context, Effect};
+use crate::files;
+use crate::quota::Quota;
+use crate::register::acceptor::Value;
+use crate::register::proposer::{Fresh, OpResult, Task};
+use crate::reservations::Gatherings;
+use crate::step_cost::JOB;
+use agreement::together;
+pub(crate) use offers::offered_placement;
+pub(crate) use requests::RequestState;
+pub(crate) use state::Coordinator;
+use state::{AwakeJob, Idle};
+
+/// A placement request is repeated this often until it is answered, and then with a growing interval.
+const REQUEST_EVERY: Span = Span::secs(2);
+/// The executor is told to look this often while the record waits for it.
+const LOOK_EVERY: Span = Span::secs(1);
+/// The coordinator checks its copy of a record this often.
+const READ_EVERY: Span = Span::secs(30);
+const READ_EVERY_PLACED: Span = Span::secs(5);
+/// A job that is being moved waits this long for its target cluster, and may then run anywhere.
+const MOVE_WAITS: Span = Span::secs(60);
+
+impl Coordinator {
+    /// Follows a new view of the mesh. Returns whether the members and their liveness are the same as `before`.
+    pub fn on_members(&mut self, cx: &Context, before: &View) -> bool {
+        for member in cx.view.members.values() {
+            if let Some(lease) = member.report.as_ref().and_then(|r| r.contact.as_ref()) {
+                self.observe(lease.contact, (lease.incarnation, lease.nonce), cx.now.mono);
+            }
+        }
+        let pairs = || before.members.iter().zip(&cx.view.members);
+        let same = before.members.len() == cx.view.members.len()
+            && pairs().all(|(a, b)| a.0 == b.0 && a.1.liveness == b.1.liveness);
+        let upgraded = self.note_versions(cx.view);
+        if !same || upgraded || pairs().any(|(a, b)| a.1.disk_full() != b.1.disk_full()) {
+            // Who acts as a job's coordinator may have changed.
+            self.drive_all();
+        }
+        if self.deferrals.are_outdated(cx.view) {
+            self.agenda.look_at_waiting();
+        }
+        same
+    }
+
+    /// Applies new placement weights, and reports what changed.
+    pub fn on_policies(&mut self, cx: &mut Context, policies: Policies) {
+        let changes = policies.changes(self.placer.policies());
+        self.placer.set_policies(policies);
+        cx.count("policies_set");
+        let what = if changes.is_empty() { "nothing".into() } else { changes.join(", ") };
+        cx.event("placement.weights", None, format!("changed: {what}"));
+        self.drive_all();
+    }
+
+    pub fn drive_soon(&mut self, cx: &Context, job: JobId) {
+        self.drive_at(job, cx.now.mono);
+    }
+
+    pub fn drive_at(&mut self, job: JobId, at: Instant) {
+        self.agenda.look_at(job, at);
+    }
+
+    /// Has all jobs looked at that are awake, in slices. Dormant jobs follow if the head of their line leaves it.
+    pub fn drive_all(&mut self) {
+        self.agenda.look_at_running();
+        self.agenda.look_at_waiting();
+    }
+
+    /// Takes the most urgent look that is due. False if there is none, or if this step has done its share.
+    pub fn drive_next(&mut self, cx: &mut Context, quota: &Quota, gatherings: &mut Gatherings) -> bool {
+        let Some(left) = self.budget.checked_sub(1) else { return false };
+        let Some(job) = self.agenda.next(cx.now.mono, cx.acceptor) else { return false };
+        self.budget = left;
+        work::count(JOB);
+        self.drive(cx, quota, gatherings, job);
+        true
+    }
+
+    /// This disk has accepted a value. It may not be chosen, so it only prompts a look.
+    pub fn on_accepted(&mut self, cx: &Context, key: &RecordKey) {
+        match (key, cx.acceptor.slot(key).and_then(|slot| slot.value.as_ref())) {
+            (RecordKey::Job(job), _) => {
+                self.drive_soon(cx, *job);
+                if let Some(record) = cx.acceptor.job_shared(job) {
+                    self.child_ended(cx, &record);
+                    self.group_changed(cx, &record);
+                }
+            }
+            (RecordKey::Contact(id), Some(Value::Contact(record))) => {
+                self.observe(*id, (record.incarnation, record.nonce), cx.now.mono);
+            }
+            _ => {}
+        }
+    }
+
+    /// One look at one job.
+    fn drive(&mut self, cx: &mut Context, quota: &Quota, gatherings: &mut Gatherings, job: JobId) {
+        // The sweep finishes a move; afterwards the new generation's value is driven.
+        let live = cx.acceptor.job_shared(&job).filter(|r| !r.state.is_final() && r.sealed.is_none());
+        let Some(record) = live else {
+            self.deferrals.remove(&job);
+            self.leave_line(&job, cx.now.mono);
+            return self.forget_job(cx, gatherings, job);
+        };
+        // No placement could be written, so its requests would only keep capacity from other jobs.
+        let stranded = record.state == JobState::Pending && cx.members().majority_lost(record.homes());
+        let acts = !stranded && cx.members().acts_for(&record);
+        let deferral = self.defer(cx, quota, &record);
+        let (coordinator, lacks_code) = (cx.members().coordinator_of(&record), lacks_code(cx, &record));
+        let line =
+            class::line_of(&record, coordinator.as_ref(), stranded, lacks_code.as_deref(), deferral.as_ref());
+        if !self.line_up(job, &record, line, acts, cx.now) {
+            return self.forget_job(cx, gatherings, job);
+        }
+        self.agenda.set_running(job, record.state != JobState::Pending);
+        if let Some(deferral) = deferral {
+            self.withdraw_all(cx, job, None);
+            return self.drive_at(job, deferral::next_look(&deferral, cx.now));
+        }
+        if !acts {
+            self.withdraw_all(cx, job, None);
+            self.drop_groups(cx, &job);
+            gatherings.forget(&job);
+            return self.idle(cx, job, &record);
+        }
+        self.drive_checkpoint(cx, job, &record);
+        match record.placement.clone() {
+            None if record.files.awaits_code() && record.cancel.is_none() => {
+                self.drive_upload(cx, job, &record)
+            }
+            None if record.is_reservation() => {
+                gatherings.drive(cx, job, &record);
+                cx.barrier();
+            }
+            None if record.array.is_some() => self.drive_array(cx, job, &record),
+            None if record.groups.is_some() => self.drive_groups(cx, quota, job, &record),
+            // What happens to a group is decided by its job's coordinator.
+            None if record.group_of.is_some() => self.drive_group(cx, job, &record),
+            None => self.drive_pending(cx, quota, job, &record),
+            Some(placement) => self.drive_placed(cx, job, &record, &placement),
+        }
+        self.check_copy(cx, job, &record);
+    }
+
+    /// On a standby replica, checks that the coordinator has the record, since it may have missed every write. The interval
+    /// grows while the record is unchanged, and only a new coordinator is asked early. Accepting the same version again
+    /// does not reset it, or repairs for a replica that cannot store the record would never end.
+    pub fn idle(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
+        let (now, coordinator) = (cx.now.mono, cx.members().coordinator_of(record));
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        let known = awake.idle.take().filter(|idle| idle.version == record.version);
+        let since = known.as_ref().map_or(now, |idle| idle.since);
+        let waits = known.filter(|idle| idle.due > now && idle.coordinator == coordinator);
+        let asks = since != now && waits.is_none();
+        let asked = waits.as_ref().is_some_and(|idle| idle.asked);
+        let due =
+            waits.map_or_else(|| together(cx, now + cx.cfg.pace.idle(now.since(since))), |idle| idle.due);
+        self.drive_at(job, due);
+        let sent =
+            asks && coordinator.as_ref().is_some_and(|to| self.queue_digest(cx, record, to, begun(record)));
+        if asks && !sent {
+            read_with(cx, record, coordinator.clone());
+        }
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        awake.idle = Some(Idle { version: record.version, since, coordinator, due, asked: asked || sent });
+    }
+
+    fn forget_job(&mut self, cx: &mut Context, gatherings: &mut Gatherings, job: JobId) {
+        self.withdraw_all(cx, job, None);
+        self.drop_array(&job);
+        self.drop_groups(cx, &job);
+        gatherings.release(cx, &job);
+        self.jobs.remove(&job);
+        self.agenda.remove(&job);
+    }
+
+    /// Reads the record periodically, in case this disk missed a write.
+    fn check_copy(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
+        let (now, pace) = (cx.now.mono, cx.cfg.pace);
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        let due = *awake.read_at.get_or_insert(now);
+        // A placement that nobody starts may be one that was never chosen: only this disk took it.
+        let settled = awake.held_from.filter(|(version, _)| *version == record.version);
+        let every = match (record.state, settled) {
+            (JobState::Placed, _) => READ_EVERY_PLACED,
+            // The interval grows with the record's age at the last read. It is a little longer than that of the other
+            // replicas' digests, which make the read unnecessary.
+            (_, Some((_, since))) => pace.idle(due.since(since)).scale(5, 4).max(READ_EVERY),
+            (_, None) => READ_EVERY,
+        };
+        if now.since(due) >= every {
+            awake.read_at = Some(now);
+            read_with(cx, record, None);
+            // The holders of trees that it took over from another job may have missed the first hint.
+            if !record.spec.after.is_empty() {
+                files::hint_holders(cx, record, false);
+            }
+        }
+    }
+
+    fn withdraw_all(&mut self, cx: &mut Context, job: JobId, but: Option<&PeerName>) {
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        let requests = std::mem::take(&mut awake.requests);
+        awake.offers.clear();
+        for (cluster, sent) in requests {
+            if Some(&cluster) != but && sent.refused.is_none() {
+                cx.send(cluster, Message::Withdraw { job, epoch: sent.epoch }, false);
+            }
+        }
+    }
+
+    fn drive_upload(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
+        let now = cx.now.mono;
+        let waited = now.since(self.waits_since(&job, record, now));
+        files::chase_code(cx, record, waited);
+        cx.barrier();
+        self.drive_at(job, now + waited.max(REQUEST_EVERY).min(READ_EVERY));
+    }
+
+    /// Looks into the wait of a job whose next attempt cannot get its checkpoint yet.
+    fn drive_checkpoint(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
+        let next_attempt = record.placement.is_none() || record.files.checkpointing.saving.is_some();
+        if !next_attempt || record.checkpoint_wait(cx.view).is_none() {
+            return;
+        }
+        let now = cx.now.mono;
+        let waited = now.since(self.waits_since(&job, record, now));
+        let every = waited.scale(1, 4).max(REQUEST_EVERY).min(READ_EVERY);
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        if awake.chased_at.is_none_or(|at| now.since(at) >= every) {
+            awake.chased_at = Some(now);
+            files::checkpoints::chase(cx, record, waited);
+            cx.barrier();
+        }
+        self.drive_at(job, now + every);
+    }
+
+    fn drive_pending(&mut self, cx: &mut Context, quota: &Quota, job: JobId, record: &JobRecord) {
+        let now = cx.now.mono;
+        if !self.after_met(cx, job, record) {
+            return;
+        }
+        if self.awaits_reports(record, cx.view, cx.now) {
+            return self.drive_at(job, now + REQUEST_EVERY);
+        }
+        let never = quota.never_fits(&record.spec).is_some();
+        let lacks_files = lacks_code(cx, record).or_else(|| record.checkpoint_wait(cx.view)).is_some();
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        if awake.placing.is_some() {
+            return self.drive_at(job, now + REQUEST_EVERY);
+        }
+        let from = awake.since(record, now);
+        if record.held.is_some() || lacks_files {
+            self.withdraw_all(cx, job, None);
+            return self.drive_at(job, now + cx.cfg.pace.idle(now.since(from)));
+        }
+        if let Some(intent) = record.moving.as_ref().filter(|_| now.since(from) >= MOVE_WAITS) {
+            let change = Change::MoveOver { intent: intent.clone() };
+            cx.propose_in_order(&record.birth, Task::Job(change), Purpose::CheckCopy);
+            return self.drive_at(job, now + REQUEST_EVERY);
+        }
+        if never {
+            // The job predates a quota that it can never fit. `why` says so, and a change of the limits wakes it.
+            self.withdraw_all(cx, job, None);
+            return self.drive_at(job, now + cx.cfg.pace.idle(now.since(from)));
+        }
+        if now.since(from) < record.hold {
+            return self.drive_at(job, from + record.hold);
+        }
+        let epoch = record.epoch.next();
+        awake.requests.retain(|_, sent| sent.epoch == epoch);
+        if self.take_best_offer(cx, job, record) {
+            return self.drive_at(job, now + REQUEST_EVERY);
+        }
+        let wanted = match &record.moving {
+            // The target has just refused, and is asked again later.
+            Some(intent) if self.refused_lately(cx, &job, &intent.to) => Vec::new(),
+            Some(intent) if files::cannot_read(cx.view, &intent.to, &record.spec) => Vec::new(),
+            Some(intent) => vec![intent.to.clone()],
+            None => self.choose_clusters(cx, job, record),
+        };
+        self.send_requests(cx, quota, job, record, epoch, &wanted);
+        let due = self.requests_due(cx, &job);
+        self.drive_at(job, due);
+    }
+
+    pub fn on_placed(&mut self, cx: &mut Context, job: JobId, result: OpResult) {
+        let mut spans = Vec::new();
+        if let Some(awake) = self.jobs.get_mut(&job) {
+            awake.placing = None;
+            spans = std::mem::take(&mut awake.waited);
+        }
+        if let OpResult::Value { value: Value::Job(record), refused } = result {
+            if let (Some(placement), None) = (&record.placement, refused) {
+                let cluster = placement.cluster.clone();
+                self.withdraw_all(cx, job, Some(&cluster));
+                let commit = SpanNote::new(trace::COMMIT, record.epoch, placement.at, cx.now.wall);
+                spans.push(commit.under(trace::ATTEMPT).note("placement"));
+                let text = format!("placed at {cluster} as epoch {}", record.epoch);
+                emit_placed(cx, job, text, spans);
+                cx.prompt(cluster, &record);
+                if let Some(awake) = self.jobs.get_mut(&job) {
+                    awake.looked_at = Some(cx.now.mono);
+                }
+            } else {
+                cx.count("placements_refused");
+                // An outdated copy would hold up its line.
+                repair_copy(cx, &record);
+            }
+        }
+        self.drive_soon(cx, job);
+    }
+
+    fn drive_placed(&mut self, cx: &mut Context, job: JobId, record: &JobRecord, placement: &Placement) {
+        let now = cx.now.mono;
+        self.withdraw_all(cx, job, Some(&placement.cluster));
+        let since = self.waits_since(&job, record, now);
+        // The interval grows while the job runs, because its cluster reports the end.
+        let mut next = now + cx.cfg.pace.idle(now.since(since));
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        // Messages can be lost, so the cluster is prompted until the record shows that it has acted.
+        let waits = record.state == JobState::Placed || record.cancel.is_some() || record.halted();
+        if waits {
+            if awake.looked_at.is_none_or(|at| now.since(at) >= LOOK_EVERY) {
+                awake.looked_at = Some(now);
+                cx.prompt(placement.cluster.clone(), record);
+            }
+            next = now + LOOK_EVERY;
+        }
+        if let Some(grace) = record.spec.on_lost_contact.grace {
+            next = next.min(self.watch_lease(cx, job, record, placement, grace));
+        }
+        self.drive_at(job, next);
+    }
+}
+
+/// Whether the record is known to have been created at a majority of its replicas.
+fn begun(record: &JobRecord) -> bool {
+    record.version > 1 || record.key.is_none()
+}
+
+/// Writes a chosen record to all of its replicas again, if this disk is one of them and holds something else.
+///
+/// The disk may have missed a write. It may also be alone in holding the value of a proposer that crashed, and if that
+/// value ends the job, nobody would coordinate it any more.
+pub(crate) fn repair_copy(cx: &mut Context, record: &JobRecord) {
+    let is_replica = record.homes().iter().any(|replica| cx.is_me(replica));
+    if is_replica && cx.acceptor.job(&record.id()) != Some(record) {
+        cx.count("hints_refreshed");
+        cx.propose_in_order(&record.birth, Task::Settle, Purpose::Nothing);
+    }
+}
+
+/// Like `repair_copy`, after a read that checked an existing copy.
+pub(crate) fn on_copy_read(cx: &mut Context, result: OpResult) {
+    let OpResult::Value { value: Value::Job(record), .. } = result else { return };
+    if cx.acceptor.job(&record.id()).is_some_and(|copy| *copy != *record) {
+        cx.count("hints_settled");
+        cx.propose_in_order(&record.birth, Task::Settle, Purpose::Nothing);
+    }
+}
+
+/// Reports a placement, with the wait since the last attempt or the submission. A wait that `start_by` allows does not count.
+fn emit_placed(cx: &mut Context, job: JobId, text: String, spans: Vec<SpanNote>) {
+    let took = cx.acceptor.job(&job).map(|record| {
+        let submitted = record.submitted_at;
+        let due = record.spec.requirements.start_by.map_or(submitted, |by| by.time(submitted).max(submitted));
+        let from = record.attempts.iter().rev().find_map(|a| a.ended_at).unwrap_or(due);
+        Span::millis(cx.now.wall.0.saturating_sub(from.0))
+    });
+    cx.emit(Event { took, spans, ..Event::new("job.placed", Some(job), text) });
+}
+
+/// Why a waiting job cannot get its code, if so.
+fn lacks_code(cx: &Context, record: &JobRecord) -> Option<String> {
+    record.spec.code().filter(|_| record.placement.is_none())?;
+    // The code of an array's job is listed in the array's record, which has the same replicas.
+    let array = record.array_of.and_then(|of| cx.acceptor.job_shared(&of.parent));
+    files::waits(cx.view, array.as_deref().unwrap_or(record))
+}
+
+/// Reads a record and has its coordinator read it.
+fn read_with(cx: &mut Context, record: &JobRecord, coordinator: Option<PeerName>) {
+    // This disk's copy may be outdated too, or be left from a submission that reached no other replica.
+    let purpose = if begun(record) { Purpose::CheckCopy } else { Purpose::Unsettled(record.id()) };
+    cx.propose_in_order(&record.birth, Task::Read, purpose);
+    if let Some(coordinator) = coordinator.filter(|o| *o != cx.cfg.name) {
+        cx.prompt(coordinator, record);
+    }
+}
+
+/// Handles the read of a job with an idempotency key that may exist only on this disk. Creating it again either
+/// succeeds or shows that the other replicas have another job for the key.
+pub(crate) fn on_unsettled_read(cx: &mut Context, job: JobId, result: OpResult) {
+    match (cx.acceptor.job_shared(&job), &result) {
+        (Some(record), OpResult::Missing) => {
+            let task = Task::Create(Box::new(Value::Job(record.clone())), Fresh::No);
+            cx.propose_in_order(&record.birth, task, Purpose::CheckCopy);
+        }
+        _ => on_copy_read(cx, result),
+    }
+}

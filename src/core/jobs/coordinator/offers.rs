@@ -1,0 +1,187 @@
+//! Chooses among the capacity offers that clusters make, and returns the others.
+//!
+//! The coordinator takes an offer at once, with two exceptions. It waits briefly for a cluster that is expected to be
+//! better and has not answered yet, and it waits for a cluster that is worth it by the figures that `why` shows. A queue's
+//! start estimate is trusted only for the time that it named, and no longer than the job has already waited. So even if the
+//! estimate is wrong, the wait is bounded by what it could save.
+
+use starling_base::{BoundedVec, WallTime};
+use starling_model::record::contact_id;
+use starling_scheduler::placement::Pick;
+
+use super::requests::{Offer, SentRequest, TAKE_SLACK};
+use super::*;
+
+/// The reason for declining an offer from a cluster that no longer suits the job.
+const NO_MORE: &str = "its offer was declined: it now reports that it cannot run this job";
+/// An offer waits this long for a better cluster's first answer.
+pub(super) const PATIENCE_FOR_BETTER: Span = Span::millis(300);
+
+/// The placement that an offer allows, if the lease that it names is the sender's. Its time is set when it is taken.
+pub(crate) fn offered_placement(
+    from: &PeerName,
+    (contact, incarnation): (ContactId, u64),
+    series: u64,
+    replicas: Vec<Home>,
+) -> Option<Placement> {
+    let certified = contact_id(from, series, &replicas) == contact;
+    let contact_homes = BoundedVec::try_from(replicas).ok().filter(|_| certified)?;
+    Some(Placement { cluster: from.clone(), contact, incarnation, series, contact_homes, at: WallTime(0) })
+}
+
+impl Coordinator {
+    /// Takes an offer, keeps it for a moment, or returns it.
+    pub fn on_offer(
+        &mut self,
+        cx: &mut Context,
+        from: PeerName,
+        job: JobId,
+        epoch: Epoch,
+        held: Span,
+        placement: Option<Placement>,
+    ) {
+        if self.gangs.requests(&job) {
+            return self.on_group_offer(cx, from, job, epoch, held, placement);
+        }
+        let now = cx.now.mono;
+        self.offered(&job, now);
+        let record = cx.acceptor.job_shared(&job);
+        let wanted = record
+            .clone()
+            .filter(|r| r.placement.is_none() && !r.state.is_final() && r.epoch.next() == epoch);
+        let standing = |d: &AwakeJob| d.requests.get(&from).is_some_and(|l| l.refused.is_none());
+        let awake = self.jobs.get(&job);
+        let taking = awake.and_then(|d| d.placing.as_ref()).is_some_and(|(c, e)| *c == from && *e == epoch);
+        let taken =
+            |r: &JobRecord| r.epoch == epoch && r.placement.as_ref().is_some_and(|p| p.cluster == from);
+        if taking || record.as_deref().is_some_and(|r| taken(r) && cx.members().acts_for(r)) {
+            // This repeats the offer that was taken. Withdrawing it would give its capacity to other jobs.
+            return;
+        }
+        let free = awake.is_some_and(|d| d.placing.is_none() && standing(d));
+        let (Some(record), true, Some(placement)) = (wanted, free, placement) else {
+            return cx.send(from, Message::Withdraw { job, epoch }, false);
+        };
+        self.strikes.remove(&from);
+        if let Some(awake) = self.jobs.get_mut(&job) {
+            if let Some(sent) = awake.requests.get_mut(&from) {
+                // An offer replaces the cluster's earlier answers.
+                (sent.ahead, sent.tries, sent.prospects.starts_in) = (Some(0), 0, None);
+                sent.prospects.staging.clear();
+            }
+            let before = awake.offers.get(&from).filter(|o| o.epoch == epoch);
+            let (since, came) = before.map_or((now, cx.now.wall), |o| (o.since, o.came));
+            awake.offers.insert(from.clone(), Offer { epoch, until: now + held, since, came, placement });
+        }
+        if record.moving.is_some() {
+            self.placer.update(cx.view);
+            if self.placer.never(&record.spec, &from) {
+                return self.decline(cx, job, epoch, from, NO_MORE);
+            }
+            self.take_offer(cx, job, &record, from);
+        } else if !self.take_best_offer(cx, job, &record) {
+            let due = self.requests_due(cx, &job);
+            self.drive_at(job, due);
+        }
+    }
+
+    /// Takes the best offer that is held for a job, unless a better one is worth waiting for. True if it was taken.
+    pub(super) fn take_best_offer(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) -> bool {
+        let now = cx.now.mono;
+        let epoch = record.epoch.next();
+        let Some(awake) = self.jobs.get_mut(&job) else { return false };
+        awake.offers.retain(|_, o| o.epoch == epoch && o.until > now);
+        let from: Vec<PeerName> = awake.offers.keys().cloned().collect();
+        self.placer.update(cx.view);
+        for cluster in from {
+            // The cluster may have changed since it was asked, and does not check the job's requirements itself.
+            if self.placer.never(&record.spec, &cluster) {
+                self.decline(cx, job, epoch, cluster, NO_MORE);
+            }
+        }
+        if self.jobs.get(&job).is_none_or(|awake| awake.offers.is_empty()) {
+            return false;
+        }
+        let picks = self.picks(cx, job, record, 256);
+        let Some(awake) = self.jobs.get(&job) else { return false };
+        let soonest = |c: &PeerName| picks.iter().find(|p| p.cluster == *c).map(|p| p.soonest);
+        // A cluster that is no longer a candidate, such as a draining one, ranks last.
+        let ranked = awake.offers.iter().map(|(c, o)| (soonest(c).unwrap_or(f64::MAX), c, o));
+        let Some((mine, cluster, offer)) = ranked.min_by(|a, b| a.0.total_cmp(&b.0)) else { return false };
+        let (cluster, since) = (cluster.clone(), offer.since);
+        let mut better = picks.iter().filter(|p| p.score + TAKE_SLACK < mine);
+        let sent = |p: &&Pick| awake.requests.get(&p.cluster).filter(|l| l.refused.is_none());
+        // A better cluster that has not answered yet may be about to make an offer.
+        let hurry = now.since(since) >= PATIENCE_FOR_BETTER;
+        let unheard = |p: &Pick| sent(&p).is_some_and(|l| l.ahead.is_none()) && !hurry;
+        // A busy cluster may still start the job sooner or run it more cheaply.
+        let worth = |p: &Pick| !p.fits_now && sent(&p).is_some();
+        let (mut wait, mut decline) = (false, false);
+        for p in better.by_ref() {
+            wait |= unheard(p);
+            decline |= worth(p);
+        }
+        // A cluster that is as good offers later only because it brings the job's data or image first.
+        for p in picks.iter().filter(|p| p.score <= mine && p.cluster != cluster) {
+            let pulls = |l: &SentRequest| !l.lean && l.ahead.is_none() && record.spec.image.is_some();
+            let staging = sent(&p).is_some_and(SentRequest::is_staging);
+            wait |= !hurry && (staging || sent(&p).is_some_and(pulls));
+            decline |= hurry && staging;
+        }
+        if decline {
+            self.decline(cx, job, epoch, cluster, "its offer was declined: waiting elsewhere is better");
+            return false;
+        }
+        if !wait {
+            self.take_offer(cx, job, record, cluster);
+        }
+        !wait
+    }
+
+    fn decline(&mut self, cx: &mut Context, job: JobId, epoch: Epoch, cluster: PeerName, why: &str) {
+        cx.count("grants_declined");
+        let now = cx.now.mono;
+        if let Some(awake) = self.jobs.get_mut(&job) {
+            awake.offers.remove(&cluster);
+            if let Some(sent) = awake.requests.get_mut(&cluster) {
+                sent.refused = Some((now, why.into()));
+            }
+        }
+        cx.send(cluster, Message::Withdraw { job, epoch }, false);
+    }
+
+    fn take_offer(&mut self, cx: &mut Context, job: JobId, record: &JobRecord, cluster: PeerName) {
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        let Some(offer) = awake.offers.remove(&cluster) else { return };
+        awake.placing = Some((cluster.clone(), offer.epoch));
+        awake.waited = waited(record, &awake.requests, &cluster, &offer, cx.now.wall);
+        self.placer.give(&cluster, record.spec.gpus_total(), cx.now.mono);
+        let placement = Placement { at: cx.now.wall, ..offer.placement };
+        let change = Change::Place { placement, epoch: offer.epoch };
+        cx.propose_in_order(&record.birth, Task::Job(change), Purpose::Place(job));
+    }
+}
+
+/// The spans of a job's wait that ends with this offer: the wait, each request, the offer.
+fn waited(
+    record: &JobRecord,
+    requests: &BTreeMap<PeerName, SentRequest>,
+    taken: &PeerName,
+    offer: &Offer,
+    now: WallTime,
+) -> Vec<SpanNote> {
+    let epoch = offer.epoch;
+    let begun = record.attempts.iter().rev().find_map(|a| a.ended_at).unwrap_or(record.submitted_at);
+    let mut spans = vec![SpanNote::new(trace::QUEUE, epoch, begun, now).at(taken).note(&*record.reason)];
+    for (cluster, sent) in requests.iter().filter(|(_, l)| l.epoch == epoch) {
+        let (to, note) = match (&sent.refused, sent.ahead) {
+            _ if cluster == taken => (offer.came, "granted".to_owned()),
+            (Some((_, why)), _) => (now, format!("refused: {why}")),
+            (None, Some(ahead)) => (now, format!("no offer yet, {ahead} ahead")),
+            (None, None) => (now, "no answer yet".to_owned()),
+        };
+        spans.push(SpanNote::new(trace::CLAIM, epoch, sent.since, to).at(cluster).note(note));
+    }
+    spans.push(SpanNote::new(trace::GRANT, epoch, offer.came, now).at(taken));
+    spans
+}

@@ -1,0 +1,408 @@
+//! Tracks the coordinator's placement requests and the clusters that it should not ask for a while.
+//!
+//! A request costs only an occasional message. So the longer a job waits, the more clusters it has requests at, and it goes
+//! to whichever of them has room (`offers`).
+
+use starling_base::{Epoch, WallTime};
+use starling_model::feature::Feature;
+use starling_model::spec::{JobSpec, Run};
+use starling_model::staging::PartState;
+use starling_model::{Outcome, gpu};
+use starling_protocol::message::{Claim, Prospects, Terms};
+use starling_protocol::prefetch::Needs;
+use starling_scheduler::placement::{Ask, Pick};
+
+use super::lines::Behind;
+use super::offers::PATIENCE_FOR_BETTER;
+use super::*;
+use crate::executor::STILL_RECORDING;
+
+/// A cluster that refused a job is not asked for it again for this long.
+const REFUSED_FOR: Span = Span::secs(10);
+/// A request that was sent so often without an answer counts as refused.
+const TRIES_MAX: u32 = 3;
+/// The most placement requests that one job has.
+const REQUESTS_MAX: usize = 64;
+/// A waiting job's number of requests doubles this often.
+const REQUESTS_DOUBLE_EVERY: Span = Span::secs(5);
+/// The most requests of all jobs together, although each job may always have `claims_max`.
+const REQUESTS_BUDGET: usize = 50_000;
+/// How much worse (in weighed hours) a cluster may be than the best one and still get a request: the view may be wrong.
+const REQUEST_SLACK: f64 = 0.5;
+/// An offer this much worse than what is to be had elsewhere is not taken at once.
+pub(super) const TAKE_SLACK: f64 = 0.05;
+/// After this many refusals in a row, over all jobs, a cluster is avoided ("rests").
+const STRIKES_FREE: u32 = 3;
+/// The first rest, which doubles with each further refusal.
+const REST: Span = Span::secs(10);
+/// The longest rest.
+const REST_MAX: Span = Span::secs(300);
+/// A cluster where an attempt of the job could not start, or was lost, is not asked for it again for this long.
+const FAILED_FOR_MS: u64 = 30_000;
+/// Expired strikes are dropped once this many clusters have any.
+const STRIKES_KEPT: usize = 4_096;
+/// `STILL_RECORDING`, as peers with wire 0x5309 word it.
+const STILL_RECORDING_RELEASED: &str = "an attempt that ended here is being recorded";
+
+/// A placement request at one cluster.
+#[derive(Debug, Clone)]
+pub(super) struct SentRequest {
+    pub epoch: Epoch,
+    /// When it was first sent.
+    pub since: WallTime,
+    pub sent_at: Instant,
+    /// The interval at which it is repeated.
+    pub every: Span,
+    pub ahead: Option<u32>,
+    pub refused: Option<(Instant, String)>,
+    /// Times sent since the last answer.
+    pub tries: u32,
+    /// It was last sent as a secondary request, for which no capacity is kept free.
+    pub lean: bool,
+    /// The dormant jobs of its line, as it was sent last.
+    pub dormant: usize,
+    /// What the cluster said last of the job's chances there.
+    pub prospects: Prospects,
+}
+
+impl SentRequest {
+    /// Whether the cluster is bringing something that the job waits for.
+    pub fn is_staging(&self) -> bool {
+        self.refused.is_none() && self.prospects.staging.iter().any(|part| part.state == PartState::Comes)
+    }
+
+    /// The place of a dormant job behind this request. Other jobs are taken to be spread evenly among those of its line.
+    pub fn place_of(&self, behind: &Behind) -> Option<u32> {
+        let (ahead, rank) = (u64::from(self.ahead?), behind.rank as u64 + 1);
+        let end = self.prospects.line_end.map_or(0, u64::from);
+        let others = end.saturating_sub(ahead + self.dormant as u64);
+        u32::try_from(ahead + rank + others * rank / behind.dormant as u64).ok()
+    }
+}
+
+/// A cluster's answer to a placement request for which it has no offer.
+pub(crate) struct RequestState {
+    pub job: JobId,
+    pub epoch: Epoch,
+    pub ahead: u32,
+    pub refused: Option<String>,
+    pub prospects: Prospects,
+}
+
+/// An offer that waits a moment for a better one.
+#[derive(Debug, Clone)]
+pub(super) struct Offer {
+    pub epoch: Epoch,
+    pub until: Instant,
+    pub since: Instant,
+    /// When the offer arrived, for the job's trace.
+    pub came: WallTime,
+    pub placement: Placement,
+}
+
+/// Refusals and losses of one cluster in a row.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Strikes {
+    count: u32,
+    /// One of them is a loss, so `count` is not a number of refusals.
+    lost: bool,
+    until: Instant,
+}
+
+/// The placement request for one attempt of a job.
+pub(super) fn request_for(record: &JobRecord, epoch: Epoch) -> Claim {
+    let spec = &record.spec;
+    Claim {
+        birth: record.birth.clone(),
+        epoch,
+        nodes: spec.nodes,
+        resources: spec.resources.clone(),
+        priority: spec.priority,
+        image: spec.image.is_some() || spec.run == Run::Image,
+        max_runtime: spec.max_runtime,
+        gpu_share: spec.requirements.gpu_share,
+    }
+}
+
+impl Coordinator {
+    /// Counts a refusal or a lost attempt against a cluster.
+    pub fn strike(&mut self, cx: &mut Context, cluster: &PeerName, lost: bool) {
+        let now = cx.now.mono;
+        if self.strikes.len() >= STRIKES_KEPT && !self.strikes.contains_key(cluster) {
+            self.strikes.retain(|_, s| s.until > now);
+        }
+        let strikes = self.strikes.entry(cluster.clone()).or_default();
+        strikes.count = strikes.count.saturating_add(if lost { STRIKES_FREE } else { 1 });
+        strikes.lost |= lost;
+        if strikes.count >= STRIKES_FREE {
+            let doubled = 1 << (strikes.count - STRIKES_FREE).min(10);
+            strikes.until = now + REST.scale(doubled, 1).min(REST_MAX);
+            cx.count("clusters_rested");
+        }
+    }
+
+    /// Counts a refusal against a cluster, unless the request merely overtook the end of the job's last attempt there.
+    ///
+    /// That happens to a healthy cluster, and to many jobs at once when they are moved off a cordoned node.
+    pub fn strike_for_refusal(&mut self, cx: &mut Context, cluster: &PeerName, why: &str) {
+        if ![STILL_RECORDING, STILL_RECORDING_RELEASED].contains(&why) {
+            self.strike(cx, cluster, false);
+        }
+    }
+
+    /// A resting cluster's refusals in a row, or 0 if it lost a job, and the time that it still rests.
+    pub(super) fn resting(&self, cx: &Context, cluster: &PeerName) -> Option<(u32, Span)> {
+        let s = self.strikes.get(cluster)?;
+        (s.until > cx.now.mono).then(|| (if s.lost { 0 } else { s.count }, s.until.since(cx.now.mono)))
+    }
+
+    /// Whether the cluster has recently refused this job.
+    pub(super) fn refused_lately(&self, cx: &Context, job: &JobId, cluster: &PeerName) -> bool {
+        let sent = self.requests(job).and_then(|requests| requests.get(cluster));
+        let refused = sent.and_then(|l| l.refused.as_ref());
+        refused.is_some_and(|(at, _)| cx.now.mono.since(*at) < REFUSED_FOR)
+    }
+
+    /// How many requests a job that has waited so long may have.
+    fn requests_wanted(&self, cx: &Context, waited: Span) -> usize {
+        let least = cx.cfg.claims_max;
+        let share = REQUESTS_BUDGET / self.jobs.len().max(1);
+        let doubled = u32::try_from(waited.0 / REQUESTS_DOUBLE_EVERY.0).unwrap_or(u32::MAX).min(6);
+        (least << doubled).min(REQUESTS_MAX).min(share).max(least)
+    }
+
+    /// The best clusters for a job as they are known now, best first.
+    pub(super) fn picks(&mut self, cx: &Context, job: JobId, record: &JobRecord, most: usize) -> Vec<Pick> {
+        let (now, salt) = (cx.now.mono, job.ring_key() | 1);
+        let seen =
+            self.jobs.get(&job).and_then(|awake| awake.held_from).filter(|(v, _)| *v == record.version);
+        let waited = seen.map_or(Span::ZERO, |(_, at)| now.since(at));
+        let told = self.told(&job);
+        self.placer.update(cx.view);
+        self.placer.best(&record.spec, &Ask { now, most, salt, waited, told: &told })
+    }
+
+    /// When the job would start at each cluster that queues it, as these said last.
+    pub fn told(&self, job: &JobId) -> Vec<(PeerName, Span)> {
+        let sent = self.requests(job).into_iter().flatten().filter(|(_, l)| l.refused.is_none());
+        sent.filter_map(|(c, l)| Some((c.clone(), l.prospects.starts_in?))).collect()
+    }
+
+    /// The clusters to ask now: the best ones, and those where a queued request is worth keeping.
+    pub(super) fn choose_clusters(&mut self, cx: &Context, job: JobId, record: &JobRecord) -> Vec<PeerName> {
+        let waited = cx.now.mono.since(self.waits_since(&job, record, cx.now.mono));
+        let want = self.requests_wanted(cx, waited);
+        let asked = self.requests(&job).into_iter().flat_map(BTreeMap::keys);
+        let out: Vec<PeerName> = asked.filter(|c| self.refused_lately(cx, &job, c)).cloned().collect();
+        let picks = self.picks(cx, job, record, (want + out.len() + self.strikes.len()).min(256));
+        let asked_last =
+            |p: &&Pick| self.resting(cx, &p.cluster).is_some() || failed_lately(cx, record, &p.cluster);
+        let best = |a: &&Pick, b: &&Pick| a.score.total_cmp(&b.score);
+        // A cluster that refuses or rests does not set the score to beat.
+        let open = picks.iter().filter(|p| !out.contains(&p.cluster) && !asked_last(p)).min_by(best);
+        let Some(first) = open.or_else(|| picks.iter().min_by(best)) else { return Vec::new() };
+        // If the best choice is to wait, a worse cluster's offer would only be declined.
+        let most = first.score + if first.fits_now { REQUEST_SLACK } else { TAKE_SLACK };
+        let near = |p: &&Pick| p.soonest <= most && !out.contains(&p.cluster);
+        let mut wanted: Vec<PeerName> = picks
+            .iter()
+            .filter(near)
+            .filter(|p| !asked_last(p))
+            .take(want)
+            .map(|p| p.cluster.clone())
+            .collect();
+        if wanted.is_empty() {
+            // All candidates have failed recently, but asking them is better than asking none.
+            let rest = picks.iter().filter(|p| !out.contains(&p.cluster)).take(cx.cfg.claims_max);
+            wanted = rest.map(|p| p.cluster.clone()).collect();
+        }
+        // A request that stands keeps its place in that queue, unless the cluster is far worse by now and fetches nothing.
+        let standing = self.requests(&job).into_iter().flatten();
+        for (cluster, sent) in standing.filter(|(_, l)| l.refused.is_none() && l.ahead.is_some()) {
+            let worth =
+                picks.iter().any(|p| p.cluster == *cluster && (p.soonest <= most || sent.is_staging()));
+            if worth && wanted.len() < REQUESTS_MAX && !wanted.contains(cluster) {
+                wanted.push(cluster.clone());
+            }
+        }
+        wanted
+    }
+
+    pub(super) fn send_requests(
+        &mut self,
+        cx: &mut Context,
+        quota: &Quota,
+        job: JobId,
+        record: &JobRecord,
+        epoch: Epoch,
+        wanted: &[PeerName],
+    ) {
+        let (now, every_max) = (cx.now.mono, cx.cfg.pace.claim_every_max);
+        let sizes = if wanted.len() > 1 { sizes(cx, &record.spec, wanted) } else { BTreeMap::new() };
+        let fetches = Needs::of(&record.spec).is_some_and(|needs| !needs.datasets.is_empty());
+        let picks = if fetches { self.picks(cx, job, record, 256) } else { Vec::new() };
+        let line = self.line(&job, cx.now.wall);
+        let dormant = line.map_or(0, |line| line.dormant as usize);
+        let tail = line.is_some_and(|line| self.lines.tail(line.id) == Some(job));
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        let unwanted = awake.requests.iter().filter(|(c, l)| !wanted.contains(c) && l.refused.is_none());
+        let dropped: Vec<PeerName> = unwanted.map(|(cluster, _)| cluster.clone()).collect();
+        awake.requests.retain(|c, _| !dropped.contains(c));
+        awake.offers.retain(|c, _| wanted.contains(c));
+        primary_request::give_token(awake, now);
+        let primary = match fetches {
+            true => primary_request::choose_by_score(awake, wanted, &picks),
+            false => primary_request::choose(awake, wanted, &sizes, cx.now.wall),
+        };
+        let token = awake.token.as_ref().map(|(cluster, _)| cluster.clone());
+        let (mut due, mut silent) = (Vec::new(), Vec::new());
+        for cluster in wanted {
+            let sent = awake.requests.get(cluster);
+            let news = |l: &SentRequest| tail && l.tries == 0 && l.dormant != dormant;
+            if sent.is_some_and(|l| l.refused.is_none() && now.since(l.sent_at) < l.every && !news(l)) {
+                continue;
+            }
+            let tries = sent.filter(|l| l.refused.is_none()).map_or(0, |l| l.tries);
+            if tries >= TRIES_MAX {
+                silent.push(cluster.clone());
+                continue;
+            }
+            let ahead = sent.and_then(|l| l.ahead);
+            let answered = sent.filter(|l| l.ahead.is_some() && l.refused.is_none());
+            let every =
+                answered.map_or(REQUEST_EVERY, |l| l.every.scale(2, 1).min(every_max).max(REQUEST_EVERY));
+            let prospects = sent.map(|l| l.prospects.clone()).unwrap_or_default();
+            let since = sent.map_or(cx.now.wall, |l| l.since);
+            let sent = SentRequest {
+                epoch,
+                since,
+                sent_at: now,
+                every,
+                ahead,
+                refused: None,
+                tries: tries + 1,
+                lean: primary.as_ref() != Some(cluster),
+                dormant,
+                prospects,
+            };
+            awake.requests.insert(cluster.clone(), sent);
+            due.push(cluster.clone());
+        }
+        for cluster in &silent {
+            if let Some(sent) = awake.requests.get_mut(cluster) {
+                sent.refused = Some((now, format!("no answer to {TRIES_MAX} placement requests")));
+            }
+        }
+        for cluster in silent {
+            self.strike(cx, &cluster, false);
+            cx.send(cluster, Message::Withdraw { job, epoch }, false);
+        }
+        for cluster in dropped {
+            cx.send(cluster, Message::Withdraw { job, epoch }, false);
+        }
+        let spec = &record.spec;
+        for cluster in due {
+            let claim = request_for(record, epoch);
+            if !spec.datasets().is_empty() && !cx.view.members.get(&cluster).is_some_and(|m| m.serves_data())
+            {
+                // It would offer capacity without fetching the datasets.
+                continue;
+            }
+            let speaks = cx.members().has(&cluster, Feature::Terms);
+            if !speaks && (quota.card_of(&spec.tenant).is_some() || claim.gpu_share.is_some()) {
+                // It could not be told of the tenant's limits, or of the share.
+                continue;
+            }
+            let message = match speaks {
+                true => Message::ClaimWith {
+                    claim: Box::new(claim),
+                    terms: Terms {
+                        preemptible: spec.may_be_preempted(),
+                        token: token.as_ref() == Some(&cluster),
+                        // Clock skew distorts this, but it only orders a tenant's own jobs.
+                        waited: Span::millis(cx.now.wall.0.saturating_sub(record.submitted_at.0)),
+                        card: quota.card_of(&spec.tenant),
+                        gathers: false,
+                        earmark: false,
+                        loose: spec.nodes > 1 && !spec.is_sync_gang(),
+                        needs: Needs::of(spec),
+                        gpu_share: spec.requirements.gpu_share,
+                        lean: primary.as_ref() != Some(&cluster),
+                        line: line.filter(|_| cx.view.supports(&cluster, Feature::DormantJobs).is_yes()),
+                    },
+                },
+                false => Message::Claim(Box::new(claim)),
+            };
+            cx.send(cluster, message, false);
+        }
+    }
+
+    /// When a request must next be repeated or an offer decided.
+    pub(super) fn requests_due(&self, cx: &Context, job: &JobId) -> Instant {
+        let now = cx.now.mono;
+        let Some(awake) = self.jobs.get(job) else { return now + REQUEST_EVERY };
+        let standing = awake.requests.values();
+        let every = standing.map(|l| if l.refused.is_some() { REQUEST_EVERY } else { l.every }).min();
+        let due = now + every.unwrap_or(REQUEST_EVERY);
+        let offers = awake.offers.values().map(|o| o.since + PATIENCE_FOR_BETTER).min();
+        offers.map_or(due, |at| due.min(at.max(now + Span::millis(5))))
+    }
+
+    pub fn on_request_state(&mut self, cx: &mut Context, from: &PeerName, state: RequestState) {
+        if self.gangs.requests(&state.job) {
+            return self.group_waits(cx, from, state);
+        }
+        let RequestState { job, epoch, ahead, refused, prospects } = state;
+        let now = cx.now.mono;
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        let Some(sent) = awake.requests.get_mut(from).filter(|l| l.epoch == epoch) else { return };
+        // It has moved up to where nodes could be held for it.
+        let first = sent.lean && ahead == 0 && sent.ahead.is_some_and(|before| before > 0);
+        let first = first || prospects.drain_cost.is_some();
+        (sent.ahead, sent.tries) = (Some(ahead), 0);
+        // It could preempt there. The token is assigned once all clusters have answered.
+        let victims = prospects.victims.is_some_and(|n| n > 0);
+        let queued = prospects.staging.is_empty();
+        sent.prospects = prospects;
+        let waits = !awake.offers.is_empty() || victims || first;
+        match refused {
+            Some(why) => {
+                sent.refused = Some((now, why.clone()));
+                awake.offers.remove(from);
+                self.strike_for_refusal(cx, from, &why);
+                self.drive_soon(cx, job);
+            }
+            None => {
+                // Queueing the job clears a cluster's strikes. One that is still fetching may yet refuse.
+                if queued {
+                    self.strikes.remove(from);
+                }
+                if waits {
+                    self.drive_soon(cx, job);
+                }
+            }
+        }
+    }
+}
+
+/// Whether a recent attempt of the job failed to start or was lost at this cluster.
+fn failed_lately(cx: &Context, record: &JobRecord, cluster: &PeerName) -> bool {
+    // The back-off must not use up the time in which other clusters are preferred.
+    let (now, lately) = (cx.now.wall.0, FAILED_FOR_MS.saturating_add(record.hold.as_millis()));
+    record.attempts.iter().rev().take(3).any(|a| {
+        let bad = matches!(a.outcome, Some(Outcome::NotStarted(_) | Outcome::Refused(_) | Outcome::Lost));
+        bad && a.cluster == *cluster && a.ended_at.is_some_and(|at| now.abs_diff(at.0) < lately)
+    })
+}
+
+/// The total number of suitable GPUs at each of these clusters.
+fn sizes(cx: &Context, spec: &JobSpec, clusters: &[PeerName]) -> BTreeMap<PeerName, u64> {
+    let wanted = &spec.resources.gpu;
+    let does = |model: &str| wanted.is_empty() || wanted.iter().any(|w| gpu::matches(w, model));
+    let of = |cluster: &PeerName| {
+        let queue = cx.view.members.get(cluster)?.report.as_ref()?.queue.as_ref()?;
+        let gpus = queue.gpus_total.iter().filter(|(model, _)| does(model));
+        Some((cluster.clone(), gpus.map(|(_, n)| u64::from(*n)).sum()))
+    };
+    clusters.iter().filter_map(of).collect()
+}
