@@ -1,7 +1,7 @@
 //! A peer's configuration: `starling.toml` in, a valid `Config` out, or every mistake at once.
 //!
 //! Nothing needs to be configured: `Config::default()` is a peer of its own on this machine. The
-//! reference page is docs/reference/config.md; a test compares its tables with the keys here.
+//! reference page is docs/reference/config.md; its tables are generated from `keys`.
 
 mod alerts;
 mod bandwidth;
@@ -13,7 +13,7 @@ mod health;
 mod history;
 mod ingress;
 mod isolation;
-mod keys;
+pub(crate) mod keys;
 mod kubernetes;
 mod kubernetes_allow;
 mod kubernetes_volumes;

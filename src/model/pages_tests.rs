@@ -1,12 +1,11 @@
 //! The reference pages and examples say what the readers take: no field is missing on either side,
 //! every example is a job, and those that need only a shell do what they claim.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::config::{self, Config};
-use super::input::Key;
 use super::spec::{JobSpec, Run};
 use super::spec_input::{self, parse_spec};
 
@@ -18,33 +17,34 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// `section.key` and whether it works today, of every row in a page's tables.
-fn rows(page: &str) -> BTreeSet<(String, bool)> {
-    let mut section = String::new();
-    let mut out = BTreeSet::new();
-    for line in page.lines() {
+/// The page with these rows in the table of each section. A heading without a path belongs to the document.
+fn with_tables(page: &str, tables: &[(&str, &str)]) -> String {
+    let mut tables: BTreeMap<&str, &str> = tables.iter().copied().collect();
+    let (mut section, mut out) = ("", String::new());
+    for line in page.lines().filter(|line| !line.starts_with("| `")) {
+        out.extend([line, "\n"]);
         if let Some(title) = line.strip_prefix("## ") {
-            section = title.split('`').nth(1).unwrap_or_default().to_owned();
-        } else if let Some((key, rest)) = line.strip_prefix("| `").and_then(|l| l.split_once('`')) {
-            let refused = rest.contains("*later*") || rest.contains("`submit` refuses");
-            assert!(out.insert((format!("{section}.{key}"), !refused)), "{key} is there twice");
-            assert_eq!(rest.matches('|').count(), 5, "five cells: {line}");
+            section = title.split('`').nth(1).unwrap_or_default();
+        } else if line.starts_with("|---") {
+            let rows = tables.remove(section).unwrap_or_else(|| panic!("no keys for a table in {section:?}"));
+            rows.lines().for_each(|row| assert_eq!(row.matches('|').count(), 6, "five cells: {row}"));
+            out.push_str(rows);
         }
     }
+    assert!(tables.is_empty(), "add a heading and an empty table for {:?}", tables.keys());
     out
 }
 
-fn keys(sections: &[(&str, &[Key])]) -> BTreeSet<(String, bool)> {
-    sections
-        .iter()
-        .flat_map(|(s, keys)| keys.iter().map(move |k| (format!("{s}.{}", k.name), k.ready)))
-        .collect()
-}
-
 #[test]
-fn the_pages_name_every_field_and_no_other() {
-    assert_eq!(rows(&read(&docs("reference/spec.md"))), keys(spec_input::SECTIONS));
-    assert_eq!(rows(&read(&docs("reference/config.md"))), keys(config::SECTIONS));
+fn the_reference_is_generated_from_the_keys() {
+    for (name, tables) in [("spec.md", spec_input::keys::REFERENCE), ("config.md", config::keys::REFERENCE)] {
+        let path = docs("reference").join(name);
+        let generated = with_tables(&read(&path), tables);
+        if std::env::var_os("STARLING_WRITE_REFERENCE").is_some() {
+            std::fs::write(&path, &generated).expect("the page is writable");
+        }
+        assert!(read(&path) == generated, "{name} differs from keys.rs: set STARLING_WRITE_REFERENCE=1");
+    }
 }
 
 #[test]

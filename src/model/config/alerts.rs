@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use starling_base::{Bytes, Span};
-use toml::{Table, Value};
 
 use super::keys::{ALERTS, COMMANDS, WEBHOOKS};
 use crate::alert::{AlertKind, AlertsReport, Severity};
 use crate::input::fill::{memory, span};
-use crate::input::words::{self, size_text, span_text};
+use crate::input::words;
 use crate::input::{Field, Fields, Mistakes};
 
 /// Longest address of a webhook, bytes.
@@ -89,7 +88,7 @@ pub enum NoticeFormat {
     Alertmanager,
 }
 
-const FORMATS: [(&str, NoticeFormat); 3] = [
+pub(super) const FORMATS: [(&str, NoticeFormat); 3] = [
     ("starling", NoticeFormat::Starling),
     ("slack", NoticeFormat::Slack),
     ("alertmanager", NoticeFormat::Alertmanager),
@@ -338,69 +337,6 @@ fn address(text: &str) -> bool {
         && !authority.contains('@')
         && !authority.starts_with(':')
         && port.is_none_or(|p| p.parse::<u16>().is_ok_and(|p| p > 0))
-}
-
-pub(super) fn write(c: &AlertsConfig) -> Table {
-    let text = |t: &str| Value::String(t.to_owned());
-    let time = |s: Span| Value::String(span_text(s));
-    let share = |n: u32| Value::Float(f64::from(n) / 1e3);
-    let holds: Table = c.holds.iter().map(|(kind, s)| (kind.as_str().to_owned(), time(*s))).collect();
-    let mut out: Table = [
-        ("notify_after", time(c.notify_after)),
-        ("recover_after", time(c.recover_after)),
-        ("stagger", time(c.stagger)),
-        ("contact_age", time(c.contact_age)),
-        ("disk_low", Value::String(size_text(c.disk_low))),
-        ("commit", time(c.commit)),
-        ("certificate", time(c.certificate)),
-        ("link_loss", share(c.link_loss_milli)),
-        ("link_use", share(c.link_use_milli)),
-        ("schedule", time(c.schedule)),
-        ("start", time(c.start)),
-        ("lost", share(c.lost_milli)),
-        ("service_errors", share(c.service_errors_milli)),
-        ("gpus_used", share(c.gpus_used_milli)),
-        ("quota", share(c.quota_milli)),
-    ]
-    .into_iter()
-    .map(|(key, value)| (key.to_owned(), value))
-    .collect();
-    let (mut webhooks, mut commands) = (Vec::new(), Vec::new());
-    for n in &c.notifiers {
-        let mut one = Table::new();
-        one.insert("name".into(), text(&n.name));
-        one.insert("severity".into(), text(n.severity.as_str()));
-        one.insert("timeout".into(), time(n.timeout));
-        one.insert("kinds".into(), Value::Array(n.kinds.iter().map(|k| text(k.as_str())).collect()));
-        match &n.through {
-            Through::Webhook { url, headers, ca } => {
-                one.insert("url".into(), text(url));
-                // The default is left out, so that older builds read the result.
-                if let Some((name, _)) = FORMATS.iter().skip(1).find(|(_, format)| *format == n.format) {
-                    one.insert("format".into(), text(name));
-                }
-                if let Some(ca) = ca {
-                    one.insert("ca".into(), text(&ca.to_string_lossy()));
-                }
-                let headers: Table = headers.iter().map(|(k, v)| (k.clone(), text(v))).collect();
-                one.insert("headers".into(), Value::Table(headers));
-                webhooks.push(Value::Table(one));
-            }
-            Through::Command { run } => {
-                one.insert("run".into(), Value::Array(run.iter().map(|a| text(a)).collect()));
-                commands.push(Value::Table(one));
-            }
-        }
-    }
-    for (key, list) in [("webhooks", webhooks), ("commands", commands)] {
-        if !list.is_empty() {
-            out.insert(key.into(), Value::Array(list));
-        }
-    }
-    if !holds.is_empty() {
-        out.insert("for".into(), Value::Table(holds));
-    }
-    out
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use starling_base::{Bytes, PeerName};
-use toml::{Table, Value};
 
 use super::keys::BANDWIDTH;
 use crate::input::{Field, Fields, Mistakes, words};
@@ -12,7 +11,7 @@ use crate::input::{Field, Fields, Mistakes, words};
 const RATE_MIN: Bytes = Bytes(64 << 10);
 const RATE_MAX: Bytes = Bytes(1 << 40);
 const ENTRIES_MAX: usize = 1_024;
-const UNLIMITED: &str = "unlimited";
+pub(super) const UNLIMITED: &str = "unlimited";
 const RATE: &str =
     "must be a rate from 64KiB to 1TiB per second, such as 100MiB or 800Mbit, or \"unlimited\"";
 
@@ -76,21 +75,6 @@ pub(super) fn read(config: &mut BandwidthConfig, mut t: Fields, m: &mut Mistakes
         }
     }
     t.finish(m, BANDWIDTH, &[]);
-}
-
-pub(super) fn write(config: &BandwidthConfig) -> Table {
-    let text =
-        |quota: &Option<Bytes>| Value::String(quota.map_or_else(|| UNLIMITED.into(), words::size_text));
-    let links = config.links.iter().map(|(peer, quota)| (peer.to_string(), text(quota)));
-    let tenants = config.tenants.iter().map(|(tenant, quota)| (tenant.clone(), text(quota)));
-    let pairs = [
-        ("total", text(&config.total)),
-        ("link", text(&config.link)),
-        ("tenant", text(&config.tenant)),
-        ("links", Value::Table(links.collect())),
-        ("tenants", Value::Table(tenants.collect())),
-    ];
-    pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 #[cfg(test)]

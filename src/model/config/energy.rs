@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use starling_base::Span;
-use toml::{Table, Value};
 
 use super::keys::{ENERGY, ENERGY_POWER_CAPS, ENERGY_RATES};
 use super::read::{path, set};
@@ -123,37 +122,4 @@ fn power_cap(item: Field, m: &mut Mistakes) -> Option<(Hours, u32)> {
     }
     t.finish(m, ENERGY_POWER_CAPS, &FAMILIAR_PERIOD[2..]);
     Some((hours, watts?))
-}
-
-pub(super) fn write(config: &EnergyConfig) -> Table {
-    let table = |pairs: Vec<(&str, Option<Value>)>| -> Table {
-        pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
-    };
-    let period = |hours: &Hours, mut pairs: Vec<(&'static str, Option<Value>)>| {
-        let time = |minute: u16| Some(format!("{:02}:{:02}", minute / 60, minute % 60).into());
-        pairs.extend([
-            ("days", Some(hours.days_text().into())),
-            ("from", time(hours.from)),
-            ("to", time(hours.to)),
-        ]);
-        Value::Table(table(pairs))
-    };
-    let rates = config.rates.iter().map(|rate| {
-        let price = rate.price_milli.map(|milli| Value::Float(milli as f64 / 1e3));
-        period(
-            &rate.hours,
-            vec![("price_per_kwh", price), ("carbon_per_kwh", rate.carbon_per_kwh.map(Value::from))],
-        )
-    });
-    let caps =
-        config.power_caps.iter().map(|(hours, watts)| period(hours, vec![("watts", Some((*watts).into()))]));
-    let list = |items: Vec<Value>| (!items.is_empty()).then_some(Value::Array(items));
-    table(vec![
-        ("time_zone", Some(config.time_zone.clone().into())),
-        ("carbon_per_kwh", config.carbon_per_kwh.map(Value::from)),
-        ("file", config.file.as_ref().map(|file| file.to_string_lossy().into_owned().into())),
-        ("stale_after", Some(config.stale_after.map_or_else(|| "never".into(), words::span_text).into())),
-        ("rates", list(rates.collect())),
-        ("power_caps", list(caps.collect())),
-    ])
 }

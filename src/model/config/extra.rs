@@ -10,9 +10,8 @@ use starling_base::Bytes;
 use super::ConfigMistake;
 use super::keys::JOBS;
 use super::read::{path, read_with, set};
-use super::write::table;
+use super::write::{Setting, table};
 use crate::input::fill::memory;
-use crate::input::words::size_text;
 use crate::input::{Fields, Mistakes};
 
 /// Further settings of a peer. Start from the default, and assign to the fields.
@@ -49,13 +48,7 @@ impl ExtraConfig {
 
     /// The sections as text, which can be appended to that of a `Config`.
     pub fn to_toml(&self) -> String {
-        let JobsConfig { stable_paths, cache_path, cache_bytes } = &self.jobs;
-        let jobs = table([
-            ("stable_paths", Some((*stable_paths).into())),
-            ("cache_path", cache_path.as_ref().map(|path| path.display().to_string().into())),
-            ("cache_bytes", cache_bytes.map(|bytes| size_text(bytes).into())),
-        ]);
-        format!("\n{}", table([("jobs", Some(jobs.into()))]))
+        format!("\n{}", table([("jobs", self.jobs.written())]))
     }
 
     pub(super) fn read(&mut self, fields: &mut Fields, m: &mut Mistakes) {

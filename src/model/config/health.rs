@@ -1,11 +1,9 @@
 //! The sections `[health]` and `[sampling]`: how bad nodes are found, and how attempts are measured.
 
 use starling_base::Span;
-use toml::{Table, Value};
 
 use super::keys::{HEALTH, SAMPLING};
 use super::read::set;
-use super::write::{milli, span_or_never};
 use crate::input::fill::{span, span_or};
 use crate::input::{Field, Fields, Mistakes, words};
 
@@ -119,26 +117,4 @@ pub(super) fn read_sampling(config: &mut SamplingConfig, mut t: Fields, m: &mut 
         set(place, t.take(key, m).and_then(|f| span_or(f, "never", m, low, high)));
     }
     t.finish(m, SAMPLING, &[("interval", "write every")]);
-}
-
-pub(super) fn write_health(config: &HealthConfig) -> Table {
-    let time = |span: Span| Some(Value::String(words::span_text(span)));
-    let pairs = [
-        ("command", config.command.clone().map(Value::String)),
-        ("every", time(config.every)),
-        ("timeout", time(config.timeout)),
-        ("max_share", Some(milli(config.max_share_milli))),
-        ("failed_jobs", Some(Value::Integer(config.failed_jobs.into()))),
-        ("return_after", time(config.return_after)),
-        ("conditions", Some(config.conditions.clone().into())),
-        ("network_conditions", Some(config.network_conditions.clone().into())),
-    ];
-    super::write::table(pairs)
-}
-
-pub(super) fn write_sampling(config: &SamplingConfig) -> Table {
-    super::write::table([
-        ("every", Some(span_or_never(config.every))),
-        ("idle_after", Some(span_or_never(config.idle_after))),
-    ])
 }

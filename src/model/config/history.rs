@@ -1,7 +1,6 @@
 //! The `[history]` section: how a peer's events, audit log and usage age.
 
 use starling_base::{Bytes, Span};
-use toml::{Table, Value};
 
 use super::S3Config;
 use super::keys::HISTORY;
@@ -9,7 +8,7 @@ use super::read::set;
 use crate::access::ALL_TENANTS;
 use crate::files::S3Address;
 use crate::input::fill::span;
-use crate::input::{Fields, Mistakes, words};
+use crate::input::{Fields, Mistakes};
 
 const DAY: u64 = 86_400;
 
@@ -62,15 +61,4 @@ pub(super) fn read(config: &mut HistoryConfig, stores: &[S3Config], mut t: Field
     config.archive =
         t.take("archive", m).and_then(|f| f.read(m, want, |text| text.parse().ok().filter(is_stored)));
     t.finish(m, HISTORY, &[]);
-}
-
-pub(super) fn write(config: &HistoryConfig) -> Table {
-    let pairs = [
-        ("fine", Some(words::span_text(config.fine))),
-        ("keep", Some(words::span_text(config.keep))),
-        ("bytes", Some(words::size_text(config.bytes))),
-        ("archive", config.archive.as_ref().map(S3Address::to_string)),
-        ("archive_after", Some(words::span_text(config.archive_after))),
-    ];
-    pairs.into_iter().filter_map(|(key, text)| Some((key.to_owned(), Value::String(text?)))).collect()
 }

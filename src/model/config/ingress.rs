@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use starling_base::Bytes;
-use toml::{Table, Value};
 
 use super::ListenHosts;
 use super::keys::INGRESS;
@@ -56,16 +55,4 @@ pub(super) fn read(config: &mut IngressConfig, hosts: &mut ListenHosts, mut t: F
     set(&mut config.connections, t.take("connections", m).and_then(|f| f.whole32(m, 1..=1_000_000)));
     set(&mut config.buffer_bytes, t.take("buffer_bytes", m).and_then(|f| size(f, m)));
     t.finish(m, INGRESS, &[]);
-}
-
-pub(super) fn write(config: &IngressConfig) -> Table {
-    let file = |path: &PathBuf| Value::String(path.to_string_lossy().into());
-    let pairs = [
-        ("listen", config.listen.map(|address| Value::String(address.to_string()))),
-        ("certificate", config.certificate.as_ref().map(file)),
-        ("key", config.key.as_ref().map(file)),
-        ("connections", Some(Value::Integer(config.connections.into()))),
-        ("buffer_bytes", Some(Value::String(words::size_text(config.buffer_bytes)))),
-    ];
-    pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }

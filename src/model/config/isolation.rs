@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::{Component, PathBuf};
 
-use toml::{Table, Value};
-
 use super::keys::ISOLATION;
 use super::read::{path, set};
 use crate::input::{Field, Fields, Mistakes, words};
@@ -38,9 +36,9 @@ pub enum IsolationMethod {
     Landlock,
 }
 
-const MODES: [(&str, IsolationMode); 3] =
+pub(super) const MODES: [(&str, IsolationMode); 3] =
     [("auto", IsolationMode::Auto), ("required", IsolationMode::Required), ("off", IsolationMode::Off)];
-const METHODS: [(&str, IsolationMethod); 3] = [
+pub(super) const METHODS: [(&str, IsolationMethod); 3] = [
     ("auto", IsolationMethod::Auto),
     ("namespaces", IsolationMethod::Namespaces),
     ("landlock", IsolationMethod::Landlock),
@@ -117,26 +115,6 @@ pub(super) fn read(config: &mut IsolationConfig, mut t: Fields, m: &mut Mistakes
     set(&mut config.first_uid, t.take("first_uid", m).and_then(|f| f.whole32(m, 1_000..=UID_MAX)));
     set(&mut config.uid_count, t.take("uid_count", m).and_then(|f| f.whole32(m, 1..=UID_MAX)));
     t.finish(m, ISOLATION, &[]);
-}
-
-pub(super) fn write(config: &IsolationConfig) -> Table {
-    fn word<T: PartialEq>(words: &[(&str, T)], value: &T) -> Value {
-        words.iter().find(|(_, known)| known == value).map_or("auto", |(word, _)| *word).into()
-    }
-    let list =
-        |paths: &[PathBuf]| Value::Array(paths.iter().map(|p| p.display().to_string().into()).collect());
-    let users = config.users.iter().map(|(tenant, account)| (tenant.clone(), Value::from(account.as_str())));
-    let pairs = [
-        ("mode", word(&MODES, &config.mode)),
-        ("method", word(&METHODS, &config.method)),
-        ("hide", list(&config.hide)),
-        ("paths", list(&config.paths)),
-        ("read_only_paths", list(&config.read_only_paths)),
-        ("users", Value::Table(users.collect())),
-        ("first_uid", Value::Integer(config.first_uid.into())),
-        ("uid_count", Value::Integer(config.uid_count.into())),
-    ];
-    pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 #[cfg(test)]

@@ -5,13 +5,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use starling_base::{Bytes, Span};
-use toml::{Table, Value as Toml};
 
 use super::keys::{KUBERNETES, KUBERNETES_TENANTS};
 use super::kubernetes_volumes::{self, KubernetesVolume};
 use super::read::{host_port, listen, path, set};
 use crate::input::fill::{labels, memory, span};
-use crate::input::words::{self, size_text, span_text};
+use crate::input::words;
 use crate::input::{Field, Fields, Mistakes};
 use crate::spec::limits::LIST_MAX;
 
@@ -227,55 +226,4 @@ pub(super) fn read(
     set(&mut k.guard_listen, t.take("guard_listen", m).and_then(|f| listen(f, 0, hosts, m)));
     k.guard_host = t.take("guard_host", m).and_then(|f| host_port(f, m));
     t.finish(m, KUBERNETES, &[("selector", "write node_selector"), ("kueue", "write queue")]);
-}
-
-pub(super) fn write(k: &KubernetesBackendConfig) -> Table {
-    let text = |t: &String| Toml::String(t.clone());
-    let list = |all: &Vec<String>| (!all.is_empty()).then(|| Toml::Array(all.iter().map(text).collect()));
-    let pairs = |all: &BTreeMap<String, String>| {
-        let table: Table = all.iter().map(|(k, v)| (k.clone(), text(v))).collect();
-        (!table.is_empty()).then_some(Toml::Table(table))
-    };
-    let span = |s: Span| Some(Toml::String(span_text(s)));
-    let tenant = |(name, tenant): (&String, &KubernetesTenant)| {
-        let keys = [("namespace", &tenant.namespace), ("service_account", &tenant.service_account)];
-        let set = keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), text(value.as_ref()?))));
-        (name.clone(), Toml::Table(set.collect()))
-    };
-    let all = [
-        ("kubeconfig", k.kubeconfig.as_ref().map(|p| Toml::String(p.to_string_lossy().into_owned()))),
-        ("context", k.context.as_ref().map(text)),
-        ("namespace", k.namespace.as_ref().map(text)),
-        ("image", k.image.as_ref().map(text)),
-        ("guard_image", k.guard_image.as_ref().map(text)),
-        ("queue", k.queue.as_ref().map(text)),
-        ("pod_groups", Some(Toml::Boolean(k.pod_groups))),
-        ("scheduler", k.scheduler.as_ref().map(text)),
-        ("priority_class", k.priority_class.as_ref().map(text)),
-        ("runtime_class", k.runtime_class.as_ref().map(text)),
-        ("service_account", k.service_account.as_ref().map(text)),
-        ("tenants", (!k.tenants.is_empty()).then(|| Toml::Table(k.tenants.iter().map(tenant).collect()))),
-        ("pod_template", k.pod_template.as_ref().map(|p| text(&p.display().to_string()))),
-        ("gpu_pod_template", k.gpu_pod_template.as_ref().map(|p| text(&p.display().to_string()))),
-        ("volumes", kubernetes_volumes::write(&k.volumes)),
-        ("allow", super::kubernetes_allow::write(&k.allow)),
-        ("default_memory", Some(Toml::String(size_text(k.default_memory)))),
-        ("pull_secrets", list(&k.pull_secrets)),
-        ("node_selector", pairs(&k.node_selector)),
-        ("tolerations", list(&k.tolerations)),
-        ("gpu_names", pairs(&k.gpu_names)),
-        ("interval", span(k.interval)),
-        ("topology_label", k.topology_label.clone().map(Toml::String)),
-        ("pending_max", span(k.pending_max)),
-        ("pull_max", span(k.pull_max)),
-        ("handover_max", span(k.handover_max)),
-        ("shared_claim", k.shared_volume.as_ref().map(|(claim, _)| text(claim))),
-        (
-            "shared_path",
-            k.shared_volume.as_ref().map(|(_, p)| Toml::String(p.to_string_lossy().into_owned())),
-        ),
-        ("guard_listen", Some(Toml::String(k.guard_listen.to_string()))),
-        ("guard_host", k.guard_host.as_ref().map(text)),
-    ];
-    all.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }

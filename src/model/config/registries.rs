@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use toml::{Table, Value};
-
 use super::keys::REGISTRIES;
 use super::read::{path, set};
 use super::s3::secret_ref;
@@ -114,20 +112,6 @@ pub(super) fn read(config: &mut RegistriesConfig, mut t: Fields, m: &mut Mistake
         }
     }
     t.finish(m, REGISTRIES, &[("insecure", "write plain_http")]);
-}
-
-pub(super) fn write(config: &RegistriesConfig) -> Table {
-    let file = |path: &PathBuf| Value::from(path.display().to_string());
-    let entries = [
-        ("resolve", Some(config.resolve.into())),
-        ("short_names", Some(config.short_names.into())),
-        ("auth_file", config.auth_file.as_ref().map(file)),
-        ("auth_secret", config.auth_secret.as_ref().map(|secret| secret.to_string().into())),
-        ("ca_file", config.ca_file.as_ref().map(file)),
-        ("plain_http", (!config.plain_http.is_empty()).then(|| config.plain_http.clone().into())),
-        ("mirrors", (!config.mirrors.is_empty()).then(|| config.mirrors.clone().into())),
-    ];
-    entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }
 
 #[cfg(test)]

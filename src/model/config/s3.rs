@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use starling_base::address::Address;
 use starling_base::secrets::REDACTED;
-use toml::{Table, Value};
 
 use super::keys::S3;
 use super::read::path;
@@ -246,42 +245,6 @@ fn credentials(t: &mut Fields, m: &mut Mistakes) -> Option<S3Credentials> {
     })
 }
 
-pub(super) fn write(store: &S3Config) -> Value {
-    let mut table = Table::new();
-    let mut put = |key: &str, value: Value| drop(table.insert(key.into(), value));
-    put("endpoint", store.endpoint.as_str().into());
-    put("region", store.region.as_str().into());
-    put("buckets", store.scope.buckets.clone().into());
-    put("read_only", store.scope.read_only.into());
-    put("mesh_regions", store.scope.regions.clone().into());
-    put("compliance", store.scope.compliance.clone().into());
-    put("path_style", store.path_style.into());
-    put("checksums", store.checksums.into());
-    if let Some(ca) = &store.ca {
-        put("ca", ca.display().to_string().into());
-    }
-    match &store.credentials {
-        S3Credentials::Anonymous => put("anonymous", true.into()),
-        S3Credentials::Keys { id, secret } => {
-            put("access_key_id", id.as_str().into());
-            put("secret_access_key", secret.as_str().into());
-        }
-        S3Credentials::File { path, profile } => {
-            put("credentials_file", path.display().to_string().into());
-            put("profile", profile.as_str().into());
-        }
-        S3Credentials::Secret { secret, profile } => {
-            put("credentials_secret", secret.to_string().into());
-            put("profile", profile.as_str().into());
-        }
-        S3Credentials::InstanceRole(endpoint) => {
-            put("instance_role", true.into());
-            put("metadata_endpoint", endpoint.as_str().into());
-        }
-    }
-    Value::Table(table)
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::Config;
@@ -327,5 +290,11 @@ mod tests {
             let said = format!("{:?}", Config::check(&format!("[[s3]]\n{text}")).expect_err(&text));
             assert!(said.contains(part) && !said.contains("hush"), "{text}: {said}");
         }
+    }
+
+    #[test]
+    fn a_stores_tenants_are_written_back() {
+        let config = Config::check(&format!("[s3]\n{STORE}{KEYS}tenants = ['vision']")).expect("valid");
+        assert_eq!(Config::check(&config.to_toml()), Ok(config));
     }
 }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use starling_base::Span;
-use toml::{Table, Value};
+use toml::Value;
 
 use super::keys::SCHEDULE;
 use crate::input::fill::span;
-use crate::input::words::{self, span_text};
+use crate::input::words;
 use crate::input::{Fields, Mistakes};
 use crate::topology::{GPUS_MAX, NUMA, NVLINK, PCIE};
 
@@ -89,25 +89,6 @@ pub(super) fn read(config: &mut ScheduleConfig, mut t: Fields, m: &mut Mistakes)
         }
     }
     t.finish(m, SCHEDULE, &[("fairshare", "write weights"), ("weight", "write weights = {tenant = 2}")]);
-}
-
-pub(super) fn write(config: &ScheduleConfig) -> Table {
-    let weights = config.weights.iter();
-    let weights: Table =
-        weights.map(|(tenant, n)| (tenant.clone(), Value::Float(f64::from(*n) / 1e3))).collect();
-    let text = |span: Span| Value::String(span_text(span));
-    [
-        ("half_life".to_owned(), text(config.half_life)),
-        ("preemption".to_owned(), Value::Boolean(config.preemption)),
-        ("notice".to_owned(), text(config.notice)),
-        ("starve_after".to_owned(), text(config.starve_after)),
-        ("drain_ratio".to_owned(), Value::Float(f64::from(config.drain_milli) / 1e3)),
-        ("buffer_ratio".to_owned(), Value::Float(f64::from(config.buffer_milli) / 1e3)),
-        ("buffer_priority".to_owned(), Value::Integer(config.buffer_priority.into())),
-        ("weights".to_owned(), Value::Table(weights)),
-    ]
-    .into_iter()
-    .collect()
 }
 
 /// Takes `nvlink`, `pcie` and `numa` out of a node group.

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use toml::{Table, Value};
-
 use super::SlurmBackendConfig;
 use super::keys::SLURM_TENANTS;
 use crate::input::{Field, Fields, Mistakes, words};
@@ -26,7 +24,7 @@ pub enum SubmitAs {
     Jwt,
 }
 
-const SUBMIT_AS: [(&str, SubmitAs); 3] =
+pub(super) const SUBMIT_AS: [(&str, SubmitAs); 3] =
     [("peer", SubmitAs::Peer), ("sudo", SubmitAs::Sudo), ("jwt", SubmitAs::Jwt)];
 
 /// What a tenant's jobs are at this Slurm cluster.
@@ -131,24 +129,6 @@ pub(super) fn read(s: &mut SlurmBackendConfig, t: &mut Fields, m: &mut Mistakes)
             "is missing: other users cannot reach the default, which is in the state folder",
         );
     }
-}
-
-pub(super) fn write(access: &SlurmAccess) -> Table {
-    let text = |key: &str, value: &Option<String>| Some((key.to_owned(), Value::from(value.clone()?)));
-    let tenant = |t: &SlurmTenant| -> Table {
-        [text("account", &t.account), text("qos", &t.qos), text("user", &t.user)]
-            .into_iter()
-            .flatten()
-            .collect()
-    };
-    let tenants: Table = access.tenants.iter().map(|(name, t)| (name.clone(), tenant(t).into())).collect();
-    let users: Table = access.users.iter().map(|(name, user)| (name.clone(), user.clone().into())).collect();
-    let mut table = Table::new();
-    let way = SUBMIT_AS.iter().filter(|(_, way)| *way == access.submit_as);
-    table.extend(way.map(|(name, _)| ("submit_as".to_owned(), Value::from(*name))));
-    let maps = [("tenants", tenants), ("users", users)].into_iter().filter(|(_, map)| !map.is_empty());
-    table.extend(maps.map(|(key, map)| (key.to_owned(), Value::Table(map))));
-    table
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ mod documents;
 mod fields;
 pub mod fill;
 mod json;
+mod keys;
 mod mistake;
 mod node;
 pub mod pasted;
@@ -15,5 +16,6 @@ pub mod words;
 
 pub use documents::documents;
 pub use fields::{Field, Fields, Key};
+pub(crate) use keys::sections;
 pub use mistake::{MISTAKES_MAX, Mistake, Mistakes, nearest, show};
 pub use node::{Node, SyntaxError, Value, from_json, from_toml, from_yaml};

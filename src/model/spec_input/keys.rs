@@ -1,125 +1,158 @@
-//! Every key that a job file may have, and what other tools call the same thing.
+//! Every key of a job file, with its schema and its row of docs/reference/spec.md, and what other tools call it.
+//!
+//! A key without a schema is reserved, and a job that has it is refused.
+//! `STARLING_WRITE_REFERENCE=1 cargo test -p starling-model reference` updates the page.
 
-use crate::input::Key;
+use serde_json::{Value, json};
+
+use super::schema::*;
+use crate::files::{CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX};
+use crate::input::{Key, sections};
+use crate::policy::POLICIES;
+use crate::secret::PER_JOB_MAX;
+use crate::spec::limits::{GPUS_PER_NODE_MAX, LIST_MAX, NODES_MAX, RETRIES_MAX};
 
 /// A key of another tool, and what to write here.
 pub type Familiar = (&'static str, &'static str);
 
-const fn ready(name: &'static str) -> Key {
-    Key { name, ready: true }
+macro_rules! job_keys {
+    ($($keys:ident $path:literal { $($name:ident $(($schema:expr))?: $row:literal,)* })*) => {
+        sections! { $($keys $path { $($name !stringify!($($schema)?).is_empty(), $row,)* })* }
+
+        /// The name, schema and row of each key that a section accepts.
+        pub(super) fn properties(section: &str) -> Vec<(&'static str, Value, &'static str)> {
+            match section {
+                $($path => vec![$($((stringify!($name), $schema, $row),)?)*],)*
+                _ => unreachable!("there is no section {section}"),
+            }
+        }
+    };
 }
-/// Checked and refused until its machinery comes.
-const fn later(name: &'static str) -> Key {
-    Key { name, ready: false }
+
+job_keys! {
+    JOB "" {
+        kind(words(&["TrainingJob"])): "word | `TrainingJob` | none | marks the file as a job, beside the [objects](objects.md) that are applied; it has no other effect",
+        name(text()): "text | 1 to 128 of `A-Za-z0-9._-` | `job` | the job's name, which need not be unique",
+        tenant(text()): "text | as `name` | the submitter's only tenant, or else `default` | the user or team that the job is accounted to, for fair share and [quotas](../how-to/quotas.md)",
+        priority(of(&["integer", "string"])): "number or word | 0 to 100; `low` 25, `normal` 50, `high` 75 | 50 | jobs with a higher priority start first; a member has a [ceiling](permissions.md#tenants)",
+        resources(mapping("resources")): "mapping | | 1 core, no GPU | what each node needs",
+        nodes(count(1, NODES_MAX)): "number | 1 to 4096 | 1 | the number of nodes (ranks), which start together in one cluster (gang scheduling)",
+        run(json!({ "type": ["string", "array"], "items": scalar() })): "text or list | at most 32 KiB | the image's entry point | a script for `/bin/sh -c`, or a program and its arguments; required unless `image` is given",
+        env(map_of(scalar())): "mapping | at most 256, 32 KiB in all | none | environment variables; names that [Starling sets](job-environment.md) are refused, except `LOCAL_RANK`, which an empty value unsets",
+        secrets(list(PER_JOB_MAX)): "list of names | at most 32, with 32 KiB of values in all | none | the tenant's [secrets](../how-to/datasets.md#give-a-job-a-secret) that the job gets as environment variables",
+        workdir(text()): "path | at most 1024 bytes | an empty folder for each attempt | a relative path, such as `.`, is uploaded, and the job runs in a copy; it is relative to the folder in which you run `starling submit`. An absolute path must exist at the cluster. See [code and results](../how-to/code-and-results.md)",
+        setup(text()): "text | at most 32 KiB together with `run` | none | a script that runs before `run`, in its own `/bin/sh`, on every node and in every attempt; if it fails, the attempt ends with code 100",
+        outputs(bounded(short_or_mapping("outputs", text()))): "path, list or [mapping](#outputs) | at most 64, of 1024 bytes each | the new and changed files of an uploaded folder | files and folders to keep for `starling get`, relative to the working folder; no `..` and no patterns",
+        code(mapping("code")): "mapping | | none | the uploaded folder; `starling submit` fills it in",
+        image(text()): "text | at most 512 characters | none; the job runs on the host | the [container image](../how-to/resources.md#run-in-a-container-image); its tag is resolved to a digest at submit",
+        data(bounded(one_or_more("data"))): "name, URI, path, or a list | at most 64 | none | the datasets that the job reads; see [`data`](#data)",
+        checkpoint(short_or_mapping("checkpoint", text())): "folder, list of folders, `auto`, URI or mapping | | none | where the job saves its progress, such as `./results`; see [`checkpoint`](#checkpoint)",
+        communication(words(&["sync", "async", "none"])): "word | `sync`, `async`, `none` | `sync` | how the job's parts communicate; unless it is `sync`, its `groups` may run in different clusters, and its nodes do not ask for [one switch or rack](scheduling.md#keep-a-gang-under-one-switch)",
+        max_runtime(text()): "duration | 1 s to 10 years | no limit | the time limit of each attempt; setting it lets the job be backfilled",
+        on_time_limit(words(&["fail", "continue"])): "word | `fail`, `continue` | `fail` | with `continue`, an attempt that reaches its time limit is followed by another, if it stored a new checkpoint; not with `groups`",
+        stall_timeout(text()): "duration | 1 s to 10 years | none | restarts an attempt that has written no log line or checkpoint for this long, without using up a retry",
+        retries(count(0, RETRIES_MAX)): "number | 0 to 1000 | 0 | how many times a failed attempt is retried; losing a cluster does not use up a retry (see [limits on restarts](scheduling.md#limits-on-restarts))",
+        on_lost_contact(mapping("on_lost_contact")): "mapping | | 2 min, restart | failover: what happens when the job's cluster becomes unreachable",
+        placement(mapping("placement")): "mapping | | anywhere | where the job may run",
+        preemptible(flag()): "true or false | | `true` with a `checkpoint` or below priority 50, else `false` | whether a job of higher priority may [preempt](scheduling.md#preemption) this one, which is then warned, stopped and queued again",
+        warn(mapping("warn")): "mapping | | SIGTERM | how the job is warned before it is stopped",
+        hold(flag()): "true or false | | `false` | stores the job without starting it until `starling job ID release`; applies to a whole array or job with groups",
+        start_by(text()): "duration, or time with an offset | at most 30 days, or such as `2030-06-01T08:00:00+02:00` | none | lets the job [wait for cheaper or cleaner electricity](capacity.md#let-a-job-wait) until then; a duration counts from the submission",
+        volumes(list(LIST_MAX)): "name or list | at most 32 | none | volumes to mount, from those that a [Kubernetes cluster offers](config.md#kubernetesvolumesname); the job runs only at a cluster that offers all of them to its tenant",
+        mounts(entries("mounts")): "list | at most 64 | none | files that appear at paths of the job's choice; see [`mounts`](#mounts)",
+        shm_size(text()): "size | 1 MiB to 1 PiB | chosen by the backend | the size of `/dev/shm` in a pod or a local container; it has no effect on Slurm or without a container",
+        min_driver(amount()): "version | up to four numbers | any | the oldest GPU driver that the job accepts, such as `535` or `535.104.05`; see [driver versions](../how-to/resources.md#require-a-driver-or-cuda-version)",
+        min_cuda(amount()): "version | up to four numbers | any | the CUDA version that the driver must support, such as `12.4`",
+        entry_point(of(&["object"])): "mapping | without `run` | none | runs the image's [entry point](manifests.md#containers-without-a-command): `args` replaces its default arguments, and the script `launcher` runs instead and gets it as `\"$@\"`",
+        kubernetes(of(&["object"])): "mapping | | none | [what the job adds to its pods](manifests.md#the-kubernetes-section-of-a-job): `pod`, `hosts`, `ssh` and `success`",
+        job_id(text()): "text | as `name` | none | sets both the name and the idempotency key, so submitting the file again returns the same job",
+        task_type(text()): "text | as `name` | none | passed to the job as `TASK_TYPE`",
+        communication_mode(words(&["sync", "async", "none"])): "word | as `communication` | `sync` | an alternative to `communication`",
+        gpu(mapping("gpu")): "mapping | | none | an alternative to `resources.gpus` and `resources.gpu`, written `{count, model}`",
+        dataset(bounded(one_or_more("data"))): "as `data` | | none | an alternative to `data`",
+        checkpoint_path(short_or_mapping("checkpoint", text())): "as `checkpoint` | | none | an alternative to `checkpoint`",
+        max_runtime_seconds(at_least(1)): "number, seconds | 1 to 316224000 | no limit | an alternative to `max_runtime`",
+        groups(entries("groups")): "list | at most 32 | none | [groups of nodes](../how-to/distributed-training.md#span-several-clusters) that start together, possibly in different clusters; not allowed in an array",
+        traffic(entries("traffic")): "list | at most 1024 | none | the expected traffic between groups",
+        array(of(&["integer", "string"])): "count, or index list | at most 10000 indices; `%K`: 1 to 1000 | none; all, at most 1000 at a time | makes a [job array](../how-to/distributed-training.md#job-arrays): `100` (indices 0 to 99), `1,5,10-20:2`, or `0-499%50` (at most 50 unfinished at a time)",
+        after(one_or_more("after")): "job id, `any:ID`, mapping, or a list | at most 32 | none | dependencies: jobs that must finish first; see [`after`](#after)",
+        reservation: "name | | | *later*: run inside a reservation",
+        quota: "name | | | *later*: account to a quota",
+        service: "mapping | | | makes the file an [inference service](../how-to/services.md), which `starling service apply` takes and `submit` refuses",
+    }
+    RESOURCES "resources" {
+        gpus(amount()): "number, or `MODEL:COUNT` | 0 to 1024, or 0.01 to 0.999 | 0; 1 where `gpu` is given | GPUs per node, or a [share of one GPU](../how-to/resources.md#share-a-gpu) for a job with one node and no groups",
+        gpu(list(LIST_MAX)): "model or list of models | at most 64 | any | acceptable GPU models, in order of preference",
+        cpus(amount()): "cores: `4`, `0.5`, `500m` | 0.001 to 10000 | 1 | CPU per node",
+        memory(text()): "size | up to 1 PiB | 0, not counted | memory per node",
+    }
+    SEED_GPU "gpu" {
+        count(json!({ "type": ["integer", "number"], "minimum": 0, "maximum": GPUS_PER_NODE_MAX })): "number | 0 to 1024, or 0.01 to 0.999 | 1 | GPUs per node, or a share of one GPU",
+        model(list(LIST_MAX)): "model or list of models | at most 64 | any | acceptable GPU models",
+    }
+    DATA "data" {
+        uri(text()): "name, `NAME@VERSION`, `job:ID`, URI or absolute path | at most 1024 characters | required | the dataset",
+        size(text()): "size | up to 1 EiB | as declared by the clusters that have it | the size of a dataset that is not stored",
+        stage(json!({ "anyOf": [words(&["wait", "stream", "follow", "split"]), { "type": "boolean", "const": false }] })): "word | `wait`, `stream`, `follow`, `split` | `wait` | for a stored dataset: `wait` copies it while the job queues, `stream` starts the job at once, `follow` also brings new versions, and `split` gives it to only one of the job's groups; `false` is the same as `wait`",
+    }
+    CHECKPOINT "checkpoint" {
+        path(list(LIST_MAX)): "relative folders, URI or absolute path | at most 16 folders, of 1024 characters each | `auto` | where the job saves. Folders may not overlap, or be the whole working folder. Storage of your own must be reachable from every cluster where the job may run. For a container on the local backend, the path is mounted, and created as a folder if it is missing",
+        every(text()): "duration or `auto` | 1 s to 10 years | 5 min, or none with storage of your own | the intended interval between checkpoints, passed in seconds as `STARLING_CHECKPOINT_EVERY`. Starling takes a snapshot this often if the job has finished a new save. With `auto`, Starling [chooses the interval](checkpoints.md#let-starling-choose-the-interval)",
+        copies(count(1, CHECKPOINT_COPIES_MAX)): "number | 1 to 3 | 2 | how many clusters store each checkpoint; not with storage of your own",
+        keep(count(1, CHECKPOINTS_KEPT_MAX)): "number | 1 to 8 | 3 | how many durable checkpoints are kept, besides the last committed one; not with storage of your own. With 1, there is none to fall back to",
+        to(text()): "`s3://BUCKET/PREFIX` | a prefix of at most 768 bytes | none | also [export](data.md#export-outputs-and-checkpoints) them to `PREFIX/JOB/EPOCH/checkpoint-N/`; not with storage of your own",
+    }
+    LOST_CONTACT "on_lost_contact" {
+        grace(text()): "duration or `never` | 1 s to 30 days | the peer's `timing.grace`, 2 min | how long the attempt may keep running after its cluster last renewed its lease. With `never`, it keeps running, and only `starling job ID confirm-lost` starts another attempt",
+        then(words(&["restart", "fail"])): "word | `restart`, `fail` | `restart` | whether the job then restarts on another cluster or fails",
+    }
+    WARN "warn" {
+        signal(text()): "word | `TERM`, `USR1`, `USR2`, `HUP`, `INT`, `QUIT` | `TERM` | the signal to send in place of SIGTERM",
+        command(text()): "script | at most 4 KiB | none | a script that `/bin/sh` runs as the warning, in the job's folder and environment, with the job's process id in `STARLING_PID`; its output is discarded, and it is killed when the job ends",
+        before(text()): "duration | 1 s to 1 d | no early warning | how long before `max_runtime` the warning comes; it comes equally early before a lease expires, but by at most half the grace period",
+        to(words(&["program", "all"])): "word | `program`, `all` | `program` | whether the signal spares a program's helpers, such as DataLoader workers, or reaches every process",
+    }
+    CODE "code" {
+        tree(text()): "text | 64 hexadecimal digits | required | the id of the uploaded tree",
+        files(count(0, u32::MAX)): "number | | required | how many files and symbolic links it has",
+        bytes(at_least(0)): "number, bytes | | required | the size of its files together",
+    }
+    OUTPUTS "outputs" {
+        paths(list(LIST_MAX)): "path or list | at most 64, of 1024 bytes each | the new and changed files of an uploaded folder | files and folders to keep",
+        to(text()): "`s3://BUCKET/PREFIX` | a prefix of at most 768 bytes | none | also [export](data.md#export-outputs-and-checkpoints) them to `PREFIX/JOB/EPOCH/`",
+    }
+    MOUNTS "mounts" {
+        at(text()): "path | at most 1024 bytes; no `..`; not in `/proc`, `/sys` or `/dev` | required | the destination: absolute, below `~`, or relative to the working folder",
+        upload(text()): "path | | none | a file or folder of the submitting machine. It is uploaded with the code, and each node gets a copy",
+        data(text()): "name, `NAME@VERSION` or `s3://` address | | none | a [stored dataset](../how-to/datasets.md), read-only. `starling submit` [imports](data.md#import-a-dataset) an address first",
+        file(text()): "name | | none | if `data` holds only this file, the file appears in place of the folder; `starling submit` sets it for one S3 object",
+        folder(text()): "relative path | | none | a folder in the working folder, which can be an output. It starts as a copy of `data`, or empty if `starling submit` finds no such dataset or objects. An `s3://` address with over 1 GiB is mounted read-only instead",
+        copy(flag()): "true or false | | `false` | gives each node a writable copy of `data`",
+    }
+    AFTER "after" {
+        job(text()): "job id | an id, its first 4 or more characters, a name, a [job number](sbatch.md#job-numbers), or `ID.7` (job 7 of an array) | | the job to wait for, which must already exist",
+        on(words(&super::array::WORDS.map(|(word, _)| word))): "word | `ok`, `fail`, `any` | `ok` | the required result: `ok` is success with a complete, stored result, `fail` is failure or cancellation, and `any` is either. Any other result cancels this job",
+    }
+    PLACEMENT "placement" {
+        policy(words(&POLICIES.map(|(name, _)| name))): "word | `balanced`, `data-first`, `cheapest`, `fastest`, `spread`, `green` | `balanced` | how eligible clusters are ranked",
+        regions(list(LIST_MAX)): "text or list | at most 64 | any | allowed regions",
+        clusters(list(LIST_MAX)): "peer name or list | at most 64 | any | allowed clusters",
+        labels(map_of(text())): "mapping | at most 64 | none | labels that the cluster must have",
+        zones(list(LIST_MAX)): "text or list | at most 64 | any | allowed zones",
+        price_max(of(&["number"])): "number, USD per GPU hour | 0 to 1000 | no cap | excludes clusters with a higher price",
+        compliance(list(LIST_MAX)): "text or list | at most 64 | none | compliance domains, all of which the cluster must belong to",
+    }
+    GROUPS "groups" {
+        name(text()): "text | as the job's `name` | required | the group's name, unique in the job",
+        nodes(count(1, NODES_MAX)): "number | 1 to 4096, in all groups together | 1 | the number of nodes",
+        resources(mapping("resources")): "mapping | | as the job's | what each of its nodes needs",
+    }
+    TRAFFIC "traffic" {
+        from(text()): "name of a group | | required | one of the two groups",
+        to(text()): "name of a group | | required | the other group",
+        rate(text()): "size | up to 1 PiB | required | bytes per second between them, in both directions together",
+    }
 }
-
-/// Keys of an entry of `mounts`.
-pub(super) const MOUNTS: &[Key] =
-    &[ready("at"), ready("upload"), ready("data"), ready("file"), ready("folder"), ready("copy")];
-
-/// Keys of the document.
-pub const JOB: &[Key] = &[
-    ready("kind"),
-    ready("name"),
-    ready("tenant"),
-    ready("priority"),
-    ready("resources"),
-    ready("nodes"),
-    ready("run"),
-    ready("env"),
-    ready("secrets"),
-    ready("workdir"),
-    ready("setup"),
-    ready("outputs"),
-    ready("code"),
-    ready("image"),
-    ready("data"),
-    ready("checkpoint"),
-    ready("communication"),
-    ready("max_runtime"),
-    ready("on_time_limit"),
-    ready("stall_timeout"),
-    ready("retries"),
-    ready("on_lost_contact"),
-    ready("placement"),
-    ready("preemptible"),
-    ready("warn"),
-    ready("hold"),
-    ready("start_by"),
-    ready("volumes"),
-    ready("mounts"),
-    ready("shm_size"),
-    ready("min_driver"),
-    ready("min_cuda"),
-    ready("entry_point"),
-    ready("kubernetes"),
-    // The plain job request's names.
-    ready("job_id"),
-    ready("task_type"),
-    ready("communication_mode"),
-    ready("gpu"),
-    ready("dataset"),
-    ready("checkpoint_path"),
-    ready("max_runtime_seconds"),
-    ready("groups"),
-    ready("traffic"),
-    ready("array"),
-    ready("after"),
-    later("reservation"),
-    later("quota"),
-    later("service"),
-];
-/// Keys of `resources`.
-pub const RESOURCES: &[Key] = &[ready("gpus"), ready("gpu"), ready("cpus"), ready("memory")];
-/// Keys of the job request's `gpu`.
-pub const SEED_GPU: &[Key] = &[ready("count"), ready("model")];
-/// Keys of one entry of `data`.
-pub const DATA: &[Key] = &[ready("uri"), ready("size"), ready("stage")];
-/// Keys of `checkpoint`.
-pub const CHECKPOINT: &[Key] = &[ready("path"), ready("every"), ready("copies"), ready("keep"), ready("to")];
-/// Keys of `code`.
-pub const CODE: &[Key] = &[ready("tree"), ready("files"), ready("bytes")];
-/// Keys of `outputs`.
-pub const OUTPUTS: &[Key] = &[ready("paths"), ready("to")];
-/// Keys of `warn`.
-pub const WARN: &[Key] = &[ready("signal"), ready("command"), ready("before"), ready("to")];
-/// Keys of `on_lost_contact`.
-pub const LOST_CONTACT: &[Key] = &[ready("grace"), ready("then")];
-/// Keys of one entry of `after`.
-pub const AFTER: &[Key] = &[ready("job"), ready("on")];
-/// Keys of `placement`.
-pub const PLACEMENT: &[Key] = &[
-    ready("policy"),
-    ready("regions"),
-    ready("clusters"),
-    ready("labels"),
-    ready("zones"),
-    ready("price_max"),
-    ready("compliance"),
-];
-
-/// Keys of one entry of `groups`.
-pub const GROUPS: &[Key] = &[ready("name"), ready("nodes"), ready("resources")];
-/// Keys of one entry of `traffic`.
-pub const TRAFFIC: &[Key] = &[ready("from"), ready("to"), ready("rate")];
-
-/// Every mapping with the path it stands at; the empty path is the document.
-pub const SECTIONS: &[(&str, &[Key])] = &[
-    ("", JOB),
-    ("resources", RESOURCES),
-    ("gpu", SEED_GPU),
-    ("data", DATA),
-    ("checkpoint", CHECKPOINT),
-    ("on_lost_contact", LOST_CONTACT),
-    ("warn", WARN),
-    ("code", CODE),
-    ("outputs", OUTPUTS),
-    ("mounts", MOUNTS),
-    ("after", AFTER),
-    ("placement", PLACEMENT),
-    ("groups", GROUPS),
-    ("traffic", TRAFFIC),
-];
 
 pub(super) const FAMILIAR_JOB: &[Familiar] = &[
     ("num_nodes", "write nodes"),

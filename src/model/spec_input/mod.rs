@@ -1,6 +1,6 @@
 //! Job files: YAML or JSON in, a valid `JobSpec` out, or every mistake at once.
 //!
-//! The keys are those of the reference page docs/reference/spec.md (a test compares both). The keys of
+//! `keys` declares the keys, from which docs/reference/spec.md and the schema are generated. The keys of
 //! the plain job request (`job_id`, `gpu: {count, model}`, `dataset`…) are taken beside them.
 
 mod array;
@@ -10,7 +10,7 @@ mod document;
 mod files;
 mod groups;
 mod job;
-mod keys;
+pub(crate) mod keys;
 mod later;
 mod mounts;
 mod options;

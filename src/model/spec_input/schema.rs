@@ -1,213 +1,89 @@
-//! A job file as a JSON Schema, for the API's document. What `keys` names is here, and nothing else; a test holds it to that.
+//! A job file as a JSON Schema, for the API's document. `keys` gives each key one of these shapes.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use crate::policy::POLICIES;
-use crate::spec::limits;
+use super::keys::properties;
+use crate::spec::limits::LIST_MAX;
 
-fn text(what: &str) -> Value {
-    json!({ "type": "string", "description": what })
-}
-/// A number, or one with a unit; what is only read with a unit is a text.
-fn amount(what: &str) -> Value {
-    json!({ "type": ["string", "number"], "description": what })
-}
-fn count(what: &str, least: u32, most: u32) -> Value {
-    json!({ "type": "integer", "minimum": least, "maximum": most, "description": what })
-}
-fn list(what: &str) -> Value {
-    json!({ "type": ["string", "array"], "items": { "type": "string" }, "maxItems": limits::LIST_MAX, "description": what })
-}
-fn words(what: &str, words: &[&str]) -> Value {
-    json!({ "type": "string", "enum": words, "description": what })
-}
-fn texts(what: &str) -> Value {
-    json!({ "type": "object", "additionalProperties": { "type": ["string", "number", "boolean"] }, "description": what })
-}
-fn mapping(properties: Value) -> Value {
-    json!({ "type": "object", "additionalProperties": false, "properties": properties })
-}
-/// A list of mappings, or of what is short for one.
-fn entries(what: &str, properties: Value) -> Value {
-    json!({ "type": "array", "items": mapping(properties), "description": what })
-}
-/// The mapping, or a text that is short for it.
-fn or_text(what: &str, properties: Value) -> Value {
-    json!({ "type": ["string", "object"], "additionalProperties": false, "properties": properties, "description": what })
-}
-
-fn outputs() -> Value {
-    let mut schema = list("paths to keep, relative to the working folder, or a mapping");
-    schema["type"] = json!(["string", "array", "object"]);
-    schema["additionalProperties"] = json!(false);
-    schema["properties"] = json!({ "paths": list("paths to keep"), "to": text("an s3:// address that they are also written to") });
+fn with(mut schema: Value, keyword: &str, value: impl Into<Value>) -> Value {
+    schema[keyword] = value.into();
     schema
 }
-
-fn mounts() -> Value {
-    let properties = json!({
-        "at": text("where the files appear: an absolute path, one that starts with ~/, or one in the working folder"),
-        "upload": text("a file or folder that `starling submit` uploads with the code"),
-        "data": text("a stored dataset, or an s3:// address that `starling submit` imports"),
-        "file": text("the dataset's only file, which appears in place of its folder"),
-        "folder": text("a folder in the working folder"),
-        "copy": { "type": "boolean", "description": "whether each node gets a writable copy of the dataset" },
-    });
-    entries("files that appear in the attempt's private view of the machine", properties)
+pub(super) fn of(types: &[&str]) -> Value {
+    if let [only] = types { json!({ "type": only }) } else { json!({ "type": types }) }
+}
+pub(super) fn text() -> Value {
+    of(&["string"])
+}
+pub(super) fn flag() -> Value {
+    of(&["boolean"])
+}
+/// A number, or one with a unit. What always needs a unit is a text.
+pub(super) fn amount() -> Value {
+    of(&["string", "number"])
+}
+pub(super) fn scalar() -> Value {
+    of(&["string", "number", "boolean"])
+}
+pub(super) fn at_least(least: u32) -> Value {
+    with(of(&["integer"]), "minimum", least)
+}
+pub(super) fn count(least: u32, most: impl Into<Value>) -> Value {
+    with(at_least(least), "maximum", most)
+}
+pub(super) fn words(words: &[&str]) -> Value {
+    with(text(), "enum", words)
+}
+pub(super) fn list(most: usize) -> Value {
+    json!({ "type": ["string", "array"], "items": text(), "maxItems": most })
+}
+pub(super) fn bounded(list: Value) -> Value {
+    with(list, "maxItems", LIST_MAX)
+}
+pub(super) fn map_of(values: Value) -> Value {
+    with(of(&["object"]), "additionalProperties", values)
+}
+pub(super) fn mapping(section: &str) -> Value {
+    let described = |(name, schema, row)| (name, with(schema, "description", meaning(row)));
+    with(map_of(false.into()), "properties", Value::from_iter(properties(section).into_iter().map(described)))
+}
+pub(super) fn entries(section: &str) -> Value {
+    with(of(&["array"]), "items", mapping(section))
+}
+/// The mapping, or a text or a list of `items` that is short for it.
+pub(super) fn short_or_mapping(section: &str, items: Value) -> Value {
+    with(with(mapping(section), "type", ["string", "array", "object"]), "items", items)
+}
+/// One entry or a list of them, each a text or the mapping.
+pub(super) fn one_or_more(section: &str) -> Value {
+    short_or_mapping(section, with(mapping(section), "type", ["string", "object"]))
 }
 
-fn resources() -> Value {
-    mapping(json!({
-        "gpus": amount("GPUs of each node, a share of one GPU from 0.01 to 0.999, or MODEL:COUNT"),
-        "gpu": list("acceptable GPU models, in order of preference"),
-        "cpus": amount("cores of each node: 4, 0.5, 500m"),
-        "memory": text("memory of each node: 64G"),
-    }))
-}
-
-fn data(what: &str) -> Value {
-    let stage = json!({
-        "description": "when the job may start, relative to the arrival of a stored dataset",
-        "anyOf": [{ "type": "string", "enum": ["wait", "stream", "follow", "split"] }, { "type": "boolean", "const": false }],
-    });
-    let entry = or_text(
-        "a dataset's name, NAME@VERSION, job:ID, a URI or an absolute path, or a mapping",
-        json!({ "uri": text("what to read"), "size": text("how large it is: 2T"), "stage": stage }),
-    );
-    json!({ "type": ["string", "array", "object"], "items": entry, "maxItems": limits::LIST_MAX, "description": what,
-        "additionalProperties": false, "properties": entry["properties"] })
-}
-
-fn checkpoint(what: &str) -> Value {
-    let mut schema = or_text(
-        what,
-        json!({
-            "path": list("relative folders that Starling keeps, or an absolute path or URI that the job manages itself"),
-            "every": text("how often the job writes a checkpoint, or auto"),
-            "copies": { "type": "integer", "minimum": 1, "maximum": crate::files::CHECKPOINT_COPIES_MAX, "description": "how many clusters store each checkpoint" },
-            "keep": { "type": "integer", "minimum": 1, "maximum": crate::files::CHECKPOINTS_KEPT_MAX, "description": "how many durable checkpoints are kept" },
-            "to": text("an s3:// address to which checkpoints are also written"),
-        }),
-    );
-    schema["type"] = json!(["string", "array", "object"]);
-    schema["items"] = json!({ "type": "string" });
-    schema
+/// The last cell of a row of the reference, without its links, which lead nowhere outside the manual.
+fn meaning(row: &str) -> String {
+    let mut text = row.rsplit("| ").next().unwrap_or(row).to_owned();
+    while let Some((before, link)) = text.split_once("](")
+        && let Some(((before, label), (_, after))) = before.rsplit_once('[').zip(link.split_once(')'))
+    {
+        text = [before, label, after].concat();
+    }
+    text
 }
 
 /// The schema. Keys that are refused so far are left out.
 pub fn schema() -> Value {
-    let modes = ["sync", "async", "none"];
-    let mut properties: Map<String, Value> = [
-        ("kind", words("marks the document as a job", &["TrainingJob"])),
-        ("name", text("name for people")),
-        ("tenant", text("the tenant that the job is charged to")),
-        ("priority", json!({ "type": ["integer", "string"], "description": "0 to 100, or low, normal, high" })),
-        ("resources", resources()),
-        ("nodes", count("nodes (ranks)", 1, limits::NODES_MAX)),
-        ("run", json!({ "type": ["string", "array"], "items": { "type": ["string", "number", "boolean"] }, "description": "a script, or a program and its arguments; needed unless image is given" })),
-        ("env", texts("variables")),
-        ("secrets", json!({ "type": ["string", "array"], "items": { "type": "string" }, "maxItems": crate::secret::PER_JOB_MAX, "description": "names of the tenant's secrets, which the job gets as variables" })),
-        ("workdir", text("an absolute path at the cluster, or the relative path of the folder that was uploaded as code")),
-        ("volumes", list("names of volumes that the cluster must offer")),
-        ("mounts", mounts()),
-        ("shm_size", text("the size of /dev/shm in a container: 16G")),
-        ("min_driver", json!({ "type": ["string", "number"], "description": "the oldest GPU driver that the job accepts" })),
-        ("min_cuda", json!({ "type": ["string", "number"], "description": "the CUDA version that the driver must support" })),
-        ("entry_point", json!({ "type": "object", "description": "args and launcher for the image's own entry point" })),
-        ("kubernetes", json!({ "type": "object", "description": "what the job adds to its pods: pod, hosts, ssh and success" })),
-        ("setup", text("a script that runs before run")),
-        ("outputs", outputs()),
-        ("code", mapping(json!({
-            "tree": text("the id of the uploaded tree"),
-            "files": count("its number of files", 0, u32::MAX),
-            "bytes": { "type": "integer", "minimum": 0, "description": "its size" },
-        }))),
-        ("image", text("container image")),
-        ("data", data("what it reads")),
-        ("checkpoint", checkpoint("auto, or where the job writes its checkpoints")),
-        ("communication", words("how the job's nodes communicate", &modes)),
-        ("max_runtime", text("longest run of one attempt: 2h")),
-        ("on_time_limit", words("whether the job continues from its checkpoint at its time limit", &["fail", "continue"])),
-        ("stall_timeout", text("restarts an attempt that writes no log line or checkpoint for this long: 30m")),
-        ("start_by", text("how long the job may wait for cheaper or cleaner electricity: 12h, or a time with its offset")),
-        ("retries", count("how often a failed attempt is tried again", 0, limits::RETRIES_MAX)),
-        ("on_lost_contact", mapping(json!({
-            "grace": text("how long an attempt may run after its cluster last renewed its lease, or never"),
-            "then": words("what follows", &["restart", "fail"]),
-        }))),
-        ("warn", mapping(json!({
-            "signal": text("TERM, USR1, USR2, HUP, INT, QUIT"),
-            "command": text("a script to run at the time of the warning"),
-            "before": text("how long before max_runtime the warning is sent"),
-            "to": words("which processes get the signal", &["program", "all"]),
-        }))),
-        ("placement", mapping(json!({
-            "policy": words("the policy that ranks the clusters", &POLICIES.map(|(name, _)| name)),
-            "regions": list("allowed regions"),
-            "clusters": list("allowed clusters"),
-            "labels": { "type": "object", "additionalProperties": { "type": "string" }, "description": "labels that a cluster must carry" },
-            "zones": list("allowed zones"),
-            "price_max": { "type": "number", "description": "USD per GPU hour" },
-            "compliance": list("compliance domains"),
-        }))),
-        ("preemptible", json!({ "type": "boolean", "description": "whether a job of higher priority may preempt this one" })),
-        ("hold", json!({ "type": "boolean", "description": "waits until it is released" })),
-        ("groups", entries("task groups", json!({
-            "name": text("its name"), "nodes": count("nodes", 1, limits::NODES_MAX), "resources": resources(),
-        }))),
-        ("traffic", entries("what the groups send each other", json!({
-            "from": text("one group"), "to": text("the other"), "rate": text("bytes per second"),
-        }))),
-        ("array", json!({ "type": ["integer", "string"], "description": "many jobs from one: 100, 0-499%50" })),
-        ("job_id", text("name and idempotency key")),
-        ("task_type", text("given to the job as TASK_TYPE")),
-        ("communication_mode", words("as communication", &modes)),
-        ("gpu", mapping(json!({ "count": { "type": ["integer", "number"], "minimum": 0, "maximum": limits::GPUS_PER_NODE_MAX, "description": "GPUs of each node, or a share of one GPU" }, "model": list("acceptable GPU models") }))),
-        ("dataset", data("as data")),
-        ("checkpoint_path", checkpoint("as checkpoint")),
-        ("max_runtime_seconds", json!({ "type": "integer", "minimum": 1, "description": "as max_runtime" })),
-    ]
-    .map(|(key, value)| (key.to_owned(), value))
-    .into_iter()
-    .collect();
-    let after = or_text(
-        "ID, or any:ID and the like, or a mapping",
-        json!({ "job": text("the job"), "on": words("the outcome that the other job must have", &super::array::WORDS.map(|(word, _)| word)) }),
-    );
-    let afters = json!({
-        "type": ["string", "array", "object"], "items": after, "additionalProperties": false,
-        "properties": after["properties"], "description": "jobs that must end before this one starts",
-    });
-    properties.insert("after".into(), afters);
-    let mut document = mapping(properties.into());
-    document["description"] = "a job file; docs/reference/spec.md describes each key".into();
-    document
+    with(mapping(""), "description", "a job file; docs/reference/spec.md describes each key")
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
-    use super::super::keys::SECTIONS;
     use super::*;
 
-    /// Every key that is read stands in it and no other, section by section.
     #[test]
-    fn it_has_every_key() {
-        let schema = schema();
-        for (section, keys) in SECTIONS {
-            let of = match *section {
-                "" => &schema,
-                "groups" | "traffic" | "mounts" => &schema["properties"][section]["items"],
-                section => &schema["properties"][section],
-            };
-            let named: BTreeSet<&str> =
-                of["properties"].as_object().expect(section).keys().map(String::as_str).collect();
-            // `stage: false` is taken, so it is there.
-            let read = keys.iter().filter(|k| k.ready || k.name == "stage").map(|k| k.name).collect();
-            assert_eq!(named, read, "{section:?}");
-        }
+    fn a_description_is_the_meaning_without_links() {
+        assert_eq!(meaning("list | | none | [a](a.md#b) of `[c]`, or [d](e.md)"), "a of `[c]`, or d");
     }
+
     /// The types below a key; a constant is of its own type.
     fn types(of: &Value) -> Vec<String> {
         let name = |v: &Value| v.as_str().map(str::to_owned);
