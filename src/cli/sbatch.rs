@@ -1,4 +1,4 @@
-//! Gives the conversion of sbatch scripts (`starling_model::sbatch`) what it needs from this process and from the mesh.
+//! Gives the conversion of sbatch scripts (`starling_import::sbatch`) what it needs from this process and from the mesh.
 
 use std::io::Read;
 use std::path::Path;
@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 use starling_client::client::escape;
 use starling_client::documents::{ClusterDocument, ClusterList, JobDocument, JobList, WhoAmI};
 use starling_host::say;
+use starling_import::sbatch::{self, Caller, Converted, Flexible, Site};
 use starling_model::array::AFTER_MAX;
-use starling_model::sbatch::{self, Caller, Converted, Flexible, OutputFiles, Script, Site};
+use starling_model::sbatch::{OutputFiles, Script, directives};
 use starling_model::spec::Run;
 use starling_model::spec_input::{parse_before_upload, parse_spec};
 
@@ -20,7 +21,7 @@ const NAMED_FILE_BYTES_MAX: u64 = 256 << 10;
 
 /// True if this text is a script and no job document. One that lacks only its `#!` line counts, so that the user is told.
 pub fn is_script(text: &[u8]) -> bool {
-    let has_directives = || !sbatch::directives(&String::from_utf8_lossy(text)).0.is_empty();
+    let has_directives = || !directives(&String::from_utf8_lossy(text)).0.is_empty();
     text.starts_with(b"#!") || has_directives() && parse_before_upload(text).is_err()
 }
 

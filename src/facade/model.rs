@@ -347,11 +347,11 @@ pub mod samples {
 
 /// Reads the options of sbatch from `#SBATCH` lines and command lines.
 pub mod sbatch {
+    pub use starling_import::sbatch::{Caller, Converted, Flexible, Site, convert, is_singleton, job_name};
     pub use starling_model::sbatch::{
-        Caller, CommandLine, Converted, Directive, Flexible, OutputFiles, SCRIPT_FOLDER_VARIABLE,
-        SHIMS_MARKER, SHIMS_VARIABLE, Script, SignalWish, Site, Treatment, UPLOADED_FOLDER_VARIABLE,
-        batch_script, convert, directives, file_name, is_singleton, job_name, seconds, signal, task_count,
-        time_text, variables, wanted_signal,
+        CommandLine, Directive, OutputFiles, SCRIPT_FOLDER_VARIABLE, SHIMS_MARKER, SHIMS_VARIABLE, Script,
+        SignalWish, Treatment, UPLOADED_FOLDER_VARIABLE, batch_script, directives, file_name, seconds,
+        signal, task_count, time_text, variables, wanted_signal,
     };
 }
 

@@ -1,4 +1,4 @@
-//! Files of other tools as job documents: a Kubernetes manifest, a SkyPilot task. What such a file says is carried
+//! Files of other tools as job documents: an sbatch script, a Kubernetes manifest, a SkyPilot task. What such a file says is carried
 //! over, named as done in another way, or refused where leaving it out would change what is run; nothing is dropped
 //! in silence. Which is which: docs/how-to/import-jobs.md.
 //!
@@ -11,6 +11,7 @@ mod instance_types;
 mod kubernetes;
 mod quantity;
 pub mod replay_trace;
+pub mod sbatch;
 mod skypilot;
 #[cfg(test)]
 mod skypilot_tests;

@@ -1,27 +1,20 @@
-//! Reads the options of sbatch from `#SBATCH` lines and command lines. The submodules turn a script into a job, and
-//! define what that job finds when it runs.
+//! Reads the options of sbatch from `#SBATCH` lines and command lines. The submodules count what a script asks for,
+//! and define what its job finds when it runs.
 
-mod convert;
-#[cfg(test)]
-mod convert_tests;
-mod fit;
 mod options;
 mod output_files;
 mod resources;
 mod script;
-mod slurm_commands;
 mod variables;
 
 use starling_base::Span;
 
-pub use self::convert::{Caller, Converted, convert, is_singleton, job_name};
-pub use self::fit::{Flexible, Site};
 pub use self::options::Treatment;
 use self::options::{Argument, Definition, EXCLUSIVE};
 pub use self::output_files::{OutputFiles, UPLOADED_FOLDER_VARIABLE, file_name};
-pub use self::resources::task_count;
+pub use self::resources::{Request, Share, task_count};
 pub use self::script::{SCRIPT_FOLDER_VARIABLE, Script};
-pub use self::variables::{SHIMS_MARKER, SHIMS_VARIABLE, variables};
+pub use self::variables::{SHIMS_MARKER, SHIMS_VARIABLE, is_provided, variables};
 use super::spec::{Run, WarnSignal};
 
 /// One option of one `#SBATCH` line.
@@ -60,7 +53,8 @@ impl Directive {
     }
 
     /// A message about it, with its line.
-    fn says(&self, text: &str) -> String {
+    #[doc(hidden)]
+    pub fn says(&self, text: &str) -> String {
         format!("line {}: {}{text}", self.line, self.word())
     }
 
@@ -72,7 +66,7 @@ impl Directive {
 }
 
 /// The last directive with this name, which is the one that counts.
-fn last<'a>(all: &'a [Directive], name: &str) -> Option<&'a Directive> {
+pub fn last<'a>(all: &'a [Directive], name: &str) -> Option<&'a Directive> {
     all.iter().rfind(|d| d.name == name)
 }
 
@@ -160,7 +154,7 @@ pub fn directives(script: &str) -> (Vec<Directive>, Vec<(usize, String)>) {
 }
 
 /// The lines before the first command.
-fn header(script: &str) -> impl Iterator<Item = &str> {
+pub fn header(script: &str) -> impl Iterator<Item = &str> {
     script.lines().take_while(|line| line.trim_start().is_empty() || line.trim_start().starts_with('#'))
 }
 

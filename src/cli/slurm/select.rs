@@ -55,7 +55,10 @@ impl Filter {
     }
 
     fn recorded_names(&self) -> impl Iterator<Item = String> {
-        self.names.iter().map(|name| starling_model::sbatch::job_name(name)).chain(self.names.iter().cloned())
+        self.names
+            .iter()
+            .map(|name| starling_import::sbatch::job_name(name))
+            .chain(self.names.iter().cloned())
     }
 
     /// The jobs of the mesh with these names, or all where the peer cannot filter by name.

@@ -10,7 +10,7 @@ const COUNT_MAX: u64 = 1 << 20;
 
 /// What a script asks for. The number of nodes may be open.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Request {
+pub struct Request {
     /// The fewest nodes that it allows.
     pub least_nodes: u64,
     /// The most nodes over which it can be spread.
@@ -25,6 +25,7 @@ pub(super) struct Request {
     pub uncounted: Vec<Directive>,
     /// The shards of a GPU that `--gres` asks for on each node, if it names nothing else, and their type.
     pub shards: Option<(u32, String)>,
+    /// The CPUs of each task, if it names them.
     pub cpus_per_task: Option<u64>,
     tasks: Option<u64>,
     tasks_per_node: Option<u64>,
@@ -41,9 +42,12 @@ pub(super) struct Request {
 
 /// What the fullest node of a job needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Share {
+pub struct Share {
+    /// Its tasks.
     pub tasks: u64,
+    /// Its cores.
     pub cpus: u64,
+    /// Its whole GPUs.
     pub gpus: u64,
     /// Zero if the script leaves it open.
     pub megabytes: u64,

@@ -75,7 +75,7 @@ impl Facts {
 }
 
 /// Whether a script finds this variable on every backend where it would find it under Slurm.
-pub(super) fn is_provided(name: &str) -> bool {
+pub fn is_provided(name: &str) -> bool {
     let lists = Facts::default().table().map(|(names, _)| names);
     lists.iter().chain([&SET_ELSEWHERE]).flat_map(|names| names.split_whitespace()).any(|known| known == name)
         || OF_OPTIONS.iter().chain(&OF_SIZES).any(|(known, _)| *known == name)

@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use starling_base::{JobId, PeerName};
+use starling_model::array::{AT_ONCE_MAX, ArraySpec};
+use starling_model::input::words;
+use starling_model::sbatch::Request;
+use starling_model::sbatch::{
+    Directive, SHIMS_MARKER, SHIMS_VARIABLE, Script, Treatment, directives, header, last,
+};
+use starling_model::spec::WarnSignal;
 
-use super::resources::Request;
 use super::slurm_commands::first_use;
-use super::{Directive, SHIMS_MARKER, SHIMS_VARIABLE, Script, Treatment, directives, header, last};
-use crate::array::{AT_ONCE_MAX, ArraySpec};
-use crate::input::words;
-use crate::spec::WarnSignal;
 
 const ON_SLURM: &str = "so the job runs on Slurm clusters only";
 const MAIL_TYPES: &str = "NONE BEGIN END FAIL REQUEUE ALL INVALID_DEPEND STAGE_OUT TIME_LIMIT TIME_LIMIT_90 \
@@ -178,7 +180,7 @@ impl Conversion<'_> {
                 }
             }
             "signal" => self.signal(d)?,
-            "time" => match super::seconds(value) {
+            "time" => match starling_model::sbatch::seconds(value) {
                 // Slurm counts whole minutes.
                 Some(seconds) => self.job["max_runtime"] = json!(format!("{}m", seconds.div_ceil(60))),
                 None if is_unlimited(value) => {}
@@ -358,7 +360,7 @@ impl Conversion<'_> {
     }
 
     fn signal(&mut self, d: &Directive) -> Result<(), String> {
-        if super::signal(&d.value).is_none() {
+        if starling_model::sbatch::signal(&d.value).is_none() {
             let names = WarnSignal::ALL.map(|(name, _)| name).join(", ");
             return Err(format!("expected [B:]NAME[@SECONDS], where NAME is one of {names}"));
         }

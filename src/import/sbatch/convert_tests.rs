@@ -3,12 +3,13 @@
 use std::path::Path;
 
 use starling_base::{Bytes, JobId, MilliCpu, PeerName, Span};
+use starling_model::array::On;
+use starling_model::sbatch::*;
+use starling_model::spec::Then;
+use starling_model::spec_input::{ParsedSpec, parse_spec};
+use starling_model::{JobSpec, NodeCapacity};
 
 use super::*;
-use crate::array::On;
-use crate::spec::Then;
-use crate::spec_input::{ParsedSpec, parse_spec};
-use crate::{JobSpec, NodeCapacity};
 
 fn converted(text: &str) -> Result<Converted, Vec<String>> {
     let variable = |name: &str| (name == "MINE").then(|| "own".to_owned());
@@ -229,7 +230,7 @@ fn a_script_gets_the_fewest_nodes_that_hold_it_and_whole_ones_if_it_asks() {
 
 #[test]
 fn shards_are_counted_as_the_share_that_they_are_worth() {
-    let gpu_sharing = [("H100".to_owned(), crate::gpu_share::Sharing::Parts(8))].into();
+    let gpu_sharing = [("H100".to_owned(), starling_model::gpu_share::Sharing::Parts(8))].into();
     let sites = [Site { gpu_sharing, ..site("slurm", &[(4, 8, 4)]) }];
     for (options, sites, milli) in [
         ("--gres=shard:2", &sites[..], 250),

@@ -3,7 +3,7 @@
 //! The script is not parsed. A command counts wherever its name stands outside a comment, because it may be run through
 //! a variable, a quoted string or another language's `system()`. A false alarm only narrows where the job runs.
 
-use super::variables::is_provided;
+use starling_model::sbatch::is_provided;
 
 /// Slurm's commands that Starling's shims provide on any cluster.
 const SHIMMED: [&str; 7] = ["srun", "sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol"];

@@ -4,14 +4,14 @@
 
 use serde_json::{Value, json};
 use starling_base::PeerName;
+use starling_model::gpu_share::{GpuShare, Sharing, SharingByModel, WHOLE};
+use starling_model::partitions::{Needs, SlurmReport};
+use starling_model::sbatch::{Directive, Script, directives, last};
+use starling_model::sbatch::{Request, Share};
+use starling_model::spec::Run;
+use starling_model::{NodeCapacity, gpu};
 
 use super::convert::{keep_on_slurm, on_several_nodes};
-use super::resources::{Request, Share};
-use super::{Directive, Script, directives, last};
-use crate::gpu_share::{GpuShare, Sharing, SharingByModel, WHOLE};
-use crate::partitions::{Needs, SlurmReport};
-use crate::spec::Run;
-use crate::{NodeCapacity, gpu};
 
 /// What is known of one cluster.
 #[derive(Debug, Clone)]
@@ -98,7 +98,7 @@ impl Flexible {
         let eligible: Vec<&Site> = sites.iter().filter(allowed).collect();
 
         let mut notes = Vec::new();
-        let range = || least..=request.most_nodes.min(crate::spec::limits::NODES_MAX.into());
+        let range = || least..=request.most_nodes.min(starling_model::spec::limits::NODES_MAX.into());
         let runs_on = |nodes: &u64| {
             eligible
                 .iter()
