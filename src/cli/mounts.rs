@@ -8,6 +8,7 @@ use starling_host::say;
 use starling_model::JobSpec;
 use starling_model::mounts::{Mount, WRITABLE_IMPORT_MAX};
 use starling_model::spec_input::{Document, job_before_upload, with_keys};
+use starling_model::stop_cause::is_empty_prefix;
 
 use super::upload::{self, Draft, Reason};
 use super::{Asking, Failure, data, plain};
@@ -110,10 +111,7 @@ async fn import(
     let size = match data::import(asking, &name, &request, dry_run).await {
         Ok(Some(size)) => size,
         Ok(None) => return Ok(()),
-        // The error's code would not tell an empty prefix from a missing bucket.
-        Err(failure)
-            if mount.folder.is_some() && failure.to_string().contains("there is no object at or below") =>
-        {
+        Err(failure) if mount.folder.is_some() && is_empty_prefix(&failure.to_string()) => {
             say!("  it has no objects, so {} starts empty", plain(&mount.at));
             mount.data = None;
             return Ok(());

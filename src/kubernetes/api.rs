@@ -40,6 +40,8 @@ const CALLS_PER_SECOND: u64 = 20;
 const CALLS_BURST: u64 = 40;
 /// Longest wait that a server may ask for.
 const RETRY_AFTER_MAX: Span = Span::secs(60);
+/// Precedes the HTTP status in an [`ApiError::Unknown`].
+const STATUS: &str = "status";
 
 /// What an answer says.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,7 +68,7 @@ impl ApiError {
     pub fn is_404(&self) -> bool {
         match self {
             Self::Absent | Self::Refused(404, _) => true,
-            Self::Unknown(why) => why.starts_with("status 404"),
+            Self::Unknown(why) => why.starts_with(&format!("{STATUS} 404")),
             _ => false,
         }
     }
@@ -272,7 +274,7 @@ impl Api {
         let hint = if code == 401 { format!("; {}", self.account.refused()) } else { String::new() };
         let Some(status) = status else {
             let few: String = String::from_utf8_lossy(text).chars().take(200).collect();
-            return unknown(format!("status {code}: {few}{hint}"));
+            return unknown(format!("{STATUS} {code}: {few}{hint}"));
         };
         let about = status.details.as_ref().map(|d| d.name.as_str()).unwrap_or_default();
         match code {
@@ -281,7 +283,7 @@ impl Api {
             410 => ApiError::Gone,
             // Not yet valid tokens, a changing role: said at once, but nothing is concluded.
             400 | 403 | 404 | 405 | 413 | 415 | 422 => ApiError::Refused(code, status.message),
-            _ => ApiError::Unknown(format!("status {code}: {}{hint}", status.message)),
+            _ => ApiError::Unknown(format!("{STATUS} {code}: {}{hint}", status.message)),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Why an attempt was stopped, and why a cluster is closed.
+//! Why an attempt was stopped, why a cluster is closed, and the other causes that travel as sentences.
 //!
 //! Released peers and stored records have only a sentence for each. So the sentence's opening words are the encoding of
 //! its cause, and this is the only place that reads them. They never change; the words after them are free.
@@ -109,6 +109,29 @@ impl QueueReport {
 
 /// Precedes a tenant's name where a reservation is the reason for a wait. The API hides the name from other tenants.
 pub const RESERVED_FOR_TENANT: &str = "reserved for tenant ";
+
+/// The reason for a wait, without the names of the reservations' tenants that the reader may not see.
+pub fn hide_tenants(reason: &str, sees: impl Fn(&str) -> bool) -> String {
+    let mut parts = reason.split(RESERVED_FOR_TENANT);
+    let mut shown = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (tenant, rest) = part.split_at(part.find(' ').unwrap_or(part.len()));
+        shown.extend(if sees(tenant) {
+            [RESERVED_FOR_TENANT, part]
+        } else {
+            ["reserved for another tenant", rest]
+        });
+    }
+    shown
+}
+
+/// Precedes the address of an import that found nothing. Its error code is also that of a missing bucket.
+pub const NO_OBJECTS: &str = "there is no object at or below ";
+
+/// Whether an import failed only because its prefix is empty.
+pub fn is_empty_prefix(failure: &str) -> bool {
+    failure.contains(NO_OBJECTS)
+}
 
 #[cfg(test)]
 mod tests {

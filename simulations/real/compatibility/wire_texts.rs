@@ -4,6 +4,10 @@ use axum::http::Method;
 use starling::backends::local::guard::{BY_SCHEDULER, LOST_CONTACT};
 use starling::core::acceptor::{DISK_FULL, KEY_OUTRANKED, KEY_TAKEN};
 use starling::transport::{OTHER_DISK, REFUSES, STARTED_SINCE};
+use starling_base::WallTime;
+use starling_model::energy::WOULD_WAIT;
+use starling_model::stop_cause::{hide_tenants, is_empty_prefix};
+use starling_scheduler::placement::reserved_words;
 
 use super::harness::{ask, get, until};
 use super::peer::Peer;
@@ -18,6 +22,21 @@ fn refusals_keep_their_wording() {
     assert_eq!(REFUSES, "it refuses this peer: ");
     assert_eq!(STARTED_SINCE, " has started again since");
     assert_eq!(OTHER_DISK, " is linked already with disk");
+}
+
+#[test]
+fn a_reservations_tenant_is_hidden_in_released_reasons_and_in_todays() {
+    let released = "8 GPUs are reserved for tenant vision from 1970-01-01T00:00:00Z to 1970-01-01T00:01:00Z";
+    for reason in [released, &reserved_words(8, "vision", WallTime(0), WallTime(60_000))] {
+        assert!(!hide_tenants(reason, |tenant| tenant == "speech").contains("vision"), "{reason}");
+        assert_eq!(hide_tenants(reason, |tenant| tenant == "vision"), reason);
+    }
+}
+
+#[test]
+fn the_answers_that_the_command_line_recognises_keep_their_wording() {
+    assert!(is_empty_prefix("there is no object at or below s3://bucket/prefix"));
+    assert_eq!(WOULD_WAIT, "the job would wait until");
 }
 
 /// Guards outlive an upgrade of their peer, and a guard in an image may be of any release.

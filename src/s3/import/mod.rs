@@ -13,6 +13,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Result, Store, scan_folder};
 use starling_model::files::S3Address;
+use starling_model::stop_cause::NO_OBJECTS;
 
 pub(crate) use self::workspace::sweep;
 use self::workspace::{Download, Fingerprint, Listed, Workspace};
@@ -132,7 +133,7 @@ async fn list(source: &Source, workspace: &Workspace, limits: Limits) -> Result<
         summary.bytes_here += workspace.run(move |workspace| workspace.list(&objects)).await?;
     }
     if summary.fingerprints.is_empty() {
-        return Err(Error::new(ErrorKind::NotFound, format!("there is no object at or below {address}")));
+        return Err(Error::new(ErrorKind::NotFound, format!("{NO_OBJECTS}{address}")));
     }
     summary.fingerprints.sort_unstable();
     Ok(summary)

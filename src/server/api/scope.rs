@@ -5,7 +5,7 @@
 
 use starling_base::{JobId, PeerName};
 use starling_model::reserve::At;
-use starling_model::stop_cause::RESERVED_FOR_TENANT;
+use starling_model::stop_cause::hide_tenants;
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::api::{ClientError, InspectReport, JobFilter, JobScope, ListedJob};
 use starling_protocol::{ClientRequest, ClientResponse};
@@ -101,19 +101,9 @@ impl Api {
     /// Removes other tenants' names from the reason why a job waits. The core names the tenant of a reservation that is
     /// in the way, and stores that text in the job's record and events, whoever reads them later.
     pub(crate) fn redact(&self, text: &mut String) {
-        if self.sees_all_here() || !text.contains(RESERVED_FOR_TENANT) {
-            return;
+        if !self.sees_all_here() {
+            *text = hide_tenants(text, |tenant| self.sees_shared(tenant));
         }
-        let mut parts = text.split(RESERVED_FOR_TENANT);
-        let mut redacted = parts.next().unwrap_or_default().to_owned();
-        for part in parts {
-            let (tenant, rest) = part.split_at(part.find(' ').unwrap_or(part.len()));
-            match self.sees_shared(tenant) {
-                true => redacted.extend([RESERVED_FOR_TENANT, part]),
-                false => redacted.extend(["reserved for another tenant", rest]),
-            }
-        }
-        *text = redacted;
     }
 
     async fn visible_record(&self, job: JobId) -> ApiResult<JobRecord> {

@@ -110,7 +110,7 @@ pub fn measure(entries: &[Entry], diary: &Diary, held: Held<'_>) -> Bounds {
     let lives = lives(entries);
     let bound = bound(GRACE, MARGIN);
     // A clock that is set stops nobody.
-    let hurts = |a: &&Act| a.peers.len() > 1 || a.loses.is_some() || !a.text.contains("time of day");
+    let hurts = |a: &&Act| !a.sets_clock;
     let disturbed = |from: u64, span: Span, but: Option<&Act>, network: bool| {
         let mut others = diary.acts.iter().filter(hurts).filter(|a| !network || a.lane != Lane::Machines);
         others.any(|a| but.is_none_or(|b| !std::ptr::eq(a, b)) && a.from_us < from + span.0 && a.to_us > from)
@@ -155,7 +155,15 @@ mod tests {
     fn act(from_s: u64, to_s: u64, loses: Option<usize>, network: bool) -> Act {
         let (from_us, to_us) = (from_s * 1_000_000, to_s * 1_000_000);
         let lane = if network { Lane::Cuts } else { Lane::Machines };
-        Act { from_us, to_us, peers: loses.into_iter().collect(), lane, text: "x".into(), loses }
+        Act {
+            from_us,
+            to_us,
+            peers: loses.into_iter().collect(),
+            lane,
+            text: "x".into(),
+            loses,
+            sets_clock: false,
+        }
     }
 
     #[test]

@@ -40,6 +40,8 @@ pub struct Act {
     pub text: String,
     /// The cluster that was lost by it.
     pub loses: Option<usize>,
+    /// It only set a clock.
+    pub sets_clock: bool,
 }
 
 /// What was done and what was seen meanwhile.
@@ -77,6 +79,7 @@ fn note(diary: &Shared, begun: u64, planned: &Planned, peers: usize, more: &str)
         lane: planned.fault.lane(),
         text,
         loses: planned.fault.loses(),
+        sets_clock: matches!(planned.fault, Fault::Clock { .. }),
     };
     with(diary, |d| {
         d.faults += planned.fault.acts(peers);

@@ -324,6 +324,7 @@ mod tests {
             lane: Lane::Cuts,
             text: "cut & run".into(),
             loses: None,
+            sets_clock: false,
         };
         let diary = Diary { acts: vec![act], ..Diary::default() };
         let sent =
