@@ -4,8 +4,6 @@
 //! the same. Figures are medians over the rounds.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -17,6 +15,7 @@ use common::{Args, Sample, cores, load, print, table};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
+use starling_harness::bench as common;
 
 const HELP: &str = "authorization: submits with a user token beside submits with api.token, at 3 peers
   --connections 1,32  kept open, spread over the peers

@@ -6,9 +6,6 @@
 
 #[path = "common/caller.rs"]
 mod caller;
-mod common;
-#[path = "common/wan.rs"]
-mod wan;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,11 +14,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use caller::Caller;
-use common::fleet::{BUILT, Proc, alive, folder, post, text};
+use common::fleet::{Proc, alive, folder, post, text};
 use common::{Args, Sample, bar, cores, load, print, table};
 use hyper::Method;
 use serde_json::{Value, json};
 use starling::surface::client::{Client, Target};
+use starling_harness::bench::{self as common, wan};
+use starling_harness::starling_exe;
 use tokio::time::sleep;
 use wan::{Link, Wan};
 
@@ -107,7 +106,7 @@ async fn start(wan: &Wan, root: &Path, config: &str, log: &str) -> anyhow::Resul
         let own =
             format!("name = \"{name}\"\nlisten = \"{address}:7420\"\nwitness = {}\n", name == "witness");
         std::fs::write(&file, own + config)?;
-        let mut command = wan.command(site, BUILT);
+        let mut command = wan.command(site, starling_exe());
         command.arg("up").arg("--config").arg(&file).arg("--state").arg(&state).env("RUST_LOG", log);
         if let Some(first) = clients.first() {
             let made = post(first, "/v1/tokens", Some("{}")).await?;

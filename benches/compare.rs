@@ -3,29 +3,14 @@
 //! The schedulers take their loads one after the other. Failure detection mostly waits, so all systems then do it at once.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-#[allow(dead_code, reason = "shared with other benches, which use more of it")]
-#[path = "common/detection.rs"]
-mod detection;
-#[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/real/system/harness.rs"]
-mod harness;
 #[path = "compare/mesh.rs"]
 mod mesh;
 #[path = "compare/nomad.rs"]
 mod nomad;
 #[path = "compare/report.rs"]
 mod report;
-#[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/real/slurm/sandbox.rs"]
-mod sandbox;
-#[allow(dead_code, reason = "shared with other benches, which use more of it")]
-#[path = "common/serf.rs"]
-mod serf;
 #[path = "compare/slurm.rs"]
 mod slurm;
-#[path = "common/wan.rs"]
-mod wan;
 #[path = "compare/workload.rs"]
 mod workload;
 
@@ -34,7 +19,6 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use common::fleet::BUILT;
 use common::{Args, Sample, bar};
 use detection::Fault;
 use indicatif::ProgressBar;
@@ -42,6 +26,9 @@ use mesh::Mesh;
 use nomad::Nomad;
 use report::{Cell, Column, Row};
 use slurm::Slurm;
+use starling_harness::bench::{self as common, detection, serf, wan};
+use starling_harness::sandbox;
+use starling_harness::starling_exe;
 use tokio::task::block_in_place;
 use workload::{Api, NODES, Workload};
 
@@ -122,7 +109,7 @@ impl Plan {
         Ok(Self {
             systems: if systems.is_empty() { SYSTEMS.to_vec() } else { systems },
             groups: if groups.is_empty() { GROUPS.to_vec() } else { groups },
-            binary: args.text("--binary").unwrap_or(BUILT).into(),
+            binary: args.text("--binary").unwrap_or(starling_exe()).into(),
             nomad: args.text("--nomad").unwrap_or("nomad").into(),
             nomad_schedulers: count("--nomad-schedulers", 1, common::cores() as u64)?,
             starts: count("--starts", 15, 200)?.try_into()?,

@@ -2,20 +2,15 @@
 //! default settings. All are real processes on loopback, and the two systems run at the same time.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-#[path = "common/detection.rs"]
-mod detection;
-#[path = "common/serf.rs"]
-#[allow(dead_code, reason = "its events are for the flash benchmark")]
-mod serf;
-
 use std::process::ExitCode;
 use std::time::Duration;
 
-use common::fleet::{BUILT, Fleet};
+use common::fleet::Fleet;
 use common::{Args, Sample, cores, load, print, table};
 use detection::Fault;
 use serde_json::{Value, json};
+use starling_harness::bench::{self as common, detection, serf};
+use starling_harness::starling_exe;
 
 const HELP: &str = "failure: time until every peer has noticed a failed one, beside Serf
   --peers 5,16    sizes of the mesh
@@ -37,7 +32,7 @@ async fn bench(args: Args) -> anyhow::Result<()> {
     let (mut rows, mut results) = (Vec::new(), Vec::new());
     for count in args.numbers("--peers", &[5, 16]) {
         anyhow::ensure!(count >= 2, "--peers must be at least 2");
-        let mut fleet = Fleet::of(args.text("--binary").unwrap_or(BUILT), count, "").await?;
+        let mut fleet = Fleet::of(args.text("--binary").unwrap_or(starling_exe()), count, "").await?;
         for (fault, goal) in GOALS {
             let (ours, theirs) = tokio::join!(
                 detection::starling(&mut fleet, fault, rounds),

@@ -8,11 +8,8 @@
 //! last peer. The floor is what the machine itself needs: a plain UDP datagram each to as many plain processes.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
 #[path = "common/floor.rs"]
 mod floor;
-#[path = "common/serf.rs"]
-mod serf;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -23,6 +20,7 @@ use common::{Args, Sample, bar, boot_us, cores, load, print, table};
 use floor::Floor;
 use serde_json::{Value, json};
 use serf::Serf;
+use starling_harness::bench::{self as common, serf};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{Instant, timeout_at};
 

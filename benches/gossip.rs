@@ -1,8 +1,6 @@
 //! Simulates the gossip of large meshes with the real code, in virtual time on one core.
 #![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
 
-mod common;
-
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -12,6 +10,7 @@ use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use starling::base::Span;
 use starling::runtime::gossip::overlay::simulation::Simulation;
+use starling_harness::bench as common;
 
 const HELP: &str = "gossip: what gossip costs a peer in a large mesh, simulated with the real code
   --peers 100,1000   sizes of the mesh; 1,000 peers need several GB of memory

@@ -3,8 +3,6 @@
 //! jobs cost that wait for room at three such peers, while nobody asks for anything.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -21,6 +19,7 @@ use starling::model::JobState;
 use starling::model::report::Liveness;
 use starling::model::spec_input::parse_spec;
 use starling::runtime::PeerHandle;
+use starling_harness::bench as common;
 
 const HELP: &str = "idle: CPU, memory and traffic of a quiet peer
   --peers 16,64,100   sizes of the mesh, all in this process

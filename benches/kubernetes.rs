@@ -5,25 +5,17 @@
 //! a real cluster as simulations/real/kubernetes does, which needs root; otherwise it says so in one line.
 #![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
 
-#[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/real/kubernetes/cluster.rs"]
-mod cluster;
-#[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/real/system/harness.rs"]
-mod harness;
-mod ground {
-    pub const NAMESPACE: &str = "starling";
-}
-
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Child, ExitCode, Stdio};
+use std::path::Path;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use harness::{get, submit, succeeded, until};
 use serde_json::{Value, json};
+use starling_harness::process::Process;
+use starling_harness::{self as harness, cluster};
 
 const IMAGE: &str = "localhost/busybox:1";
 const GUARD: &str = "guard_image = \"localhost/starling:1\"";
@@ -65,9 +57,9 @@ impl Admin {
 
 /// A peer, which is killed when it is dropped.
 struct Peer {
-    child: Child,
-    state: PathBuf,
+    process: Process,
 }
+starling_harness::wraps_process!(Peer);
 
 impl Peer {
     fn start(name: &str, settings: &str) -> Self {
@@ -79,30 +71,20 @@ impl Peer {
         );
         fs::write(&config, text).expect("a configuration");
         let mut up = harness::command();
-        up.arg("up").arg("--config").arg(config).arg("--state").arg(&state).env("no_proxy", "10.77.0.1");
-        let child = up.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the binary starts");
-        let peer = Self { child, state };
-        until("the peer answers", || get(&peer.state, "/v1/peer"));
-        peer
+        up.arg("up").arg("--config").arg(config).env("no_proxy", cluster::GATEWAY);
+        Self { process: Process::start(&mut up, state) }
     }
 
     fn cpu_seconds(&self) -> f64 {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id())).expect("it runs");
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.id())).expect("it runs");
         let fields = stat.rsplit(") ").next().expect("fields").split(' ');
         fields.skip(11).take(2).map(|ticks| ticks.parse::<f64>().expect("ticks") / 100.0).sum()
     }
 
     fn peak_megabytes(&self) -> f64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("it runs");
+        let status = fs::read_to_string(format!("/proc/{}/status", self.id())).expect("it runs");
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a peak");
         line.trim_end_matches("kB").trim().parse::<f64>().expect("a number") * 1_024.0 / 1e6
-    }
-}
-
-impl Drop for Peer {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -122,7 +104,7 @@ fn starts(admin: &Admin) -> Vec<f64> {
     let template = cluster::folder().join("pod.json");
     let mount = json!({ "name": "binary", "mountPath": "/starling/starling", "readOnly": true });
     let pod = json!({ "spec": { "containers": [{ "name": "main", "volumeMounts": [mount] }],
-        "volumes": [{ "name": "binary", "hostPath": { "path": harness::STARLING, "type": "File" } }] } });
+        "volumes": [{ "name": "binary", "hostPath": { "path": harness::starling_exe(), "type": "File" } }] } });
     fs::write(&template, pod.to_string()).expect("a template");
     let mounted = format!("{GUARD}\npod_template = \"{}\"", template.display());
     let peers = [("bare", "", "never"), ("copied", GUARD, "1h"), ("mounted", mounted.as_str(), "1h")]

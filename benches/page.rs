@@ -5,8 +5,6 @@
 //! list of jobs has aged, so the mesh is asked; *warm* is the next one.
 #![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -27,6 +25,7 @@ use starling::model::report::{CapacityReport, LinkSample, Liveness, MemberView, 
 use starling::model::{JobRecord, NodeCapacity, Outcome, Placement};
 use starling::runtime::{CallError, MemberInfo, PeerHandle, ProxyRequest, ProxyResponse, SelfInfo};
 use starling::surface::documents::{InspectDocument, JobDocument, JobList, boottime_now, wall_now};
+use starling_harness::bench as common;
 use tokio::sync::broadcast;
 use tower::ServiceExt;
 

@@ -4,18 +4,18 @@
 //! its lease, or if a job of the killed cluster is not failed over.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use common::fleet::{self, Fleet, FleetPeer, post, text};
+use common::fleet::{Fleet, FleetPeer, post, text};
 use common::{Args, Sample};
 use futures::{StreamExt, TryStreamExt};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use starling::surface::client::Client;
+use starling_harness::bench as common;
+use starling_harness::starling_exe;
 
 const HELP: &str = "cargo bench --bench queue -- [OPTIONS]
   --waiting 0,3000,30000,100000  waiting jobs, each number on a fresh mesh; 1000000 takes about 10 minutes more
@@ -73,7 +73,7 @@ async fn bench(args: Args) -> Result<()> {
 }
 
 async fn measure(args: &Args, waiting: usize) -> Result<Value> {
-    let mut fleet = Fleet::of(args.text("--binary").unwrap_or(fleet::BUILT), PEERS, CONFIG).await?;
+    let mut fleet = Fleet::of(args.text("--binary").unwrap_or(starling_exe()), PEERS, CONFIG).await?;
     let clients: Vec<Client> = fleet.peers.iter().map(|peer| peer.client.clone()).collect();
     let mut running = Vec::new();
     for peer in &fleet.peers {

@@ -1,8 +1,6 @@
 //! The time from the request that revokes a token until every connected peer has refused that token.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -12,6 +10,7 @@ use common::{Args, Sample, cores, load, print, table};
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 use starling::surface::client::{Client, ClientFailure, Target};
+use starling_harness::bench as common;
 
 const HELP: &str = "revocation: time from revoking a token until all peers refuse it
   --peers 16    peers in the mesh

@@ -5,8 +5,6 @@
 //! time that a real driver takes is not included.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -14,9 +12,11 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use common::fleet::{BUILT, Fleet, folder, post, text};
+use common::fleet::{Fleet, folder, post, text};
 use common::{Args, bar, load, print, table};
 use serde_json::{Value, json};
+use starling_harness::bench as common;
+use starling_harness::starling_exe;
 
 const HELP: &str = "sampling: CPU time for each attempt, with and without sampling
   --jobs 16      at each peer, at most 40
@@ -45,7 +45,10 @@ fn with_gpus(folder: &Path) -> anyhow::Result<String> {
         .status()?;
     ensure!(built.success(), "the stand-in for NVML was not built");
     let program = folder.join("starling");
-    fs::write(&program, format!("#!/bin/sh\nLD_LIBRARY_PATH={} exec {BUILT} \"$@\"\n", folder.display()))?;
+    fs::write(
+        &program,
+        format!("#!/bin/sh\nLD_LIBRARY_PATH={} exec {exe} \"$@\"\n", folder.display(), exe = starling_exe()),
+    )?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
     Ok(program.display().to_string())
 }

@@ -8,16 +8,6 @@
 //! `--seconds` (120).
 #![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
 
-#[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/real/system/harness.rs"]
-mod harness;
-#[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/real/slurm/peers.rs"]
-mod peers;
-#[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/real/slurm/sandbox.rs"]
-mod sandbox;
-
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -26,6 +16,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use harness::{submit, until};
 use peers::{Peer, slurm};
 use sandbox::{Cluster, Munge, Restd};
+use starling_harness::{self as harness, peers, sandbox};
 
 const NODES: u16 = 4;
 
@@ -135,11 +126,11 @@ fn foreign_jobs(root: &Path, munge: &Munge, jobs: u64, seconds: u64) {
             if report.code == 0 && report.json()["queued_jobs"] == jobs { Ok(()) } else { Err(report.out) }
         });
     }
-    let before: Vec<f64> = peers.iter().map(|peer| cpu_seconds(peer.pid())).collect();
+    let before: Vec<f64> = peers.iter().map(|peer| cpu_seconds(peer.id())).collect();
     std::thread::sleep(Duration::from_secs(seconds));
     for (peer, before) in peers.iter().zip(before) {
-        let percent = (cpu_seconds(peer.pid()) - before) / seconds as f64 * 100.0;
-        let (way, peak, load) = (peer.name, peak_megabytes(peer.pid()), load());
+        let percent = (cpu_seconds(peer.id()) - before) / seconds as f64 * 100.0;
+        let (way, peak, load) = (peer.name, peak_megabytes(peer.id()), load());
         if std::env::args().any(|a| a == "--json") {
             let out = serde_json::json!({ "way": way, "jobs": jobs, "peak_mb": peak, "cpu_percent": percent, "load": load });
             println!("{out}");

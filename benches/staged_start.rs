@@ -3,8 +3,6 @@
 //! Each round stores a new dataset, so every job is the first to read its copy.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,6 +11,7 @@ use anyhow::{Context, ensure};
 use common::fleet::{Fleet, post, text};
 use common::{Args, Sample, bar, cores, load, print, table};
 use serde_json::{Value, json};
+use starling_harness::bench as common;
 
 const HELP: &str =
     "staged_start: time from POST to the job's first instruction, with resident and with prefetched data

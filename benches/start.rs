@@ -4,15 +4,15 @@
 //! Local jobs also run in a mesh without isolation and in one with users, in turns, to show what isolation costs.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
-use common::fleet::{BUILT, Fleet, post, text};
+use common::fleet::{Fleet, post, text};
 use common::{Args, Sample, bar, cores, load, print, table};
 use serde_json::{Value, json};
+use starling_harness::bench as common;
+use starling_harness::starling_exe;
 
 const HELP: &str = "start: time from POST to the job's first instruction
   --jobs 40   of each kind, one after the other
@@ -115,7 +115,7 @@ async fn isolation(fleet: &Fleet) -> anyhow::Result<String> {
 
 /// The first user is refused until the peer has heard every member's version.
 async fn add_user(fleet: &Fleet) -> anyhow::Result<()> {
-    let mut command = tokio::process::Command::new(BUILT);
+    let mut command = tokio::process::Command::new(starling_exe());
     command.arg("--peer").arg(&fleet.peers[0].socket).args(["user", "add", "ada", "--role", "admin"]);
     loop {
         let added = command.output().await?;

@@ -7,7 +7,6 @@
 //! behind. Figures are medians over the rounds.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
 #[path = "common/etcd.rs"]
 mod etcd;
 #[path = "common/seen.rs"]
@@ -19,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use common::fleet::{BUILT, Fleet, FleetPeer, folder, post, text};
+use common::fleet::{Fleet, FleetPeer, folder, post, text};
 use common::http::{Connection, Load};
 use common::{Args, Sample, bar, cores, load, print, table};
 use etcd::Etcd;
@@ -27,6 +26,8 @@ use serde_json::{Value, json};
 use starling::core::{Table, Write};
 use starling::runtime::store::Store;
 use starling::surface::documents::{BatchDocument, BatchEntry};
+use starling_harness::bench as common;
+use starling_harness::starling_exe;
 
 const HELP: &str = "submit: rate and latency of durable submits at 3 peers
   --connections 8,64  kept open, spread over the peers
@@ -162,7 +163,7 @@ async fn bench(args: Args) -> anyhow::Result<()> {
     }
     let (connections, kinds) = (args.numbers("--connections", &[8, 64]), kinds(&args)?);
     let (rounds, span) = (args.number("--rounds", 3), Duration::from_secs(args.number("--seconds", 4)));
-    let binary = args.text("--binary").unwrap_or(BUILT);
+    let binary = args.text("--binary").unwrap_or(starling_exe());
     let progress = bar(rounds * (connections.len() * kinds.len()) as u64, "loads in turn");
     let (mut all, mut versions) = (BTreeMap::<_, Rounds>::new(), BTreeSet::new());
     for &clients in (0..rounds).flat_map(|_| &connections) {

@@ -5,10 +5,6 @@
 //! files before it answers and rsync does not. What rsync spends on an empty folder is subtracted from its time.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-#[path = "common/receiver.rs"]
-mod receiver;
-
 use std::fs;
 use std::io::{Read, Write};
 use std::path::Path;
@@ -17,10 +13,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use axum::http::Method;
-use common::fleet::{BUILT, Fleet, folder};
+use common::fleet::{Fleet, folder};
 use common::{Args, Sample, bar, cores, load, print, table};
 use receiver::{Receiver, Tool, cpu, file_path, peak_megabytes, run, source, verdict};
 use serde_json::{Value, json};
+use starling_harness::bench::{self as common, receiver};
+use starling_harness::starling_exe;
 
 const HELP: &str = "transfer: CPU time, bytes and memory of moving a dataset between two peers
 Needs rsync, ssh, ssh-keygen and /usr/sbin/sshd (as root, also the folder /run/sshd).
@@ -65,7 +63,7 @@ impl Pair {
         let (before, source) = (self.fetched_bytes().await?, source.display().to_string());
         let (from, to) = (&self.fleet.peers[0], &self.fleet.peers[1]);
         for args in [&["put", "bench", &source, "--in-place"][..], &["prefetch", "bench", &to.name]] {
-            let mut command = Command::new(BUILT);
+            let mut command = Command::new(starling_exe());
             command.arg("data").args(args).arg("--peer").arg(&from.socket);
             run(command).await?;
         }

@@ -6,10 +6,6 @@
 //! rsync it includes the login shell's start-up files, which differ from machine to machine.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-#[path = "common/receiver.rs"]
-mod receiver;
-
 use std::fs;
 use std::io::Write;
 use std::path::Path;
@@ -21,6 +17,7 @@ use common::fleet::folder;
 use common::{Args, Sample, bar, cores, load, print, table};
 use receiver::{Receiver, Tool, file_path, run, source, verdict};
 use serde_json::{Value, json};
+use starling_harness::bench::{self as common, receiver};
 
 const HELP: &str = "upload: CPU time and bytes of an upload, against rsync over ssh
 Needs rsync, ssh, ssh-keygen and /usr/sbin/sshd (as root, also the folder /run/sshd).

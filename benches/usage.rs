@@ -4,17 +4,17 @@
 //! and the command is timed from its start to its end. All jobs are at one cluster, so one peer does all the work.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-mod common;
-
 use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use common::fleet::{BUILT, Fleet, folder};
+use common::fleet::{Fleet, folder};
 use common::{Args, Sample, bar, cores, load, print, table};
 use serde_json::{Value, json};
 use starling_base::{Epoch, JobId, Now, Rng, WallTime};
+use starling_harness::bench as common;
+use starling_harness::starling_exe;
 use starling_model::Outcome;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::usage::AttemptUsage;
@@ -96,7 +96,12 @@ fn bytes_in(dir: &Path) -> std::io::Result<u64> {
 }
 
 fn usage(state: &Path, flags: &str) -> anyhow::Result<Vec<u8>> {
-    let done = Command::new(BUILT).arg("--state").arg(state).arg("usage").args(flags.split(' ')).output()?;
+    let done = Command::new(starling_exe())
+        .arg("--state")
+        .arg(state)
+        .arg("usage")
+        .args(flags.split(' '))
+        .output()?;
     ensure!(done.status.success(), "usage {flags}: {}", String::from_utf8_lossy(&done.stderr));
     Ok(done.stdout)
 }

@@ -36,7 +36,7 @@ tally() {
 # Prints what failed tests said, and their names last, for whoever reads only the end.
 what_failed() {
     awk '/^failures:$/ { on = 1 } /^successes:$/ || /^test result:/ { on = 0 } on' "$1" | tail -n 400
-    # The suites of simulations/real/runner.rs print it before the verdict.
+    # The suites of simulations/real/harness/runner.rs print it before the verdict.
     grep -B 60 -E '^test .* FAILED \(' "$1" | tail -n 200
     if ! grep -qE '^test .* FAILED' "$1"; then tail -n 200 "$1"; fi
     grep -E '^test .* FAILED|^error(\[|:)' "$1" | sort -u | tail -n 40

@@ -42,3 +42,19 @@ for damage in 'del(.wait_s_mean)' 'del(.completion_s_mean)' '.wait_s_mean = -1' 
     'del(.utilisation.c3)' '.utilisation.c1 = 1.5' '.utilisation[] = 0'; do
     [[ $(jq "$damage | $replay_holds" <<<"$good") == false ]] || fail "replay accepts a summary after $damage"
 done
+
+# touches FILE LINE: `quick` concludes this from a change to that file.
+workspace=$(cargo metadata --locked --no-deps --format-version 1)
+touches() {
+    local touched
+    [[ -e $1 ]] || fail "$1 has moved"
+    touched=$(jq -r --arg files "$1" --arg readers "" -f deploy/test.d/touched.jq <<<"$workspace")
+    grep -qxF "$2" <<<"$touched" || fail "a change to $1 gives '$touched', without '$2'"
+}
+touches simulations/checks/links.rs "target tidy"
+touches simulations/checks/fuzz/parsers.rs "target parsers"
+touches simulations/real/supervision.rs "target supervision"
+touches simulations/real/slurm/mesh.rs "target slurm"
+touches simulations/real/harness/lib.rs "target kubernetes"
+touches simulations/simulated/Cargo.toml "edited starling-sim"
+touches src/core/lib.rs "affected starling"

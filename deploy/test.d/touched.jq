@@ -7,16 +7,17 @@ def folder: sub("/[^/]*$"; "");
 .workspace_root as $root
 | [.packages[] | {name, folder: (.manifest_path | folder), needs: [.dependencies[].name], targets}] as $packages
 
-# The root package's test targets have folders of their own below simulations/.
+# The root package's test targets have folders of their own, except for one single file.
 | [$packages[] | select(.folder == $root) | .targets[] | select(.kind == ["test"])
-    | {target: .name, folder: (.src_path | folder)} | select(.folder != $root + "/simulations")] as $suites
+    | {target: .name, folder: (.src_path | folder)} | select(.target != "supervision")] as $suites
 
 # What one file belongs to: a test target, a package, every package, or nothing.
 | def owners:
     ($root + "/" + .) as $path
     | if test("^(Cargo\\.(toml|lock)|clippy\\.toml)$") then $packages[] | {package: .name, everything: true}
-      elif . == "simulations/real/runner.rs" then {target: ("chaos", "slurm", "kubernetes")}
-      elif test("^simulations/(tidy|deploy)\\.rs$") then {target: "tidy"}
+      elif . == "simulations/real/supervision.rs" then {target: "supervision"}
+      elif startswith("simulations/real/harness/bench/") then empty
+      elif startswith("simulations/real/harness/") then $suites[] | select(.folder | startswith($root + "/simulations/real/"))
       elif test("^(src|simulations)/") then
           [($suites[], ($packages[] | {package: .name, folder})) | select(.folder as $f | $path | startswith($f + "/"))]
           | max_by(.folder | length)

@@ -187,6 +187,8 @@ fn cargo_test_covers_every_member() {
     let manifest: toml::Table = manifest.parse().unwrap();
     let list = |key: &str| manifest["workspace"][key].as_array().unwrap().clone();
     let missing = list("members").into_iter().filter(|m| !list("default-members").contains(m));
+    // It has no tests of its own, and `cargo build` should not compile it.
+    let missing = missing.filter(|m| m.as_str() != Some("simulations/real/harness"));
     report("every member is a default member", missing.map(|m| m.to_string()).collect());
 }
 

@@ -12,8 +12,6 @@ mod histories;
 mod isolation;
 mod loss;
 mod packets;
-#[path = "../runner.rs"]
-mod runner;
 mod suspicion;
 
 use std::panic::AssertUnwindSafe;
@@ -23,6 +21,7 @@ use std::time::Instant;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use starling::surface::fleet::network::Network;
+use starling_harness::runner;
 
 use ground::Ground;
 use runner::{Arguments, Report, Verdict, scenarios};

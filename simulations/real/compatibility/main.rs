@@ -3,9 +3,6 @@
 #![allow(clippy::disallowed_methods, reason = "bounds real time, outside the product")]
 
 mod facade;
-#[allow(dead_code, reason = "shared with the system tests, which use all of it")]
-#[path = "../system/harness.rs"]
-mod harness;
 mod interface;
 mod peer;
 #[rustfmt::skip]
@@ -14,12 +11,11 @@ mod release_56d6686f;
 #[rustfmt::skip]
 #[path = "f094a87/public_paths.rs"]
 mod release_f094a87;
-#[allow(dead_code, reason = "shared with the system tests, which use all of it")]
-#[path = "../system/service_calls.rs"]
-mod service_calls;
 mod state_folders;
 mod stored_data;
 mod wire_texts;
+
+use starling_harness::{self as harness, service_calls};
 
 use std::path::{Path, PathBuf};
 

@@ -1,22 +1,21 @@
 //! One peer process in a temporary folder, with a wall clock that the test can set.
 
-use std::fs::{self, File};
-use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::fs;
 
 use starling::backends::local::clock::{TEST_CLOCK, TestClock};
+use starling_harness::process::Process;
 use tempfile::TempDir;
 
-use super::harness::{command, get, kill_attempts, until};
+use super::harness::command;
 
 const CONFIG: &str = "name = \"alpha\"\nlisten = \"127.0.0.1:0\"\n[api]\nlisten = \"off\"\n";
 
 /// A running peer. Dropping it kills the peer and its attempts.
 pub struct Peer {
-    pub state: PathBuf,
-    child: Child,
-    folder: TempDir,
+    process: Process,
+    _folder: TempDir,
 }
+starling_harness::wraps_process!(Peer);
 
 impl Peer {
     /// Starts a peer with an empty state folder.
@@ -31,27 +30,7 @@ impl Peer {
         let at = |name| folder.path().join(name);
         TestClock { wall_ms, ..TestClock::TRUE }.write(&at("clock")).expect("a clock file");
         let mut up = command();
-        up.arg("up").arg("--config").arg(at("starling.toml")).arg("--state").arg(at("state"));
-        up.env(TEST_CLOCK, at("clock")).stdout(Stdio::null()).stderr(File::create(at("log")).expect("a log"));
-        let mut peer = Self { state: at("state"), child: up.spawn().expect("the binary starts"), folder };
-        until("the peer answers", || {
-            let status = peer.child.try_wait().expect("its state");
-            assert_eq!(status, None, "the peer ended instead of opening its state folder");
-            get(&peer.state, "/v1/peer")
-        });
-        peer
-    }
-}
-
-impl Drop for Peer {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        kill_attempts(&self.state);
-        if std::thread::panicking() {
-            let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
-            eprintln!("--- the peer's log:\n{log}");
-        }
+        up.arg("up").arg("--config").arg(at("starling.toml")).env(TEST_CLOCK, at("clock"));
+        Self { process: Process::start(&mut up, at("state")), _folder: folder }
     }
 }

@@ -4,22 +4,6 @@
 //! and runs the manual's examples through the same steps.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/harness.rs"]
-mod harness;
-mod interrupted;
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/mesh.rs"]
-mod mesh;
-#[path = "../system/project.rs"]
-mod project;
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/resuming.rs"]
-mod resuming;
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/round_trip.rs"]
-mod round_trip;
-mod script;
 mod uv;
 
 use std::fs;
@@ -28,6 +12,7 @@ use std::path::{Path, PathBuf};
 use interrupted::{Route, ends_as_it_does_by_hand};
 use mesh::{Mesh, PeerProcess, Plan};
 use script::{HYDRA, LIGHTNING, Script, TRAINER};
+use starling_harness::{self as harness, interrupted, mesh, round_trip, script};
 
 const CLUSTERS: [&str; 3] = ["alpha", "beta", "gamma"];
 

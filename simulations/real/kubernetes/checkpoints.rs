@@ -9,7 +9,7 @@ use super::cluster::kubectl;
 use super::files::{kube_peer, peer_and_laptop};
 use super::ground::{Ground, runtime};
 use super::harness::{cli, job, submit, succeeded, until};
-use super::mesh::Peer;
+use super::peers::Peer;
 
 /// Waits until an attempt's log has this text, and returns the log.
 pub fn logged(peer: &Peer, id: &str, epoch: u32, text: &str) -> String {
@@ -67,7 +67,7 @@ run: |
     kube.kill();
     kubectl(&["delete", "--wait=false", &pod]).expect("deleted");
     until("the program has exited", || in_pod(&pod, "[ -s /dev/termination-log ]"));
-    kube.spawn(None);
+    kube.again();
     logged(&kube, &id, 2, "found 3\n");
     assert_eq!(kept(&succeeded(&kube.state, &id))[0], ("1.3".into(), false));
 }

@@ -10,7 +10,7 @@ use super::cluster::kubectl;
 use super::files::kube_peer;
 use super::ground::{Ground, NAMESPACE, runtime};
 use super::harness::{cli, submit, succeeded, until};
-use super::mesh::Peer;
+use super::peers::Peer;
 
 /// Stores the next version of a dataset at this peer alone.
 fn put(ground: &Ground, peer: &Peer, name: &str, files: &[(&str, &[u8])]) {
@@ -25,8 +25,7 @@ pub fn a_pod_waits_for_streams_and_follows_datasets() {
     let runtime = runtime();
     let ground = runtime.block_on(Ground::make());
     let kube = kube_peer(&ground, ground.peer_settings());
-    let home =
-        Peer::start(&ground.folder("peers"), "home", "[bandwidth]\ntotal = \"64KiB\"\n".into(), Some(&kube));
+    let home = Peer::start(&ground.folder("peers"), "home", "[bandwidth]\ntotal = \"64KiB\"\n", Some(&kube));
     until("the peers know each other", || kube.cluster("home").and(home.cluster("kube")));
     // At that rate, the second file of `slow` takes longer than any wait of this test.
     let mut large = vec![0; 16 << 20];

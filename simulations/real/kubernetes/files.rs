@@ -8,13 +8,13 @@ use serde_json::Value;
 use super::cluster::kubectl;
 use super::ground::{Ground, PYTHON_IMAGE, runtime};
 use super::harness::{cli, exited, in_state, of_attempts, until};
-use super::mesh::Peer;
+use super::peers::Peer;
 use super::project::LAST_LINE;
 use super::round_trip::{fetch, logs_are_copied, settled, submit_file, text, train};
 
 /// A peer in front of the cluster.
 pub fn kube_peer(ground: &Ground, settings: String) -> Peer {
-    let kube = Peer::start(&ground.folder("peers"), "kube", settings, None);
+    let kube = Peer::start(&ground.folder("peers"), "kube", &settings, None);
     until("the peer offers the cluster's GPUs", || {
         let cluster = kube.cluster("kube")?;
         if cluster["gpus"]["H100"].is_object() { Ok(()) } else { Err(cluster.to_string()) }
@@ -31,8 +31,7 @@ pub fn a_training_script_runs_and_its_results_outlive_the_cluster() {
     let runtime = runtime();
     let ground = runtime.block_on(Ground::make());
     let (mut kube, laptop) = peer_and_laptop(&ground);
-    let others =
-        ["one", "two"].map(|name| Peer::start(&ground.folder("peers"), name, String::new(), Some(&kube)));
+    let others = ["one", "two"].map(|name| Peer::start(&ground.folder("peers"), name, "", Some(&kube)));
     until("all peers know each other", || {
         let known =
             |peer: &Peer| ["kube", "one", "two"].iter().try_for_each(|name| peer.cluster(name).map(drop));
@@ -112,7 +111,7 @@ fn ends_without_its_peer(ground: &Ground, kube: &mut Peer, meanwhile: impl FnOnc
     let ended = ["exec", pod.trim(), "-c", "main", "--", "/bin/sh", "-c", "[ -s /dev/termination-log ]"];
     until("the guard has seen the exit", || kubectl(&ended));
     meanwhile(pod.trim());
-    kube.spawn(None);
+    kube.again();
     let job = settled(&kube.state, &id);
     assert_eq!(of_attempts(&job, "outcome"), [exited(0)], "it ran once: {job:#}");
     job

@@ -6,6 +6,7 @@ use hyper::Request;
 use serde_json::{Value, json};
 use starling::backends::kubernetes::names::native_name;
 use starling::core::api::AttemptKey;
+pub use starling_harness::cluster::{GATEWAY, NAMESPACE};
 use tempfile::TempDir;
 
 use super::backend::wait_until_async;
@@ -13,12 +14,9 @@ use super::cluster;
 
 /// Each node has four GPUs.
 pub const NODES: u32 = 3;
-pub const NAMESPACE: &str = "starling";
 pub const JOBS: &str = "/apis/batch/v1/namespaces/starling/jobs";
 pub const PODS: &str = "/api/v1/namespaces/starling/pods";
 pub const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-/// Where the API server listens, and where pods reach a scenario and its peers.
-pub const GATEWAY: &str = "10.77.0.1";
 
 /// The image whose entry point is the binary under test.
 pub const GUARD_IMAGE: &str = "localhost/starling:1";

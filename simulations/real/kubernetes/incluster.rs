@@ -11,8 +11,8 @@ use serde_json::json;
 
 use super::backend::lines;
 use super::ground::{GATEWAY, GUARD_IMAGE, Ground, JOBS, NAMESPACE, SHELL_IMAGE, authority_file, runtime};
-use super::harness::{STARLING, cli, command_of, in_state, job, of_attempts, submit, succeeded, until};
-use super::mesh::Peer;
+use super::harness::{cli, command_of, in_state, job, of_attempts, starling_exe, submit, succeeded, until};
+use super::peers::Peer;
 
 /// A pod's file system as far as its account goes; the machine's own stays as it is.
 const POD: &str = "mount -t tmpfs tmpfs /var/run; at=/var/run/secrets/kubernetes.io/serviceaccount; \
@@ -21,7 +21,10 @@ const POD: &str = "mount -t tmpfs tmpfs /var/run; at=/var/run/secrets/kubernetes
 /// `starling` in a pod that has these files for an account; no kubeconfig is to be found.
 fn in_a_pod(account: &Path, home: &Path) -> Command {
     let mut command = command_of(Path::new("unshare"));
-    command.args(["--mount", "--propagation", "private", "sh", "-ec", POD, "sh"]).arg(account).arg(STARLING);
+    command
+        .args(["--mount", "--propagation", "private", "sh", "-ec", POD, "sh"])
+        .arg(account)
+        .arg(starling_exe());
     command.env("HOME", home).env("KUBECONFIG", home.join("none"));
     command.env("KUBERNETES_SERVICE_HOST", GATEWAY).env("KUBERNETES_SERVICE_PORT", "443");
     command
@@ -62,7 +65,7 @@ impl Account {
             "[kubernetes]\nimage = \"{SHELL_IMAGE}\"\nguard_image = \"{GUARD_IMAGE}\"\nguard_host = \"{GATEWAY}\"\n\
              interval = \"300ms\"\n"
         );
-        Peer::start_by(Box::new(move || in_a_pod(&files, &home)), folder, name, backend, None)
+        Peer::start_by(Box::new(move || in_a_pod(&files, &home)), folder, name, &backend, None)
     }
 }
 
@@ -165,7 +168,7 @@ pub fn without_a_way_to_a_cluster_it_says_what_to_do() {
         text
     };
     let mut nowhere = command_of(Path::new("sh"));
-    nowhere.args(["-c", "exec \"$@\" --backend kubernetes", "sh", STARLING]);
+    nowhere.args(["-c", "exec \"$@\" --backend kubernetes", "sh", starling_exe()]);
     nowhere.env("HOME", folder.path()).env("KUBECONFIG", folder.path().join("none"));
     nowhere.env_remove("KUBERNETES_SERVICE_HOST").env_remove("KUBERNETES_SERVICE_PORT");
     let text = said(nowhere, "nowhere");

@@ -8,61 +8,28 @@
 mod absence;
 mod backend;
 mod checkpoints;
-mod cluster;
 mod containers;
-#[path = "../system/cordoned.rs"]
-mod cordoned;
 mod datasets;
 mod deploy;
 mod fake;
 mod faults;
 mod files;
 mod ground;
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/harness.rs"]
-mod harness;
 mod images;
 mod incluster;
-#[path = "../frameworks/interrupted.rs"]
-mod interrupted;
 mod kueue;
 mod load;
 mod lost;
 mod manifests;
 mod mesh;
 mod nodes;
-#[path = "../system/project.rs"]
-mod project;
 mod proxy;
 mod pytorch;
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/registry.rs"]
-mod registry;
 mod request;
-#[allow(dead_code, reason = "shared with the tests of the other backends")]
-#[path = "../system/resuming.rs"]
-mod resuming;
-#[allow(dead_code, reason = "shared with the tests of the other backends")]
-#[path = "../system/round_trip.rs"]
-mod round_trip;
-#[path = "../runner.rs"]
-mod runner;
-#[allow(dead_code, reason = "shared with the Slurm tests, which use more of it")]
-#[path = "../slurm/sandbox.rs"]
-mod sandbox;
-#[allow(dead_code, reason = "shared with the tests of the frameworks, which use more of it")]
-#[path = "../frameworks/script.rs"]
-mod script;
-#[path = "../system/secret_jobs.rs"]
-mod secret_jobs;
 mod secrets;
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/service_calls.rs"]
-mod service_calls;
 mod services;
 mod shares;
 mod sites;
-mod speed;
 mod tenants;
 mod told;
 mod topology;
@@ -73,6 +40,10 @@ use std::time::{Duration, Instant};
 
 use cluster::Cluster;
 use runner::{Arguments, Report, Verdict, scenarios};
+use starling_harness::{
+    self as harness, cluster, cordoned, interrupted, peers, project, registry, round_trip, runner, sandbox,
+    script, secret_jobs, service_calls, speed,
+};
 
 /// The argument with which this program runs the scenario named next, and nothing else.
 const ALONE: &str = "--alone";

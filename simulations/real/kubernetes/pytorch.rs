@@ -10,7 +10,7 @@ use std::process::Command;
 use super::ground::{Ground, NODES, PYTHON_IMAGE, SHELL_IMAGE, runtime};
 use super::harness::{cli, job, kill_attempts, of_attempts, until};
 use super::interrupted::{Route, ends_as_it_does_by_hand};
-use super::mesh::Peer;
+use super::peers::Peer;
 use super::round_trip::{fetch, settled, submit_file};
 use super::sandbox::{self, Cluster, Munge};
 use super::script::{Script, TRAINER, output_of};
@@ -57,14 +57,14 @@ fn until_free(peer: &Peer, cluster: &str, wanted: bool) {
 /// Starts the peers `local`, `slurm` and `kube`, and waits until all take jobs.
 fn three_peers(ground: &Ground, slurm_cluster: &Cluster, local_tables: &str) -> [Peer; 3] {
     let peers = ground.folder("peers");
-    let kube = Peer::start(&peers, "kube", ground.peer_settings().replace(SHELL_IMAGE, PYTHON_IMAGE), None);
+    let kube = Peer::start(&peers, "kube", &ground.peer_settings().replace(SHELL_IMAGE, PYTHON_IMAGE), None);
     let settings = format!(
         "backend = \"slurm\"\n[slurm]\nconf = \"{}\"\ninterval = \"500ms\"\nguard_host = \"127.0.0.1\"\n",
         slurm_cluster.conf().display()
     );
-    let slurm = Peer::start(&peers, "slurm", settings, Some(&kube));
+    let slurm = Peer::start(&peers, "slurm", &settings, Some(&kube));
     let settings = "[[nodes]]\nname = \"pool\"\ngpu = \"H100\"\ngpus = 2\ncpus = 4\nmemory = \"8G\"\n";
-    let local = Peer::start(&peers, "local", settings.to_owned() + local_tables, Some(&kube));
+    let local = Peer::start(&peers, "local", &(settings.to_owned() + local_tables), Some(&kube));
     ["kube", "slurm", "local"].iter().for_each(|cluster| until_free(&local, cluster, true));
     [local, slurm, kube]
 }

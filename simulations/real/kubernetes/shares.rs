@@ -5,7 +5,7 @@ use serde_json::json;
 use super::cluster::kubectl;
 use super::ground::{Ground, runtime};
 use super::harness::{cli, ended, in_state, submit, try_submit, until};
-use super::mesh::Peer;
+use super::peers::Peer;
 
 const PRODUCT: &str = "nvidia.com/gpu.product=NVIDIA-H100-80GB-HBM3";
 
@@ -30,7 +30,7 @@ pub fn a_share_takes_one_time_slice() {
         "nvidia.com/gpu.replicas=4",
     ])
     .expect("labelled");
-    let kube = Peer::start(&ground.folder("shares"), "kube", ground.peer_settings(), None);
+    let kube = Peer::start(&ground.folder("shares"), "kube", &ground.peer_settings(), None);
     let state = &kube.state;
     until("the slices are reported", || {
         let sharing = kube.cluster("kube")?["gpu_sharing"].clone();

@@ -15,7 +15,7 @@ use super::backend::{Desk, none_left, wait_until_async};
 use super::cluster::kubectl;
 use super::ground::{Ground, NAMESPACE, SHELL_IMAGE, block_on, runtime};
 use super::harness::{cli, get, submit, succeeded, until};
-use super::mesh::Peer;
+use super::peers::Peer;
 
 const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 
@@ -71,7 +71,7 @@ pub fn jobs_run_under_a_quota_a_limit_range_and_restricted_pod_security() {
         ground.peer_settings(),
         folder.display()
     );
-    let peer = Peer::start(&folder, "kube", settings, None);
+    let peer = Peer::start(&folder, "kube", &settings, None);
     doctor_says(&peer.state, "ok", &["accepts", "non-root", "a CPU limit", "a memory limit"]);
 
     let spec = r#"

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::cluster::kubectl;
 use super::ground::{Ground, runtime};
 use super::harness::{cli, ended, in_state, submit, succeeded, until};
-use super::mesh::Peer;
+use super::peers::Peer;
 
 /// The first two nodes share a rack.
 const LABELS: [(&str, [&str; 3]); 2] = [
@@ -39,13 +39,9 @@ pub fn gangs_keep_to_one_rack_and_groups_find_each_other() {
         "node_address = \"{{node}}\"\n{}topology_label = \"example.com/rack\"\n",
         ground.peer_settings()
     );
-    let kube = Peer::start(&folder, "kube", settings, None);
-    let local = Peer::start(
-        &folder,
-        "loc",
-        "[[nodes]]\nname = \"pool\"\ngpu = \"L4\"\ngpus = 1\n".into(),
-        Some(&kube),
-    );
+    let kube = Peer::start(&folder, "kube", &settings, None);
+    let local =
+        Peer::start(&folder, "loc", "[[nodes]]\nname = \"pool\"\ngpu = \"L4\"\ngpus = 1\n", Some(&kube));
     let loc = &local.state;
     until("the oldest version is reported", || {
         let drivers = local.cluster("kube")?["drivers"].clone();

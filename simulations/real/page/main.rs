@@ -3,13 +3,8 @@
 #![allow(clippy::disallowed_methods, reason = "starts real processes and bounds real time")]
 
 mod driver;
-#[path = "../system/harness.rs"]
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-mod harness;
 mod logs;
 mod outputs;
-#[path = "../system/provider.rs"]
-mod provider;
 mod services;
 mod sign_in;
 mod transfers;
@@ -25,6 +20,7 @@ use starling::model::config::Config;
 use starling::model::spec_input::parse_spec;
 use starling::surface::documents::PeerDocument;
 use starling::surface::fleet::{Fleet, Shape};
+use starling_harness::{self as harness, provider};
 
 const CHECKS: &str = include_str!("checks.js");
 

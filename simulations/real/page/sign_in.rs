@@ -1,14 +1,13 @@
 //! Users sign in with a token and with single sign-on, on loopback and over TLS, and see only their own tenants.
 
 use std::fs;
-use std::path::PathBuf;
-use std::process::{Child, Stdio};
 
 use axum::http::Method;
 use serde_json::Value;
+use starling_harness::process::Process;
 
 use super::driver::Browser;
-use super::harness::{ask, cli, command, get, kill_attempts, until};
+use super::harness::{ask, cli, command};
 use super::looks_right_on;
 use super::provider::{CLIENT_ID, Provider};
 
@@ -22,8 +21,7 @@ fn looks_right(browser: &Browser, name: &str) {
 /// One peer with both kinds of listener, and a browser.
 struct Scene {
     browser: Browser,
-    peer: Child,
-    state: PathBuf,
+    peer: Process,
     plain: String,
     tls: String,
     folder: tempfile::TempDir,
@@ -38,11 +36,11 @@ impl Scene {
         let folder = tempfile::tempdir().expect("a folder");
         let state = folder.path().join("state");
         let mut up = command();
-        up.args(["up", "--name", "berlin", "--virtual-gpus", "H100:8", "--state"]).arg(&state);
+        up.args(["up", "--name", "berlin", "--virtual-gpus", "H100:8"]);
         up.args(["--listen", "127.0.0.1:0", "--api", "127.0.0.1:0", "--api-tls", "127.0.0.1:0"]);
-        let peer = up.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
-        let mut scene = Self { browser, peer, state, plain: String::new(), tls: String::new(), folder };
-        let about = until("the peer answers", || get(&scene.state, "/v1/peer"));
+        let peer = Process::start(&mut up, state);
+        let mut scene = Self { browser, peer, plain: String::new(), tls: String::new(), folder };
+        let about = scene.peer.get("/v1/peer");
         scene.plain = format!("http://{}", about["api"].as_str().expect("an address"));
         // The browser resolves every name below localhost to loopback by itself.
         let tls = about["api_tls"].as_str().expect("an address");
@@ -51,7 +49,7 @@ impl Scene {
     }
 
     fn run(&self, line: &str) -> String {
-        cli(&self.state, &line.split(' ').collect::<Vec<_>>()).ok().out.trim().to_owned()
+        cli(&self.peer.state, &line.split(' ').collect::<Vec<_>>()).ok().out.trim().to_owned()
     }
 
     fn submit(&self, token: &str, name: &str, tenant: &str) -> String {
@@ -59,8 +57,13 @@ impl Scene {
             "name: {name}\ntenant: {tenant}\nresources: {{gpus: 2}}\nmax_runtime: 10m\nrun: echo started; sleep 600\n"
         );
         let bearer = format!("Bearer {token}");
-        let taken =
-            ask(&self.state, Method::POST, "/v1/jobs", Some(spec.as_bytes()), &[("authorization", &bearer)]);
+        let taken = ask(
+            &self.peer.state,
+            Method::POST,
+            "/v1/jobs",
+            Some(spec.as_bytes()),
+            &[("authorization", &bearer)],
+        );
         taken.expect("accepted")["id"].as_str().expect("an id").to_owned()
     }
 
@@ -102,14 +105,6 @@ impl Scene {
         let faults: Vec<_> =
             log.iter().filter(|line| line["source"] != "network" && line["level"] == "SEVERE").collect();
         assert!(faults.is_empty(), "{faults:#?}");
-    }
-}
-
-impl Drop for Scene {
-    fn drop(&mut self) {
-        let _ = self.peer.kill();
-        let _ = self.peer.wait();
-        kill_attempts(&self.state);
     }
 }
 

@@ -13,7 +13,7 @@ use starling::core::api::{AttemptKey, StopReason};
 use starling::model::{JobSpec, Outcome};
 
 use super::ground::Ground;
-use super::harness::STARLING;
+use super::harness::starling_exe;
 use super::sandbox::Restd;
 
 /// A peer's backend on a cluster.
@@ -25,7 +25,7 @@ pub struct Desk {
 impl Desk {
     pub async fn new(shared: PathBuf, conf: &Path, change: impl FnOnce(&mut SlurmConfig)) -> Self {
         let peer = PeerName::new("here").expect("a name");
-        let mut config = SlurmConfig::new(shared, STARLING.into(), peer);
+        let mut config = SlurmConfig::new(shared, starling_exe().into(), peer);
         config.conf = Some(conf.to_owned());
         config.interval = Span::millis(300);
         config.notice = Span::secs(1);

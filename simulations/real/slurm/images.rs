@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::checkpoints::STABLE;
 use super::ground::Ground;
-use super::harness::{STARLING, cli, ended, exited, of_attempts, submit, succeeded, until};
-use super::peers::{Peer, slurm};
+use super::harness::{cli, ended, exited, of_attempts, starling_exe, submit, succeeded, until};
+use super::peers::{Peer, slurm, wrapper};
 use super::registry::Registry;
 use super::resuming::said;
 use super::round_trip::{fetch, settled, submit_file, text};
@@ -44,13 +44,14 @@ pub fn images_run_through_apptainer(ground: &mut Ground) {
     fs::write(folder.join("starling"), "").expect("a mount point");
     chown(&folder, Some(1), None).expect("it belongs to daemon");
     let launch = format!(
-        "mount --bind {STARLING} {0}/starling && exec setpriv --reuid daemon --regid daemon --init-groups \
+        "mount --bind {exe} {0}/starling && exec setpriv --reuid daemon --regid daemon --init-groups \
          env -i PATH=\"$PATH:$(dirname {apptainer})\" APPTAINER_UNSQUASH=1 APPTAINER_CACHEDIR={0}/cache {0}/starling \"$@\"",
-        folder.display()
+        folder.display(),
+        exe = starling_exe()
     );
     let more = format!("[registries]\nplain_http = ['{}']\n", registry.address);
     let program = ["unshare", "--mount", "sh", "-c", &launch, "-"];
-    let peer = Peer::start_by(&program, &folder, "gamma", &slurm(&ground.a.conf(), &more), None);
+    let peer = Peer::start_by(wrapper(&program), &folder, "gamma", &slurm(&ground.a.conf(), &more), None);
     let state = &peer.state;
     until("the cluster runs images", || {
         let cluster = peer.cluster("gamma")?;

@@ -8,48 +8,22 @@
 mod absence;
 mod backend;
 mod checkpoints;
-#[path = "../system/cordoned.rs"]
-mod cordoned;
 mod datasets;
 mod faults;
 mod files;
 mod ground;
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/harness.rs"]
-mod harness;
 mod images;
 mod mesh;
 mod nodes;
-mod peers;
-#[path = "../system/project.rs"]
-mod project;
 mod real_users;
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/registry.rs"]
-mod registry;
 mod rest;
 mod rest_proxy;
-#[path = "../system/resuming.rs"]
-mod resuming;
-#[path = "../system/round_trip.rs"]
-mod round_trip;
-#[path = "../runner.rs"]
-mod runner;
-mod sandbox;
 mod scripts;
-#[path = "../system/secret_jobs.rs"]
-mod secret_jobs;
 mod secrets;
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/service_calls.rs"]
-mod service_calls;
 mod services;
 mod shares;
 mod shims;
 mod site;
-#[path = "../kubernetes/speed.rs"]
-#[allow(dead_code, reason = "shared with the Kubernetes tests, which use more of it")]
-mod speed;
 mod topology;
 
 use std::panic::AssertUnwindSafe;
@@ -58,6 +32,10 @@ use std::time::Instant;
 
 use ground::Ground;
 use runner::{Arguments, Report, Verdict, scenarios};
+use starling_harness::{
+    self as harness, cordoned, peers, project, registry, resuming, round_trip, runner, sandbox, secret_jobs,
+    service_calls, speed,
+};
 
 type Scenario = runner::Scenario<fn(&mut Ground)>;
 

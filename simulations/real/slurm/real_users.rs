@@ -16,8 +16,8 @@ use starling::model::{JobSpec, Outcome};
 
 use super::backend::{Desk, block_on};
 use super::ground::Ground;
-use super::harness::{STARLING, cli, ended, submit, succeeded, try_submit, until};
-use super::peers::{Peer, slurm};
+use super::harness::{cli, ended, starling_exe, submit, succeeded, try_submit, until};
+use super::peers::{Peer, slurm, wrapper};
 use super::resuming::{GANG, said};
 use super::round_trip::{fetch, is_cleaned, settled, submit_file, text};
 use super::sandbox::{Cluster, Restd, jwt_installed, private};
@@ -48,11 +48,12 @@ fn unprivileged_peer(folder: &Path, backend: &str) -> Peer {
     chown(folder, Some(PEER), None).expect("the peer's folder");
     let (rules, binary) = (rules.display(), binary.display());
     let launch = format!(
-        "mount --bind {rules} /etc/sudoers.d && mount --bind {STARLING} {binary} && umask 077 && \
+        "mount --bind {rules} /etc/sudoers.d && mount --bind {exe} {binary} && umask 077 && \
          exec setpriv --reuid daemon --regid daemon --init-groups \
-         env -i PATH={bin}:/usr/bin:/bin PEERS_OWN=secret {binary} \"$@\""
+         env -i PATH={bin}:/usr/bin:/bin PEERS_OWN=secret {binary} \"$@\"",
+        exe = starling_exe()
     );
-    Peer::start_by(&["unshare", "--mount", "sh", "-c", &launch, "-"], folder, "gamma", backend, None)
+    Peer::start_by(wrapper(&["unshare", "--mount", "sh", "-c", &launch, "-"]), folder, "gamma", backend, None)
 }
 
 /// The user, account and state that slurmctld has recorded for a job's attempt.

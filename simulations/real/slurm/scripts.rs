@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::ground::Ground;
-use super::harness::{STARLING, command_of, succeeded, until};
-use super::peers::{Peer, slurm};
+use super::harness::{command_of, starling_exe, succeeded, until};
+use super::peers::{Peer, slurm, wrapper};
 
 /// What a site's login shell has. The peer is started from one too.
 const LOGIN: &str = r#"module() { export TOOLKIT="$MODULEPATH/$2"; }; export -f module
@@ -104,8 +104,8 @@ pub fn scripts_see_the_same_as_under_plain_sbatch(ground: &mut Ground) {
     }
     // A service's limits and umask, which must not reach the jobs.
     let service = format!("{LOGIN}; ulimit -l 16; umask 077; exec \"$@\"");
-    let program = ["bash", "-c", &service, "-", STARLING];
-    let peer = Peer::start_by(&program, &folder, "gamma", &slurm(&cluster.conf(), ""), None);
+    let program = ["bash", "-c", &service, "-", starling_exe()];
+    let peer = Peer::start_by(wrapper(&program), &folder, "gamma", &slurm(&cluster.conf(), ""), None);
     is_idle();
     let plain = SCRIPTS.map(|(name, ..)| take_seen(&folder, name));
 
@@ -114,7 +114,7 @@ pub fn scripts_see_the_same_as_under_plain_sbatch(ground: &mut Ground) {
         cluster["gpus"].as_object().filter(|gpus| !gpus.is_empty()).map(drop).ok_or(cluster.to_string())
     });
     let state = peer.state.display().to_string();
-    let sbatch = [STARLING, "--state", &state, "slurm", "sbatch", "--no-upload"];
+    let sbatch = [starling_exe(), "--state", &state, "slurm", "sbatch", "--no-upload"];
     let ids = SCRIPTS.map(|(name, ..)| submit(command_of(Path::new("bash")), &folder, &sbatch, name));
     for (((name, .., wanted), id), plain) in SCRIPTS.into_iter().zip(ids).zip(plain) {
         succeeded(&peer.state, &id);

@@ -1,20 +1,20 @@
 //! Joining a mesh, finding it again after addresses change, and the addresses of the API.
 
-use std::fs::File;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 
 use starling::base::address::Address;
+use starling_harness::process::Process;
 
 use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan};
 
 /// A peer that was started with flags alone. Dropping it kills it.
 struct Peer {
-    state: PathBuf,
-    child: Child,
+    process: Process,
 }
+starling_harness::wraps_process!(Peer);
 
 impl Peer {
     fn start(folder: &Path, name: &str, flags: &[&str]) -> Self {
@@ -25,14 +25,11 @@ impl Peer {
 
     fn run(mut up: Command, folder: &Path, state: PathBuf) -> Self {
         let log = folder.join(state.file_name().expect("a name")).with_extension("log");
-        let child = up.stderr(File::create(&log).expect("a log")).spawn().expect("it starts");
-        let mut peer = Self { state, child };
-        until("the peer answers", || {
-            let ended = peer.child.try_wait().expect("its state");
-            assert_eq!(ended, None, "{:?}", std::fs::read_to_string(&log));
-            get(&peer.state, "/v1/peer")
-        });
-        peer
+        let mut process = Process::at(state);
+        process.log = log;
+        process.launch(&mut up);
+        process.wait_up();
+        Self { process }
     }
 
     fn about(&self, field: &str) -> String {
@@ -41,15 +38,6 @@ impl Peer {
 
     fn token(&self, field: &str) -> String {
         cli(&self.state, &["--json", "token", "create"]).ok().json()[field].as_str().expect(field).to_owned()
-    }
-}
-
-impl Drop for Peer {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        kill_attempts(&self.state);
     }
 }
 
@@ -89,7 +77,7 @@ fn a_mesh_whose_peers_all_moved_heals_and_stays_healed() {
     assert!(own.code == 4 && own.err.contains("own address"), "{own:?}");
     mesh.peers.iter().for_each(|peer| linked(&peer.state, 2));
 
-    mesh.peers.iter_mut().for_each(PeerProcess::kill);
+    mesh.peers.iter_mut().for_each(|peer| peer.kill());
     mesh.peers.iter_mut().for_each(PeerProcess::restart);
     mesh.peers.iter().for_each(|peer| linked(&peer.state, 2));
     succeeded(mesh.state("beta"), &submit(mesh.state("beta"), "run: [\"true\"]\n"));
@@ -151,7 +139,7 @@ fn the_printed_join_command_works_and_virtual_gpus_run_a_job() {
     let made = cli(&alpha.state, &["token", "create"]).ok();
     let line = made.err.lines().find_map(|line| line.trim().strip_prefix("starling up ")).expect("a command");
     let mut shell = command_of(Path::new("sh"));
-    shell.args(["-c", &format!("exec \"$0\" up {line}"), STARLING]).env("HOME", folder.path());
+    shell.args(["-c", &format!("exec \"$0\" up {line}"), starling_exe()]).env("HOME", folder.path());
     let second = Peer::run(shell, folder.path(), folder.path().join(".local/state/starling-peer2"));
     linked(&second.state, 1);
     let id = submit(

@@ -28,7 +28,8 @@ fn open_to_others(state: &Path) -> Vec<String> {
 /// A program that is `starling` after a line of shell.
 fn wrapped(folder: &Path, line: &str) -> PathBuf {
     let binary = folder.join("wrapped-starling");
-    fs::write(&binary, format!("#!/bin/sh\n{line}\nexec {STARLING} \"$@\"\n")).expect("a program");
+    fs::write(&binary, format!("#!/bin/sh\n{line}\nexec {exe} \"$@\"\n", exe = starling_exe()))
+        .expect("a program");
     fs::set_permissions(&binary, Permissions::from_mode(0o755)).expect("ours");
     binary
 }

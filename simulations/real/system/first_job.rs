@@ -23,8 +23,9 @@ fn isolated(name: &str, root: &Path) -> PathBuf {
     let path = root.join(format!("{name}.sh"));
     let script = format!(
         "#!/bin/sh\nset -e\n[ -n \"$ISOLATED\" ] || ISOLATED=1 exec unshare --mount --propagation private \"$0\" \"$@\"\n\
-         for folder in {}; do mount -t tmpfs -o ro tmpfs \"$folder\"; done\nexec '{STARLING}' \"$@\"\n",
-        hidden_from(name, root).join(" ")
+         for folder in {}; do mount -t tmpfs -o ro tmpfs \"$folder\"; done\nexec '{exe}' \"$@\"\n",
+        hidden_from(name, root).join(" "),
+        exe = starling_exe()
     );
     // A child writes it: a descriptor of this process could leak into a parallel test's fork and make the file busy.
     let written = Command::new("sh").args(["-c", "printf %s \"$1\" >\"$0\""]).arg(&path).arg(script).status();

@@ -41,7 +41,8 @@ pub fn peer(folder: &Path, letters: &str, visible: &str, tables: &str) -> Mesh {
     set_gpus(folder, letters);
     let here = folder.display();
     let script = format!(
-        "#!/bin/sh\nLD_LIBRARY_PATH={here} NVML_STATE={here}/state CUDA_VISIBLE_DEVICES={visible} exec {STARLING} \"$@\"\n"
+        "#!/bin/sh\nLD_LIBRARY_PATH={here} NVML_STATE={here}/state CUDA_VISIBLE_DEVICES={visible} exec {exe} \"$@\"\n",
+        exe = starling_exe()
     );
     let docker = program(folder.join("docker"), DOCKER);
     let tables = format!("[local]\ncontainer_runtime = \"{}\"\n{tables}", docker.display());

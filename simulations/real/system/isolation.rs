@@ -12,7 +12,7 @@ use starling::backends::local::processes;
 use tempfile::TempDir;
 
 use super::as_user::add_user;
-use super::harness::{STARLING, cli, command_of, ended, in_state, of_attempts, submit, succeeded, until};
+use super::harness::{cli, command_of, ended, in_state, of_attempts, starling_exe, submit, succeeded, until};
 use super::mesh::{PeerProcess, Plan};
 use super::podman::{IMAGE, NOBODY, Podman};
 use super::round_trip::{fetch, text};
@@ -77,8 +77,8 @@ impl Site {
         let [top, tools] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
         let (at, binary) = (top.path().display(), tools.path().join("starling"));
         // The build's folder may be closed to other users. A link keeps its owner, so the peer may not own the binary.
-        fs::hard_link(STARLING, &binary)
-            .or_else(|_| fs::copy(STARLING, &binary).map(drop))
+        fs::hard_link(starling_exe(), &binary)
+            .or_else(|_| fs::copy(starling_exe(), &binary).map(drop))
             .expect("a binary");
         let launcher = tools.path().join("launch");
         let script = format!(

@@ -13,7 +13,6 @@ mod batches;
 mod bring;
 mod checkpoints;
 mod conforms;
-mod cordoned;
 mod dataset_staging;
 mod datasets;
 mod disk;
@@ -22,7 +21,6 @@ mod faults;
 mod first_job;
 mod gpus;
 mod groups;
-mod harness;
 mod honest;
 mod image_files;
 mod images;
@@ -32,7 +30,6 @@ mod laptop;
 mod login;
 mod logs;
 mod long_queue;
-mod mesh;
 mod nodes;
 mod object_storage;
 mod one_peer;
@@ -41,24 +38,16 @@ mod peer_image;
 mod planning;
 mod podman;
 mod preempt;
-mod project;
-mod provider;
-mod registry;
 mod relay;
 mod remote;
 mod removal;
 mod replica_container;
 mod reserve;
-mod resuming;
 mod roles;
-mod round_trip;
 mod sbatch_scripts;
 mod scraped;
-mod secret_jobs;
 mod secrets;
 mod seeing;
-#[allow(dead_code, reason = "shared with the tests of the other backends")]
-mod service_calls;
 mod services;
 mod skypilot;
 mod slurm_shims;
@@ -77,3 +66,8 @@ mod upgrade;
 mod usage;
 mod user_files;
 mod users;
+
+use starling_harness::{
+    self as harness, cordoned, mesh, project, provider, registry, resuming, round_trip, secret_jobs,
+    service_calls,
+};

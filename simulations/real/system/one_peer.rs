@@ -317,7 +317,7 @@ fn slurms_verbs_take_slurms_options() {
 
     // Bare, as the file of aliases makes them.
     let aliases = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/slurm-aliases.sh");
-    let bin = Path::new(STARLING).parent().expect("a folder").display().to_string();
+    let bin = Path::new(starling_exe()).parent().expect("a folder").display().to_string();
     let text = format!(
         "shopt -s expand_aliases\n. {aliases}\nset -e\nsqueue -h -o %j\nsinfo -h >/dev/null\nscancel {other}\n\
          sacct -n -j {other}\nsbatch --parsable -o /dev/null --wrap true >/dev/null\n"

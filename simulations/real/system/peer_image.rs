@@ -105,7 +105,7 @@ fn the_image_of_a_static_binary_is_a_peer() {
     let Some(podman) = packed("the peer's image") else { return };
     let binary = static_binary().expect("it is packed");
     assert!(is_static(&fs::read(&binary).expect("the binary that STARLING_STATIC names")));
-    assert!(!is_static(&fs::read(STARLING).expect("this build")), "the check sees a loader");
+    assert!(!is_static(&fs::read(starling_exe()).expect("this build")), "the check sees a loader");
 
     let mesh = Mesh::start([Plan::new("alpha")]);
     let folder = tempfile::tempdir().expect("a folder");

@@ -31,7 +31,7 @@ async fn start(folder: &Path, who: &str, join: Option<(String, std::net::SocketA
     settings.wish = Wish { name: Some(name(who)), join: join.map(|(token, at)| (token, at.to_string())) };
     (settings.renew_every, settings.margin) = (Span::millis(500), Span::secs(1));
     settings.probe_every = Span::ZERO;
-    settings.self_exe = Some(STARLING.into());
+    settings.self_exe = Some(starling_exe().into());
     settings.nodes = vec![NodeCapacity {
         name: "pool".into(),
         count: 1,

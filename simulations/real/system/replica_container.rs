@@ -8,7 +8,7 @@ use starling::core::BackendCommand;
 use starling::core::api::StopReason;
 use starling::model::{JobSpec, Outcome};
 
-use super::harness::STARLING;
+use super::harness::starling_exe;
 use super::podman::{IMAGE, Podman};
 
 #[tokio::test]
@@ -19,7 +19,7 @@ async fn a_replica_in_a_container_is_reachable() {
     };
     let state = tempfile::tempdir().expect("a folder");
     let mut config =
-        LocalConfig::new(state.path().into(), STARLING.into(), PeerName::new("here").expect("a name"));
+        LocalConfig::new(state.path().into(), starling_exe().into(), PeerName::new("here").expect("a name"));
     config.container_runtime = Some(podman.program.clone());
     let backend = LocalBackend::new(config).expect("a backend");
     let (mut ear, _) = Ear::adopt(&backend).await;

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use axum::http::Method;
 use serde_json::Value;
+use starling_harness::process::Process;
 
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
@@ -412,26 +413,16 @@ fn events_and_audit_are_read_through_any_peer_and_a_changed_byte_is_found() {
 #[test]
 fn a_clock_made_for_tests_is_said_at_the_start_and_by_the_doctor() {
     let folder = tempfile::tempdir().expect("a folder");
-    let (state, log, clock) =
-        (folder.path().join("alpha"), folder.path().join("log"), folder.path().join("clock"));
+    let (state, clock) = (folder.path().join("alpha"), folder.path().join("clock"));
     fs::write(&clock, "0 0 0 0\n").expect("a clock that runs as the machine's does");
     let mut up = command();
-    up.args(["up", "--name", "alpha", "--state"]).arg(&state).env("STARLING_TEST_CLOCK", &clock);
-    up.stdout(std::process::Stdio::null()).stderr(fs::File::create(&log).expect("a log"));
-    let mut child = up.spawn().expect("the binary starts");
-    let seen = std::panic::catch_unwind(|| {
-        until("it answers", || get(&state, "/v1/peer"));
-        let words = fs::read_to_string(&log).expect("its words");
-        assert!(words.contains("warning: STARLING_TEST_CLOCK is set"), "{words}");
-        let out = cli(&state, &["doctor"]);
-        assert!(out.out.contains("run on a test clock: alpha"), "{out:?}");
-        assert_eq!(cli(&state, &["--json", "doctor"]).code, out.code);
-    });
-    child.kill().expect("killed");
-    child.wait().expect("gone");
-    if let Err(why) = seen {
-        std::panic::resume_unwind(why);
-    }
+    up.args(["up", "--name", "alpha"]).env("STARLING_TEST_CLOCK", &clock);
+    let peer = Process::start(&mut up, state.clone());
+    let words = peer.words();
+    assert!(words.contains("warning: STARLING_TEST_CLOCK is set"), "{words}");
+    let out = cli(&state, &["doctor"]);
+    assert!(out.out.contains("run on a test clock: alpha"), "{out:?}");
+    assert_eq!(cli(&state, &["--json", "doctor"]).code, out.code);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::as_user::add_user;
-use super::harness::{STARLING, cli, command_of, submit, succeeded, until};
+use super::harness::{cli, command_of, starling_exe, submit, succeeded, until};
 use super::mesh::{PeerProcess, Plan};
 use super::podman::NOBODY;
 use super::round_trip::{cli_at, text};
@@ -28,8 +28,10 @@ impl Site {
         fs::set_permissions(top.path(), fs::Permissions::from_mode(0o755)).expect("permissions");
         // The build's folder may be closed to other users.
         let binary = top.path().join("starling");
-        if fs::hard_link(STARLING, &binary).is_err() {
-            assert!(command_of(Path::new("cp")).arg(STARLING).arg(&binary).status().expect("cp").success());
+        if fs::hard_link(starling_exe(), &binary).is_err() {
+            assert!(
+                command_of(Path::new("cp")).arg(starling_exe()).arg(&binary).status().expect("cp").success()
+            );
         }
         let plan = Plan { tables: tables.into(), binary, user, ..Plan::new("alpha") };
         Self { peer: PeerProcess::start(top.path(), plan, None), top }

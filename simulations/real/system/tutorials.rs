@@ -30,7 +30,7 @@ struct Shell {
 impl Shell {
     fn new() -> Self {
         let home = tempfile::tempdir().expect("a folder");
-        let binaries = Path::new(STARLING).parent().expect("a folder").display();
+        let binaries = Path::new(starling_exe()).parent().expect("a folder").display();
         let mut bash = command_of(Path::new("bash"));
         bash.env("PATH", format!("{binaries}:{}", std::env::var("PATH").expect("a PATH")));
         bash.env("HOME", home.path()).env_remove("XDG_STATE_HOME").current_dir(home.path());

@@ -155,7 +155,7 @@ fn a_running_mesh_is_upgraded_from_the_first_release() {
 }
 
 fn upgrade_from(release: PathBuf) {
-    let today = Path::new(STARLING);
+    let today = Path::new(starling_exe());
     let mut mesh =
         Mesh::start(PEERS.map(|name| Plan { binary: release.clone(), gpus: 8, ..Plan::new(name) }));
     let mut work = Work { folder: mesh.folder.path().into(), submitted: Vec::new(), runs: Vec::new() };
@@ -214,7 +214,7 @@ fn downloaded(state: &Path, id: &str, flags: &[&str], file: &str) -> String {
 #[test]
 fn jobs_keep_their_checkpoints_and_outputs_through_an_upgrade() {
     let Some(release) = last_release() else { return };
-    let today = Path::new(STARLING);
+    let today = Path::new(starling_exe());
     let mut mesh = Mesh::start(PEERS.map(|name| Plan { binary: release.clone(), ..Plan::new(name) }));
     let [alpha, beta, gamma] = PEERS.map(|name| mesh.state(name).to_owned());
     let finish = mesh.folder.path().join("finish");
@@ -285,7 +285,7 @@ fn a_job_with_a_relative_checkpoint_never_runs_at_a_released_peer() {
     succeeded(&alpha, &submit(&alpha, "{run: 'true', resources: {gpus: 4}, placement: {clusters: [gamma]}}"));
     assert_eq!(job(&alpha, &id).expect("the job")["attempts"], json!([]));
 
-    switch(&mut mesh, "gamma", Stop::Clean, Path::new(STARLING));
+    switch(&mut mesh, "gamma", Stop::Clean, Path::new(starling_exe()));
     assert_eq!(of_attempts(&succeeded(&gamma, &id), "cluster"), ["gamma"]);
     run(&alpha, &format!("wait {id}"));
     assert_eq!(downloaded(&alpha, &id, &["--checkpoint"], "results/step"), "kept\n");
@@ -297,7 +297,9 @@ fn a_replica_that_the_release_started_serves_on_after_the_upgrade() {
     let entry = Plan { tables: INGRESS.into(), ..Plan::new("alpha") };
     let mut mesh = Mesh::start([entry, Plan { binary: release, ..Plan::new("beta") }]);
     let (alpha, folder) = (mesh.state("alpha").to_owned(), tempfile::tempdir().expect("a folder"));
-    lives_at("beta", &alpha, folder.path(), || switch(&mut mesh, "beta", Stop::Clean, Path::new(STARLING)));
+    lives_at("beta", &alpha, folder.path(), || {
+        switch(&mut mesh, "beta", Stop::Clean, Path::new(starling_exe()))
+    });
 }
 
 #[test]
@@ -325,7 +327,8 @@ fn a_service_avoids_peers_of_the_first_release() {
     let kinds = usage["rows"].as_array().expect("rows");
     assert!(kinds.iter().any(|row| row["group"]["kind"] == "inference"), "{usage:#}");
     assert_eq!(run(&alpha, "events --since 1h")["unanswered"], json!([]));
-    let results = under_load(&url, &key, 2, || switch(&mut mesh, "gamma", Stop::Clean, Path::new(STARLING)));
+    let results =
+        under_load(&url, &key, 2, || switch(&mut mesh, "gamma", Stop::Clean, Path::new(starling_exe())));
     assert!(results.iter().all(|by| by.as_ref().is_ok_and(|by| by.cluster != "gamma")), "{results:?}");
     serves(mesh.state("gamma"), 1, 3);
 }
@@ -364,7 +367,7 @@ fn peers_that_talk_through_a_relay_are_upgraded_from_the_first_release() {
 }
 
 fn upgrade_behind_a_relay(release: PathBuf, release_rotates: bool) {
-    let today = Path::new(STARLING);
+    let today = Path::new(starling_exe());
     // beta and gamma advertise a port that never answers, so they reach each other only through alpha.
     let (silent, _tcp) = until("a port is free for UDP and TCP", || {
         let tcp = TcpListener::bind("127.0.0.1:0").expect("a port");

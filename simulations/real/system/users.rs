@@ -158,7 +158,7 @@ fn the_first_user_waits_until_no_member_runs_the_first_release() {
         beta.replan(|plan| plan.binary = binary.into());
         beta.restart();
     };
-    switch(&mut mesh, Path::new(STARLING));
+    switch(&mut mesh, Path::new(starling_exe()));
     until("the first user is added", || match run(&alpha, "user add ada --role admin") {
         out if out.code == 0 => Ok(()),
         out => Err(out.err),
@@ -182,6 +182,6 @@ fn the_first_user_waits_until_no_member_runs_the_first_release() {
     });
     run(&alpha, "user revoke ada --all").ok();
     succeeded(&alpha, &submit(mesh.state("beta"), "run: 'true'\nplacement: {clusters: [beta]}\n"));
-    switch(&mut mesh, Path::new(STARLING));
+    switch(&mut mesh, Path::new(starling_exe()));
     becomes(mesh.state("beta"), &ada, REVOKED);
 }

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::server::FOREGROUND;
 use crate::ground::call;
-use crate::harness::STARLING;
+use crate::harness::starling_exe;
 
 /// The node that every pod is put on.
 pub const NODE: &str = "node1";
@@ -397,7 +397,7 @@ impl Controllers {
             list(&container["command"]).chain(list(&container["args"])).map(|w| here(text(w))).collect();
         if container["command"].is_null() {
             // The entry point of the guard's image.
-            words.insert(0, STARLING.to_owned());
+            words.insert(0, starling_exe().to_owned());
         }
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).current_dir(own).stdin(Stdio::null());

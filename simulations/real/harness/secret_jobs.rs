@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use super::harness::{Out, cli, command, until};
+use crate::{Out, cli, command, until};
 
 pub const TOKEN: &str = "hush-7c1e9a40d5b2f683";
 /// A value of several lines.

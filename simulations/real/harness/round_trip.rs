@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::harness::{Out, cli, command, job, of_attempts, until};
 use super::project;
+use crate::{Out, cli, command, job, of_attempts, until};
 
 /// Runs `starling ARGS` in a folder.
 pub fn cli_at(folder: &Path, state: &Path, args: &[&str]) -> Out {

@@ -1,15 +1,15 @@
 //! Peers as real processes, each with its own folder and configuration.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::Command;
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::harness::{STARLING, cli, command_of, get, kill_attempts, until};
+use crate::process::{LOG_FILTER, Process};
+use crate::{cli, command_of, get, starling_exe, until};
 
 /// What a peer is started with.
 #[derive(Debug, Clone)]
@@ -51,7 +51,7 @@ impl Plan {
             "beta" => "us-east",
             _ => "ap-south",
         };
-        let (listen, binary) = ("127.0.0.1:0".into(), STARLING.into());
+        let (listen, binary) = ("127.0.0.1:0".into(), starling_exe().into());
         let (gpu, gpus, tables) = ("A100-80G", 4, String::new());
         Self {
             name,
@@ -101,18 +101,18 @@ impl Plan {
 /// One peer; dropping it kills it and all that runs under it.
 pub struct PeerProcess {
     pub name: &'static str,
-    pub state: PathBuf,
     /// Where QUIC listens.
     pub listen: String,
     plan: Plan,
-    child: Option<Child>,
+    process: Process,
 }
+crate::wraps_process!(PeerProcess);
 
 impl PeerProcess {
     /// Makes it, with a start that must succeed; `join` is `TOKEN@HOST:PORT`.
     pub fn start(folder: &Path, plan: Plan, join: Option<&str>) -> Self {
-        let state = folder.join(plan.name);
-        let mut peer = Self { name: plan.name, state, listen: plan.listen.clone(), plan, child: None };
+        let process = Process::at(folder.join(plan.name));
+        let mut peer = Self { name: plan.name, listen: plan.listen.clone(), plan, process };
         peer.spawn(join);
         peer.wait_up();
         // From now on it keeps its port, as a real peer does.
@@ -129,14 +129,10 @@ impl PeerProcess {
     fn config(&self) -> PathBuf {
         self.state.with_extension("toml")
     }
-    fn log(&self) -> PathBuf {
-        self.state.with_extension("log")
-    }
 
     /// Starts the process.
     pub fn spawn(&mut self, join: Option<&str>) {
         fs::write(self.config(), self.plan.text()).expect("a configuration");
-        let log = File::options().create(true).append(true).open(self.log()).expect("a log");
         let mut up = command_of(&self.plan.binary);
         up.arg("up").arg("--config").arg(self.config()).arg("--state").arg(&self.state).args(self.plan.flags);
         if let Some(join) = join {
@@ -148,19 +144,7 @@ impl PeerProcess {
         if let Some(user) = self.plan.user {
             up.uid(user).gid(user).current_dir("/");
         }
-        up.env("RUST_LOG", "info,chitchat=error,quinn=error").stdout(Stdio::null()).stderr(log);
-        self.child = Some(up.spawn().expect("the binary starts"));
-    }
-
-    /// Waits until it answers.
-    pub fn wait_up(&mut self) {
-        let state = self.state.clone();
-        until(&format!("{} answers", self.name), || {
-            if let Some(status) = self.child.as_mut().and_then(|c| c.try_wait().ok().flatten()) {
-                panic!("{} ended with {status}:\n{}", self.name, self.words());
-            }
-            get(&state, "/v1/peer")
-        });
+        self.launch(up.env("RUST_LOG", LOG_FILTER));
     }
 
     /// Starts it again on its folder and waits until it answers.
@@ -173,7 +157,7 @@ impl PeerProcess {
     pub fn revive(&mut self) {
         let state = self.state.clone();
         let ended = until(&format!("{} answers or has ended", self.name), || {
-            let status = self.child.as_mut().and_then(|c| c.try_wait().ok().flatten());
+            let status = self.exit_status();
             match (status, get(&state, "/v1/jobs")) {
                 (Some(_), _) => Ok(true),
                 (None, Ok(_)) => Ok(false),
@@ -183,38 +167,6 @@ impl PeerProcess {
         if ended {
             self.restart();
         }
-    }
-
-    /// Its process id.
-    pub fn id(&self) -> u32 {
-        self.child.as_ref().expect("it runs").id()
-    }
-
-    /// What it wrote to standard error.
-    pub fn words(&self) -> String {
-        fs::read_to_string(self.log()).unwrap_or_default()
-    }
-
-    /// SIGKILL; its attempts go on under their guards.
-    pub fn kill(&mut self) {
-        let mut child = self.child.take().expect("it runs");
-        child.kill().expect("killed");
-        child.wait().expect("gone");
-    }
-
-    /// SIGTERM, and its end.
-    pub fn terminate(&mut self) -> ExitStatus {
-        let mut child = self.child.take().expect("it runs");
-        let pid = Pid::from_raw(i32::try_from(child.id()).expect("a pid")).expect("a pid");
-        kill_process(pid, Signal::TERM).expect("a signal");
-        until(&format!("{} has ended", self.name), || {
-            child.try_wait().expect("its state").ok_or_else(|| "it runs".to_owned())
-        })
-    }
-
-    /// A document that must be there.
-    pub fn get(&self, path: &str) -> Value {
-        get(&self.state, path).unwrap_or_else(|e| panic!("{} {path}: {e}\n{}", self.name, self.words()))
     }
 
     /// A token and address to join it.
@@ -228,23 +180,6 @@ impl PeerProcess {
         let list = get(&self.state, "/v1/clusters")?;
         let found = list["clusters"].as_array().and_then(|c| c.iter().find(|c| c["name"] == other).cloned());
         Ok(found.map_or_else(|| "unknown".into(), |c| c["liveness"].as_str().unwrap_or("?").to_owned()))
-    }
-}
-
-impl Drop for PeerProcess {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            let words = self.words();
-            let tail: Vec<&str> = words.lines().rev().take(15).collect();
-            eprintln!("--- {}:", self.name);
-            tail.iter().rev().for_each(|line| eprintln!("{line}"));
-        }
-        if let Some(mut child) = self.child.take() {
-            // It may have ended by itself.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-        kill_attempts(&self.state);
     }
 }
 

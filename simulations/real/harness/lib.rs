@@ -1,8 +1,30 @@
-//! The `starling` binary, its API and its processes. Everything that is started is ended by id.
+//! What the tests and benchmarks of real processes share: the `starling` binary, its API, peers, clusters, and the
+//! scenarios that run on every backend. Everything that is started is ended by id.
+#![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
+
+pub mod bench;
+pub mod cluster;
+pub mod cordoned;
+pub mod interrupted;
+pub mod mesh;
+pub mod peers;
+pub mod process;
+pub mod project;
+pub mod provider;
+pub mod registry;
+pub mod resuming;
+pub mod round_trip;
+pub mod runner;
+pub mod sandbox;
+pub mod script;
+pub mod secret_jobs;
+pub mod service_calls;
+pub mod speed;
 
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use axum::http::Method;
@@ -13,7 +35,18 @@ use starling::surface::documents::ErrorBody;
 use starling::surface::ledger::{Expected, judge};
 
 /// The binary under test.
-pub const STARLING: &str = env!("CARGO_BIN_EXE_starling");
+///
+/// Cargo names it only to the root package's own targets, so it is looked for above the running test program.
+pub fn starling_exe() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| {
+        let this = std::env::current_exe().expect("this program");
+        let found = this.ancestors().map(|folder| folder.join("starling")).find(|path| path.is_file());
+        let named = std::env::var("CARGO_BIN_EXE_starling").ok();
+        named.or(found.map(|path| path.display().to_string())).expect("the binary is built with the tests")
+    });
+    &PATH
+}
+
 /// Failure bound of a wait; nothing takes so long unless it is broken or the machine is very busy.
 pub const LONG: Duration = Duration::from_secs(90);
 
@@ -52,7 +85,7 @@ impl Out {
 
 /// A command that sees nothing of this process's own Starling settings.
 pub fn command() -> Command {
-    command_of(Path::new(STARLING))
+    command_of(Path::new(starling_exe()))
 }
 
 /// The same of another build.
@@ -164,11 +197,12 @@ pub fn training(folder: &Path, name: &str, steps: u32, step_ms: u32, grace: &str
     format!(
         "name: {name}\n\
          resources: {{gpus: 1, cpus: 1, memory: 1G}}\n\
-         run: [{STARLING}, work, train, --steps, \"{steps}\", --step-ms, \"{step_ms}\", --checkpoint-every, \"5\", --ledger, {}]\n\
+         run: [{exe}, work, train, --steps, \"{steps}\", --step-ms, \"{step_ms}\", --checkpoint-every, \"5\", --ledger, {}]\n\
          checkpoint: {{path: {}}}\n\
          on_lost_contact: {{grace: {grace}}}\n",
         ledger.display(),
         checkpoint.display(),
+        exe = starling_exe()
     )
 }
 

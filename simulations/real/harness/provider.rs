@@ -33,7 +33,7 @@ impl Provider {
         // deploy/test puts Node.js there if the system has none that is new enough.
         let node = Some(folder.join("node/bin/node")).filter(|own| own.exists()).unwrap_or("node".into());
         let mut process = Command::new(node)
-            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/simulations/real/system/provider/server.mjs"))
+            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../system/provider/server.mjs"))
             .arg(folder)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use super::harness::until;
+use crate::until;
 
 /// The daemons, or what is missing.
 pub fn installed() -> Result<(), String> {

@@ -15,8 +15,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::fixed_port;
-use crate::common::fleet::{BUILT, Proc, folder};
+use super::fixed_port;
+use super::fleet::{Proc, folder};
+use crate::starling_exe;
 
 const UP_WITHIN: Duration = Duration::from_secs(60);
 /// Lets the receiver's processes end, so that their CPU time is counted.
@@ -50,7 +51,7 @@ impl Receiver {
                     at("config"),
                     format!("name = \"bench\"\n[api]\nlisten = \"{api}\"\n[data]\n{data}\n"),
                 )?;
-                let mut up = Command::new(BUILT);
+                let mut up = Command::new(starling_exe());
                 up.args([
                     "up",
                     "--config",
@@ -102,7 +103,7 @@ impl Receiver {
         let at = |name: &str| self.dir.path().join(name).display().to_string();
         Ok(match self.tool {
             Tool::Starling => {
-                let mut run = Command::new(BUILT);
+                let mut run = Command::new(starling_exe());
                 run.env("STARLING_TOKEN", fs::read_to_string(at("state/api.token"))?.trim());
                 run.args([
                     "run",

@@ -7,7 +7,7 @@ use serde_json::Value;
 pub use starling::surface::fleet::serve::Served;
 use starling::surface::fleet::serve::complete;
 
-use super::harness::{Out, cli, command, get, until};
+use crate::{Out, cli, command, get, until};
 
 /// The part of a peer's configuration that makes it take requests.
 pub const INGRESS: &str = "[ingress]\nlisten = \"127.0.0.1:0\"\n";

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::harness::{cli, job, until};
+use crate::{cli, job, until};
 
 /// Knows nothing of Starling but `CHECKPOINT_PATH`. Each attempt adds one to the saved number, and then waits.
 pub const COUNTER: &str = r#"cd "$CHECKPOINT_PATH"; step=$(($(cat step 2>/dev/null || echo 0) + 1))

@@ -72,7 +72,12 @@ pub fn output_of(command: &mut Command) -> String {
 /// Copies a folder of the repository.
 pub fn copy_source(folder: &str, to: &Path) {
     fs::create_dir_all(to).expect("a folder");
-    output_of(Command::new("cp").arg("-rT").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).arg(to));
+    output_of(
+        Command::new("cp")
+            .arg("-rT")
+            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..").join(folder))
+            .arg(to),
+    );
 }
 
 /// The relative paths of everything below a folder that is not itself a folder.

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-use super::harness::until;
+use crate::until;
 
 /// The login of a private registry.
 const LOGIN: &str = "ada:hush-registry";

@@ -1,8 +1,11 @@
 //! What the benches share: arguments, numbers, and meshes of real processes on loopback.
-#![allow(dead_code, reason = "each bench uses its part")]
 
+pub mod detection;
 pub mod fleet;
 pub mod http;
+pub mod receiver;
+pub mod serf;
+pub mod wan;
 
 use std::future::Future;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -108,6 +111,10 @@ impl Sample {
     }
     pub fn len(&self) -> usize {
         self.0.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
     }
     /// The value below which this share lies; NaN of nothing.
     pub fn quantile(&self, share: f64) -> f64 {

@@ -10,9 +10,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use starling::surface::client::Client;
 
-use crate::common::fleet::{Fleet, alive};
-use crate::common::{Sample, bar};
-use crate::serf::Serf;
+use super::fleet::{Fleet, alive};
+use super::serf::Serf;
+use super::{Sample, bar};
 
 const POLL: Duration = Duration::from_millis(20);
 const WAIT_MAX: Duration = Duration::from_secs(60);

@@ -27,6 +27,7 @@ pub struct Scenario<F> {
 }
 
 /// Lists scenarios as `module::function` or `module::function: Kind`. `$wrap` turns a function into the suite's `F`.
+#[macro_export]
 macro_rules! scenarios {
     ($wrap:ident; $($module:ident::$name:ident $(: $kind:ident)?),* $(,)?) => {
         [$($crate::runner::Scenario {
@@ -36,7 +37,7 @@ macro_rules! scenarios {
         }),*]
     };
 }
-pub(crate) use scenarios;
+pub use scenarios;
 
 /// How a scenario ended.
 pub enum Verdict {

@@ -11,9 +11,8 @@ use serde_json::Value;
 use starling::surface::client::{Client, Target};
 
 use super::{bar, boot_us};
+use crate::starling_exe;
 
-/// The binary that was built with the bench.
-pub const BUILT: &str = env!("CARGO_BIN_EXE_starling");
 const UP_WITHIN: Duration = Duration::from_secs(60);
 /// Peers that start at the same time.
 const AT_ONCE: usize = 4;
@@ -126,7 +125,7 @@ pub fn via(n: usize) -> usize {
 
 /// A temporary folder on the disk that the build is on.
 pub fn folder() -> anyhow::Result<tempfile::TempDir> {
-    let base = option_env!("CARGO_TARGET_TMPDIR").map_or_else(std::env::temp_dir, PathBuf::from);
+    let base = Path::new(starling_exe()).parent().context("no folder of the binary")?.with_file_name("tmp");
     std::fs::create_dir_all(&base)?;
     Ok(tempfile::Builder::new().prefix("b").tempdir_in(base)?)
 }
@@ -134,7 +133,7 @@ pub fn folder() -> anyhow::Result<tempfile::TempDir> {
 impl Fleet {
     /// Starts `count` peers with these lines in their configuration.
     pub async fn start(count: usize, config: &str) -> anyhow::Result<Self> {
-        Self::of(BUILT, count, config).await
+        Self::of(starling_exe(), count, config).await
     }
 
     /// The same with another binary.

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::harness::{cli, ended, exited, get, job, job_state, of_attempts, until};
 use super::resuming::stored;
 use super::round_trip::cli_at;
 use super::script::{Results, Script};
+use crate::{cli, ended, exited, get, job, job_state, of_attempts, until};
 
 /// The failure bound of one start of a script. On a busy machine, importing a framework alone takes minutes.
 const START_MAX: Duration = Duration::from_secs(600);

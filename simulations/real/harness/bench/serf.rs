@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-use crate::common::fleet::Proc;
-use crate::common::{bar, boot_us, fixed_port};
+use super::fleet::Proc;
+use super::{bar, boot_us, fixed_port};
 
 /// One agent.
 pub struct Agent {
@@ -47,7 +47,7 @@ impl Serf {
     /// Starts `count` agents with serf's default settings (profile `lan`).
     pub fn start(count: usize) -> anyhow::Result<Self> {
         let version = version()?;
-        let dir = crate::common::fleet::folder()?;
+        let dir = super::fleet::folder()?;
         let progress = bar(count as u64 * 2, &format!("starting {count} serf agents"));
         let mut agents: Vec<Agent> = Vec::new();
         for n in 0..count {

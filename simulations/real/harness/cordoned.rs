@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::harness::{cli, get, in_state, job, of_attempts, submit, until};
+use crate::{cli, get, in_state, job, of_attempts, submit, until};
 
 /// The peer's configuration must have this.
 pub const SAMPLING: &str = "[sampling]\nevery = \"300ms\"\n";

@@ -3,14 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::ground::NAMESPACE;
-use super::harness::STARLING;
+use crate::starling_exe;
 
+/// Where jobs run.
+pub const NAMESPACE: &str = "starling";
+/// The address of the API server and of this machine in the cluster's network.
+pub const GATEWAY: &str = "10.77.0.1";
 /// Tells a scenario's process the folder of the cluster that it runs in.
 const FOLDER: &str = "STARLING_TEST_CLUSTER";
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/simulations/real/kubernetes/cluster.sh");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kubernetes/cluster.sh");
 /// The manifests that users apply.
-pub const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/kubernetes");
+pub const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/kubernetes");
 
 /// The standard output of a command that succeeds, or else its standard error.
 fn output(command: &mut Command) -> Result<String, String> {
@@ -41,7 +44,7 @@ impl Cluster {
     }
 
     fn up(&self) -> Result<(), String> {
-        let binary = std::env::var_os("STARLING_STATIC").unwrap_or(STARLING.into());
+        let binary = std::env::var_os("STARLING_STATIC").unwrap_or(starling_exe().into());
         output(self.script("up").arg(binary).env("OWNER", std::process::id().to_string()))?;
         for file in ["namespace.yaml", "rights.yaml"] {
             let apply = ["kubectl", "apply", "-n", NAMESPACE, "-f"];

@@ -1,0 +1,92 @@
+//! Peers in front of any backend, whose settings a test gives as text.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::cluster::GATEWAY;
+use crate::process::{LOG_FILTER, Process};
+use crate::{cli, command, command_of};
+
+/// Makes the command that gets the arguments of `starling`.
+pub type Program = Box<dyn Fn() -> Command + Send + Sync>;
+
+/// A program with its first arguments.
+pub fn wrapper(words: &[&str]) -> Program {
+    let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
+    Box::new(move || {
+        let mut command = command_of(Path::new(&words[0]));
+        command.args(&words[1..]);
+        command
+    })
+}
+
+/// One peer; dropping it kills it.
+pub struct Peer {
+    pub name: &'static str,
+    listen: String,
+    settings: String,
+    program: Program,
+    process: Process,
+}
+crate::wraps_process!(Peer);
+
+impl Peer {
+    /// Starts a peer whose configuration goes on with `settings`, in which `[timing]` must come last.
+    pub fn start(folder: &Path, name: &'static str, settings: &str, join: Option<&Peer>) -> Self {
+        Self::start_by(Box::new(command), folder, name, settings, join)
+    }
+
+    /// The same through a program that becomes the peer.
+    pub fn start_by(
+        program: Program,
+        folder: &Path,
+        name: &'static str,
+        settings: &str,
+        join: Option<&Peer>,
+    ) -> Self {
+        let process = Process::at(folder.join(name));
+        let mut peer =
+            Self { name, listen: "127.0.0.1:0".into(), settings: settings.into(), program, process };
+        let join = join.map(|other| {
+            let token = cli(&other.state, &["token", "create", "--json"]).ok().json();
+            format!("{}@{}", token["token"].as_str().expect("a token"), other.listen)
+        });
+        peer.spawn(join.as_deref());
+        peer.listen = peer.get("/v1/peer")["listen"].as_str().expect("an address").to_owned();
+        peer
+    }
+
+    fn spawn(&mut self, join: Option<&str>) {
+        let region = if self.name == "loc" { "eu-central" } else { self.name };
+        let (settings, timing) = self.settings.split_once("[timing]\n").unwrap_or((&self.settings, ""));
+        let text = format!(
+            "name = \"{}\"\nregion = \"{region}\"\nlisten = \"{}\"\n{settings}\n[api]\nlisten = \"off\"\n\
+             [timing]\nrenew_every = \"500ms\"\nmargin = \"1s\"\nprobe_every = \"never\"\n{timing}",
+            self.name, self.listen
+        );
+        let config = self.state.with_extension("toml");
+        fs::write(&config, text).expect("a configuration");
+        let mut up = (self.program)();
+        up.arg("up").arg("--config").arg(config).arg("--state").arg(&self.state);
+        if let Some(join) = join {
+            up.args(["--join", join]);
+        }
+        // Every command has a dead proxy, which requests to Kubernetes' API server must bypass.
+        self.launch(up.env("no_proxy", GATEWAY).env("RUST_LOG", LOG_FILTER));
+        self.wait_up();
+    }
+
+    /// Starts a killed one again.
+    pub fn again(&mut self) {
+        self.spawn(None);
+    }
+}
+
+/// What makes a peer drive this cluster.
+pub fn slurm(conf: &Path, more: &str) -> String {
+    format!(
+        "backend = \"slurm\"\n[slurm]\nconf = \"{}\"\ninterval = \"500ms\"\nguard_host = \"127.0.0.1\"\n{more}",
+        conf.display()
+    )
+}
