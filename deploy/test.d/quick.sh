@@ -44,7 +44,7 @@ plan_quick() {
     fi
     if is_touched target chaos; then asked+=(faults); fi
     if is_touched target slurm || is_touched edited starling-slurm || is_touched edited starling-backend; then
-        asked+=(slurm-untimed slurm-timed)
+        asked+=(slurm)
     fi
     if is_touched target kubernetes || is_touched edited starling-kubernetes || is_touched edited starling-backend ||
         grep -q '^deploy/kubernetes/' <<<"$files"; then

@@ -171,8 +171,7 @@ stage_first_release() {
 stage_smoke() { suite system one_peer:: three_peers::; }
 stage_faults() { suite chaos; }
 stage_faults_long() { suite chaos --ignored; }
-stage_slurm_untimed() { suite slurm --run --untimed; }
-stage_slurm_timed() { suite slurm --run --timed; }
+stage_slurm() { suite slurm --run; }
 stage_kubernetes() { suite kubernetes --run; }
 stage_kubernetes_long() { suite kubernetes --run --ignored --skip pytorch::; }
 

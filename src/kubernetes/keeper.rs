@@ -829,32 +829,3 @@ impl Live {
         self.pods.get(uid).map(|p| p.ip.clone()).filter(|ip| !ip.is_empty())
     }
 }
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn lines_of_the_log_about_an_attempt_carry_its_trace() {
-        let sources = [
-            include_str!("back.rs"),
-            include_str!("datasets.rs"),
-            include_str!("ends.rs"),
-            include_str!("features.rs"),
-            include_str!("follow.rs"),
-            include_str!("keeper.rs"),
-            include_str!("lost.rs"),
-            include_str!("remove.rs"),
-            include_str!("run.rs"),
-            include_str!("snapshots.rs"),
-            include_str!("transfers.rs"),
-        ];
-        let mut about = 0;
-        for line in sources.iter().flat_map(|s| s.split("tracing::").skip(1)) {
-            let fields = line.split(';').next().unwrap_or_default();
-            if fields.contains("key") || fields.contains("pod =") {
-                assert!(fields.contains("trace = "), "{fields}");
-                about += 1;
-            }
-        }
-        assert!(about > 20, "{about}");
-    }
-}

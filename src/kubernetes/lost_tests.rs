@@ -308,3 +308,28 @@ fn an_unguarded_gang_that_started_in_part_ends_when_no_rank_can_run() {
     let why = "the gang started only in part: only 1 of its 2 pods could be created: exceeded quota";
     assert_eq!(rig.ended(), Some(Outcome::Stopped(why.into())));
 }
+
+#[test]
+fn log_lines_about_an_attempt_carry_its_trace() {
+    for guarded in [true, false] {
+        let log = tempfile::NamedTempFile::new().expect("a file");
+        let subscriber = tracing_subscriber::fmt().json().with_writer(log.reopen().expect("opens")).finish();
+        let _logging = tracing::subscriber::set_default(subscriber);
+        let rig = Rig::running(guarded, GRACE, 1);
+        // A folder in the place of its file keeps the new lease from being saved.
+        let binding = rig.keeper.dir(key(1)).file("binding");
+        let _ = std::fs::remove_file(&binding);
+        std::fs::create_dir(binding).expect("a folder");
+        let command = start(key(1), script("true"));
+        rig.keeper.command(BackendCommand::Rebind { key: key(1), to: command.binding, and: None });
+        rig.pass(600, &["n1"]);
+
+        let text = std::fs::read_to_string(log.path()).expect("reads");
+        let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+        let about: Vec<Value> = lines.filter(|line| line["fields"]["key"] == key(1).to_string()).collect();
+        assert!(!about.is_empty(), "{text}");
+        for line in about {
+            assert_eq!(line["fields"]["trace"], command.trace.to_string(), "{line}");
+        }
+    }
+}

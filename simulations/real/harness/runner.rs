@@ -1,8 +1,8 @@
 //! The test harness of the suites whose scenarios share a cluster or a mesh: Slurm, Kubernetes and chaos.
 //!
 //! It takes libtest's arguments and prints libtest's lines. Unlike libtest, it can report that a scenario was skipped
-//! when that turns out only while it runs. It adds three arguments: `--run` asks for the scenarios that need a real
-//! cluster, and `--timed` and `--untimed` choose the scenarios that do and do not assert a time bound.
+//! when that turns out only while it runs. It adds the argument `--run`, which asks for the scenarios that need a real
+//! cluster.
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,10 +11,8 @@ use std::time::{Duration, Instant};
 /// When a scenario runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// It may run beside other suites.
+    /// It runs by default.
     Plain,
-    /// It asserts a time bound, so `deploy/test` runs it with no other suite beside it.
-    Timed,
     /// It runs only with `--ignored` or `--include-ignored`, or when its full name is given.
     Long,
 }
@@ -78,8 +76,6 @@ impl Arguments {
         (self.filters.is_empty() || self.filters.iter().any(matches))
             && !self.skips.iter().any(matches)
             && (!self.has("--ignored") || kind == Kind::Long)
-            && (!self.has("--timed") || kind == Kind::Timed)
-            && (!self.has("--untimed") || kind != Kind::Timed)
     }
 
     fn wants_long(&self, name: &str) -> bool {

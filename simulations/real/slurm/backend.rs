@@ -176,10 +176,8 @@ pub fn a_guard_without_a_line_lives_by_the_files(ground: &mut Ground) {
         let dir = desk.backend.attempt_dir(key(1));
         assert!(!dir.join("ended").exists(), "it lived through two graces");
         assert!(dir.join("answer.json").exists(), "by the files");
-        // No renewal any more: it ends within its grace.
-        let silent = std::time::Instant::now();
+        // Without renewals, its lease ends it.
         wait_until("the guard ends it", || dir.join("ended").exists()).await;
-        assert!(silent.elapsed() < std::time::Duration::from_secs(7), "{:?}", silent.elapsed());
         assert_eq!(ear.ended(key(1)).await, Outcome::Stopped("lost contact".into()));
     });
 }

@@ -33,7 +33,7 @@ use std::time::Instant;
 use ground::Ground;
 use runner::{Arguments, Report, Verdict, scenarios};
 use starling_harness::{
-    self as harness, cordoned, peers, project, registry, resuming, round_trip, runner, sandbox, secret_jobs,
+    self as harness, cordoned, peers, registry, resuming, round_trip, runner, sandbox, secret_jobs,
     service_calls, speed,
 };
 
@@ -51,7 +51,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     backend::the_first_rank_of_a_replica_is_reachable,
     backend::through_slurmrestd_too,
     backend::a_gang_has_its_ranks_and_its_first_failure,
-    backend::a_guard_without_a_line_lives_by_the_files: Timed,
+    backend::a_guard_without_a_line_lives_by_the_files,
     faults::an_empty_or_broken_answer_ends_nothing,
     faults::reads_do_not_grow_with_the_number_of_jobs,
     faults::a_native_job_of_the_same_name_is_not_touched,
@@ -88,13 +88,13 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     mesh::partitions_and_features_are_told_and_decide_where,
     site::capacity_is_read_rightly_and_jobs_get_what_was_granted,
     mesh::nodes_of_a_hidden_partition_are_not_offered,
-    mesh::slurms_own_ends_are_told_apart: Timed,
-    mesh::a_script_is_warned_before_its_time_limit: Timed,
+    mesh::slurms_own_ends_are_told_apart,
+    mesh::a_script_is_warned_before_its_time_limit,
     mesh::when_it_started_comes_back,
     mesh::the_controller_is_killed_in_the_middle,
     mesh::what_a_killed_controller_forgot_never_runs_twice,
     mesh::the_peer_is_killed_in_the_middle,
-    mesh::a_peer_that_stays_away_loses_its_job_in_time: Timed,
+    mesh::a_peer_that_stays_away_loses_its_job_in_time,
 ];
 
 fn main() -> ExitCode {
