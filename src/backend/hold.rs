@@ -2,8 +2,9 @@
 //! event loop. The Slurm and Kubernetes backends share both.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
+pub use starling_base::lock as open;
 use starling_base::{ContactId, Instant, Leeway, Span};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason};
@@ -12,11 +13,6 @@ use tokio::sync::Notify;
 use crate::files::{Binding, Stop};
 use crate::guard::notice::Allowance;
 use crate::guard::remote::Answer;
-
-/// A panic elsewhere leaves these maps whole: every change is one call.
-pub fn open<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Counted renewals of the contacts that attempts are bound to.
 #[derive(Debug, Default)]

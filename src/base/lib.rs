@@ -24,3 +24,8 @@ pub use rng::Rng;
 pub use time::{Instant, Leeway, Now, Span, WallTime};
 pub use tree_id::TreeId;
 pub use units::{Bytes, MilliCpu};
+
+/// Locks a mutex even after a panic. Use it where every change leaves the data whole.
+pub fn lock<T: ?Sized>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -9,7 +9,7 @@ mod variables;
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json, json};
-use starling_model::input::{Field, Node, Value};
+use starling_model::input::{Node, Value};
 use starling_model::mounts::Mount;
 use starling_model::spec_input::{JOB, is_relative};
 
@@ -102,10 +102,6 @@ pub(super) fn sign_of_a_task(node: &Node) -> Option<String> {
 /// Whether a value is a list, or one item in its place. Tasks write `outputs`, `secrets` and `volumes` as mappings.
 fn is_list(node: &Node) -> bool {
     matches!(node.value, Value::List(_) | Value::Text(_))
-}
-
-fn copy(field: &Field) -> Field {
-    Field { path: field.path.clone(), node: field.node.clone() }
 }
 
 /// Reads a task that is submitted from `folder`, with the variables that the command line has `given`.

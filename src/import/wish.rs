@@ -84,7 +84,7 @@ pub(super) fn resources(field: Option<Field>, line: Option<u32>, said: &mut Said
     if let (Some(field), Some(_)) = (&ordered, &any) {
         said.refuse(field, "keep one of any_of and ordered");
     }
-    let shown = ordered.as_ref().map(copy);
+    let shown = ordered.as_ref().cloned();
     let base = candidate(keys, Candidate::default(), said);
     let mut candidates = Vec::new();
     for item in items(any.or(ordered), said) {
@@ -232,14 +232,10 @@ impl Wish {
     }
 }
 
-fn copy(field: &Field) -> Field {
-    Field { path: field.path.clone(), node: field.node.clone() }
-}
-
 /// Takes a key out, as its text and a copy of its field for messages.
 fn take(keys: &mut Keys, key: &str, said: &mut Said) -> Option<(String, Field)> {
     let field = keys.take(key)?;
-    let shown = copy(&field);
+    let shown = field.clone();
     Some((text(field, said)?.trim().to_owned(), shown))
 }
 
@@ -340,7 +336,7 @@ fn image(field: Field, said: &mut Said) -> Option<(String, bool)> {
         said.refuse(&field, "images for each region are not supported; use docker:IMAGE");
         return None;
     }
-    let shown = copy(&field);
+    let shown = field.clone();
     let image = text(field, said)?.trim().to_owned();
     if image.starts_with("skypilot:") {
         said.note(&shown, "in place of SkyPilot's stock image, the task has the cluster's own software");
@@ -357,7 +353,7 @@ fn location(keys: &mut Keys, wish: &mut Wish, said: &mut Said) {
             said.refuse(other, "`infra` sets this too; keep only one of them");
         }
         let mut words = whole.trim_end_matches('/').splitn(3, '/');
-        parts = [(); 3].map(|()| Some((words.next().unwrap_or("*").to_owned(), copy(&field))));
+        parts = [(); 3].map(|()| Some((words.next().unwrap_or("*").to_owned(), field.clone())));
     }
     let [cloud, region, zone] = parts;
     if let Some((name, field)) = cloud {
@@ -418,14 +414,14 @@ fn accelerators(field: Field, said: &mut Said) -> Vec<(String, u64)> {
     let mut written: Vec<(String, Field)> = Vec::new();
     if matches!(field.node.value, Value::Map(_)) {
         for (key, value) in field.pairs(&mut said.wrong, super::KEYS_MAX).unwrap_or_default() {
-            let shown = copy(&value);
+            let shown = value.clone();
             // A set has keys only.
             let count = if super::empty(&value) { None } else { text(value, said) };
             written.push((count.map_or_else(|| key.clone(), |count| format!("{key}:{count}")), shown));
         }
     } else {
         for item in field.one_or_many(&mut said.wrong, super::KEYS_MAX) {
-            let shown = copy(&item);
+            let shown = item.clone();
             written.extend(text(item, said).map(|word| (word, shown)));
         }
     }

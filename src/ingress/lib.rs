@@ -27,13 +27,14 @@ mod visit;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 pub use handle::{Ingress, IngressThreads};
 pub use listener::make_room_for;
 use serde::{Deserialize, Serialize};
+use starling_base::lock;
 use starling_base::{Instant, PeerName, Span};
 use starling_protocol::api::AttemptKey;
 use starling_serving::Service;
@@ -152,10 +153,6 @@ impl Shared {
     fn all_services(&self) -> Vec<Arc<service::Served>> {
         lock(&self.services).values().cloned().collect()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 static ORIGIN: LazyLock<tokio::time::Instant> = LazyLock::new(tokio::time::Instant::now);

@@ -5,9 +5,10 @@
 //! list. A list that is suddenly empty is believed only when a second one agrees.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use starling_backend::hold::open;
 use starling_base::{Instant, Span};
 use starling_host::clock;
 use tokio_util::sync::CancellationToken;
@@ -39,10 +40,6 @@ struct State {
     listed: bool,
     /// The server said that this account may not.
     refused: Option<String>,
-}
-
-fn open<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<V> Default for Mirror<V> {

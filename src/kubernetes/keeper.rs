@@ -23,7 +23,7 @@ use starling_backend::guard;
 use starling_backend::guard::remote::{Answer, LineFile, Question, What};
 use starling_backend::hold::{Hold, Outbox, Renewals, open};
 use starling_backend::line::Hears;
-use starling_backend::local::parse_key_of;
+use starling_backend::local::attempts_to_adopt;
 use starling_backend::replica::tunnel::Tunnels;
 use starling_backend::secrets::SecretSource;
 use starling_backend::status::Status;
@@ -652,15 +652,7 @@ impl Keeper {
     /// Reads what an earlier run of the peer left, and says it.
     pub(super) fn adopt(&self) -> io::Result<()> {
         let (mut running, mut over, mut forgotten) = (Vec::new(), Vec::new(), Vec::new());
-        for entry in fs::read_dir(self.config.attempts())? {
-            let path = entry?.path();
-            let Some(key) = parse_key_of(&path) else {
-                if path.extension().is_some_and(|e| e.to_string_lossy().starts_with("new-")) {
-                    fs::remove_dir_all(&path)?;
-                }
-                continue;
-            };
-            let dir = AttemptDir::new(path);
+        for (key, dir) in attempts_to_adopt(&self.config.attempts())? {
             if dir.file("remove.json").exists() {
                 self.out.act(Act::Remove(key));
             }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::histogram::Histogram;
 use serde::Serialize;
+pub(super) use starling_base::lock;
 use starling_base::{PeerName, Rng, Span};
 use starling_protocol::codec::{self, Kind};
 use tokio::sync::Semaphore;
@@ -46,11 +47,6 @@ pub(super) const EXTRA_ON_DEMAND: &str = "on demand";
 const HELLO_CONTEXT: &str = "hello";
 /// After a rotation, a member's link stands this long while the member fetches a certificate of the new root.
 const ROTATION_GRACE: Span = Span::secs(30);
-
-/// Locks; a panic elsewhere leaves plain data behind, never a half-made change.
-pub(super) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// One endpoint.
 pub(super) struct Shared {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::{fs, io};
 
 use rustix::fs::{Mode, mkfifoat};
@@ -20,9 +20,10 @@ use tokio::sync::Notify;
 use super::guard_spec::isolated_guard_spec;
 use super::health::Slots;
 use super::nodes::Nodes;
-use super::{LocalConfig, discovery, orphan, parse_key_of};
+use super::{LocalConfig, attempts_to_adopt, discovery, orphan};
 use crate::environment::{self, Host};
 use crate::files::{self, AttemptDir, Binding, Ended, Stop};
+use crate::hold::open;
 use crate::isolation::Isolation;
 use crate::lease::Lease;
 use crate::provisions::Provider;
@@ -61,11 +62,6 @@ pub struct Keeper {
     pub(super) slots: OnceLock<Slots>,
     pub(super) nodes: Nodes,
     topologies: OnceLock<BTreeMap<String, Topology>>,
-}
-
-/// A panic elsewhere leaves these maps whole: every change is one call.
-fn open<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Keeper {
@@ -172,16 +168,7 @@ impl Keeper {
     pub(super) fn adopt(&self) -> io::Result<()> {
         let (mut running, mut orphans, mut over, mut forgotten) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        for entry in fs::read_dir(self.config.attempts())? {
-            let path = entry?.path();
-            let Some(key) = parse_key_of(&path) else {
-                // Prepared by half when the peer died.
-                if path.extension().is_some_and(|e| e.to_string_lossy().starts_with("new-")) {
-                    fs::remove_dir_all(&path)?;
-                }
-                continue;
-            };
-            let dir = AttemptDir::new(path);
+        for (key, dir) in attempts_to_adopt(&self.config.attempts())? {
             if let Some(when) = dir.forgotten() {
                 forgotten.push((when, key));
             } else if let Some(ended) = dir.ended()? {

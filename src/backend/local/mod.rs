@@ -316,3 +316,17 @@ pub fn parse_key(name: &str) -> Option<AttemptKey> {
 pub fn parse_key_of(path: &Path) -> Option<AttemptKey> {
     parse_key(path.file_name()?.to_str()?)
 }
+
+/// The attempts that an earlier run of the peer left in this folder. It removes those that were only half prepared.
+pub fn attempts_to_adopt(folder: &Path) -> std::io::Result<Vec<(AttemptKey, crate::files::AttemptDir)>> {
+    let mut attempts = Vec::new();
+    for entry in std::fs::read_dir(folder)? {
+        let path = entry?.path();
+        if let Some(key) = parse_key_of(&path) {
+            attempts.push((key, crate::files::AttemptDir::new(path)));
+        } else if path.extension().is_some_and(|e| e.to_string_lossy().starts_with("new-")) {
+            std::fs::remove_dir_all(&path)?;
+        }
+    }
+    Ok(attempts)
+}

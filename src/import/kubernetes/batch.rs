@@ -6,7 +6,7 @@ use starling_model::spec::limits::{NODES_MAX, RETRIES_MAX};
 
 use super::role::Role;
 use super::{
-    Context, Keys, Note, Refuse, Said, Table, Workload, copy, count, items, missing, seconds, suspended, text,
+    Context, Keys, Note, Refuse, Said, Table, Workload, count, items, missing, seconds, suspended, text,
 };
 
 /// The `backoffLimit` of a Job that states none.
@@ -51,7 +51,7 @@ impl Pods {
         let (at_once, all) = (spec.take("parallelism"), spec.take("completions"));
         let line = all.as_ref().or(at_once.as_ref()).and_then(|field| field.node.line).or(spec.line);
         let [at_once, all] = [at_once, all].map(|field| {
-            let number = count(field.as_ref().map(copy), said);
+            let number = count(field.as_ref().cloned(), said);
             if let Some(field) = field.filter(|_| number == Some(0)) {
                 said.refuse(&field, "no pod would run, so there is nothing to submit");
             }
@@ -141,7 +141,7 @@ pub(super) fn retries(spec: &mut Keys, said: &mut Said) -> u32 {
 
 /// A number of retries.
 pub(super) fn limit(field: Field, said: &mut Said) -> u32 {
-    let retries = copy(&field).whole32(&mut said.wrong, 0..=i32::MAX as u32).unwrap_or(0);
+    let retries = field.clone().whole32(&mut said.wrong, 0..=i32::MAX as u32).unwrap_or(0);
     if retries > RETRIES_MAX {
         said.tell(&field, format!("at most {RETRIES_MAX} retries: it is tried again {RETRIES_MAX} times"));
     }
@@ -155,7 +155,7 @@ fn success(policy: Option<Field>, nodes: u32, said: &mut Said) -> Vec<Vec<u32>> 
     policy.leave(said, &[]);
     let mut sets = Vec::new();
     for rule in rules {
-        let shown = copy(&rule);
+        let shown = rule.clone();
         let mut rule = Keys::open_some(Some(rule), said);
         let listed = rule.take("succeededIndexes").and_then(|field| text(field, said));
         let wanted = count(rule.take("succeededCount"), said);

@@ -10,7 +10,7 @@ use super::resources::Resources;
 use super::role::Role;
 use super::word::{Piece, Word};
 use super::{
-    Context, Keys, Note, Refuse, Said, Table, copy, empty, flag, items, missing, passed, push, text, text_at,
+    Context, Keys, Note, Refuse, Said, Table, empty, flag, items, missing, passed, push, text, text_at,
     volumes,
 };
 use crate::quantity;
@@ -87,7 +87,7 @@ pub(super) struct Scope<'a> {
 
 impl Container {
     pub fn read(field: Field, scope: &Scope<'_>, said: &mut Said) -> Self {
-        let shown = copy(&field);
+        let shown = field.clone();
         let mut keys = Keys::open_some(Some(field), said);
         let name = keys.text("name", said).unwrap_or_default();
         let image = keys.text("image", said).map(|image| image.trim().to_owned()).unwrap_or_default();
@@ -197,7 +197,7 @@ impl Container {
     }
 
     fn variable(&mut self, field: Field, scope: &Scope<'_>, said: &mut Said) {
-        let shown = copy(&field);
+        let shown = field.clone();
         let mut keys = Keys::open_some(Some(field), said);
         let name = keys.text("name", said).unwrap_or_default();
         let value = match (keys.take("value"), keys.take("valueFrom")) {

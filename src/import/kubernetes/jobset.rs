@@ -7,7 +7,7 @@ use super::batch::{self, Pods};
 use super::role::Role;
 use super::word::Piece;
 use super::{
-    Context, Keys, META, Note, Refuse, Said, Table, Workload, copy, count, flag, items, missing, seconds,
+    Context, Keys, META, Note, Refuse, Said, Table, Workload, count, flag, items, missing, seconds,
     suspended, text, text_at,
 };
 
@@ -141,7 +141,7 @@ fn success(policy: Option<Field>, workload: &Workload, said: &mut Said) -> Vec<V
         .and_then(|field| field.word(&mut said.wrong, &[("All", false), ("Any", true)]));
     let mut targets = Vec::new();
     for field in items(policy.take("targetReplicatedJobs"), said) {
-        let name = text(copy(&field), said).unwrap_or_default();
+        let name = text(field.clone(), said).unwrap_or_default();
         if workload.roles.iter().all(|role| role.name != name) {
             said.refuse(&field, "no replicated job with pods has this name");
         }

@@ -158,10 +158,6 @@ fn missing(key: &str, line: Option<u32>, want: &str) -> Mistake {
     Mistake { key: key.into(), line, value: None, want: want.into() }
 }
 
-fn copy(field: &Field) -> Field {
-    Field { path: field.path.clone(), node: field.node.clone() }
-}
-
 fn node_at<'a>(node: &'a Node, path: &[&str]) -> Option<&'a Node> {
     path.iter().try_fold(node, |node, key| child(node, key))
 }
@@ -233,7 +229,7 @@ fn seconds(field: Option<Field>, retries: u32, said: &mut Said) -> Option<u64> {
 
 /// Whether `suspend` makes the job wait until somebody releases it.
 fn suspended(field: Option<Field>, context: &Context, said: &mut Said) -> bool {
-    let Some(field) = field.filter(|field| flag(Some(copy(field)), said)) else { return false };
+    let Some(field) = field.filter(|field| flag(Some(field.clone()), said)) else { return false };
     match context.queued {
         true => said.note(&field, "Kueue would let it start; here the mesh's queue does"),
         false => said.note(&field, "it waits for `starling job ID release`"),

@@ -7,8 +7,8 @@ use super::container::{self, Container, Scope};
 use super::place::{self, Place};
 use super::role::Role;
 use super::{
-    Context, Keys, META, Note, Refuse, Said, Table, copy, flag, items, missing, passed, push, seconds,
-    text_at, texts_at, volumes,
+    Context, Keys, META, Note, Refuse, Said, Table, flag, items, missing, passed, push, seconds, text_at,
+    texts_at, volumes,
 };
 
 const LEFT: &Table = &[
@@ -102,7 +102,7 @@ impl Pod {
         let mut passed = grants(&mut spec, said);
         let declared = items(spec.take("volumes"), said);
         let all: Vec<Json> =
-            declared.iter().map(|field| volumes::volume(copy(field), context, said)).collect();
+            declared.iter().map(|field| volumes::volume(field.clone(), context, said)).collect();
         spec.leave(said, LEFT);
 
         let shm_size = volumes::take_shared_memory(&mut main.passed, &all);
@@ -140,7 +140,7 @@ fn restart_policy(spec: &mut Keys, said: &mut Said) {
         ("OnFailure", Some("each retry is an attempt of its own, which may run elsewhere")),
         ("Always", Some("applies only to failures: a job that has succeeded is not run again")),
     ];
-    if let Some(what) = copy(&field).word(&mut said.wrong, &policies).flatten() {
+    if let Some(what) = field.clone().word(&mut said.wrong, &policies).flatten() {
         said.tell(&field, what);
     }
 }
@@ -150,7 +150,7 @@ fn grants(spec: &mut Keys, said: &mut Said) -> Json {
     let mut out = json!({});
     let (account, older) = (spec.take("serviceAccountName"), spec.take("serviceAccount"));
     if let Some(field) = account.or(older) {
-        match super::text(copy(&field), said).unwrap_or_default().as_str() {
+        match super::text(field.clone(), said).unwrap_or_default().as_str() {
             "" | "default" => said.note(&field, "the cluster's operator chooses the default account"),
             name => out["serviceAccountName"] = name.into(),
         }
@@ -166,7 +166,7 @@ fn grants(spec: &mut Keys, said: &mut Said) -> Json {
         );
     }
     for key in ["hostNetwork", "hostIPC", "hostPID"] {
-        let Some(field) = spec.take(key).filter(|field| flag(Some(copy(field)), said)) else { continue };
+        let Some(field) = spec.take(key).filter(|field| flag(Some(field.clone()), said)) else { continue };
         if key == "hostNetwork" {
             said.tell(&field, "applies on Kubernetes only if the cluster allows host_network");
         }

@@ -6,8 +6,8 @@ use super::batch::{self, BACKOFF_DEFAULT};
 use super::role::Role;
 use super::word::{Piece, Word};
 use super::{
-    Context, Keys, Note, Said, Table, Workload, copy, count, flag, items, list_at, missing, seconds,
-    suspended, text_at,
+    Context, Keys, Note, Said, Table, Workload, count, flag, items, list_at, missing, seconds, suspended,
+    text_at,
 };
 
 const CONTAINER: &str = "pytorch";
@@ -119,7 +119,7 @@ fn variables(workload: &mut Workload, processes: Option<String>, elastic: Option
 }
 
 fn elastic_variables(policy: Field, workload: &Workload, said: &mut Said) -> Vec<(&'static str, Word)> {
-    let (shown, nodes) = (copy(&policy), workload.nodes());
+    let (shown, nodes) = (policy.clone(), workload.nodes());
     let mut keys = Keys::open_some(Some(policy), said);
     let Some(workers) = workload.roles.last().filter(|role| role.name == "worker") else {
         said.refuse(&shown, "it needs workers");

@@ -9,7 +9,7 @@ use starling_model::input::Field;
 use starling_model::input::words::size_text;
 
 use super::place::Place;
-use super::{Keys, Refuse, Said, copy, missing, text};
+use super::{Keys, Refuse, Said, missing, text};
 use crate::{KEYS_MAX, quantity};
 
 /// What Huawei's plugin counts under one name.
@@ -66,7 +66,7 @@ impl Resources {
         for (key, fields) in wanted {
             let [request, limit] = fields.each_ref().map(|field| {
                 let field = field.as_ref()?;
-                let milli = quantity::milli(&text(copy(field), said)?);
+                let milli = quantity::milli(&text(field.clone(), said)?);
                 if milli.is_none() {
                     field.wrong(&mut said.wrong, "must be a quantity such as 4, 500m or 16Gi");
                 }

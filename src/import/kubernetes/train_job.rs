@@ -6,8 +6,8 @@ use super::batch::{self, BACKOFF_DEFAULT};
 use super::role::Role;
 use super::word::{Piece, Word};
 use super::{
-    Context, Keys, META, Note, Refuse, Said, Table, Workload, child, copy, count, items, jobset, list_at,
-    missing, node_at, pairs, seconds, suspended, text_at,
+    Context, Keys, META, Note, Refuse, Said, Table, Workload, child, count, items, jobset, list_at, missing,
+    node_at, pairs, seconds, suspended, text_at,
 };
 use crate::quantity;
 
@@ -181,7 +181,7 @@ fn defined(runtime: &Node, said: &mut Said) -> Option<Runtime> {
 impl Runtime {
     /// Applies one entry of `podTemplateOverrides`, or of the older `podSpecOverrides`.
     fn apply(&mut self, field: Field, said: &mut Said) {
-        let shown = copy(&field);
+        let shown = field.clone();
         let mut keys = Keys::open_some(Some(field), said);
         let targets = items(keys.take("targetJobs"), said);
         if !targets.iter().any(|target| text_at(&target.node, &["name"]).as_ref() == Some(&self.job)) {

@@ -8,7 +8,7 @@ use starling_model::input::Field;
 use super::role::Role;
 use super::word::{Piece, Word};
 use super::{
-    Context, Keys, Note, Refuse, Said, Table, Workload, batch, copy, count, items, list_at, spelling, text_at,
+    Context, Keys, Note, Refuse, Said, Table, Workload, batch, count, items, list_at, spelling, text_at,
 };
 use crate::KEYS_MAX;
 
@@ -97,12 +97,12 @@ pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Worklo
     }
     let nodes = workload.nodes();
     if let Some(field) =
-        spec.take("minAvailable").filter(|field| count(Some(copy(field)), said) != Some(nodes))
+        spec.take("minAvailable").filter(|field| count(Some(field.clone()), said) != Some(nodes))
     {
         said.note(&field, &format!("all {nodes} pods start together, and all of them must succeed"));
     }
     if let Some(field) = spec.take("minSuccess") {
-        match count(Some(copy(&field)), said) {
+        match count(Some(field.clone()), said) {
             Some(1) => workload.success.extend((0..nodes).map(|rank| vec![rank])),
             Some(n) if n != nodes => said.refuse(&field, "it must be 1 or the number of pods"),
             _ => {}

@@ -5,14 +5,14 @@ use starling_model::input::{Field, Value};
 use starling_model::pod::{list, shape};
 
 use super::word::Word;
-use super::{Context, Said, child, copy, passed, text_at};
+use super::{Context, Said, child, passed, text_at};
 use crate::quantity;
 
 const SHM: &str = "/dev/shm";
 
 /// One mount. `expand` fills in the container's variables.
 pub(super) fn mount(mut field: Field, expand: impl Fn(&str) -> Word, said: &mut Said) -> Json {
-    let (shown, expression) = (copy(&field), text_at(&field.node, &["subPathExpr"]));
+    let (shown, expression) = (field.clone(), text_at(&field.node, &["subPathExpr"]));
     if let Value::Map(pairs) = &mut field.node.value {
         pairs.retain(|(key, _)| key != "subPathExpr");
     }
@@ -30,7 +30,7 @@ pub(super) fn mount(mut field: Field, expand: impl Fn(&str) -> Word, said: &mut 
 
 /// One volume. The data of a ConfigMap in the same file becomes `files`.
 pub(super) fn volume(field: Field, context: &Context, said: &mut Said) -> Json {
-    let shown = copy(&field);
+    let shown = field.clone();
     let mut volume = passed(field, &shape::VOLUME, said);
     let in_file =
         |source: &Json| source["name"].as_str().and_then(|name| context.objects.config_maps.get(name));

@@ -10,7 +10,6 @@ use starling_model::options::CHECKPOINT_PATHS_MAX;
 use starling_model::requirements::{VOLUME_NAME, is_volume_name};
 
 use super::super::{KEYS_MAX, Keys, Note, Said, child, pairs, scalar, text};
-use super::copy;
 use super::variables::{entries, substitute};
 
 /// Where SkyPilot puts a task's `workdir`, and starts its scripts.
@@ -34,7 +33,7 @@ pub(super) enum Workdir {
 
 pub(super) fn workdir(field: Option<Field>, values: &Values, said: &mut Said) -> Workdir {
     let Some(field) = field else { return Workdir::None };
-    let shown = copy(&field);
+    let shown = field.clone();
     if matches!(field.node.value, Value::Map(_)) {
         let mut keys = Keys::open_some(Some(field), said);
         let [url, reference] = ["url", "ref"].map(|key| keys.take(key).and_then(|f| filled(f, values, said)));
@@ -60,7 +59,7 @@ pub(super) fn workdir(field: Option<Field>, values: &Values, said: &mut Said) ->
 
 /// A text with its variables substituted.
 fn filled(field: Field, values: &Values, said: &mut Said) -> Option<String> {
-    let shown = copy(&field);
+    let shown = field.clone();
     substitute(&text(field, said)?, values).map_err(|why| said.refuse(&shown, &why)).ok()
 }
 
@@ -76,7 +75,7 @@ pub(super) struct Files {
 impl Files {
     pub fn read_mounts(&mut self, field: Option<Field>, values: &Values, said: &mut Said) {
         for (at, field) in entries(field, said) {
-            let shown = copy(&field);
+            let shown = field.clone();
             let Some(at) = place(&at, &shown, values, said) else { continue };
             let mounts = match field.node.value {
                 Value::Map(_) => storage(at, field, values, said),
@@ -90,7 +89,7 @@ impl Files {
 
     pub fn read_volumes(&mut self, field: Option<Field>, values: &Values, said: &mut Said) {
         for (at, field) in entries(field, said) {
-            let shown = copy(&field);
+            let shown = field.clone();
             let Some(at) = place(&at, &shown, values, said) else { continue };
             if matches!(field.node.value, Value::Map(_)) {
                 if child(&field.node, "name").is_some() {
@@ -235,7 +234,7 @@ fn is_read_only(storage: &Node) -> bool {
 
 /// A storage object: a bucket that is named, has a source, or both.
 fn storage(at: String, field: Field, values: &Values, said: &mut Said) -> Option<Vec<Mount>> {
-    let shown = copy(&field);
+    let shown = field.clone();
     let mut keys = Keys::open(field, said)?;
     let (name, source) = (keys.take("name"), keys.take("source"));
     let [mode, store] = ["mode", "store"].map(|key| keys.take(key).and_then(|f| filled(f, values, said)));

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_model::input::{Field, words};
 
 use super::super::{Keys, Said, quoted, text};
-use super::copy;
 use super::files::Workdir;
 use super::variables::{Variables, name_length};
 
@@ -67,7 +66,7 @@ impl Scripts {
         let mut scripts = Self::default();
         for (key, slot) in [("setup", &mut scripts.setup), ("run", &mut scripts.run)] {
             let Some(field) = root.take(key) else { continue };
-            let shown = copy(&field);
+            let shown = field.clone();
             *slot = text(field, said).filter(|script| !script.trim().is_empty());
             let Some(script) = slot else { continue };
             if key == "setup" {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use starling_model::input::{Field, Value, words};
 
 use super::super::{KEYS_MAX, Keys, Said, empty, items, text};
-use super::copy;
 
 /// Names whose values Starling decides, but that SkyPilot lets a task set.
 const SHADOWED: [&str; 6] = ["HOME", "RANK", "NODE_RANK", "LOCAL_RANK", "WORLD_SIZE", "CHECKPOINT_PATH"];
@@ -110,7 +109,7 @@ fn value(name: &str, field: Field, said: &mut Said) -> Option<String> {
         _ => return text(field, said),
     };
     if python != *spelling {
-        said.tell(&copy(&field), format!("becomes {python}, as in SkyPilot; quote it to keep its spelling"));
+        said.tell(&field.clone(), format!("becomes {python}, as in SkyPilot; quote it to keep its spelling"));
     }
     Some(python)
 }

@@ -15,7 +15,7 @@ pub struct Key {
 }
 
 /// A value with the path it stands at.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Field {
     /// `resources.gpus`, `nodes[2].name`.
     pub path: String,

@@ -13,10 +13,11 @@ mod tests;
 mod transfers;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::registry::Registry;
+use starling_base::lock;
 use starling_base::{Bytes, PeerName, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Remote, Result, Store, StoreConfig};
 use starling_host::supervisor::essential;
@@ -94,10 +95,6 @@ impl Drop for DataThreads {
             std::thread::scope(|scope| drop(scope.spawn(|| runtime.shutdown_timeout(STOP_WITHIN))));
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl DataService {

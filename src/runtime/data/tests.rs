@@ -5,6 +5,7 @@ mod pacing;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
+use std::sync::Mutex;
 
 use starling_base::StoreId;
 use starling_data::{Scan, UploadOptions, scan_upload};

@@ -14,7 +14,7 @@ mod tests;
 mod upkeep;
 mod votes;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use async_trait::async_trait;
 pub use messages::Status;
@@ -22,6 +22,7 @@ use messages::{Answer, QUESTION, Question, Signed, answer_to, decode, encode};
 use ring::rand::{SecureRandom, SystemRandom};
 use seal::SealKey;
 use starling_base::PeerName;
+use starling_base::lock;
 use starling_base::text::words;
 use starling_transport::{Identity, IdentityError, JoinHandler, Net, NetError};
 pub use votes::{TRUST_ROWS, members_digest};
@@ -101,10 +102,6 @@ struct State {
     unmet: Option<String>,
     /// Why it has not followed a rotation.
     behind: Option<String>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn no_randomness() -> TrustError {

@@ -84,7 +84,7 @@ pub async fn silence(
     super::audit::object(&what);
     super::audit::outcome(&format!("silenced for {span}"));
     let now = wall_now();
-    let by = caller.map_or_else(|| "an unnamed caller".to_owned(), |c| c.0.to_string());
+    let by = super::operator::named(caller);
     let until = WallTime(now.0 + span.as_millis());
     let silence = Silence { what: what.clone(), until, made: now, by: words(&by, 100) };
     api.desk.silence(&silence, now).map_err(|e| ApiError::Conflict(e.to_string()))?;

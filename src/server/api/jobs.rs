@@ -396,7 +396,7 @@ pub async fn cancel(
     _: NoBody,
 ) -> ApiResult<Json<CancelDocument>> {
     let job = resolve::resolve_for_cancel(&api, &id.0).await?;
-    let by = caller.map_or_else(|| "an unnamed caller".to_owned(), |Extension(caller)| caller.to_string());
+    let by = super::operator::named(caller);
     match api.call(ClientRequest::Cancel { job, by }).await? {
         ClientResponse::Cancelled { state } => Ok(Json(CancelDocument { id: job, state })),
         _ => Err(ApiError::Internal("cancel")),

@@ -20,7 +20,7 @@ use super::{Api, ApiError, ApiResult, resolve};
 
 const RELEASED_AT_ONCE: usize = 32;
 
-fn named(caller: Option<Extension<Caller>>) -> String {
+pub(super) fn named(caller: Option<Extension<Caller>>) -> String {
     caller.map_or_else(|| "an unnamed caller".to_owned(), |Extension(caller)| caller.to_string())
 }
 

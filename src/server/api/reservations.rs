@@ -200,7 +200,7 @@ pub async fn end(
     let id = resolve::resolve_reservation(&api, &id.0).await?;
     // Not a job by its id.
     found(&api, id).await?;
-    let by = caller.map_or_else(|| "an unnamed caller".to_owned(), |Extension(caller)| caller.to_string());
+    let by = super::operator::named(caller);
     api.call(ClientRequest::Cancel { job: id, by }).await?;
     found(&api, id).await.map(Json)
 }

@@ -7,7 +7,7 @@ use std::io::{self, Read, Seek};
 use starling_backend::files::{AttemptDir, Ended, Started, read_json, write_json};
 use starling_backend::guard::{self, BY_SCHEDULER};
 use starling_backend::hold::open;
-use starling_backend::local::parse_key_of;
+use starling_backend::local::attempts_to_adopt;
 use starling_backend::provisions::Provider;
 use starling_base::text::words;
 use starling_host::{clock, shared_folder};
@@ -115,15 +115,7 @@ impl Keeper {
     /// Reads what an earlier run of the peer left, and says it.
     pub fn adopt(&self) -> io::Result<()> {
         let (mut running, mut over, mut forgotten) = (Vec::new(), Vec::new(), Vec::new());
-        for entry in fs::read_dir(self.config.attempts())? {
-            let path = entry?.path();
-            let Some(key) = parse_key_of(&path) else {
-                if path.extension().is_some_and(|e| e.to_string_lossy().starts_with("new-")) {
-                    fs::remove_dir_all(&path)?;
-                }
-                continue;
-            };
-            let dir = AttemptDir::new(path);
+        for (key, dir) in attempts_to_adopt(&self.config.attempts())? {
             if let Some(when) = dir.forgotten() {
                 if let Some(id) = number_in(&dir) {
                     self.cancel_failed(key, id);
