@@ -205,7 +205,7 @@ impl Executor {
             trail: Some(Trail::of(record, placement)),
         };
         if refusal.is_none() {
-            self.sched.start(key, request, row.shares.clone(), cx.now.mono);
+            self.book(key, request, &row, cx.now.mono);
         }
         self.attempts.insert(key, Attempt::new(row, cx.now));
         self.report_dirty = true;

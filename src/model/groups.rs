@@ -17,7 +17,7 @@ use starling_base::{BoundedVec, Epoch, Home, JobId, PeerName, Span, WallTime};
 use super::array::ArraySpec;
 use super::group_address::GroupAddress;
 use super::record::{AttemptSummary, JobRecord, JobState, Outcome, Placement, Refused};
-use super::recovery::{JUMP, RECOVERED};
+use super::recovery::{JUMP, RECOVERED, recoveries};
 use super::spec::JobSpec;
 
 /// Bytes that the placement of one group may take in the record: asked for at submission, so that it can be placed later.
@@ -361,6 +361,18 @@ impl JobRecord {
                     of.address = Some(address.clone());
                 }
             }
+            // A recovered job learns from one of its groups how it had ended.
+            GroupsChange::Finish { state, reason, .. } if self.groups.is_some() && state.is_final() => {
+                let open =
+                    |groups: &&mut GroupsState| groups.ending.is_none() && recoveries(self.generation) > 0;
+                let groups = self.groups.as_mut().filter(open).ok_or(Refused::Stale(self.epoch))?;
+                let outcome = if *state == JobState::Succeeded { Outcome::Exited(0) } else { Outcome::Lost };
+                groups.placed.iter_mut().for_each(|placed| placed.outcome = Some(outcome.clone()));
+                (groups.ending, self.held, self.reason) = (Some(*state), None, reason.clone());
+                if let Some(last) = self.attempts.as_mut_slice().last_mut() {
+                    last.outcome = Some(outcome);
+                }
+            }
             GroupsChange::Finish { state, reason, at } => {
                 self.group_of.as_ref().ok_or_else(no_group)?;
                 if let Some(held) = &self.placement {
@@ -487,6 +499,11 @@ impl JobRecord {
                 self.epoch == *epoch && known
             }
             GroupsChange::Announce(address) => self.announced(address.epoch).is_some(),
+            GroupsChange::Finish { .. }
+                if self.groups.as_ref().is_some_and(|groups| groups.ending.is_some()) =>
+            {
+                true
+            }
             GroupsChange::Over { .. } | GroupsChange::Finish { .. } => self.state.is_final(),
             GroupsChange::Begin { epoch, placement, .. } => {
                 let at = self.placement.as_ref().is_some_and(|p| p.cluster == placement.cluster);

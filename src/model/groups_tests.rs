@@ -336,3 +336,38 @@ fn addresses_are_listed_once_every_group_has_announced_or_started() {
     assert_eq!(listed(2, &older).as_deref(), Some("left=n1.eu"));
     assert_eq!(listed(3, &announced), None, "the next attempt has other nodes");
 }
+
+fn recovered(record: &JobRecord) -> JobRecord {
+    record.recovered(JUMP, &homes()[0], WallTime(3))
+}
+
+#[test]
+fn a_recovered_group_does_not_begin_an_epoch_that_its_lost_replicas_may_have_run() {
+    let begin = |epoch| {
+        Change::Groups(GroupsChange::Begin { epoch: Epoch(epoch), placement: at("c"), clusters: Vec::new() })
+    };
+    let group = after(recovered(&parent().group(0).unwrap()), &[begin(1)]);
+    assert_eq!(
+        (&group.placement, &group.attempts[0].outcome),
+        (&None, &Some(Outcome::Stopped(RECOVERED.into())))
+    );
+    let halt = GroupsChange::Halt { epoch: Epoch(u64::from(JUMP) + 1), why: String::new(), at: WallTime(4) };
+    assert!(after(group, &[begin(2), Change::Groups(halt)]).halted());
+}
+
+#[test]
+fn only_a_recovered_job_takes_its_end_from_a_group() {
+    let (job, at) = (after(parent(), &[place(1)]), WallTime(4));
+    let finish =
+        Change::Groups(GroupsChange::Finish { state: JobState::Succeeded, reason: String::new(), at });
+    assert!(job.apply(&finish).is_err());
+    let job = after(recovered(&job), &[finish, Change::Groups(GroupsChange::Over { at })]);
+    assert_eq!((job.state, job.held), (JobState::Succeeded, None));
+}
+
+#[test]
+fn groups_are_not_placed_at_replicas_that_their_job_has_left() {
+    let elsewhere = Home { peer: PeerName::new("b").unwrap(), store: StoreId([2; 16]) };
+    let job = JobRecord { moved_to: vec![elsewhere].try_into().ok(), ..parent() };
+    assert_eq!(job.apply(&place(1)), Err(Refused::Stale(Epoch(1))));
+}

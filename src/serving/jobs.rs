@@ -109,6 +109,7 @@ pub fn after_submit(answer: &ClientResponse) -> Option<Job> {
             refusal @ (ClientError::FitsNowhere { .. }
             | ClientError::OverQuota(_)
             | ClientError::TooLarge(_)
+            | ClientError::NoSuchJob(_)
             | ClientError::NoStorage(_)),
         ) => Some(Job { id: None, cluster: None, state: JobState::Ended(refusal.to_string()) }),
         _ => None,

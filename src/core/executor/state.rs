@@ -143,11 +143,19 @@ impl Executor {
             let key = AttemptKey { job: row.birth.id(), epoch: row.epoch };
             if row.closed.is_none() {
                 let request = exec.request_of(&row.spec, &row.birth, now);
-                exec.sched.start(key, request, row.shares.clone(), now);
+                exec.book(key, request, &row, now);
             }
             exec.attempts.insert(key, Attempt::new(row, Now::default()));
         }
         Ok(exec)
+    }
+
+    /// Tells the scheduler what an attempt holds.
+    pub(super) fn book(&mut self, key: AttemptKey, request: Request, row: &Row, now: Instant) {
+        self.sched.start(key, request, row.shares.clone(), now);
+        if row.spec.requirements.replica.is_some() {
+            self.sched.runs_until_stopped(&key);
+        }
     }
 
     /// What an attempt of this job asks of the scheduler.

@@ -45,8 +45,7 @@ pub(crate) fn result_is_lost(members: Members, record: &JobRecord) -> bool {
     if record.files.copying_outputs() {
         return record.files.outputs().is_some_and(is_gone);
     }
-    let mut left = record.attempts.iter().filter(|attempt| record.outputs_left_behind(attempt.epoch));
-    left.any(|attempt| !members.view.members.contains_key(&attempt.cluster))
+    record.attempts_left_behind().any(|attempt| !members.view.members.contains_key(&attempt.cluster))
         || record.result_layers().iter().any(|layer| is_gone(&layer.stored))
 }
 
@@ -108,6 +107,12 @@ fn give_up(cx: &mut Context, record: &JobRecord, epoch: Epoch, why: String) {
 pub(crate) fn chase_outputs(cx: &mut Context, record: &JobRecord) {
     // This replica may merely have missed the last change. The read then brings it up to date.
     cx.propose(&record.birth, Task::Read, Purpose::CheckCopy);
+    // A cluster that has lost its disk no longer knows what it left behind, and must report the loss.
+    for attempt in
+        record.attempts_left_behind().filter(|attempt| cx.view.members.contains_key(&attempt.cluster))
+    {
+        cx.send(attempt.cluster.clone(), Message::Look { birth: record.birth.clone() }, false);
+    }
     // Holders do not notice by themselves that a job has ended while it waited, which makes its export due.
     let Some(epoch) = awaited(record) else {
         return hint_holders(cx, record, !record.files.copying_outputs());

@@ -106,9 +106,11 @@ impl Inquests {
         }
         let absent_for = inquest.absent_for();
         match purpose {
-            Purpose::Submit { .. } => None,
+            Purpose::Submit { existed: false, .. } => None,
             // A user must not be told that a job is gone while the next one may still be shown a copy.
-            Purpose::Client { .. } => (absent_for >= CERTAIN_AFTER).then_some(OpResult::Forgotten),
+            Purpose::Client { .. } | Purpose::Submit { .. } => {
+                (absent_for >= CERTAIN_AFTER).then_some(OpResult::Forgotten)
+            }
             _ if inquest.expired => Some(OpResult::Forgotten),
             _ if absent_for < CERTAIN_AFTER => None,
             // The files of a lost job stay as long as those of one that has just ended.

@@ -1,5 +1,6 @@
 //! A cluster's escrow share of a tenant's quota: spending it, and resizing it at the quota record.
 
+use starling_model::recovery::recoveries;
 use starling_model::tenant::{BINDINGS_MAX, Binding, Escrow, LedgerRecord};
 use starling_protocol::api::{AttemptKey, CoreConfig};
 
@@ -341,6 +342,8 @@ impl Quota {
             spender.row = Row { ledger: card.id(), ..Row::default() };
         }
         if spender.row.era != card.era && used.is_zero() {
+            // A recovered ledger may list a share that this cluster has given back.
+            spender.unsure |= recoveries(card.era) > recoveries(spender.row.era);
             spender.row.era = card.era;
         }
         let share = spender.row.escrow.share;

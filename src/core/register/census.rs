@@ -29,6 +29,7 @@ use crate::members::Members;
 /// The most candidates, and the most changes, that one request yields. The next request finds the rest.
 const CANDIDATES_MAX: usize = 4_096;
 const CHANGES_MAX: usize = 64;
+const SUSPECTS_MAX: usize = 16;
 
 /// Whether this disk belongs to a member.
 pub(crate) fn on_member(view: &View, home: &Home) -> bool {
@@ -56,6 +57,8 @@ pub(crate) struct Findings {
     pub stranded_jobs: Vec<JobId>,
     /// Ordinary changes to records that have their majority but rely on a stranded lease.
     pub changes: Vec<(Origin, Task)>,
+    /// Some of the records that hold up a removal by their contents. This disk's copies of them may be out of date.
+    pub suspects: Vec<Origin>,
     /// The distinct replica sets that include a named member, with the number of records of each.
     pub sets: BTreeMap<Vec<Home>, u64>,
 }
@@ -168,6 +171,12 @@ impl<P> Counter<'_, P> {
         }
     }
 
+    fn suspect(&mut self, keys: impl IntoIterator<Item = RecordKey>) {
+        let keys = keys.into_iter().take(SUSPECTS_MAX - self.found.suspects.len());
+        let slots = keys.filter(|key| !self.proposer.is_busy(key)).filter_map(|key| self.acceptor.slot(&key));
+        self.found.suspects.extend(slots.map(|slot| slot.origin.clone()));
+    }
+
     /// Counts so many records by their replicas. Returns whether they are stranded.
     fn count_set(&mut self, homes: &[Home], sealed: Option<&[Home]>, records: u64) -> bool {
         if self.names(homes) || sealed.is_some_and(|next| self.names(next)) {
@@ -213,10 +222,12 @@ impl<P> Counter<'_, P> {
         }
         if ties.lease.as_ref().is_some_and(|(_, homes)| self.endangers(homes, count)) {
             self.found.census.leases += count;
+            self.suspect(jobs.iter().copied().map(RecordKey::Job));
         }
         let collects = ties.collector.as_ref().is_some_and(|cluster| self.request.without.contains(cluster));
         if collects || ties.holders.iter().any(|holders| self.only_they_have(holders)) {
             self.files(ties, jobs);
+            self.suspect(jobs.iter().copied().map(RecordKey::Job));
         }
         if ties.parent {
             records().for_each(|record| self.children(record));
@@ -282,7 +293,7 @@ impl<P> Counter<'_, P> {
 
     fn ledger(&mut self, key: RecordKey, slot: &Slot, ledger: &LedgerRecord) {
         let mut stuck = self.replicas(key, slot, ledger.sealed.as_deref());
-        let whole = !stuck;
+        let (whole, leases) = (!stuck, self.found.census.leases);
         for share in ledger.shares.iter().filter(|share| !share.held.is_zero()) {
             let needs_lease = share.bindings.iter().any(|binding| self.endangers(&binding.homes, 1));
             self.found.census.leases +=
@@ -294,6 +305,7 @@ impl<P> Counter<'_, P> {
                 self.change(&slot.origin, Task::Ledger(change));
             }
         }
+        self.suspect((self.found.census.leases > leases).then_some(key));
         if stuck {
             self.list(|| describe_quota(&ledger.tenant));
         }
@@ -331,6 +343,7 @@ impl<P> Counter<'_, P> {
         }
         census.files += 1;
         census.files_confined += u64::from(confined);
+        self.suspect([key]);
     }
 
     /// An object of which no replica survives is rebuilt as deleted, so that its name can be used again.

@@ -129,6 +129,11 @@ impl<P> Proposer<P> {
         self.fast.insert(key, fast);
     }
 
+    /// Whether an operation on this record is under way.
+    pub(super) fn is_busy(&self, key: &RecordKey) -> bool {
+        self.lines.contains_key(key)
+    }
+
     /// Operations under way.
     pub fn in_flight(&self) -> usize {
         self.active.len()

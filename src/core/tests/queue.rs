@@ -426,9 +426,7 @@ fn fifteen_evicted_land_ten_and_five() {
     }
 }
 
-#[test]
-fn a_drain_waits_for_replicas_to_be_replaced_and_their_stops_leave_time_for_requests() {
-    let mut mesh = Mesh::new(&[("a", 4)]);
+fn replica() -> JobSpec {
     let mut replica = job(1, 50);
     let mark = starling_model::replica::ReplicaOf {
         service: "chat".into(),
@@ -437,7 +435,24 @@ fn a_drain_waits_for_replicas_to_be_replaced_and_their_stops_leave_time_for_requ
         drain: Span::secs(120),
     };
     replica.requirements.replica = Some(mark);
-    let [plain, replaced, left] = [job(1, 50), replica.clone(), replica].map(|spec| mesh.place("a", spec));
+    replica
+}
+
+#[test]
+fn a_job_that_needs_the_gpu_of_a_replica_does_not_keep_the_others_idle() {
+    let mut mesh = Mesh::new(&[("a", 4)]);
+    mesh.place("a", replica());
+    let large = mesh.submit("a", job(4, 50));
+    mesh.run(Span::secs(60));
+    let small = mesh.submit("a", job(1, 50));
+    mesh.run(Span::secs(5));
+    assert_eq!([large, small].map(|job| mesh.get("a", job).state), [JobState::Pending, JobState::Running]);
+}
+
+#[test]
+fn a_drain_waits_for_replicas_to_be_replaced_and_their_stops_leave_time_for_requests() {
+    let mut mesh = Mesh::new(&[("a", 4)]);
+    let [plain, replaced, left] = [job(1, 50), replica(), replica()].map(|spec| mesh.place("a", spec));
     let drain = |mesh: &mut Mesh, on: bool, minutes: u64| {
         mesh.sites.get_mut(&name("a")).expect("a site").draining = on;
         mesh.input(&name("a"), Input::Drain(on));

@@ -104,8 +104,10 @@ impl Peer {
             return self.reservation_seen(&record);
         }
         let awaited = record.files.collecting.or(record.files.checkpointing.saving);
-        if let Some(epoch) = awaited.filter(|epoch| self.parts.executor.epochs_of(&job).all(|e| e != epoch.0))
-        {
+        for epoch in awaited.into_iter().chain(record.attempts_left_behind().map(|attempt| attempt.epoch)) {
+            if self.parts.executor.epochs_of(&job).any(|here| here == epoch.0) {
+                continue;
+            }
             self.with(|parts, cx| parts.files.outputs_awaited(cx, AttemptKey { job, epoch }, &record));
         }
         self.with_executor(|exec, cx, gates| exec.follow_record(cx, gates, job, &record));
@@ -247,6 +249,9 @@ impl Peer {
             unborn: self.parts.objects.unborn().collect(),
         };
         let found = self.parts.register.census(self.members(), &self.acceptor, request, known);
+        for origin in found.suspects {
+            self.propose(origin, Task::Read, Purpose::CheckCopy, PATIENCE);
+        }
         let mut census = found.census;
         if request.quota.is_none() {
             // A name that is still being decided may turn out to have lost its replicas, and is rebuilt only then.

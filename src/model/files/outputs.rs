@@ -243,6 +243,13 @@ impl JobRecord {
         self.part::<OutputsHistory>().gap(epoch).is_some_and(|gap| gap.kind == Shortfall::LeftBehind)
     }
 
+    /// The attempts of an ended job whose outputs are still at their clusters.
+    pub fn attempts_left_behind(&self) -> impl Iterator<Item = &AttemptSummary> {
+        self.attempts
+            .iter()
+            .filter(|attempt| self.state.is_final() && self.outputs_left_behind(attempt.epoch))
+    }
+
     /// Whether the record would list outputs of this attempt now.
     pub fn takes_outputs(&self, epoch: Epoch) -> bool {
         if self.files.collecting == Some(epoch) || self.outputs_left_behind(epoch) {

@@ -141,6 +141,7 @@ impl JobRecord {
             || self.next_export().is_some_and(|(stored, _)| matches!(stored.role, Role::Outputs(_)));
         self.files.copying_outputs()
             || (self.state.is_final() && (self.files.checkpointing.saving.is_some() || exporting()))
+            || self.attempts_left_behind().next().is_some()
     }
 
     /// Makes a resumed job's result incomplete if the outputs that it inherits are.

@@ -263,6 +263,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             started: pass.now,
             ends,
             stopping: false,
+            endless: false,
             tenant,
             share,
         };
@@ -324,7 +325,8 @@ impl<K: Copy + Ord> Scheduler<K> {
         let kept = (!self.promises().is_empty()).then_some(kept);
         // A request for one GPU takes the first that comes free, wherever that is.
         let costs = (request.gpus() > 1).then(|| Costs::new(self.running.values(), self.kept.get(&key), now));
-        reserve_by_cost(&self.books, self.running.iter(), asked, kept.as_ref(), &choice, costs.as_ref(), now)
+        let ending = self.running.iter().filter(|(_, r)| !r.endless || r.ends.is_some());
+        reserve_by_cost(&self.books, ending, asked, kept.as_ref(), &choice, costs.as_ref(), now)
     }
 
     pub(super) fn victims_for(&self, key: &K, request: &Request, now: Instant) -> Option<Vec<K>> {

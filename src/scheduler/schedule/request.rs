@@ -68,6 +68,8 @@ pub struct Running {
     pub ends: Option<Instant>,
     /// It was told to stop.
     pub stopping: bool,
+    /// It runs until it is stopped.
+    pub(super) endless: bool,
     pub(super) tenant: Tenant,
     pub(super) share: f64,
 }
@@ -167,8 +169,10 @@ impl<K: Copy + Ord> Scheduler<K> {
         }
         let ends = request.max_runtime.map(|run| now + SLACK + run);
         self.changes += 1;
-        self.running
-            .insert(key, Running { request, shares, started: now, ends, stopping: false, tenant, share });
+        self.running.insert(
+            key,
+            Running { request, shares, started: now, ends, stopping: false, endless: false, tenant, share },
+        );
     }
 
     /// Its attempt begins now: its time runs from here.
@@ -176,6 +180,14 @@ impl<K: Copy + Ord> Scheduler<K> {
         if let Some(r) = self.running.get_mut(key) {
             r.started = now;
             r.ends = r.request.max_runtime.map(|run| now + run);
+            self.changes += 1;
+        }
+    }
+
+    /// Notes that an attempt never ends by itself, like a service's replica, so that no node is drained to wait for it.
+    pub fn runs_until_stopped(&mut self, key: &K) {
+        if let Some(r) = self.running.get_mut(key) {
+            r.endless = true;
             self.changes += 1;
         }
     }

@@ -19,6 +19,7 @@ use starling_base::{Epoch, JobId, PeerName, Span};
 use starling_model::feature::Feature;
 use starling_model::groups::GroupsChange;
 use starling_model::record::Change;
+use starling_model::recovery::recoveries;
 use starling_model::{JobRecord, JobState, Placement};
 use starling_protocol::message::Message;
 use starling_protocol::prefetch::Needs;
@@ -388,6 +389,17 @@ impl Coordinator {
         let epoch = record.epoch;
         let (mut started, mut ended, mut next) = (Vec::new(), Vec::new(), now + ASK_IDLE);
         let children = self.gangs.jobs.entry(job).or_default().children(record);
+        let over = children.iter().filter_map(|child| child.seen.as_ref()).find(|seen| seen.state.is_final());
+        if let Some(group) = over.filter(|_| recoveries(record.generation) > 0) {
+            self.gangs.jobs.entry(job).or_default().busy = true;
+            let reason = "its groups had ended before its record was recovered".into();
+            let change = GroupsChange::Finish { state: group.state, reason, at: cx.now.wall };
+            return cx.propose_in_order(
+                &record.birth,
+                Task::Job(Change::Groups(change)),
+                Purpose::GroupsJob(job),
+            );
+        }
         for ((index, child), placed) in (0u32..).zip(&children).zip(&state.placed) {
             if placed.outcome.is_some() {
                 continue;

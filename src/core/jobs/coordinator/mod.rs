@@ -385,10 +385,19 @@ pub(crate) fn repair_copy(cx: &mut Context, record: &JobRecord) {
 
 /// Like `repair_copy`, after a read that checked an existing copy.
 pub(crate) fn on_copy_read(cx: &mut Context, result: OpResult) {
-    let OpResult::Value { value: Value::Job(record), .. } = result else { return };
-    if cx.acceptor.job(&record.id()).is_some_and(|copy| *copy != *record) {
+    let OpResult::Value { value, .. } = result else { return };
+    let key = match &value {
+        Value::Job(record) => RecordKey::Job(record.id()),
+        Value::Ledger(ledger) => RecordKey::Ledger(ledger.id()),
+        Value::Object(record) => RecordKey::Object(record.origin.id()),
+        Value::Contact(_) => return,
+    };
+    if let Some(slot) =
+        cx.acceptor.slot(&key).filter(|slot| slot.value.as_ref().is_some_and(|copy| *copy != value))
+    {
         cx.count("hints_settled");
-        cx.propose_in_order(&record.birth, Task::Settle, Purpose::Nothing);
+        cx.propose_on(slot.origin.clone(), Task::Settle, Purpose::Nothing);
+        cx.barrier();
     }
 }
 

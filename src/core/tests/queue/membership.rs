@@ -212,3 +212,20 @@ fn a_member_is_not_removed_with_files_that_no_other_may_store() {
     let census = mesh.census(&["b"], CensusAction::Count);
     assert_eq!((census.removal(true, 0), census.files_of), (Removal::LosesFiles(1), [job].into()));
 }
+
+#[test]
+fn the_folder_of_a_job_whose_record_is_lost_outlasts_a_drain_and_does_not_hold_up_a_removal() {
+    let mut mesh = Mesh::new(&[("a", 64), ("b", 1), ("c", 1), ("d", 1), ("e", 1)]);
+    let jobs: Vec<JobId> = (0..40).map(|_| mesh.place("a", job(1, 50))).collect();
+    let is_doomed = |job: &JobId| mesh.get("a", *job).homes().iter().all(|home| home.peer >= name("c"));
+    let lost = jobs.into_iter().find(is_doomed).expect("a job with its replicas at c, d and e");
+    mesh.lose(&["c", "d", "e"]);
+    mesh.recover();
+    mesh.sites.get_mut(&name("a")).expect("a site").draining = true;
+    mesh.input(&name("a"), Input::Drain(true));
+    mesh.finish_all(90);
+    let counted = mesh.census(&["a"], CensusAction::Count).attempts;
+    let parts = &mesh.sites[&name("a")].core.parts;
+    assert_eq!(parts.executor.epochs_of(&lost).count(), 1);
+    assert_eq!(counted, parts.files.collecting(&Default::default()) as u64);
+}
