@@ -10,7 +10,7 @@ use starling_model::record::Change;
 use starling_model::report::{MemberView, View};
 use starling_model::spec::PlacementSpec;
 use starling_model::tenant::{LedgerChange, LedgerRecord};
-use starling_model::{JobRecord, files};
+use starling_model::{JobRecord, Placement, files};
 use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, NAMED_MAX, StrandedRecord};
 use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::message::{Origin, RecordKey};
@@ -263,6 +263,7 @@ impl<P> Counter<'_, P> {
             self.endangers(homes, 1);
             self.found.census.rebuilding += u64::from(stranded(&self.rest, homes));
         }
+        self.leases_of_groups(parent);
         // One replica of the parent is enough to look after them, and only one may rebuild them from nothing.
         let first = parent.homes().iter().find(|home| self.members.view.is_live(home));
         if first.is_none_or(|home| !self.members.is_me(home)) || stranded(&self.rest, parent.homes()) {
@@ -287,6 +288,22 @@ impl<P> Counter<'_, P> {
             if stranded(&self.rest, &homes) {
                 let seed = || parent.child(rank).or_else(|| parent.group(rank)).map(Value::job);
                 self.candidate(|| Some(Candidate { key, origin, generation, seed: Some(seed()?) }));
+            }
+        }
+    }
+
+    /// A group that is placed relies on its cluster's lease before its own record says so.
+    fn leases_of_groups(&mut self, parent: &JobRecord) {
+        if parent.groups_halt() || stranded(&self.rest, parent.homes()) {
+            return;
+        }
+        let groups = parent.groups.iter().flat_map(|groups| &groups.placed);
+        for placed in groups.filter(|placed| !placed.started && placed.outcome.is_none()) {
+            let Placement { cluster, contact_homes, .. } = &placed.placement;
+            self.found.census.leases += u64::from(self.endangers(contact_homes, 1));
+            if lease_stranded(&self.rest, cluster, contact_homes) {
+                self.found.census.rebuilding += 1;
+                self.list(|| describe_job("lease", parent));
             }
         }
     }
