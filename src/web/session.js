@@ -46,7 +46,9 @@ const session = (() => {
   async function ask(url, options = {}) {
     const sent = token;
     let response = await send(url, options, sent);
-    if (response.status === 401 && (await renew(sent))) response = await send(url, options, token);
+    // A change of the user's rights refuses the requests that are under way, although the token stays valid.
+    const repeatable = () => sent && sent === token && !untried && !options.method;
+    if (response.status === 401 && ((await renew(sent)) || repeatable())) response = await send(url, options, token);
     if (response.ok) untried = false;
     if (response.status !== 401) return response;
     const why = await reason(response);
