@@ -361,10 +361,11 @@ impl<K: Copy + Ord> Scheduler<K> {
         for r in self.running.values() {
             let held = all(&r.shares);
             known.extend(held.iter().copied());
-            let goes = r.stopping
+            // A replica that is stopping may take much longer than the notice to finish its requests.
+            let goes = (r.stopping && r.ends.is_some_and(|end| end <= from + self.config.notice.max(SLACK)))
                 || r.request.tenant == asked.tenant
                 || r.ends.is_some_and(|end| end <= from)
-                || (sends && self.sendable(&r.request));
+                || (sends && !r.stopping && self.sendable(&r.request));
             if !goes {
                 taken.extend(held);
             }

@@ -231,3 +231,13 @@ fn a_plan_counts_what_stays_and_says_when() {
     set(&mut s, vec![far]);
     assert!(plan(&s, 8, 600).is_err(), "here nobody is sent away");
 }
+
+#[test]
+fn the_gpus_of_a_stopping_attempt_are_promised_only_from_its_end() {
+    let mut s = S::new(&nodes(1, 8), Config::default());
+    s.join(1, other(&s, 1, None), at(0));
+    assert_eq!(granted(&s.decide(at(0), &all)), [1]);
+    s.stops(&1, at(600));
+    let can_keep = |from| s.plan_promise(&promise(&s, 1, "t", 8, (from, 2_000)), at(0), &|_| false).is_ok();
+    assert_eq!([20, 600].map(can_keep), [false, true]);
+}
