@@ -296,6 +296,31 @@ fn seeds_that_failed_hold() {
 }
 
 #[test]
+fn mixed_seeds_that_failed_hold() {
+    for (seed, forced) in [
+        // A reservation kept its part at a removed member.
+        (1_009, None),
+        // A recovered job with groups could not be cancelled before its code was durable.
+        (1_175, None),
+        // A job waited for outputs that were left on a lost disk.
+        (3_781, None),
+        // A dropped copy was deleted although it had become the last one.
+        (10_106, Some(Recover)),
+        // Groups began under a lease that had lost its majority.
+        (11_360, Some(Recover)),
+        // One replica's stale copy held up a removal.
+        (12_070, Some(Members)),
+        // A service could not be deleted, because the job of a replica had expired unseen.
+        (11_489, Some(Members)),
+        (20_202, Some(Services)),
+        // The GPU of a draining replica was reserved.
+        (20_541, Some(Services)),
+    ] {
+        holds(&run(seed, &Fixed { forced: forced.into_iter().collect(), ..Fixed::default() }));
+    }
+}
+
+#[test]
 fn small_meshes_hold() {
     for peers in [1, 2] {
         for seed in 100..110 {

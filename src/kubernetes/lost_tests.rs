@@ -315,7 +315,7 @@ fn log_lines_about_an_attempt_carry_its_trace() {
         let log = tempfile::NamedTempFile::new().expect("a file");
         let subscriber = tracing_subscriber::fmt().json().with_writer(log.reopen().expect("opens")).finish();
         let _logging = tracing::subscriber::set_default(subscriber);
-        let rig = Rig::running(guarded, GRACE, 1);
+        let rig = Rig::running(guarded, GRACE.filter(|_| guarded), 1);
         // A folder in the place of its file keeps the new lease from being saved.
         let binding = rig.keeper.dir(key(1)).file("binding");
         let _ = std::fs::remove_file(&binding);

@@ -173,7 +173,9 @@ impl<P> Counter<'_, P> {
 
     fn suspect(&mut self, keys: impl IntoIterator<Item = RecordKey>) {
         let keys = keys.into_iter().take(SUSPECTS_MAX - self.found.suspects.len());
-        let slots = keys.filter(|key| !self.proposer.is_busy(key)).filter_map(|key| self.acceptor.slot(&key));
+        let slots = keys
+            .filter(|key| !self.proposer.lines.contains_key(key))
+            .filter_map(|key| self.acceptor.slot(&key));
         self.found.suspects.extend(slots.map(|slot| slot.origin.clone()));
     }
 

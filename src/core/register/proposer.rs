@@ -38,7 +38,8 @@ pub(crate) struct Proposer<P> {
     pub(crate) counter: u64,
     pub(super) round_max: u64,
     pub(crate) active: BTreeMap<u64, Op<P>>,
-    lines: BTreeMap<RecordKey, VecDeque<Op<P>>>,
+    /// Each record with an operation under way, and the operations that wait for it.
+    pub(super) lines: BTreeMap<RecordKey, VecDeque<Op<P>>>,
     pub(crate) fast: BTreeMap<RecordKey, Fast>,
     /// The jobs without a placement that earned a fast right, oldest first.
     fast_waiting: VecDeque<RecordKey>,
@@ -127,11 +128,6 @@ impl<P> Proposer<P> {
         }
         self.fast_waiting.extend(waits(&fast).then_some(key));
         self.fast.insert(key, fast);
-    }
-
-    /// Whether an operation on this record is under way.
-    pub(super) fn is_busy(&self, key: &RecordKey) -> bool {
-        self.lines.contains_key(key)
     }
 
     /// Operations under way.

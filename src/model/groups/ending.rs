@@ -1,0 +1,102 @@
+//! What the ends of its groups, or a cancellation, mean for a job.
+
+use starling_base::WallTime;
+
+use super::weight;
+use crate::record::{JobRecord, JobState, Outcome};
+use crate::recovery::RECOVERED;
+
+impl JobRecord {
+    pub(super) fn groups_seen(&mut self, started: &[u32], ended: &[(u32, Outcome)], at: WallTime) {
+        let Some(state) = &mut self.groups else { return };
+        for group in started {
+            if let Some(placed) = state.placed.get_mut(*group as usize) {
+                placed.started = true;
+            }
+        }
+        let mut wrong: Option<(u8, u32)> = None;
+        for (group, outcome) in ended {
+            let open = state.placed.get_mut(*group as usize).filter(|p| p.outcome.is_none());
+            let Some(placed) = open else { continue };
+            placed.outcome = Some(outcome.clone());
+            if *outcome != Outcome::Exited(0) {
+                let this = (weight(outcome), *group);
+                wrong = Some(wrong.map_or(this, |other| other.min(this)));
+            }
+        }
+        state.first = state.first.or(wrong.map(|(_, group)| group));
+        let under_way = state.under_way();
+        if state.placed.iter().all(|p| p.started || p.outcome.is_some()) {
+            self.state = JobState::Running;
+            if let Some(last) = self.attempts.as_mut_slice().last_mut() {
+                last.started_at = last.started_at.or(Some(at));
+            }
+        }
+        if under_way {
+            let first = self.groups.as_ref().and_then(|g| g.first);
+            self.reason = match (&self.cancel, first) {
+                (Some(cancel), _) => format!("cancel asked by {}; waits for its groups to stop", cancel.by),
+                (None, Some(group)) => {
+                    let name = self.group_name(group as usize);
+                    format!("group {name} has ended and the others are stopped: {}", self.groups_at())
+                }
+                (None, None) => format!("runs: {}", self.groups_at()),
+            };
+            return;
+        }
+        self.groups_closed(at);
+    }
+
+    /// Every group of this epoch is closed: the job has succeeded, or runs again, or ends.
+    fn groups_closed(&mut self, at: WallTime) {
+        let Some(state) = &self.groups else { return };
+        // Whoever lost its peers to a cluster that is gone did not fail by itself.
+        let lost = state.placed.iter().position(|p| p.outcome == Some(Outcome::Lost));
+        let which = lost.or(state.first.map(|g| g as usize));
+        let decides = which.and_then(|i| Some((i, state.placed.get(i)?)));
+        let (outcome, place) = match decides {
+            Some((i, placed)) => (
+                placed.outcome.clone().unwrap_or(Outcome::Exited(0)),
+                format!("{} (group {})", placed.placement.cluster, self.group_name(i)),
+            ),
+            None => {
+                let mut all: Vec<&str> = state.placed.iter().map(|p| p.placement.cluster.as_str()).collect();
+                all.sort_unstable();
+                all.dedup();
+                (Outcome::Exited(0), all.join(", "))
+            }
+        };
+        let given_up = Some(Outcome::Stopped(RECOVERED.into()));
+        let recovered = self.held_by_recovery() || state.placed.iter().any(|p| p.outcome == given_up);
+        if let Some(last) = self.attempts.as_mut_slice().last_mut() {
+            (last.ended_at, last.outcome) = (Some(at), Some(outcome.clone()));
+        }
+        self.settle(outcome, &place, at);
+        if recovered && !self.state.is_final() {
+            self.note_recovered();
+        }
+        if self.state.is_final() {
+            let ending = Some(self.state);
+            (self.state, self.finished_at) = (JobState::Running, None);
+            if let Some(state) = &mut self.groups {
+                state.ending = ending;
+            }
+        }
+    }
+
+    /// A job with groups is cancelled: true where this was done here.
+    pub(crate) fn groups_cancel(&mut self, by: &str) -> bool {
+        let epoch = self.epoch;
+        let Some(state) = self.groups.as_mut().filter(|_| epoch.0 > 0) else { return false };
+        if state.ending.is_some() {
+            return true;
+        }
+        if state.under_way() {
+            self.reason = format!("cancel asked by {by}; waits for its groups to stop");
+        } else {
+            state.ending = Some(JobState::Cancelled);
+            (self.state, self.reason) = (JobState::Running, format!("cancelled by {by}"));
+        }
+        true
+    }
+}
