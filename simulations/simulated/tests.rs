@@ -304,6 +304,8 @@ fn mixed_seeds_that_failed_hold() {
         (1_175, None),
         // A job waited for outputs that were left on a lost disk.
         (3_781, None),
+        // A leaving cluster kept changing its quota share, and its removal never ended.
+        (6_240, None),
         // A dropped copy was deleted although it had become the last one.
         (10_106, Some(Recover)),
         // Groups began under a lease that had lost its majority.

@@ -352,12 +352,12 @@ impl Quota {
             ..Amount::ZERO
         };
         let keep = if card.removed { keep } else { keep.max(used.plus(reserved)) };
-        // A cluster that is being removed gives its share back at once.
+        // A cluster that is being removed gives its share back at once, and asks for no other.
         let leaves = leaving.contains(&me);
         let keep = if leaves { Amount::ZERO } else { keep };
         let needed = used.plus(spender.pins).max(keep);
         let adopts = (!card.removed && spender.row.era != card.era).then_some(card.era);
-        let wanted = spender.want.filter(|_| !card.removed).unwrap_or_default().max(keep);
+        let wanted = spender.want.filter(|_| !card.removed && !leaves).unwrap_or_default().max(keep);
         let spare = !share.within(&needed);
         spender.idle_from = if spare { spender.idle_from.or(Some(now)) } else { None };
         let idle = spender.idle_from.is_some_and(|at| now.since(at) >= IDLE_FOR);
