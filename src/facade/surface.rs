@@ -1,8 +1,7 @@
 //! The HTTP API, the web UI, the command line, and the demo.
 
-pub use starling_server::serve::serve;
 pub use starling_server::{ApiListeners, serve_proxy, serve_proxy_from};
-pub use starling_web::router;
+pub use starling_web::{router, serve};
 
 /// The HTTP API under `/v1`.
 pub mod api {
@@ -278,9 +277,8 @@ pub mod secrets {
 /// Sets up the API's listeners: a Unix socket, loopback TCP with a token, and TLS with either a client certificate
 /// of the mesh or a token.
 pub mod serve {
-    pub use starling_server::serve::{
-        ApiListeners, bind_unix, load_or_create_token, serve, serve_with, tls_config,
-    };
+    pub use starling_server::serve::{ApiListeners, bind_unix, load_or_create_token, tls_config};
+    pub use starling_web::{serve, serve_with};
 }
 
 /// Runs the controllers of inference services.

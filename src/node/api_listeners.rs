@@ -105,7 +105,7 @@ pub(super) async fn run(
     authenticator: Arc<Authenticator>,
     cancel: CancellationToken,
 ) {
-    if let Err(error) = serve::serve_with(listeners, router, Some(authenticator), cancel).await {
+    if let Err(error) = starling_web::serve_with(listeners, router, Some(authenticator), cancel).await {
         tracing::error!("the API stopped: {error}");
     }
 }

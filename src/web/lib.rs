@@ -25,6 +25,7 @@ mod notices;
 mod overview;
 mod ring;
 mod samples;
+mod serve;
 mod services;
 mod tenants;
 mod transfers;
@@ -46,6 +47,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+pub use serve::{serve, serve_with};
 use starling_runtime::PeerHandle;
 use starling_server::api::permission::{Permission, Routes};
 use starling_server::api::{Api, ApiError, Watched};
@@ -88,7 +90,7 @@ pub fn router_with(handle: Arc<dyn PeerHandle>, watched: Watched) -> Router {
 
 /// The page's routes, beside the API's.
 fn routes() -> Routes {
-    Routes::with_sign_in(before_token)
+    Routes::default()
         .get("/", Permission::View, overview::overview)
         .get("/jobs", Permission::View, jobs::jobs)
         .get("/jobs/{id}", Permission::View, job::job)

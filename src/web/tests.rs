@@ -199,7 +199,7 @@ async fn strangers_get_only_assets_and_the_sign_in_page_and_viewers_get_every_vi
     use starling_server::api::Caller;
     use starling_server::auth::Refusal;
 
-    let app = router(Fake::new("a"));
+    let app = router(Fake::new("a")).layer(axum::middleware::from_fn(crate::serve::sign_in));
     let viewer = Caller::User(Arc::new(Principal { role: Role::Viewer, ..Principal::administrator("vic") }));
     for (_, path) in routes().list() {
         let ask = async |caller: &Caller, accept: &str| {

@@ -61,23 +61,14 @@ impl<T, H: Handler<T, Api>> Handler<T, Api> for ForCaller<H> {
 /// The permissions by path and method.
 type Declared = BTreeMap<&'static str, BTreeMap<&'static str, Permission>>;
 
-/// Answers a browser without valid credentials, or leaves the request to the usual refusal.
-type SignIn = fn(&Request) -> Option<Response>;
-
 /// Routes with their permissions.
 #[derive(Default)]
 pub struct Routes {
     router: Router<Api>,
     declared: Declared,
-    sign_in: Option<SignIn>,
 }
 
 impl Routes {
-    /// No routes yet, but a page for signing in.
-    pub fn with_sign_in(page: SignIn) -> Self {
-        Self { sign_in: Some(page), ..Self::default() }
-    }
-
     /// Adds a route for GET and HEAD.
     pub fn get<T: 'static>(
         self,
@@ -114,7 +105,7 @@ impl Routes {
 
     /// The router that checks every request.
     pub fn guarded(self, api: &Api) -> Router {
-        let gate = Gate { api: api.clone(), declared: Arc::new(self.declared), sign_in: self.sign_in };
+        let gate = Gate { api: api.clone(), declared: Arc::new(self.declared) };
         // The audit log lies between the two checks: it records every refused user, but only a few strangers.
         self.router
             .layer(from_fn_with_state(gate.clone(), enforce))
@@ -127,7 +118,6 @@ impl Routes {
 struct Gate {
     api: Api,
     declared: Arc<Declared>,
-    sign_in: Option<SignIn>,
 }
 
 impl Gate {
@@ -147,12 +137,6 @@ impl Gate {
 /// Turns strangers away, and gives every other request the [`Api`] of its caller.
 async fn identify(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
     let anonymous = request.extensions().get::<Caller>() == Some(&Caller::Anonymous);
-    if anonymous
-        && request.extensions().get::<Refusal>().is_some()
-        && let Some(page) = gate.sign_in.and_then(|page| page(&request))
-    {
-        return page;
-    }
     if anonymous && !matches!(gate.needs(&request), Ok(Permission::Public)) {
         let refusal = request.extensions_mut().remove().unwrap_or(Refusal::Missing);
         super::audit::unauthenticated(&gate.api, &request, &refusal);

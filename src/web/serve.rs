@@ -1,0 +1,64 @@
+//! Serves a router, and shows the sign-in page to browsers without valid credentials.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
+use starling_server::ApiListeners;
+use starling_server::auth::{Authenticator, Refusal};
+use tokio_util::sync::CancellationToken;
+
+/// Serves until `shutdown`, then lets open answers end for a bounded time.
+pub async fn serve(listeners: ApiListeners, router: Router, shutdown: CancellationToken) -> io::Result<()> {
+    serve_with(listeners, router, None, shutdown).await
+}
+
+/// Like [`serve`]. If an authenticator is given, it takes the place of the listeners' own tokens.
+pub async fn serve_with(
+    listeners: ApiListeners,
+    router: Router,
+    authenticator: Option<Arc<Authenticator>>,
+    shutdown: CancellationToken,
+) -> io::Result<()> {
+    starling_server::serve::serve_with(listeners, router.layer(from_fn(sign_in)), authenticator, shutdown)
+        .await
+}
+
+pub(crate) async fn sign_in(request: Request, next: Next) -> Response {
+    let page = request.extensions().get::<Refusal>().and_then(|_| crate::before_token(&request));
+    match page {
+        Some(page) => page,
+        None => next.run(request).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_program_with_its_own_router_gets_the_sign_in_page() {
+        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = tcp.local_addr().unwrap();
+        let listeners = ApiListeners { loopback: Some((tcp, "secret".into())), ..ApiListeners::default() };
+        let router = Router::new().route("/", axum::routing::get(|| async { "its own page" }));
+        tokio::spawn(serve(listeners, router, CancellationToken::new()));
+        for (path, header, expected) in [
+            ("/", "", "/page/script.js"),
+            ("/page/style.css", "", "text/css"),
+            ("/", "Authorization: Bearer secret\r\n", "its own page"),
+        ] {
+            let (mut stream, mut answer) = (TcpStream::connect(address).await.unwrap(), String::new());
+            let head = format!("Host: {address}\r\nAccept: text/html\r\nConnection: close\r\n{header}");
+            stream.write_all(format!("GET {path} HTTP/1.1\r\n{head}\r\n").as_bytes()).await.unwrap();
+            stream.read_to_string(&mut answer).await.unwrap();
+            assert!(answer.contains(expected), "{answer}");
+        }
+    }
+}
