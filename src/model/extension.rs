@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use starling_base::JobId;
 
 use crate::JobRecord;
-use crate::files::OutputsChange;
+use crate::files::{OutputsChange, Salvage};
 use crate::record::Refused;
 
 /// State that a record keeps under a key of its own. Peers that do not know the key keep it as they found it.
@@ -24,6 +24,8 @@ pub trait RecordPart: Default + PartialEq + Serialize + DeserializeOwned {
 pub enum Amendment {
     /// What is known of the job's outputs changes.
     Outputs(OutputsChange),
+    /// A recovered record gets checkpoints or outputs back.
+    Salvage(Box<Salvage>),
     /// This new job continues the ended one.
     ResumedAs(JobId),
     /// A job that this one waits for has ended as it should, and this one takes over the trees that it needs of it.
@@ -58,6 +60,7 @@ impl JobRecord {
         let mut next = self.clone();
         match amendment {
             Amendment::Outputs(change) => next.outputs_apply(change)?,
+            Amendment::Salvage(salvage) => next.salvage(salvage)?,
             Amendment::ResumedAs(job) => next.note_resumed_as(*job),
             Amendment::Inherit { which, from } => next.inherit(*which, from)?,
         }
@@ -69,6 +72,7 @@ impl JobRecord {
     pub fn is_amended(&self, amendment: &Amendment) -> bool {
         match amendment {
             Amendment::Outputs(change) => self.outputs_reflects(change),
+            Amendment::Salvage(salvage) => salvage.trees(self).is_empty(),
             Amendment::ResumedAs(job) => self.resumed_as() == Some(*job),
             Amendment::Inherit { which, .. } => self.waits_for().all(|(waiting, _)| waiting != *which),
         }

@@ -174,6 +174,20 @@ impl World {
         }
     }
 
+    /// C2: when a recovery has finished, a job that it still holds knows the newest checkpoint that a survivor keeps.
+    /// The recovery does not wait for a holder that restarts or is cut off, so this applies only where those faults are off.
+    pub(super) fn check_salvaged(&mut self) {
+        let kept = self.machines.iter().filter(|m| !m.absent).flat_map(|m| &m.trees.kept);
+        let missed = kept.filter_map(|tree| self.checkpoints.taken.get(tree)).find(|(job, id)| {
+            self.newest(job).is_some_and(|record| {
+                record.held_by_recovery() && record.files.checkpointing.newest < Some(*id)
+            })
+        });
+        if let Some((job, id)) = missed {
+            self.violation(format!("C2: the recovered job {job} lacks checkpoint {id}, which survived"));
+        }
+    }
+
     /// Gets an attempt's checkpoint, and says whether the attempt can start.
     pub(super) fn restore(&mut self, i: usize, start: &StartCommand) -> bool {
         let key = start.key;

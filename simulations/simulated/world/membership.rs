@@ -405,6 +405,7 @@ impl World {
         if !lost.is_empty() || recovery.found > 0 || recovery.left.is_some() || !self.lists_agree() {
             return;
         }
+        self.check_salvaged();
         self.note_surviving_trees();
         self.membership.finished = self.membership.joiner.is_none();
         if !self.membership.finished {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Home, Instant, PeerName, Span, StoreId, TreeId};
 use starling_model::JobRecord;
 use starling_model::files::holders::Plan;
-use starling_model::files::{FilesChange, StoredTree};
+use starling_model::files::{FilesBackup, FilesChange, StoredTree};
 use starling_model::object::{ObjectChange, ObjectOrigin};
 use starling_model::record::{Birth, Change};
 use starling_model::report::{Liveness, MemberView};
@@ -18,6 +18,7 @@ use starling_protocol::message::{Origin, RecordKey};
 use starling_protocol::value::ValueError;
 
 use super::pins::{Pins, Presence};
+use super::salvage::{self, Offer};
 use super::{FilesPurpose, Subject, rows};
 use crate::completion::Purpose;
 use crate::context::Context;
@@ -34,6 +35,9 @@ const REVIEWED_MAX: usize = 4_096;
 const BUSY_PAUSE: (Span, Span) = (Span::secs(1), Span::secs(60));
 /// The same for a record that needs nothing. These reads only make up for lost hints. A short retention shortens the first.
 const IDLE_PAUSE: (Span, Span) = (Span::secs(1_800), Span::secs(6 * 3_600));
+
+/// How long a recovery waits for this disk to read a record that is being rebuilt.
+const SALVAGE_WITHIN: Span = Span::secs(60);
 
 /// What a record belongs to.
 #[derive(Debug, Serialize, Deserialize)]
@@ -67,6 +71,9 @@ struct Row {
     owner: Owner,
     /// The tree of each copy number.
     pins: BTreeMap<u64, TreeId>,
+    /// What a job's record listed when the pins last changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    backup: Option<Box<FilesBackup>>,
 }
 
 #[derive(Debug)]
@@ -111,6 +118,8 @@ pub(super) struct Holder {
     pub orphans: BTreeSet<RecordKey>,
     /// Records with a needed tree that no other member has confirmed, as last read.
     pub only_here: BTreeSet<RecordKey>,
+    /// Records that are being rebuilt and have yet to be compared with their backup, each with a deadline.
+    pub salvaging: BTreeMap<RecordKey, Instant>,
     leaving: BTreeSet<PeerName>,
     members: BTreeMap<PeerName, Standing>,
     /// The members that were alive at the last tick.
@@ -161,7 +170,7 @@ impl Holder {
             None if ending || self.hinted.len() >= HINTED_MAX => return,
             None => {
                 self.hinted.insert(key);
-                self.follow(key, Row { owner, pins: BTreeMap::new() }, cx.now.mono);
+                self.follow(key, Row { owner, pins: BTreeMap::new(), backup: None }, cx.now.mono);
             }
         }
         self.wake(cx, [key]);
@@ -173,13 +182,20 @@ impl Holder {
         if !self.records.contains_key(&key) {
             self.follow(
                 key,
-                Row { owner: Owner::Job(record.birth.clone()), pins: BTreeMap::new() },
+                Row { owner: Owner::Job(record.birth.clone()), pins: BTreeMap::new(), backup: None },
                 cx.now.mono,
             );
         }
         self.match_pins(cx, pins, key, Subject::Job(record));
         self.only_here.extend(record.files.copying_outputs().then_some(key));
         self.wake(cx, [key]);
+    }
+
+    pub fn expect_rebuild(&mut self, cx: &mut Context, key: RecordKey) {
+        if self.records.get(&key).is_some_and(|followed| followed.row.backup.is_some()) {
+            self.salvaging.insert(key, cx.now.mono + SALVAGE_WITHIN);
+            self.wake(cx, [key]);
+        }
     }
 
     /// Reads these records as soon as possible.
@@ -199,6 +215,7 @@ impl Holder {
 
     pub fn tick(&mut self, cx: &mut Context, leaving: BTreeSet<PeerName>) {
         self.leaving = leaving;
+        self.salvaging.retain(|key, deadline| cx.now.mono < *deadline && self.records.contains_key(key));
         if self.records.is_empty() {
             return;
         }
@@ -254,22 +271,18 @@ impl Holder {
             && let Some(&(due, key)) = self.queue.first().filter(|(due, _)| *due <= cx.now.mono)
         {
             self.queue.remove(&(due, key));
-            self.start(cx, key, None);
+            self.start(cx, key, Task::Read);
         }
     }
 
     /// Makes a change to a record, or only reads it.
-    fn start(&mut self, cx: &mut Context, key: RecordKey, change: Option<FilesChange>) {
+    fn start(&mut self, cx: &mut Context, key: RecordKey, task: Task) {
         let Some(followed) = self.records.get_mut(&key) else { return };
         (followed.due, followed.again) = (None, false);
-        if change.is_some() {
+        if !matches!(task, Task::Read) {
             (followed.pause, followed.reminded) = ((Span::ZERO, false), None);
         }
         self.in_flight += 1;
-        let task = change.map_or(Task::Read, |change| match followed.row.owner {
-            Owner::Job(_) => Task::Job(Change::Files(change)),
-            Owner::Object(_) => Task::Object(ObjectChange::Files(change)),
-        });
         cx.propose_on(followed.row.owner.origin(), task, Purpose::Files(FilesPurpose::Hold(key)));
     }
 
@@ -280,12 +293,16 @@ impl Holder {
             OpResult::Value { value, refused } => {
                 let Some(record) = Subject::of(value) else { return };
                 self.match_pins(cx, pins, key, record);
-                match self
-                    .next_change(cx, pins, record)
-                    .or_else(|| self.relist(cx, key, record))
-                    .filter(|_| refused.is_none())
-                {
-                    Some(change) => self.start(cx, key, Some(change)),
+                let task = self.salvage(cx, pins, key, record).or_else(|| {
+                    let change =
+                        self.next_change(cx, pins, record).or_else(|| self.relist(cx, key, record))?;
+                    Some(match record {
+                        Subject::Job(_) => Task::Job(Change::Files(change)),
+                        Subject::Object(_) => Task::Object(ObjectChange::Files(change)),
+                    })
+                });
+                match task.filter(|_| refused.is_none()) {
+                    Some(task) => self.start(cx, key, task),
                     None => self.rest(cx, key, record),
                 }
             }
@@ -304,12 +321,39 @@ impl Holder {
 
     /// Pins the copies that the record lists for this disk, and unpins those that it has dropped.
     fn match_pins(&mut self, cx: &mut Context, pins: &mut Pins, key: RecordKey, record: Subject) {
-        let Some(followed) = self.records.get(&key) else { return };
+        let Some(followed) = self.records.get_mut(&key) else { return };
         let mut kept = followed.row.pins.clone();
         kept.retain(|number, tree| !record.dropped(*number) || last_resort(cx, record, tree).is_some());
         let mine = record.files().copies().filter(|(_, copy)| cx.is_me(&copy.holder));
         kept.extend(mine.map(|(stored, copy)| (copy.number, stored.tree.id)));
+        if let Subject::Job(record) = record
+            && kept != followed.row.pins
+            && followed.row.backup.as_ref().is_none_or(|backup| backup.missing_from(record).is_empty())
+        {
+            followed.row.backup = FilesBackup::of(record).map(Box::new);
+        }
         self.keep_pins(cx, pins, key, kept);
+    }
+
+    /// The change that gives a recovered record its trees back, if it lacks some that are here.
+    fn salvage(
+        &mut self,
+        cx: &mut Context,
+        pins: &mut Pins,
+        key: RecordKey,
+        record: Subject,
+    ) -> Option<Task> {
+        let (Subject::Job(record), row) = (record, &self.records.get(&key)?.row) else { return None };
+        match row
+            .backup
+            .as_ref()
+            .map_or(Offer::Nothing, |backup| salvage::offer(cx, pins, &row.pins, backup, record))
+        {
+            Offer::Ready(task) => return Some(*task),
+            Offer::Verifying => {}
+            Offer::Nothing => _ = self.salvaging.remove(&key),
+        }
+        None
     }
 
     fn keep_pins(&mut self, cx: &mut Context, pins: &mut Pins, key: RecordKey, kept: BTreeMap<u64, TreeId>) {
@@ -429,6 +473,8 @@ impl Holder {
             return;
         }
         let (first, most) = if idle { IDLE_PAUSE } else { BUSY_PAUSE };
+        let (first, most) =
+            if self.salvaging.contains_key(&key) { (BUSY_PAUSE.0, BUSY_PAUSE.0) } else { (first, most) };
         let first = first.min(cx.cfg.retain.max(BUSY_PAUSE.0));
         let (last, was_idle) = followed.pause;
         let next = if was_idle == idle && last > Span::ZERO { last.scale(2, 1).min(most) } else { first };

@@ -11,6 +11,7 @@ mod exporter;
 mod hand_over;
 mod holder;
 mod pins;
+mod salvage;
 mod subject;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,6 +98,16 @@ impl Files {
     /// The number of ended attempts whose outputs or logs their records do not list yet.
     pub fn collecting(&self, except: &BTreeSet<JobId>) -> usize {
         self.collector.pending(except)
+    }
+
+    /// A recovery is about to rebuild this record.
+    pub fn expect_rebuild(&mut self, cx: &mut Context, key: RecordKey) {
+        self.holder.expect_rebuild(cx, key);
+    }
+
+    /// The number of records that are being rebuilt and may still get trees back from this disk.
+    pub fn salvaging(&self) -> usize {
+        self.holder.salvaging.len()
     }
 
     /// Does what is due. `leaving` names the members that have been lost or draining long enough to be replaced.

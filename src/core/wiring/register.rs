@@ -132,10 +132,12 @@ impl Peer {
     pub(crate) fn on_register(&mut self, from: PeerName, request: RegisterRequest) {
         if let RecordKey::Job(job) = request.key
             && recovery::is_prepare(&request)
-            && self.parts.executor.runs(&job)
         {
-            // The recovered record will not know this attempt, so the answer waits until it has ended.
-            return self.with(|parts, cx| parts.executor.supersede(cx, job, None));
+            self.with(|parts, cx| parts.files.expect_rebuild(cx, request.key));
+            if self.parts.executor.runs(&job) {
+                // The recovered record will not know this attempt, so the answer waits until it has ended.
+                return self.with(|parts, cx| parts.executor.supersede(cx, job, None));
+            }
         }
         if let Some(answer) = self.with_register(|register| register.answer(&from, request, None)) {
             self.out.push(answer);
@@ -254,6 +256,7 @@ impl Peer {
         }
         let mut census = found.census;
         if request.quota.is_none() {
+            census.rebuilding += self.parts.files.salvaging() as u64;
             // A name that is still being decided may turn out to have lost its replicas, and is rebuilt only then.
             census.rebuilding +=
                 self.parts.objects.unborn().filter(|homes| stranded(&self.view, homes)).count() as u64;

@@ -20,6 +20,7 @@ mod outputs_tests;
 mod restricted;
 mod restriction;
 mod result;
+mod salvage;
 #[cfg(test)]
 mod tests;
 
@@ -38,6 +39,7 @@ pub use outputs::{AttemptOutputs, OutputsChange, Shortfall, Unsaved};
 pub use restricted::Restricted;
 pub use restriction::Restriction;
 pub use result::{ResultLayer, ResultStatus};
+pub use salvage::{FilesBackup, Salvage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Epoch, Home, PeerName, TreeId};

@@ -122,7 +122,7 @@ pub enum Shortfall {
 }
 
 /// What is missing of one attempt's outputs.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Gap {
     pub epoch: Epoch,
     pub kind: Shortfall,
@@ -133,7 +133,7 @@ pub(super) struct Gap {
 }
 
 /// What is known of a listed tree of outputs.
-#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Listed {
     pub epoch: Epoch,
@@ -151,7 +151,7 @@ impl Listed {
 }
 
 /// What a record remembers about outputs, besides their trees.
-#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct OutputsHistory {
     /// The newest attempt whose cluster has reported.

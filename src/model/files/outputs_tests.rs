@@ -201,3 +201,33 @@ fn the_stored_history_keeps_its_form() {
     let history: outputs::OutputsHistory = serde_json::from_value(stored.clone()).unwrap();
     assert_eq!(serde_json::to_value(history).unwrap(), stored);
 }
+
+/// Recovers a job from this copy, and lets a holder that last read `job` bring these trees back.
+fn salvaged(stale: &JobRecord, job: &Job, stored: &[Tree]) -> Job {
+    let (backup, stored) = (FilesBackup::of(&job.0).unwrap(), stored.iter().map(|tree| tree.id).collect());
+    let salvage = Amendment::Salvage(Box::new(Salvage { backup, stored, holder: home("a") }));
+    assert!(stale.amend(&salvage).is_err(), "only a recovered record takes trees back");
+    let record = stale.recovered(crate::recovery::JUMP, &home("b"), AT).amend(&salvage).unwrap();
+    assert!(record.is_amended(&salvage));
+    Job(record)
+}
+
+#[test]
+fn a_recovered_job_gets_back_the_result_that_its_copy_had_missed() {
+    let mut job = Job::new("");
+    let stale = job.start().exit(1).hand_over(1, &[]).copy().start().exit(0).0.clone();
+    let mut job = salvaged(&stale, job.hand_over(2, &[1]), &[tree(2)]);
+    assert_eq!((job.listed(), job.is_complete()), (vec![2], true));
+}
+
+#[test]
+fn a_salvaged_checkpoint_brings_along_what_is_known_of_unsaved_outputs() {
+    for (unsaved, complete) in [(Unsaved::Nothing, true), (Unsaved::Files, false)] {
+        let mut job = Job::new("checkpoint: auto");
+        let stale = job.start().snapshot(1, Unsaved::Nothing).0.clone();
+        let mut job = salvaged(&stale, job.snapshot(2, unsaved), &[TREE]);
+        assert_eq!(job.0.checkpoint_to_restore().unwrap().0.sequence, 2);
+        assert_eq!(job.0.judged_before(job.0.epoch.next()).gaps.is_empty(), complete);
+        assert!(job.copy().0.held_by_recovery());
+    }
+}

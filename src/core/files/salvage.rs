@@ -1,0 +1,49 @@
+//! A holder's part in a recovery: it offers the rebuilt record the checkpoints and outputs that only lost replicas listed.
+
+use std::collections::BTreeMap;
+
+use starling_base::{Home, TreeId};
+use starling_model::JobRecord;
+use starling_model::extension::Amendment;
+use starling_model::files::{FilesBackup, Salvage};
+
+use super::pins::{Pins, Presence};
+use crate::context::Context;
+use crate::register::proposer::Task;
+
+/// What a holder can give back to a record.
+pub(super) enum Offer {
+    Nothing,
+    /// Its trees are being verified, and the record is read again after that.
+    Verifying,
+    Ready(Box<Task>),
+}
+
+/// Compares a record with the backup and with the trees that are `pinned` for it.
+pub(super) fn offer(
+    cx: &mut Context,
+    pins: &mut Pins,
+    pinned: &BTreeMap<u64, TreeId>,
+    backup: &FilesBackup,
+    record: &JobRecord,
+) -> Offer {
+    let mut stored = Vec::new();
+    for missing in backup.missing_from(record) {
+        let tree = missing.tree.id;
+        match pins.presence(&tree) {
+            _ if pinned.values().all(|own| *own != tree) => {}
+            Presence::Unchecked | Presence::Fetching => {
+                pins.fetch(cx, tree, Vec::new(), super::flow(record, missing.role));
+                return Offer::Verifying;
+            }
+            Presence::Stored => stored.push(tree),
+            Presence::Damaged | Presence::Failed { .. } => {}
+        }
+    }
+    if stored.is_empty() {
+        return Offer::Nothing;
+    }
+    let holder = Home { peer: cx.cfg.name.clone(), store: cx.cfg.store };
+    let salvage = Salvage { backup: backup.clone(), stored, holder };
+    Offer::Ready(Box::new(Task::Amend(Amendment::Salvage(Box::new(salvage)))))
+}
