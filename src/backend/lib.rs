@@ -6,6 +6,7 @@
 pub mod batch_script;
 pub mod cgroup;
 pub mod checkpoints;
+pub mod common_spec;
 pub mod conformance;
 mod container;
 pub mod environment;

@@ -48,6 +48,11 @@ pub fn shell_quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
+/// The names, separated by commas.
+pub fn names<'a>(peers: impl IntoIterator<Item = &'a crate::PeerName>) -> String {
+    peers.into_iter().map(crate::PeerName::as_str).collect::<Vec<_>>().join(", ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,6 +6,7 @@ use axum::http::Method;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use starling_base::PeerName;
+use starling_base::text::names;
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{CancelDocument, JobDocument, JobList};
 use starling_host::say;
@@ -61,7 +62,7 @@ pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
         (json!({ "cancelled": done }), done.iter().map(sentence).collect())
     };
     if !silent.is_empty() {
-        say!("starling: some jobs may have been missed: no answer from {}", list(&silent));
+        say!("starling: some jobs may have been missed: no answer from {}", names(&silent));
     }
     let code = match failures.worst {
         // Their own code says that nothing changed, which is true only if all of them failed.
@@ -75,10 +76,6 @@ pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
     document["failed"] = json!(failures.entries);
     document["unanswered"] = json!(silent);
     Ok(Reply::new(&document, text).with_code(code))
-}
-
-fn list(peers: &BTreeSet<PeerName>) -> String {
-    peers.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ")
 }
 
 /// The jobs that could not be read or cancelled. One of them is no reason to leave the others running.

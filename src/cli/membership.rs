@@ -6,6 +6,7 @@ use axum::http::Method;
 use clap::Args;
 use serde_json::json;
 use starling_base::PeerName;
+use starling_base::text::names;
 use starling_client::client::ClientFailure;
 use starling_client::documents::{RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument};
 use starling_host::say;
@@ -137,10 +138,6 @@ pub async fn recover(asking: &Asking, args: RecoverArgs) -> CommandResult {
 async fn step(asking: &Asking, lost: &[PeerName]) -> Result<RecoveryDocument, ClientFailure> {
     let body = Some(("application/json", json!({ "lost": lost }).to_string().into_bytes()));
     asking.client.send(Method::POST, &format!("/v1/recovery?wait={WAIT}"), body).await
-}
-
-fn names(peers: &[PeerName]) -> String {
-    peers.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ")
 }
 
 fn nothing_text(plan: &RecoveryPlan) -> String {

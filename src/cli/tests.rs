@@ -3,7 +3,7 @@
 use serde_json::json;
 use starling_client::client::{Client, Target};
 use starling_server::fake::Fake;
-use starling_server::serve::{ApiListeners, bind_unix, serve};
+use starling_server::serve::{ApiListeners, bind_unix, serve_with};
 use tokio_util::sync::CancellationToken;
 
 use super::connect::{client, token_for};
@@ -20,7 +20,7 @@ pub(super) fn peer(fake: std::sync::Arc<Fake>) -> Peer {
     let unix = bind_unix(&dir.path().join("api.sock")).expect("socket");
     let stop = CancellationToken::new();
     let listeners = ApiListeners { unix: Some(unix), ..Default::default() };
-    let serving = tokio::spawn(serve(listeners, starling_server::router(fake), stop.clone()));
+    let serving = tokio::spawn(serve_with(listeners, starling_server::router(fake), None, stop.clone()));
     Peer { dir, stop, serving }
 }
 

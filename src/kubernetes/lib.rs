@@ -53,7 +53,7 @@ mod transfers;
 mod waits;
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
@@ -68,7 +68,7 @@ use starling_data::Hold;
 use starling_host::supervisor::essential;
 use starling_model::NodeCapacity;
 use starling_model::check::{Check, Verdict};
-use starling_model::config::{KubernetesTenant, KubernetesVolume};
+use starling_model::config::{KubernetesBackendConfig, KubernetesTenant, KubernetesVolume};
 use starling_model::files::DatasetUse;
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::samples::Samples;
@@ -162,36 +162,56 @@ pub struct KubernetesConfig {
 impl KubernetesConfig {
     /// With defaults: the usual kubeconfig or this pod's account, a look every 2 s, an hour in the queue.
     pub fn new(folder: PathBuf, peer: PeerName, mesh: String) -> Self {
+        Self::from_section(folder, peer, mesh, KubernetesBackendConfig::default())
+    }
+
+    /// With the values of `[kubernetes]`. The caller opens the files that it names.
+    pub fn from_section(
+        folder: PathBuf,
+        peer: PeerName,
+        mesh: String,
+        section: KubernetesBackendConfig,
+    ) -> Self {
+        let allow = section.allow_rules();
+        let KubernetesBackendConfig {
+            kubeconfig,
+            context,
+            namespace,
+            node_selector,
+            tolerations,
+            gpu_names,
+            ..
+        } = section;
         Self {
             folder,
             peer,
             mesh,
-            access: Access::default(),
-            image: None,
-            guard_image: None,
-            queue: None,
-            pod_groups: true,
-            scheduler: None,
-            priority_class: None,
-            runtime_class: None,
-            service_account: None,
-            tenants: BTreeMap::new(),
+            allow,
+            access: Access { kubeconfig, context, namespace, page: None },
+            image: section.image,
+            guard_image: section.guard_image,
+            queue: section.queue,
+            pod_groups: section.pod_groups,
+            scheduler: section.scheduler,
+            priority_class: section.priority_class,
+            runtime_class: section.runtime_class,
+            service_account: section.service_account,
+            tenants: section.tenants,
             pod_template: PodTemplate::default(),
             gpu_pod_template: PodTemplate::default(),
-            volumes: BTreeMap::new(),
-            allow: Vec::new(),
-            default_memory: Bytes::gib(4),
-            pull_secrets: Vec::new(),
-            topology_label: None,
-            rules: Rules::default(),
-            interval: Span::secs(2),
-            pending_max: Span::secs(3_600),
-            pull_max: Span::secs(1_800),
-            handover_max: Span::secs(300),
+            volumes: section.volumes,
+            default_memory: section.default_memory,
+            pull_secrets: section.pull_secrets,
+            topology_label: section.topology_label,
+            rules: Rules { selector: node_selector, tolerations, gpu_names },
+            interval: section.interval,
+            pending_max: section.pending_max,
+            pull_max: section.pull_max,
+            handover_max: section.handover_max,
             shared_volume: None,
             node_cache: None,
-            listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-            host: None,
+            listen: section.guard_listen,
+            host: section.guard_host,
             notice: Span::secs(30),
             leeway: Leeway::DEFAULT,
             datasets: BTreeMap::new(),

@@ -11,17 +11,16 @@ use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use starling_backend::batch_script;
-use starling_backend::environment::Warning;
+use starling_backend::common_spec::common_spec;
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote};
 use starling_backend::guard::pod_spec_text;
 use starling_backend::guard::remote::LineFile;
 use starling_backend::isolation::{stable_paths, view};
 use starling_backend::job_files::channel::Transfers;
 use starling_backend::job_files::run_in;
-use starling_base::{Bytes, Instant, MilliCpu, Span};
+use starling_base::{Bytes, MilliCpu, Span};
 use starling_model::JobSpec;
 use starling_model::spec::Run;
-use starling_model::staging::Staging;
 use starling_protocol::api::{AttemptKey, StartCommand};
 
 use super::manifest::{Manifest, Needs};
@@ -299,40 +298,15 @@ impl Whole<'_> {
 
     fn guard(&self, mut argv: Vec<String>) -> GuardSpec {
         let spec = self.spec();
-        let warning = Warning::of(spec);
         let cookie = HEXLOWER.encode(&rand::random::<[u8; 16]>());
         let mut env = self.env(&cookie);
         view::wrap(spec, view::OWN_BINARY, true, &mut argv, &mut env);
         // Without a workdir it starts where its image says; a plain job of the cluster's image in a folder of its own.
         let own = if spec.image.is_some() { PathBuf::new() } else { PathBuf::from(RUN) };
         GuardSpec {
-            version: Default::default(),
-            key: self.command.key,
             ranks: vec![RankSpec { argv, env, container: None }],
             workdir: spec.workdir.as_ref().map_or(own, PathBuf::from),
-            grace: spec.on_lost_contact.grace,
-            renewed_at: Instant(0),
-            max_runtime: spec.max_runtime,
-            notice: self.config.notice,
-            log_bytes: self.config.logs.file_bytes.0,
-            log_files: self.config.logs.files,
-            cookie,
-            boot: String::new(),
-            containers: None,
-            image: None,
-            staging: Staging::default(),
-            contacts: PathBuf::new(),
-            news: PathBuf::new(),
-            cgroup: false,
-            inherit: true,
-            first_rank: 0,
-            notice_signal: warning.signal,
-            notice_to: warning.to,
-            warn_before: warning.before,
-            warn_command: warning.command,
             echo: true,
-            secrets: spec.secrets.clone(),
-            replica: spec.requirements.replica.is_some(),
             sampling: starling_backend::sampling::Sampling::of(self.config.sample_every, spec),
             remote: Some(Remote {
                 part: if spec.nodes > 1 { "node-0".into() } else { String::new() },
@@ -343,6 +317,7 @@ impl Whole<'_> {
                 begin: true,
                 last_word: None,
             }),
+            ..common_spec(self.command, cookie, self.config.notice, self.config.logs)
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub use starling_base::text::names;
 use starling_base::{Instant, PeerName, Span};
 use starling_model::feature::Feature;
 use starling_model::report::{Liveness, View};
@@ -135,9 +136,4 @@ pub fn jobs(count: u64, census: &Census) -> String {
         named if named < count => format!("{count} job(s), among them {}", ids.join(", ")),
         _ => format!("{count} job(s): {}", ids.join(", ")),
     }
-}
-
-/// The names, separated by commas.
-pub fn names<'a>(peers: impl IntoIterator<Item = &'a PeerName>) -> String {
-    peers.into_iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ")
 }

@@ -270,16 +270,7 @@ impl JobRecord {
                 });
                 (self.epoch, self.state, self.hold) = (*epoch, JobState::Placed, Span::ZERO);
                 self.reason = format!("placed: {}", self.groups_at());
-                self.attempts.push_rolling(AttemptSummary {
-                    epoch: *epoch,
-                    cluster: first.cluster,
-                    placed_at: first.at,
-                    started_at: None,
-                    ended_at: None,
-                    outcome: None,
-                    note: None,
-                    nodes: None,
-                });
+                self.attempts.push_rolling(AttemptSummary::placed(*epoch, &first));
             }
             GroupsChange::Seen { epoch, started, ended, at } => {
                 let under_way = self.groups.as_ref().ok_or_else(none)?.under_way();
@@ -312,16 +303,7 @@ impl JobRecord {
                 of.halt = None;
                 (self.epoch, self.state) = (*epoch, JobState::Placed);
                 self.reason = format!("placed at {}", placement.cluster);
-                self.attempts.push_rolling(AttemptSummary {
-                    epoch: *epoch,
-                    cluster: placement.cluster.clone(),
-                    placed_at: placement.at,
-                    started_at: None,
-                    ended_at: None,
-                    outcome: None,
-                    note: None,
-                    nodes: None,
-                });
+                self.attempts.push_rolling(AttemptSummary::placed(*epoch, placement));
                 self.placement = Some(placement.clone());
             }
             GroupsChange::Halt { epoch, why, at } => {

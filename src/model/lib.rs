@@ -68,3 +68,7 @@ pub use record::{
 };
 pub use report::{CapacityReport, LinkSample, NodeCapacity, QueueReport, Report};
 pub use spec::{JobSpec, Resources};
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -235,6 +235,22 @@ pub struct AttemptSummary {
     pub nodes: Option<String>,
 }
 
+impl AttemptSummary {
+    pub(crate) fn placed(epoch: Epoch, placement: &Placement) -> Self {
+        let (cluster, placed_at) = (placement.cluster.clone(), placement.at);
+        Self {
+            epoch,
+            cluster,
+            placed_at,
+            started_at: None,
+            ended_at: None,
+            outcome: None,
+            note: None,
+            nodes: None,
+        }
+    }
+}
+
 /// A published checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Checkpoint {
@@ -288,7 +304,7 @@ pub struct JobRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<String>,
     /// Losses in a row without a new checkpoint.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub losses_in_a_row: u32,
     /// Newest published checkpoint.
     pub checkpoint: Option<Checkpoint>,
@@ -312,7 +328,7 @@ pub struct JobRecord {
     /// One sentence on why it is where it is, for people.
     pub reason: String,
     /// Which home set holds it: 0 is the one of its birth, one more with every move.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub generation: u32,
     /// That home set, once it is not the one of its birth.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -327,7 +343,7 @@ pub struct JobRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub array_of: Option<ArrayOf>,
     /// A bit for each of `spec.after` that has ended as it should.
-    #[serde(default, skip_serializing_if = "is_zero_64")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub after_met: u64,
     /// Where its groups are, where it has some.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -342,7 +358,7 @@ pub struct JobRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyId>,
     /// Above 0: most homes had promised to take no job of its key below this, before they knew of any.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub key_rank: u32,
     /// Its code, outputs and logs, and who keeps copies of them.
     #[serde(default, skip_serializing_if = "Files::is_empty")]
@@ -547,13 +563,6 @@ pub enum Change {
     },
 }
 
-fn is_zero(n: &u32) -> bool {
-    *n == 0
-}
-fn is_zero_64(n: &u64) -> bool {
-    *n == 0
-}
-
 /// The homes as a set: 1 to 5, no member twice.
 pub(super) fn home_set(homes: &[Home]) -> Option<BoundedVec<Home, 5>> {
     let distinct = homes.iter().enumerate().all(|(i, h)| homes[..i].iter().all(|other| other.peer != h.peer));
@@ -697,16 +706,7 @@ impl JobRecord {
                 next.state = JobState::Placed;
                 next.hold = Span::ZERO;
                 next.reason = format!("placed at {}", placement.cluster);
-                next.attempts.push_rolling(AttemptSummary {
-                    epoch: *epoch,
-                    cluster: placement.cluster.clone(),
-                    placed_at: placement.at,
-                    started_at: None,
-                    ended_at: None,
-                    outcome: None,
-                    note: None,
-                    nodes: None,
-                });
+                next.attempts.push_rolling(AttemptSummary::placed(*epoch, placement));
                 next.placement = Some(placement.clone());
             }
             Change::Started { epoch, at, nodes } => {

@@ -195,10 +195,10 @@ pub struct QueueReport {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub gpus_reclaimable: BTreeMap<u8, u32>,
     /// GPUs that are kept free for jobs that ran before and for urgent ones,
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub gpus_buffer: u32,
     /// of at least this priority.
-    #[serde(default, skip_serializing_if = "is_zero_8")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub buffer_priority: u8,
     /// Nodes in use that have GPUs free, by model and by how many are free on one. What else is free is on nodes that nobody
     /// uses.
@@ -208,7 +208,7 @@ pub struct QueueReport {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reserved: Vec<ReservedReport>,
     /// and how many more there are.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub reserved_more: u32,
     /// Jobs for which nodes are held until they are free, without a known end.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -268,13 +268,6 @@ pub struct ReservedReport {
     /// The record says so; otherwise it is only held until it does.
     #[serde(default)]
     pub confirmed: bool,
-}
-
-fn is_zero(n: &u32) -> bool {
-    *n == 0
-}
-fn is_zero_8(n: &u8) -> bool {
-    *n == 0
 }
 
 #[doc(hidden)]

@@ -11,8 +11,6 @@ use starling_backend::job_files::datasets::DatasetOptions;
 use starling_backend::local::{LocalBackend, LocalConfig};
 use starling_base::address::Address;
 use starling_base::{Bytes, PeerName};
-use starling_kubernetes::api::Access;
-use starling_kubernetes::nodes::Rules;
 use starling_kubernetes::{KubernetesBackend, KubernetesConfig, PodTemplate};
 use starling_model::config::{BackendKind, S3Credentials};
 use starling_model::gpu;
@@ -111,20 +109,10 @@ fn local(
 fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<Arc<dyn Backend>> {
     let wish = &settings.slurm;
     let shared = wish.shared.clone().unwrap_or_else(|| settings.state.join("slurm"));
-    let mut config = SlurmConfig::new(shared, exe, name.clone());
-    (config.bin, config.conf) = (wish.bin.clone(), wish.conf.clone());
-    (config.rest, config.token) = (wish.rest.clone(), wish.token.clone());
-    (config.partition, config.account, config.qos) =
-        (wish.partition.clone(), wish.account.clone(), wish.qos.clone());
-    config.options = wish.options.clone().into_iter().collect();
-    config.access = wish.access.clone();
+    let mut config = SlurmConfig::from_section(shared, exe, name.clone(), wish.clone());
     (config.isolation, config.state) = (settings.isolation.clone(), Some(settings.state.clone()));
     config.credentials = credentials(settings).into_iter().chain(wish.token.clone()).collect();
-    config.gpu_names.clone_from(&wish.gpu_names);
-    config.switch_wait = wish.switch_wait;
-    (config.interval, config.pending_max) = (wish.interval, wish.pending_max);
-    (config.listen, config.host) =
-        (guard_listen(wish.guard_listen, wish.guard_host.as_deref()), wish.guard_host.clone());
+    config.listen = guard_listen(wish.guard_listen, wish.guard_host.as_deref());
     config.datasets = places(settings);
     config.apptainer = slurm::find_apptainer(wish.apptainer.as_deref());
     config.plain_http.clone_from(&settings.registries.plain_http);
@@ -139,19 +127,8 @@ fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<A
 fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Result<Arc<dyn Backend>> {
     let wish = &settings.kubernetes;
     let mesh = mesh.chars().take(16).collect();
-    let mut config = KubernetesConfig::new(settings.state.join("kubernetes"), name.clone(), mesh);
-    config.access = Access {
-        kubeconfig: wish.kubeconfig.clone(),
-        context: wish.context.clone(),
-        namespace: wish.namespace.clone(),
-        page: None,
-    };
-    (config.image, config.guard_image) = (wish.image.clone(), wish.guard_image.clone());
-    (config.queue, config.pod_groups) = (wish.queue.clone(), wish.pod_groups);
-    (config.scheduler, config.priority_class) = (wish.scheduler.clone(), wish.priority_class.clone());
-    (config.runtime_class, config.service_account) =
-        (wish.runtime_class.clone(), wish.service_account.clone());
-    config.tenants.clone_from(&wish.tenants);
+    let mut config =
+        KubernetesConfig::from_section(settings.state.join("kubernetes"), name.clone(), mesh, wish.clone());
     for (key, file, template) in [
         ("pod_template", &wish.pod_template, &mut config.pod_template),
         ("gpu_pod_template", &wish.gpu_pod_template, &mut config.gpu_pod_template),
@@ -161,18 +138,6 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
         *template = PodTemplate::read(file).map_err(unusable)?;
     }
     config.pod_template = config.pod_template.with_extra(&settings.extra());
-    (config.volumes, config.default_memory) = (wish.volumes.clone(), wish.default_memory);
-    config.allow = wish.allow_rules();
-    config.pull_secrets.clone_from(&wish.pull_secrets);
-    config.topology_label.clone_from(&wish.topology_label);
-    config.rules = Rules {
-        selector: wish.node_selector.clone(),
-        tolerations: wish.tolerations.clone(),
-        gpu_names: wish.gpu_names.clone(),
-    };
-    config.interval = wish.interval;
-    (config.pending_max, config.pull_max) = (wish.pending_max, wish.pull_max);
-    config.handover_max = wish.handover_max;
     if let Some((claim, folder)) = &wish.shared_volume {
         // The store names its trees by their real paths.
         let unusable =
@@ -180,8 +145,7 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
         config.shared_volume = Some((claim.clone(), folder.canonicalize().map_err(unusable)?));
     }
     config.node_cache = settings.node_cache.path.clone().map(|path| (path, settings.node_cache.bytes));
-    (config.listen, config.host) =
-        (guard_listen(wish.guard_listen, wish.guard_host.as_deref()), wish.guard_host.clone());
+    config.listen = guard_listen(wish.guard_listen, wish.guard_host.as_deref());
     config.datasets = places(settings);
     (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
     config.logs = settings.logs;

@@ -9,9 +9,8 @@ use starling_base::{Bytes, MilliCpu};
 use starling_cli::{UpArgs, exit, state_folder};
 use starling_host::network::listen_address;
 use starling_host::{clock, say};
-use starling_model::config::{BackendKind, Config, IsolationMode, LISTEN_PORT, ShutdownJobs};
+use starling_model::config::{BackendKind, Config, IsolationMode, LISTEN_PORT};
 use starling_model::spec::limits::GPUS_PER_NODE_MAX;
-use starling_model::topology::Topology;
 use starling_model::{NodeCapacity, gpu};
 use starling_runtime::PeerHandle;
 use starling_runtime::members::Entry;
@@ -21,7 +20,7 @@ use starling_store::StoreError;
 use starling_transport::{IdentityError, NetError};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{OnShutdown, OpenError, Running, Settings, UpError, Wish};
+use super::{OpenError, Running, Settings, UpError, Wish};
 
 /// Runs a peer until SIGTERM or SIGINT.
 pub fn main(args: UpArgs) -> ExitCode {
@@ -240,8 +239,8 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
         config.gpu_sets.clear();
     }
     let given_state = args.state.clone().or_else(|| config.state.clone());
-    let mut settings = Settings::new(state_folder(given_state.as_deref()));
-    take_config(&mut settings, &config, args.config.is_some());
+    let mut settings = Settings::from_config(state_folder(given_state.as_deref()), config.clone());
+    settings.api.take_if(|_| args.config.is_none());
     settings.time_zone = starling_runtime::time_zone::TimeZone::find(&config.energy.time_zone)
         .map_err(|why| format!("starling: energy.time_zone: {why}\n"))?;
     let trace = &config.trace;
@@ -275,90 +274,6 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
     settings.labels.extend(args.labels);
     settings.shown = config.without_secrets().to_toml() + &extra.to_toml();
     Ok(settings)
-}
-
-/// The queue's rules, with the distances of the GPUs of declared nodes.
-fn schedule(config: &Config) -> starling_scheduler::schedule::Config {
-    let gpus = |group: &str| config.nodes.iter().find(|n| n.name == group).map_or(0, |n| n.gpus as usize);
-    let topologies = config
-        .gpu_sets
-        .iter()
-        .map(|(group, sets)| (group.clone(), Topology::of_sets(gpus(group), sets)))
-        .collect();
-    let s = &config.schedule;
-    starling_scheduler::schedule::Config {
-        weights: s.weights.clone(),
-        half_life: s.half_life,
-        preemption: s.preemption,
-        notice: s.notice,
-        starve_after: s.starve_after,
-        drain_milli: s.drain_milli,
-        buffer_milli: s.buffer_milli,
-        buffer_priority: s.buffer_priority,
-        topologies,
-        ..Default::default()
-    }
-}
-
-fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
-    settings.listen = config.listen;
-    settings.advertise.clone_from(&config.advertise);
-    settings.api = config.api.listen.filter(|_| from_file);
-    settings.unix.clone_from(&config.api.unix);
-    settings.region.clone_from(&config.region);
-    settings.zone.clone_from(&config.zone);
-    settings.labels.clone_from(&config.labels);
-    (settings.price_milli, settings.pue_milli) = (config.price_milli, config.pue_milli);
-    settings.nodes.clone_from(&config.nodes);
-    settings.terms.clone_from(&config.terms);
-    settings.energy.clone_from(&config.energy);
-    settings.versions.clone_from(&config.versions);
-    for (name, volume) in config.kubernetes.volumes.iter().filter(|(_, volume)| !volume.tenants.is_empty()) {
-        let tenants = starling_model::access::AllowedTenants(Some(volume.tenants.iter().cloned().collect()));
-        settings.terms.volume_tenants.insert(name.clone(), tenants);
-    }
-    settings.terms.pod_access = config.kubernetes.reported_rules();
-    settings.s3.clone_from(&config.s3);
-    settings.bandwidth.clone_from(&config.bandwidth);
-    settings.history.clone_from(&config.history);
-    settings.ingress.clone_from(&config.ingress);
-    (settings.health, settings.sampling) = (config.health.clone(), config.sampling);
-    settings.datasets.clone_from(&config.datasets);
-    settings.node_cache.clone_from(&config.node_cache);
-    settings.images.clone_from(&config.images);
-    settings.registries.clone_from(&config.registries);
-    settings.policies.clone_from(&config.policies);
-    settings.schedule = schedule(config);
-    settings.alerts.clone_from(&config.alerts);
-    (settings.witness, settings.replicas) = (config.witness, config.replicas);
-    let limits = &config.limits;
-    (settings.jobs_max, settings.claims, settings.disk_reserve) =
-        (limits.jobs, limits.claims, limits.disk_reserve);
-    (settings.logs.file_bytes, settings.logs.files) = (limits.log_bytes, limits.log_files);
-    (settings.retain, settings.retain_jobs) = (limits.retain, limits.retain_jobs);
-    settings.attempts_kept = limits.attempts_kept;
-    settings.data = config.data.clone();
-    let timing = &config.timing;
-    (settings.renew_every, settings.rho_milli, settings.margin) =
-        (timing.renew_every, timing.rho_milli, timing.margin);
-    settings.grace = timing.grace;
-    settings.grant_for = timing.grant_for;
-    settings.rehome_after = timing.rehome_after;
-    settings.gossip = (timing.gossip_interval_busy.to_std(), timing.gossip_interval.to_std());
-    settings.probe_every = timing.probe_every.unwrap_or_default();
-    settings.probe_share_milli = timing.probe_share_milli;
-    settings.on_shutdown = match config.shutdown.jobs {
-        ShutdownJobs::Leave => OnShutdown::Leave,
-        ShutdownJobs::Move => OnShutdown::Move,
-    };
-    (settings.shutdown_deadline, settings.notice) = (config.shutdown.deadline, config.shutdown.notice);
-    settings.certificate_lifetime = config.certificate.lifetime;
-    settings.container_runtime.clone_from(&config.local.container_runtime);
-    settings.cgroups = config.local.cgroups;
-    settings.isolation.clone_from(&config.isolation);
-    settings.backend = config.backend;
-    settings.slurm.clone_from(&config.slurm);
-    settings.kubernetes.clone_from(&config.kubernetes);
 }
 
 /// Splits `[TOKEN@]HOST[:PORT]`. The token is empty if there is none.

@@ -8,12 +8,14 @@ use std::time::Duration;
 use starling_backend::local::LogLimits;
 use starling_base::{Bytes, Leeway, Span};
 use starling_model::NodeCapacity;
+use starling_model::access::AllowedTenants;
 use starling_model::config::{
-    AlertsConfig, BackendKind, BandwidthConfig, DataConfig, DatasetConfig, IngressConfig,
-    KubernetesBackendConfig, SlurmBackendConfig,
+    AlertsConfig, BackendKind, BandwidthConfig, Config, DataConfig, DatasetConfig, IngressConfig,
+    KubernetesBackendConfig, ShutdownJobs, SlurmBackendConfig,
 };
 use starling_model::policy::Policies;
 use starling_model::report::{Item, Terms};
+use starling_model::topology::Topology;
 use starling_runtime::PeerSettings;
 use starling_runtime::liveness::Rules;
 use starling_transport::NetConfig;
@@ -168,70 +170,86 @@ pub struct Settings {
 impl Settings {
     /// Defaults for a state folder.
     pub fn new(state: PathBuf) -> Self {
+        let listen = SocketAddr::from(([127, 0, 0, 1], 0));
+        Self { listen, api: None, region: "default".into(), ..Self::from_config(state, Config::default()) }
+    }
+
+    /// What a configuration says. The caller adds the flags and what must be looked up.
+    pub(super) fn from_config(state: PathBuf, mut config: Config) -> Self {
+        for (name, volume) in
+            config.kubernetes.volumes.iter().filter(|(_, volume)| !volume.tenants.is_empty())
+        {
+            let tenants = AllowedTenants(Some(volume.tenants.iter().cloned().collect()));
+            config.terms.volume_tenants.insert(name.clone(), tenants);
+        }
+        let (limits, timing) = (&config.limits, &config.timing);
         Self {
             state,
+            schedule: schedule(&config),
             wish: Wish::default(),
-            listen: SocketAddr::from(([127, 0, 0, 1], 0)),
-            advertise: Vec::new(),
-            api: None,
+            api: config.api.listen,
             api_tls: None,
-            unix: None,
-            region: "default".into(),
-            zone: String::new(),
-            labels: BTreeMap::new(),
-            price_milli: 0,
-            pue_milli: 1_000,
-            terms: Terms::default(),
-            energy: Default::default(),
+            unix: config.api.unix,
+            terms: Terms { pod_access: config.kubernetes.reported_rules(), ..config.terms },
+            listen: config.listen,
+            advertise: config.advertise,
+            region: config.region,
+            zone: config.zone,
+            labels: config.labels,
+            price_milli: config.price_milli,
+            pue_milli: config.pue_milli,
+            energy: config.energy,
+            versions: config.versions,
+            s3: config.s3,
+            datasets: config.datasets,
+            images: config.images,
+            registries: config.registries,
+            policies: config.policies,
+            nodes: config.nodes,
+            witness: config.witness,
+            replicas: config.replicas,
+            data: config.data,
+            node_cache: config.node_cache,
+            bandwidth: config.bandwidth,
+            history: config.history,
+            ingress: config.ingress,
+            health: config.health,
+            sampling: config.sampling,
+            isolation: config.isolation,
+            backend: config.backend,
+            slurm: config.slurm,
+            kubernetes: config.kubernetes,
+            alerts: config.alerts,
+            renew_every: timing.renew_every,
+            rho_milli: timing.rho_milli,
+            margin: timing.margin,
+            grant_for: timing.grant_for,
+            rehome_after: timing.rehome_after,
+            grace: timing.grace,
+            probe_share_milli: timing.probe_share_milli,
+            probe_every: timing.probe_every.unwrap_or_default(),
+            gossip: (timing.gossip_interval_busy.to_std(), timing.gossip_interval.to_std()),
+            claims: limits.claims,
+            retain: limits.retain,
+            retain_jobs: limits.retain_jobs,
+            disk_reserve: limits.disk_reserve,
+            attempts_kept: limits.attempts_kept,
+            jobs_max: limits.jobs,
+            logs: LogLimits { file_bytes: limits.log_bytes, files: limits.log_files },
+            container_runtime: config.local.container_runtime,
+            cgroups: config.local.cgroups,
+            certificate_lifetime: config.certificate.lifetime,
+            notice: config.shutdown.notice,
+            shutdown_deadline: config.shutdown.deadline,
+            on_shutdown: match config.shutdown.jobs {
+                ShutdownJobs::Leave => OnShutdown::Leave,
+                ShutdownJobs::Move => OnShutdown::Move,
+            },
             time_zone: Default::default(),
-            versions: Default::default(),
-            s3: Vec::new(),
-            datasets: Vec::new(),
-            images: Vec::new(),
-            registries: Default::default(),
-            policies: Policies::default(),
             config_file: None,
-            nodes: Vec::new(),
-            witness: false,
-            replicas: 3,
-            schedule: Default::default(),
-            renew_every: Span::secs(5),
-            rho_milli: Leeway::DEFAULT.rho_milli,
-            margin: Leeway::DEFAULT.margin,
-            grant_for: Span::secs(5),
-            claims: 3,
-            jobs_max: 1_000_000,
-            retain: Span::secs(30 * 86_400),
-            retain_jobs: 100_000,
-            rehome_after: Span::secs(600),
-            disk_reserve: Bytes::mib(256),
-            data: DataConfig::default(),
-            node_cache: Default::default(),
-            bandwidth: BandwidthConfig::default(),
-            history: Default::default(),
-            ingress: IngressConfig::default(),
-            health: Default::default(),
-            sampling: Default::default(),
-            logs: LogLimits::default(),
-            attempts_kept: 1_000,
-            grace: Span::secs(120),
-            notice: Span::secs(30),
-            probe_share_milli: 5,
-            container_runtime: None,
-            cgroups: true,
-            isolation: Default::default(),
-            backend: BackendKind::Local,
-            slurm: SlurmBackendConfig::default(),
-            kubernetes: KubernetesBackendConfig::default(),
             otlp: None,
-            gossip: (Duration::from_millis(200), Duration::from_secs(1)),
             liveness: Rules::default(),
-            certificate_lifetime: Span::secs(30 * 86_400),
-            probe_every: Span::secs(300),
-            on_shutdown: OnShutdown::default(),
-            shutdown_deadline: Span::secs(30),
             self_exe: None,
-            alerts: AlertsConfig::default(),
             shown: String::new(),
             unwatched: false,
         }
@@ -277,4 +295,15 @@ impl Settings {
         config.probe_share_milli = self.probe_share_milli;
         config
     }
+}
+
+/// The queue's rules, with the distances of the GPUs of declared nodes.
+fn schedule(config: &Config) -> starling_scheduler::schedule::Config {
+    let gpus = |group: &str| config.nodes.iter().find(|n| n.name == group).map_or(0, |n| n.gpus as usize);
+    let topologies = config
+        .gpu_sets
+        .iter()
+        .map(|(group, sets)| (group.clone(), Topology::of_sets(gpus(group), sets)))
+        .collect();
+    starling_scheduler::schedule::Config { topologies, ..config.schedule.clone().into() }
 }

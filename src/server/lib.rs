@@ -20,4 +20,4 @@ pub mod sso;
 pub mod fake;
 
 pub use api::{router, serve_proxy, serve_proxy_from};
-pub use serve::{ApiListeners, serve};
+pub use serve::ApiListeners;

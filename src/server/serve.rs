@@ -96,11 +96,7 @@ pub fn tls_config(identity: Arc<Identity>) -> Result<ServerConfig, rustls::Error
 }
 
 /// Serves until `shutdown`, then lets open answers end for a bounded time.
-pub async fn serve(listeners: ApiListeners, router: Router, shutdown: CancellationToken) -> io::Result<()> {
-    serve_with(listeners, router, None, shutdown).await
-}
-
-/// Like [`serve`]. If an authenticator is given, it takes the place of the listeners' own tokens.
+/// If an authenticator is given, it takes the place of the listeners' own tokens.
 pub async fn serve_with(
     listeners: ApiListeners,
     router: Router,

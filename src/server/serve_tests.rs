@@ -21,7 +21,7 @@ struct Running(CancellationToken, tokio::task::JoinHandle<io::Result<()>>);
 fn start(listeners: ApiListeners) -> Running {
     let shutdown = CancellationToken::new();
     let router = crate::router(Fake::new("a"));
-    Running(shutdown.clone(), tokio::spawn(serve(listeners, router, shutdown)))
+    Running(shutdown.clone(), tokio::spawn(serve_with(listeners, router, None, shutdown)))
 }
 
 impl Running {
@@ -260,7 +260,7 @@ async fn only_brief_requests_are_served_on_the_reactor() {
     let listeners = ApiListeners { loopback: Some((tcp, "t".into())), reactor: there, ..Default::default() };
     let named = async |_: axum::body::Bytes| format!("{}", std::thread::current().name() == Some(THREAD));
     let router = Router::new().fallback(named);
-    let running = Running(shutdown.clone(), tokio::spawn(serve(listeners, router, shutdown)));
+    let running = Running(shutdown.clone(), tokio::spawn(serve_with(listeners, router, None, shutdown)));
     let sized = |bytes: usize| format!("content-length: {bytes}\r\n\r\n{}", " ".repeat(bytes));
     for (line, rest, brief) in [
         ("POST /v1/jobs", sized(8_192), true),
@@ -299,7 +299,7 @@ async fn a_moved_connection_leaves_the_reactor() {
         };
         Body::from_stream(futures::stream::once(thread))
     });
-    let running = Running(shutdown.clone(), tokio::spawn(serve(listeners, router, shutdown)));
+    let running = Running(shutdown.clone(), tokio::spawn(serve_with(listeners, router, None, shutdown)));
     for (path, wanted) in [("/other", "on reactor: true"), ("/bulk", "on reactor: false")] {
         let stream = tokio::net::UnixStream::connect(dir.path().join("api.sock")).await.expect("connect");
         let answer = talk(stream, &format!("{path} HTTP/1.1")).await;

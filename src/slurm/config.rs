@@ -1,7 +1,7 @@
 //! Defines the Slurm backend's configuration and the locations of its files.
 
 use starling_base::Leeway;
-use starling_model::config::{IsolationConfig, SlurmAccess, SubmitAs};
+use starling_model::config::{IsolationConfig, SlurmAccess, SlurmBackendConfig, SubmitAs};
 
 use super::*;
 
@@ -73,28 +73,38 @@ pub struct SlurmConfig {
 impl SlurmConfig {
     /// With defaults: the commands from PATH, a list every 2 s, an hour in Slurm's queue.
     pub fn new(shared: PathBuf, self_exe: PathBuf, peer: PeerName) -> Self {
+        Self { switch_wait: None, ..Self::from_section(shared, self_exe, peer, Default::default()) }
+    }
+
+    /// With the values of `[slurm]`. The caller looks up the program and the signal that it names.
+    pub fn from_section(
+        shared: PathBuf,
+        self_exe: PathBuf,
+        peer: PeerName,
+        section: SlurmBackendConfig,
+    ) -> Self {
         Self {
             shared,
             self_exe,
             peer,
-            bin: None,
-            conf: None,
-            rest: None,
-            token: None,
-            partition: None,
-            account: None,
-            qos: None,
-            access: SlurmAccess::default(),
+            bin: section.bin,
+            conf: section.conf,
+            rest: section.rest,
+            token: section.token,
+            partition: section.partition,
+            account: section.account,
+            qos: section.qos,
+            access: section.access,
             isolation: IsolationConfig::default(),
             state: None,
             credentials: Vec::new(),
-            options: Vec::new(),
-            gpu_names: BTreeMap::new(),
-            interval: Span::secs(2),
-            pending_max: Span::secs(3_600),
-            switch_wait: None,
-            listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-            host: None,
+            options: section.options.into_iter().collect(),
+            gpu_names: section.gpu_names,
+            interval: section.interval,
+            pending_max: section.pending_max,
+            switch_wait: section.switch_wait,
+            listen: section.guard_listen,
+            host: section.guard_host,
             notice_signal: None,
             notice: Span::secs(30),
             leeway: Leeway::DEFAULT,

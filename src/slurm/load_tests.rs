@@ -86,7 +86,7 @@ impl Desk {
         let peer = PeerName::new("here").expect("a name");
         let mut config = SlurmConfig::new(folder.path().join("shared"), program, peer);
         config.interval = INTERVAL;
-        config.listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        config.listen = SocketAddr::from(([127, 0, 0, 1], 0));
         config.host = Some("127.0.0.1".into());
         let slurm = Arc::new(Slurm::default());
         let backend = SlurmBackend::with_driver(config, slurm.clone()).expect("a backend");

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
+use starling_backend::common_spec::common_spec;
 use starling_backend::environment::{Warning, common_env, set, set_checkpoint_ranks};
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, write_json};
 use starling_backend::isolation::stable_paths::StablePaths;
@@ -17,11 +18,10 @@ use starling_backend::job_files::datasets::node_cache;
 use starling_backend::provisions::Provisions;
 use starling_backend::sampling::Sampling;
 use starling_backend::{job_cache, other_user};
-use starling_base::{Instant, Span};
+use starling_base::Span;
 use starling_model::JobSpec;
 use starling_model::sbatch::{self, Directive};
 use starling_model::spec::{Run, WarnSignal};
-use starling_model::staging::Staging;
 use starling_protocol::api::{AttemptKey, StartCommand};
 
 use super::apptainer::Container;
@@ -246,7 +246,6 @@ struct Whole<'a> {
 impl Whole<'_> {
     fn guard(&self, argv: Vec<String>, attempt: &Path, part: &str) -> GuardSpec {
         let (command, spec) = (self.command, &self.command.spec);
-        let warning = Warning::of(spec);
         let cookie = HEXLOWER.encode(&rand::random::<[u8; 16]>());
         let binary = [("STARLING_BIN", self.config.guard_path().display().to_string())];
         let mut env = common_env(command, &self.config.peer, &self.config.datasets, &cookie, &binary);
@@ -265,34 +264,11 @@ impl Whole<'_> {
             node_cache::take_plan(&mut rank);
         }
         GuardSpec {
-            version: Default::default(),
-            key: command.key,
             ranks: vec![rank],
             workdir,
-            grace: spec.on_lost_contact.grace,
-            renewed_at: Instant(0),
-            max_runtime: spec.max_runtime,
-            notice: self.config.notice,
-            log_bytes: self.config.logs.file_bytes.0,
-            log_files: self.config.logs.files,
-            cookie,
-            boot: String::new(),
-            containers: None,
-            image: None,
-            staging: Staging::default(),
             contacts: self.config.shared.clone(),
             news: self.config.shared.join("news"),
-            // Slurm has its own.
-            cgroup: false,
-            inherit: true,
-            first_rank: 0,
-            notice_signal: warning.signal.or(self.config.notice_signal),
-            notice_to: warning.to,
-            warn_before: warning.before,
-            warn_command: warning.command,
-            echo: false,
-            secrets: spec.secrets.clone(),
-            replica: spec.requirements.replica.is_some(),
+            notice_signal: Warning::of(spec).signal.or(self.config.notice_signal),
             sampling: Sampling::of(self.config.sample_every, spec),
             remote: Some(Remote {
                 part: part.to_owned(),
@@ -303,6 +279,7 @@ impl Whole<'_> {
                 begin: false,
                 last_word: None,
             }),
+            ..common_spec(command, cookie, self.config.notice, self.config.logs)
         }
     }
 }

@@ -147,7 +147,7 @@ fn backend(folder: &Path, slurm: Arc<Slurm>) -> SlurmBackend {
     let peer = PeerName::new("here").expect("a name");
     let mut config = SlurmConfig::new(folder.join("shared"), program, peer);
     config.interval = Span::millis(5);
-    config.listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    config.listen = SocketAddr::from(([127, 0, 0, 1], 0));
     config.host = Some("127.0.0.1".into());
     SlurmBackend::with_driver(config, slurm).expect("a backend")
 }

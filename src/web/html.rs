@@ -2,6 +2,7 @@
 //! text, which `maud` escapes where a template uses it.
 
 use maud::{Markup, Render, html};
+pub use starling_base::text::names;
 use starling_base::{JobId, PeerName};
 use starling_client::documents::{ClusterDocument, JobDetails};
 use starling_server::memory::Gpus;
@@ -28,11 +29,6 @@ pub fn sentence(text: &str) -> String {
 /// Shows the parts of a hint that are between backticks as code.
 pub fn with_commands(hint: &str) -> Markup {
     html! { @for (n, part) in hint.split('`').enumerate() { @if n % 2 == 1 { code { (part) } } @else { (part) } } }
-}
-
-/// `a, b, c`
-pub fn names(peers: &[PeerName]) -> String {
-    peers.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ")
 }
 
 /// A rounded duration, as script.js writes it too: `3 s`, `5 min`.

@@ -12,6 +12,7 @@ use starling_server::api::{self, Api, ApiError, escape};
 use super::html::{self, UNKNOWN, ago, count, cut, panel, sentence};
 use super::layout::{Page, answer};
 use super::notices::{fetched_now, isolated};
+use crate::html::tenths;
 
 /// The list.
 pub async fn services(State(api): State<Api>) -> Response {
@@ -38,13 +39,9 @@ pub(super) fn link(name: &str) -> Markup {
     html! { a href={ "/services/" (escape(name)) } { (cut(name, 48)) } }
 }
 
-fn rate(per_second: f64) -> String {
-    format!("{per_second:.1}")
-}
-
 /// A cell with a rate of failures, which stands out unless it is zero.
 fn failures(per_second: f64) -> Markup {
-    html! { td.n.late[per_second > 0.0].zero[per_second <= 0.0] { (rate(per_second)) } }
+    html! { td.n.late[per_second > 0.0].zero[per_second <= 0.0] { (tenths(per_second)) } }
 }
 
 fn latency(ms: Option<f64>) -> String {
@@ -76,7 +73,7 @@ pub(super) fn table(list: &ServiceList) -> Markup {
                 td.tight.opt { (cut(&service.tenant, 24)) }
                 td.tight { (html::state(service.state.as_str())) }
                 td.n { (service.ready) " of " (wanted(service)) }
-                td.n { (rate(total.requests_per_second)) }
+                td.n { (tenths(total.requests_per_second)) }
                 td.n.opt { (html::number(total.queued)) }
                 td.n.opt { (latency(total.first_byte_p99_ms)) }
                 (failures(total.errors_per_second))
@@ -126,11 +123,11 @@ fn heading(service: &ServiceDocument) -> Markup {
 fn tiles(service: &ServiceDocument) -> Markup {
     let total = service.traffic();
     let tiles = [
-        (rate(total.requests_per_second), "requests per second"),
+        (tenths(total.requests_per_second), "requests per second"),
         (html::number(total.queued), "requests queued"),
         (latency(total.first_byte_p99_ms), "highest p99 to first byte"),
-        (rate(total.errors_per_second), "errors per second"),
-        (rate(total.rejected_per_second), "rejected per second"),
+        (tenths(total.errors_per_second), "errors per second"),
+        (tenths(total.rejected_per_second), "rejected per second"),
     ];
     html! {
         div.tiles {
@@ -158,7 +155,7 @@ fn clusters(clusters: &[ServiceClusterDocument]) -> Markup {
                 th.tight scope="row" { (html::cluster_link(&cluster.cluster)) }
                 (html::cell(cluster.ready.into()))
                 td.n.zero[cluster.slots == 0] { (cluster.busy) " of " (cluster.slots) }
-                td.n { (rate(cluster.requests_per_second)) }
+                td.n { (tenths(cluster.requests_per_second)) }
                 (html::cell(cluster.queued.into()))
                 td.n.opt { (latency(cluster.first_byte_p50_ms)) }
                 td.n { (latency(cluster.first_byte_p99_ms)) }

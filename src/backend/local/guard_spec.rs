@@ -12,8 +12,9 @@ use starling_protocol::api::StartCommand;
 
 use super::LocalConfig;
 use crate::checkpoints::binary;
+use crate::common_spec::common_spec;
 use crate::container::{self, ContainerRun};
-use crate::environment::{CLIENT, Env, INHERITED, SHELL, Warning, common_env, inherit, set, spool_of};
+use crate::environment::{CLIENT, Env, INHERITED, SHELL, common_env, inherit, set, spool_of};
 use crate::files::{GuardSpec, RankSpec};
 use crate::gpus::Device;
 use crate::gpus::access::Assignment;
@@ -66,7 +67,6 @@ pub(crate) fn isolated_guard_spec(
     if command.shares.is_empty() {
         return Err("it was given no node".into());
     }
-    let warning = Warning::of(spec);
     let cookie = data_encoding::HEXLOWER.encode(&rand::random::<[u8; 16]>());
     let master_port = free_port().map_err(|e| format!("no free port for MASTER_PORT: {e}"))?;
     let own = if spec.image.is_some() { Path::new(binary::IN_CONTAINER) } else { &host.config.self_exe };
@@ -87,35 +87,19 @@ pub(crate) fn isolated_guard_spec(
         .map(|rank| rank_spec(command, host, devices, isolation, &common, rank, &workdir))
         .collect::<Result<Vec<_>, String>>()?;
     Ok(GuardSpec {
-        version: Default::default(),
-        key: command.key,
         containers: spec.image.as_ref().and(host.runtime).map(Path::to_owned),
         image: spec.image.clone(),
         staging: staging(command, host.config),
         ranks,
         workdir,
-        grace: spec.on_lost_contact.grace,
         renewed_at: command.renewed_at,
-        max_runtime: spec.max_runtime,
-        notice: host.config.notice,
-        log_bytes: host.config.logs.file_bytes.0,
-        log_files: host.config.logs.files,
-        cookie,
         boot: clock::boot_id().map_err(|e| format!("the boot id cannot be read: {e}"))?,
         contacts: host.config.contacts(),
         news: host.config.news(),
         cgroup: host.config.cgroups,
         inherit: false,
-        first_rank: 0,
-        notice_signal: warning.signal,
-        notice_to: warning.to,
-        warn_before: warning.before,
-        warn_command: warning.command,
-        echo: false,
-        remote: None,
-        secrets: spec.secrets.clone(),
-        replica: spec.requirements.replica.is_some(),
         sampling: sampling(command, host.config, devices.unwrap_or_default()),
+        ..common_spec(command, cookie, host.config.notice, host.config.logs)
     })
 }
 

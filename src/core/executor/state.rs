@@ -16,6 +16,7 @@ use super::{lines, prefetch};
 use crate::register::acceptor::ValueError;
 
 /// This cluster's placement requests, offers and attempts. The scheduler has an entry for each that waits or holds capacity.
+#[derive(Default)]
 pub(crate) struct Executor {
     pub(super) sched: Scheduler<AttemptKey>,
     pub(super) attempts: BTreeMap<AttemptKey, Attempt>,
@@ -95,41 +96,8 @@ impl Executor {
         meta: &BTreeMap<Vec<u8>, Vec<u8>>,
         Now { mono: now, wall }: Now,
     ) -> Result<Self, ValueError> {
-        let mut exec = Executor {
-            sched: Scheduler::new(&cfg.nodes, cfg.schedule.clone()),
-            attempts: BTreeMap::new(),
-            requests: BTreeMap::new(),
-            heard: BTreeSet::new(),
-            arrived: BTreeSet::new(),
-            blocked: BTreeSet::new(),
-            held_back: BTreeSet::new(),
-            tenants: BTreeMap::new(),
-            lines: Default::default(),
-            bundles: Default::default(),
-            fetched: VecDeque::new(),
-            offers: BTreeMap::new(),
-            prefetches: Default::default(),
-            handover_until: None,
-            released: false,
-            looking: BTreeSet::new(),
-            strays: BTreeSet::new(),
-            ended_unknown: Done::default(),
-            done: Done::default(),
-            report_dirty: true,
-            elsewhere_due: false,
-            kept: Vec::new(),
-            reported: None,
-            queued_gpus: 0,
-            waiting_below: starling_protocol::api::Waiting::default(),
-            flashed: None,
-            places_of: None,
-            told_first: None,
-            closed_below: None,
-            placed: Vec::new(),
-            priced_at: None,
-            limits_said: false,
-            usage_at: now,
-        };
+        let sched = Scheduler::new(&cfg.nodes, cfg.schedule.clone());
+        let mut exec = Executor { sched, report_dirty: true, usage_at: now, ..Executor::default() };
         // Usage is only advisory, so an unreadable row is ignored. The wall clock may have jumped back.
         let usage = meta.get(USAGE_KEY).and_then(|row| serde_json::from_slice::<Usage>(row).ok());
         let Usage { at, used } = usage.unwrap_or_default();

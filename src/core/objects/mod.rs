@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use catalog::Catalog;
 use naming::{Found, Search};
 use ring::digest;
+use starling_base::text::names;
 use starling_base::{Home, Instant, ObjectId, PeerName, Rng, Span};
 use starling_model::object::{
     Content, ObjectChange, ObjectName, ObjectOrigin, ObjectRecord, ObjectWrite, TreeEdit,
@@ -437,8 +438,4 @@ fn hash(bytes: &[u8]) -> u64 {
 /// A random id below 2^53, so that every JSON reader keeps it exact.
 fn id(rng: &mut Rng) -> u64 {
     rng.u64() >> 11
-}
-
-fn names<'a>(peers: impl IntoIterator<Item = &'a PeerName>) -> String {
-    peers.into_iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ")
 }

@@ -197,36 +197,22 @@ impl<P: Requester> Register<P> {
     }
 
     pub fn handler<'a>(&'a mut self, cx: Cx<'a>, keys: &'a mut dyn KeyRules) -> Handler<'a, P> {
-        let Self {
-            proposer,
-            absences,
-            keeper,
-            past,
-            commits,
-            deferred,
-            recovery,
-            retention,
-            anti_entropy,
-            listings,
-            watch,
-        } = self;
-        let (members, finished) = (cx.members(), Vec::new());
         Handler {
+            members: cx.members(),
             cx,
-            members,
             keys,
-            proposer,
-            absences,
-            keeper,
-            past,
-            commits,
-            deferred,
-            recovery,
-            retention,
-            anti_entropy,
-            listings,
-            watch,
-            finished,
+            proposer: &mut self.proposer,
+            absences: &mut self.absences,
+            keeper: &mut self.keeper,
+            past: &mut self.past,
+            commits: &mut self.commits,
+            deferred: &mut self.deferred,
+            recovery: &mut self.recovery,
+            retention: &mut self.retention,
+            anti_entropy: &mut self.anti_entropy,
+            listings: &mut self.listings,
+            watch: &mut self.watch,
+            finished: Vec::new(),
         }
     }
 }

@@ -67,12 +67,8 @@ pub struct Taken {
     /// The job asked for it with `starling checkpoint commit`. Otherwise Starling took it by itself.
     pub committed: bool,
     /// How many milliseconds it took, or 0 if that was not measured.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub took_ms: u32,
-}
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
 }
 
 /// The content of an attempt's checkpoint folder at one moment, with the files of all its ranks.

@@ -65,7 +65,7 @@ pub struct JobHistory {
 }
 
 /// What is known of the record at one point of an order.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Known {
     exists: bool,
     /// It has at least this version,
@@ -216,17 +216,7 @@ impl Sequential for JobHistory {
     type State = Known;
 
     fn first(&self) -> Known {
-        Known {
-            exists: false,
-            version: 0,
-            exact: None,
-            last: None,
-            epoch: 0,
-            cancelled: false,
-            checkpoint: None,
-            end: None,
-            forgotten: false,
-        }
+        Known::default()
     }
 
     fn step(&self, known: &Known, op: usize) -> Option<Known> {

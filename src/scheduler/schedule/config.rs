@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use starling_base::Span;
+use starling_model::config::ScheduleConfig;
 use starling_model::topology::Topology;
 
 /// How a cluster orders and chooses.
@@ -33,15 +34,21 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
+        ScheduleConfig::default().into()
+    }
+}
+
+impl From<ScheduleConfig> for Config {
+    fn from(section: ScheduleConfig) -> Self {
         Self {
-            weights: BTreeMap::new(),
-            half_life: Span::secs(24 * 3_600),
-            preemption: true,
-            notice: Span::secs(30),
-            starve_after: Span::secs(30),
-            drain_milli: 50,
-            buffer_milli: 0,
-            buffer_priority: 75,
+            weights: section.weights,
+            half_life: section.half_life,
+            preemption: section.preemption,
+            notice: section.notice,
+            starve_after: section.starve_after,
+            drain_milli: section.drain_milli,
+            buffer_milli: section.buffer_milli,
+            buffer_priority: section.buffer_priority,
             depth: 512,
             topologies: BTreeMap::new(),
         }

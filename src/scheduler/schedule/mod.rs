@@ -141,6 +141,12 @@ pub struct Scheduler<K> {
     passes: u64,
 }
 
+impl<K: Copy + Ord> Default for Scheduler<K> {
+    fn default() -> Self {
+        Self::new(&[], Config::default())
+    }
+}
+
 impl<K: Copy + Ord> Scheduler<K> {
     /// All free, nobody waits.
     pub fn new(nodes: &[NodeCapacity], config: Config) -> Self {

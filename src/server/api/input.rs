@@ -11,10 +11,9 @@ use serde::de::{DeserializeOwned, Error as _, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 use starling_base::{PeerName, Span, WallTime};
-use starling_model::array::On;
 use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
 use starling_model::spec_input::SpecDefaults;
-use starling_model::{JobSpec, timestamp};
+use starling_model::timestamp;
 
 use super::limits::BODY_BYTES_MAX;
 use super::{ApiError, ApiResult};
@@ -200,18 +199,7 @@ impl<'de> Visitor<'de> for OnceVisitor {
 }
 
 /// What a submission carries.
-pub struct Submission {
-    /// The job.
-    pub spec: JobSpec,
-    /// Its idempotency key.
-    pub key: Option<String>,
-    /// Jobs that it waits for, as written.
-    pub after: Vec<(String, On)>,
-    /// Whether the document names a tenant.
-    pub names_tenant: bool,
-    /// Whether it names a priority.
-    pub names_priority: bool,
-}
+pub type Submission = starling_model::spec_input::ParsedSpec;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -262,13 +250,7 @@ pub fn submission(headers: &HeaderMap, body: &[u8], defaults: &SpecDefaults) -> 
     }
     let parsed = seams::parse_spec(&document, defaults).map_err(|m| ApiError::InvalidSpec(m.0))?;
     let key = checked_key(header.or(inner).or(parsed.key))?;
-    Ok(Submission {
-        spec: parsed.spec,
-        key,
-        after: parsed.after,
-        names_tenant: parsed.names_tenant,
-        names_priority: parsed.names_priority,
-    })
+    Ok(Submission { key, ..parsed })
 }
 
 /// A JSON object with `spec` in it is an envelope; every other text is the spec itself.
