@@ -306,6 +306,8 @@ fn mixed_seeds_that_failed_hold() {
         (3_781, None),
         // A leaving cluster kept changing its quota share, and its removal never ended.
         (6_240, None),
+        // A recovered job lacked a checkpoint that had survived.
+        (10_101, Some(Recover)),
         // A dropped copy was deleted although it had become the last one.
         (10_106, Some(Recover)),
         // Groups began under a lease that had lost its majority.
@@ -319,6 +321,17 @@ fn mixed_seeds_that_failed_hold() {
         (20_541, Some(Services)),
     ] {
         holds(&run(seed, &Fixed { forced: forced.into_iter().collect(), ..Fixed::default() }));
+    }
+}
+
+#[test]
+fn holders_bring_a_stale_recovered_record_up_to_date() {
+    // The record listed a copy of which its holder had not heard, and one that it had deleted.
+    for seed in [10_142, 10_205] {
+        holds(&run(
+            seed,
+            &Fixed { forced: [Files, Checkpoints, Recover].into_iter().collect(), ..Fixed::default() },
+        ));
     }
 }
 

@@ -175,7 +175,6 @@ impl World {
     }
 
     /// C2: when a recovery has finished, a job that it still holds knows the newest checkpoint that a survivor keeps.
-    /// The recovery does not wait for a holder that restarts or is cut off, so this applies only where those faults are off.
     pub(super) fn check_salvaged(&mut self) {
         let kept = self.machines.iter().filter(|m| !m.absent).flat_map(|m| &m.trees.kept);
         let missed = kept.filter_map(|tree| self.checkpoints.taken.get(tree)).find(|(job, id)| {

@@ -224,7 +224,9 @@ impl World {
             return;
         }
         let records = self.users.jobs.iter().filter_map(|job| self.chosen(&job.id?));
-        let records = records.filter(|record| !self.is_being_forgotten(record));
+        // So are recovered records, which list deleted copies until the holders have read them.
+        let records = records
+            .filter(|record| !self.is_being_forgotten(record) && !super::membership::was_recovered(record));
         let missing = records.flat_map(|record| record.files.copies()).find(|(stored, copy)| {
             let m = &self.machines[self.index[&copy.holder.peer]];
             copy.confirmed && m.has_disk(copy.holder.store) && !m.trees.kept.contains(&stored.tree.id)

@@ -27,6 +27,7 @@ use starling_model::files::{CheckpointId, Checkpointing, FilesChange, RECORD_ROO
 use starling_model::flow::{Class, Flow};
 use starling_model::object::ObjectOrigin;
 use starling_model::record::Change;
+use starling_model::recovery::recoveries;
 use starling_model::report::{Liveness, MemberView, View};
 use starling_model::{JobRecord, job_input};
 use starling_protocol::api::{AttemptKey, ClientError};
@@ -251,6 +252,14 @@ pub(crate) fn hint_holders(cx: &mut Context, record: &JobRecord, ending: bool) {
     let peers: BTreeSet<&PeerName> = concerned.map(|(_, copy)| &copy.holder.peer).collect();
     for peer in peers {
         hint(cx, peer, record, ending);
+    }
+}
+
+/// A recovered record may list copies that their holders have deleted or never heard of, so all of them read it.
+pub(crate) fn hint_after_recovery(cx: &mut Context, record: &JobRecord) {
+    let copies = record.files.copies().filter(|_| recoveries(record.generation) > 0);
+    for peer in copies.map(|(_, copy)| &copy.holder.peer).collect::<BTreeSet<_>>() {
+        hint(cx, peer, record, false);
     }
 }
 

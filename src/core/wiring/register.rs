@@ -124,6 +124,9 @@ impl Peer {
             {
                 self.with(|_, cx| files::hint_holders(cx, record, true));
             }
+            (Upkeep::Background | Upkeep::Move(_), OpResult::Value { value: Value::Job(record), .. }) => {
+                self.with(|_, cx| files::hint_after_recovery(cx, record));
+            }
             _ => {}
         }
         self.with_register(|register| register.on_upkeep_done(upkeep, result));
