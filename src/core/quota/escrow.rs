@@ -9,6 +9,8 @@ use crate::register::leaving::Leaving;
 
 /// What is idle of a share for this long goes back.
 const IDLE_FOR: Span = Span::secs(10);
+/// The same if the quota has no room for as many GPUs again, so that other clusters may be waiting for them.
+const SCARCE_IDLE_FOR: Span = Span::secs(2);
 /// GPU time that was used is told this often.
 const TELL_EVERY: Span = Span::secs(30);
 /// A cluster that spends looks at the ledger this often.
@@ -360,7 +362,12 @@ impl Quota {
         let wanted = spender.want.filter(|_| !card.removed && !leaves).unwrap_or_default().max(keep);
         let spare = !share.within(&needed);
         spender.idle_from = if spare { spender.idle_from.or(Some(now)) } else { None };
-        let idle = spender.idle_from.is_some_and(|at| now.since(at) >= IDLE_FOR);
+        let (given, spare_gpus) =
+            (self.seen.get(tenant).map_or(0, |ledger| ledger.total().gpus), share.minus(needed).gpus);
+        let scarce = card.limits.gpus.is_some_and(|limit| given.saturating_add(spare_gpus) > limit);
+        let idle = spender
+            .idle_from
+            .is_some_and(|at| now.since(at) >= if scarce { SCARCE_IDLE_FOR } else { IDLE_FOR });
         let new = |b: &Binding| !spender.row.escrow.bound.contains(&(b.contact, b.incarnation));
         // A lease that nothing runs under any more must not keep one of its replicas from leaving the mesh.
         let outdated = |b: &Binding| {

@@ -298,6 +298,19 @@ fn of_a_cluster_with_a_new_disk_an_operator_reclaims_the_old_ones_share() {
     assert!(!disks(&mut solo).contains(&2));
 }
 
+#[test]
+fn an_idle_share_goes_back_sooner_if_the_quota_has_no_room_for_another() {
+    for (limit, kept) in [(6, 0), (8, 4)] {
+        let mut solo = Solo::new();
+        solo.limit(LimitsPatch { gpus: Some(Some(limit)), ..LimitsPatch::default() });
+        solo.submit(FOUR);
+        solo.pass(5);
+        solo.end_one();
+        solo.pass(5);
+        assert_eq!(solo.ledger().total().gpus, kept, "of {limit}");
+    }
+}
+
 /// An answer was lost: the ledger counts more here than this cluster has. It goes back although more is wanted all the time;
 /// of several such clusters each would else wait for what the others do not have.
 #[test]

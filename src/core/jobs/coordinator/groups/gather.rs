@@ -46,6 +46,8 @@ pub(super) struct Asked {
     keep_at: Instant,
     /// Since when the cluster has said that a limit holds the request back.
     limited: Option<Instant>,
+    /// What it said of that limit.
+    limit: String,
     /// The last request asked only for the group's data.
     stages: bool,
     /// What the cluster is still bringing for the group.
@@ -72,6 +74,7 @@ impl Asked {
         (self.ahead, self.tries, self.offered) = (Some(ahead), 0, None);
         self.earmarked = prospects.earmarked.then_some(now + EARMARK_FOR);
         self.limited = self.limited.or(Some(now)).filter(|_| !prospects.waits.is_empty());
+        self.limit.clone_from(&prospects.waits);
         self.staging.clone_from(&prospects.staging);
         (self.stages && !was_staged && self.is_staged()) || (!was_held && self.is_held())
     }
@@ -200,6 +203,7 @@ impl Gather {
                 earmarked: None,
                 keep_at: now,
                 limited: None,
+                limit: String::new(),
                 stages: false,
                 staging: Vec::new(),
             });
@@ -260,6 +264,7 @@ impl Gather {
                 },
                 Some(asked) if !asked.staging.is_empty() => format!("waits for {}", asked.staging[0].name),
                 Some(Asked { ahead: Some(_), .. }) if self.staging => "has its data".to_owned(),
+                Some(Asked { limited: Some(_), limit, .. }) => format!("waits ({limit})"),
                 Some(Asked { ahead: Some(n), .. }) => format!("waits with {n} ahead"),
                 Some(_) => "is asked for".to_owned(),
             };
