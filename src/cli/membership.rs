@@ -158,7 +158,10 @@ fn nothing_text(plan: &RecoveryPlan) -> String {
 
 fn plan_text(style: Style, plan: &RecoveryPlan) -> String {
     let mut table = Table::new(style, &["KIND", "ID", "NAME", "TENANT", "LAST KNOWN STATE"]);
-    for record in plan.records.iter().take(ROWS_MAX) {
+    // Finished jobs are the most numerous and matter least.
+    let mut records: Vec<_> = plan.records.iter().collect();
+    records.sort_by_key(|record| record.state.is_some_and(|state| state.is_final()));
+    for record in records.into_iter().take(ROWS_MAX) {
         let id =
             record.id.parse::<starling_base::JobId>().map_or_else(|_| plain(&record.id), |id| id.short());
         let state = record.state.map_or("-", |state| state.as_str());

@@ -21,8 +21,9 @@ use crate::{Context, Error, Result};
 pub const WAIT_DEFAULT: Span = Span::secs(20);
 const ASKED_AT_ONCE: usize = 64;
 const SHOWN_MAX: usize = 1_000;
-const RISKS: [&str; 4] = [
+const RISKS: [&str; 5] = [
     "If a lost member is still running, its jobs can run twice.",
+    "A service may be unavailable until it has replaced the replicas whose records were stranded or lost.",
     "Changes that only the lost members had are gone, so a job that has ended may look unfinished.",
     "A stranded job that runs on a surviving cluster is stopped, and held like the others.",
     "A record with no surviving copy cannot be listed or rebuilt.",
