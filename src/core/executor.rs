@@ -20,6 +20,7 @@ mod rebind;
 mod requests;
 mod restrictions;
 mod state;
+mod survivors;
 mod usage;
 mod why;
 
@@ -447,11 +448,11 @@ impl Executor {
         spans
     }
 
-    /// The trace spans of an attempt that has ended.
-    fn ended_spans(&self, cx: &Context, key: &AttemptKey) -> Vec<SpanNote> {
-        let Some(row) = self.attempts.get(key).map(|a| &a.row) else { return Vec::new() };
-        let (Some(trail), Some(closed)) = (&row.trail, &row.closed) else { return Vec::new() };
-        let summary = AttemptSummary {
+    /// An attempt that has ended, as a record would describe it.
+    fn summary(&self, cx: &Context, key: &AttemptKey) -> Option<AttemptSummary> {
+        let row = &self.attempts.get(key)?.row;
+        let (trail, closed) = (row.trail.as_ref()?, row.closed.as_ref()?);
+        Some(AttemptSummary {
             epoch: key.epoch,
             cluster: cx.cfg.name.clone(),
             placed_at: trail.placed_at,
@@ -460,11 +461,16 @@ impl Executor {
             outcome: Some(closed.outcome.clone()),
             note: closed.note.clone(),
             nodes: closed.nodes.clone(),
-        };
+        })
+    }
+
+    /// The trace spans of an attempt that has ended.
+    fn ended_spans(&self, cx: &Context, key: &AttemptKey) -> Vec<SpanNote> {
+        let Some(summary) = self.summary(cx, key) else { return Vec::new() };
         let whole = SpanNote::of_attempt(&summary);
-        let run = closed.started_at.map(|at| SpanNote {
+        let run = summary.started_at.map(|at| SpanNote {
             name: trace::RUN.into(),
-            from: at.min(closed.at),
+            from: at.min(summary.ended_at.unwrap_or(at)),
             ..whole.clone()
         });
         std::iter::once(whole).chain(run).collect()
@@ -524,6 +530,9 @@ impl Executor {
     pub fn on_end_recorded(&mut self, cx: &mut Context, key: AttemptKey, result: OpResult) {
         match result {
             OpResult::Value { value: Value::Job(record), refused } => {
+                if self.report_survivor(cx, key, &record) {
+                    return;
+                }
                 if let Some(why) = refused {
                     cx.count("closes_refused");
                     let text = format!("epoch {}: {why}", key.epoch);

@@ -8,9 +8,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_base::JobId;
 
-use crate::JobRecord;
 use crate::files::{OutputsChange, Salvage};
 use crate::record::Refused;
+use crate::{AttemptSummary, JobRecord};
 
 /// State that a record keeps under a key of its own. Peers that do not know the key keep it as they found it.
 pub trait RecordPart: Default + PartialEq + Serialize + DeserializeOwned {
@@ -26,6 +26,8 @@ pub enum Amendment {
     Outputs(OutputsChange),
     /// A recovered record gets checkpoints or outputs back.
     Salvage(Box<Salvage>),
+    /// An attempt that a recovery gave up has ended at a surviving cluster, which will hand over its work.
+    Survivor(Box<AttemptSummary>),
     /// This new job continues the ended one.
     ResumedAs(JobId),
     /// A job that this one waits for has ended as it should, and this one takes over the trees that it needs of it.
@@ -61,6 +63,7 @@ impl JobRecord {
         match amendment {
             Amendment::Outputs(change) => next.outputs_apply(change)?,
             Amendment::Salvage(salvage) => next.salvage(salvage)?,
+            Amendment::Survivor(attempt) => next.take_survivor(attempt)?,
             Amendment::ResumedAs(job) => next.note_resumed_as(*job),
             Amendment::Inherit { which, from } => next.inherit(*which, from)?,
         }
@@ -73,6 +76,7 @@ impl JobRecord {
         match amendment {
             Amendment::Outputs(change) => self.outputs_reflects(change),
             Amendment::Salvage(salvage) => salvage.trees(self).is_empty(),
+            Amendment::Survivor(attempt) => !self.takes_survivor(attempt.epoch),
             Amendment::ResumedAs(job) => self.resumed_as() == Some(*job),
             Amendment::Inherit { which, .. } => self.waits_for().all(|(waiting, _)| waiting != *which),
         }

@@ -2,10 +2,13 @@
 //!
 //! The copy may be out of date, so every counter jumps far past whatever the lost replicas can have reached.
 
+use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, Epoch, Home, Span, WallTime};
 
+use crate::extension::RecordPart;
+use crate::record::Refused;
 use crate::tenant::LedgerRecord;
-use crate::{JobRecord, JobState, Outcome};
+use crate::{AttemptSummary, JobRecord, JobState, Outcome};
 
 /// From this wire version on, a peer takes part in the removal of members and in recovery.
 pub const WIRE_OPERATIONS: u16 = 0x530b;
@@ -22,6 +25,19 @@ pub fn recoveries(generation: u32) -> u32 {
 /// The generation in which a record is rebuilt whose newest known generation is this one.
 pub fn next_generation(known: u32) -> Option<u32> {
     (recoveries(known) + 1).checked_mul(JUMP)
+}
+
+/// Whether a recovery has raised the epoch between these two.
+pub(crate) fn jumped(from: Epoch, to: Epoch) -> bool {
+    to.0.saturating_sub(from.0) > u64::from(JUMP / 2)
+}
+
+/// The newest attempt that a recovery gave up, and whose cluster has reported it since.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Survived(Epoch);
+
+impl RecordPart for Survived {
+    const KEY: &'static str = "survived";
 }
 
 fn only(home: &Home) -> Option<BoundedVec<Home, 5>> {
@@ -72,6 +88,50 @@ impl JobRecord {
             Some(_) => {}
             None => self.note_recovered(),
         }
+    }
+
+    /// Whether a recovery has given this attempt up or never knew it, and the job can still use its snapshots and outputs.
+    pub fn takes_survivor(&self, epoch: Epoch) -> bool {
+        let is_in_the_way = |attempt: &AttemptSummary| match &attempt.outcome {
+            _ if attempt.epoch != epoch => attempt.epoch > epoch && attempt.started_at.is_some(),
+            Some(Outcome::Stopped(why)) => why != RECOVERED,
+            outcome => *outcome != Some(Outcome::Lost),
+        };
+        // A group's epoch jumps only when its job has seen that it was recovered.
+        let is_halted =
+            |a: &AttemptSummary| a.epoch == epoch && matches!(a.outcome, Some(Outcome::Stopped(_)));
+        let given_up =
+            epoch >= self.epoch && (self.held_by_recovery() || self.attempts.iter().any(is_halted));
+        (jumped(epoch, self.epoch) || given_up)
+            && self.spec.files.is_some()
+            && self.placement.is_none()
+            && !self.state.is_final()
+            && !self.attempts.iter().any(is_in_the_way)
+            && self.files.checkpointing.newest.is_none_or(|id| id.epoch <= epoch)
+            && self.part::<Survived>().0 < epoch
+    }
+
+    /// Notes how such an attempt ended, and makes the next one wait for its hand-over. The job stays held.
+    pub(crate) fn take_survivor(&mut self, attempt: &AttemptSummary) -> Result<(), Refused> {
+        let epoch = attempt.epoch;
+        if !self.takes_survivor(epoch) {
+            return Err(Refused::Stale(epoch));
+        }
+        let (mut attempt, stopped) = (attempt.clone(), Outcome::Stopped(RECOVERED.into()));
+        if self.group_of.is_some() {
+            // This outcome is what holds the group's job.
+            attempt.outcome = Some(stopped.clone());
+        }
+        match self.attempts.as_mut_slice().iter_mut().find(|known| known.epoch == epoch) {
+            Some(known) => *known = AttemptSummary { placed_at: known.placed_at, ..attempt },
+            None => _ = self.attempts.push_rolling(attempt),
+        }
+        self.attempts.as_mut_slice().sort_unstable_by_key(|known| known.epoch);
+        self.epoch = self.epoch.max(epoch);
+        self.expect_checkpoints(epoch);
+        self.expect_outputs(epoch, &stopped);
+        self.set_part(&Survived(epoch));
+        Ok(())
     }
 
     pub(crate) fn note_recovered(&mut self) {

@@ -142,6 +142,14 @@ impl World {
         durable: u64,
         fenced: bool,
     ) {
+        let unlisted =
+            self.machines[i].trees.spools.get(&key).is_some_and(|spool| !spool.unlisted.is_empty());
+        let wanted = |record: &JobRecord| record.held_by_recovery() && record.takes_survivor(key.epoch);
+        if fenced && unlisted && self.folders_last() && self.newest(&key.job).is_some_and(wanted) {
+            self.violation(format!(
+                "C3: the snapshots of {key} are deleted, although its recovered job could use them"
+            ));
+        }
         let trees = &mut self.machines[i].trees;
         let Some(spool) = trees.spools.get_mut(&key) else { return };
         spool.durable = if fenced { u64::MAX } else { spool.durable.max(durable) };

@@ -17,7 +17,7 @@ pub(super) fn has_unsaved(job: JobId, sequence: u64) -> bool {
 }
 
 impl World {
-    fn folders_last(&self) -> bool {
+    pub(super) fn folders_last(&self) -> bool {
         self.scenario.faults.lost_disk == Span::ZERO && self.scenario.faults.roll_back == Span::ZERO
     }
 

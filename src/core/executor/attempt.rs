@@ -87,6 +87,7 @@ pub(super) struct Attempt {
     pub(super) recorded: bool,
     pub(super) rebinding: bool,
     pub(super) busy: bool,
+    pub(super) survivor: super::survivors::Survivor,
     /// When the backend was told to start it, and when its end was last proposed. A restart forgets both.
     pub(super) handed: Option<WallTime>,
     pub(super) telling: WallTime,
@@ -110,6 +111,7 @@ impl Attempt {
             recorded: false,
             rebinding: false,
             busy: false,
+            survivor: Default::default(),
             handed: None,
             telling: now.wall,
             staging: None,

@@ -141,7 +141,8 @@ impl Checkpoints {
         if let Some(attempt) = self.0.get_mut(&key) {
             attempt.under_way.remove(&step);
         }
-        let Some(record) = record else { return };
+        // Fencing an attempt that the record is about to take back would delete its snapshots.
+        let Some(record) = record.filter(|record| !record.takes_survivor(key.epoch)) else { return };
         self.hint_dropped(cx, key, record);
         let mut own = record.files.checkpoints().rev().filter(|(id, _)| id.epoch == key.epoch);
         match step {

@@ -137,6 +137,7 @@ impl Peer {
             && recovery::is_prepare(&request)
         {
             self.with(|parts, cx| parts.files.expect_rebuild(cx, request.key));
+            self.parts.executor.expect_rebuild(self.now.mono, job);
             if self.parts.executor.runs(&job) {
                 // The recovered record will not know this attempt, so the answer waits until it has ended.
                 return self.with(|parts, cx| parts.executor.supersede(cx, job, None));
@@ -259,7 +260,8 @@ impl Peer {
         }
         let mut census = found.census;
         if request.quota.is_none() {
-            census.rebuilding += self.parts.files.salvaging() as u64;
+            census.rebuilding +=
+                (self.parts.files.salvaging() + self.parts.executor.survivors(self.now.mono)) as u64;
             // A name that is still being decided may turn out to have lost its replicas, and is rebuilt only then.
             census.rebuilding +=
                 self.parts.objects.unborn().filter(|homes| stranded(&self.view, homes)).count() as u64;

@@ -231,3 +231,16 @@ fn a_salvaged_checkpoint_brings_along_what_is_known_of_unsaved_outputs() {
         assert!(job.copy().0.held_by_recovery());
     }
 }
+
+#[test]
+fn an_attempt_that_survives_a_recovery_hands_over_its_work_once() {
+    let mut job = Job::new("checkpoint: auto");
+    let copies = [job.0.clone(), job.start().0.clone()];
+    let report = Amendment::Survivor(Box::new(job.close(0).0.attempts[0].clone()));
+    for stale in copies {
+        assert!(stale.amend(&report).is_err());
+        let record = stale.recovered(crate::recovery::JUMP, &home("b"), AT).amend(&report).unwrap();
+        assert!(record.takes_checkpoints(Epoch(1)) && record.takes_outputs(Epoch(1)));
+        assert!(record.held_by_recovery() && record.amend(&report).is_err());
+    }
+}

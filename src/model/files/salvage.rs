@@ -10,6 +10,7 @@ use super::outputs::OutputsHistory;
 use super::{Files, NUMBERS_PER_RECOVERY, Role, StoredTree};
 use crate::JobRecord;
 use crate::record::Refused;
+use crate::recovery::jumped;
 
 /// What a holder remembers of a job's checkpoints and outputs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +47,7 @@ impl FilesBackup {
     pub fn missing_from(&self, record: &JobRecord) -> Vec<&StoredTree> {
         let open = self.predates_recovery(record)
             && record.placement.is_none()
-            && record.attempts.iter().all(|attempt| attempt.epoch <= self.epoch);
+            && record.started_attempts().all(|attempt| !jumped(self.epoch, attempt.epoch));
         let is_newer = |stored: &&StoredTree| match stored.role {
             Role::Checkpoint(id) => Some(id) > record.files.checkpointing.newest,
             role => Some(role) > newest_outputs(&record.files),
