@@ -319,6 +319,8 @@ fn mixed_seeds_that_failed_hold() {
         (20_202, Some(Services)),
         // The GPU of a draining replica was reserved.
         (20_541, Some(Services)),
+        // A recovered service took the job of an old replica for one of its new revision.
+        (2_515_202_507, None),
     ] {
         holds(&run(seed, &Fixed { forced: forced.into_iter().collect(), ..Fixed::default() }));
     }

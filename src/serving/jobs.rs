@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ring::digest;
 use starling_base::{JobId, PeerName};
+use starling_model::recovery::JUMP;
 use starling_model::report::{Liveness, View};
 use starling_model::spec::PlacementSpec;
 use starling_model::spec::limits::LIST_MAX;
@@ -21,6 +22,12 @@ pub fn controller_of<'v>(view: &'v View, service: &str) -> Option<&'v PeerName> 
     });
     let hash = |peer: &PeerName| digest::digest(&digest::SHA256, format!("{service}/{peer}").as_bytes());
     able.map(|member| &member.peer).min_by_key(|peer| hash(peer).as_ref().to_vec())
+}
+
+/// Skips the replica numbers that a recovered service may have forgotten. Their idempotency keys would return old jobs,
+/// even of another revision. A recovery raises the `version` of the service's object by [`JUMP`].
+pub fn skip_forgotten_numbers(service: &mut Service, version: u64) {
+    service.next_replica = service.next_replica.max(version - version % u64::from(JUMP));
 }
 
 /// Forgets the jobs of former replicas, and returns the number and the job of each replica whose record must be read.

@@ -176,7 +176,8 @@ impl World {
         let mut requests = Vec::new();
         match std::mem::take(&mut controller.next) {
             Next::ReadService => requests.push((Purpose::Service, read())),
-            Next::Observe(version, service) => {
+            Next::Observe(version, mut service) => {
+                jobs::skip_forgotten_numbers(&mut service, version);
                 if controller.created != service.created {
                     controller = Controller { created: service.created, ..Controller::default() };
                 }

@@ -55,7 +55,8 @@ pub(super) async fn run(cx: Arc<dyn Context>, board: Arc<Board>, name: String) {
 /// Returns whether the service was changed.
 async fn step(shared: &Arc<dyn Context>, board: &Board, name: &str, memory: &mut Memory) -> Result<bool> {
     let cx = &**shared;
-    let Some(object) = objects::get::<Service>(&**cx.peer(), name).await? else { return Ok(false) };
+    let Some(mut object) = objects::get::<Service>(&**cx.peer(), name).await? else { return Ok(false) };
+    starling_serving::jobs::skip_forgotten_numbers(&mut object.body, object.version);
     let service = &object.body;
     service.validate().map_err(Error::Conflict)?;
     if memory.created != Some(service.created) {
