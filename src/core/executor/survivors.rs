@@ -5,9 +5,7 @@ use starling_model::extension::Amendment;
 use starling_model::{JobRecord, Outcome};
 use starling_protocol::api::AttemptKey;
 
-use super::Executor;
-use crate::completion::Purpose;
-use crate::context::{Context, Timer};
+use super::{Context, Executor, Purpose, Timer};
 use crate::register::proposer::Task;
 
 /// How long a recovery waits for a report.
