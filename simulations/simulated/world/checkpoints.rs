@@ -147,7 +147,7 @@ impl World {
         let wanted = |record: &JobRecord| record.held_by_recovery() && record.takes_survivor(key.epoch);
         if fenced && unlisted && self.folders_last() && self.newest(&key.job).is_some_and(wanted) {
             self.violation(format!(
-                "C3: the snapshots of {key} are deleted, although its recovered job could use them"
+                "C5: the snapshots of {key} are deleted, although its recovered job could use them"
             ));
         }
         let trees = &mut self.machines[i].trees;
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// C2: when a recovery has finished, a job that it still holds knows the newest checkpoint that a survivor keeps.
+    /// C4: when a recovery has finished, a job that it still holds knows the newest checkpoint that a survivor keeps.
     pub(super) fn check_salvaged(&mut self) {
         let kept = self.machines.iter().filter(|m| !m.absent).flat_map(|m| &m.trees.kept);
         let missed = kept.filter_map(|tree| self.checkpoints.taken.get(tree)).find(|(job, id)| {
@@ -191,7 +191,7 @@ impl World {
             })
         });
         if let Some((job, id)) = missed {
-            self.violation(format!("C2: the recovered job {job} lacks checkpoint {id}, which survived"));
+            self.violation(format!("C4: the recovered job {job} lacks checkpoint {id}, which survived"));
         }
     }
 

@@ -224,13 +224,17 @@ impl World {
             return;
         }
         let records = self.users.jobs.iter().filter_map(|job| self.chosen(&job.id?));
-        // So are recovered records, which list deleted copies until the holders have read them.
-        let records = records
-            .filter(|record| !self.is_being_forgotten(record) && !super::membership::was_recovered(record));
-        let missing = records.flat_map(|record| record.files.copies()).find(|(stored, copy)| {
-            let m = &self.machines[self.index[&copy.holder.peer]];
-            copy.confirmed && m.has_disk(copy.holder.store) && !m.trees.kept.contains(&stored.tree.id)
-        });
+        let records = records.filter(|record| !self.is_being_forgotten(record));
+        // A recovered record lists deleted copies until their holders have read it, so the copies from before a recovery
+        // are judged at the end. The upper half of a copy's number counts the recoveries.
+        let missing = records
+            .flat_map(|record| {
+                record.files.copies().filter(|(_, copy)| copy.number >> 32 == record.files.next >> 32)
+            })
+            .find(|(stored, copy)| {
+                let m = &self.machines[self.index[&copy.holder.peer]];
+                copy.confirmed && m.has_disk(copy.holder.store) && !m.trees.kept.contains(&stored.tree.id)
+            });
         if let Some((stored, copy)) = missing {
             self.violation(format!(
                 "F1: {} has confirmed {} and does not have it",
