@@ -398,13 +398,17 @@ impl<P: Requester> Handler<'_, P> {
         }
     }
 
-    #[allow(clippy::boxed_local, reason = "every caller holds the operation in its box")]
-    pub(crate) fn op_end(&mut self, op: Op<P>, result: OpResult) {
-        self.proposer.active.remove(&op.id);
+    pub(super) fn cancel_timers(&mut self, op: &Operation<P>) {
         self.cx.timers.remove(&(op.deadline, Timer::OpDeadline(op.id)));
         if let Some(at) = op.resend_at {
             self.cx.timers.remove(&(at, Timer::OpResend(op.id)));
         }
+    }
+
+    #[allow(clippy::boxed_local, reason = "every caller holds the operation in its box")]
+    pub(crate) fn op_end(&mut self, op: Op<P>, result: OpResult) {
+        self.proposer.active.remove(&op.id);
+        self.cancel_timers(&op);
         let key = op.key;
         match &result {
             OpResult::Value { value, .. } => self.watch_chosen(&key, value),

@@ -10,6 +10,7 @@ use starling_protocol::value::Value;
 use super::operation::{Op, OpResult, Phase, Task};
 use super::proposer::{PATIENCE, SEARCH_AT};
 use super::{Handler, Requester, Upkeep};
+use crate::context::Timer;
 
 impl<P: Requester> Handler<'_, P> {
     /// A value is chosen: the end of the operation, or of the generation that it was chosen in.
@@ -25,7 +26,7 @@ impl<P: Requester> Handler<'_, P> {
         let value = value_next;
         match value.encode() {
             Ok(bytes) => {
-                op.generation = generation;
+                self.op_enter(&mut op, generation);
                 op.before = std::mem::replace(&mut op.homes, homes);
                 op.proposed = Some((value, bytes));
                 op.refused = None;
@@ -41,9 +42,22 @@ impl<P: Requester> Handler<'_, P> {
         }
     }
 
+    /// Takes an operation to another generation, under a new number. An answer does not name its generation, and each
+    /// generation begins with the same ballot, so a late answer would otherwise count as a vote in the new one.
+    fn op_enter(&mut self, op: &mut Op<P>, generation: u32) {
+        if std::mem::replace(&mut op.generation, generation) != generation {
+            self.cancel_timers(op);
+            self.proposer.counter += 1;
+            op.id = self.proposer.counter;
+            self.cx.timers.insert((op.deadline, Timer::OpDeadline(op.id)));
+        }
+    }
+
     /// The operation begins anew, at the newest home set that is known.
     pub(crate) fn op_restart(&mut self, mut op: Op<P>) {
-        (op.generation, op.homes) = self.proposer.place_of(self.cx.acceptor, &op.key, &op.origin);
+        let (generation, homes) = self.proposer.place_of(self.cx.acceptor, &op.key, &op.origin);
+        self.op_enter(&mut op, generation);
+        op.homes = homes;
         op.clear_answers();
         op.proposed = None;
         op.resends = 0;
