@@ -6,6 +6,7 @@ use std::sync::Arc;
 pub(crate) use crate::context::Timer;
 use crate::jobs::coordinator::groups::turns::QUOTA_TURN;
 use crate::jobs::coordinator::{RequestState, offered_placement};
+use crate::jobs::search::{SEARCH, Search};
 use starling_base::{Instant, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::report::View;
 use starling_protocol::api::{
@@ -316,6 +317,13 @@ impl Peer {
                 ObjectMessage::Hold(origin) => self.with(|parts, cx| parts.files.on_object_hint(cx, origin)),
                 ObjectMessage::Named { name, body } if name == QUOTA_TURN => {
                     self.parts.coordinator.turns.on_message(&self.parts.quota, body, self.now.mono);
+                }
+                ObjectMessage::Named { name, body } if name == SEARCH => {
+                    let Ok(search) = serde_json::from_value::<Search>(body) else { return };
+                    let answer = self.with_register(|register| register.locate_answer(search.job));
+                    if search.allows(&answer, &self.view) {
+                        self.send(from, answer, false);
+                    }
                 }
                 message => self.with_objects(|objects, cx| objects.on_message(cx, from, message)),
             },

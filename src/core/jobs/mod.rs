@@ -4,3 +4,4 @@ pub(crate) mod array_cancel;
 pub(crate) mod coordinator;
 pub(crate) mod inquests;
 pub mod requests;
+pub(crate) mod search;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crate::files;
 use starling_base::{BoundedVec, Epoch, Home, Instant, JobId, KeyId, PeerName, Span, TraceId, WallTime};
 use starling_model::JobRecord;
+use starling_model::feature::Feature;
 use starling_model::files::{CheckpointChange, FilesChange};
 use starling_model::groups::{HOMES_BYTES, PLACED_BYTES};
 use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent, Refused, key_id};
@@ -18,6 +19,7 @@ use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::message::{Message, Origin, RecordKey};
 use starling_scheduler::placement;
 
+use super::search::Search;
 use crate::completion::Purpose;
 use crate::idempotency::{Submit, homes_of_key};
 use crate::peer::{Peer, Timer};
@@ -26,8 +28,9 @@ use crate::register::census;
 use crate::register::proposer::{Fresh, OpResult, PATIENCE, Task};
 use crate::reservations;
 
-/// A search asks the ring's first members, then everybody, then gives up.
+/// A search asks the ring's first members, then everybody, then the silent ones again, and then gives up.
 const LOCATE_WIDEN: Span = Span::millis(300);
+const LOCATE_AGAIN: Span = Span::secs(2);
 const LOCATE_GIVE_UP: Span = Span::secs(3);
 const LOCATE_FIRST: usize = 5;
 /// Jobs under a key that nobody was told of, remembered.
@@ -343,18 +346,20 @@ impl Peer {
         self.clients.locates.insert(id, locate);
         let order = self.ring.order(job.ring_key());
         self.locate_from(id, order.into_iter().take(LOCATE_FIRST).collect());
-        self.timer_in(LOCATE_WIDEN, Timer::Locate(id));
-        self.timer_in(LOCATE_GIVE_UP, Timer::Locate(id));
+        for after in [LOCATE_WIDEN, LOCATE_AGAIN, LOCATE_GIVE_UP] {
+            self.timer_in(after, Timer::Locate(id));
+        }
         self.locate_check(id);
     }
 
-    fn locate_from(&mut self, id: u64, peers: Vec<PeerName>) {
+    fn locate_from(&mut self, id: u64, mut peers: Vec<PeerName>) {
         let Some(locate) = self.clients.locates.get_mut(&id) else { return };
-        let job = locate.job;
-        let fresh: Vec<PeerName> =
-            peers.into_iter().filter(|p| *p != self.cfg.name && locate.asked.insert(p.clone())).collect();
-        for peer in fresh {
-            self.send(peer, Message::Locate { job }, false);
+        let (job, search) = (locate.job, Search::new(locate.job, &self.view));
+        peers.retain(|peer| *peer != self.cfg.name && !locate.denied.contains(peer));
+        locate.asked.extend(peers.iter().cloned());
+        for peer in peers {
+            let checks = self.members().has(&peer, Feature::Search);
+            self.send(peer, if checks { search.message() } else { Message::Locate { job } }, false);
         }
     }
 
@@ -370,6 +375,8 @@ impl Peer {
                         self.ask(locate.token, job, birth.clone(), locate.request);
                     }
                 }
+                // Without its gossip, it was not asked to compare the member lists.
+                _ if self.view.supports(&from, Feature::Search).known().is_none() => {}
                 _ => {
                     let Some(locate) = self.clients.locates.get_mut(&id) else { continue };
                     locate.denied.insert(from.clone());
@@ -386,12 +393,8 @@ impl Peer {
 
     pub(crate) fn on_locate_timer(&mut self, id: u64) {
         let Some(locate) = self.clients.locates.get_mut(&id) else { return };
-        if locate.wide && self.now.mono.since(locate.begun) < LOCATE_GIVE_UP {
-            // The first timer, and all were asked before it.
-            return;
-        }
-        if locate.wide {
-            // The second timer: nobody who answered knows it.
+        if locate.wide && self.now.mono.since(locate.begun) >= LOCATE_GIVE_UP {
+            // The last timer: nobody who answered knows it.
             if let Some(locate) = self.clients.locates.remove(&id) {
                 let (answered, needed) = locate.denials(&self.cfg.name, &self.view);
                 let error = if needed > 0 && answered >= needed {

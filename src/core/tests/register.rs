@@ -3,8 +3,8 @@
 use starling_base::{BoundedVec, Epoch, Home, Span, StoreId, TraceId, WallTime};
 use starling_model::record::{Birth, CancelIntent, Change};
 use starling_model::{JobRecord, Placement};
-use starling_protocol::api::Input;
-use starling_protocol::message::{Message, Origin, RecordKey};
+use starling_protocol::api::{ClientError, Input};
+use starling_protocol::message::{AnswerBody, Message, Origin, RecordKey};
 
 use super::mesh::Mesh;
 use crate::completion::Purpose;
@@ -157,4 +157,41 @@ fn timers_end_with_their_operation() {
     mesh.peer("a").parts.register.proposer.fast.clear();
     mesh.propose("a", &origin, Task::Read);
     assert_eq!(timers(&mesh), 2);
+}
+
+#[test]
+fn a_late_answer_from_an_earlier_generation_is_no_vote() {
+    let (mut mesh, first) = (witnesses(), record());
+    let origin = Origin::Job(first.birth.clone());
+    mesh.propose("a", &origin, create(&first));
+    mesh.drop = |_, _, message| matches!(message, Message::Answer(_));
+    mesh.sent.clear();
+    mesh.propose("a", &origin, Task::Read);
+    let late: Vec<_> = mesh.sent.drain(..).filter(|sent| matches!(sent.2, Message::Answer(_))).collect();
+    assert_eq!(late.len(), 3);
+    let mut moved = late[0].clone();
+    if let Message::Answer(answer) = &mut moved.2 {
+        answer.body = AnswerBody::Moved { generation: 1, homes: first.homes().to_vec() };
+    }
+    mesh.lines.extend([moved].into_iter().chain(late));
+    mesh.settle();
+    assert_eq!(
+        mesh.peer("a").parts.register.proposer.in_flight(),
+        1,
+        "the read has not returned the old value"
+    );
+}
+
+#[test]
+fn a_peer_that_has_missed_a_join_does_not_deny_a_job_at_the_new_member() {
+    let mut mesh = Mesh::new(&["a", "b"], 1);
+    let before = mesh.peer("a").view.clone();
+    mesh.join("c", "c");
+    let jobs: Vec<_> = (0..20).map(|_| mesh.submit("b")).collect();
+    let job = jobs.into_iter().find(|job| mesh.peer("c").hint(job).is_some()).expect("one is at c");
+    mesh.input(&name("a"), Input::View(before));
+    assert!(matches!(mesh.get("a", job), Err(ClientError::Unknown { .. })));
+    mesh.views();
+    assert!(mesh.get("a", job).is_ok());
+    assert_eq!(mesh.get("a", record().id()), Err(ClientError::NoSuchJob(record().id())));
 }
