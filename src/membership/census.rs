@@ -109,7 +109,7 @@ impl Round {
     pub fn is_incomplete(&self) -> bool {
         let (most, uncounted) = (self.most(), self.older.len() + self.down.len() + self.late.len());
         self.answers.values().any(|census| census.stranded > census.listed.len() as u64)
-            || 2 * uncounted > most.replicas.min(most.members.len())
+            || most.may_hide_records(uncounted)
     }
 }
 

@@ -73,3 +73,10 @@ fn the_census_of_a_peer_that_knows_no_members_yet_is_repeated() {
         trace(Recovery::new(peers(""), DEADLINE), "a b c", &[blind, blind, stranded, stranded, empty, empty]);
     assert_eq!(steps, "Count Count Count Count Remove Count Recover Done");
 }
+
+#[test]
+fn two_of_four_members_may_hide_a_record_although_five_replicas_are_wanted() {
+    let five = |members| Census { replicas: 5, ..counted(members) };
+    assert!(five("a b c d").may_hide_records(2), "four members form sets of three");
+    assert!(!five("a b c d").may_hide_records(1) && !five("a b c d e").may_hide_records(2));
+}

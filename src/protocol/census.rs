@@ -64,7 +64,7 @@ pub struct StrandedRecord {
 pub struct Census {
     /// The members that this peer knows.
     pub members: BTreeSet<PeerName>,
-    /// This peer's `replicas` setting.
+    /// This peer's `replicas` setting, or 3 while a member that is down may not have had it raised to 5.
     pub replicas: usize,
     /// Records that have no majority among the other members, whether those are up or not.
     pub stranded: u64,
@@ -132,19 +132,24 @@ impl Census {
         most
     }
 
+    /// Whether so many silent members could be the majority of a replica set, and so hold records that nobody counted.
+    pub fn may_hide_records(&self, silent: usize) -> bool {
+        2 * silent > crate::ring::Ring::default().set_size(self.members.len(), self.replicas)
+    }
+
     /// Judges the result of [`Census::most`]. `alive` says whether the member itself answered, and `silent` is the number
     /// of members that did not, including that one.
     pub fn removal(&self, alive: bool, silent: usize) -> Removal {
         match alive {
             true if self.immovable > 0 => Removal::Endangers(self.immovable),
             // A record that only silent members hold may rely on a lease that this member stores.
-            true if 2 * silent > self.replicas.min(self.members.len()) => Removal::Unknown,
+            true if self.may_hide_records(silent) => Removal::Unknown,
             true if self.files_confined > 0 => Removal::LosesFiles(self.files_confined),
             true if self.records + self.leases + self.files + self.attempts > 0 => Removal::Moving,
             false if self.endangered > 0 => Removal::Endangers(self.endangered),
             false if self.files > 0 => Removal::LosesFiles(self.files),
             // A record may be stored on only a majority of its replicas.
-            false if 2 * silent > self.replicas.min(self.members.len()) => Removal::Unknown,
+            false if self.may_hide_records(silent) => Removal::Unknown,
             // Its records move first. Otherwise one might keep a single copy, which the next removal would not see.
             false if self.records > 0 => Removal::Moving,
             _ => Removal::Ready,

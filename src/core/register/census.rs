@@ -122,7 +122,11 @@ impl<P> Register<P> {
         let mut found = counter.found;
         found.census.records = found.sets.values().sum::<u64>().max(under_way);
         found.census.members = members.view.members.keys().cloned().collect();
-        found.census.replicas = members.cfg.replicas;
+        // A member's lease shows how many replicas it gave to its records before it went down.
+        let down = members.view.members.values().filter(|member| !members.home_alive(&member.home()));
+        let leases = down.filter_map(|member| member.report.as_ref()?.contact.as_ref());
+        found.census.replicas =
+            leases.map(|lease| lease.homes.len().max(3)).fold(members.cfg.replicas, usize::min);
         let rest = without(members.staying, |peer| request.without.contains(peer));
         let movable = |homes: &[Home]| {
             members.view.has_majority(homes) && self.absences.next_homes(members, &rest, homes, 0).is_some()
