@@ -170,8 +170,14 @@ fn a_job_waits_for_others_and_ends_when_they_end_wrong() {
     assert!(change(&one, ArrayChange::Met { which: 2 }).is_err());
     let both = change(&one, ArrayChange::Met { which: 1 }).expect("met");
     assert_eq!((both.reason.as_str(), both.waits_for().count()), ("waits for a cluster", 0));
-    let never =
-        change(&one, ArrayChange::Unmet { why: "x failed".into(), at: WallTime(9) }).expect("never ran");
+    let unmet = |which| {
+        one.amend(&crate::extension::Amendment::Unmet { which, why: "x failed".into(), at: WallTime(9) })
+    };
+    assert!(
+        unmet(0).is_err(),
+        "a coordinator with a stale copy finds that a job has expired since it was met"
+    );
+    let never = unmet(1).expect("never ran");
     assert_eq!((never.state, never.reason.as_str()), (JobState::Cancelled, "x failed"));
     for (on, state, met) in [
         (On::Ok, JobState::Succeeded, true),

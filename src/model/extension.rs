@@ -1,4 +1,4 @@
-//! How a job's record gains state and changes, although [`JobRecord`] and [`Change`](crate::record::Change) cannot grow.
+//! How a job's record gains state and changes, although [`JobRecord`] and [`Change`] cannot grow.
 //!
 //! See docs/decisions/26-growing-released-types.md.
 
@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_base::JobId;
+use starling_base::{JobId, WallTime};
 
+use crate::array::ArrayChange;
 use crate::files::{OutputsChange, Salvage};
-use crate::record::Refused;
+use crate::record::{Change, Refused};
 use crate::{AttemptSummary, JobRecord};
 
 /// State that a record keeps under a key of its own. Peers that do not know the key keep it as they found it.
@@ -36,6 +37,15 @@ pub enum Amendment {
         which: u32,
         /// Its record.
         from: Arc<JobRecord>,
+    },
+    /// A dependency can never be met, so the job is cancelled. It is refused if the record says that it was met.
+    Unmet {
+        /// Its position in `after`.
+        which: u32,
+        /// The reason, in words.
+        why: String,
+        /// When that was seen.
+        at: WallTime,
     },
 }
 
@@ -66,6 +76,10 @@ impl JobRecord {
             Amendment::Survivor(attempt) => next.take_survivor(attempt)?,
             Amendment::ResumedAs(job) => next.note_resumed_as(*job),
             Amendment::Inherit { which, from } => next.inherit(*which, from)?,
+            Amendment::Unmet { which, why, at } => {
+                self.waits_for().find(|(waiting, _)| waiting == which).ok_or(Refused::Stale(self.epoch))?;
+                return self.apply(&Change::Array(ArrayChange::Unmet { why: why.clone(), at: *at }));
+            }
         }
         next.version = self.version.saturating_add(1);
         Ok(next)
@@ -79,6 +93,7 @@ impl JobRecord {
             Amendment::Survivor(attempt) => !self.takes_survivor(attempt.epoch),
             Amendment::ResumedAs(job) => self.resumed_as() == Some(*job),
             Amendment::Inherit { which, .. } => self.waits_for().all(|(waiting, _)| waiting != *which),
+            Amendment::Unmet { .. } => false,
         }
     }
 }

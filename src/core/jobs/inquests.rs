@@ -26,6 +26,8 @@ const INQUESTS_MAX: usize = 16_384;
 const ROUND_FOR: Span = Span::secs(5);
 /// One round could miss a record that is moving, or a member that has just joined. Rounds must agree for this long.
 const CERTAIN_AFTER: Span = Span::secs(20);
+/// The least time that an operator has to finish a recovery, however short the retention is.
+const REBUILT_WITHIN: Span = Span::secs(300);
 
 #[derive(Debug, Default)]
 struct Round {
@@ -120,6 +122,10 @@ impl Inquests {
                 if absent_for < cx.cfg.retain =>
             {
                 None
+            }
+            // Its tombstone may have left with a removed member. Until then, a recovery can still rebuild it from its parent.
+            Purpose::ArrayChild { .. } | Purpose::Group { .. } => {
+                (absent_for >= cx.cfg.retain.max(REBUILT_WITHIN)).then_some(OpResult::Forgotten)
             }
             Purpose::Files(_) | Purpose::Close(_) | Purpose::After { .. } => Some(OpResult::Forgotten),
             _ => None,

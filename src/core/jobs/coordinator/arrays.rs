@@ -123,7 +123,7 @@ impl Coordinator {
 
             (DependencyStatus::Met, _) => Task::Job(Change::Array(ArrayChange::Met { which })),
             (DependencyStatus::Unmet(why), _) => {
-                Task::Job(Change::Array(ArrayChange::Unmet { why, at: cx.now.wall }))
+                Task::Amend(Amendment::Unmet { which, why, at: cx.now.wall })
             }
         };
         cx.propose_in_order(&record.birth, task, Purpose::ArrayChanged(job));
@@ -259,6 +259,11 @@ impl Coordinator {
                 match (End::from(child.state), child.result_status()) {
                     (End::Ok, ResultStatus::Pending) if lost => End::Failed,
                     (End::Ok, ResultStatus::Pending) if !cancelled => return,
+                    (End::Ok, ResultStatus::Incomplete(_))
+                        if child.result_may_complete() && !lost && !cancelled =>
+                    {
+                        return;
+                    }
                     (End::Ok, ResultStatus::Incomplete(_)) => End::Failed,
                     (end, _) => end,
                 }
