@@ -260,6 +260,13 @@ impl World {
         }
     }
 
+    /// A commit may become durable just after it was corrupted, through confirmations that were already on their way.
+    pub(super) fn note_late_replacement(&mut self, job: JobId, listed: Option<CheckpointId>) {
+        if let Some(id) = listed.filter(|id| self.checkpoints.destroyed.contains(&tree_of(job, *id).id)) {
+            self.note_replaced(job, id);
+        }
+    }
+
     /// Whether this is a checkpoint that is corrupt or has a successor, or whose job has gone on or finished.
     pub(super) fn is_spent_checkpoint(&self, tree: TreeId) -> bool {
         let seen = &self.checkpoints;

@@ -111,6 +111,8 @@ impl World {
             for stored in &record.files.trees {
                 self.membership.listed.entry((stored.tree.id, job)).or_insert(recoveries(record.generation));
             }
+            let oldest = record.files.checkpoints().next().map(|(id, _)| id);
+            self.note_late_replacement(job, oldest);
         }
     }
 
