@@ -31,7 +31,7 @@ impl Mesh {
     }
 
     /// One operation, and every message that follows from it.
-    fn propose(&mut self, from: &str, origin: &Origin, task: Task) {
+    pub(super) fn propose(&mut self, from: &str, origin: &Origin, task: Task) {
         self.peer(from).propose(origin.clone(), task, Purpose::Nothing, Span::secs(10));
         let out = std::mem::take(&mut self.peer(from).out);
         self.take(&name(from), out);

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Home, JobId, PeerName, Span, WallTime, work};
+use starling_model::record::Change;
 use starling_model::report::{Liveness, View};
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::*;
@@ -11,6 +12,7 @@ use starling_protocol::message::*;
 use starling_protocol::{Input, Message};
 
 use super::mesh::{Mesh, store};
+use crate::register::proposer::Task;
 use crate::testing::{name, spec};
 
 fn homes(record: &JobRecord) -> BTreeSet<&str> {
@@ -677,4 +679,27 @@ fn a_sweep_that_finds_nothing_to_do_makes_no_digest_for_a_record() {
     mesh.remove("c");
     mesh.run(Span::secs(30));
     assert_eq!((held, mesh.held("d")), (20, 20));
+}
+
+#[test]
+fn an_array_ends_although_the_tombstones_of_its_jobs_have_left_the_mesh() {
+    let mut mesh = Mesh::new(&[], 1);
+    mesh.retain = Span::secs(400);
+    mesh.join("a", "a");
+    let spec = starling_model::spec_input::parse_spec(b"{run: x, array: 2}").expect("a spec").spec;
+    let array = match mesh.ask("a", ClientRequest::Submit { spec: Box::new(spec), key: None }) {
+        ClientResponse::Submitted { job, .. } => job,
+        other => panic!("{other:?}"),
+    };
+    mesh.run(Span::secs(2));
+    mesh.join("b", "b");
+    // Only the array's own record moves before the member goes.
+    let origin = Origin::Job(mesh.get("a", array).expect("there").birth);
+    let seal = Change::Seal { generation: 0, next: vec![Home { peer: name("b"), store: store("b") }] };
+    mesh.propose("a", &origin, Task::Job(seal));
+    mesh.remove("a");
+    mesh.run(Span::secs(350));
+    assert_eq!(mesh.get("b", array).expect("there").state, JobState::Running, "a recovery may still come");
+    mesh.run(Span::secs(150));
+    assert_eq!(mesh.get("b", array).expect("there").state, JobState::Failed);
 }
