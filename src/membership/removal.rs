@@ -37,11 +37,8 @@ impl Evacuation {
         // Peers of an older version cannot take part in shrinking a replica set.
         self.action = Some(if first.others_are_older { CensusAction::Count } else { CensusAction::Evacuate });
         self.drained = first.alive;
-        Ok(match first.verdict {
-            _ if first.alive => Output::Drain(self.name.clone()),
-            Removal::Ready => Output::Done,
-            _ => self.census(),
-        })
+        // Even a member that is down and holds nothing is marked as leaving, because it may return and be given records.
+        Ok(if first.alive { Output::Drain(self.name.clone()) } else { self.census() })
     }
 }
 
