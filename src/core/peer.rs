@@ -321,7 +321,7 @@ impl Peer {
                 ObjectMessage::Named { name, body } if name == SEARCH => {
                     let Ok(search) = serde_json::from_value::<Search>(body) else { return };
                     let answer = self.with_register(|register| register.locate_answer(search.job));
-                    if search.allows(&answer, &self.view) {
+                    if self.with(|_, cx| search.allows(cx, &answer)) {
                         self.send(from, answer, false);
                     }
                 }

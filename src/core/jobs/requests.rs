@@ -354,9 +354,10 @@ impl Peer {
 
     fn locate_from(&mut self, id: u64, mut peers: Vec<PeerName>) {
         let Some(locate) = self.clients.locates.get_mut(&id) else { return };
-        let (job, search) = (locate.job, Search::new(locate.job, &self.view));
+        let job = locate.job;
         peers.retain(|peer| *peer != self.cfg.name && !locate.denied.contains(peer));
         locate.asked.extend(peers.iter().cloned());
+        let search = self.with(|_, cx| Search::new(cx, job));
         for peer in peers {
             let checks = self.members().has(&peer, Feature::Search);
             self.send(peer, if checks { search.message() } else { Message::Locate { job } }, false);

@@ -5,23 +5,24 @@
 
 use serde::{Deserialize, Serialize};
 use starling_base::JobId;
-use starling_model::record::Birth;
-use starling_model::report::View;
 use starling_protocol::message::Message;
 use starling_protocol::objects::ObjectMessage;
+
+use crate::context::Context;
+use crate::objects::members_hash;
 
 /// The name of the message.
 pub(crate) const SEARCH: &str = "search";
 
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Search {
     pub job: JobId,
-    members: u64,
+    members: Option<u64>,
 }
 
 impl Search {
-    pub fn new(job: JobId, view: &View) -> Self {
-        Self { job, members: view.members.keys().fold(0, |all, name| all ^ Birth::ring_key("", name, 0)) }
+    pub fn new(cx: &Context, job: JobId) -> Self {
+        Self { job, members: members_hash(cx) }
     }
 
     pub fn message(&self) -> Message {
@@ -29,8 +30,8 @@ impl Search {
         Message::Object(Box::new(ObjectMessage::Named { name: SEARCH.into(), body }))
     }
 
-    /// Whether a member with this view may give this answer.
-    pub fn allows(&self, answer: &Message, view: &View) -> bool {
-        !matches!(answer, Message::Located { birth: None, .. }) || *self == Self::new(self.job, view)
+    /// Whether this member may give this answer.
+    pub fn allows(&self, cx: &Context, answer: &Message) -> bool {
+        !matches!(answer, Message::Located { birth: None, .. }) || self.members == members_hash(cx)
     }
 }

@@ -418,7 +418,7 @@ fn answer(cx: &mut Context, to: PeerName, message: ObjectMessage) {
 }
 
 /// The hash of the members and their disks. None until the view includes this disk.
-fn members_hash(cx: &Context) -> Option<u64> {
+pub(crate) fn members_hash(cx: &Context) -> Option<u64> {
     let mut list = Vec::new();
     for member in cx.view.members.values() {
         list.extend([member.peer.as_str().as_bytes(), b"/", &member.store.0].concat());
