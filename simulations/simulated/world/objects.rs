@@ -264,8 +264,9 @@ impl World {
 
     fn unsettled_object_tree(&self, record: &ObjectRecord, stored: &StoredTree) -> Option<String> {
         let (tree, copies) = (stored.tree.id, self.copies_of(stored));
-        let somewhere = stored.copies.iter().map(|copy| &self.machines[self.index[&copy.holder.peer]]);
-        if !somewhere.into_iter().any(|m| m.trees.kept.contains(&tree) || m.trees.made.contains(&tree)) {
+        let mut listed =
+            self.machines.iter().filter(|m| stored.copies.iter().any(|copy| m.store == copy.holder.store));
+        if !listed.any(|m| m.trees.kept.contains(&tree) || m.trees.made.contains(&tree)) {
             return self
                 .objects
                 .safe

@@ -9,6 +9,7 @@ use starling_protocol::Message;
 use starling_protocol::message::{RecordKey, SPEAKS};
 use starling_protocol::objects::ObjectMessage;
 
+use super::membership::Plan;
 use super::{Event, Form, World};
 
 /// The wire versions of the releases.
@@ -22,12 +23,15 @@ impl World {
         }
         let release = RELEASES[self.more.below(RELEASES.len() as u64) as usize];
         let machines = self.machines.len();
-        if machines == 3
+        if machines - usize::from(self.has(Form::Members)) <= 3
             && (self.has(Form::Objects) || self.has(Form::Services))
             && !Feature::Data.comes_with(release)
         {
             // Until the third is upgraded an object has two replicas, and a pair does not outlive one of its disks.
             (self.scenario.faults.lost_disk, self.scenario.faults.roll_back) = (Span::ZERO, Span::ZERO);
+            if let Some(Plan::Shrink { first_dies, .. }) = &mut self.scenario.plan {
+                *first_dies = false;
+            }
         }
         for i in self.more.below(machines as u64) as usize..machines {
             self.machines[i].wire = release;
