@@ -80,8 +80,8 @@ pub async fn cut_for_long_moves_without_overlap(ground: &mut Ground) {
 }
 
 pub async fn cut_for_half_an_hour_moves_without_overlap(ground: &mut Ground) {
-    // Steps of 100 ms that append all the while.
-    let spec = ground.training(18_300, &[]);
+    // Steps of 100 ms that append all the while. In half an hour, a disk may stall for longer than the usual grace.
+    let spec = ground.patient(18_300, &[]);
     let id = ground.submit(1, &spec).await;
     let at = ground.stepped(&id, 10).await;
     let cut = ground.cut(&[at]);
