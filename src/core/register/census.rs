@@ -11,7 +11,7 @@ use starling_model::report::{MemberView, View};
 use starling_model::spec::PlacementSpec;
 use starling_model::tenant::{LedgerChange, LedgerRecord};
 use starling_model::{JobRecord, Placement, files};
-use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, NAMED_MAX, StrandedRecord};
+use starling_protocol::census::{Census, CensusAction, CensusRequest, LISTED_MAX, NAMED_MAX, StrandedRecord};
 use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::message::{Origin, RecordKey};
 use starling_protocol::objects::ObjectCard;
@@ -231,8 +231,15 @@ impl<P> Counter<'_, P> {
             self.suspect(jobs.iter().copied().map(RecordKey::Job));
         }
         let collects = ties.collector.as_ref().is_some_and(|cluster| self.request.without.contains(cluster));
-        if collects || ties.holders.iter().any(|holders| self.only_they_have(holders)) {
-            self.files(ties, jobs);
+        let (regions, compliance) = ties.confined_to.clone();
+        let placement = PlacementSpec { regions, compliance, ..PlacementSpec::default() };
+        if collects
+            || ties
+                .holders
+                .iter()
+                .any(|(holders, target)| self.needs_their_copy(holders, *target, &placement))
+        {
+            self.files(&placement, jobs);
             self.suspect(jobs.iter().copied().map(RecordKey::Job));
         }
         if ties.parent {
@@ -240,11 +247,9 @@ impl<P> Counter<'_, P> {
         }
     }
 
-    fn files(&mut self, ties: &Ties, jobs: &BTreeSet<JobId>) {
-        let (regions, compliance) = ties.confined_to.clone();
-        let placement = PlacementSpec { regions, compliance, ..PlacementSpec::default() };
+    fn files(&mut self, placement: &PlacementSpec, jobs: &BTreeSet<JobId>) {
         let confined =
-            self.rest.members.values().all(|m| files::holders::may_store(m, &placement) == Some(false));
+            self.rest.members.values().all(|m| files::holders::may_store(m, placement) == Some(false));
         let census = &mut self.found.census;
         if confined && census.files_confined == 0 {
             census.files_of.clear();
@@ -257,9 +262,24 @@ impl<P> Counter<'_, P> {
         census.files_confined += if confined { jobs.len() as u64 } else { 0 };
     }
 
-    /// Whether a tree with these holders would be lost with the named members.
-    fn only_they_have(&self, holders: &[Home]) -> bool {
-        self.names(holders) && !holders.iter().any(|home| on_member(&self.rest, home))
+    /// Whether a tree with these holders would be lost with the named members. While a live holder is evacuated, its copy is
+    /// also needed until it has been replaced, because the remaining one may turn out to be corrupt.
+    fn needs_their_copy(&self, holders: &[Home], target: u8, placement: &PlacementSpec) -> bool {
+        let left = holders.iter().filter(|home| on_member(&self.rest, home)).count();
+        let serves = |home: &Home| self.request.without.contains(&home.peer) && self.members.home_alive(home);
+        let takes = |member: &MemberView| {
+            self.rest.is_live(&member.home())
+                && !(member.draining || member.disk_full() || holders.contains(&member.home()))
+                && member.serves_data()
+                && files::holders::may_store(member, placement) == Some(true)
+        };
+        let is_being_replaced = || {
+            self.request.action == CensusAction::Evacuate
+                && left < usize::from(target)
+                && holders.iter().any(serves)
+                && self.members.staying.members.values().any(takes)
+        };
+        self.names(holders) && (left == 0 || is_being_replaced())
     }
 
     /// The jobs of an array and the groups of a job are created at replicas that their parent's record names.
@@ -341,13 +361,19 @@ impl<P> Counter<'_, P> {
                 describe_object(name, record.content.as_ref().map_or("", |content| &content.tenant))
             });
         }
-        let only_theirs =
-            |tree: &&files::StoredTree| self.only_they_have(&tree.holders().cloned().collect::<Vec<_>>());
-        let at_risk: Vec<_> = record.files.trees.iter().filter(only_theirs).collect();
-        let Some(content) = record.content.as_ref().filter(|_| !at_risk.is_empty()) else { return };
+        let Some(content) = &record.content else { return };
+        let placement = content.restriction.placement();
+        let needs_them = |tree: &&files::StoredTree| {
+            let in_place = record.keeping_of(tree).is_some_and(|keeping| keeping.in_place);
+            let holders: Vec<Home> = tree.holders().cloned().collect();
+            self.needs_their_copy(&holders, if in_place { 1 } else { tree.target }, &placement)
+        };
+        let at_risk: Vec<_> = record.files.trees.iter().filter(needs_them).collect();
+        if at_risk.is_empty() {
+            return;
+        }
         let barred = |m: &MemberView| {
-            files::holders::may_store(m, &content.restriction.placement()) == Some(false)
-                || m.keeps_objects() == Some(false)
+            files::holders::may_store(m, &placement) == Some(false) || m.keeps_objects() == Some(false)
         };
         // A tree that is registered in place is copied only to where it is pinned.
         let stays = |tree: &&files::StoredTree| {

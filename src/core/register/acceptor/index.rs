@@ -28,8 +28,8 @@ pub(crate) struct Ties {
     pub ended: bool,
     /// The cluster of its attempt, and the replicas of that cluster's lease.
     pub lease: Option<(PeerName, Vec<Home>)>,
-    /// The confirmed holders of each tree that is still needed.
-    pub holders: Vec<Vec<Home>>,
+    /// The confirmed holders of each tree that is still needed, and how many it should have.
+    pub holders: Vec<(Vec<Home>, u8)>,
     /// The cluster that has yet to store its outputs.
     pub collector: Option<PeerName>,
     /// The regions and compliance domains that its files must stay in.
@@ -98,7 +98,8 @@ impl Ties {
     fn of(record: &JobRecord) -> Self {
         let (ended, placement) = (record.state.is_final(), &record.spec.placement);
         let needed = record.files.trees.iter().filter(|tree| tree.role != Role::Code || !ended);
-        let mut holders: Vec<Vec<Home>> = needed.map(|tree| tree.holders().cloned().collect()).collect();
+        let mut holders: Vec<(Vec<Home>, u8)> =
+            needed.map(|tree| (tree.holders().cloned().collect(), tree.target)).collect();
         holders.sort();
         holders.dedup();
         let collector = record.files.collecting.and_then(|epoch| record.cluster_of(epoch)).cloned();

@@ -323,3 +323,17 @@ fn a_recovery_rebuilds_an_object_from_one_copy_and_frees_a_name_without_any() {
     assert_eq!(blank.content, None);
     assert!(mesh.put("b", &lost, blank.version, "2").is_ok());
 }
+
+#[test]
+fn a_live_holder_is_not_removed_until_its_copy_has_been_replaced() {
+    let mut mesh = mesh(4);
+    mesh.edit_trees(add("d", false));
+    assert_eq!(mesh.census(&["d"], CensusAction::Count).files, 0, "a forced removal loses nothing");
+    mesh.census(&["d"], CensusAction::Evacuate);
+    mesh.run(Span::secs(10));
+    assert_eq!(mesh.census(&["d"], CensusAction::Evacuate).files, 1);
+    mesh.serve_data();
+    mesh.remove("d");
+    let holders = mesh.tree_holders();
+    assert!(holders.len() == 2 && !holders.contains(&name("d")), "{holders:?}");
+}
