@@ -407,7 +407,7 @@ impl Health {
             busy = times;
             let report = HealthReport {
                 isolated,
-                disk_free: Bytes(free.0 >> 27 << 27),
+                disk_free: Bytes(free.0 >> 20 << 20),
                 disk_full: full,
                 cpu_milli: cpu_milli / 50 * 50,
                 gpu_milli: self.backend.gpu_use_milli().await,

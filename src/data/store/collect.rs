@@ -9,7 +9,7 @@ use starling_base::TreeId;
 
 use super::{COMPLETE, Form, INCOMING, REPLACED, Slot, State, Store, TRASH, modified, now, trees_in};
 use crate::error::{Error, Result, lock};
-use crate::folder::{remove_all, sync_path};
+use crate::folder::{Folder, remove_all, sync_path};
 
 /// An interrupted transfer can be resumed for this long, or for the cache time if that is shorter.
 const RESUME_TIME: Duration = Duration::from_secs(3600);
@@ -49,12 +49,15 @@ impl State {
 }
 
 impl Store {
-    /// Deletes cached trees that are too old or exceed the cache's size, and the leftovers of
+    /// Deletes cached trees that are too old, exceed the cache's size or crowd the disk, and the leftovers of
     /// interrupted transfers. It also encrypts the trees that are not in use, if the store has a key. Blocks.
     pub fn collect(&self) -> Result<Collected> {
         self.save_times_of_use();
         lock(&self.0.manifests).release_large();
-        let collected = self.evict(0, self.0.config.cache_bytes)?;
+        // Twice the reserve, so that the cache yields before the peer has to refuse jobs.
+        let wanted = self.0.config.keep_free.saturating_mul(2);
+        let short = Folder::open(&self.0.folder).map_or(0, |folder| folder.shortfall(wanted));
+        let collected = self.evict(short, self.0.config.cache_bytes)?;
         self.recheck_sources();
         self.encrypt_idle_trees();
         self.remove_replaced_files()?;

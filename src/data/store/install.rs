@@ -62,7 +62,8 @@ impl Store {
         fs::rename(staged, &complete).map_err(|e| Error::io("create", &complete, e))?;
         sync_path(&self.0.folder.join(COMPLETE))?;
         let mut state = lock(&self.0.state);
-        let cached = state.reserved.get(&tree).and_then(Weak::upgrade).is_some();
+        let cached =
+            state.pinned.contains(&tree) || state.reserved.get(&tree).and_then(Weak::upgrade).is_some();
         let mut slot = Slot { sample, cached, ..Slot::new((manifest.files(), manifest.bytes()), form) };
         // Holds on a damaged copy carry over to the repaired one.
         if let Some(Slot { holds, views, viewed, generation, .. }) = state.trees.remove(&tree) {

@@ -74,7 +74,7 @@ pub struct StoreConfig {
     pub cache_bytes: u64,
     /// A tree that was not used for this long is deleted.
     pub cache_time: Duration,
-    /// A tree that was used this recently is never deleted. This covers the time from a push to its pin.
+    /// A tree that was used this recently is not deleted while a pin may be on its way, as after a push.
     pub grace: Duration,
     /// A tree is refused if it would leave less than this free for the disk's other users.
     pub keep_free: u64,
@@ -165,7 +165,7 @@ struct Slot {
     /// When a view was last known to exist.
     viewed: SystemTime,
     form: Form,
-    /// It came into the cache by a reservation, so no pin is on its way and it needs no grace.
+    /// It came into the cache by a reservation or has had its pin, so no pin is on its way and it needs no grace.
     cached: bool,
     sample: Option<Arc<Sample>>,
     /// The first path that was found corrupt or changed. It is empty if that is not known.
@@ -249,7 +249,11 @@ impl Store {
 
     /// Adds one tree to the pinned set. Pins are not counted, and this does not enable collection.
     pub fn pin(&self, tree: TreeId) {
-        lock(&self.0.state).pinned.insert(tree);
+        let mut state = lock(&self.0.state);
+        state.pinned.insert(tree);
+        if let Some(slot) = state.trees.get_mut(&tree) {
+            slot.cached = true;
+        }
     }
 
     /// Removes one tree from the pinned set.

@@ -181,3 +181,32 @@ fn a_failed_write_on_a_full_disk_has_its_own_kind() {
         "Free some space",
     );
 }
+
+#[tokio::test]
+async fn a_discarded_tree_has_no_grace_unless_it_was_pushed_again() {
+    let disk = Disk::with(StoreConfig { grace: Duration::from_secs(3600), ..Disk::EAGER });
+    disk.store.set_pinned(BTreeSet::new());
+    let folders = [folder_with(&["discarded"]), folder_with(&["again"])];
+    let trees = [disk.add(folders[0].path()).await.id(), disk.add(folders[1].path()).await.id()];
+    trees.into_iter().for_each(|tree| disk.store.pin(tree));
+    disk.add(folders[1].path()).await;
+    trees.into_iter().for_each(|tree| disk.store.unpin(tree));
+    disk.store.collect().expect("collects");
+    assert_eq!(trees.map(|tree| disk.store.hold(tree).is_some()), [false, true]);
+}
+
+#[tokio::test]
+async fn the_cache_yields_to_a_full_disk_although_nothing_is_written() {
+    let disk = Disk::new();
+    let pinned = disk.add(folder_with(&["pinned"]).path()).await.id();
+    disk.add(folder_with(&["cached"]).path()).await;
+    let Disk { folder, store, .. } = disk.restarted();
+    drop(store);
+    for (keep_free, left) in [(0, 2), (u64::MAX, 1)] {
+        let config = StoreConfig { keep_free, grace: Duration::ZERO, ..StoreConfig::default() };
+        let store = Store::open(folder.path(), config).expect("opens");
+        store.set_pinned([pinned].into());
+        store.collect().expect("collects");
+        assert_eq!((store.list().len(), store.hold(pinned).is_some()), (left, true));
+    }
+}

@@ -183,7 +183,7 @@ settings! {
         output_bytes: "size | up to 1 PiB | 2 GiB | the most bytes of outputs kept of an attempt at this cluster; named outputs and kept folders may reach `checkpoint_bytes` if that is larger",
         output_files: "number | 1 to 1000000 | 100000 | the most files and symlinks among those outputs; named outputs and kept folders may reach `checkpoint_files` if that is larger",
         cache_bytes: "size | up to 1 PiB | a quarter of the disk, at least 10 GiB | the size of the cache, which holds datasets fetched for jobs and files that no job needs any more; the least recently used are evicted first",
-        cache_time: "duration | 1 s to 1 year | 7 days | how long cached files are kept after their last use; neither limit evicts files used in the last 10 minutes",
+        cache_time: "duration | 1 s to 1 year | 7 days | how long cached files are kept after their last use; they go sooner if the disk is nearly full",
         tcp: "true or false | | `true` | whether this peer listens and connects on TCP for files and for inference requests between peers; with `false` they use the slower UDP links",
         udp_rate: "size per second | 64 KiB to 1 GiB | 16 MiB | the peer's total rate for file transfers over UDP, which is used when TCP cannot connect",
         key_file: "absolute path | 32 to 4,096 bytes | none | a file of random bytes, under which stored files are [encrypted](data.md#encryption-at-rest); the peer does not start if it has encrypted files and this is not their key",
