@@ -165,10 +165,15 @@ pub fn seed() -> Result<u64, OpenError> {
 pub async fn open(settings: &Settings) -> Result<(Opened, Result<Acceptor, ValueError>), OpenError> {
     let state = settings.state.clone();
     let (folder, lifetime) = (settings.identity(), settings.certificate_lifetime);
-    let plan = match Identity::open(&folder, lifetime) {
+    let mut plan = match Identity::open(&folder, lifetime) {
         // The store is made before the keys are, so keys alone are what is left of a peer.
         Ok(identity) if !Store::is_at(&state) => return Err(OpenError::StoreLost(identity.name().clone())),
         Ok(identity) => joining::check_mesh(settings, &identity).map(|()| None)?,
+        Err(IdentityError::Missing(_))
+            if settings.wish.join.is_none() && folder.join("ca.key").exists() && !Store::is_at(&state) =>
+        {
+            return Err(IdentityError::Exists(folder).into());
+        }
         Err(IdentityError::Missing(_)) => joining::Plan::new(settings).await?,
         // Reported below, unless the store has a better explanation.
         Err(_) => None,
@@ -177,7 +182,18 @@ pub async fn open(settings: &Settings) -> Result<(Opened, Result<Acceptor, Value
         .await
         .map_err(|e| OpenError::Rows(e.to_string()))??;
     let mut has_users = false;
-    let (identity, lines, issuer) = match Identity::open(&folder, lifetime) {
+    let mut identity = Identity::open(&folder, lifetime);
+    let was_member = image.tables.get(&Table::Runtime).is_some_and(|rows| !rows.is_empty());
+    // Founding a mesh would disown the records, and a join could overwrite the CA key.
+    if matches!(identity, Err(IdentityError::Missing(_)))
+        && was_member
+        && (plan.is_none() || folder.join("ca.key").exists())
+    {
+        let reissued = reissue(settings, StoreKv::new(store.clone(), &image)).await?;
+        joining::check_mesh(settings, &reissued)?;
+        (identity, plan) = (Ok(reissued), None);
+    }
+    let (identity, lines, issuer) = match identity {
         Ok(identity) => {
             if let Some(name) = settings.wish.name.clone().filter(|n| n != identity.name()) {
                 return Err(OpenError::Name(identity.name().clone(), name));
@@ -239,6 +255,16 @@ pub async fn open(settings: &Settings) -> Result<(Opened, Result<Acceptor, Value
     let boot = boot_number(identity.name(), generation, store.boot())?;
     let disk_note = replaced.and_then(|note| note.for_people(&settings.state));
     Ok((Opened { store, image, kv, identity, members, roster, listen, boot, disk_note }, records))
+}
+
+/// Replaces lost certificates, under the name that the member list has for this peer's key.
+async fn reissue(settings: &Settings, rows: StoreKv) -> Result<Identity, OpenError> {
+    let (folder, lifetime) = (settings.identity(), settings.certificate_lifetime);
+    let name_of = move |ca, key| {
+        let list = Members::load(Arc::new(rows), ca).ok()?.list();
+        list.members().find(|member| member.public_key == key).map(|member| member.name.clone())
+    };
+    Ok(blocking(move || Ok(Identity::reissue(&folder, lifetime, name_of))).await??)
 }
 
 /// Puts this peer's own line on the list: as the first member of a new mesh, or with new addresses. Returns the addresses,
@@ -353,6 +379,26 @@ mod tests {
         assert!(number(3, 1) > number(1, (1 << BOOT_BITS) - 1), "admitted, removed, admitted again");
         assert_eq!((number(1, 1 << BOOT_BITS), number(1 + (1 << GENERATION_BITS), 1)), (None, None));
         assert!(number(1 << GENERATION_BITS, (1 << BOOT_BITS) - 1).is_some_and(|n| n <= u64::from(u32::MAX)));
+    }
+
+    #[tokio::test]
+    async fn no_mesh_is_founded_over_a_store_whose_identity_is_incomplete() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let mut settings = Settings::new(folder.path().to_owned());
+        settings.wish.name = PeerName::new("first").ok();
+        let (opened, _) = open(&settings).await.expect("a first start");
+        announce(&settings, &opened, opened.listen).await.expect("it is a member");
+        let who = |opened: Opened| (opened.identity.name().clone(), opened.identity.ca_public());
+        let before = who(opened);
+        settings.wish.name = None;
+        std::fs::remove_file(settings.identity().join("peer.pem")).expect("removes");
+        assert_eq!(who(open(&settings).await.expect("new certificates").0), before);
+        std::fs::remove_dir_all(settings.identity()).expect("removes");
+        let refused = open(&settings).await.err().expect("refused").to_string();
+        assert!(
+            refused.contains("belongs to a mesh") && !settings.identity().join("ca.key").exists(),
+            "{refused}"
+        );
     }
 
     #[tokio::test]

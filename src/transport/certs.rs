@@ -277,8 +277,13 @@ fn dns(name: &str) -> Result<SanType, IdentityError> {
 }
 
 fn is_stale(error: &rustls::Error) -> bool {
-    use CertificateError::{Expired, ExpiredContext};
-    matches!(error, rustls::Error::InvalidCertificate(Expired | ExpiredContext { .. }))
+    use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+    matches!(
+        error,
+        rustls::Error::InvalidCertificate(
+            Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. }
+        )
+    )
 }
 
 fn params(from: WallTime, life: Span) -> Result<CertificateParams, IdentityError> {

@@ -111,6 +111,10 @@ impl Identity {
     /// when it returns.
     pub fn create_mesh(folder: &Path, name: &PeerName, lifetime: Span) -> Result<Self, IdentityError> {
         refuse_existing(folder)?;
+        if read_optional(&folder.join("ca.key"))?.is_some() {
+            // A first start was interrupted, or files were lost. In neither case may the key be overwritten.
+            return Self::reissue(folder, lifetime, |_, _| Some(name.clone()));
+        }
         let key = own_key(folder)?;
         let authority = Authority::create()?;
         let issued = authority.issue(&key.public(), name, WallTime(certs::now()), lifetime)?;
@@ -137,7 +141,7 @@ impl Identity {
         Self::keep(folder, key, Authority::new(ca, ca_key)?, issued, lifetime)
     }
 
-    /// Reads the identity of an earlier start. Expired certificates are no error: whoever holds the
+    /// Reads the identity of an earlier start. Certificates that have expired or are not valid yet are no error: whoever holds the
     /// mesh's key renews them, the others cannot link before somebody did.
     pub fn open(folder: &Path, lifetime: Span) -> Result<Self, IdentityError> {
         let missing = || IdentityError::Missing(folder.to_owned());
@@ -154,6 +158,27 @@ impl Identity {
         let authority = Authority::new(ca, read("ca.key")?.as_deref())?;
         let issued = Issued { named: named.clone(), nameless: nameless.clone() };
         Self::assemble(folder, key, authority, issued, lifetime, true)
+    }
+
+    /// Replaces a missing `peer.pem`, if all keys are there. `name_of` is given the CA's key and the peer's.
+    pub fn reissue(
+        folder: &Path,
+        lifetime: Span,
+        name_of: impl FnOnce(PublicKey, PublicKey) -> Option<PeerName>,
+    ) -> Result<Self, IdentityError> {
+        let lost = |file: &str| {
+            let why = "it is missing or unusable, but the state folder belongs to a mesh. Restore the identity folder \
+                       from a backup, or remove this member at another peer and join with an empty state folder";
+            IdentityError::Io(folder.join(file), std::io::Error::other(why))
+        };
+        let read = |file: &str| read_optional(&folder.join(file))?.ok_or_else(|| lost(file));
+        let key = SecretKey::from_pkcs8(&read("peer.key")?).ok_or_else(|| lost("peer.key"))?;
+        let ca = unpem("ca.pem", &read("ca.pem")?)?.pop().ok_or_else(|| lost("ca.pem"))?;
+        let ca_key = read_optional(&folder.join("ca.key"))?.ok_or_else(|| lost("peer.pem"))?;
+        let authority = Authority::new(&ca, Some(&ca_key))?;
+        let name = name_of(authority.public(), key.public()).ok_or_else(|| lost("peer.pem"))?;
+        let issued = authority.issue(&key.public(), &name, WallTime(certs::now()), lifetime)?;
+        Self::keep(folder, key, authority, issued, lifetime)
     }
 
     fn keep(
@@ -251,11 +276,11 @@ impl Identity {
     pub fn validity(&self) -> (WallTime, WallTime) {
         self.current.load().validity
     }
-    /// Two thirds of the certificates' life are over.
+    /// Two thirds of the certificates' life are over, or they were issued by a clock that was ahead.
     pub fn renewal_due(&self, now: WallTime) -> bool {
         let (from, to) = self.validity();
         let life = to.0.saturating_sub(from.0).saturating_sub(certs::SKEW.as_millis());
-        now.0.saturating_add(life / 3) >= to.0
+        now.0.saturating_add(life / 3) >= to.0 || certs::now() < from.0
     }
 
     /// Signs certificates for another peer's (or the own) key. Needs the mesh's key.
@@ -377,77 +402,5 @@ fn own_key(folder: &Path) -> Result<SecretKey, IdentityError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
-    use super::*;
-
-    fn name(text: &str) -> PeerName {
-        PeerName::new(text).expect("a name")
-    }
-
-    #[test]
-    fn a_mesh_is_made_kept_and_reopened() {
-        let folder = tempfile::tempdir().expect("temp");
-        assert!(matches!(Identity::open(folder.path(), LIFETIME), Err(IdentityError::Missing(_))));
-        let made = Identity::create_mesh(folder.path(), &name("a"), LIFETIME).expect("made");
-        let again = Identity::open(folder.path(), LIFETIME).expect("opened");
-        assert_eq!((again.name(), again.mesh(), again.public()), (made.name(), made.mesh(), made.public()));
-        assert_eq!(made.mesh().0, made.ca_fingerprint()[..16]);
-        assert!(matches!(
-            Identity::create_mesh(folder.path(), &name("b"), LIFETIME),
-            Err(IdentityError::Exists(_))
-        ));
-        for entry in std::fs::read_dir(folder.path()).expect("lists") {
-            let entry = entry.expect("entry");
-            assert_eq!(entry.metadata().expect("stat").permissions().mode() & 0o777, 0o600, "{entry:?}");
-        }
-        let signature = made.ca_sign_bytes("member", b"x").expect("holds the key");
-        assert!(again.ca_public().verify_bytes("member", b"x", &signature));
-        std::fs::write(folder.path().join("peer.pem"), "junk").expect("writes");
-        assert!(matches!(Identity::open(folder.path(), LIFETIME), Err(IdentityError::Bad(..))));
-    }
-
-    #[test]
-    fn joining_checks_what_it_was_given() {
-        let (a, b, c) = (
-            tempfile::tempdir().expect("t"),
-            tempfile::tempdir().expect("t"),
-            tempfile::tempdir().expect("t"),
-        );
-        let first = Identity::create_mesh(a.path(), &name("a"), LIFETIME).expect("made");
-        let other = Identity::create_mesh(c.path(), &name("a"), LIFETIME).expect("made");
-        let key = Identity::joining_key(b.path()).expect("made");
-        assert_eq!(Identity::joining_key(b.path()).expect("kept"), key);
-        let issued = first.sign(&key, &name("b")).expect("signs");
-        let join = |ca: &[u8], ca_key: Option<&[u8]>, issued: &Issued| {
-            Identity::join(b.path(), ca, ca_key, issued.clone(), LIFETIME)
-        };
-        assert!(join(other.ca_certificate(), None, &issued).is_err(), "of another mesh");
-        let for_other_key = first.sign(&other.public(), &name("b")).expect("signs");
-        assert!(join(first.ca_certificate(), None, &for_other_key).is_err(), "for another key");
-        let swapped = Issued { named: issued.nameless.clone(), nameless: issued.named.clone() };
-        assert!(join(first.ca_certificate(), None, &swapped).is_err(), "swapped");
-        assert!(join(first.ca_certificate(), other.ca_key(), &issued).is_err(), "with another mesh's key");
-        assert!(Identity::open(b.path(), LIFETIME).is_err(), "nothing was kept");
-        let joined = join(first.ca_certificate(), None, &issued).expect("joins");
-        assert_eq!((joined.name(), joined.mesh()), (&name("b"), first.mesh()));
-        assert!(matches!(joined.sign(&key, &name("x")), Err(IdentityError::NoCaKey)));
-        assert!(matches!(joined.ca_sign_bytes("x", b""), Err(IdentityError::NoCaKey)));
-    }
-
-    #[test]
-    fn renewal_is_due_after_two_thirds() {
-        let folder = tempfile::tempdir().expect("temp");
-        let made = Identity::create_mesh(folder.path(), &name("a"), Span::secs(3_000)).expect("made");
-        let now = certs::now();
-        assert!(!made.renewal_due(WallTime(now + 1_990_000)));
-        assert!(made.renewal_due(WallTime(now + 2_010_000)));
-        let renewed = made.sign(&made.public(), &name("a")).expect("signs");
-        made.install(renewed.clone()).expect("takes it");
-        assert_eq!(Identity::open(folder.path(), LIFETIME).expect("opens").issued(), renewed);
-        let foreign = made.sign(&made.public(), &name("b")).expect("signs");
-        assert!(made.install(foreign).is_err(), "another name");
-        assert_eq!(made.issued(), renewed);
-    }
-}
+#[path = "identity_tests.rs"]
+mod tests;
