@@ -398,13 +398,6 @@ impl<P: Requester> Handler<'_, P> {
         }
     }
 
-    pub(super) fn cancel_timers(&mut self, op: &Operation<P>) {
-        self.cx.timers.remove(&(op.deadline, Timer::OpDeadline(op.id)));
-        if let Some(at) = op.resend_at {
-            self.cx.timers.remove(&(at, Timer::OpResend(op.id)));
-        }
-    }
-
     #[allow(clippy::boxed_local, reason = "every caller holds the operation in its box")]
     pub(crate) fn op_end(&mut self, op: Op<P>, result: OpResult) {
         self.proposer.active.remove(&op.id);

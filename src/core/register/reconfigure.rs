@@ -7,7 +7,7 @@ use starling_protocol::api::Output;
 use starling_protocol::message::{Ballot, Message, Origin, RecordKey, RegisterBody, RegisterRequest};
 use starling_protocol::value::Value;
 
-use super::operation::{Op, OpResult, Phase, Task};
+use super::operation::{Op, OpResult, Operation, Phase, Task};
 use super::proposer::{PATIENCE, SEARCH_AT};
 use super::{Handler, Requester, Upkeep};
 use crate::context::Timer;
@@ -50,6 +50,13 @@ impl<P: Requester> Handler<'_, P> {
             self.proposer.counter += 1;
             op.id = self.proposer.counter;
             self.cx.timers.insert((op.deadline, Timer::OpDeadline(op.id)));
+        }
+    }
+
+    pub(super) fn cancel_timers(&mut self, op: &Operation<P>) {
+        self.cx.timers.remove(&(op.deadline, Timer::OpDeadline(op.id)));
+        if let Some(at) = op.resend_at {
+            self.cx.timers.remove(&(at, Timer::OpResend(op.id)));
         }
     }
 
