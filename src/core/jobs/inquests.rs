@@ -123,7 +123,7 @@ impl Inquests {
             {
                 None
             }
-            // Its tombstone may have left with a removed member. Until then, a recovery can still rebuild it from its parent.
+            // Its tombstone may have left with a removed member. The wait lets a recovery rebuild it from its parent.
             Purpose::ArrayChild { .. } | Purpose::Group { .. } => {
                 (absent_for >= cx.cfg.retain.max(REBUILT_WITHIN)).then_some(OpResult::Forgotten)
             }

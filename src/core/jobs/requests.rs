@@ -376,7 +376,7 @@ impl Peer {
                         self.ask(locate.token, job, birth.clone(), locate.request);
                     }
                 }
-                // Without its gossip, it was not asked to compare the member lists.
+                // A member of unknown version was not asked to compare member lists, so its denial does not count.
                 _ if self.view.supports(&from, Feature::Search).known().is_none() => {}
                 _ => {
                     let Some(locate) = self.clients.locates.get_mut(&id) else { continue };
