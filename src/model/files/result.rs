@@ -94,7 +94,7 @@ impl JobRecord {
     }
 
     /// Whether nothing is missing but files that their cluster is still trying to store.
-    pub fn result_may_complete(&self) -> bool {
+    pub(crate) fn result_may_complete(&self) -> bool {
         let is_curable = |gap: &Gap| gap.kind == Shortfall::LeftBehind || !self.spoils_result(gap);
         self.unstored_snapshot().is_none() && self.gaps().iter().all(is_curable)
     }

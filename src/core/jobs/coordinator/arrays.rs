@@ -259,11 +259,7 @@ impl Coordinator {
                 match (End::from(child.state), child.result_status()) {
                     (End::Ok, ResultStatus::Pending) if lost => End::Failed,
                     (End::Ok, ResultStatus::Pending) if !cancelled => return,
-                    (End::Ok, ResultStatus::Incomplete(_))
-                        if child.result_may_complete() && !lost && !cancelled =>
-                    {
-                        return;
-                    }
+                    // Outputs that were left behind are tried again for weeks, so the array does not wait for them.
                     (End::Ok, ResultStatus::Incomplete(_)) => End::Failed,
                     (end, _) => end,
                 }
