@@ -46,9 +46,20 @@ hurry() {
     for pid in $(pgrep -g "${group_of[$1]}"); do chrt --all-tasks --other --pid 0 "$pid" >/dev/null 2>&1; done
 }
 
-# Waits for a stage, and starts it first unless it has begun. Once a minute it shows the stage's latest line.
+# Ends a stage that has hung, and adds the tests that never finished to its log as failures.
+abandon() {
+    local hung
+    kill -TERM -- "-${group_of[$1]}" 2>/dev/null
+    hung=$(awk '/^test .* has been running for over/ { slow[$2] } /^test .* \.\.\. / { delete slow[$2] }
+        END { for (name in slow) print "test " name " ... FAILED, because it never ended" }' "$logs/$1.log")
+    printf '\nerror: the stage printed nothing for %s s, and was ended\n%s\n' "$2" "$hung" >>"$logs/$1.log"
+    echo "1 $2" >"$logs/$1.ended"
+}
+
+# await NAME [SECONDS]: waits for a stage, and starts it first unless it has begun. Once a minute it shows the stage's
+# latest line. It gives the stage up if it prints nothing for that many seconds.
 await() {
-    local shown=$SECONDS
+    local shown=$SECONDS heard=$SECONDS size last=
     if [[ -z ${group_of[$1]:-} ]]; then
         begin "$1"
     elif under_way "$1"; then
@@ -56,6 +67,9 @@ await() {
     fi
     while under_way "$1"; do
         sleep 0.2
+        size=$(stat -c %s "$logs/$1.log" 2>/dev/null)
+        [[ $size == "$last" ]] || heard=$SECONDS last=$size
+        if [[ -n ${2:-} ]] && ((SECONDS - heard >= $2)); then abandon "$1" "$2"; fi
         if ((SECONDS - shown >= 60)); then
             shown=$SECONDS
             echo "    at $SECONDS s: $(grep . "$logs/$1.log" 2>/dev/null | tail -n 1 | cut -c1-140)"

@@ -35,6 +35,13 @@ END
 ends_with false "2 passed, 0 failed, 2 skipped" 0
 ends_with true "2 passed, 1 failed, 2 skipped" 1
 
+# A stage that hangs is ended, and names the test.
+source deploy/test.d/schedule.sh
+stage_hanging() { printf 'test %s has been running for over 60 seconds\n' slow stuck && echo "test slow ... ok" && sleep 60; }
+await hanging 3 2>/dev/null
+said=$(report hanging) && fail "a stage that hung has passed"
+[[ $(grep -o '^test [a-z]* ... FAILED' <<<"$said" | sort -u) == "test stuck ... FAILED" ]] || fail "a stage that hung said: $said"
+
 # The stage `replay` must refuse a summary that lacks a figure or has an impossible one.
 good='{"wait_s_mean": 12.5, "completion_s_mean": 90, "utilisation": {"c1": 0.25, "c2": 0, "c3": 1e-3}}'
 [[ $(jq "$replay_holds" <<<"$good") == true ]] || fail "replay refuses a good summary"
