@@ -105,6 +105,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses new jobs: its disk is nearly full."
           do: "Free space; it takes jobs again by itself."
+      - alert: StarlingFilesLost
+        expr: starling_files_faulty{fault="lost"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Stored files have no intact copy, as {{ $labels.instance }} reports."
+          do: "`starling storage` lists them."
       - alert: StarlingCertificateEnds
         expr: starling_certificate_left_seconds < 3 * 86400
         for: 10m

@@ -12,7 +12,7 @@ use world::Form::*;
 use world::{Bug, FAULTS, Faults, Fixed, Form, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
-const PLANTED: [(Bug, u64); 23] = [
+const PLANTED: [(Bug, u64); 25] = [
     (Bug::NoGuard, 10),
     (Bug::GuardLate, 20),
     (Bug::SuspendWithoutBoottime, 10),
@@ -36,6 +36,8 @@ const PLANTED: [(Bug, u64); 23] = [
     (Bug::RemovesAtOnce, 10),
     (Bug::LostKeepRunning, 10),
     (Bug::StartsOver, 10),
+    (Bug::TrustsItsDisk, 40),
+    (Bug::IgnoresCache, 80),
 ];
 
 fn run(seed: u64, fixed: &Fixed) -> Outcomes {

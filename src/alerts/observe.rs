@@ -6,6 +6,7 @@ use starling_base::text::words;
 use starling_base::{Bytes, IncidentId, PeerName, Span};
 use starling_model::alert::{Alert, AlertKind, AlertsReport, Severity, incident_id};
 use starling_model::config::AlertsConfig;
+use starling_model::files::CopyFault;
 use starling_model::report::{Liveness, MemberView, NodesOut, View};
 use starling_protocol::diagnosis::Diagnosis;
 
@@ -61,6 +62,12 @@ pub fn of_members(view: &View, me: &PeerName, own: &[Alert]) -> Vec<Seen> {
 fn said<'a>(name: &'a PeerName, member: &'a MemberView) -> impl Iterator<Item = Alert> + 'a {
     let own = member.report.iter().filter_map(|r| r.alerts.as_ref()).flat_map(|a| &a.own);
     own.filter_map(move |a| match a.kind {
+        // The next replica reports the records of a peer that is not alive.
+        kind if CopyFault::of_alert(kind, &a.subject)
+            .is_some_and(|fault| fault.subject(name) == a.subject) =>
+        {
+            (member.liveness == Liveness::Alive).then(|| a.clone())
+        }
         AlertKind::Isolated | AlertKind::Cluster | AlertKind::Link | AlertKind::Other => None,
         AlertKind::Quota => Some(a.clone()),
         // Another peer has taken over the services of one that is not alive.
@@ -279,6 +286,9 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
             facts.queued
         );
         add(AlertKind::GpusIdle, Info, text);
+    }
+    for (fault, text) in found.storage.faults.sentences() {
+        out.push(alert(AlertKind::Other, &fault.subject(me), fault.severity(), text));
     }
     // A quota is the tenant's: clusters that see one see the same incident.
     for t in &facts.tenants {

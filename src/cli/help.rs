@@ -83,6 +83,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("view", &["starling view"]),
         ("plan", &["starling plan --weeks 8", "starling plan sacct.txt --capacity A100=256 --time-zone UTC"]),
         ("links", &["starling links"]),
+        ("storage", &["starling storage", "starling storage verify"]),
         ("transfers", &["starling transfers", "starling transfers --json"]),
         ("events", &["starling events --kind job.", "starling events --job train --past"]),
         ("usage", &[

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use starling_client::client::escape;
 use starling_client::documents::*;
 use starling_model::alert::Severity;
+use starling_model::files_alert::kind_name;
 
 use super::args::{IncidentsArgs, SilenceArgs};
 use super::output::{Style, Table, brief, plain};
@@ -32,7 +33,7 @@ pub async fn incidents(asking: &Asking, args: IncidentsArgs) -> CommandResult {
             let over = i.recovered_at_ms.unwrap_or(now);
             table.row([
                 i.id.to_string(),
-                i.kind.as_str().into(),
+                kind_name(i.kind, &i.subject).into(),
                 i.severity.as_str().into(),
                 format!("{} ago", brief(now.saturating_sub(i.opened_at_ms))),
                 brief(over.saturating_sub(i.opened_at_ms)),
@@ -62,7 +63,7 @@ fn one(style: Style, i: &IncidentDocument, jobs_max: usize) -> String {
     };
     let mut text = format!(
         "{word} {} {}  {lasted}\n  {}\n",
-        i.kind.as_str(),
+        kind_name(i.kind, &i.subject),
         style.bold(&i.id.to_string()),
         plain(&i.text)
     );

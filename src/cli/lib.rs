@@ -47,6 +47,7 @@ mod service_text;
 mod slurm;
 mod sso;
 mod states;
+mod storage;
 mod submit;
 mod sweep;
 mod tenants;
@@ -225,6 +226,7 @@ pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
     let command = match action {
         Action::Run(args, flags) => return Box::pin(submit::run(asking, args, flags)).await,
         Action::Resume(args) => return Box::pin(resume::resume(asking, args)).await,
+        Action::Storage(args) => return Box::pin(storage::storage(asking, args)).await,
         Action::Released(command) => command,
     };
     let reads_only = command.reads_only();

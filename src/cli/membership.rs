@@ -8,7 +8,9 @@ use serde_json::json;
 use starling_base::PeerName;
 use starling_base::text::names;
 use starling_client::client::ClientFailure;
-use starling_client::documents::{RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument};
+use starling_client::documents::{
+    RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument, TransferList,
+};
 use starling_host::say;
 use tokio::time::Instant;
 
@@ -68,7 +70,10 @@ pub async fn remove(asking: &Asking, name: PeerName, force: bool) -> CommandResu
 fn cost_text(cost: &RemovalDocument) -> String {
     let mut text = format!("Removing {} strands {} record(s).", cost.name, cost.stranded);
     if cost.files_lost > 0 {
-        text.push_str(&format!(" It has the only copy of the files of {} job(s).", cost.files_lost));
+        text.push_str(&format!(
+            " It has the only copy of the files of {} job(s) or dataset(s).",
+            cost.files_lost
+        ));
     }
     if cost.incomplete {
         text.push_str(" There may be more that could not be counted.");
@@ -90,7 +95,7 @@ async fn evacuate(asking: &Asking, name: &PeerName, path: &str) -> Result<Remove
             answer => return answer,
         };
         let counts = error.details.iter().filter_map(|detail| detail.split(' ').next()?.parse::<u64>().ok());
-        if progress.has_stalled(counts.sum()) {
+        if progress.has_stalled(counts.sum()) && !is_moving_large_tree(asking).await {
             error.message = format!(
                 "nothing has moved off {name} for 3 minutes, so it stays a member, drained if it is up"
             );
@@ -103,6 +108,12 @@ async fn evacuate(asking: &Asking, name: &PeerName, path: &str) -> Result<Remove
         say!("Moving off {name}: {} left", plain(&error.details.join(", ")));
         wait = WAIT;
     }
+}
+
+/// One large tree can take hours to copy or verify, during which no count changes.
+async fn is_moving_large_tree(asking: &Asking) -> bool {
+    let Ok(list) = asking.client.get::<TransferList>("/v1/transfers").await else { return false };
+    list.transfers.iter().any(|transfer| transfer.elapsed_ms >= 10_000 && transfer.bytes_per_second > 0)
 }
 
 /// `starling recover [--yes]`

@@ -19,6 +19,7 @@ use starling_protocol::objects::ObjectMessage;
 use starling_protocol::ring::Ring;
 
 use crate::executor::Executor;
+use crate::files::WANTED;
 use crate::jobs::requests::Clients;
 use crate::objects::Objects;
 use crate::register::acceptor::{Acceptor, ValueError};
@@ -317,6 +318,10 @@ impl Peer {
                 ObjectMessage::Hold(origin) => self.with(|parts, cx| parts.files.on_object_hint(cx, origin)),
                 ObjectMessage::Named { name, body } if name == QUOTA_TURN => {
                     self.parts.coordinator.turns.on_message(&self.parts.quota, body, self.now.mono);
+                }
+                ObjectMessage::Named { name, body } if name == WANTED => {
+                    let Ok(wanted) = serde_json::from_value(body) else { return };
+                    self.with(|parts, cx| parts.files.on_wanted(cx, wanted));
                 }
                 ObjectMessage::Named { name, body } if name == SEARCH => {
                     let Ok(search) = serde_json::from_value::<Search>(body) else { return };

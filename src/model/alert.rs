@@ -348,6 +348,7 @@ impl Silence {
     pub fn covers(&self, kind: AlertKind, subject: &str) -> bool {
         let what = self.what.as_str();
         what == kind.as_str()
+            || what == crate::files_alert::kind_name(kind, subject)
             || what.strip_prefix(kind.as_str()).and_then(|rest| rest.strip_prefix(':')) == Some(subject)
             || what == incident_id(kind, subject).to_string()
     }

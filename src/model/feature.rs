@@ -82,6 +82,8 @@ features! {
     QuotaTurns = "quota-turns", None;
     /// Denies having a job only to a peer that knows the same members.
     Search = "search", None;
+    /// Lists a cached or restored copy of a tree whose holders cannot be reached.
+    Adoption = "adoption", None;
 }
 
 impl Feature {

@@ -17,6 +17,7 @@ pub mod energy;
 pub mod extension;
 pub mod feature;
 pub mod files;
+pub mod files_alert;
 pub mod flow;
 pub mod gpu;
 pub mod gpu_share;

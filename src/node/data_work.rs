@@ -33,9 +33,10 @@ use crate::secrets::Secrets;
 const FETCHES_AT_ONCE: usize = 8;
 /// Damage that a read has found is reported this often.
 const CHECK_EVERY: Span = Span::secs(10);
-/// Every pinned tree is read back once in this many checks, which is a day.
-const CHECKS_PER_SCRUB: u64 = 8_640;
-const SCRUBS_WAITING_MAX: usize = 4_096;
+/// How many trees are verified at once on request.
+const VERIFICATIONS_AT_ONCE: usize = 2;
+/// How long a new store keeps the trees that it finds in its state folder, whatever the cache's limits.
+const INHERITED_FOR: Span = Span::secs(3_600);
 /// Stale working folders are looked for less often, because they may lie on a busy shared file system.
 const CHECKS_PER_SWEEP: u64 = 60;
 
@@ -108,6 +109,7 @@ pub struct DataWork {
     replicas: Arc<Replicas>,
     core: CoreHandle,
     fetches: Arc<[Semaphore; Class::ALL.len()]>,
+    verifications: Arc<Semaphore>,
     /// Cancelled once the backend knows its attempts again.
     adopted: CancellationToken,
     cancel: CancellationToken,
@@ -150,11 +152,22 @@ impl DataWork {
             replicas,
             core,
             fetches,
+            verifications: Arc::new(Semaphore::new(VERIFICATIONS_AT_ONCE)),
             adopted: CancellationToken::new(),
             cancel,
         };
         this.spawn(this.clone().check());
         this
+    }
+
+    /// Keeps the trees that a new store has no pins for, as after a restore, until records have had time to ask for them.
+    pub fn keep_inherited_trees(data: &DataService) {
+        let store = data.store();
+        let holds: Vec<Hold> = store.list().into_iter().filter_map(|tree| store.hold(tree.id)).collect();
+        data.runtime().spawn(async move {
+            tokio::time::sleep(INHERITED_FOR.to_std()).await;
+            drop(holds);
+        });
     }
 
     /// The datasets at this cluster.
@@ -236,6 +249,13 @@ impl DataWork {
                 let problem = this.fetch(tree, &from, &flow).await.err().map(|error| error.to_string());
                 this.core.input(Input::Data(DataEvent::Fetched { tree, problem })).await;
             }),
+            DataCommand::Verify(tree) => self.spawn(async move {
+                let intact = match this.data.store().hold(tree) {
+                    Some(hold) => this.verify(&hold).await,
+                    None => false,
+                };
+                this.core.input(Input::Data(DataEvent::Verified { tree, intact })).await;
+            }),
             DataCommand::Export(task) => self.spawn(async move {
                 this.core.input(Input::Data(crate::export::export(&this.data, &this.s3, &task).await)).await;
             }),
@@ -248,6 +268,10 @@ impl DataWork {
     }
 
     async fn fetch(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<(), Error> {
+        // If the cached copy is corrupt, this marks it, and the fetch repairs it.
+        if let Some(hold) = self.data.store().hold(tree).filter(Hold::is_doubted) {
+            let _ = hold.verify().await;
+        }
         // A tree that is here must not wait behind slow transfers.
         if self.data.store().hold(tree).is_none() {
             let _permit = self.fetches[flow.class as usize].acquire().await;
@@ -256,24 +280,37 @@ impl DataWork {
         Ok(())
     }
 
+    /// Reads a tree back, and lists that among the transfers. Returns whether it is intact.
+    async fn verify(&self, hold: &Hold) -> bool {
+        let _permit = self.verifications.acquire().await;
+        let flow = Flow::new(Class::Prefetch, "", format!("verification of tree {:.12}", hold.id()));
+        let (report, mut progress) =
+            (self.data.track(&flow, "", ""), Progress { done: 0, total: hold.bytes() });
+        let after = |bytes: u64| {
+            progress.done += bytes;
+            report(progress);
+            std::future::ready(())
+        };
+        hold.verify_with(after).await.is_ok()
+    }
+
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.data
             .runtime()
             .spawn(essential("job files", self.cancel.clone().run_until_cancelled_owned(work)));
     }
 
-    /// Has each tree that is pinned or in use read back once a day, reports damaged ones, and removes stale working folders.
+    /// Reports the pinned trees that are damaged or whole again, and removes stale working folders.
     async fn check(self) {
-        let (due, queue) = tokio::sync::mpsc::channel(SCRUBS_WAITING_MAX);
-        self.spawn(self.clone().scrub(queue));
-        // Counted from the time of day, so that a peer that restarts often still reaches every tree.
+        let mut damaged = BTreeSet::new();
         for round in clock::wall().0 / CHECK_EVERY.as_millis().. {
-            for tree in self.data.store().list() {
-                if tree.damaged && tree.pinned {
+            let before = std::mem::take(&mut damaged);
+            for tree in self.data.store().list().into_iter().filter(|tree| tree.pinned) {
+                if tree.damaged {
+                    damaged.insert(tree.id);
                     self.core.input(Input::Data(DataEvent::Damaged(tree.id))).await;
-                } else if (tree.pinned || tree.held) && scrub_round(tree.id) == round % CHECKS_PER_SCRUB {
-                    // With a full queue, the tree has its turn again the next day.
-                    let _ = due.try_send(tree.id);
+                } else if before.contains(&tree.id) {
+                    self.core.input(Input::Data(DataEvent::Repaired(tree.id))).await;
                 }
             }
             if round.is_multiple_of(CHECKS_PER_SWEEP) {
@@ -284,20 +321,4 @@ impl DataWork {
             tokio::time::sleep(CHECK_EVERY.to_std()).await;
         }
     }
-
-    /// Reads trees back one at a time. A large one takes hours, so this must not hold up the checks.
-    async fn scrub(self, mut due: tokio::sync::mpsc::Receiver<TreeId>) {
-        while let Some(tree) = due.recv().await {
-            if let Some(hold) = self.data.store().hold(tree)
-                && let Err(error) = hold.verify().await
-            {
-                tracing::warn!(%tree, "stored files failed their integrity check: {error}");
-            }
-        }
-    }
-}
-
-/// Spreads the trees evenly over the day.
-fn scrub_round(tree: TreeId) -> u64 {
-    u64::from_be_bytes(tree.as_bytes().first_chunk().copied().unwrap_or_default()) % CHECKS_PER_SCRUB
 }

@@ -326,6 +326,9 @@ impl Startup<'_> {
             secrets.clone(),
             addresses.clone(),
         );
+        if store.boot() == 1 || opened.disk_note.is_some() {
+            DataWork::keep_inherited_trees(data);
+        }
         let data_work = DataWork::start(
             backend.clone(),
             data.clone(),

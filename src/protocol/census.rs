@@ -27,6 +27,8 @@ pub enum CensusAction {
     Evacuate,
     /// Rebuilds the records whose majority is on disks that are no longer in the mesh.
     Recover,
+    /// Reads back every copy on this peer's disk. Released peers do not know this action.
+    Verify,
 }
 
 /// A request for one peer's census.
@@ -86,6 +88,8 @@ pub struct Census {
     pub files_of: BTreeSet<JobId>,
     /// A few of those objects, each as its kind and name.
     pub objects_of: BTreeSet<String>,
+    /// Copies of files that are still being made or verified to replace theirs.
+    pub copies: u64,
     /// If this peer is one of them, its attempts that have not ended or whose results are not stored yet.
     pub attempts: u64,
     /// Work that a recovery has still to do here.
@@ -126,6 +130,7 @@ impl Census {
             }
             most.files = most.files.max(one.files);
             most.files_confined = most.files_confined.max(one.files_confined);
+            most.copies = most.copies.max(one.copies);
             most.attempts = most.attempts.max(one.attempts);
             most.rebuilding = most.rebuilding.max(one.rebuilding);
         }
@@ -145,13 +150,15 @@ impl Census {
             // A record that only silent members hold may rely on a lease that this member stores.
             true if self.may_hide_records(silent) => Removal::Unknown,
             true if self.files_confined > 0 => Removal::LosesFiles(self.files_confined),
-            true if self.records + self.leases + self.files + self.attempts > 0 => Removal::Moving,
+            true if self.records + self.leases + self.files + self.copies + self.attempts > 0 => {
+                Removal::Moving
+            }
             false if self.endangered > 0 => Removal::Endangers(self.endangered),
             false if self.files > 0 => Removal::LosesFiles(self.files),
             // A record may be stored on only a majority of its replicas.
             false if self.may_hide_records(silent) => Removal::Unknown,
             // Its records move first. Otherwise one might keep a single copy, which the next removal would not see.
-            false if self.records > 0 => Removal::Moving,
+            false if self.records + self.copies > 0 => Removal::Moving,
             _ => Removal::Ready,
         }
     }

@@ -38,6 +38,8 @@ pub enum DataCommand {
         /// What the transfer is for.
         flow: Box<Flow>,
     },
+    /// Reads a tree from this disk and checks it against its hashes. [`DataEvent::Verified`] answers.
+    Verify(TreeId),
     /// Answers [`DataEvent::Snapshot`] and [`DataEvent::CheckpointProgress`] with what the record says.
     CheckpointProgress {
         /// The attempt.
@@ -111,6 +113,13 @@ pub enum DataEvent {
         /// Why it is not here, if it failed. The core tries again later.
         problem: Option<String>,
     },
+    /// A verification has ended.
+    Verified {
+        /// The tree.
+        tree: TreeId,
+        /// Whether it is here and whole.
+        intact: bool,
+    },
     /// How far a `Prefetch` has come. After `There` or `Fails`, nothing more is said.
     Prefetched {
         /// The request.
@@ -120,6 +129,8 @@ pub enum DataEvent {
     },
     /// A pinned tree that was here is missing or corrupt.
     Damaged(TreeId),
+    /// A damaged tree is whole again, perhaps because a user has uploaded it.
+    Repaired(TreeId),
     /// A snapshot of an attempt's checkpoint folder is in the store. It is held, and reported again every second or so,
     /// until [`DataCommand::CheckpointProgress`] says that it is `listed`.
     Snapshot {

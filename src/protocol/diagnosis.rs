@@ -8,6 +8,7 @@ use starling_model::report::View;
 use starling_model::{JobRecord, Outcome};
 
 use super::objects::ObjectCard;
+use super::storage::StorageDiagnosis;
 use super::tenants::Card;
 
 /// How many jobs are named as examples.
@@ -44,6 +45,9 @@ pub struct Diagnosis {
     /// The number of attempts of which this cluster cannot tell whether they still run, with one job and its reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable: Option<(u64, JobId, String)>,
+    /// What its disk keeps, and which trees lack copies.
+    #[serde(default)]
+    pub storage: StorageDiagnosis,
 }
 
 impl Diagnosis {

@@ -18,6 +18,7 @@ pub mod objects;
 pub mod prefetch;
 pub mod reservations;
 pub mod ring;
+pub mod storage;
 pub mod tenants;
 pub mod usage;
 pub mod value;

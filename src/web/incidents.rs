@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 use starling_client::documents::{IncidentDocument, IncidentList, TouchedList, wall_now};
 use starling_model::alert::Severity;
+use starling_model::files_alert::kind_name;
 use starling_server::api::Api;
 use starling_server::incidents;
 
@@ -27,7 +28,7 @@ pub(super) fn render(list: &IncidentList) -> Markup {
             tr {
                 td.tight.opt { (clock(i.opened_at_ms)) }
                 td.tight { (severity(i.severity)) }
-                td.tight { code { (i.kind.as_str()) } }
+                td.tight { code { (kind_name(i.kind, &i.subject)) } }
                 td.n.fit { (brief(i.recovered_at_ms.unwrap_or(i.updated_at_ms).saturating_sub(i.opened_at_ms))) }
                 td.why { (cut(&i.text, 200)) }
             }
@@ -74,8 +75,8 @@ fn open(i: &IncidentDocument) -> Markup {
         @for notice in &i.notices { li { "Notified " (notice.via) " (" (notice.status) ")" } }
     };
     html! {
-        article.incident data-key={ "i-" (i.id) } data-kind=(i.kind.as_str()) data-subject=(i.subject) {
-            h3 { (severity(i.severity)) " " (i.kind.as_str()) ": " (i.subject) }
+        article.incident data-key={ "i-" (i.id) } data-kind=(kind_name(i.kind, &i.subject)) data-subject=(i.subject) {
+            h3 { (severity(i.severity)) " " (kind_name(i.kind, &i.subject)) ": " (i.subject) }
             p.says { (i.text) }
             p.soft {
                 "Incident " code { (i.id) } " started " (ago(now.saturating_sub(i.opened_at_ms)))

@@ -304,6 +304,9 @@ fn every_answer_is_as_the_document_says() {
     a.get(&mesh, "/v1/recovery");
     a.ask(&mesh, "alpha", Method::DELETE, "/v1/members/gamma?force=true", Value::Null).expect("removed");
     a.post(&mesh, "/v1/recovery", json!({"lost": []}));
+    for path in ["/v1/storage/verify", "/v1/local/storage/verify"] {
+        a.ask(&mesh, "alpha", Method::POST, path, Value::Null).expect("it starts");
+    }
     a.post(&mesh, "/v1/local/census", json!({"without": ["beta"], "list": 10}));
     a.ask(&mesh, "alpha", Method::DELETE, "/v1/tenants/vision", Value::Null).expect("ended");
     a.get(&mesh, &format!("/v1/local/jobs/{moved}/why"));
@@ -315,6 +318,8 @@ fn every_answer_is_as_the_document_says() {
         "/v1/links",
         "/v1/nodes",
         "/v1/local/nodes",
+        "/v1/storage",
+        "/v1/local/storage?space=false",
         "/v1/transfers",
         "/v1/local/transfers",
         "/v1/view",

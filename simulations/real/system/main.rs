@@ -53,6 +53,7 @@ mod skypilot;
 mod slurm_shims;
 mod sso;
 mod staging;
+mod stored_copies;
 mod strangers;
 mod three_peers;
 mod trace;

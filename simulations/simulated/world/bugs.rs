@@ -51,10 +51,14 @@ pub enum Bug {
     LostKeepRunning,
     /// Attempts start with an empty checkpoint folder.
     StartsOver,
+    /// A verification reads nothing, and calls every tree that is there intact.
+    TrustsItsDisk,
+    /// A peer that is asked for a lost tree does not look into its cache.
+    IgnoresCache,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 23] = [
+    pub const ALL: [Bug; 25] = [
         Bug::NoGuard,
         Bug::GuardLate,
         Bug::SuspendWithoutBoottime,
@@ -78,11 +82,15 @@ impl Bug {
         Bug::RemovesAtOnce,
         Bug::LostKeepRunning,
         Bug::StartsOver,
+        Bug::TrustsItsDisk,
+        Bug::IgnoresCache,
     ];
 
     pub fn name(self) -> &'static str {
         match self {
             Bug::StartsOver => "starts-over",
+            Bug::TrustsItsDisk => "trusts-its-disk",
+            Bug::IgnoresCache => "ignores-cache",
             Bug::NoGuard => "no-guard",
             Bug::GuardLate => "guard-late",
             Bug::SuspendWithoutBoottime => "suspend-without-boottime",
@@ -116,6 +124,8 @@ impl Bug {
             Bug::PinsForgotten | Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence | Bug::NeverUnpins => {
                 &[Form::Keys, Form::Files]
             }
+            Bug::TrustsItsDisk => &[Form::Members, Form::Files],
+            Bug::IgnoresCache => &[Form::Keys, Form::Files],
             Bug::RemovesAtOnce => &[Form::Members],
             Bug::LostKeepRunning => &[Form::Recover],
             _ => &[Form::Keys],

@@ -25,6 +25,10 @@ pub struct Trees {
     /// Trees that were uploaded or collected here. Others can fetch them.
     pub made: BTreeSet<TreeId>,
     pub pinned: BTreeSet<TreeId>,
+    /// Kept trees with flipped bits. Nobody can read them.
+    pub rotten: BTreeSet<TreeId>,
+    /// Those of them that a verification has found.
+    pub found_rotten: BTreeSet<TreeId>,
     pub spools: BTreeMap<AttemptKey, Spool>,
 }
 
@@ -32,6 +36,7 @@ pub struct Trees {
 #[derive(Debug, Clone)]
 pub enum DataWork {
     Fetch(TreeId, Vec<PeerName>),
+    Verify(TreeId),
     Collect(AttemptKey, Option<Vec<EarlierOutputs>>, bool),
     Tell(DataEvent),
     Prefetch(u64),
@@ -114,6 +119,7 @@ impl World {
                 self.check_survives_recovery(i, tree);
                 let trees = &mut self.machines[i].trees;
                 trees.pinned.remove(&tree);
+                trees.heal(&tree);
                 if self.scenario.bug != Some(Bug::NeverUnpins) {
                     self.files.deleted += usize::from(trees.kept.remove(&tree));
                 }
@@ -125,6 +131,7 @@ impl World {
             DataCommand::FinishCheckpoints(key) => return self.finish_checkpoints(i, key),
             DataCommand::Export(_) => unreachable!("no simulated job exports"),
             DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),
+            DataCommand::Verify(tree) => DataWork::Verify(tree),
             DataCommand::Collect { key, outputs, earlier, logs } => {
                 DataWork::Collect(key, outputs.map(|_| earlier), logs)
             }
@@ -137,11 +144,17 @@ impl World {
     pub(super) fn data_done(&mut self, i: usize, work: DataWork) {
         let event = match work {
             DataWork::Prefetch(ticket) => return self.prefetch_done(i, ticket),
+            DataWork::Verify(tree) => self.verify(i, tree),
+            // Like a real store, it trusts a tree until a read has found it corrupt.
+            DataWork::Fetch(tree, _) if self.machines[i].trees.hides_rot(&tree) => {
+                DataEvent::Fetched { tree, problem: None }
+            }
             DataWork::Fetch(tree, from) => {
                 let stored = self.can_fetch(i, tree, &from) && !self.machines[i].full;
                 let trees = &mut self.machines[i].trees;
                 if stored && trees.pinned.contains(&tree) {
                     self.files.fetched += usize::from(trees.kept.insert(tree));
+                    trees.heal(&tree);
                 }
                 let confirms = stored || self.scenario.bug == Some(Bug::ConfirmsUnfetched);
                 DataEvent::Fetched { tree, problem: (!confirms).then(|| "no source, or no room".into()) }
@@ -262,7 +275,7 @@ impl World {
     }
 
     /// The newest value of a record that most of its replicas hold.
-    fn chosen(&self, job: &JobId) -> Option<&JobRecord> {
+    pub(super) fn chosen(&self, job: &JobId) -> Option<&JobRecord> {
         let hints: Vec<&JobRecord> =
             self.machines.iter().filter_map(|m| m.core.as_ref()?.hint(job)).collect();
         let held_by_most =
@@ -332,6 +345,15 @@ impl World {
             .count()
             .min(stored.target.into());
         let short = good < wanted || !stored.durable;
+        let has_it = |i: usize| eligible(i) && self.machines[i].trees.has(&stored.tree.id);
+        let is_spent = stored.role == Role::Code && record.state.is_final();
+        if self.is_lost(stored)
+            && !is_spent
+            && !stored.copies.is_empty()
+            && (0..self.machines.len()).any(has_it)
+        {
+            return Some("F8: a member has a tree that its record has lost");
+        }
         // A job that was cancelled before its code was durable needs no copies.
         let needed = stored.durable || stored.role != Role::Code;
         (short && needed && !self.is_lost(stored)).then_some("F2: a tree has too few copies")
@@ -340,6 +362,6 @@ impl World {
 
 impl Trees {
     pub(super) fn has(&self, tree: &TreeId) -> bool {
-        self.kept.contains(tree) || self.made.contains(tree)
+        (self.kept.contains(tree) || self.made.contains(tree)) && !self.rotten.contains(tree)
     }
 }

@@ -290,7 +290,9 @@ impl World {
             self.membership.target = self.unremoved();
         }
         if self.membership.target.is_none() && self.present().len() > to {
-            self.membership.target = Some(self.any_but_the_first());
+            let target = self.any_but_the_first();
+            self.membership.target = Some(target);
+            self.rot_beside(target);
         }
         let Some(target) = self.membership.target else {
             self.membership.finished = self.membership.joiner.is_none() && self.lists_agree();
@@ -308,6 +310,7 @@ impl World {
     fn remove(&mut self, via: usize, target: usize, kind: &'static str) {
         self.fault(kind);
         self.note(|w| format!("{} REMOVES {}: {kind}", w.machines[via].name, w.machines[target].name));
+        self.check_last_intact_copy(target);
         self.machines[via].list.removed.insert(target);
         self.membership.removed_at = self.t;
         (self.membership.target, self.membership.drained) = (None, None);

@@ -25,6 +25,7 @@ mod objects;
 mod outputs;
 mod preemption;
 mod reserved;
+mod rot;
 mod scenario;
 mod services;
 mod shapes;

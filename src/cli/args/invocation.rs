@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches};
 
 use super::{Cli, Command, Global, RunArgs};
+use crate::storage::StorageArgs;
 
 /// A parsed command line.
 #[derive(Debug)]
@@ -22,6 +23,7 @@ pub struct Invocation {
 pub enum Action {
     Run(RunArgs, RunFlags),
     Resume(ResumeArgs),
+    Storage(StorageArgs),
     /// Any command that [`Command`] describes completely.
     Released(Command),
 }
@@ -36,6 +38,7 @@ pub fn command_line() -> clap::Command {
     Cli::command()
         .mut_subcommand("run", run)
         .subcommand(ResumeArgs::augment_args(clap::Command::new("resume")))
+        .subcommand(StorageArgs::augment_args(clap::Command::new("storage")))
 }
 
 impl Invocation {
@@ -50,6 +53,7 @@ impl Invocation {
                 )
             }
             Some(("resume", own)) => Action::Resume(ResumeArgs::from_arg_matches(own)?),
+            Some(("storage", own)) => Action::Storage(StorageArgs::from_arg_matches(own)?),
             _ => Action::Released(Command::from_arg_matches(matches)?),
         };
         Ok(Self { global: Global::from_arg_matches(matches)?, action })
@@ -61,7 +65,7 @@ impl Action {
     pub fn is_dry_run(&self) -> bool {
         match self {
             Self::Run(args, _) => args.dry_run,
-            Self::Resume(_) => false,
+            Self::Resume(_) | Self::Storage(_) => false,
             Self::Released(command) => command.is_dry_run(),
         }
     }

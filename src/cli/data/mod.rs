@@ -240,7 +240,7 @@ async fn show(asking: &Asking, wanted: &Reference) -> CommandResult {
     for version in &dataset.versions {
         table.row([
             version.version.to_string(),
-            if version.durable { "durable" } else { "copying" }.into(),
+            version.state(dataset.latest).into(),
             version.files.to_string(),
             Bytes(version.bytes).to_string(),
             age(version),

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, PeerName, TreeId};
 use starling_model::dataset::Dataset;
-use starling_model::files::{DatasetUse, FilesSpec, Restriction, StageMode, Tree};
+use starling_model::files::{CopyFault, Custody, DatasetUse, FilesSpec, Restriction, StageMode, Tree};
 use starling_model::object::Object;
 use starling_model::report::{Liveness, View};
 
@@ -55,7 +55,7 @@ pub struct VersionDocument {
     pub source: Option<String>,
     /// True if it was registered without a copy.
     pub in_place: bool,
-    /// True once it has had all of its copies. Jobs can use it from then on.
+    /// True once it has had all of its copies, unless they are all lost. Jobs can use it while this is true.
     pub durable: bool,
     /// The copies that the mesh maintains.
     pub copies: Vec<CopyDocument>,
@@ -237,12 +237,29 @@ impl VersionDocument {
             created_at_ms: version.created_at.0,
             source: version.source.clone(),
             in_place: dataset.is_in_place(number),
-            durable: stored.durable,
+            durable: stored.durable
+                && Custody::of(stored).fault(view, &Default::default()) != Some(CopyFault::Lost),
             copies: stored.copies.iter().map(CopyDocument::from).collect(),
             unreachable: holders().filter(|home| !present(home)).map(|home| home.peer.clone()).collect(),
             pinned: pinned.into_iter().flatten().cloned().collect(),
             cached: others.filter(|m| m.caches(&stored.tree.id)).map(|m| m.peer.clone()).collect(),
         })
+    }
+
+    /// Its state in one word: `copying`, `durable`, `degraded`, `unreachable`, `corrupt` or `lost`. `latest` is the dataset's.
+    pub fn state(&self, latest: Option<u64>) -> &'static str {
+        let present = || self.copies.iter().filter(|copy| !self.unreachable.contains(&copy.cluster));
+        let readable = present().filter(|copy| copy.confirmed).count();
+        let is_failing = present().any(|copy| copy.problem.is_some());
+        let was_durable = latest >= Some(self.version);
+        match (self.durable, readable) {
+            (false, 0) if was_durable && is_failing => "corrupt",
+            (false, 0) if was_durable && present().next().is_none() => "lost",
+            (false, _) => "copying",
+            (true, 0) => "unreachable",
+            (true, _) if is_failing || !self.unreachable.is_empty() => "degraded",
+            (true, _) => "durable",
+        }
     }
 
     /// Its copies in words: `berlin, oslo (pinned, copying), paris (cached)`.

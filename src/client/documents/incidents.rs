@@ -135,7 +135,9 @@ impl IncidentDocument {
             subject: incident.subject.clone(),
             severity: incident.severity,
             text: incident.text.clone(),
-            todo: incident.kind.todo().into(),
+            todo: starling_model::files::CopyFault::of_alert(incident.kind, &incident.subject)
+                .map_or(incident.kind.todo(), |fault| fault.todo())
+                .into(),
             opened_at_ms: incident.opened.0,
             updated_at_ms: incident.updated.0,
             recovered_at_ms: incident.recovered.map(|at| at.0),

@@ -404,6 +404,9 @@ async fn await_durable(
         if done != most {
             (most, advanced_at, healthy_at) = (done, Instant::now(), Instant::now());
         } else if missing().any(|copy| copy.problem.is_none() && !version.unreachable.contains(&copy.cluster))
+            // The upload has repaired a lost version's copy here, and its holder has yet to notice.
+            || (dataset.tree(number).is_some_and(|stored| stored.durable)
+                && missing().any(|copy| copy.cluster == *cx.name()))
         {
             healthy_at = Instant::now();
         }

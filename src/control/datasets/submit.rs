@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use starling_model::JobSpec;
 use starling_model::dataset::Dataset;
-use starling_model::files::{DatasetUse, Restriction, split_entry};
+use starling_model::files::{CopyFault, Custody, DatasetUse, Restriction, StoredTree, split_entry};
 use starling_model::object::Object;
 use tokio::sync::{Mutex, OnceCell};
 
 use super::{no_dataset, usable, visible};
+use crate::error::refused;
 use crate::{Context, Error, Result, objects};
 
 /// How long a submit looks for a name that this peer has not heard of.
@@ -37,6 +38,7 @@ impl Lookups {
             };
             let Some(dataset) = dataset else { continue };
             let used = DatasetUse { entry, ..usable(&dataset, version)? };
+            refuse_if_lost(cx, &dataset, &used)?;
             narrow(spec, &dataset)?;
             spec.files.get_or_insert_default().datasets.push(used);
         }
@@ -79,6 +81,15 @@ pub async fn require_stored(cx: &dyn Context, spec: &JobSpec) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// A job could only wait for ever for a version that no member has.
+fn refuse_if_lost(cx: &dyn Context, dataset: &Object<Dataset>, used: &DatasetUse) -> Result<()> {
+    let (view, lost) = (cx.peer().view(), CopyFault::Lost);
+    let is_lost = |stored: &&StoredTree| Custody::of(stored).fault(&view, &Default::default()) == Some(lost);
+    let Some(stored) = dataset.tree(used.version).filter(is_lost) else { return Ok(()) };
+    let hint = format!("store it again with `starling data put {} DIR`, or name another version", used.name);
+    Err(refused(format!("dataset {} is lost: {}", used.label(), lost.cause(stored, &view)), &hint))
 }
 
 fn narrow(spec: &mut JobSpec, dataset: &Object<Dataset>) -> Result<()> {

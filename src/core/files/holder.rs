@@ -4,21 +4,21 @@
 //! has dropped its number, or when the record has a tombstone. Silence and timeouts prove nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Home, Instant, PeerName, Span, StoreId, TreeId};
+use starling_base::{Home, Instant, PeerName, Span, TreeId};
 use starling_model::JobRecord;
-use starling_model::files::holders::Plan;
 use starling_model::files::{FilesBackup, FilesChange, StoredTree};
-use starling_model::object::{ObjectChange, ObjectOrigin};
-use starling_model::record::{Birth, Change};
-use starling_model::report::{Liveness, MemberView};
-use starling_protocol::message::{Origin, RecordKey};
+use starling_model::object::ObjectChange;
+use starling_model::record::Change;
+use starling_protocol::message::RecordKey;
 use starling_protocol::value::ValueError;
 
+use super::last_copy::{last_resort, relist};
 use super::pins::{Pins, Presence};
+use super::review::Review;
 use super::salvage::{self, Offer};
+use super::subject::Owner;
 use super::{FilesPurpose, Subject, rows};
 use crate::completion::Purpose;
 use crate::context::Context;
@@ -29,8 +29,6 @@ const ROW_PREFIX: &[u8] = b"pins/";
 const IN_FLIGHT_MAX: usize = 32;
 /// The most records that wait for their first read. More hints are ignored; their senders repeat them.
 const HINTED_MAX: usize = 4_096;
-/// The most records that one tick looks at after a change among the members. None of them is decoded.
-const REVIEWED_MAX: usize = 4_096;
 /// A record with unfinished copies is read again after this long. The pause doubles up to the second value.
 const BUSY_PAUSE: (Span, Span) = (Span::secs(1), Span::secs(60));
 /// The same for a record that needs nothing. These reads only make up for lost hints. A short retention shortens the first.
@@ -39,28 +37,10 @@ const IDLE_PAUSE: (Span, Span) = (Span::secs(1_800), Span::secs(6 * 3_600));
 /// How long a recovery waits for this disk to read a record that is being rebuilt.
 const SALVAGE_WITHIN: Span = Span::secs(60);
 
-/// What a record belongs to.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Owner {
-    #[serde(rename = "birth")]
-    Job(Birth),
-    #[serde(rename = "object")]
-    Object(ObjectOrigin),
-}
-
-impl Owner {
-    fn origin(&self) -> Origin {
-        match self {
-            Self::Job(birth) => Origin::Job(birth.clone()),
-            Self::Object(origin) => Origin::Object(origin.clone()),
-        }
-    }
-
-    fn row_key(&self) -> Vec<u8> {
-        match self {
-            Self::Job(birth) => [ROW_PREFIX, &birth.id().0].concat(),
-            Self::Object(origin) => [ROW_PREFIX, &origin.id().0].concat(),
-        }
+fn row_key(owner: &Owner) -> Vec<u8> {
+    match owner {
+        Owner::Job(birth) => [ROW_PREFIX, &birth.id().0].concat(),
+        Owner::Object(origin) => [ROW_PREFIX, &origin.id().0].concat(),
     }
 }
 
@@ -79,6 +59,8 @@ struct Row {
 #[derive(Debug)]
 struct Followed {
     row: Row,
+    /// Verified trees that the record has no reachable copy of. They are pinned, but not on disk, until it lists them here.
+    found: BTreeSet<TreeId>,
     /// The other holders, as last read.
     partners: BTreeSet<PeerName>,
     /// A tree has too few good copies, so any new cluster is of interest.
@@ -91,19 +73,6 @@ struct Followed {
     pause: (Span, bool),
     /// When the other holders were last reminded, since this one last changed the record.
     reminded: Option<Instant>,
-}
-
-/// What matters about a member for repairs: its disk, whether it is being replaced, and whether it takes new copies.
-type Standing = (StoreId, bool, bool);
-
-/// A round over the records after a change among the members. Another change extends it to a full round again.
-#[derive(Debug, Default)]
-struct Review {
-    /// The members that came, went or are being replaced.
-    moved: BTreeSet<PeerName>,
-    cursor: Option<RecordKey>,
-    /// How many records are still to be looked at.
-    left: usize,
 }
 
 /// The records that list this disk, or may.
@@ -120,22 +89,10 @@ pub(super) struct Holder {
     pub only_here: BTreeSet<RecordKey>,
     /// Records that are being rebuilt and have yet to be compared with their backup, each with a deadline.
     pub salvaging: BTreeMap<RecordKey, Instant>,
+    /// Records with a copy that failed a requested verification, and has been neither repaired nor reported yet.
+    pub unsound: BTreeSet<RecordKey>,
     leaving: BTreeSet<PeerName>,
-    members: BTreeMap<PeerName, Standing>,
-    /// The members that were alive at the last tick.
-    alive: BTreeSet<PeerName>,
     review: Review,
-}
-
-/// The record's entry for a tree, if it lists no copy here and none that can be reached. A copy that was dropped while
-/// this peer was away may then be the last one.
-fn last_resort<'a>(cx: &Context, record: Subject<'a>, tree: &TreeId) -> Option<&'a StoredTree> {
-    record.files().trees.iter().find(|stored| {
-        stored.tree.id == *tree
-            && !stored.copies.is_empty()
-            && stored.copies.iter().all(|copy| !cx.is_me(&copy.holder))
-            && stored.holders().all(|home| !cx.members().home_alive(home))
-    })
 }
 
 impl Holder {
@@ -151,12 +108,19 @@ impl Holder {
     }
 
     fn follow(&mut self, key: RecordKey, row: Row, due: Instant) {
-        let (partners, pause) = (BTreeSet::new(), (Span::ZERO, false));
-        let followed =
-            Followed { row, partners, short: false, due: Some(due), again: false, pause, reminded: None };
+        let (found, partners, pause) = Default::default();
+        let followed = Followed {
+            row,
+            found,
+            partners,
+            short: false,
+            due: Some(due),
+            again: false,
+            pause,
+            reminded: None,
+        };
         self.records.insert(key, followed);
-        // A new record may take an old one's turn in the review.
-        self.review.left += usize::from(self.review.left > 0);
+        self.review.record_added();
         self.queue.insert((due, key));
     }
 
@@ -174,6 +138,32 @@ impl Holder {
             }
         }
         self.wake(cx, [key]);
+    }
+
+    pub fn has_found(&self, key: &RecordKey, tree: &TreeId) -> bool {
+        self.records.get(key).is_some_and(|followed| followed.found.contains(tree))
+    }
+
+    /// This disk has a tree that the record wants. Returns whether the holder takes over the caller's pin.
+    pub fn found(&mut self, cx: &mut Context, owner: Owner, tree: TreeId) -> bool {
+        let key = owner.origin().key();
+        if !self.records.contains_key(&key) {
+            self.follow(key, Row { owner, pins: BTreeMap::new(), backup: None }, cx.now.mono);
+        }
+        let is_new = self.records.get_mut(&key).is_some_and(|followed| followed.found.insert(tree));
+        self.wake(cx, [key]);
+        is_new
+    }
+
+    /// A copy of each of these records has failed a requested verification.
+    pub fn doubt(&mut self, records: Vec<RecordKey>) {
+        self.unsound.extend(records.into_iter().filter(|key| self.records.contains_key(key)));
+    }
+
+    /// The pinned trees that one of these members may hold too. A record that is short of copies may have got new holders.
+    pub fn trees_shared_with(&self, peers: &BTreeSet<PeerName>) -> impl Iterator<Item = TreeId> {
+        let shared = |f: &&Followed| f.short || f.partners.is_empty() || !f.partners.is_disjoint(peers);
+        self.records.values().filter(shared).flat_map(|followed| followed.row.pins.values().copied())
     }
 
     /// Pins what a chosen value lists for this disk, and goes on from a fresh read.
@@ -219,43 +209,10 @@ impl Holder {
         if self.records.is_empty() {
             return;
         }
-        let standing = |m: &MemberView| {
-            let takes = m.liveness != Liveness::Lost && !m.draining && !m.disk_full() && m.serves_files();
-            (m.peer.clone(), (m.store, self.leaving.contains(&m.peer), takes))
-        };
-        let members: BTreeMap<PeerName, Standing> = cx.view.members.values().map(standing).collect();
-        let before = std::mem::replace(&mut self.members, members);
-        // A member that returns by way of being suspected can take a copy only once it is alive.
-        let alive = cx.view.members.values().filter(|m| m.liveness == Liveness::Alive);
-        let were_alive = std::mem::replace(&mut self.alive, alive.map(|m| m.peer.clone()).collect());
-        if before != self.members || !self.alive.is_subset(&were_alive) {
-            let place = |of: &BTreeMap<PeerName, Standing>, peer| of.get(peer).map(|s| (s.0, s.1));
-            let moved = before
-                .keys()
-                .chain(self.members.keys())
-                .filter(|peer| place(&before, *peer) != place(&self.members, *peer));
-            self.review.moved.extend(moved.cloned());
-            self.review.left = self.records.len();
-        }
-        self.continue_review(cx);
-    }
-
-    /// Wakes those of the next records that a change among the members concerns.
-    fn continue_review(&mut self, cx: &mut Context) {
-        let Review { moved, cursor, left } = &mut self.review;
-        let all = moved.contains(&cx.cfg.name);
-        let from = cursor.map_or(Unbounded, Excluded);
-        let slice = self.records.range((from, Unbounded)).chain(&self.records).take(REVIEWED_MAX.min(*left));
-        let mut concerned = Vec::new();
-        for (key, followed) in slice {
-            *cursor = Some(*key);
-            concerned
-                .extend((all || followed.short || !followed.partners.is_disjoint(moved)).then_some(*key));
-        }
-        *left = left.saturating_sub(REVIEWED_MAX);
-        if *left == 0 {
-            moved.clear();
-        }
+        let records = &self.records;
+        let concerned = self.review.next(cx, &self.leaving, records, |followed, moved| {
+            followed.short || !followed.partners.is_disjoint(moved)
+        });
         self.wake(cx, concerned);
     }
 
@@ -293,9 +250,12 @@ impl Holder {
             OpResult::Value { value, refused } => {
                 let Some(record) = Subject::of(value) else { return };
                 self.match_pins(cx, pins, key, record);
+                self.keep_found(cx, pins, key, Some(record));
                 let task = self.salvage(cx, pins, key, record).or_else(|| {
-                    let change =
-                        self.next_change(cx, pins, record).or_else(|| self.relist(cx, key, record))?;
+                    let Followed { row, found, .. } = self.records.get(&key)?;
+                    let change = self
+                        .next_change(cx, pins, record)
+                        .or_else(|| relist(cx, record, row.pins.values(), found))?;
                     Some(match record {
                         Subject::Job(_) => Task::Job(Change::Files(change)),
                         Subject::Object(_) => Task::Object(ObjectChange::Files(change)),
@@ -303,16 +263,21 @@ impl Holder {
                 });
                 match task.filter(|_| refused.is_none()) {
                     Some(task) => self.start(cx, key, task),
-                    None => self.rest(cx, key, record),
+                    None => self.rest(cx, pins, key, record),
                 }
             }
             OpResult::Forgotten => {
                 self.keep_pins(cx, pins, key, BTreeMap::new());
+                self.keep_found(cx, pins, key, None);
                 self.pause(cx, key, true);
             }
             other => {
                 let missing = matches!(other, OpResult::Missing);
-                self.orphans.extend(missing.then_some(key));
+                if missing {
+                    self.orphans.insert(key);
+                    self.unsound.remove(&key);
+                    self.keep_found(cx, pins, key, None);
+                }
                 self.pause(cx, key, missing);
             }
         }
@@ -333,6 +298,16 @@ impl Holder {
             followed.row.backup = FilesBackup::of(record).map(Box::new);
         }
         self.keep_pins(cx, pins, key, kept);
+    }
+
+    /// Unpins the found trees that the record does not need from this disk, or has listed by now.
+    fn keep_found(&mut self, cx: &mut Context, pins: &mut Pins, key: RecordKey, record: Option<Subject>) {
+        let Some(followed) = self.records.get_mut(&key) else { return };
+        let is_needless = |tree: &TreeId| record.and_then(|record| last_resort(cx, record, tree)).is_none();
+        for tree in followed.found.iter().copied().filter(is_needless).collect::<Vec<_>>() {
+            followed.found.remove(&tree);
+            pins.release(cx, tree, key);
+        }
     }
 
     /// The change that gives a recovered record its trees back, if it lacks some that are here.
@@ -363,7 +338,7 @@ impl Holder {
         let before = std::mem::replace(&mut row.pins, kept);
         let bytes =
             (!row.pins.is_empty()).then(|| serde_json::to_vec(row).expect("a row has only plain fields"));
-        cx.write_meta(row.owner.row_key(), bytes);
+        cx.write_meta(row_key(&row.owner), bytes);
         row.pins.values().for_each(|tree| pins.acquire(cx, *tree, key));
         before.into_values().for_each(|tree| pins.release(cx, tree, key));
     }
@@ -391,23 +366,6 @@ impl Holder {
         change.or_else(|| self.repair(cx, record))
     }
 
-    /// Lists a dropped copy again if every confirmed one has left the mesh.
-    fn relist(&self, cx: &Context, key: RecordKey, record: Subject) -> Option<FilesChange> {
-        let is_gone = |home: &Home| cx.members().disk_gone(home);
-        let mut spare =
-            self.records.get(&key)?.row.pins.values().filter_map(|tree| last_resort(cx, record, tree));
-        let stored = spare.find(|stored| stored.holders().all(is_gone))?;
-        let me = Home { peer: cx.cfg.name.clone(), store: cx.cfg.store };
-        let drop = stored
-            .copies
-            .iter()
-            .filter(|copy| !copy.confirmed && is_gone(&copy.holder))
-            .map(|copy| copy.number)
-            .collect();
-        let plan = Plan { add: vec![me], drop, wanted: stored.wanted };
-        Some(FilesChange::Replan { role: stored.role, based_on: record.files().next, plan })
-    }
-
     /// The first live holder of a confirmed copy replaces the others when they are gone.
     fn repair(&self, cx: &mut Context, record: Subject) -> Option<FilesChange> {
         // A view without this peer is not loaded yet, and an isolated peer believes everybody else to be lost.
@@ -430,8 +388,18 @@ impl Holder {
     }
 
     /// Nothing is to be changed now. Reminds the other holders, and decides when to read the record again.
-    fn rest(&mut self, cx: &mut Context, key: RecordKey, record: Subject) {
+    fn rest(&mut self, cx: &mut Context, pins: &mut Pins, key: RecordKey, record: Subject) {
         let Some(followed) = self.records.get_mut(&key) else { return };
+        let mut is_sound = !followed.again;
+        for (stored, _) in
+            record.files().copies().filter(|(_, copy)| copy.confirmed && cx.is_me(&copy.holder))
+        {
+            is_sound &= pins.presence(&stored.tree.id) == Presence::Stored;
+            pins.count(&stored.tree.id, record.bytes_here(cx, stored), || record.account(stored));
+        }
+        if is_sound {
+            self.unsound.remove(&key);
+        }
         let holds = |stored: &&StoredTree| stored.copies.iter().any(|copy| cx.is_me(&copy.holder));
         let mine: Vec<&StoredTree> = record.files().trees.iter().filter(holds).collect();
         let copies = || mine.iter().flat_map(|stored| &stored.copies);
@@ -444,7 +412,12 @@ impl Holder {
         followed.short = mine.iter().any(|stored| {
             stored.holders().filter(stays).count() < usize::from(stored.target) || record.awaits_pin(stored)
         });
-        let has_spare = followed.row.pins.values().any(|tree| last_resort(cx, record, tree).is_some());
+        let has_spare = followed
+            .row
+            .pins
+            .values()
+            .chain(&followed.found)
+            .any(|tree| last_resort(cx, record, tree).is_some());
         followed.short |= has_spare;
         self.orphans.remove(&key);
         let elsewhere = |home: &Home| {
@@ -466,10 +439,11 @@ impl Holder {
     /// Schedules the next read, or stops following a record of which nothing is pinned.
     fn pause(&mut self, cx: &mut Context, key: RecordKey, idle: bool) {
         let Some(followed) = self.records.get_mut(&key) else { return };
-        if followed.row.pins.is_empty() && !followed.again {
+        if followed.row.pins.is_empty() && followed.found.is_empty() && !followed.again {
             self.records.remove(&key);
             self.orphans.remove(&key);
             self.only_here.remove(&key);
+            self.unsound.remove(&key);
             return;
         }
         let (first, most) = if idle { IDLE_PAUSE } else { BUSY_PAUSE };

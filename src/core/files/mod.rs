@@ -3,24 +3,32 @@
 //! `holder` follows the records that list this disk: it pins, fetches and confirms copies, replaces lost ones, and unpins
 //! what a record has dropped. `collector` turns the results of ended attempts into trees, and `checkpoints` lists
 //! the snapshots of running ones. `pins` is the table of pinned
-//! trees that both use. The bytes themselves are moved by the data service, outside the core. See docs/explanation/files.md.
+//! trees that both use. `watch` is the replicas' look-out for trees without a holder, which `adoption` answers, and
+//! `verification` reads copies back. The bytes themselves are moved by the data service, outside the core. See docs/explanation/files.md.
 
+mod adoption;
 pub(crate) mod checkpoints;
 mod collector;
 mod exporter;
 mod hand_over;
 mod holder;
+mod last_copy;
 mod pins;
+mod review;
 mod salvage;
 mod subject;
+mod verification;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use adoption::WANTED;
+use adoption::{Adoption, Wanted};
 use checkpoints::{Checkpoints, Reporter, Step};
 use collector::Collector;
 use exporter::Exporter;
 pub(crate) use hand_over::{chase_outputs, result_is_lost};
-use holder::{Holder, Owner};
+use holder::Holder;
 use pins::Pins;
 use starling_base::{Home, JobId, PeerName, Span, TreeId};
 use starling_model::files::{CheckpointId, Checkpointing, FilesChange, RECORD_ROOM_BYTES, Role, holders};
@@ -31,15 +39,21 @@ use starling_model::recovery::recoveries;
 use starling_model::report::{Liveness, MemberView, View};
 use starling_model::{JobRecord, job_input};
 use starling_protocol::api::{AttemptKey, ClientError};
+use starling_protocol::census::{CensusAction, CensusRequest};
 use starling_protocol::data::{DataEvent, FilesHint};
 use starling_protocol::message::{Message, RecordKey};
+use starling_protocol::storage::StorageDiagnosis;
 use starling_protocol::value::{Value, ValueError};
+use subject::Owner;
 pub(crate) use subject::Subject;
+use verification::Verification;
+use watch::Watch;
 
 use crate::completion::Purpose;
 use crate::context::Context;
 pub(crate) use crate::members::cannot_read;
-use crate::members::older_majority;
+use crate::members::{Members, older_majority};
+use crate::register::acceptor::Acceptor;
 use crate::register::proposer::{OpResult, Task};
 
 /// The most peers that are asked for a tree which the record does not say they have.
@@ -67,6 +81,9 @@ pub(crate) struct Files {
     collector: Collector,
     checkpoints: Checkpoints,
     exporter: Exporter,
+    watch: Watch,
+    adoption: Adoption,
+    verification: Verification,
 }
 
 impl Files {
@@ -77,6 +94,9 @@ impl Files {
             collector: Collector::recover(meta)?,
             checkpoints: Checkpoints::default(),
             exporter: Exporter::default(),
+            watch: Watch::default(),
+            adoption: Adoption::default(),
+            verification: Verification::default(),
             pins,
         })
     }
@@ -116,6 +136,36 @@ impl Files {
         self.exporter.tick(cx, &leaving);
         self.holder.tick(cx, leaving);
         self.collector.tick(cx);
+        self.watch.tick(cx);
+    }
+
+    /// What this disk keeps, and which of its records' trees lack copies.
+    pub fn diagnose(&self, members: Members, acceptor: &Acceptor) -> StorageDiagnosis {
+        let (held, faults) = (self.pins.space(), self.watch.faults(members, acceptor));
+        StorageDiagnosis { held, unverified: self.unverified() as u64, faults }
+    }
+
+    fn unverified(&self) -> usize {
+        self.verification.left() + self.holder.unsound.len()
+    }
+
+    /// Verifies the copies that a census asks about, and returns how many of them an evacuation must still wait for.
+    pub fn verify_for(&mut self, cx: &mut Context, request: &CensusRequest) -> usize {
+        match request.action {
+            CensusAction::Verify => self.verification.add(cx, self.pins.trees()),
+            CensusAction::Evacuate if !request.without.contains(&cx.cfg.name) => {
+                if self.verification.is_new_removal(cx.now.mono, &request.without) {
+                    self.verification.add(cx, self.holder.trees_shared_with(&request.without));
+                }
+                return self.unverified();
+            }
+            _ => {}
+        }
+        0
+    }
+
+    pub fn on_wanted(&mut self, cx: &mut Context, wanted: Wanted) {
+        self.adoption.on_wanted(cx, &mut self.pins, &self.holder, wanted);
     }
 
     pub fn on_hint(&mut self, cx: &mut Context, hint: FilesHint) {
@@ -132,6 +182,7 @@ impl Files {
     /// These records have changed, so this disk reads those that it holds copies for.
     pub fn on_changed(&mut self, cx: &mut Context, records: Vec<RecordKey>) {
         if !records.is_empty() {
+            self.watch.changed(cx, &records);
             self.holder.wake(cx, records);
         }
     }
@@ -172,6 +223,19 @@ impl Files {
             // The executor takes these.
             DataEvent::Prefetched { .. } => return,
             DataEvent::Damaged(tree) => self.pins.damaged(tree),
+            DataEvent::Repaired(tree) => self.pins.records(&tree),
+            DataEvent::Verified { tree, intact } => {
+                self.adoption.on_verified(cx, &mut self.pins, &mut self.holder, tree, intact);
+                let was_asked = self.verification.done(cx, &tree);
+                if intact {
+                    return;
+                }
+                if was_asked {
+                    self.holder.doubt(self.pins.records(&tree));
+                    self.holder.wake(cx, self.pins.records(&tree));
+                }
+                self.pins.damaged(tree)
+            }
             DataEvent::Snapshot { key, .. }
             | DataEvent::CheckpointProgress(key)
             | DataEvent::CheckpointCorrupt { key, .. } => {

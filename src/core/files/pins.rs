@@ -8,6 +8,7 @@ use starling_model::flow::Flow;
 use starling_protocol::api::Output;
 use starling_protocol::data::DataCommand;
 use starling_protocol::message::RecordKey;
+use starling_protocol::storage::SpaceUse;
 
 use crate::context::Context;
 
@@ -35,35 +36,68 @@ struct Pin {
     /// How many times each record pins the tree.
     records: BTreeMap<RecordKey, usize>,
     presence: Presence,
+    /// The tenant, the kind and the size under which it is counted. The first record that confirms a copy decides.
+    counted: Option<(Account, u64)>,
 }
+
+/// A tenant and a kind of files.
+pub(super) type Account = (String, &'static str);
 
 /// Reference counts of pinned trees.
 #[derive(Debug, Default)]
-pub(super) struct Pins(BTreeMap<TreeId, Pin>);
+pub(super) struct Pins {
+    trees: BTreeMap<TreeId, Pin>,
+    bytes: BTreeMap<Account, u64>,
+}
 
 impl Pins {
     pub fn trees(&self) -> impl Iterator<Item = TreeId> {
-        self.0.keys().copied()
+        self.trees.keys().copied()
     }
 
     pub fn presence(&self, tree: &TreeId) -> Presence {
-        self.0.get(tree).map(|pin| pin.presence.clone()).unwrap_or_default()
+        self.trees.get(tree).map(|pin| pin.presence.clone()).unwrap_or_default()
+    }
+
+    /// The records that pin a tree.
+    pub fn records(&self, tree: &TreeId) -> Vec<RecordKey> {
+        self.trees.get(tree).into_iter().flat_map(|pin| pin.records.keys().copied()).collect()
+    }
+
+    /// Counts a pinned tree's size, unless it is counted already.
+    pub fn count(&mut self, tree: &TreeId, bytes: u64, account: impl FnOnce() -> Account) {
+        if let Some(pin) = self.trees.get_mut(tree).filter(|pin| pin.counted.is_none() && bytes > 0) {
+            let account = account();
+            let sum = self.bytes.entry(account.clone()).or_default();
+            *sum = sum.saturating_add(bytes);
+            pin.counted = Some((account, bytes));
+        }
+    }
+
+    /// The size of the pinned trees, by tenant and kind.
+    pub fn space(&self) -> Vec<SpaceUse> {
+        let used = |((tenant, kind), bytes): (&Account, &u64)| SpaceUse {
+            tenant: Some(tenant.clone()),
+            kind: (*kind).into(),
+            bytes: *bytes,
+        };
+        self.bytes.iter().map(used).collect()
     }
 
     /// Counts a pin that the data service learns of through `Peer::pinned_trees`.
     pub fn restore(&mut self, tree: TreeId, key: impl Into<RecordKey>) {
-        *self.0.entry(tree).or_default().records.entry(key.into()).or_default() += 1;
+        *self.trees.entry(tree).or_default().records.entry(key.into()).or_default() += 1;
     }
 
     pub fn acquire(&mut self, cx: &mut Context, tree: TreeId, key: impl Into<RecordKey>) {
-        if !self.0.contains_key(&tree) {
+        if !self.trees.contains_key(&tree) {
             cx.out.push(Output::Data(DataCommand::Pin(tree)));
         }
         self.restore(tree, key);
     }
 
     pub fn release(&mut self, cx: &mut Context, tree: TreeId, key: impl Into<RecordKey>) {
-        let Some(pin) = self.0.get_mut(&tree) else { return };
+        let Some(pin) = self.trees.get_mut(&tree) else { return };
         let key = key.into();
         match pin.records.get_mut(&key) {
             Some(count) if *count > 1 => *count -= 1,
@@ -75,15 +109,22 @@ impl Pins {
     /// A tree stays pinned while it is being fetched. Otherwise a late "fetched" could vouch for bytes that were deleted
     /// between an unpin and the next pin.
     fn unpin_if_unused(&mut self, cx: &mut Context, tree: TreeId) {
-        if self.0.get(&tree).is_some_and(|pin| pin.records.is_empty() && pin.presence != Presence::Fetching) {
-            self.0.remove(&tree);
+        if self
+            .trees
+            .get(&tree)
+            .is_some_and(|pin| pin.records.is_empty() && pin.presence != Presence::Fetching)
+        {
+            if let Some((account, bytes)) = self.trees.remove(&tree).and_then(|pin| pin.counted) {
+                let left = self.bytes.remove(&account).unwrap_or(0).saturating_sub(bytes);
+                self.bytes.extend((left > 0).then_some((account, left)));
+            }
             cx.out.push(Output::Data(DataCommand::Unpin(tree)));
         }
     }
 
     /// Starts a fetch, unless the tree is here, is on its way, or has only just failed.
     pub fn fetch(&mut self, cx: &mut Context, tree: TreeId, from: Vec<PeerName>, flow: Flow) {
-        let Some(pin) = self.0.get_mut(&tree) else { return };
+        let Some(pin) = self.trees.get_mut(&tree) else { return };
         let due = match &pin.presence {
             Presence::Unchecked | Presence::Damaged => true,
             Presence::Failed { at, .. } => cx.now.mono.since(*at) >= RETRY_AFTER,
@@ -97,7 +138,7 @@ impl Pins {
 
     /// Notes the end of a fetch, and returns the records that it concerns.
     pub fn fetched(&mut self, cx: &mut Context, tree: TreeId, problem: Option<String>) -> Vec<RecordKey> {
-        let Some(pin) = self.0.get_mut(&tree).filter(|pin| pin.presence == Presence::Fetching) else {
+        let Some(pin) = self.trees.get_mut(&tree).filter(|pin| pin.presence == Presence::Fetching) else {
             return Vec::new();
         };
         pin.presence = problem.map_or(Presence::Stored, |why| Presence::Failed { why, at: cx.now.mono });
@@ -109,7 +150,7 @@ impl Pins {
     /// Notes that a tree is not whole, and returns the records that it concerns.
     pub fn damaged(&mut self, tree: TreeId) -> Vec<RecordKey> {
         let news = |pin: &&mut Pin| matches!(pin.presence, Presence::Unchecked | Presence::Stored);
-        let Some(pin) = self.0.get_mut(&tree).filter(news) else { return Vec::new() };
+        let Some(pin) = self.trees.get_mut(&tree).filter(news) else { return Vec::new() };
         pin.presence = Presence::Damaged;
         pin.records.keys().copied().collect()
     }

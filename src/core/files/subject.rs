@@ -2,18 +2,42 @@
 
 use std::collections::BTreeSet;
 
-use starling_base::PeerName;
+use serde::{Deserialize, Serialize};
+use starling_base::{Home, PeerName};
 use starling_model::JobRecord;
+use starling_model::dataset::Dataset;
 use starling_model::files::holders::{self, Plan};
 use starling_model::files::{Files, Role, StoredTree};
 use starling_model::flow::{Class, Flow};
-use starling_model::object::ObjectRecord;
+use starling_model::object::{Kind, ObjectOrigin, ObjectRecord};
+use starling_model::record::Birth;
 use starling_model::report::View;
+use starling_model::spec::PlacementSpec;
+use starling_protocol::message::Origin;
 use starling_protocol::objects::ObjectMessage;
 use starling_protocol::value::Value;
 
+use super::pins::Account;
 use crate::context::Context;
 use crate::objects;
+
+/// What a record belongs to.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) enum Owner {
+    #[serde(rename = "birth")]
+    Job(Birth),
+    #[serde(rename = "object")]
+    Object(ObjectOrigin),
+}
+
+impl Owner {
+    pub fn origin(&self) -> Origin {
+        match self {
+            Self::Job(birth) => Origin::Job(birth.clone()),
+            Self::Object(origin) => Origin::Object(origin.clone()),
+        }
+    }
+}
 
 /// A record that lists trees.
 #[derive(Debug, Clone, Copy)]
@@ -36,6 +60,59 @@ impl<'a> Subject<'a> {
             Self::Job(record) => &record.files,
             Self::Object(record) => &record.files,
         }
+    }
+
+    pub(super) fn owner(self) -> Owner {
+        match self {
+            Self::Job(record) => Owner::Job(record.birth.clone()),
+            Self::Object(record) => Owner::Object(record.origin.clone()),
+        }
+    }
+
+    pub fn homes(self) -> &'a [Home] {
+        match self {
+            Self::Job(record) => record.homes(),
+            Self::Object(record) => record.homes(),
+        }
+    }
+
+    /// Where its trees may be stored.
+    pub fn placement(self) -> PlacementSpec {
+        match self {
+            Self::Job(record) => record.spec.placement.clone(),
+            Self::Object(record) => {
+                record.content.as_ref().map(|content| content.restriction.placement()).unwrap_or_default()
+            }
+        }
+    }
+
+    /// The tenant and the kind of files that a tree counts as.
+    pub(super) fn account(self, stored: &StoredTree) -> Account {
+        let tenant = match self {
+            Self::Job(record) => record.spec.tenant.clone(),
+            Self::Object(record) => {
+                record.content.as_ref().map(|content| content.tenant.clone()).unwrap_or_default()
+            }
+        };
+        let kind = match (stored.role, self) {
+            (Role::Code, _) => "code",
+            (Role::Checkpoint(_), _) => "checkpoints",
+            (Role::Outputs(_), _) | (Role::Version { .. }, Self::Job(_)) => "outputs",
+            (Role::Logs(_), _) => "logs",
+            (Role::Version { .. }, Self::Object(record)) if record.origin.name.kind == Dataset::KIND => {
+                "datasets"
+            }
+            (Role::Version { .. }, Self::Object(_)) => "code",
+        };
+        (tenant, kind)
+    }
+
+    /// What this disk's copy of a tree takes. A folder that is registered in place takes nothing.
+    pub fn bytes_here(self, cx: &Context, stored: &StoredTree) -> u64 {
+        let in_place =
+            matches!(self, Self::Object(record) if record.keeping_of(stored).is_some_and(|k| k.in_place));
+        let is_original = stored.copies.first().is_some_and(|copy| cx.is_me(&copy.holder));
+        if in_place && is_original { 0 } else { stored.tree.bytes.0 }
     }
 
     /// Whether the holder of this copy may unpin it.

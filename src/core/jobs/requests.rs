@@ -123,6 +123,7 @@ impl Peer {
                 found.backend_closed =
                     self.parts.executor.closed_below.clone().filter(|_| !self.parts.executor.is_draining());
                 found.unreachable = self.parts.executor.unreachable();
+                found.storage = self.parts.files.diagnose(self.members(), &self.acceptor);
                 self.reply(token, ClientResponse::Diagnosis(Box::new(found)));
             }
             ClientRequest::Census(request) => {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Home, JobId, PeerName};
+use starling_model::files::Custody;
 use starling_model::object::{Keeping, ObjectName, ObjectRecord};
 use starling_model::record::Change;
 use starling_model::report::{MemberView, View};
@@ -231,15 +232,12 @@ impl<P> Counter<'_, P> {
             self.suspect(jobs.iter().copied().map(RecordKey::Job));
         }
         let collects = ties.collector.as_ref().is_some_and(|cluster| self.request.without.contains(cluster));
-        let (regions, compliance) = ties.confined_to.clone();
-        let placement = PlacementSpec { regions, compliance, ..PlacementSpec::default() };
-        if collects
-            || ties
-                .holders
-                .iter()
-                .any(|(holders, target)| self.needs_their_copy(holders, *target, &placement))
-        {
+        let placement = ties.placement();
+        if collects || ties.custody.iter().any(|tree| self.needs_their_copy(tree)) {
             self.files(&placement, jobs);
+            self.suspect(jobs.iter().copied().map(RecordKey::Job));
+        } else if ties.custody.iter().any(|tree| self.awaits_new_copy(tree, &placement)) {
+            self.found.census.copies += count;
             self.suspect(jobs.iter().copied().map(RecordKey::Job));
         }
         if ties.parent {
@@ -262,24 +260,30 @@ impl<P> Counter<'_, P> {
         census.files_confined += if confined { jobs.len() as u64 } else { 0 };
     }
 
-    /// Whether a tree with these holders would be lost with the named members. While a live holder is evacuated, its copy is
-    /// also needed until it has been replaced, because the remaining one may turn out to be corrupt.
-    fn needs_their_copy(&self, holders: &[Home], target: u8, placement: &PlacementSpec) -> bool {
-        let left = holders.iter().filter(|home| on_member(&self.rest, home)).count();
+    /// Whether a tree would be lost with the named members. While a live one is evacuated, a copy at a member that is down
+    /// does not count, because it cannot be verified.
+    fn needs_their_copy(&self, tree: &Custody) -> bool {
         let serves = |home: &Home| self.request.without.contains(&home.peer) && self.members.home_alive(home);
+        let must_be_live = self.request.action == CensusAction::Evacuate && tree.holders.iter().any(serves);
+        let counts =
+            |home: &Home| if must_be_live { self.rest.is_live(home) } else { on_member(&self.rest, home) };
+        self.names(&tree.holders) && !tree.holders.iter().any(counts)
+    }
+
+    /// Whether an evacuation has yet to replace a named member's copy, and can.
+    fn awaits_new_copy(&self, tree: &Custody, placement: &PlacementSpec) -> bool {
+        let holders = &tree.holders;
         let takes = |member: &MemberView| {
             self.rest.is_live(&member.home())
                 && !(member.draining || member.disk_full() || holders.contains(&member.home()))
                 && member.serves_data()
                 && files::holders::may_store(member, placement) == Some(true)
         };
-        let is_being_replaced = || {
-            self.request.action == CensusAction::Evacuate
-                && left < usize::from(target)
-                && holders.iter().any(serves)
-                && self.members.staying.members.values().any(takes)
-        };
-        self.names(holders) && (left == 0 || is_being_replaced())
+        self.request.action == CensusAction::Evacuate
+            && self.names(holders)
+            && holders.iter().filter(|home| on_member(&self.rest, home)).count() < usize::from(tree.target)
+            && holders.iter().any(|home| self.members.home_alive(home))
+            && self.members.staying.members.values().any(takes)
     }
 
     /// The jobs of an array and the groups of a job are created at replicas that their parent's record names.
@@ -363,13 +367,13 @@ impl<P> Counter<'_, P> {
         }
         let Some(content) = &record.content else { return };
         let placement = content.restriction.placement();
-        let needs_them = |tree: &&files::StoredTree| {
-            let in_place = record.keeping_of(tree).is_some_and(|keeping| keeping.in_place);
-            let holders: Vec<Home> = tree.holders().cloned().collect();
-            self.needs_their_copy(&holders, if in_place { 1 } else { tree.target }, &placement)
-        };
-        let at_risk: Vec<_> = record.files.trees.iter().filter(needs_them).collect();
+        let trees = || record.files.trees.iter();
+        let at_risk: Vec<_> = trees().filter(|tree| self.needs_their_copy(&Custody::of(tree))).collect();
         if at_risk.is_empty() {
+            if trees().any(|tree| self.awaits_new_copy(&Custody::of(tree), &placement)) {
+                self.found.census.copies += 1;
+                self.suspect([key]);
+            }
             return;
         }
         let barred = |m: &MemberView| {

@@ -259,6 +259,7 @@ impl Peer {
             self.propose(origin, Task::Read, Purpose::CheckCopy, PATIENCE);
         }
         let mut census = found.census;
+        census.copies += self.with(|parts, cx| parts.files.verify_for(cx, request)) as u64;
         if request.quota.is_none() {
             census.rebuilding +=
                 (self.parts.files.salvaging() + self.parts.executor.survivors(self.now.mono)) as u64;

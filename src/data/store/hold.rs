@@ -88,14 +88,6 @@ impl Hold {
         Ok(file_stream(manifest, chunks, offset, batches.boxed()))
     }
 
-    /// Reads the whole tree from disk and checks it against its hashes.
-    pub async fn verify(&self) -> Result<()> {
-        lock(&self.store.0.manifests).forget(self.id);
-        let reader = self.reader().await?;
-        let all = reader.manifest.chunks().collect();
-        reader.stream(all).try_for_each(|_| std::future::ready(Ok(()))).await
-    }
-
     pub(crate) async fn reader(&self) -> Result<Reader> {
         let hold = self.clone();
         blocking(move || hold.open_reader()).await
@@ -162,6 +154,7 @@ impl Hold {
         let error = self.copy().1.mismatch(self.id, path);
         if news == Some(true) {
             tracing::warn!(tree = %self.id, "{error}");
+            self.store.0.corruptions.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             // A store with a key writes no names in plain text.
             let name = if self.store.0.key.is_some() { &[][..] } else { path.as_os_str().as_bytes() };
             // Without the marker, the damage is found again by the first read after a restart.

@@ -6,6 +6,7 @@
 //! complete/ID/encrypted   or the tree's chunks in one encrypted file; `files` is then a temporary copy
 //! complete/ID/source      or the path of a folder outside the store that holds the tree
 //! complete/ID/viewed      present once `files` has been made read-only for jobs
+//! complete/ID/verified    touched whenever the whole tree has been read back
 //! complete/ID/damaged     present once a read has found corruption
 //! complete/ID/replaced/   files that a repair has replaced, while jobs may still have them mounted
 //! incoming/ID/            the same for a tree that is being received
@@ -27,6 +28,7 @@ mod manifests;
 pub(crate) mod merge;
 mod mirror;
 mod receive;
+mod scrub;
 mod space;
 mod view;
 
@@ -64,6 +66,7 @@ const FILES: &str = "files";
 const ENCRYPTED: &str = "encrypted";
 const SOURCE: &str = "source";
 const VIEWED: &str = "viewed";
+const VERIFIED: &str = "verified";
 const DAMAGED: &str = "damaged";
 const REPLACED: &str = "replaced";
 
@@ -131,6 +134,7 @@ struct Shared {
     /// Never held across I/O, so that any thread may take a hold.
     state: Mutex<State>,
     manifests: Mutex<Manifests>,
+    corruptions: AtomicU64,
 }
 
 struct State {
@@ -167,6 +171,10 @@ struct Slot {
     form: Form,
     /// It came into the cache by a reservation or has had its pin, so no pin is on its way and it needs no grace.
     cached: bool,
+    /// When it was written or last read back whole.
+    verified: SystemTime,
+    /// See [`Hold::is_doubted`].
+    is_doubted: bool,
     sample: Option<Arc<Sample>>,
     /// The first path that was found corrupt or changed. It is empty if that is not known.
     damage: Option<PathBuf>,
@@ -220,6 +228,7 @@ impl Store {
             sessions: Mutex::default(),
             renames: Mutex::default(),
             manifests: Mutex::default(),
+            corruptions: AtomicU64::new(0),
         }));
         store.clear_scratch()?;
         store.finish_adoptions()?;
@@ -250,8 +259,9 @@ impl Store {
     /// Adds one tree to the pinned set. Pins are not counted, and this does not enable collection.
     pub fn pin(&self, tree: TreeId) {
         let mut state = lock(&self.0.state);
-        state.pinned.insert(tree);
+        let is_new = state.pinned.insert(tree);
         if let Some(slot) = state.trees.get_mut(&tree) {
+            slot.is_doubted |= is_new && scrub::is_older(slot.verified, self.0.config.grace);
             slot.cached = true;
         }
     }
@@ -350,6 +360,8 @@ impl Slot {
             viewed,
             form,
             cached,
+            verified: used,
+            is_doubted: false,
             sample,
             damage,
             recheck: used,
@@ -379,5 +391,6 @@ fn read_slot(path: &Path, key: Option<&Key>) -> Result<Slot> {
     let given = path.join(VIEWED).exists() || path.join(REPLACED).exists();
     let viewed = if given { now() } else { SystemTime::UNIX_EPOCH };
     let used = modified(path);
-    Ok(Slot { used, saved: used, viewed, damage, ..Slot::new(size.unwrap_or_default(), form) })
+    let verified = modified(&path.join(if path.join(VERIFIED).exists() { VERIFIED } else { MANIFEST }));
+    Ok(Slot { used, saved: used, viewed, verified, damage, ..Slot::new(size.unwrap_or_default(), form) })
 }

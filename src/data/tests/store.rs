@@ -210,3 +210,27 @@ async fn the_cache_yields_to_a_full_disk_although_nothing_is_written() {
         assert_eq!((store.list().len(), store.hold(pinned).is_some()), (left, true));
     }
 }
+
+#[tokio::test]
+async fn a_scrub_reads_each_pinned_tree_once_and_finds_flipped_bits() {
+    let disk = Disk::new();
+    let [good, bad, cached] = ["good", "bad", "cached"].map(|name| folder_with(&[name]));
+    let (good, bad) = (disk.add(good.path()).await, disk.add(bad.path()).await);
+    disk.add(cached.path()).await;
+    let day = Duration::from_secs(24 * 3600);
+    for scan in [&good, &bad] {
+        let manifest = fs::File::open(disk.stored(scan).join("manifest")).expect("opens");
+        manifest.set_modified(std::time::UNIX_EPOCH).expect("sets the time");
+    }
+    let file = disk.stored(&bad).join("files/bad");
+    let mut bytes = fs::read(&file).expect("reads");
+    bytes[0] ^= 1;
+    fs::write(&file, bytes).expect("writes");
+    let disk = disk.restarted();
+    disk.store.set_pinned([good.id(), bad.id()].into());
+    assert_eq!((disk.store.scrub(day, u64::MAX).await, disk.store.corruptions()), (2, 1));
+    assert!(disk.store.hold(good.id()).is_some() && disk.store.hold(bad.id()).is_none());
+    let disk = disk.restarted();
+    disk.store.set_pinned([good.id(), bad.id()].into());
+    assert_eq!(disk.store.scrub(day, u64::MAX).await, 0, "the time of the last reading survives a restart");
+}

@@ -12,6 +12,7 @@ mod checkpoint_change;
 mod checkpoint_tests;
 mod dataset_use;
 mod export;
+mod health;
 pub mod holders;
 mod locality;
 mod outputs;
@@ -34,6 +35,7 @@ pub use checkpoint::{
 pub use checkpoint_change::{CheckpointChange, DropCause};
 pub use dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageMode, split_entry};
 pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
+pub use health::{CopyFault, Custody};
 pub use locality::dataset_sources;
 pub use outputs::{AttemptOutputs, OutputsChange, Shortfall, Unsaved};
 pub use restricted::Restricted;

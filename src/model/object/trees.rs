@@ -171,8 +171,15 @@ impl ObjectRecord {
         let unpinned = || stored.copies.iter().filter(|copy| !is_pinned(copy));
         let mut plan = Plan { wanted: stored.wanted, ..Plan::default() };
         if in_place {
-            let original = stored.copies.first()?.number;
-            plan.drop.extend(unpinned().map(|copy| copy.number).filter(|number| *number != original));
+            let original = stored.copies.first()?;
+            match member(&original.holder) {
+                Some(m) if original.confirmed && m.liveness != Liveness::Lost => plan
+                    .drop
+                    .extend(unpinned().map(|copy| copy.number).filter(|number| *number != original.number)),
+                // A copy that was adopted meanwhile may be the last one.
+                Some(_) => {}
+                None => plan.drop.push(original.number),
+            }
         } else {
             // The usual repair counts confirmed pinned copies. It neither sees unconfirmed ones nor chooses their clusters.
             let mut usual = stored.clone();

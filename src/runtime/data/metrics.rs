@@ -1,6 +1,6 @@
 //! The data service's metrics.
 
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
@@ -79,6 +79,11 @@ impl Metrics {
         ] {
             registry.register(name, help, counter.clone());
         }
+        registry.register(
+            "corruptions",
+            "Stored trees that were found corrupt",
+            ConstCounter::new(store.corruptions()),
+        );
         let trees = store.list();
         let sum = |of: fn(&StoredTree) -> u64| trees.iter().map(of).fold(0, u64::saturating_add);
         for (name, help, value) in [

@@ -8,6 +8,7 @@ mod fetch;
 mod metrics;
 mod routes;
 mod server;
+mod space;
 #[cfg(test)]
 mod tests;
 mod transfers;
@@ -33,11 +34,15 @@ use self::fetch::Fetcher;
 use self::metrics::Metrics;
 use self::routes::Routes;
 use self::server::Server;
+pub use self::space::{DiskSpace, measure_disk};
 
 /// The name of the store's folder inside the state folder.
 pub const FOLDER: &str = "trees";
 
 const COLLECT_EVERY: Duration = Duration::from_secs(60);
+/// Each tree that is pinned or in use is read back this often, as far as the rate allows.
+const SCRUB_EVERY: Duration = Duration::from_secs(24 * 3600);
+const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
 const WORKERS_MAX: usize = 4;
 const BLOCKING_THREADS_MAX: usize = 64;
 /// How long a stop waits for disk work. What is cut off resumes after the next start.
@@ -75,6 +80,7 @@ pub struct DataParts {
 pub struct DataService(Arc<Shared>);
 
 struct Shared {
+    state: PathBuf,
     store: Store,
     config: DataConfig,
     cache_bytes: Bytes,
@@ -127,8 +133,18 @@ impl DataService {
         let server = Arc::new(Server::new(store.clone(), limits, routes.clone()));
         let fetcher = Fetcher::new(store.clone(), routes.clone(), metrics.clone());
         runtime.spawn(essential("garbage collection", collect(store.clone(), metrics.clone())));
-        let shared =
-            Shared { store, config: parts.config, cache_bytes, runtime, routes, server, fetcher, metrics };
+        runtime.spawn(essential("scrubbing", scrub(store.clone())));
+        let shared = Shared {
+            state: parts.state,
+            store,
+            config: parts.config,
+            cache_bytes,
+            runtime,
+            routes,
+            server,
+            fetcher,
+            metrics,
+        };
         Ok((Self(Arc::new(shared)), DataThreads(Some(threads))))
     }
 
@@ -311,6 +327,13 @@ fn default_cache_bytes(state: &std::path::Path) -> Bytes {
 
 fn lookup() -> Flow {
     Flow::new(Class::Start, "default", "list of files")
+}
+
+async fn scrub(store: Store) {
+    loop {
+        tokio::time::sleep(COLLECT_EVERY).await;
+        store.scrub(SCRUB_EVERY, SCRUB_BYTES_PER_SECOND).await;
+    }
 }
 
 async fn collect(store: Store, metrics: Metrics) {

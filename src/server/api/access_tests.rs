@@ -38,7 +38,7 @@ const POLICY: [(Least, &str); 5] = [
          /v1/local/tenants /v1/local/transfers /v1/local/inspect
          /v1/services /v1/services/{name} /v1/local/services/{name} /v1/services/{name}/file /v1/pool
          /v1/nodes /v1/local/nodes /v1/jobs/{id}/samples /v1/local/jobs/{id}/samples
-         /v1/usage /v1/local/usage
+         /v1/usage /v1/local/usage /v1/storage /v1/local/storage
          POST /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
     ),
     (
@@ -63,6 +63,7 @@ const POLICY: [(Least, &str); 5] = [
         Least::Administrator,
         "POST /v1/jobs/{id}/confirm-lost /v1/recovery /v1/local/census /v1/tokens /v1/silences /v1/secret-key
          /v1/tenants/{name}/reclaim /v1/users /v1/users/{name}/tokens /v1/trust/rotate
+         /v1/storage/verify /v1/local/storage/verify
          GET /v1/recovery /v1/members/{name}/removal /v1/users /v1/users/{name} /v1/users/{name}/tokens /v1/sso/settings
          PUT /v1/pool /v1/tenants/{name} /v1/sso/settings /v1/sso/suspended/{name}
          PATCH /v1/users/{name}

@@ -153,7 +153,8 @@ fn still_home(message: String, name: &PeerName, left: &Census) -> ApiError {
     let counts = [
         (left.records, "record(s)"),
         (left.leases, "lease(s) and quota share(s)"),
-        (left.files, "job(s) with files"),
+        (left.files, "job(s) or dataset(s) with files"),
+        (left.copies, "tree(s) to copy or verify"),
         (left.attempts, "attempt(s)"),
     ];
     let left = counts.iter().filter(|(count, _)| *count > 0);

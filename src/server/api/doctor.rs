@@ -4,6 +4,7 @@
 //! informative. A system test runs every command that a hint names in backquotes.
 
 mod compare;
+mod files;
 mod links;
 mod peers;
 mod records;
@@ -78,6 +79,7 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.extend(view.members.values().filter_map(|member| closed(member, &me.name, diagnosis.as_ref())));
     findings.push(disk(&api.handle.metrics()));
     findings.extend(records::check(&view, &me.name, diagnosis.as_ref()));
+    findings.extend(diagnosis.iter().flat_map(|own| files::check(&view, &me.name, own)));
     findings.extend(refusal);
     findings.extend(isolation(&api).await);
     findings.extend(checks.into_iter().map(of_backend));

@@ -15,8 +15,10 @@ use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::registry::Registry;
 use starling_alerts::ServiceHealth;
 use starling_client::documents::{HealthDocument, boottime_now, wall_now};
+use starling_model::files::CopyFault;
 use starling_model::report::{LinkSample, Liveness, Report};
 use starling_protocol::api::{BOUNDS_MS, InspectReport, Look};
+use starling_protocol::storage::TreeFaults;
 
 use super::metrics_encoder::Encoder;
 use super::{Api, ApiError, ApiResult, local};
@@ -75,8 +77,9 @@ pub async fn metrics(State(api): State<Api>) -> ApiResult<Response> {
     }
     // The gauges count every tenant's attempts, and name none.
     let core = local::core_report(&api.as_peer(), Look::default()).await.ok();
+    let faults = local::diagnosis(&api.as_peer()).await.ok().map(|found| found.storage.faults);
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Scrape { api, core }));
+    registry.register_collector(Box::new(Scrape { api, core, faults }));
     text::encode(&mut out, &registry).map_err(|_| ApiError::Internal("metrics"))?;
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     Ok(([(header::CONTENT_TYPE, kind)], out).into_response())
@@ -93,6 +96,7 @@ struct Scrape {
     api: Api,
     /// None if the core did not respond. The other metrics are still served.
     core: Option<InspectReport>,
+    faults: Option<TreeFaults>,
 }
 
 impl fmt::Debug for Scrape {
@@ -106,6 +110,15 @@ impl Collector for Scrape {
         let (out, api) = (&mut Encoder(encoder), &self.api);
         if let Some(report) = &self.core {
             core(out, report)?;
+        }
+        if let Some(TreeFaults { counts, .. }) = &self.faults {
+            let series = CopyFault::ALL
+                .map(|fault| ([("fault", fault.as_str())], counts.get(&fault).copied().unwrap_or(0)));
+            out.gauges(
+                "files_faulty",
+                "Jobs and dataset versions whose files lack copies.",
+                series.into_iter(),
+            )?;
         }
         peer(out, api)?;
         let view = api.handle.view();

@@ -49,6 +49,7 @@ mod service_files;
 pub mod services;
 mod shapes;
 mod sso;
+mod storage;
 pub mod tenants;
 pub mod trace;
 pub mod transfers;

@@ -170,6 +170,7 @@ pub(super) const TOUCHED: &[Parameter] = &[
     ("cluster", Required(&PEER), "The lost cluster."),
     ("since", COUNT, "Only jobs lost there at or after this time, in milliseconds since 1970."),
 ];
+pub(super) const STORAGE: &[Parameter] = &[("space", Flag, "With false, the disks are not measured")];
 pub(super) const NODES: &[Parameter] = &[("cluster", PEER, "Only this cluster's nodes.")];
 pub(super) const SAMPLES: &[Parameter] =
     &[("epoch", COUNT, "The attempt. The default is the newest that has run.")];

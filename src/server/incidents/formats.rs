@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use starling_base::WallTime;
 use starling_client::documents::{IncidentDocument, Notice};
 use starling_model::config::NoticeFormat;
+use starling_model::files_alert::kind_name;
 use starling_model::timestamp::to_rfc3339;
 
 /// Alertmanager expects its clients to repeat an alert for as long as it fires.
@@ -28,7 +29,8 @@ pub fn body(format: NoticeFormat, notice: &Notice) -> serde_json::Result<Vec<u8>
 fn slack_text(notice: &Notice, is_open: bool) -> String {
     let incident = &notice.incident;
     let state = if is_open { incident.severity.as_str().to_uppercase() } else { "RECOVERED".into() };
-    let mut lines = vec![format!("*{state}* {}: {}", incident.kind.as_str(), incident.text)];
+    let mut lines =
+        vec![format!("*{state}* {}: {}", kind_name(incident.kind, &incident.subject), incident.text)];
     if is_open {
         let jobs = incident.jobs.as_ref().filter(|jobs| jobs.total > 0);
         lines.extend(jobs.map(|jobs| format!("Affected jobs: {}", jobs.total)));
@@ -48,7 +50,7 @@ pub fn alert(mesh: &str, incident: &IncidentDocument, is_open: bool, now: WallTi
             "alertname": "StarlingIncident",
             "mesh": mesh,
             "incident": incident.id.to_string(),
-            "kind": incident.kind.as_str(),
+            "kind": kind_name(incident.kind, &incident.subject),
             "subject": incident.subject,
             "severity": incident.severity.as_str(),
         },

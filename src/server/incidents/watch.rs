@@ -209,7 +209,13 @@ impl Watch {
             Turn::Graver(i) => ("incident.graver", i, "got worse"),
             Turn::Recovered(i) => ("incident.recovered", i, "is over"),
         };
-        let text = format!("{} {} ({}) {what}: {}", i.id, i.kind.as_str(), i.severity.as_str(), i.text);
+        let text = format!(
+            "{} {} ({}) {what}: {}",
+            i.id,
+            starling_model::files_alert::kind_name(i.kind, &i.subject),
+            i.severity.as_str(),
+            i.text
+        );
         self.api.handle.note(Event::new(kind, None, text));
     }
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use ring::digest;
 use starling_base::{Home, JobId, KeyId, PeerName, WallTime};
 use starling_model::JobRecord;
-use starling_model::files::Role;
+use starling_model::files::{Custody, Role};
+use starling_model::spec::PlacementSpec;
 use starling_protocol::diagnosis::Diagnosis;
 
 use super::Slot;
@@ -28,8 +29,8 @@ pub(crate) struct Ties {
     pub ended: bool,
     /// The cluster of its attempt, and the replicas of that cluster's lease.
     pub lease: Option<(PeerName, Vec<Home>)>,
-    /// The confirmed holders of each tree that is still needed, and how many it should have.
-    pub holders: Vec<(Vec<Home>, u8)>,
+    /// Who has each tree that is still needed.
+    pub custody: Vec<Custody>,
     /// The cluster that has yet to store its outputs.
     pub collector: Option<PeerName>,
     /// The regions and compliance domains that its files must stay in.
@@ -95,19 +96,24 @@ impl Outline {
 }
 
 impl Ties {
+    /// Where its files may be stored.
+    pub fn placement(&self) -> PlacementSpec {
+        let (regions, compliance) = self.confined_to.clone();
+        PlacementSpec { regions, compliance, ..PlacementSpec::default() }
+    }
+
     fn of(record: &JobRecord) -> Self {
         let (ended, placement) = (record.state.is_final(), &record.spec.placement);
         let needed = record.files.trees.iter().filter(|tree| tree.role != Role::Code || !ended);
-        let mut holders: Vec<(Vec<Home>, u8)> =
-            needed.map(|tree| (tree.holders().cloned().collect(), tree.target)).collect();
-        holders.sort();
-        holders.dedup();
+        let mut custody: Vec<Custody> = needed.map(Custody::of).collect();
+        custody.sort();
+        custody.dedup();
         let collector = record.files.collecting.and_then(|epoch| record.cluster_of(epoch)).cloned();
-        let has_files = !holders.is_empty() || collector.is_some();
+        let has_files = !custody.is_empty() || collector.is_some();
         Self {
             ended,
             lease: record.placement.as_ref().map(|p| (p.cluster.clone(), p.contact_homes.to_vec())),
-            holders,
+            custody,
             collector,
             confined_to: match has_files {
                 true => (placement.regions.clone(), placement.compliance.clone()),

@@ -84,6 +84,9 @@ impl Mesh {
                         assert_eq!((&*flow.what, &*flow.tenant), ("note n@1", "t"));
                         self.input(&peer, Input::Data(DataEvent::Fetched { tree, problem: None }));
                     }
+                    DataCommand::Verify(tree) => {
+                        self.input(&peer, Input::Data(DataEvent::Verified { tree, intact: true }));
+                    }
                     DataCommand::Unpin(_) => unpinned.push(peer),
                     _ => {}
                 }
@@ -331,7 +334,7 @@ fn a_live_holder_is_not_removed_until_its_copy_has_been_replaced() {
     assert_eq!(mesh.census(&["d"], CensusAction::Count).files, 0, "a forced removal loses nothing");
     mesh.census(&["d"], CensusAction::Evacuate);
     mesh.run(Span::secs(10));
-    assert_eq!(mesh.census(&["d"], CensusAction::Evacuate).files, 1);
+    assert_eq!(mesh.census(&["d"], CensusAction::Evacuate).removal(true, 0), Removal::Moving);
     mesh.serve_data();
     mesh.remove("d");
     let holders = mesh.tree_holders();

@@ -24,9 +24,10 @@ use starling_base::{PeerName, TreeId};
 use starling_client::documents::{ErrorBody, JobDetails, JobDocument, wall_now};
 use starling_data::{ErrorKind, FileStream, Hold, Limits, Manifest, Remote, Route};
 use starling_model::JobRecord;
-use starling_model::files::StoredTree;
+use starling_model::files::{CopyFault, Custody, StoredTree};
 use starling_model::flow::{Class, Flow};
 use starling_model::report::Liveness;
+use starling_model::spec::PlacementSpec;
 use starling_runtime::data::DataService;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
@@ -59,7 +60,7 @@ fn no_storage(why: String) -> ApiError {
 }
 
 pub(super) fn unreadable(cause: starling_data::Error) -> ApiError {
-    let hint = "`starling job` with this job's id lists the clusters that keep its files, and `starling clusters` shows their state";
+    let hint = "`starling storage` lists the files that lack copies, and `starling clusters` shows which clusters are up";
     error(StatusCode::SERVICE_UNAVAILABLE, "unreachable", format!("the files cannot be read: {cause}"), hint)
 }
 
@@ -113,7 +114,7 @@ pub(super) enum Location {
 }
 
 impl Location {
-    /// A copy of one of a job's trees.
+    /// A copy of a job's or a dataset's tree.
     pub async fn of(api: &Api, data: &DataService, stored: &StoredTree, flow: &Flow) -> ApiResult<Self> {
         let view = api.handle.view();
         let reachable =
@@ -121,6 +122,10 @@ impl Location {
         let (peers, away): (Vec<PeerName>, Vec<PeerName>) =
             stored.copies.iter().map(|copy| copy.holder.peer.clone()).partition(reachable);
         Self::among(data, stored.tree.id, &peers, flow).await.map_err(|mut cause| {
+            if Custody::of(stored).fault(&view, &PlacementSpec::default()) == Some(CopyFault::Lost) {
+                let message = format!("the files are lost: {}", CopyFault::Lost.cause(stored, &view));
+                return error(StatusCode::NOT_FOUND, "files_lost", message, CopyFault::Lost.todo());
+            }
             if !away.is_empty() {
                 let names: Vec<&str> = away.iter().map(PeerName::as_str).collect();
                 cause.message = format!("{} cannot be reached; {cause}", names.join(" and "));

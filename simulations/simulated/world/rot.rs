@@ -1,0 +1,76 @@
+//! Flips bits in a copy just before another holder of its tree is removed, and requires that the tree survives (M4).
+
+use starling_base::{Span, TreeId};
+use starling_model::files::Role;
+use starling_protocol::data::DataEvent;
+
+use super::World;
+use super::files::Trees;
+use super::scenario::Bug;
+
+impl Trees {
+    pub(super) fn hides_rot(&self, tree: &TreeId) -> bool {
+        self.rotten.contains(tree) && !self.found_rotten.contains(tree)
+    }
+
+    /// The corrupt bytes are replaced or deleted.
+    pub(super) fn heal(&mut self, tree: &TreeId) {
+        if self.rotten.remove(tree) {
+            self.made.remove(tree);
+            self.found_rotten.remove(tree);
+        }
+    }
+}
+
+impl World {
+    pub(super) fn verify(&mut self, i: usize, tree: TreeId) -> DataEvent {
+        let trees = &mut self.machines[i].trees;
+        let intact = match self.scenario.bug {
+            Some(Bug::TrustsItsDisk) => trees.kept.contains(&tree) || trees.has(&tree),
+            Some(Bug::IgnoresCache) => trees.kept.contains(&tree) && trees.has(&tree),
+            _ => trees.has(&tree),
+        };
+        if !intact && trees.rotten.contains(&tree) {
+            trees.found_rotten.insert(tree);
+        }
+        DataEvent::Verified { tree, intact }
+    }
+
+    /// Corrupts the other copy of an ended job's outputs that the leaving member holds. Runs that can lose a disk as well
+    /// are spared, because no tree outlives the loss of both copies.
+    pub(super) fn rot_beside(&mut self, leaving: usize) {
+        let faults = &self.scenario.faults;
+        if self.recovers() || (!self.healed && faults.lost_disk.max(faults.roll_back) > Span::ZERO) {
+            return;
+        }
+        let ended =
+            self.births.keys().filter_map(|job| self.chosen(job)).filter(|record| record.state.is_final());
+        let mut outputs =
+            ended.flat_map(|record| &record.files.trees).filter(|s| matches!(s.role, Role::Outputs(_)));
+        let has = |i: usize, tree| self.machines[i].trees.has(tree);
+        let found = outputs.find_map(|stored| {
+            let holders: Vec<usize> = stored.holders().map(|home| self.index[&home.peer]).collect();
+            let is_whole = holders.len() == 2 && holders.iter().all(|i| has(*i, &stored.tree.id));
+            let other =
+                holders.iter().find(|i| **i != leaving).filter(|_| is_whole && holders.contains(&leaving))?;
+            Some((*other, stored.tree.id))
+        });
+        if let Some((i, tree)) = found {
+            self.fault("rot");
+            self.note(|w| format!("{} ROTS at {}", tree, w.machines[i].name));
+            self.machines[i].trees.rotten.insert(tree);
+        }
+    }
+
+    /// M4, at the moment of a removal.
+    pub(super) fn check_last_intact_copy(&mut self, leaving: usize) {
+        let others =
+            || self.machines.iter().enumerate().filter(|(i, _)| *i != leaving).map(|(_, m)| &m.trees);
+        let mut rotten = others().flat_map(|trees| &trees.rotten);
+        let is_last =
+            |tree: &&TreeId| self.machines[leaving].trees.has(tree) && !others().any(|trees| trees.has(tree));
+        if let Some(tree) = rotten.find(is_last).copied() {
+            self.violation(format!("M4: peer {leaving} is removed with the last intact copy of {tree}"));
+        }
+    }
+}

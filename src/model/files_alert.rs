@@ -1,0 +1,72 @@
+//! The incidents about stored files.
+//!
+//! [`AlertKind`] cannot grow, so they have the kind `Other`, which released peers ignore, and a subject that starts with their name.
+
+use starling_base::{PeerName, Span};
+
+use crate::alert::{AlertKind, Severity};
+use crate::files::CopyFault;
+
+impl CopyFault {
+    /// The fault that an alert is about, if it is one of these.
+    pub fn of_alert(kind: AlertKind, subject: &str) -> Option<Self> {
+        Self::of_incident_name(subject.split_once('/').filter(|_| kind == AlertKind::Other)?.0)
+    }
+
+    /// The fault whose incident has this name.
+    pub fn of_incident_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|fault| fault.incident_name() == name)
+    }
+
+    /// The name of its incident.
+    pub fn incident_name(self) -> &'static str {
+        match self {
+            Self::Lost => "files-lost",
+            Self::Outside => "files-outside",
+            Self::Unreachable => "files-unreachable",
+            Self::Short => "files-short",
+        }
+    }
+
+    /// The subject of the alert that this peer raises.
+    pub fn subject(self, peer: &PeerName) -> String {
+        format!("{}/{peer}", self.incident_name())
+    }
+
+    /// How much it matters.
+    pub fn severity(self) -> Severity {
+        if self == Self::Short { Severity::Warning } else { Severity::Critical }
+    }
+
+    /// How long it must last to be an incident. That leaves time to adopt a cached copy, restart a peer or replace a holder.
+    pub fn holds(self) -> Span {
+        match self {
+            Self::Lost | Self::Outside => Span::secs(10),
+            Self::Unreachable => Span::secs(120),
+            Self::Short => Span::secs(1_800),
+        }
+    }
+
+    /// What to do about it.
+    pub fn todo(self) -> &'static str {
+        match self {
+            Self::Lost => {
+                "`starling storage` lists them. Put a dataset again, or copy what a lost peer had in trees/complete into that \
+                 folder of a member, and restart it. Otherwise remove the dataset or job."
+            }
+            Self::Outside => {
+                "`starling storage` lists them. Give a cluster its earlier `region` and `compliance` again, and restart its peer."
+            }
+            Self::Unreachable => "Start the peers that hold them. `starling storage` names those peers.",
+            Self::Short => {
+                "New copies are made by themselves, for a peer that is down after `timing.rehome_after`. If this lasts, \
+                 `starling storage` shows why, and how much space is free."
+            }
+        }
+    }
+}
+
+/// The name under which people see an alert's kind.
+pub fn kind_name(kind: AlertKind, subject: &str) -> &'static str {
+    CopyFault::of_alert(kind, subject).map_or(kind.as_str(), CopyFault::incident_name)
+}

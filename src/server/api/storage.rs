@@ -1,0 +1,127 @@
+//! Reports what takes the disks' space and which trees lack copies, and starts a verification of all copies.
+
+use std::cmp::Reverse;
+
+use axum::Json;
+use axum::extract::State;
+use futures::StreamExt;
+use serde::Deserialize;
+use starling_base::PeerName;
+use starling_client::documents::{ClusterStorage, StorageReport};
+use starling_model::report::Liveness;
+use starling_protocol::ClientRequest;
+use starling_protocol::census::{CensusAction, CensusRequest};
+use starling_runtime::data::{DiskSpace, measure_disk};
+use tokio::time::Instant;
+
+use super::input::{NoBody, Q};
+use super::{Api, ApiResult, local, resolve, round};
+
+const ASKED_AT_ONCE: usize = 64;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StorageQuery {
+    space: Option<bool>,
+}
+
+/// `GET /v1/local/storage`
+pub async fn local(State(api): State<Api>, Q(query): Q<StorageQuery>) -> ApiResult<Json<StorageReport>> {
+    here(&api, query.space.unwrap_or(true)).await.map(Json)
+}
+
+/// `GET /v1/storage`
+pub async fn list(State(api): State<Api>, Q(query): Q<StorageQuery>) -> ApiResult<Json<StorageReport>> {
+    let space = query.space.unwrap_or(true);
+    let (own, others) =
+        tokio::join!(here(&api, space), ask_others(&api, "GET", format!("/v1/local/storage?space={space}")));
+    Ok(Json(merged(own?, others)))
+}
+
+/// `POST /v1/local/storage/verify`
+pub async fn verify_local(State(api): State<Api>, _: NoBody) -> ApiResult<Json<StorageReport>> {
+    verify_here(&api).await.map(Json)
+}
+
+/// `POST /v1/storage/verify`
+pub async fn verify(State(api): State<Api>, _: NoBody) -> ApiResult<Json<StorageReport>> {
+    let own = verify_here(&api).await?;
+    Ok(Json(merged(own, ask_others(&api, "POST", "/v1/local/storage/verify".into()).await)))
+}
+
+/// The answer has the count of corrupt copies from before the start, so that the caller can tell what it finds.
+async fn verify_here(api: &Api) -> ApiResult<StorageReport> {
+    let before = here(api, false).await?;
+    api.call(ClientRequest::Census(CensusRequest {
+        action: CensusAction::Verify,
+        ..CensusRequest::default()
+    }))
+    .await?;
+    Ok(before)
+}
+
+async fn here(api: &Api, with_space: bool) -> ApiResult<StorageReport> {
+    let (core, data) = (local::diagnosis(&api.as_peer()).await?.storage, api.handle.data());
+    let corrupt_found = data.as_ref().map_or(0, |data| data.store().corruptions());
+    let disk = match data.filter(|_| with_space) {
+        Some(data) => tokio::task::spawn_blocking(move || measure_disk(&data)).await.unwrap_or_default(),
+        None => DiskSpace::default(),
+    };
+    let sees = |tenant: &str| api.sees_all_here() || api.sees(tenant);
+    let mut uses: Vec<_> = core.held.into_iter().filter(|_| with_space).chain(disk.uses).collect();
+    uses.retain(|used| used.tenant.as_deref().is_none_or(sees));
+    uses.sort_by_key(|used| Reverse(used.bytes));
+    let mut faults = core.faults;
+    if !api.sees_all_here() {
+        let named = std::mem::take(&mut faults).named.into_iter().filter(|tree| sees(&tree.tenant));
+        named.for_each(|tree| faults.add(tree.fault, 1, [tree].into_iter()));
+    }
+    let cluster = ClusterStorage {
+        name: api.name.clone(),
+        total_bytes: disk.total_bytes,
+        free_bytes: disk.free_bytes,
+        uses,
+        partial: disk.is_partial,
+        unverified: core.unverified,
+        corrupt_found,
+    };
+    Ok(StorageReport { clusters: vec![cluster], faults, unanswered: Vec::new() })
+}
+
+async fn ask_others(api: &Api, method: &'static str, uri: String) -> Vec<(PeerName, Option<StorageReport>)> {
+    let deadline = Instant::now() + round::WITHIN;
+    let others = api.handle.members().into_iter().filter(|member| !member.removed && member.name != api.name);
+    let answers = futures::stream::iter(others.collect::<Vec<_>>()).map(|member| {
+        let (api, uri) = (api.clone(), uri.clone());
+        async move {
+            let answer =
+                round::answer_by(&api, &member.name, deadline, ask(&api, &member.name, method, uri)).await;
+            (member.name, answer.flatten())
+        }
+    });
+    answers.buffer_unordered(ASKED_AT_ONCE).collect().await
+}
+
+async fn ask(api: &Api, peer: &PeerName, method: &'static str, uri: String) -> Option<StorageReport> {
+    api.handle.view().members.get(peer).filter(|member| member.liveness != Liveness::Lost)?;
+    serde_json::from_slice(&resolve::ask(api, peer, method, uri).await.ok()?).ok()
+}
+
+fn merged(mut all: StorageReport, others: Vec<(PeerName, Option<StorageReport>)>) -> StorageReport {
+    for (peer, answer) in others {
+        let Some(StorageReport { clusters, faults, .. }) = answer else {
+            all.unanswered.push(peer);
+            continue;
+        };
+        all.clusters.extend(clusters);
+        all.faults.named.extend(faults.named);
+        for (fault, count) in faults.counts {
+            let sum = all.faults.counts.entry(fault).or_default();
+            *sum = sum.saturating_add(count);
+        }
+    }
+    all.clusters.sort_by(|a, b| a.name.cmp(&b.name));
+    all.faults.named.sort();
+    all.unanswered.sort();
+    all
+}
