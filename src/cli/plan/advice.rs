@@ -6,11 +6,9 @@ use starling_model::checkpoint_interval::{COST_ASSUMED, GPU_HOURS_ASSUMED};
 use starling_model::input::words::span_text;
 
 use super::forecast::{Forecast, Method};
-use super::history::{Days, History, Load, mean, quantile};
+use super::history::{Days, History, Load, is_urgent, mean, quantile};
 use crate::output::count;
 
-/// The priority from which jobs may use the buffer, unless a cluster says otherwise.
-const URGENT: u8 = 75;
 /// The most that `schedule.buffer_ratio` may be.
 const BUFFER_MAX: f64 = 0.5;
 
@@ -35,10 +33,8 @@ pub fn recommend(history: &History, days: &Days, forecasts: &[Forecast]) -> Vec<
         || history.loads.iter().map(|load| load.profile.peak_gpus).fold(quantile(&total, 1.0), f64::max);
     let pool = Pool { gpus: if known { capacity } else { peak() }.max(1.0), known };
     let (ratio, buffer) = buffer(history, days, &total, &pool);
-    let mut all: Vec<Recommendation> = forecasts
-        .iter()
-        .map(|forecast| runs_out(forecast, history.capacity.get(&forecast.model), ratio, days))
-        .collect();
+    let mut all: Vec<Recommendation> =
+        forecasts.iter().map(|forecast| runs_out(forecast, history, ratio, days)).collect();
     all.extend([buffer, split(history, days, &pool)]);
     all.extend(quotas(history, days, pool.gpus * (1.0 - ratio)));
     all.push(checkpoint(history));
@@ -70,22 +66,41 @@ fn is_inference(load: &Load) -> bool {
 }
 
 fn buffer(history: &History, days: &Days, total: &[f64], pool: &Pool) -> (f64, Recommendation) {
-    let is_urgent =
-        |load: &Load| is_inference(load) || load.profile.priority.parse().is_ok_and(|p: u8| p >= URGENT);
+    let is_urgent = |load: &Load| is_urgent(is_inference(load), &load.profile.priority);
     let urgent = sum(history, is_urgent);
     let has_urgent = history.loads.iter().any(is_urgent);
     let runs = days.recent(if has_urgent { &urgent } else { total });
     let rises: Vec<f64> =
         runs.iter().flat_map(|run| run.windows(2)).map(|pair| (pair[1] - pair[0]).max(0.0)).collect();
     let rise = quantile(&rises, 0.99);
-    let ratio = ((rise / pool.gpus * 100.0).ceil() / 100.0).min(BUFFER_MAX);
+    let wanted = ((rise / pool.gpus * 100.0).ceil() / 100.0).min(BUFFER_MAX);
+    // Other jobs cannot use the buffer. Without urgent work, it is not worth making any of them wait.
+    let leaving =
+        |gpus: f64, of: f64| (((of - gpus.ceil()) / of.max(1.0) * 100.0 + 1e-9).floor() / 100.0).max(0.0);
+    let (job, busy) = (history.largest_job, if has_urgent { 0.0 } else { busy_hours(days, total) });
+    let limits = [
+        (wanted, String::new()),
+        (
+            leaving(job, history.largest_cluster.unwrap_or(pool.gpus)),
+            format!(
+                " The buffer is smaller, because a job of {job:.0} GPUs could never start beside a larger one."
+            ),
+        ),
+        (
+            leaving(busy, pool.gpus),
+            format!(
+                " The buffer is smaller, because busy hours need {busy:.0} GPUs, and no job is urgent enough to use it."
+            ),
+        ),
+    ];
+    let (ratio, limit) = limits.into_iter().min_by(|a, b| a.0.total_cmp(&b.0)).unwrap_or_default();
     let whose = if has_urgent { "the demand of inference and urgent jobs" } else { "demand" };
     let recommendation = Recommendation {
         about: "buffer",
         subject: String::new(),
         advice: format!("Set schedule.buffer_ratio = {ratio:.2}."),
         reason: format!(
-            "In 99 % of recent hours, {whose} rose by at most {rise:.1} GPUs, which is {:.1} % of {}.",
+            "In 99 % of recent hours, {whose} rose by at most {rise:.1} GPUs, which is {:.1} % of {}.{limit}",
             100.0 * rise / pool.gpus,
             pool.text()
         ),
@@ -94,8 +109,13 @@ fn buffer(history: &History, days: &Days, total: &[f64], pool: &Pool) -> (f64, R
     (ratio, recommendation)
 }
 
-fn runs_out(forecast: &Forecast, capacity: Option<&f64>, buffer: f64, days: &Days) -> Recommendation {
-    let model = &forecast.model;
+/// The GPUs that covered 99 % of recent hours.
+fn busy_hours(days: &Days, hourly: &[f64]) -> f64 {
+    quantile(&days.recent(hourly).concat(), 0.99)
+}
+
+fn runs_out(forecast: &Forecast, history: &History, buffer: f64, days: &Days) -> Recommendation {
+    let (model, capacity) = (&forecast.model, history.capacity.get(&forecast.model));
     let recommendation = |advice, reason, values| Recommendation {
         about: "capacity",
         subject: model.clone(),
@@ -128,6 +148,11 @@ fn runs_out(forecast: &Forecast, capacity: Option<&f64>, buffer: f64, days: &Day
             count(to_add, "GPU")
         );
     }
+    let busy = history.models.get(model).map_or(0.0, |hourly| busy_hours(days, hourly));
+    if date.is_none() && busy > usable + 1e-6 {
+        advice +=
+            &format!(" That holds for daily averages: busy hours need {busy:.0} GPUs, so jobs wait then.");
+    }
     let growth = (mean(&forecast.daily[7..14]) - mean(&forecast.daily[..7])).abs();
     let course = match forecast.method {
         Method::LastWeek => "is taken to stay as in the last week".to_owned(),
@@ -145,7 +170,7 @@ fn runs_out(forecast: &Forecast, capacity: Option<&f64>, buffer: f64, days: &Day
 }
 
 fn split(history: &History, days: &Days, pool: &Pool) -> Recommendation {
-    let inference = quantile(&days.recent(&sum(history, is_inference)).concat(), 0.99);
+    let inference = busy_hours(days, &sum(history, is_inference));
     let training = mean(&days.recent(&sum(history, |load| !is_inference(load))).concat());
     let percent =
         if inference > 0.0 { (100.0 * inference / (inference + training)).round().max(1.0) } else { 0.0 };

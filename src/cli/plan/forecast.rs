@@ -84,6 +84,24 @@ fn spread<'a>(misses: impl Iterator<Item = &'a Miss>) -> Option<f64> {
     (squares.len() >= 7).then(|| mean(&squares).sqrt())
 }
 
+/// The average that this share of days stays below, if each day misses its own forecast by errors of this spread.
+fn day_quantile(days: &[f64], spread: f64, share: f64) -> f64 {
+    let reach = Z_80 * spread;
+    if reach == 0.0 {
+        return quantile(days, share);
+    }
+    // A logistic curve stands in for the normal one. Both have 80 % within `reach`.
+    let below = |gpus: f64| {
+        days.iter().map(|day| 1.0 / (1.0 + 9_f64.powf((day - gpus) / reach))).sum::<f64>() / days.len() as f64
+    };
+    let (mut low, mut high) = (quantile(days, 0.0) - reach, quantile(days, 1.0) + reach);
+    for _ in 0..48 {
+        let middle = (low + high) / 2.0;
+        *if below(middle) < share { &mut low } else { &mut high } = middle;
+    }
+    high
+}
+
 /// The share of next week's days that lay in the interval which the errors known by then would have given.
 fn coverage(misses: &[Miss]) -> Option<f64> {
     let misses: Vec<&Miss> = misses.iter().filter(|miss| miss.ahead < 7).collect();
@@ -155,7 +173,8 @@ impl Forecast {
                 if n == 0 { mean(&deviations).sqrt() } else { width * ((n + 1) as f64 / n as f64).sqrt() };
             width = width.max(measured.unwrap_or(assumed));
             let from = days.date(past.len() + 7 * n);
-            Week { from, gpus, low: (gpus - Z_80 * width).max(0.0), high: gpus + Z_80 * width }
+            let [low, high] = [0.1, 0.9].map(|share| day_quantile(&daily[7 * n..7 * n + 7], width, share));
+            Week { from, gpus, low: low.max(0.0), high }
         };
         let weeks = (0..weeks).map(week).collect();
         let (forecasts, interval_coverage) = (misses.len(), coverage(&misses));

@@ -19,6 +19,14 @@ const DAYS_MAX: u64 = 732;
 /// A load is bursty if its peak is this many times its average.
 const BURSTY: f64 = 3.0;
 
+/// The priority from which jobs may use the buffer, unless a cluster says otherwise.
+pub const URGENT: u8 = 75;
+
+/// Whether the buffer is meant for such a load.
+pub fn is_urgent(is_inference: bool, priority: &str) -> bool {
+    is_inference || priority.parse().is_ok_and(|priority: u8| priority >= URGENT)
+}
+
 /// One row of the baseline.
 #[derive(Debug, Default, Serialize)]
 pub struct Profile {
@@ -60,6 +68,9 @@ pub struct History {
     pub capacity: BTreeMap<String, f64>,
     /// A series that is zero while nothing was recorded, and the daily sum from which a zero cannot be chance.
     pub activity: (Vec<f64>, f64),
+    /// The GPUs of the largest job that may not use the buffer, and of the largest cluster, as far as they are known.
+    pub largest_job: f64,
+    pub largest_cluster: Option<f64>,
     pub failures: Option<Failures>,
     pub checkpoint_cost: Option<Span>,
     pub warnings: Vec<String>,
@@ -100,6 +111,8 @@ impl History {
             load.profile.priority = priority.into();
             history.loads.push(load);
         }
+        let ordinary = uses.iter().filter(|one| has_jobs && !is_urgent(one.is_inference, &one.priority));
+        history.largest_job = ordinary.map(|one| one.gpus).fold(0.0, f64::max);
         let count = uses.iter().filter(|one| one.was_lost && one.end <= until).count() as u64;
         let gpu_hours = history.models.values().flatten().sum();
         history.failures = has_states.then_some(Failures { count, gpu_hours });

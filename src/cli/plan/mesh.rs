@@ -1,11 +1,13 @@
 //! Reads the history that the mesh has recorded.
 
 use starling_base::{Span, WallTime};
-use starling_client::documents::{JobDocument, JobList, UsageDocument, UsageQuery, UsageRow, wall_now};
+use starling_client::documents::{
+    ClusterList, JobDocument, JobList, UsageDocument, UsageQuery, UsageRow, wall_now,
+};
 use starling_model::timestamp::to_rfc3339;
 
 use super::PlanArgs;
-use super::history::{DAY_MS, HOUR_MS, History, Load, Profile};
+use super::history::{DAY_MS, HOUR_MS, History, Load, Profile, URGENT};
 use crate::{Asking, Failure};
 
 pub async fn read(asking: &Asking, args: &PlanArgs) -> Result<History, Failure> {
@@ -20,15 +22,23 @@ pub async fn read(asking: &Asking, args: &PlanArgs) -> Result<History, Failure> 
     };
     let ([models, tenants, loads], client) =
         (["model", "tenant", "kind,priority"].map(query), &asking.client);
-    let (models, tenants, loads, jobs) = tokio::try_join!(
+    let (models, tenants, loads, jobs, clusters) = tokio::try_join!(
         client.usage(&models),
         client.usage(&tenants),
         client.usage(&loads),
-        client.get::<JobList>("/v1/jobs?limit=500")
+        client.get::<JobList>("/v1/jobs?limit=500"),
+        client.get::<ClusterList>("/v1/clusters")
     )?;
     let of_tenant = |job: &&JobDocument| args.tenant.as_ref().is_none_or(|tenant| job.tenant == *tenant);
     let cost = JobDocument::checkpoint_cost(jobs.jobs.iter().filter(of_tenant));
-    Ok(history(&models, &tenants, &loads, cost))
+    let ordinary = jobs.jobs.iter().filter(|job| job.priority < URGENT);
+    let sizes =
+        clusters.clusters.iter().map(|cluster| cluster.gpus.values().map(|gpus| gpus.total).sum::<u64>());
+    Ok(History {
+        largest_job: ordinary.map(|job| job.gpus).max().unwrap_or(0) as f64,
+        largest_cluster: sizes.max().map(|gpus| gpus as f64),
+        ..history(&models, &tenants, &loads, cost)
+    })
 }
 
 /// The three documents cover the same period.

@@ -154,3 +154,38 @@ fn what_cannot_be_planned_says_why() {
         assert!(capacity(text).is_err_and(|said| said.contains("MODEL=COUNT")), "{text}");
     }
 }
+
+/// Ten GPUs around the clock, and a job of 40 in the office hours of weekdays.
+fn office_hours(steady_priority: u8) -> String {
+    let first = timestamp::parse(FIRST_DAY).expect("a time").0;
+    let rows = |day: u64| {
+        let at = |hour: u64| timestamp::to_rfc3339(WallTime(first + day * DAY_MS + hour * HOUR_MS));
+        let gpus = if steady_priority < 75 || day % 2 == 0 { 10 } else { 60 };
+        let office = if day % 7 < 5 { format!("{},21600,40,50\n", at(9)) } else { String::new() };
+        format!("{},86400,{gpus},{steady_priority}\n{office}", at(0))
+    };
+    format!("timestamp,duration,gpus,priority\n{}", (0..57).map(rows).collect::<String>())
+}
+
+#[test]
+fn an_office_hours_load_gets_a_range_that_holds_and_a_buffer_that_leaves_room() {
+    let ordinary = plan(&office_hours(50), &["--capacity", "64"]);
+    let week = &ordinary["forecasts"][0]["weeks"][0];
+    assert_eq!((&week["low"], &week["high"]), (&json!(10.0), &json!(20.0)));
+    assert_eq!(values(&ordinary, "buffer")["buffer_ratio"], 0.21, "50 GPUs are left");
+    let urgent = plan(&office_hours(90), &["--capacity", "64"]);
+    assert_eq!(values(&urgent, "buffer")["buffer_ratio"], 0.37, "40 GPUs are left");
+    let small = plan(&office_hours(50), &["--capacity", "45"]);
+    assert!(
+        small["recommendations"][0]["advice"].to_string().contains("busy hours need 50 GPUs"),
+        "{small:#}"
+    );
+}
+
+#[test]
+fn the_range_of_a_noisy_week_covers_weekdays_and_weekends() {
+    let plan = plan(&trace(56, |day| day * day % 11 + if day % 7 < 5 { 80 } else { 10 }), &[]);
+    let [low, high] =
+        ["low", "high"].map(|key| plan["forecasts"][0]["weeks"][0][key].as_f64().expect("GPUs"));
+    assert!((5.0..20.0).contains(&low) && (80.0..100.0).contains(&high), "{low} to {high}");
+}
