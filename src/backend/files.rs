@@ -549,7 +549,16 @@ impl AttemptDir {
     /// The result is kept elsewhere: only the logs, the working folder and the end stay.
     pub fn forget(&self) -> io::Result<()> {
         private_file(&self.file("forgotten"))?;
-        for name in ["spec.json", "binding", "stop", "wake", "guarded", "guard.log", "staging"] {
+        for name in [
+            "spec.json",
+            "binding",
+            "stop",
+            "wake",
+            "guarded",
+            "guard.log",
+            "staging",
+            crate::heartbeat::FILE,
+        ] {
             // Another user may have put a folder under one of these names.
             remove(&self.file(name))
                 .or_else(|e| if e.kind() == io::ErrorKind::IsADirectory { Ok(()) } else { Err(e) })?;

@@ -15,6 +15,7 @@ pub mod files;
 mod gpus;
 pub mod group_addresses;
 pub mod guard;
+pub mod heartbeat;
 pub mod hold;
 pub mod isolation;
 pub mod job_cache;

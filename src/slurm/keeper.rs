@@ -674,7 +674,7 @@ impl Keeper {
             if over && self.guards_gone(key) == Some(true) {
                 self.cancel(key, job.id);
                 let outcome = Outcome::Stopped("requeued by Slurm".into());
-                self.write_end(key, self.end_now(key, outcome));
+                self.write_end(key, self.unrecorded_end(key, outcome));
             }
             return;
         }
@@ -708,10 +708,15 @@ impl Keeper {
         }
     }
 
-    fn end_now(&self, key: AttemptKey, outcome: Outcome) -> Ended {
+    /// The end of an attempt whose guards have not recorded one.
+    fn unrecorded_end(&self, key: AttemptKey, outcome: Outcome) -> Ended {
         let parts = open(&self.live).get(&key).map_or(0, |l| l.kept.parts);
         let started_at = self.started_file(key, parts).ok().flatten().map(|s| s.at);
-        Ended { outcome, started_at, at: clock::wall(), output_lost: 0 }
+        let at = starling_backend::heartbeat::last_sign(
+            self.node_dirs(key, parts).iter().chain([&self.dir(key)]),
+            started_at,
+        );
+        Ended { outcome, started_at, at, output_lost: 0 }
     }
 
     /// Whether every guard that began is gone, by the locks that they hold; none where that cannot be known. Slurm
@@ -758,7 +763,7 @@ impl Keeper {
         }
         let outcome = slurm_outcome(job)
             .unwrap_or_else(|| Outcome::Stopped(format!("its guard was ended: Slurm says {}", job.word)));
-        self.write_end(key, self.end_now(key, outcome));
+        self.write_end(key, self.unrecorded_end(key, outcome));
     }
 
     /// Nobody can say that it has ended: its guard gets no more time, and when what it has is over, it has.
@@ -777,7 +782,7 @@ impl Keeper {
         }
         drop(all);
         let outcome = told.map_or_else(|| Outcome::Stopped(why.to_owned()), guard::stopped_by);
-        self.write_end(key, self.end_now(key, outcome));
+        self.write_end(key, self.unrecorded_end(key, outcome));
     }
 
     fn missing(&self, key: AttemptKey, asked_at: Instant) {

@@ -390,10 +390,12 @@ async fn after_a_restart_of_the_machine_nothing_is_killed_and_all_has_ended() {
     let mut spec = dir.spec().expect("reads");
     spec.boot = "another".into();
     starling::backends::local::files::write_json(&dir.path().join("spec.json"), &spec).expect("writes");
+    let off_at = starling_host::clock::wall();
     machine.start_peer().await;
     let (mut ear, running) = Ear::adopt(&*machine.backend).await;
     assert!(running.is_empty());
     assert_eq!(ear.ended(key(1)).await, Outcome::Stopped("the machine was restarted".into()));
+    assert!(dir.ended().expect("reads").expect("an end").at <= off_at, "the outage is not billed");
     // A real restart leaves no cgroup.
     if let Some(path) = guarded.cgroup {
         wait_until("an empty cgroup", || std::fs::remove_dir(&path).is_ok()).await;

@@ -60,6 +60,7 @@ use super::cgroup::Cgroup;
 use super::files::{
     AttemptDir, Ended, GuardSpec, Guarded, NoticeTo, Started, Stop, lease_path, optional, poke, read_json,
 };
+use super::heartbeat::Heartbeat;
 use super::isolation::sandbox::Sandbox;
 use super::isolation::{self, Confinement};
 use super::job_files::channel::Transfers;
@@ -191,6 +192,7 @@ struct Guard {
     /// The process that takes periodic snapshots, until it is reaped.
     watcher: Option<Pid>,
     running_since: Option<(Instant, WallTime)>,
+    heartbeat: Option<Heartbeat>,
     stopping: Option<Stopping>,
     notice: Notice,
     monitor: Option<Monitor>,
@@ -238,6 +240,7 @@ impl Guard {
             ranks: Vec::new(),
             watcher: None,
             running_since: None,
+            heartbeat: None,
             stopping: None,
             notice: Notice::default(),
             monitor: None,
@@ -396,6 +399,7 @@ impl Guard {
         }
         let at = clock::wall();
         self.running_since = Some((clock::now(), at));
+        self.heartbeat = Heartbeat::start(&self.dir);
         let started = Started { at, nodes: self.nodes() };
         if let Err(error) = self.dir.write_started(&started) {
             // The disk is full: it runs all the same, and `ended` will say since when.
@@ -498,6 +502,7 @@ impl Guard {
         }
         self.deliver(clock::now());
         self.log_notices();
+        self.heartbeat.iter_mut().for_each(|heartbeat| heartbeat.beat(now));
     }
 
     /// What the scheduler wants: its SIGTERM is an order, other signals are the user's.

@@ -7,9 +7,9 @@ use starling_host::{clock, processes};
 use starling_model::Outcome;
 
 use crate::cgroup::Cgroup;
-use crate::container;
 use crate::files::{AttemptDir, Ended, GuardSpec, Guarded};
 use crate::guard::reaper;
+use crate::{container, heartbeat};
 
 /// Scans of all processes that must find nothing, one after another: a scan is no snapshot, and a process
 /// that forks and exits meanwhile may be missed by one.
@@ -20,7 +20,7 @@ const SCANS_MAX: u32 = 200;
 /// Closes an attempt that has no guard and no end. An error means that it is still open: try again later.
 pub fn close(dir: &AttemptDir) -> io::Result<Ended> {
     if dir.revoke_token()? {
-        return write(dir, Outcome::NotStarted("the supervisor died before the job started".into()));
+        return write(dir, Outcome::NotStarted("the supervisor died before the job started".into()), false);
     }
     // No guard can come any more, since the token is gone; this one would be just about to exit.
     let Some(_lock) = dir.lock()? else { return Err(io::Error::other("the supervisor is still running")) };
@@ -29,7 +29,7 @@ pub fn close(dir: &AttemptDir) -> io::Result<Ended> {
     }
     let spec = dir.spec()?;
     if spec.boot != clock::boot_id()? {
-        return write(dir, Outcome::Stopped("the machine was restarted".into()));
+        return write(dir, Outcome::Stopped("the machine was restarted".into()), false);
     }
     let Some(guarded) = dir.guarded()? else {
         return write(
@@ -37,23 +37,28 @@ pub fn close(dir: &AttemptDir) -> io::Result<Ended> {
             Outcome::NotStarted(
                 "the supervisor failed before the job started: see guard.log in the attempt's folder".into(),
             ),
+            false,
         );
     };
-    end_tree(&spec, &guarded)?;
+    let ran_until_now = end_tree(&spec, &guarded)?;
     if reaper::is_running(dir)? {
         return Err(io::Error::other("some of the job's processes have not exited yet"));
     }
-    write(dir, Outcome::Stopped("its guard was killed".into()))
+    write(dir, Outcome::Stopped("its guard was killed".into()), ran_until_now)
 }
 
-fn end_tree(spec: &GuardSpec, guarded: &Guarded) -> io::Result<()> {
+/// Returns whether the job may have outlived its guard.
+fn end_tree(spec: &GuardSpec, guarded: &Guarded) -> io::Result<bool> {
     let cgroup = guarded.cgroup.clone().map(Cgroup::at);
+    // A container daemon's processes cannot be seen from here.
+    let mut outlived = spec.containers.is_some() || cgroup.as_ref().is_some_and(|cgroup| !cgroup.empty());
     let mut empty = 0;
     for _ in 0..SCANS_MAX {
         if let Some(cgroup) = &cgroup {
             cgroup.kill();
         }
         let left = processes::leftovers(guarded.guard, &spec.cookie)?;
+        outlived |= !left.is_empty();
         processes::kill_all(&left);
         empty = if left.is_empty() && cgroup.as_ref().is_none_or(Cgroup::empty) { empty + 1 } else { 0 };
         if empty == EMPTY_SCANS {
@@ -71,12 +76,13 @@ fn end_tree(spec: &GuardSpec, guarded: &Guarded) -> io::Result<()> {
     if let Some(cgroup) = &cgroup {
         cgroup.remove();
     }
-    Ok(())
+    Ok(outlived)
 }
 
-fn write(dir: &AttemptDir, outcome: Outcome) -> io::Result<Ended> {
+fn write(dir: &AttemptDir, outcome: Outcome, ran_until_now: bool) -> io::Result<Ended> {
     let started_at = dir.started()?.map(|s| s.at);
-    let ended = Ended { outcome, started_at, at: clock::wall(), output_lost: 0 };
+    let at = if ran_until_now { clock::wall() } else { heartbeat::last_sign([dir], started_at) };
+    let ended = Ended { outcome, started_at, at, output_lost: 0 };
     dir.write_ended(&ended)?;
     Ok(ended)
 }
