@@ -65,6 +65,10 @@ impl History {
         }
         let node = node.clone();
         Ok(async move {
+            if node.had_another_disk() {
+                // Queries report a log that cannot be opened.
+                let _ = usage.with_ledger(|ledger| ledger.follow_earlier_disk()).await;
+            }
             let booking = async {
                 loop {
                     tokio::time::sleep(TICK.to_std()).await;

@@ -98,6 +98,11 @@ pub struct Node {
 }
 
 impl Node {
+    /// Whether the mesh has known this peer's name with another disk before.
+    pub(super) fn had_another_disk(&self) -> bool {
+        self.parts.members.list().entry(&self.about().name).is_some_and(|entry| entry.generation > 1)
+    }
+
     pub(super) fn new(parts: NodeParts) -> Self {
         let draining = Arc::new(parts.drain.draining.into());
         Self { parts, draining, seen: Default::default() }

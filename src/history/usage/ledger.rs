@@ -57,6 +57,8 @@ pub struct Ledger {
     all_booked: (u64, u64),
     lost: u64,
     unsynced: bool,
+    /// The log was empty when it was opened.
+    is_new: bool,
 }
 
 fn gpus_of(site: &CapacityReport) -> BTreeMap<String, u64> {
@@ -128,6 +130,7 @@ impl Ledger {
             all_booked: (0, 0),
             lost: 0,
             unsynced: false,
+            is_new: false,
         };
         this.lines.keep_fine_from(0);
         this.recover(dir, &attempts)?;
@@ -169,7 +172,7 @@ impl Ledger {
                 self.gap(at_ms, text);
             }
             Some(_) => self.gap(now_ms, format!("the clock was set back to {}", to_rfc3339(self.now.wall))),
-            None => {}
+            None => self.is_new = true,
         }
         let (open, vanished): (Vec<_>, Vec<_>) = newest.into_iter().partition(|(key, _)| known.contains(key));
         if let Some(from_ms) = vanished.iter().map(|(_, last)| last.at_ms).min() {
@@ -341,6 +344,14 @@ impl Ledger {
             self.book_all(self.now.wall.0);
         }
         self.lines.compress_old(self.now.wall, fine)
+    }
+
+    /// Notes that the cluster had another disk before. If the log has not come along, its earlier part is missing.
+    pub fn follow_earlier_disk(&mut self) {
+        if std::mem::take(&mut self.is_new) {
+            let at = to_rfc3339(self.opened.wall);
+            self.gap(0, format!("its disk was replaced, so its history before {at} is not counted"));
+        }
     }
 
     /// Counts entries that never reached the ledger.

@@ -280,3 +280,14 @@ fn the_stored_forms_and_the_answer_to_other_peers_are_pinned() {
     assert_eq!(serde_json::to_string(&answer).expect("JSON"), include_str!("answer.golden").trim_end());
     assert_eq!(serde_json::from_str::<Tally>(include_str!("answer.golden")).expect("an answer"), answer);
 }
+
+#[test]
+fn a_log_that_begins_on_a_replaced_disk_says_so_once_for_earlier_periods() {
+    let mut cluster = Cluster::new();
+    cluster.ledger.follow_earlier_disk();
+    cluster.restart(&[], at(10));
+    cluster.ledger.follow_earlier_disk();
+    let gaps = cluster.counted().2;
+    assert!(matches!(&gaps[..], [only] if only.contains("its disk was replaced")), "{gaps:?}");
+    assert_eq!(cluster.tally(T0 + HOUR_MS..T0 + 2 * HOUR_MS).gaps, Vec::<String>::new());
+}
