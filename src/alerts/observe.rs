@@ -197,8 +197,12 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
     if found.stranded() > 0 {
         let missing: Vec<&str> = found.missing.iter().map(PeerName::as_str).collect();
         let (count, missing) = (found.stranded(), missing.join(", "));
+        let cause = match missing.is_empty() {
+            true => "the others were on disks that have left the mesh".to_owned(),
+            false => format!("down: {missing}"),
+        };
         let text = format!(
-            "{count} record(s) at {me} have no majority of live replicas and cannot be read or changed; missing: {missing}"
+            "{count} record(s) at {me} have no majority of live replicas and cannot be read or changed; {cause}"
         );
         add(AlertKind::RecordsStranded, Critical, text);
     }

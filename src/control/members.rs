@@ -11,7 +11,7 @@ use starling_membership::census::{self, ANSWERS_WITHIN, Count, Mesh, Round, name
 use starling_membership::recovery::{Recovery, Survey};
 use starling_membership::removal::Evacuation;
 use starling_membership::{Input, Machine, Output, Procedure};
-use starling_protocol::census::{Census, CensusRequest, LISTED_MAX};
+use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, has_no_copy};
 use starling_protocol::tenants::Card;
 
 use crate::error::refused;
@@ -26,7 +26,7 @@ const RISKS: [&str; 5] = [
     "A service may be unavailable until it has replaced the replicas whose records were stranded or lost.",
     "Changes that only the lost members had are gone, so a job that has ended may look unfinished.",
     "A stranded job that runs on a surviving cluster is stopped, and held like the others.",
-    "A record with no surviving copy cannot be listed or rebuilt.",
+    "A job with no surviving copy cannot be listed or rebuilt.",
 ];
 
 /// Runs a procedure to its end.
@@ -165,8 +165,14 @@ async fn cost(cx: &dyn Context, name: PeerName) -> Result<RemovalDocument> {
 pub async fn recovery_plan(cx: &dyn Context) -> Result<RecoveryPlan> {
     let round = run(cx, Survey::default()).await?.round;
     let (mut records, stranded) = round.stranded();
+    records.sort_by_key(|record| !has_no_copy(record));
+    let deleted = records.partition_point(has_no_copy);
     records.truncate(SHOWN_MAX);
     let (most, mut risks) = (round.most(), Vec::from(RISKS.map(String::from)));
+    if deleted > 0 {
+        risks
+            .push(format!("No copy survives of {deleted} of the listed record(s), so they will be deleted."));
+    }
     if most.files > 0 {
         risks.push(format!(
             "The lost members have the only copy of the files of {}.",

@@ -12,6 +12,7 @@ mod bundles;
 mod cluster;
 mod elsewhere;
 mod lines;
+mod nodes;
 mod prefetch;
 mod queries;
 mod queue;
@@ -31,6 +32,7 @@ use starling_base::{Instant, JobId, Span, WallTime};
 use starling_model::record::{Birth, Change, NOTE_MAX};
 use starling_model::spec::JobSpec;
 use starling_model::staging::{PartState, Staging};
+use starling_model::stop_cause::StopCause;
 use starling_model::trace::{self, SpanNote};
 use starling_model::{AttemptSummary, JobRecord, Outcome, Placement};
 use starling_protocol::api::{
@@ -199,6 +201,7 @@ impl Executor {
             epoch: key.epoch,
             spec: (**spec).clone(),
             shares,
+            node_names: Vec::new(),
             binding,
             moving_to: None,
             preempted: None,
@@ -271,7 +274,10 @@ impl Executor {
     }
 
     fn save(&mut self, cx: &mut Context, key: AttemptKey) {
-        let Some(attempt) = self.attempts.get(&key) else { return };
+        let Some(attempt) = self.attempts.get_mut(&key) else { return };
+        if let Some(names) = nodes::names(self.sched.books(), &attempt.row.shares) {
+            attempt.row.node_names = names;
+        }
         let row = serde_json::to_vec(&attempt.row).expect("a row has only plain fields");
         cx.write(Write { table: Table::Attempts, key: row_key(&key), value: Some(row) });
     }
@@ -295,6 +301,10 @@ impl Executor {
 
     /// After a restart, goes on recording the attempts that had ended. The others wait for `BackendEvent::Adopted`.
     pub fn restart_attempts(&mut self, cx: &mut Context) {
+        // A release has stored only positions, which the next edit of the nodes would invalidate.
+        for key in self.attempts_where(|a| a.row.node_names.len() < a.row.shares.len()) {
+            self.save(cx, key);
+        }
         for key in self.attempts_where(|a| a.phase == Phase::Closed) {
             cx.timer_in(Span::ZERO, Timer::Attempt(key));
         }
@@ -406,6 +416,14 @@ impl Executor {
             (_, other) => other,
         };
         let by_itself = matches!(outcome, Outcome::Exited(_) | Outcome::Signaled(_));
+        let has_failed = match &outcome {
+            Outcome::Stopped(why) => StopCause::of(why) == StopCause::Stalled,
+            Outcome::NotStarted(_) => true,
+            other => by_itself && *other != Outcome::Exited(0),
+        };
+        if has_failed {
+            self.failures.note(key.job, &attempt.row.shares);
+        }
         let note = attempt.note.clone();
         let words = note.as_ref().map_or_else(String::new, |note| format!(" ({note})"));
         let text = format!("epoch {} ended: {outcome:?}{words}", key.epoch);

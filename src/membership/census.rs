@@ -7,7 +7,7 @@ pub use starling_base::text::names;
 use starling_base::{Instant, PeerName, Span};
 use starling_model::feature::Feature;
 use starling_model::report::{Liveness, View};
-use starling_protocol::census::{Census, CensusRequest, StrandedRecord};
+use starling_protocol::census::{Census, CensusRequest, StrandedRecord, has_no_copy};
 
 use crate::{Input, Output, Procedure, Refusal, refused};
 
@@ -98,10 +98,19 @@ impl Round {
 
     /// The distinct stranded records that the peers listed, and how many there are at least.
     pub fn stranded(&self) -> (Vec<StrandedRecord>, u64) {
-        let listed = self.answers.values().flat_map(|census| &census.listed);
-        let distinct: BTreeMap<_, _> = listed.map(|record| ((&record.kind, &record.id), record)).collect();
+        let mut listed: Vec<_> = self.answers.values().flat_map(|census| &census.listed).collect();
+        // The last one counts, so a peer that has a copy of an object overrules those that only know its name.
+        listed.sort_by_key(|record| (!has_no_copy(record), !record.tenant.is_empty()));
+        let distinct: BTreeMap<_, _> =
+            listed.into_iter().map(|record| ((&record.kind, &record.id), record)).collect();
         let total = self.most().stranded.max(distinct.len() as u64);
-        (distinct.into_values().cloned().collect(), total)
+        // A copy may be in the part of a list that was cut off.
+        let is_cut = self.answers.values().any(|census| census.stranded > census.listed.len() as u64);
+        let judged = |record: &StrandedRecord| StrandedRecord {
+            state: record.state.filter(|_| !(is_cut && has_no_copy(record))),
+            ..record.clone()
+        };
+        (distinct.into_values().map(judged).collect(), total)
     }
 
     /// Whether a record may be missing from [`Self::stranded`], because a list was cut short or all its copies are on

@@ -80,3 +80,28 @@ fn two_of_four_members_may_hide_a_record_although_five_replicas_are_wanted() {
     assert!(five("a b c d").may_hide_records(2), "four members form sets of three");
     assert!(!five("a b c d").may_hide_records(1) && !five("a b c d e").may_hide_records(2));
 }
+
+#[test]
+fn an_object_is_lost_only_if_no_peer_can_have_a_copy() {
+    use starling_protocol::census::{StrandedRecord, has_no_copy};
+    let known = |id: &str| StrandedRecord {
+        kind: "secret".into(),
+        id: id.into(),
+        name: id.into(),
+        tenant: String::new(),
+        state: Some(starling_model::JobState::Failed),
+    };
+    let held = StrandedRecord { tenant: "t".into(), state: None, ..known("kept") };
+    let lost = |more: u64| {
+        let census = |listed: Vec<StrandedRecord>, stranded| Census { stranded, listed, ..Census::default() };
+        let answers = [
+            census(vec![held.clone(), known("gone")], 2 + more),
+            census(vec![known("kept"), known("gone")], 2),
+        ];
+        let round =
+            Round { answers: peers::<Vec<_>>("a b").into_iter().zip(answers).collect(), ..Round::default() };
+        round.stranded().0.into_iter().filter(has_no_copy).map(|record| record.id).collect::<Vec<_>>()
+    };
+    assert_eq!(lost(0), ["gone"]);
+    assert!(lost(1).is_empty(), "a list was cut short");
+}

@@ -176,7 +176,7 @@ impl AlertKind {
                 "Check that machine. Its jobs may keep running for their grace period and then restart elsewhere. If it is gone for good, run `starling member remove NAME`."
             }
             Self::RecordsStranded => {
-                "Restart the missing peers; `starling doctor` names them. If they are gone for good, `starling recover` shows how to rebuild the records."
+                "Restart any peers that the alert names as down. If there are none, or they are gone for good, `starling recover` shows how to rebuild the records."
             }
             Self::Contact => {
                 "Too few replicas of the cluster's lease respond, so its jobs stop when their grace period ends. Run `starling clusters` and `starling links` on that peer."

@@ -137,6 +137,20 @@ pub fn spell(part: usize, value: u64) -> String {
     }
 }
 
+/// Says which limit `more` would exceed on top of `held`, if any.
+pub fn shortfall(ceiling: [Option<u64>; 4], held: Amount, more: Amount) -> Option<String> {
+    let (before, after, wants) = (held.parts(), held.plus(more).parts(), more.parts());
+    ceiling.into_iter().enumerate().find_map(|(i, limit)| {
+        let limit = limit.filter(|limit| wants[i] > 0 && after[i] > *limit)?;
+        Some(too_few_left(i, limit, before[i], wants[i]))
+    })
+}
+
+fn too_few_left(part: usize, limit: u64, held: u64, wanted: u64) -> String {
+    let [left, limit, wanted] = [limit.saturating_sub(held), limit, wanted].map(|value| spell(part, value));
+    format!("{left} of {limit} {} are left, {wanted} more are wanted", PARTS[part])
+}
+
 /// What a tenant may use. Nothing that is none is limited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
@@ -617,13 +631,7 @@ impl LedgerRecord {
         let wants = held.minus(had).parts();
         for (i, limit) in old.limits.ceiling().into_iter().enumerate() {
             if let Some(limit) = limit.filter(|limit| wants[i] > 0 && now[i] > *limit && now[i] > then[i]) {
-                let free = spell(i, limit.saturating_sub(then[i]));
-                return Err(Refused::Quota(format!(
-                    "{free} of {} {} are left, {} more are wanted",
-                    spell(i, limit),
-                    PARTS[i],
-                    spell(i, wants[i])
-                )));
+                return Err(Refused::Quota(too_few_left(i, limit, then[i], wants[i])));
             }
         }
         Ok(())

@@ -56,8 +56,15 @@ pub struct StrandedRecord {
     pub name: String,
     /// Its tenant.
     pub tenant: String,
-    /// The last state that the surviving copy knows. A quota or an object has none.
+    /// The last state that the surviving copy knows. A quota or an object has none, except that `failed` marks an object of
+    /// which no copy survives.
     pub state: Option<JobState>,
+}
+
+/// Whether this is an object without a copy, which a recovery can only delete.
+pub fn has_no_copy(record: &StrandedRecord) -> bool {
+    record.state == Some(JobState::Failed)
+        && !["job", "array", "reservation", "lease"].contains(&record.kind.as_str())
 }
 
 /// One peer's census. "They" are the members that the request names.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, JobId, PeerName};
-use starling_model::report::View;
+use starling_model::report::{Liveness, View};
 use starling_model::{JobRecord, Outcome};
 
 use super::objects::ObjectCard;
@@ -146,6 +146,14 @@ impl Diagnosis {
             self.failing_example.get_or_insert_with(|| (example.id(), error));
         }
     }
+}
+
+/// Takes those peers out of `missing` that no restart brings back, because they were removed or run with a new disk.
+pub fn take_departed(found: &mut Diagnosis, view: &View) -> BTreeSet<PeerName> {
+    let is_down = |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness != Liveness::Alive);
+    let (down, departed) = std::mem::take(&mut found.missing).into_iter().partition(is_down);
+    found.missing = down;
+    departed
 }
 
 fn unavailable<'a>(view: &'a View, homes: &'a [Home]) -> impl Iterator<Item = &'a PeerName> {

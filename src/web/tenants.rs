@@ -138,6 +138,7 @@ pub async fn tenant(State(api): State<Api>, name: Result<Segment, ApiError>) -> 
             div.head { h1 { "Tenant " (cut(&name, 80)) } }
             (isolated(&api))
             (gaps(&all))
+            (oversized(&name, quota.as_ref(), jobs.as_deref()))
             (tiles(&name, quota.as_ref(), &usage, jobs.as_deref()))
             div.pair {
                 (panel("Quota", &counted, resources(quota.as_ref(), &usage)))
@@ -156,6 +157,23 @@ async fn quota_of(api: &Api, name: &str) -> Result<Option<TenantDocument>, ApiEr
     let fresh = api::tenants::show(State(api.clone()), Segment(name.to_owned()));
     let fresh = tokio::time::timeout(std::time::Duration::from_secs(5), fresh).await;
     Ok(Some(fresh.ok().and_then(Result::ok).map_or(known, |fresh| fresh.0)))
+}
+
+/// Jobs that a lowered quota has left behind are queued nowhere, so no cluster reports them as waiting.
+fn oversized(name: &str, quota: Option<&TenantDocument>, jobs: Option<&Listing>) -> Markup {
+    let limits = quota.and_then(|quota| quota.limits.as_ref());
+    let lent = limits.and_then(|limits| Some(limits.guaranteed.saturating_add(limits.borrow?)));
+    let most = limits.and_then(|limits| limits.gpus).into_iter().chain(lent).min().unwrap_or(u64::MAX);
+    let waiting = jobs
+        .iter()
+        .flat_map(|list| &list.jobs)
+        .filter(|job| job.tenant == name && job.state == JobState::Pending);
+    let count = waiting.filter(|job| job.gpus > most).count() as u64;
+    html! {
+        @if count > 0 {
+            div.notice.warn { (html::count(count, "pending job")) " cannot start until the quota is raised above " (html::count(most, "GPU")) "." }
+        }
+    }
 }
 
 fn tiles(name: &str, quota: Option<&TenantDocument>, usage: &TenantUsage, jobs: Option<&Listing>) -> Markup {

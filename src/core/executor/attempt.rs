@@ -36,6 +36,9 @@ pub(super) struct Row {
     pub(super) epoch: Epoch,
     pub(super) spec: JobSpec,
     pub(super) shares: Vec<NodeShare>,
+    /// The node of each share, whose position changes when `[[nodes]]` is edited.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) node_names: Vec<super::nodes::NodeName>,
     pub(super) binding: (ContactId, u64),
     /// A rebinding that was proposed, and whose outcome is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]

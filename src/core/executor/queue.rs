@@ -165,6 +165,7 @@ impl Executor {
         self.sched.join(key, request, now);
         if key.epoch.0 > 1 {
             self.sched.returns(key);
+            self.sched.avoid(key, self.failures.nodes_of(&key.job));
         }
     }
 
@@ -280,6 +281,14 @@ impl Executor {
         prospects.line_end = last.map(|dormant| count32(dormant + bound as u64 + 1));
         if waiting.own_victims > 0 {
             prospects.victims = Some(waiting.own_victims);
+        }
+        if let Some(lack) = self.room.lacks(&waiting.claim) {
+            let tenant = &waiting.claim.birth.tenant;
+            self.over_quota.insert((tenant.clone(), job));
+            // To a job with groups, this text says that nothing but the quota is in its way.
+            if !waiting.terms.gathers {
+                prospects.waits = format!("tenant {tenant}: {lack}");
+            }
         }
         if prospects.waits.is_empty() && self.sched.buffered(&key) {
             prospects.waits = self.buffer_words();
@@ -544,6 +553,7 @@ impl Executor {
         self.quota_holds(cx, gates, &limits, &held, one.is_none());
         let mut decisions =
             if limits.0.is_empty() { decisions } else { self.quota_trim(cx, &limits, decisions) };
+        self.room = limits;
         let (revoked, again) = self.trim_bundles(&mut decisions, now);
         revoked.into_iter().for_each(|job| self.tell_place(cx, gates.keeping, job, false));
         if again {

@@ -126,6 +126,14 @@ impl Executor {
         self.attempts.get(key).map(|a| a.row.spec.tenant.as_str())
     }
 
+    /// What one of a tenant's waiting jobs lacks of its quota, if any does.
+    pub fn lacks_quota(&self, tenant: &str) -> Option<String> {
+        let theirs = self
+            .over_quota
+            .range((tenant.to_owned(), JobId([0; 20]))..=(tenant.to_owned(), JobId([u8::MAX; 20])));
+        theirs.take(HELD_MAX).find_map(|(_, job)| self.room.lacks(&self.requests.get(job)?.claim))
+    }
+
     /// GPUs that nothing holds.
     pub fn gpus_free(&self) -> u64 {
         let mut report = starling_model::QueueReport::default();

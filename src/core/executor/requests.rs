@@ -78,6 +78,7 @@ impl Executor {
         work::count(REQUEST);
         let waiting = self.take_request(job)?;
         self.held_back.remove(job);
+        self.over_quota.remove(&(waiting.claim.birth.tenant.clone(), *job));
         if let Some(line) = waiting.line() {
             self.lines.leave(&line, job);
         }

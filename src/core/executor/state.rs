@@ -12,7 +12,7 @@ use starling_scheduler::schedule::{Request, Scheduler};
 
 use super::attempt::{Attempt, Done, Row};
 use super::requests::{HeldOffer, QueuedRequest};
-use super::{lines, prefetch};
+use super::{lines, nodes, prefetch};
 use crate::register::acceptor::ValueError;
 
 /// This cluster's placement requests, offers and attempts. The scheduler has an entry for each that waits or holds capacity.
@@ -29,6 +29,11 @@ pub(crate) struct Executor {
     pub(super) blocked: BTreeSet<JobId>,
     /// The requests that were told that their tenant's limits hold them back.
     pub(super) held_back: BTreeSet<JobId>,
+    /// What limited tenants could take in the last pass.
+    pub(super) room: crate::quota::Room,
+    /// The requests that were told that they exceed what is left of their tenant's quota.
+    pub(super) over_quota: BTreeSet<(String, JobId)>,
+    pub(super) failures: nodes::Failures,
     /// The number of requests of each tenant.
     pub(super) tenants: BTreeMap<String, usize>,
     pub(super) lines: lines::Lines,
@@ -106,11 +111,22 @@ impl Executor {
         for (tenant, used) in used.iter().take(USAGE_MAX) {
             exec.sched.restore_usage(tenant, used * (-halves).exp2(), now);
         }
+        let mut located = Vec::new();
         for bytes in rows.values() {
-            let row: Row = serde_json::from_slice(bytes).map_err(|e| ValueError::Malformed(e.to_string()))?;
+            let mut row: Row =
+                serde_json::from_slice(bytes).map_err(|e| ValueError::Malformed(e.to_string()))?;
+            let request = exec.request_of(&row.spec, &row.birth, now);
+            let is_found = nodes::locate(exec.sched.books(), &mut row.shares, &row.node_names, &request.need);
+            located.push((is_found, row, request));
+        }
+        // Those whose nodes are gone get only what the others leave.
+        located.sort_by_key(|(is_found, ..)| !is_found);
+        for (is_found, mut row, request) in located {
             let key = AttemptKey { job: row.birth.id(), epoch: row.epoch };
             if row.closed.is_none() {
-                let request = exec.request_of(&row.spec, &row.birth, now);
+                if !is_found {
+                    nodes::adopt(exec.sched.books(), &mut row.shares, &request.need);
+                }
                 exec.book(key, request, &row, now);
             }
             exec.attempts.insert(key, Attempt::new(row, Now::default()));

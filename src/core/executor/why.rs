@@ -59,7 +59,11 @@ impl Executor {
                 granted: self.offers.contains_key(&job),
                 age: now.since(w.arrived),
                 why: if wanted { self.why_queued(&mut why, &job, w) } else { String::new() },
-                starts_in: w.prospects.starts_in.map(|wait| wait - now.since(made)),
+                starts_in: w
+                    .prospects
+                    .starts_in
+                    .filter(|_| self.room.lacks(&w.claim).is_none())
+                    .map(|wait| wait - now.since(made)),
                 tenant: Some(w.claim.birth.tenant.clone()),
                 place: None,
             })
@@ -92,6 +96,9 @@ impl Executor {
         let away = mesh.view.members.get(&w.coordinator).is_some_and(|m| m.liveness == Liveness::Lost);
         if away && w.coordinator != mesh.cfg.name {
             return format!("the job's coordinator, {}, is unreachable", w.coordinator);
+        }
+        if let Some(lack) = shared.limits.lacks(&w.claim) {
+            return format!("it waits for the quota of tenant {}: {lack}", w.claim.birth.tenant);
         }
         if w.blocked {
             let first = self.prefetches.missing(job).first().map(|part| part.words(mesh.now.wall));

@@ -13,7 +13,7 @@ const IDLE_FOR: Span = Span::secs(10);
 const SCARCE_IDLE_FOR: Span = Span::secs(2);
 /// GPU time that was used is told this often.
 const TELL_EVERY: Span = Span::secs(30);
-/// A cluster that spends looks at the ledger this often.
+/// A cluster that spends, or has waiting jobs, looks at the ledger this often.
 const LOOK_EVERY: Span = Span::secs(10);
 /// After a refusal it asks again, ever more seldom up to this.
 const AGAIN_MAX: u64 = 16;
@@ -27,6 +27,8 @@ pub(crate) trait Usage {
     fn bound_by(&self, tenant: &str) -> BTreeSet<(ContactId, u64)>;
     /// Whether a claim of the tenant is in the queue.
     fn waits_for(&self, tenant: &str) -> bool;
+    /// What one of those lacks of the tenant's quota, if any does.
+    fn lacks_quota(&self, tenant: &str) -> Option<String>;
 }
 
 /// What the size of a tenant's share depends on.
@@ -84,6 +86,8 @@ pub(super) struct Spender {
     why: Option<String>,
     /// The ledger may say that it holds more than it does: what became of its last change is not known.
     pub(super) unsure: bool,
+    /// What the other clusters hold, and the GPU time that is spent, as the ledger said last.
+    pub(super) elsewhere: Amount,
 }
 
 impl Spender {
@@ -94,44 +98,6 @@ impl Spender {
     /// The limits were lowered.
     pub fn lowered(&mut self) {
         self.row.over |= !self.row.escrow.share.is_zero();
-    }
-}
-
-/// What limited tenants may still take here.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Room(pub BTreeMap<String, TenantRoom>);
-
-/// Of one tenant.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct TenantRoom {
-    /// GPU time counts.
-    pub hours: bool,
-    /// Attempts and grants hold this;
-    pub used: Amount,
-    /// and may hold that.
-    pub share: Amount,
-}
-
-impl TenantRoom {
-    /// What a claim would take.
-    pub fn amount(&self, claim: &Claim) -> Amount {
-        Amount::of(claim.nodes, &claim.resources, claim.max_runtime.filter(|_| self.hours))
-            .shared(claim.gpu_share)
-    }
-}
-
-impl Room {
-    /// This claim alone fits what its tenant may take.
-    pub fn lets(&self, claim: &Claim) -> bool {
-        self.lets_beside(claim, Amount::ZERO)
-    }
-
-    /// This claim fits what its tenant may take, beside what others of the tenant will have.
-    pub fn lets_beside(&self, claim: &Claim, others: Amount) -> bool {
-        self.0.get(&claim.birth.tenant).is_none_or(|room| {
-            let amount = room.amount(claim);
-            amount.is_zero() || room.used.plus(others).plus(amount).within(&room.share)
-        })
     }
 }
 
@@ -151,7 +117,9 @@ impl Quota {
             let row = row.filter(|row| row.ledger == card.id() && !row.over);
             let open = row.filter(|row| newest.is_some_and(|b| row.escrow.bound.contains(&b)));
             let share = open.map_or(Amount::ZERO, |row| row.escrow.share);
-            (card.tenant.clone(), TenantRoom { hours, used: usage.used_by(&card.tenant, hours, None), share })
+            let elsewhere = self.spenders.get(&card.tenant).map_or(Amount::ZERO, |s| s.elsewhere);
+            let (used, ceiling) = (usage.used_by(&card.tenant, hours, None), card.limits.ceiling());
+            (card.tenant.clone(), TenantRoom { hours, used, share, elsewhere, ceiling })
         };
         Room(limited.map(room).collect())
     }
@@ -291,7 +259,7 @@ impl Quota {
             return SpendReport { used, ..SpendReport::default() };
         };
         let Escrow { share, spent, .. } = spender.row.escrow;
-        SpendReport { share, used, spent, waits: spender.why.clone() }
+        SpendReport { share, used, spent, waits: spender.why.clone().or_else(|| usage.lacks_quota(tenant)) }
     }
 
     fn save_spender(&mut self, cx: &mut Context, tenant: &str) {
@@ -395,7 +363,8 @@ impl Quota {
                 (share, false)
             }
             () => {
-                let looks = !card.removed && !used.is_zero() && now.since(spender.looked_at) >= LOOK_EVERY;
+                let concerned = !used.is_zero() || usage.waits_for(tenant);
+                let looks = !card.removed && concerned && now.since(spender.looked_at) >= LOOK_EVERY;
                 if looks {
                     spender.looked_at = now;
                     let purpose = Purpose::Tenant(TenantPurpose::Look);

@@ -14,6 +14,7 @@ mod escrow;
 #[cfg(test)]
 mod mesh_tests;
 mod reclaim;
+mod room;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -21,7 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bootstrap::Told;
 use escrow::Spender;
-pub(super) use escrow::{Cluster, Room, TenantRoom, Usage};
+pub(super) use escrow::{Cluster, Usage};
+pub(super) use room::{Room, TenantRoom};
 use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, ContactId, Home, Instant, LedgerId, PeerName, Span};
 use starling_model::feature::Feature;
@@ -31,7 +33,7 @@ use starling_model::tenant::{
     Amount, LEDGERS_MAX, LedgerChange, LedgerRecord, Limits, LimitsPatch, ring_key,
 };
 use starling_protocol::api::{ClientError, ClientResponse, Table, Write};
-use starling_protocol::message::{Claim, Message, Origin, RecordKey};
+use starling_protocol::message::{Message, Origin, RecordKey};
 pub use starling_protocol::tenants::{Card, SpendReport, TenantReport};
 
 use crate::completion::Purpose;
@@ -217,6 +219,10 @@ impl Quota {
         self.seen.insert(ledger.tenant.clone(), ledger.clone());
         if self.learn_card(cx, &card) {
             self.announce(cx, vec![card]);
+        }
+        if let Some(spender) = self.spenders.get_mut(&ledger.tenant) {
+            let own = ledger.share(&Home { peer: cx.cfg.name.clone(), store: cx.cfg.store });
+            spender.elsewhere = ledger.total().minus(own.map_or(Amount::ZERO, |share| share.held));
         }
     }
 

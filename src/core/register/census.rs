@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Home, JobId, PeerName};
 use starling_model::files::Custody;
-use starling_model::object::{Keeping, ObjectName, ObjectRecord};
+use starling_model::object::{Content, Keeping, Kind, ObjectName, ObjectRecord};
 use starling_model::record::Change;
 use starling_model::report::{MemberView, View};
+use starling_model::secret::Secret;
 use starling_model::spec::PlacementSpec;
 use starling_model::tenant::{LedgerChange, LedgerRecord};
 use starling_model::{JobRecord, Placement, files};
@@ -361,9 +362,7 @@ impl<P> Counter<'_, P> {
     fn object(&mut self, key: RecordKey, slot: &Slot, record: &ObjectRecord) {
         let name = &record.origin.name;
         if self.replicas(key, slot, record.sealed.as_deref()) {
-            self.list(|| {
-                describe_object(name, record.content.as_ref().map_or("", |content| &content.tenant))
-            });
+            self.list(|| describe_object(name, record.content.as_ref()));
         }
         let Some(content) = &record.content else { return };
         let placement = content.restriction.placement();
@@ -407,7 +406,8 @@ impl<P> Counter<'_, P> {
         if held || !stranded(&self.rest, &homes) {
             return;
         }
-        self.list(|| describe_object(&card.origin.name, ""));
+        let state = card.exists.then_some(starling_model::JobState::Failed);
+        self.list(|| StrandedRecord { state, ..describe_object(&card.origin.name, None) });
         let first = self.rest.members.values().find(|member| member.keeps_objects() != Some(false));
         if first.is_some_and(|member| member.peer == self.members.cfg.name) {
             let lost = ObjectRecord::lost(card.origin.clone(), generation, card.version, card.revision);
@@ -457,9 +457,19 @@ fn describe_job(kind: &str, record: &JobRecord) -> StrandedRecord {
     }
 }
 
-fn describe_object(name: &ObjectName, tenant: &str) -> StrandedRecord {
-    let ObjectName { kind, name } = name.clone();
-    StrandedRecord { kind, id: name.clone(), name, tenant: tenant.into(), state: None }
+fn describe_object(name: &ObjectName, content: Option<&Content>) -> StrandedRecord {
+    let ObjectName { kind, name: id } = name.clone();
+    // A secret's object is named by a hash.
+    let secret =
+        content.filter(|_| kind == Secret::KIND).and_then(|c| serde_json::from_str::<Secret>(&c.body).ok());
+    let name = secret.map_or_else(|| id.clone(), |secret| secret.name);
+    StrandedRecord {
+        kind,
+        id,
+        name,
+        tenant: content.map(|c| c.tenant.clone()).unwrap_or_default(),
+        state: None,
+    }
 }
 
 fn describe_quota(tenant: &str) -> StrandedRecord {

@@ -240,6 +240,9 @@ impl Keeping {
         if promised > 0 {
             why += &format!("; {promised} are reserved for others then");
         }
+        if let unusable @ 1.. = queue.books().unusable_gpus(&plan.need) {
+            why += &format!("; {unusable} are cordoned or have failed");
+        }
         if held > 0 {
             why += &format!(
                 "; {held} are held by jobs that may not be stopped and are not known to have ended by then"

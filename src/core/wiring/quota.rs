@@ -26,6 +26,9 @@ impl Usage for Executor {
     fn waits_for(&self, tenant: &str) -> bool {
         self.waits_for(tenant)
     }
+    fn lacks_quota(&self, tenant: &str) -> Option<String> {
+        self.lacks_quota(tenant)
+    }
 }
 
 impl Peer {

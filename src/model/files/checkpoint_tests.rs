@@ -115,6 +115,8 @@ fn a_job_waits_for_its_newest_checkpoint_while_no_holder_can_be_reached() {
             .unwrap()
             .contains("checkpoint 1.1 can be reached (it was stored at a, b)")
     );
+    let why = record.checkpoint_wait(&view(&[("c", "r", Liveness::Alive, WIRE_DATA)])).unwrap();
+    assert!(why.starts_with("its checkpoint 1.1 is lost") && why.contains("checkpoint reject"), "{why}");
 }
 
 #[test]

@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 pub use change::FilesChange;
 pub use checkpoint::{
     CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX, CheckpointId, CheckpointState, Checkpointing, Snapshot,
-    Taken,
+    Taken, is_lost,
 };
 pub use checkpoint_change::{CheckpointChange, DropCause};
 pub use dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageMode, split_entry};

@@ -36,6 +36,31 @@ impl Books {
         }
     }
 
+    /// A copy in which these nodes take nothing either.
+    pub(crate) fn without(&self, nodes: &[u32]) -> Self {
+        let mut books = self.clone();
+        for at in nodes {
+            books.nodes.get_mut(*at as usize).into_iter().for_each(|node| node.admits = Admits::Nothing);
+        }
+        books
+    }
+
+    /// Whether a GPU exists, works, and is on a node that is not cordoned.
+    pub(crate) fn is_usable(&self, node: u32, gpu: u32) -> bool {
+        self.nodes.get(node as usize).is_some_and(|state| (gpu as usize) < state.gpus.len())
+            && !self.cordoned.contains(&node)
+            && !self.withheld.contains_key(&(node, gpu))
+    }
+
+    /// The GPUs of suitable models that are on cordoned nodes, or have failed.
+    #[doc(hidden)]
+    pub fn unusable_gpus(&self, need: &Need) -> usize {
+        let suitable = (0u32..).zip(&self.nodes).filter(|(_, node)| need.takes(node.pool));
+        suitable
+            .map(|(at, node)| (0..node.gpus.len() as u32).filter(|gpu| !self.is_usable(at, *gpu)).count())
+            .sum()
+    }
+
     /// Whether any node's network is degraded.
     pub fn has_degraded(&self) -> bool {
         !self.degraded.is_empty()

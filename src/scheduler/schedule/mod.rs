@@ -43,6 +43,7 @@ mod pass;
 pub mod preempt;
 pub mod promised;
 mod request;
+mod retries;
 pub mod stand;
 #[cfg(test)]
 mod tests;
@@ -122,6 +123,8 @@ pub struct Scheduler<K> {
     standings: Standings<K>,
     /// Waiting requests of jobs that ran before, here or elsewhere.
     returning: BTreeSet<K>,
+    /// The nodes on which the jobs of waiting requests have failed.
+    avoided: BTreeMap<K, Vec<Vec<u32>>>,
     /// Kinds that did not fit since capacity last grew, and from how many ranks on.
     misses: BTreeMap<Need, u32>,
     /// Ranks that wait, by kind.
@@ -168,6 +171,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             mean: MeanRuntime::default(),
             standings: Standings::default(),
             returning: BTreeSet::new(),
+            avoided: BTreeMap::new(),
             misses: BTreeMap::new(),
             queued_needs: BTreeMap::new(),
             promised: Promised::default(),

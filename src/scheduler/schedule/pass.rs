@@ -197,7 +197,8 @@ impl<K: Copy + Ord> Scheduler<K> {
                     let Some(share) = self.books.fit_on_shared_gpu(&request.need, &also) else { return };
                     Some(Fit { shares: vec![share], fragments: 0, spread: 0 })
                 }
-                false => fit(&self.books, request.ranks, &request.need, &choice),
+                false => fit(&self.books, request.ranks, &request.need, &choice)
+                    .map(|found| self.away_from_failures(&key, &request, &choice, found)),
             };
             if let Some(Fit { shares, fragments, .. }) = found {
                 let why = match (barring.iter().filter_map(|r| r.at).min(), barred) {

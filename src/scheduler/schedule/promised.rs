@@ -270,7 +270,7 @@ impl<K: Copy + Ord> Scheduler<K> {
     // The tenant's own.
 
     /// Where a request fits inside what is promised to its tenant now.
-    pub(super) fn fit_inside(&self, request: &Request, now: Instant) -> Option<Fit> {
+    pub(super) fn fit_inside(&self, key: Option<&K>, request: &Request, now: Instant) -> Option<Fit> {
         if self.promised.list.is_empty() || request.need.gpus == 0 {
             return None;
         }
@@ -289,7 +289,11 @@ impl<K: Copy + Ord> Scheduler<K> {
         let beside = self.beside(self.conflicts(request, now), &mut masks);
         let also: Vec<&Books> = std::iter::once(&inside).chain(beside).collect();
         let choice = Choice { mix: Some(&self.mix), topologies: &self.topologies, also: &also };
-        fit(&self.books, request.ranks, &request.need, &choice)
+        let found = fit(&self.books, request.ranks, &request.need, &choice)?;
+        Some(match key {
+            Some(key) => self.away_from_failures(key, request, &choice, found),
+            None => found,
+        })
     }
 
     /// Waiting requests of tenants whose promised GPUs are idle, in their order.
@@ -308,7 +312,9 @@ impl<K: Copy + Ord> Scheduler<K> {
             return false;
         }
         let Some(request) = self.waiting.get(&key).map(|w| w.request.clone()) else { return false };
-        let Some(Fit { shares, fragments, .. }) = self.fit_inside(&request, pass.now) else { return false };
+        let Some(Fit { shares, fragments, .. }) = self.fit_inside(Some(&key), &request, pass.now) else {
+            return false;
+        };
         self.grant(key, request, shares, fragments, Why::Reserved, pass);
         self.note_idle(pass.now);
         true
@@ -376,7 +382,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             if node.gpus.is_empty() || !asked.need.takes(node.pool) {
                 continue;
             }
-            for (g, free) in (0u32..).zip(&node.gpus) {
+            for (g, free) in (0u32..).zip(&node.gpus).filter(|(g, _)| self.books.is_usable(at, *g)) {
                 let foreign = *free < WHOLE && !known.contains(&(at, g));
                 match (promised.contains(&(at, g)), foreign || taken.contains(&(at, g))) {
                     (true, _) => to_others += 1,
@@ -460,7 +466,9 @@ impl<K: Copy + Ord> Scheduler<K> {
         let p = &self.promised.list[at];
         let there = |s: &NodeShare| {
             let node = self.books.nodes().get(s.node as usize);
-            node.is_some_and(|n| p.need.takes(n.pool) && s.gpus.iter().all(|g| (*g as usize) < n.gpus.len()))
+            node.is_some_and(|n| {
+                p.need.takes(n.pool) && s.gpus.iter().all(|g| self.books.is_usable(s.node, *g))
+            })
         };
         if p.pinned() != p.gpus || !p.shares.iter().all(there) {
             return false;

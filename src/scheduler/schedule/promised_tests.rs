@@ -241,3 +241,24 @@ fn the_gpus_of_a_stopping_attempt_are_promised_only_from_its_end() {
     let can_keep = |from| s.plan_promise(&promise(&s, 1, "t", 8, (from, 2_000)), at(0), &|_| false).is_ok();
     assert_eq!([20, 600].map(can_keep), [false, true]);
 }
+
+#[test]
+fn only_usable_gpus_are_promised_and_a_promise_leaves_those_that_become_unusable() {
+    let mut s = S::new(&nodes(2, 8), Config::default());
+    s.restrict(&[0], &[]);
+    let (whole, half) = (promise(&s, 1, "t", 16, (0, 2_000)), promise(&s, 2, "t", 8, (0, 2_000)));
+    assert_eq!(s.books().unusable_gpus(&whole.need), 8);
+    let refused = Short { can: 8, promised: 0, held: 0, next: None };
+    assert_eq!(pin(&mut s, 0, vec![whole, half]), [Err(refused), Ok(8)]);
+    let pinned = |s: &mut S| {
+        s.repin(at(1));
+        s.promises()[0].shares.iter().map(|share| (share.node, share.gpus.len())).collect::<Vec<_>>()
+    };
+    assert_eq!(pinned(&mut s), [(1, 8)]);
+    s.restrict(&[1], &[]);
+    assert_eq!(pinned(&mut s), [(0, 8)]);
+    s.withhold_gpus(&[NodeShare { node: 0, gpus: vec![3] }]);
+    assert_eq!(pinned(&mut s), [(0, 7)], "it is one short");
+    s.restrict(&[], &[]);
+    assert_eq!(pinned(&mut s), [(0, 7), (1, 1)]);
+}

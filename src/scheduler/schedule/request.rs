@@ -133,6 +133,7 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// It waits no longer.
     pub fn leave(&mut self, key: &K) -> bool {
         self.pinned.remove(key);
+        self.avoided.remove(key);
         self.drop_earmark(key);
         self.refill_earmarks();
         let left = self.unqueue(key).is_some();
@@ -145,7 +146,7 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// Where it would start if it were alone in the queue: what waits does not count, what is promised to others does.
     /// For an attempt that the record says is to start here.
     pub fn fit_now(&self, request: &Request, now: Instant) -> Option<Vec<NodeShare>> {
-        if let Some(inside) = self.fit_inside(request, now) {
+        if let Some(inside) = self.fit_inside(None, request, now) {
             return Some(inside.shares);
         }
         let mut masks = BTreeMap::new();

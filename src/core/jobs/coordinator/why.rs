@@ -1,8 +1,10 @@
 //! Explains to users where a job could run, and why it waits.
 
+use starling_model::array::After;
 use starling_model::staging::{Part, Staging};
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{Candidate, WhyReport};
+use starling_protocol::message::Prospects;
 use starling_scheduler::placement::groups::GroupPlan;
 use starling_scheduler::placement::{self, Reason};
 
@@ -12,7 +14,9 @@ impl Coordinator {
     /// Explains where a job would run if it were submitted, with a plan for its groups.
     pub fn why_spec(&mut self, cx: &Context, quota: &Quota, spec: &JobSpec) -> WhyReport {
         self.placer.update(cx.view);
-        let clusters = placement::explained(&mut self.placer, &of_one(spec), cx.now.mono, &[]);
+        let mut clusters = placement::explained(&mut self.placer, &of_one(spec), cx.now.mono, &[]);
+        note_buffers(cx, spec, &mut clusters);
+        drop_unfounded_estimates(&mut clusters, &[]);
         let groups = (!spec.groups.list.is_empty()).then(|| self.placer.plan_groups(spec));
         let deferred = self.deferral_preview(cx, quota, spec);
         let summary =
@@ -35,6 +39,15 @@ impl Coordinator {
         let told = self.told(&record.id());
         let mut clusters = placement::explained(&mut self.placer, &of_one(&record.spec), cx.now.mono, &told);
         self.note_answers(cx, record, &mut clusters);
+        if record.epoch.0 == 0 {
+            note_buffers(cx, &record.spec, &mut clusters);
+        }
+        let over_quota = spread_quota(quota, &record.spec.tenant, &mut clusters);
+        drop_unfounded_estimates(&mut clusters, &told);
+        let obstacle = obstacle(cx, quota, record);
+        for row in clusters.iter_mut().filter(|_| obstacle.is_some()) {
+            (row.fits_now, row.estimate) = (false, None);
+        }
         let coordinator = cx.members().coordinator_of(record);
         let coming = self.prefetching(&record.id());
         let at = |(cluster, part): &(&PeerName, &Part)| Part {
@@ -66,20 +79,11 @@ impl Coordinator {
             (Some(placement), _) => format!("runs at {} as epoch {}", placement.cluster, record.epoch),
             (None, _) => {
                 let deferred = self.deferral_text(record);
-                let for_capacity =
-                    deferred.is_none() && record.held.is_none() && record.waits_for().next().is_none();
-                let why = match quota
-                    .never_fits(&record.spec)
-                    .or_else(|| files::waits(cx.view, record))
-                    .or_else(|| files::checkpoints::waits(cx.view, cx.acceptor, record))
-                    .or(deferred)
-                {
-                    Some(never) => never,
-                    None if record.held.is_some() => {
-                        format!("it waits for `starling job {} release`", record.id().short())
-                    }
+                let for_capacity = deferred.is_none() && obstacle.is_none();
+                let why = match obstacle.or(deferred) {
+                    Some(why) => why,
                     None if record.groups.is_some() => self.gathering(record),
-                    None => fetching.unwrap_or_else(|| summarize(&clusters)),
+                    None => over_quota.or(fetching).unwrap_or_else(|| summarize(&clusters)),
                 };
                 let why = match self.lines.behind(&record.id()).filter(|_| for_capacity) {
                     Some(behind) => {
@@ -117,34 +121,114 @@ impl Coordinator {
     fn note_answers(&self, cx: &Context, record: &JobRecord, clusters: &mut [Candidate]) {
         let none = BTreeMap::new();
         let behind = self.lines.behind(&record.id());
-        let requests = self.requests(&self.spokesman(&record.id())).unwrap_or(&none);
+        let spokesman = self.spokesman(&record.id());
+        let requests = self.requests(&spokesman).unwrap_or(&none);
         for row in clusters {
             if let Some((strikes, left)) = self.resting(cx, &row.cluster).filter(|_| row.fits_ever) {
                 row.reasons.push(Reason::RestsAfter { strikes, left });
             }
             let Some(sent) = requests.get(&row.cluster) else { continue };
-            match &sent.refused {
-                Some((_, why)) => row.reasons.push(Reason::Refused { why: why.clone() }),
-                None => {
-                    row.claim = behind.map_or(sent.ahead, |behind| sent.place_of(&behind));
-                    let staging = sent.prospects.staging.iter().map(|part| part.words(cx.now.wall));
-                    row.reasons.extend(staging.map(|text| Reason::Staging { text }));
-                    row.fits_now &= sent.prospects.staging.is_empty() && behind.is_none();
-                    row.reasons.push(Reason::ClaimStands { ahead: row.claim });
-                    let waits = Some(&sent.prospects.waits).filter(|waits| !waits.is_empty());
-                    // The quota may forbid the job even where there is room.
-                    row.fits_now &= waits.is_none();
-                    row.reasons.extend(waits.map(|why| Reason::Quota { text: why.clone(), passing: true }));
-                    row.reasons
-                        .extend((sent.prospects.yields && behind.is_none()).then_some(Reason::OlderFirst));
-                    let reserved = &sent.prospects.reserved;
-                    if !reserved.is_empty() {
-                        row.fits_now = false;
-                        row.reasons.retain(|r| !matches!(r, Reason::Reserved { .. }));
-                        row.reasons.push(Reason::Reserved { text: reserved.clone() });
-                    }
-                }
+            if let Some((_, why)) = &sent.refused {
+                row.fits_now = false;
+                row.reasons.insert(0, Reason::Refused { why: why.clone() });
+                continue;
             }
+            let Prospects { waits, reserved, staging, yields, .. } = &sent.prospects;
+            let has_offered =
+                self.jobs.get(&spokesman).is_some_and(|job| job.offers.contains_key(&row.cluster));
+            // The cluster's answer counts for more than its report, which does not say what is kept free for whom.
+            let is_queued = sent.ahead.is_some() && !has_offered;
+            let mut binding: Vec<Reason> = Vec::new();
+            binding.extend((!waits.is_empty()).then(|| Reason::Quota { text: waits.clone(), passing: true }));
+            if !reserved.is_empty() {
+                row.reasons.retain(|r| !matches!(r, Reason::Reserved { .. }));
+                binding.push(Reason::Reserved { text: reserved.clone() });
+            }
+            binding.extend(staging.iter().map(|part| Reason::Staging { text: part.words(cx.now.wall) }));
+            if binding.is_empty() && row.fits_now && is_queued && sent.ahead != Some(0) {
+                binding.push(Reason::Reserved {
+                    text: "there is room, but it is kept for jobs ahead of it".into(),
+                });
+            }
+            row.fits_now &= binding.is_empty() && !is_queued && behind.is_none();
+            row.reasons.splice(..0, binding);
+            row.claim = behind.map_or(sent.ahead, |behind| sent.place_of(&behind));
+            row.reasons.push(Reason::ClaimStands { ahead: row.claim });
+            row.reasons.extend((*yields && behind.is_none()).then_some(Reason::OlderFirst));
+        }
+    }
+}
+
+/// What keeps a waiting job from starting at any cluster, however much is free.
+fn obstacle(cx: &Context, quota: &Quota, record: &JobRecord) -> Option<String> {
+    if record.state != JobState::Pending {
+        return None;
+    }
+    let release = |_| format!("it waits for `starling job {} release`", record.id().short());
+    let dependency =
+        |(_, after): (u32, &After)| format!("it waits for job {} to end", after.birth.id().short());
+    quota
+        .never_fits(&record.spec)
+        .or_else(|| lacks_code(cx, record))
+        .or_else(|| files::checkpoints::waits(cx.view, cx.acceptor, record))
+        .or_else(|| record.held.as_ref().map(release))
+        .or_else(|| record.waits_for().next().map(dependency))
+}
+
+/// Rules out the clusters whose buffer leaves too little for a job's first attempt, even when nothing runs there.
+fn note_buffers(cx: &Context, spec: &JobSpec, clusters: &mut [Candidate]) {
+    let wanted = of_one(spec).gpus_total();
+    for row in clusters.iter_mut().filter(|row| row.fits_ever && wanted > 0) {
+        let queue = cx.view.members.get(&row.cluster).and_then(|m| m.report.as_ref()?.queue.as_ref());
+        let Some(queue) = queue.filter(|queue| spec.priority < queue.buffer_priority) else { continue };
+        let (all, kept) = (queue.gpus_total.values().map(|n| u64::from(*n)).sum::<u64>(), queue.gpus_buffer);
+        if kept > 0 && wanted > all.saturating_sub(kept.into()) {
+            let text = format!(
+                "its buffer keeps {kept} of its {all} GPUs free, and the job's {wanted} never fit in the rest; \
+                 use priority {} or higher, or lower its schedule.buffer_ratio",
+                queue.buffer_priority
+            );
+            (row.fits_ever, row.fits_now, row.score, row.estimate) = (false, false, None, None);
+            row.terms.clear();
+            row.reasons = vec![Reason::Quota { text, passing: false }];
+        }
+    }
+    clusters.sort_by_key(|row| !row.fits_ever);
+}
+
+/// A quota that one cluster has found exhausted also binds those that were not asked. Returns it in words.
+fn spread_quota(quota: &Quota, tenant: &str, clusters: &mut [Candidate]) -> Option<String> {
+    let prefix = format!("tenant {tenant}: ");
+    let text = clusters.iter().flat_map(|row| &row.reasons).find_map(|reason| match reason {
+        Reason::Quota { text, .. } if text.starts_with(&prefix) => Some(text.clone()),
+        _ => None,
+    })?;
+    let keep = &quota.limited(tenant)?.limits.keep;
+    // A cluster that keeps a share for the tenant may have enough of it idle.
+    for row in clusters.iter_mut().filter(|row| row.fits_ever && !keep.contains_key(&row.cluster)) {
+        if !row.reasons.iter().any(|reason| matches!(reason, Reason::Quota { .. })) {
+            row.fits_now = false;
+            row.reasons.insert(0, Reason::Quota { text: text.clone(), passing: true });
+        }
+    }
+    Some(format!("it waits for the quota of {text}"))
+}
+
+/// Estimates know only of capacity, so they say nothing where something else is in the way.
+fn drop_unfounded_estimates(clusters: &mut [Candidate], told: &[(PeerName, Span)]) {
+    for row in clusters {
+        let is_told = told.iter().any(|(cluster, wait)| *cluster == row.cluster && *wait > Span::ZERO);
+        let is_open_ended = |reason: &Reason| match reason {
+            Reason::Quota { .. }
+            | Reason::Refused { .. }
+            | Reason::Closed { .. }
+            | Reason::Drains
+            | Reason::Lost => true,
+            Reason::Reserved { .. } => !is_told,
+            _ => false,
+        };
+        if row.reasons.iter().any(is_open_ended) {
+            row.estimate = None;
         }
     }
 }
@@ -178,13 +262,13 @@ fn summarize(clusters: &[Candidate]) -> String {
             format!("{n} clusters could start it now, best is {}", first.cluster)
         }
         (Some(first), n, _) => {
-            let wait = first.estimate.as_ref().map_or(Span::ZERO, |e| e.start);
+            let wait = first.estimate.as_ref().map(|e| format!(", in about {}", e.start)).unwrap_or_default();
             let others = if n == 1 {
                 "one cluster could start it now and is".to_owned()
             } else {
                 format!("{n} clusters could start it now and are")
             };
-            format!("best is {}, in about {wait}; {others} worse by its policy", first.cluster)
+            format!("best is {}{wait}: {}; {others} worse by its policy", first.cluster, first.words())
         }
     }
 }

@@ -319,6 +319,13 @@ fn a_recovery_rebuilds_an_object_from_one_copy_and_frees_a_name_without_any() {
     mesh.lose(&["c", "d", "e"]);
     let ClientResponse::Diagnosis(found) = mesh.ask("a", ClientRequest::Diagnose) else { panic!() };
     assert!(found.stranded_objects.contains(&format!("note {kept}")) && found.stranded() >= 2);
+    let without_copy = ["a", "b"].map(|peer| {
+        let request = starling_protocol::census::CensusRequest { list: 100, ..Default::default() };
+        let ClientResponse::Census(census) = mesh.ask(peer, ClientRequest::Census(request)) else { panic!() };
+        [&kept, &lost]
+            .map(|id| census.listed.iter().any(|r| r.id == *id && starling_protocol::census::has_no_copy(r)))
+    });
+    assert_eq!([0, 1].map(|object| without_copy.iter().all(|peer| peer[object])), [false, true]);
     mesh.recover();
     assert_eq!(mesh.body("b", &kept).as_deref(), Some("1"));
     assert!(mesh.put("b", &kept, 1, "based on a value from before").is_err());

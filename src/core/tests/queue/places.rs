@@ -146,3 +146,21 @@ fn who_has_become_first_hears_so_without_asking() {
     };
     assert_eq!((why.clusters[0].claim, mesh.claims), (Some(0), claims));
 }
+
+#[test]
+fn a_retry_goes_to_a_node_that_has_not_failed_it_for_as_long_as_there_is_one() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    let three = vec![NodeCapacity { count: 3, ..nodes(8).remove(0) }];
+    let state = ClusterState { nodes: three, ..ClusterState::default() };
+    mesh.input(&name("a"), Input::Backend(BackendEvent::Cluster(Box::new(state))));
+    let id = mesh.place("a", JobSpec { retries: 3, ..job(1, 50) });
+    let mut used = Vec::new();
+    for _ in 0..4 {
+        let (now, site) = (mesh.now, mesh.sites.get_mut(&name("a")).expect("a site"));
+        let (key, (_, end)) = site.runs.iter_mut().next().expect("an attempt");
+        used.push(site.core.shares_of(key)[0].node);
+        *end = Some((now, Outcome::Exited(1)));
+        mesh.run(Span::secs(12));
+    }
+    assert_eq!((used, mesh.get("a", id).state), (vec![0, 1, 2, 0], JobState::Failed));
+}

@@ -237,3 +237,111 @@ fn a_cluster_is_asked_last_only_for_real_refusals_and_losses_and_why_says_which(
     assert!(b.contains("refused 3 placement requests in a row"), "{b}");
     assert!(c.contains("was lost while it held a job"), "{c}");
 }
+
+impl Mesh {
+    /// The explanation of the job's coordinator.
+    fn explained(&mut self, job: JobId) -> WhyReport {
+        let mut ask = |peer: &str| match self.ask(peer, ClientRequest::Why { job }) {
+            ClientResponse::Why(report) => *report,
+            other => panic!("{other:?}"),
+        };
+        let coordinator = ask("a").owner.expect("a coordinator");
+        ask(coordinator.as_str())
+    }
+}
+
+#[track_caller]
+fn assert_predicts_no_start(report: &WhyReport, reason: &str) {
+    assert!(report.summary.contains(&format!("): {reason}")), "{}", report.summary);
+    assert!(report.clusters.iter().all(|row| !row.fits_now && row.estimate.is_none()), "{report:#?}");
+}
+
+#[test]
+fn an_exhausted_quota_is_the_first_reason_wherever_the_job_queues() {
+    // The job queues where its tenant runs and GPUs are short, or where its tenant has never had a share.
+    for wanted in [vec![], vec![name("b")]] {
+        let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 0)]);
+        mesh.prices = [(name("a"), 500), (name("b"), 50_000)].into();
+        let patch = starling_model::tenant::LimitsPatch { gpus: Some(Some(8)), ..Default::default() };
+        mesh.ask("a", ClientRequest::TenantSet { tenant: "t".into(), patch: Some(Box::new(patch)) });
+        let of = |tenant: &str, gpus| JobSpec {
+            tenant: tenant.into(),
+            max_runtime: Some(Span::secs(3_600)),
+            ..job(gpus, 50)
+        };
+        let first = mesh.place("a", of("t", 4));
+        if !wanted.is_empty() {
+            mesh.place("b", of("other", 1));
+        }
+        let mut spec = of("t", 8);
+        spec.placement.clusters.clone_from(&wanted);
+        let second = mesh.submit("a", spec);
+        mesh.run(Span::secs(15));
+        let lack = "4 of 8 GPUs are left, 8 more are wanted";
+        let reason = format!("it waits for the quota of tenant t: {lack}");
+        assert_predicts_no_start(&mesh.explained(second), &reason);
+
+        let at = wanted.first().map_or("a", PeerName::as_str);
+        let queued = &queue(&mesh, at)[0];
+        assert_eq!((&queued.why, queued.starts_in), (&reason, None));
+        let waits = |mesh: &mut Mesh| match mesh.ask(at, ClientRequest::Tenants) {
+            ClientResponse::Tenants(mut reports) => reports.remove(0).here.waits,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(waits(&mut mesh).as_deref(), Some(lack));
+        mesh.finish(first);
+        mesh.run(Span::secs(90));
+        assert_eq!(waits(&mut mesh), None);
+        assert!(!mesh.explained(second).summary.contains("quota"));
+    }
+}
+
+#[test]
+fn a_job_behind_a_backfill_reservation_cannot_start_now() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    mesh.place("a", JobSpec { preemptible: Some(false), max_runtime: Some(Span::secs(3_600)), ..job(5, 50) });
+    mesh.submit("a", job(6, 50));
+    mesh.run(Span::secs(3));
+    let behind = mesh.submit("a", job(3, 50));
+    mesh.run(Span::secs(10));
+    let report = mesh.explained(behind);
+    assert!(
+        report.summary.contains("not now: there is room, but it is kept for jobs ahead"),
+        "{}",
+        report.summary
+    );
+    assert!(report.clusters[0].estimate.as_ref().is_none_or(|e| e.start > Span::secs(3_000)), "{report:#?}");
+}
+
+#[test]
+fn a_job_that_never_fits_beside_the_buffer_is_told_so() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    let site = mesh.sites.get_mut(&name("a")).expect("a site");
+    let rules = starling_scheduler::schedule::Config { buffer_milli: 500, ..Default::default() };
+    *site.core.parts.executor.scheduler_mut() =
+        starling_scheduler::schedule::Scheduler::new(&site.nodes, rules);
+    let large = mesh.submit("a", job(5, 50));
+    mesh.place("a", job(1, 50));
+    assert_predicts_no_start(
+        &mesh.explained(large),
+        "fits nowhere; nearest is a: its buffer keeps 4 of its 8 GPUs",
+    );
+    for (spec, fits) in [(job(5, 50), false), (job(4, 50), true), (job(5, 75), true)] {
+        let answer = mesh.ask("a", ClientRequest::WhySpec { spec: Box::new(spec) });
+        assert!(
+            matches!(&answer, ClientResponse::Why(why) if why.clusters[0].fits_ever == fits),
+            "{answer:?}"
+        );
+    }
+}
+
+#[test]
+fn no_start_is_predicted_for_a_job_that_is_held_or_waits_for_another() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    let held = mesh.submit("a", JobSpec { hold: true, ..job(1, 50) });
+    let after =
+        starling_model::array::After { birth: mesh.get("a", held).birth, on: starling_model::array::On::Ok };
+    let next = mesh.submit("a", JobSpec { after: vec![after], ..job(1, 50) });
+    assert_predicts_no_start(&mesh.explained(held), "it waits for `starling job");
+    assert_predicts_no_start(&mesh.explained(next), &format!("it waits for job {} to end", held.short()));
+}
