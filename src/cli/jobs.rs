@@ -67,7 +67,11 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
             fit(&job.summary(), 60),
         ]);
     }
-    let mut text = if list.jobs.is_empty() { "no jobs\n".to_owned() } else { table.render() };
+    let mut text = if list.jobs.is_empty() {
+        "no jobs\n".to_owned() + super::login::limited_sight(asking).await
+    } else {
+        table.render()
+    };
     if list.truncated {
         let next = list.next.as_deref().map_or_else(String::new, |next| {
             format!(", or show the next page with --before {}", plain(next))
@@ -149,10 +153,11 @@ pub async fn show(asking: &Asking, id: &str) -> CommandResult {
     let job: JobDetails = asking.client.get(&format!("/v1/jobs/{}", escape(id))).await?;
     let usage = super::samples::fetch(asking, &job).await;
     let more = usage.as_ref().map(|usage| super::samples::text(asking.style, usage)).unwrap_or_default();
-    Ok(Reply::new(&super::samples::SampledJob { job: &job, usage }, job_text(asking, &job) + &more))
+    let why = if asking.json { None } else { super::why::line(asking, &job).await };
+    Ok(Reply::new(&super::samples::SampledJob { job: &job, usage }, job_text(asking, &job, why) + &more))
 }
 
-fn job_text(asking: &Asking, job: &JobDetails) -> String {
+fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
     let style = asking.style;
     let now = wall_now().0;
     let age = |at: u64| format!("{} ago", brief(now.saturating_sub(at)));
@@ -176,6 +181,7 @@ fn job_text(asking: &Asking, job: &JobDetails) -> String {
         ("number", job.id.number().to_string()),
         ("replicas", homes.join(", ")),
     ];
+    rows.extend(why.map(|why| ("why", why)));
     rows.extend(job.spec.iter().flat_map(command_rows));
     rows.extend(job.resumes.map(|earlier| ("resumes", format!("job {}", earlier.short()))));
     rows.extend(job.resumed_as.map(|next| ("resumed as", format!("job {}", next.short()))));

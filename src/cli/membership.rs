@@ -9,7 +9,8 @@ use starling_base::PeerName;
 use starling_base::text::names;
 use starling_client::client::ClientFailure;
 use starling_client::documents::{
-    RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument, TransferList,
+    RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument, StrandedRecord, TransferList,
+    has_no_copy,
 };
 use starling_host::say;
 use tokio::time::Instant;
@@ -52,6 +53,7 @@ impl Progress {
 /// `starling member remove NAME`
 pub async fn remove(asking: &Asking, name: PeerName, force: bool) -> CommandResult {
     let path = format!("/v1/members/{name}");
+    super::reserve::warn_of_removal(asking, std::slice::from_ref(&name)).await;
     let removed: RemovedDocument = if force {
         match asking.client.get(&format!("{path}/removal")).await {
             Ok(cost) => say!("{}", cost_text(&cost)),
@@ -129,6 +131,7 @@ pub async fn recover(asking: &Asking, args: RecoverArgs) -> CommandResult {
         });
     }
     let text = plan_text(asking.style, &plan);
+    super::reserve::warn_of_removal(asking, &plan.lost).await;
     if !args.yes {
         return Ok(Reply::new(
             &plan,
@@ -143,7 +146,10 @@ pub async fn recover(asking: &Asking, args: RecoverArgs) -> CommandResult {
         result = RecoveryDocument { removed: result.removed, found: result.found, ..next };
     }
     let code = if result.done { exit::OK } else { exit::UNKNOWN };
-    Ok(Reply::new(&result, result_text(&result)).with_code(code))
+    let deleted: Vec<&StrandedRecord> = plan.records.iter().filter(|record| has_no_copy(record)).collect();
+    let mut document = json!(result);
+    document["deleted"] = json!(deleted);
+    Ok(Reply::new(&document, result_text(&result, &deleted)).with_code(code))
 }
 
 async fn step(asking: &Asking, lost: &[PeerName]) -> Result<RecoveryDocument, ClientFailure> {
@@ -171,11 +177,15 @@ fn plan_text(style: Style, plan: &RecoveryPlan) -> String {
     let mut table = Table::new(style, &["KIND", "ID", "NAME", "TENANT", "LAST KNOWN STATE"]);
     // Finished jobs are the most numerous and matter least.
     let mut records: Vec<_> = plan.records.iter().collect();
-    records.sort_by_key(|record| record.state.is_some_and(|state| state.is_final()));
+    records.sort_by_key(|record| (!has_no_copy(record), record.state.is_some_and(|state| state.is_final())));
     for record in records.into_iter().take(ROWS_MAX) {
         let id =
             record.id.parse::<starling_base::JobId>().map_or_else(|_| plain(&record.id), |id| id.short());
-        let state = record.state.map_or("-", |state| state.as_str());
+        let state = if has_no_copy(record) {
+            "lost: no copy survives"
+        } else {
+            record.state.map_or("-", |state| state.as_str())
+        };
         table.row([plain(&record.kind), id, plain(&record.name), plain(&record.tenant), state.to_owned()]);
     }
     let mut text = format!("{} record(s) have lost the majority of their replicas:\n\n", plan.stranded);
@@ -192,7 +202,7 @@ fn plan_text(style: Style, plan: &RecoveryPlan) -> String {
     text
 }
 
-fn result_text(result: &RecoveryDocument) -> String {
+fn result_text(result: &RecoveryDocument, deleted: &[&StrandedRecord]) -> String {
     let mut text = String::new();
     if !result.removed.is_empty() {
         text.push_str(&format!("Removed {} from the mesh.\n", names(&result.removed)));
@@ -202,9 +212,19 @@ fn result_text(result: &RecoveryDocument) -> String {
             + "The recovery has made no progress for 3 minutes. See `starling doctor`, then run \
                `starling recover --yes` again.\n";
     }
+    if !deleted.is_empty() {
+        text += &format!(
+            "No copy survived of {} record(s), which are now deleted. Create them again:\n",
+            deleted.len()
+        );
+        for StrandedRecord { kind, name, tenant, .. } in deleted {
+            let of = if tenant.is_empty() { String::new() } else { format!(" of tenant {tenant}") };
+            text += &format!("  {}\n", plain(&format!("{kind} {name}{of}")));
+        }
+    }
     text + &format!(
         "Rebuilt {} record(s). The unfinished jobs among them are held, with their epoch raised by a million.\n\
          Check each in `starling jobs`, then run `starling job ID release` or `starling cancel ID`.\n",
-        result.found
+        result.found.saturating_sub(deleted.len() as u64)
     )
 }

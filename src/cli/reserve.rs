@@ -180,11 +180,37 @@ pub async fn unreserve(asking: &Asking, id: &str) -> CommandResult {
     Ok(Reply::new(&found, shown(asking.style, &found)))
 }
 
+/// The reserved GPUs that its clusters no longer have.
+pub fn missing_gpus(r: &ReservationDocument) -> u32 {
+    r.part.clusters.iter().filter_map(|c| c.says.as_ref()).map(|says| says.short).sum()
+}
+
+/// Warns of the reservations that these members take with them. A removal does not depend on the answer.
+pub async fn warn_of_removal(asking: &Asking, members: &[PeerName]) {
+    let list = asking.client.get::<ReservationList>("/v1/reservations?limit=10000&state=running").await;
+    for r in list.iter().flat_map(|list| &list.reservations) {
+        for kept in
+            r.part.clusters.iter().filter(|kept| kept.lost.is_none() && members.contains(&kept.cluster))
+        {
+            starling_host::say!(
+                "starling: warning: removing {} breaks reservation {} of tenant {} ({} from {} to {}); reserve them at another cluster",
+                kept.cluster,
+                r.id.short(),
+                plain(&r.tenant),
+                count(r.gpus, "GPU"),
+                to_rfc3339(WallTime(r.part.from_ms)),
+                to_rfc3339(WallTime(r.part.until_ms))
+            );
+        }
+    }
+}
+
 /// What a reservation is, by its state and the time.
 fn standing(r: &ReservationDocument, now: u64) -> &'static str {
     match r.state {
         JobState::Pending | JobState::Placed => "requested",
         JobState::Running if r.part.clusters.iter().any(|c| c.lost.is_some()) => "broken",
+        JobState::Running if missing_gpus(r) > 0 => "short",
         JobState::Running if now < r.part.from_ms => "reserved",
         JobState::Running => "active",
         JobState::Succeeded => "expired",

@@ -6,8 +6,9 @@ use axum::http::Method;
 use clap::Subcommand;
 use serde_json::json;
 use starling_base::decode::{encoded_bytes_max, transcode};
-use starling_client::client::escape;
-use starling_client::documents::{SecretDocument, SecretKeyDocument, SecretList, wall_now};
+use starling_client::client::{ClientFailure, escape};
+use starling_client::documents::{SecretDocument, SecretKeyDocument, SecretList, SecretRemoval, wall_now};
+use starling_host::say;
 use starling_model::secret::{VALUE_BYTES_MAX, check_name, check_value};
 
 use super::output::{Table, brief, count};
@@ -42,6 +43,9 @@ pub enum SecretCommand {
         /// Its tenant (default: your only tenant, or `default`)
         #[arg(long)]
         tenant: Option<String>,
+        /// Remove it even if services or unfinished jobs use it, as is the default outside a terminal
+        #[arg(long)]
+        force: bool,
     },
     /// Encrypt all secrets of the mesh under a new key
     RotateKey,
@@ -61,17 +65,40 @@ pub async fn secret(asking: &Asking, command: SecretCommand) -> CommandResult {
             Ok(Reply::new(&set, format!("stored the secret {name} of tenant {}\n", plain(&set.tenant))))
         }
         SecretCommand::List { tenant } => list(asking, tenant.as_deref()).await,
-        SecretCommand::Rm { name, tenant } => {
-            let path = path_of(&name, tenant.as_deref())?;
-            let gone: SecretDocument = asking.client.send(Method::DELETE, &path, None).await?;
-            Ok(Reply::new(&gone, format!("removed the secret {name} of tenant {}\n", plain(&gone.tenant))))
-        }
+        SecretCommand::Rm { name, tenant, force } => remove(asking, &name, tenant.as_deref(), force).await,
         SecretCommand::RotateKey => {
             let done: SecretKeyDocument = asking.client.send(Method::POST, "/v1/secret-key", None).await?;
             let code = if done.problems.is_empty() { exit::OK } else { exit::PARTIAL };
             Ok(Reply::new(&done, rotated(&done)).with_code(code))
         }
     }
+}
+
+/// A person is stopped before the value is gone. A script only gets the warning, because scripts rely on the removal.
+async fn remove(asking: &Asking, name: &str, tenant: Option<&str>, force: bool) -> CommandResult {
+    let path = path_of(name, tenant)?;
+    let is_watched = std::io::stdin().is_terminal() && std::io::stdout().is_terminal() && !asking.json;
+    let check = match (is_watched && !force, tenant) {
+        (false, _) => "",
+        (true, None) => "?if_unused=true",
+        (true, Some(_)) => "&if_unused=true",
+    };
+    let gone: SecretRemoval = match asking.client.send(Method::DELETE, &format!("{path}{check}"), None).await
+    {
+        // A peer of an older version cannot check.
+        Err(ClientFailure::Api(400, _)) if !check.is_empty() => {
+            asking.client.send(Method::DELETE, &path, None).await
+        }
+        answer => answer,
+    }?;
+    let tenant = plain(&gone.secret.tenant);
+    gone.warnings.iter().for_each(|warning| say!("starling: warning: {}", plain(warning)));
+    if !gone.warnings.is_empty() {
+        say!(
+            "hint: what uses it cannot start again until you run `starling secret set {name} --tenant {tenant}`"
+        );
+    }
+    Ok(Reply::new(&gone, format!("removed the secret {name} of tenant {tenant}\n")))
 }
 
 /// What a rotation of the key has done, in words.

@@ -1,4 +1,4 @@
-//! `starling service`: applies, shows, rolls back and deletes inference services, and manages their keys.
+//! `starling service`: applies, shows, restarts, rolls back and deletes inference services, and manages their keys.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -60,6 +60,14 @@ pub enum ServiceCommand {
         /// Only the last N lines
         #[arg(long, value_name = "N")]
         tail: Option<u64>,
+    },
+    /// Replace the replicas one at a time, so that they get the present values of their secrets
+    Restart {
+        /// The service's name
+        name: String,
+        /// Wait until the new replicas serve
+        #[arg(long)]
+        wait: bool,
     },
     /// Go back to an earlier revision, one replica at a time
     Rollback {
@@ -133,14 +141,23 @@ pub async fn service(asking: &Asking, command: ServiceCommand) -> CommandResult 
         ServiceCommand::Rollback { name, to, wait } => {
             let service: ServiceDocument = post(asking, &name, "rollback", json!({ "revision": to })).await?;
             let text = format!("service {name} is going back to revision {}\n", service.revision);
-            if !wait {
-                return Ok(Reply::new(&service, text));
-            }
-            let (service, text, code) = settled(asking, service).await?;
-            Ok(Reply::new(&service, text).with_code(code))
+            updating(asking, service, text, wait).await
+        }
+        ServiceCommand::Restart { name, wait } => {
+            let service: ServiceDocument =
+                asking.client.send(Method::POST, &format!("{}/restart", path(&name)), None).await?;
+            let text = format!("service {name} is being restarted as revision {}\n", service.revision);
+            updating(asking, service, text, wait).await
         }
         ServiceCommand::Delete { name, wait } => delete(asking, &name, wait).await,
     }
+}
+
+/// The reply to a command that has begun an update.
+async fn updating(asking: &Asking, service: ServiceDocument, text: String, wait: bool) -> CommandResult {
+    let (service, text, code) =
+        if wait { settled(asking, service).await? } else { (service, text, exit::OK) };
+    Ok(Reply::new(&service, text).with_code(code))
 }
 
 fn path(name: &str) -> String {

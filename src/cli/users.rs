@@ -10,6 +10,7 @@ use starling_client::documents::*;
 use starling_host::say;
 use starling_model::access::Role;
 
+use super::login::contexts::{self, Context, Contexts};
 use super::output::{Table, brief, count, plain};
 use super::{Asking, CommandResult, Failure, Reply};
 
@@ -39,11 +40,16 @@ pub enum UserCommand {
         /// How long the token is valid (at most 366d)
         #[arg(long, default_value = "30d", value_name = "TIME")]
         ttl: Span,
+        /// Let the user extend it with `starling user renew`, for this long from now (at most 366d)
+        #[arg(long, value_name = "TIME")]
+        renew_for: Option<Span>,
     },
+    /// Replace the token that you are using; the old one stops working at once
+    Renew,
     /// List a user's valid tokens
     Tokens {
-        /// Name of the user
-        name: String,
+        /// Name of the user (default: you)
+        name: Option<String>,
     },
     /// Revoke one of a user's tokens, or all of them
     Revoke {
@@ -136,8 +142,11 @@ pub async fn user(asking: &Asking, command: UserCommand) -> CommandResult {
                 format!("Removed {}. Its tokens no longer work, and its jobs go on.\n", plain(&user.name));
             Ok(Reply::new(&user, text))
         }
-        UserCommand::Token { name, ttl } => {
-            let body = json!({ "ttl": format!("{}ms", ttl.as_millis()) });
+        UserCommand::Token { name, ttl, renew_for } => {
+            let mut body = json!({ "ttl": format!("{}ms", ttl.as_millis()) });
+            if let Some(span) = renew_for {
+                body["renew_for"] = format!("{}ms", span.as_millis()).into();
+            }
             let issued: IssuedTokenDocument =
                 send(asking, Method::POST, &path(&name, "/tokens"), body).await?;
             // Standard output holds the token alone, for scripts.
@@ -147,7 +156,12 @@ pub async fn user(asking: &Asking, command: UserCommand) -> CommandResult {
             }
             Ok(Reply::new(&issued, format!("{}\n", plain(&issued.token))))
         }
+        UserCommand::Renew => renew(asking).await,
         UserCommand::Tokens { name } => {
+            let name = match name {
+                Some(name) => name,
+                None => asking.client.get::<WhoAmI>("/v1/whoami").await?.name,
+            };
             let list: UserTokenList = asking.client.get(&path(&name, "/tokens")).await?;
             Ok(Reply::new(&list, tokens_text(asking, &list)))
         }
@@ -163,6 +177,37 @@ pub async fn user(asking: &Asking, command: UserCommand) -> CommandResult {
             Ok(Reply::new(&list, text))
         }
     }
+}
+
+/// The new token takes the old one's place in the saved contexts. If it is in none, it is printed.
+async fn renew(asking: &Asking) -> CommandResult {
+    let before: WhoAmI = asking.client.get("/v1/whoami").await?;
+    let issued: IssuedTokenDocument = send(asking, Method::POST, "/v1/whoami/renew", Value::Null).await?;
+    let left = brief(issued.expires_at_ms.saturating_sub(wall_now().0));
+    let mut note = format!(
+        "The old token no longer works. The new one has the id {} and is valid for {left}.",
+        plain(&issued.id)
+    );
+    if before.expires_at_ms == Some(issued.expires_at_ms) {
+        note += " It was not extended; an administrator can allow that with `starling user token NAME --renew-for TIME`.";
+    }
+    let is_old = |context: &Context| context.token.is_some() && context.token == asking.token;
+    let replace = |all: &mut Contexts| {
+        all.contexts
+            .values_mut()
+            .filter(|saved| is_old(saved))
+            .for_each(|saved| saved.token = Some(issued.token.clone()));
+        Ok(())
+    };
+    let is_saved = contexts::load().is_ok_and(|all| all.contexts.values().any(is_old))
+        && contexts::update(replace).is_ok();
+    if is_saved {
+        return Ok(Reply::new(&issued, note + " You stay logged in.\n"));
+    }
+    if !asking.json {
+        say!("{note} It cannot be shown again.");
+    }
+    Ok(Reply::new(&issued, format!("{}\n", plain(&issued.token))))
 }
 
 /// `starling token rotate`

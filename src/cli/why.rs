@@ -13,6 +13,8 @@ use super::{Asking, CommandResult, Reply};
 const TIE: f64 = 0.005;
 /// Equally good clusters that a summary names.
 const TIES_NAMED: usize = 8;
+/// `starling job` waits no longer than this for the reason.
+const LINE_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// `starling why ID`
 pub async fn why(asking: &Asking, id: &str) -> CommandResult {
@@ -24,6 +26,15 @@ pub async fn why(asking: &Asking, id: &str) -> CommandResult {
         }
     }
     Ok(Reply::new(&why, why_text(asking, &why)))
+}
+
+/// A line that says why a pending job waits, if that can be found out.
+pub async fn line(asking: &Asking, job: &JobDocument) -> Option<String> {
+    (job.state == starling_model::JobState::Pending).then_some(())?;
+    let path = format!("/v1/jobs/{}/why", job.id);
+    let why: WhyDocument = tokio::time::timeout(LINE_WITHIN, asking.client.get(&path)).await.ok()?.ok()?;
+    let rest = why.summary.strip_prefix("pending")?;
+    Some(plain(rest.strip_prefix(&format!(" ({})", job.reason)).unwrap_or(rest).strip_prefix(": ")?))
 }
 
 /// Makes the summary of a dry run name all of the best clusters if there are several, because the job's id decides

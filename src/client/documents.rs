@@ -53,7 +53,7 @@ pub use recovery::*;
 pub use reservations::*;
 pub use result::{LayerDocument, LiveFilesRequest, ResultDocument};
 use schemars::JsonSchema;
-pub use secrets::{SecretBody, SecretDocument, SecretKeyDocument, SecretList};
+pub use secrets::{SecretBody, SecretDocument, SecretKeyDocument, SecretList, SecretRemoval};
 use serde::{Deserialize, Serialize};
 pub use service_traffic::*;
 pub use services::*;
@@ -638,7 +638,7 @@ pub struct CandidateDocument {
     pub score: Option<f64>,
     /// The weighted terms that add up to the score.
     pub terms: BTreeMap<String, f64>,
-    /// The estimated time and cost; null if the cluster can never run the job.
+    /// The estimated time and cost; null if the cluster can never run the job, or if no start can be predicted.
     #[serde(default)]
     pub estimate: Option<EstimateDocument>,
     /// The job's position in the cluster's queue, counted from 0, if it is queued there.

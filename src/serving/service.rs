@@ -217,16 +217,9 @@ impl Service {
             ));
         }
         let mut next = self.clone();
-        let same = |r: &Revision| {
-            JobSpec { submitted_by: job.submitted_by.clone(), ..r.job.clone() } == job
-                && r.settings.same_for_replicas(&settings)
-        };
-        let revision = match next.revisions.iter().rposition(same) {
+        let revision = match next.revisions.iter().rposition(|r| r.runs(&job, &settings)) {
             Some(at) => Revision { settings, ..next.revisions.remove(at) },
-            None => {
-                let number = self.revisions.iter().map(|r| r.number).max().unwrap_or(0) + 1;
-                Revision::new(number, job, settings, now)?
-            }
+            None => Revision::new(self.next_revision(), job, settings, now)?,
         };
         let applied = match (revision.number == self.current().number, &self.halted) {
             (true, None) if revision == *self.current() => Applied::Unchanged,
@@ -235,23 +228,51 @@ impl Service {
         };
         next.revisions.push(revision);
         if applied == Applied::Updating {
-            (next.updating, next.failed_starts, next.halted) = (true, 0, None);
-            next.drop_history();
-            if next.bytes() > BYTES_MAX {
-                return Err("the service has no room for another revision: wait until the updates that are \
-                            under way have ended, or shorten the file"
-                    .into());
-            }
+            next.begin_update()?;
         }
         *self = next;
         Ok(applied)
+    }
+
+    /// Replaces all replicas by a rolling update to a copy of the current revision. Nothing changes if it returns an error.
+    pub fn restart(&mut self, by: Option<String>, now: WallTime) -> Result<(), String> {
+        self.check_not_deleting()?;
+        let (Revision { job, settings, .. }, mut next) = (self.current().clone(), self.clone());
+        next.revisions.push(Revision::new(
+            self.next_revision(),
+            JobSpec { submitted_by: by, ..job },
+            settings,
+            now,
+        )?);
+        next.begin_update()?;
+        *self = next;
+        Ok(())
+    }
+
+    fn next_revision(&self) -> u32 {
+        self.revisions.iter().map(|r| r.number).max().unwrap_or(0) + 1
+    }
+
+    fn begin_update(&mut self) -> Result<(), String> {
+        (self.updating, self.failed_starts, self.halted) = (true, 0, None);
+        self.drop_history();
+        match self.bytes() > BYTES_MAX {
+            true => Err("the service has no room for another revision: wait until the updates that are \
+                         under way have ended, or shorten the file"
+                .into()),
+            false => Ok(()),
+        }
     }
 
     /// Makes an earlier revision the current one, and returns its number. The default is the last one that served by
     /// itself. Replicas of it that still run are kept.
     pub fn rollback(&mut self, to: Option<u32>) -> Result<u32, String> {
         self.check_not_deleting()?;
-        let previous = self.fallback().or_else(|| self.revisions.iter().rev().nth(1));
+        // Going back from a restart that has succeeded would only be another restart.
+        let current = self.current();
+        let differs = |r: &&Revision| r.complete && !r.runs(&current.job, &current.settings);
+        let previous = self.revisions.iter().rfind(differs).filter(|_| current.complete);
+        let previous = previous.or_else(|| self.fallback()).or_else(|| self.revisions.iter().rev().nth(1));
         let number = to.or(previous.map(|r| r.number)).ok_or("the service has no earlier revision")?;
         let Some(at) = self.revisions.iter().position(|r| r.number == number) else {
             let kept: Vec<String> = self.revisions.iter().map(|r| r.number.to_string()).collect();
@@ -351,13 +372,25 @@ impl Service {
         let needed = [Some(self.current().number), self.fallback().map(|r| r.number)];
         while self.revisions.len() > HISTORY_MAX || stored_bytes(&self.revisions) > HISTORY_BYTES_MAX {
             let unused = |r: &Revision| !needed.contains(&Some(r.number)) && !self.has_replicas(r.number);
-            let Some(at) = self.revisions.iter().position(unused) else { return };
+            // Restarts must not push the revisions that differ out of the history.
+            let is_repeated = |at: &usize| {
+                let (old, later) = (&self.revisions[*at], &self.revisions[*at + 1..]);
+                unused(old) && later.iter().any(|r| r.complete && r.runs(&old.job, &old.settings))
+            };
+            let repeated = (0..self.revisions.len()).find(is_repeated);
+            let Some(at) = repeated.or_else(|| self.revisions.iter().position(unused)) else { return };
             self.revisions.remove(at);
         }
     }
 }
 
 impl Revision {
+    /// Whether its replicas are those of this file.
+    fn runs(&self, job: &JobSpec, settings: &Settings) -> bool {
+        JobSpec { submitted_by: job.submitted_by.clone(), ..self.job.clone() } == *job
+            && self.settings.same_for_replicas(settings)
+    }
+
     fn new(number: u32, job: JobSpec, settings: Settings, created: WallTime) -> Result<Self, String> {
         let revision = Self { number, created, job, settings, complete: false };
         match stored_bytes(&revision) {

@@ -123,3 +123,22 @@ fn a_replicas_job_follows_from_its_entry() {
         assert_eq!((job.priority, job.preemptible), (50, preemptible));
     }
 }
+
+#[test]
+fn restarts_leave_the_file_unchanged_and_the_way_back_open() {
+    let mut service = service("");
+    let serve = |service: &mut Service| service.revisions.last_mut().unwrap().complete = true;
+    serve(&mut service);
+    apply(&mut service, "v2", "").unwrap();
+    for _ in 0..2 * HISTORY_MAX {
+        serve(&mut service);
+        service.restart(Some("ada".into()), WallTime(9)).unwrap();
+    }
+    assert_eq!((numbers(&service), service.updating), (vec![1, 9, 10, 11, 12], true));
+    assert_eq!(apply(&mut service, "v2", ""), Ok(Applied::Unchanged));
+    assert_eq!(service.clone().rollback(None), Ok(11), "a restart that is under way is called off");
+    serve(&mut service);
+    assert_eq!(service.rollback(None), Ok(1));
+    service.deleting = true;
+    assert!(service.restart(None, WallTime(9)).is_err());
+}

@@ -129,6 +129,7 @@ fn services(a: &mut Asker, mesh: &Mesh) {
     a.post(mesh, "/v1/services/chat/check", json!({"file": file("sleep 600").to_string()}));
     a.post(mesh, "/v1/services", file("sleep 600"));
     a.post(mesh, "/v1/services/chat/rollback", json!({}));
+    a.ask(mesh, "alpha", Method::POST, "/v1/services/chat/restart", Value::Null).expect("restarted");
     a.post(mesh, "/v1/services/chat/keys", json!({"name": "web"}));
     a.get(mesh, "/v1/services");
     for path in ["/v1/services/chat/keys/web", "/v1/services/chat"] {
@@ -152,6 +153,13 @@ fn users(a: &mut Asker, mesh: &Mesh) {
     for path in ["/v1/users", "/v1/users/ada", "/v1/users/ada/tokens"] {
         a.get(mesh, path);
     }
+    let (path, bearer) =
+        ("/v1/whoami/renew", format!("Bearer {}", token["token"].as_str().expect("a token")));
+    let token =
+        ask(mesh.state("alpha"), Method::POST, path, None, &[("authorization", &bearer)]).expect("renewed");
+    conforms::answer(&a.document, "POST", path, 201, &token).expect("as documented");
+    let operation = conforms::operation(&a.document, "POST", path).expect("documented");
+    a.done.insert(operation["operationId"].as_str().expect("an id").to_owned());
     let one = format!("/v1/users/ada/tokens/{}", token["id"].as_str().expect("an id"));
     for path in [one.as_str(), "/v1/users/ada/tokens", "/v1/users/ada"] {
         a.ask(mesh, "alpha", Method::DELETE, path, Value::Null).expect(path);

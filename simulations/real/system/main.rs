@@ -62,6 +62,7 @@ mod training_outputs;
 mod training_paths;
 mod training_saves;
 mod trust;
+mod truthful;
 mod tutorials;
 mod upgrade;
 mod usage;

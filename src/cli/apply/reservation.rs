@@ -112,7 +112,8 @@ impl Reservation {
         let have_begun = self.from.is_none_or(|from| from <= now)
             && document.part.from_ms <= now.0.max(document.submitted_at_ms);
         let has = Self::of(document);
-        *self == Self { from: if have_begun { self.from } else { has.from }, ..has }
+        let is_whole = document.part.clusters.iter().all(|kept| kept.lost.is_none());
+        is_whole && *self == Self { from: if have_begun { self.from } else { has.from }, ..has }
     }
 }
 
@@ -154,6 +155,9 @@ pub async fn plan(
         format!("reservation {} has the same name, and stays", other.id.short())
     };
     let mut notes: Vec<String> = others.iter().map(stays).collect();
+    if let Some(missing @ 1..) = met.as_ref().map(reserve::missing_gpus) {
+        notes.push(format!("{missing} of its GPUs are not available; see `starling node list`"));
+    }
     if !is_needed {
         notes.extend(is_over.then(|| "its time is over, so it can be removed from the file".to_owned()));
         return Ok(Change::default().with_notes(notes));

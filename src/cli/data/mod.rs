@@ -192,7 +192,8 @@ async fn list(asking: &Asking, tenant: Option<String>) -> CommandResult {
     }
     let mut text = table.render();
     if list.datasets.is_empty() {
-        text = "no datasets; store one with: starling data put NAME DIR\n".into();
+        text = "no datasets; store one with: starling data put NAME DIR\n".to_owned()
+            + super::login::limited_sight(asking).await;
     }
     if !list.unreadable.is_empty() {
         text += &format!(

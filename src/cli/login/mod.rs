@@ -47,6 +47,17 @@ pub enum ContextCommand {
     },
 }
 
+/// What to add to an empty list if the caller is a cluster's administrator, from whom most of the mesh is hidden.
+pub async fn limited_sight(asking: &Asking) -> &'static str {
+    let who = asking.client.get::<WhoAmI>("/v1/whoami").await;
+    match who.is_ok_and(|who| who.role != Role::Admin && !matches!(&*who.method, "user_token" | "sso")) {
+        true => {
+            "you administer only a cluster without the mesh's CA key; to see the rest, sign in with `starling login`\n"
+        }
+        false => "",
+    }
+}
+
 /// `starling login`
 pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
     let saved = contexts::load()?;

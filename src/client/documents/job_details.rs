@@ -36,6 +36,9 @@ pub struct JobDetails {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub options: Option<JobOptions>,
+    /// The names of the secrets that it uses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
 }
 
 /// The state of an ended job's result.
@@ -78,7 +81,8 @@ impl JobDetails {
         // The record keeps them in `env`, where they would look like one of the user's variables.
         let options =
             job.spec.as_mut().and_then(|spec| JobOptions::decode(&spec.env.remove(OPTIONS_VARIABLE)?));
-        Self { job, options, result, result_problem, resumes, resumed_as: record.resumed_as() }
+        let secrets = record.spec.secrets.clone();
+        Self { job, secrets, options, result, result_problem, resumes, resumed_as: record.resumed_as() }
     }
 
     /// The folders that are kept and restored in place. A job in a list does not name them.

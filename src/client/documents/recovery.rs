@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::PeerName;
-pub use starling_protocol::census::StrandedRecord;
+pub use starling_protocol::census::{StrandedRecord, has_no_copy};
 
 /// What a forced removal of a member would cost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

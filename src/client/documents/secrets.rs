@@ -26,6 +26,25 @@ pub struct SecretDocument {
     pub key: String,
 }
 
+/// A secret that was removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct SecretRemoval {
+    /// The secret.
+    #[serde(flatten)]
+    pub secret: SecretDocument,
+    /// The services and unfinished jobs that use it, or why that is unknown.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+impl SecretRemoval {
+    /// Describes a removal.
+    pub fn new(secret: SecretDocument, warnings: Vec<String>) -> Self {
+        Self { secret, warnings }
+    }
+}
+
 /// The secrets that the caller controls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SecretList {

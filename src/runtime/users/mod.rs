@@ -5,7 +5,7 @@
 //! | `user` | the user's name | a random id, which a later user of the same name does not share |
 //! | `right` | `ID/role`, `ID/priority_max`, `ID/tenant/TENANT` | one right each, so that no change overwrites another |
 //! | `right` | `ID/token_epoch` | tokens of an earlier epoch are revoked |
-//! | `token` | the token's id | its hash, user, epoch and expiry |
+//! | `token` | the token's id | its hash, user, epoch and expiry, and how far it may be renewed |
 //!
 //! A peer pulls entries in the order of their kinds, so it has a user's rights and revocations before it has the user.
 
@@ -32,6 +32,8 @@ pub const USERS_MAX: usize = 10_000;
 /// The longest life of a token.
 pub const TTL_MAX: Span = Span::secs(366 * 86_400);
 const PRIORITY_MAX: u8 = 100;
+/// How often a token may be renewed within one life. Every peer remembers a replaced token until it would have expired.
+const RENEWALS_PER_LIFE: u64 = 20;
 
 const USER: &str = "user";
 const RIGHT: &str = "right";
@@ -77,6 +79,18 @@ struct TokenEntry {
     epoch: u64,
     created: WallTime,
     expires: WallTime,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    renewal: Option<Renewal>,
+}
+
+/// What a token passes on to the one that replaces it.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Renewal {
+    /// When the first token was issued, and for how long.
+    first: WallTime,
+    ttl: Span,
+    /// No successor is valid beyond this.
+    until: WallTime,
 }
 
 impl TokenEntry {
@@ -222,13 +236,64 @@ pub fn remove(edit: &mut Edit<'_>, name: &str) -> Result<User> {
 
 /// Issues a token. Its text is returned here and kept nowhere.
 pub fn issue(edit: &mut Edit<'_>, name: &str, ttl: Span) -> Result<(String, TokenInfo)> {
+    issue_renewable(edit, name, ttl, None)
+}
+
+/// Issues a token whose holder may extend it by renewals, up to `renew_for` from now.
+pub fn issue_renewable(
+    edit: &mut Edit<'_>,
+    name: &str,
+    ttl: Span,
+    renew_for: Option<Span>,
+) -> Result<(String, TokenInfo)> {
     if ttl < Span::secs(1) || ttl > TTL_MAX {
         return Err(DirectoryError::Invalid("ttl: must be between 1s and 366d".into()));
     }
-    let (user, (text, hash)) = (entry(edit, name)?, token::generate()?);
-    let (created, expires) = (edit.now, WallTime(edit.now.0 + ttl.as_millis()));
+    if renew_for.is_some_and(|span| span < ttl || span > TTL_MAX) {
+        return Err(DirectoryError::Invalid("renew_for: must be between the ttl and 366d".into()));
+    }
+    let first = edit.now;
+    let after = |span: Span| WallTime(first.0 + span.as_millis());
+    store_token(edit, name, after(ttl), renew_for.map(|span| Renewal { first, ttl, until: after(span) }))
+}
+
+/// Replaces a token by a new one. That lives no longer than its issuer has allowed, so a short `ttl` stays a limit.
+pub fn renew(edit: &mut Edit<'_>, name: &str, id: &str) -> Result<(String, TokenInfo)> {
+    let is_valid =
+        |token: &TokenEntry| token.user == name && edit.now < token.expires && token.holder(edit).is_some();
+    let old = edit.get::<TokenEntry>(TOKEN, id).filter(is_valid);
+    let old = old.ok_or_else(|| DirectoryError::NotFound(format!("{name} has no token with this id")))?;
+    let life = Span::millis(old.expires.0.saturating_sub(old.created.0));
+    let renewal = old.renewal.unwrap_or(Renewal { first: old.created, ttl: life, until: old.expires });
+    let due = old.created.0 + renewal.ttl.as_millis() / RENEWALS_PER_LIFE;
+    if old.created != renewal.first && edit.now.0 < due {
+        let left = Span::secs((due - edit.now.0).div_ceil(1_000));
+        return Err(DirectoryError::Conflict(format!(
+            "this token was renewed lately, and can be renewed again in {left}"
+        )));
+    }
+    edit.remove(TOKEN, id);
+    let expires = WallTime(edit.now.0 + renewal.ttl.as_millis()).min(renewal.until);
+    store_token(edit, name, expires, Some(renewal))
+}
+
+fn store_token(
+    edit: &mut Edit<'_>,
+    name: &str,
+    expires: WallTime,
+    renewal: Option<Renewal>,
+) -> Result<(String, TokenInfo)> {
+    let (user, (text, hash), created) = (entry(edit, name)?, token::generate()?, edit.now);
     let epoch = user.token_epoch(edit);
-    let token = TokenEntry { hash: hash.hex(), user: name.into(), user_id: user.id, epoch, created, expires };
+    let token = TokenEntry {
+        hash: hash.hex(),
+        user: name.into(),
+        user_id: user.id,
+        epoch,
+        created,
+        expires,
+        renewal,
+    };
     edit.put_until(TOKEN, &hash.id(), &token, Some(expires))?;
     Ok((text, TokenInfo { id: hash.id(), created, expires }))
 }

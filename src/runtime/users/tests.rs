@@ -176,3 +176,27 @@ fn entries_keep_their_format() {
     let session = Session { principal: Arc::new(principal), expires: WallTime(9) };
     assert_eq!(Verifier::new(directory).verify(&token, WallTime(8)), Ok(session));
 }
+
+#[test]
+fn a_renewal_replaces_a_token_and_extends_it_only_as_far_as_its_issuer_allowed() {
+    let (a, b, plain) = pair();
+    let renewed = |token: &str, seconds: u64| {
+        let id = TokenHash::parse(token).expect("a token").id();
+        let made = a.0.change(WallTime(NOW.0 + seconds * 1_000), |edit| renew(edit, "ada", &id));
+        made.map(|(text, info)| (text, (info.expires.0 - NOW.0) / 1_000)).map_err(|error| error.to_string())
+    };
+    let (second, until) = renewed(&plain, 10).expect("renewed");
+    heal(&a.0, &b.0);
+    assert_eq!((until, b.who(&plain), b.who(&second).is_ok()), (3_600, Err(Refusal::Revoked), true));
+    assert!(renewed(&plain, 11).is_err());
+    assert!(renewed(&second, 20).is_err_and(|why| why.contains("renewed again in 2m 50s")));
+
+    let mut token = a.at(100, |edit| issue_renewable(edit, "ada", HOUR, Some(Span::secs(7_200)))).0;
+    for (at, wanted) in [(3_000, 6_600), (6_000, 7_300), (7_000, 7_300)] {
+        let (next, until) = renewed(&token, at).expect("renewed");
+        assert_eq!(until, wanted);
+        token = next;
+    }
+    a.at(7_100, |edit| revoke_all(edit, "ada"));
+    assert!(renewed(&token, 7_250).is_err_and(|why| why.contains("no token")));
+}

@@ -38,8 +38,9 @@ const POLICY: [(Least, &str); 5] = [
          /v1/local/tenants /v1/local/transfers /v1/local/inspect
          /v1/services /v1/services/{name} /v1/local/services/{name} /v1/services/{name}/file /v1/pool
          /v1/nodes /v1/local/nodes /v1/jobs/{id}/samples /v1/local/jobs/{id}/samples
-         /v1/usage /v1/local/usage /v1/storage /v1/local/storage
-         POST /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
+         /v1/usage /v1/local/usage /v1/storage /v1/local/storage /v1/users/{name}/tokens
+         DELETE /v1/users/{name}/tokens /v1/users/{name}/tokens/{id}
+         POST /v1/whoami/renew /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
     ),
     (
         Least::Member,
@@ -48,7 +49,7 @@ const POLICY: [(Least, &str); 5] = [
          /v1/jobs/{id}/release /v1/jobs/{id}/checkpoints/reject /v1/jobs/{id}/checkpoint /v1/reservations
          /v1/images/prefetch /v1/local/images/prefetch /v1/local/prefetch /v1/datasets/{name}/check
          /v1/datasets/{name}/versions /v1/datasets/{name}/prefetch /v1/datasets/{name}/pin /v1/datasets/{name}/unpin
-         /v1/services /v1/services/{name}/rollback /v1/services/{name}/keys /v1/services/{name}/check
+         /v1/services /v1/services/{name}/rollback /v1/services/{name}/restart /v1/services/{name}/keys /v1/services/{name}/check
          DELETE /v1/datasets/{name} /v1/reservations/{id} /v1/secrets/{name} /v1/services/{name}
          /v1/services/{name}/keys/{key} /v1/apply-locks/{id}
          PUT /v1/secrets/{name} /v1/apply-locks/{id}
@@ -64,11 +65,10 @@ const POLICY: [(Least, &str); 5] = [
         "POST /v1/jobs/{id}/confirm-lost /v1/recovery /v1/local/census /v1/tokens /v1/silences /v1/secret-key
          /v1/tenants/{name}/reclaim /v1/users /v1/users/{name}/tokens /v1/trust/rotate
          /v1/storage/verify /v1/local/storage/verify
-         GET /v1/recovery /v1/members/{name}/removal /v1/users /v1/users/{name} /v1/users/{name}/tokens /v1/sso/settings
+         GET /v1/recovery /v1/members/{name}/removal /v1/users /v1/users/{name} /v1/sso/settings
          PUT /v1/pool /v1/tenants/{name} /v1/sso/settings /v1/sso/suspended/{name}
          PATCH /v1/users/{name}
-         DELETE /v1/members/{name} /v1/tenants/{name} /v1/users/{name} /v1/users/{name}/tokens
-         /v1/users/{name}/tokens/{id} /v1/sso/settings /v1/sso/suspended/{name}",
+         DELETE /v1/members/{name} /v1/tenants/{name} /v1/users/{name} /v1/sso/settings /v1/sso/suspended/{name}",
     ),
 ];
 

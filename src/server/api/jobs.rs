@@ -10,9 +10,8 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_base::{Epoch, JobId, PeerName, Span, WallTime};
+use starling_base::{Epoch, JobId, Span, WallTime};
 use starling_client::documents::*;
-use starling_model::report::{Liveness, View};
 use starling_model::staging::Staging;
 use starling_model::{JobRecord, JobSpec, JobState};
 use starling_protocol::api::{AttemptView, JobFilter, Look};
@@ -25,19 +24,14 @@ use tokio::time::Instant;
 use super::files::{download, upload};
 use super::input::{self, Bounded, NoBody, Q, Segment};
 use super::limits::{Caller, MoreTime};
-use super::local::{CLAIMS_DEFAULT, report_of};
+use super::local::report_of;
+use super::why::{QUEUE_ANSWERS_WITHIN, why_at_owner};
 use super::{Api, ApiError, ApiResult, job_inputs, resolve};
 
 const LIST_DEFAULT: usize = 100;
 const WAIT_MAX: Span = Span::secs(600);
 const WAIT_DEFAULT: Span = Span::secs(60);
 const URI_BYTES_MAX: usize = 2_048;
-/// The acting owner is asked for `why` this long before this peer answers itself.
-const OWNER_ANSWERS_WITHIN: Duration = Duration::from_secs(4);
-/// Queues that are asked who is ahead, how long, and how many are named.
-const QUEUES_ASKED_MAX: usize = 8;
-const QUEUE_ANSWERS_WITHIN: Span = Span::secs(1);
-const AHEAD_MAX: usize = 5;
 
 /// The query of a submit.
 #[derive(Deserialize)]
@@ -59,12 +53,7 @@ pub async fn submit(
     let named = Named::default();
     let (spec, key) = read(&api, &headers, &body.0, &named).await?;
     if query.dry_run {
-        let ClientResponse::Why(why) = api.call(ClientRequest::WhySpec { spec }).await? else {
-            return Err(ApiError::Internal("why"));
-        };
-        let mut document = WhyDocument::from(*why);
-        document.asked = Some(api.handle.about().name);
-        return Ok(Json(document).into_response());
+        return Ok(Json(Box::pin(super::why::of_spec(&api, &spec)).await?).into_response());
     }
     let code = spec.code().copied();
     let mut document = take(&api, &headers, spec, key, received).await?;
@@ -324,68 +313,9 @@ pub async fn record(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobRe
 pub async fn why(State(api): State<Api>, id: Segment) -> ApiResult<Json<WhyDocument>> {
     let job = resolve::resolve(&api, &id.0).await?;
     let record = read_record(&api, job).await?;
-    let mut document = why_at_owner(&api, &record).await?;
+    let mut document = super::why::of_job(&api, &record).await?;
     document.staging = attempt_staging(&api, &record).await.or(document.staging);
     Ok(Json(document))
-}
-
-/// The explanation of the job's coordinator, or this peer's if that one does not answer.
-async fn why_at_owner(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
-    let (job, me) = (record.id(), api.handle.about().name);
-    if let Some(owner) = acting_owner(record, &api.handle.view()).filter(|owner| *owner != me) {
-        let uri = format!("/v1/local/jobs/{job}/why");
-        let answer = tokio::time::timeout(OWNER_ANSWERS_WITHIN, resolve::ask(api, &owner, "GET", uri)).await;
-        let read =
-            answer.ok().and_then(Result::ok).and_then(|b| serde_json::from_slice::<WhyDocument>(&b).ok());
-        if let Some(document) = read {
-            return Ok(document);
-        }
-    }
-    why_here(api, job).await
-}
-
-/// The first home that looks alive drives the job.
-fn acting_owner(record: &JobRecord, view: &View) -> Option<PeerName> {
-    let alive = |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive);
-    record.homes().iter().map(|home| home.peer.clone()).find(|peer| alive(peer))
-}
-
-/// The explanation as this peer sees it.
-pub async fn why_here(api: &Api, job: JobId) -> ApiResult<WhyDocument> {
-    match api.call(ClientRequest::Why { job }).await? {
-        ClientResponse::Why(why) => {
-            let mut document = WhyDocument::from(*why);
-            document.asked = Some(api.handle.about().name);
-            who_is_ahead(api, job, &mut document).await;
-            Ok(document)
-        }
-        _ => Err(ApiError::Internal("why")),
-    }
-}
-
-/// Asks the clusters where claims stand who is ahead there. Who does not answer in time is left out.
-async fn who_is_ahead(api: &Api, job: JobId, why: &mut WhyDocument) {
-    let waits = |row: &CandidateDocument| row.queue_place.is_some_and(|n| n > 0);
-    let asked = why.clusters.iter_mut().filter(|row| waits(row)).take(QUEUES_ASKED_MAX);
-    let answers = asked.map(|row| async {
-        let look = Look { claims: CLAIMS_DEFAULT, reasons: false };
-        let report = report_of(api, &row.cluster, look, QUEUE_ANSWERS_WITHIN).await;
-        let queue = report.map(|r| r.queue).unwrap_or_default();
-        row.ahead = queue
-            .iter()
-            .filter(|c| !c.granted)
-            .take_while(|c| c.job != job)
-            .take(AHEAD_MAX)
-            .map(|c| AheadDocument {
-                job: c.job,
-                priority: c.priority,
-                gpus: c.gpus,
-                gpu_share: c.gpu_share,
-                age_ms: c.age.as_millis(),
-            })
-            .collect();
-    });
-    futures::future::join_all(answers).await;
 }
 
 /// `POST /v1/jobs/{id}/cancel`

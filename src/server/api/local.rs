@@ -12,8 +12,9 @@ use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::CallError;
 
 use super::input::{Q, Segment};
-use super::jobs::{ListQuery, why_here};
+use super::jobs::ListQuery;
 use super::resolve::place_text;
+use super::why::why_here;
 use super::{Api, ApiError, ApiResult, resolve};
 
 /// Another peer is asked for its insides for so long.

@@ -49,7 +49,9 @@ pub async fn dry_run(State(api): State<Api>, name: Segment) -> ApiResult<Json<Re
 
 /// `GET /v1/recovery`
 pub async fn plan(State(api): State<Api>) -> ApiResult<Json<RecoveryPlan>> {
-    Ok(Json(members::recovery_plan(&api).await?))
+    let mut plan = members::recovery_plan(&api).await?;
+    super::secrets::name_lost(&api, &mut plan.records).await;
+    Ok(Json(plan))
 }
 
 #[derive(Deserialize, JsonSchema)]

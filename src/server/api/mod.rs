@@ -57,6 +57,7 @@ mod trust;
 mod unreachable;
 pub mod usage;
 pub(crate) mod users;
+mod why;
 
 #[cfg(test)]
 mod access_tests;

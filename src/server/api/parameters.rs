@@ -192,6 +192,8 @@ pub(super) const REMOVE_DATASET: &[Parameter] = &[
 pub(super) const SECRETS: &[Parameter] = &[("tenant", TENANT, "Only those of this tenant.")];
 pub(super) const SECRET: &[Parameter] =
     &[("tenant", TENANT, "The secret's tenant. The default is the caller's only tenant, or else `default`.")];
+pub(super) const SECRET_REMOVAL: &[Parameter] =
+    &[SECRET[0], ("if_unused", Flag, "Refuse if a service or an unfinished job may use the secret.")];
 pub(super) const RECOVER: &[Parameter] = &[PATIENCE];
 
 const KEY: &[Parameter] = &[(

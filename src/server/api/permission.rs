@@ -6,11 +6,12 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::handler::Handler;
-use axum::http::Method;
+use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use starling_base::PeerName;
+use starling_client::documents::ErrorDocument;
 
 use super::access::Access;
 use super::limits::{self, Caller};
@@ -153,10 +154,30 @@ async fn enforce(State(gate): State<Gate>, request: Request, next: Next) -> Resp
         (Permission::AdministerCluster, Some(cluster)) => api.require_government(&cluster),
         (permission, _) => api.require(permission),
     });
-    match allowed {
-        Ok(()) => next.run(request).await,
-        Err(refusal) => refusal.into_response(),
+    let own_cluster = request.extensions().get::<Api>().and_then(Api::own_cluster).cloned();
+    match (allowed, own_cluster) {
+        (Ok(()), None) => next.run(request).await,
+        (Ok(()), Some(cluster)) => explain_absence(next.run(request).await, &cluster).await,
+        (Err(refusal), _) => refusal.into_response(),
     }
+}
+
+/// Tells a cluster's administrator that what was not found may only be out of its sight. That looks like data loss after
+/// a rotation has taken the CA key from its peer.
+async fn explain_absence(response: Response, cluster: &PeerName) -> Response {
+    if response.status() != StatusCode::NOT_FOUND {
+        return response;
+    }
+    let (parts, body) = response.into_parts();
+    let bytes = axum::body::to_bytes(body, limits::BODY_BYTES_MAX).await.unwrap_or_default();
+    let Ok(ErrorDocument { mut error }) = serde_json::from_slice(&bytes) else {
+        return Response::from_parts(parts, bytes.into());
+    };
+    error.hint = format!(
+        "you are the administrator of {cluster} only, which does not hold the mesh's CA key; to see the rest of the mesh, sign in with \
+         `starling login`, or ask at a peer that holds the key"
+    );
+    ApiError::Passed(parts.status, error).into_response()
 }
 
 /// The cluster that a drain, a cordon or the end of one names. Every other call is about the peer that answers it.

@@ -170,6 +170,10 @@ fn heard(api: &Api, mut document: ReservationDocument) -> ReservationDocument {
         let queue = report.and_then(|r| r.queue.as_ref());
         let says = queue.and_then(|q| q.reserved.iter().find(|r| r.id == document.id));
         kept.says = says.map(ReservedDocument::from);
+        // The record says so too, but only after its coordinator's next look.
+        if !document.done && api.handle.members().iter().any(|m| m.removed && m.name == kept.cluster) {
+            kept.lost.get_or_insert_with(|| "it was removed from the mesh".into());
+        }
     }
     document
 }

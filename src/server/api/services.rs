@@ -1,4 +1,4 @@
-//! The API handlers that apply, show, roll back and delete inference services, and manage their keys.
+//! The API handlers that apply, show, restart, roll back and delete inference services, and manage their keys.
 
 use std::time::Duration;
 
@@ -130,6 +130,9 @@ pub async fn apply(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Serv
     if source.is_some() && !await_code(&api, &name, object.body.current().number).await {
         warnings.push("the service's code is still being copied, and is lost if its first cluster is".into());
     }
+    if matches!(change, ServiceChange::Unchanged | ServiceChange::Reconfigured) {
+        warnings.extend(super::secrets::newer_than(&api, &object.body).await);
+    }
     Ok(Json(ServiceApplied { change, service: describe(&api, &object).await, warnings }))
 }
 
@@ -174,6 +177,7 @@ pub(super) async fn require_a_cluster(api: &Api, job: &JobSpec, ignore_quota: bo
     let message = match why.refused {
         _ if fits && (ignore_quota || why.refused.is_none()) => return Ok(()),
         Some(refusal) => refusal,
+        None if !why.clusters.is_empty() && why.clusters.iter().all(|c| !c.fits_ever) => why.summary,
         None => "every cluster that could run a replica has a version of Starling without services, \
                  or has not reported its version yet"
             .into(),
@@ -244,6 +248,33 @@ pub async fn rollback(
         api.accept(&mut service.current().job.clone())
     };
     Ok(Json(describe(&api, &change(&api, &name.0, back).await?).await))
+}
+
+/// `POST /v1/services/{name}/restart`
+pub async fn restart(State(api): State<Api>, name: Segment, _: NoBody) -> ApiResult<Json<ServiceDocument>> {
+    let edit = |current: Option<&Object<Service>>| {
+        let object = visible(&api, &name.0, current)?;
+        let (mut service, mut job) = (object.body.clone(), object.body.current().job.clone());
+        api.require_control(&object.tenant)?;
+        // The caller now answers for the replicas, so its own limits must allow them.
+        api.accept(&mut job)?;
+        let source = job.code().map(|_| holder_of_code(&api, object)).transpose()?;
+        service.restart(job.submitted_by, wall_now()).map_err(refused)?;
+        Ok(Edit::Put(draft(current, service, source.as_ref())))
+    };
+    let object = objects::update::<_, ApiError>(&*api.handle, &name.0, edit)
+        .await?
+        .ok_or_else(|| no_service(&name.0))?;
+    await_code(&api, &name.0, object.body.current().number).await;
+    Ok(Json(describe(&api, &object).await))
+}
+
+/// A live cluster that has the code of the service's current revision.
+fn holder_of_code(api: &Api, object: &Object<Service>) -> ApiResult<PeerName> {
+    let (view, stored) = (api.handle.view(), object.tree(object.body.current().number.into()));
+    let holder = stored.and_then(|stored| stored.holders().find(|home| view.is_live(home)));
+    let why = "no cluster that has the service's code can be reached: try again, or apply its file";
+    holder.map(|home| home.peer.clone()).ok_or_else(|| refused(why.into()))
 }
 
 /// `POST /v1/services/{name}/keys`

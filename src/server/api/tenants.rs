@@ -66,7 +66,7 @@ pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<Ten
     }
 }
 
-async fn with_clusters(api: &Api, tenant: String) -> starling_control::Result<TenantDocument> {
+pub(super) async fn with_clusters(api: &Api, tenant: String) -> starling_control::Result<TenantDocument> {
     let mut document = asked(api, ClientRequest::TenantGet { tenant: tenant.clone() }).await?;
     let me = api.handle.about().name;
     let view = api.handle.view();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
@@ -17,12 +17,13 @@ use starling_model::access::{Principal, Role};
 use starling_model::feature::Feature;
 use starling_model::report::{Liveness, MemberView};
 use starling_runtime::directory::{Directory, DirectoryError, Edit, Lines};
-use starling_runtime::users::{self, Rights, TokenInfo, User};
+use starling_runtime::users::{self, Rights, TokenHash, TokenInfo, User};
 use starling_runtime::{CallError, PeerHandle};
 
 use super::error::refused;
 use super::files::error;
 use super::input::{self, Bounded, NoBody, Segment};
+use super::permission::Permission;
 use super::{Api, ApiError, ApiResult, Caller, audit};
 use crate::auth::{Authenticator, Expires};
 
@@ -31,7 +32,7 @@ const NO_STORE: [(&str, &str); 1] = [("cache-control", "no-store")];
 
 impl From<DirectoryError> for ApiError {
     fn from(failure: DirectoryError) -> Self {
-        let list = "see `starling user list` and `starling user show NAME`";
+        let list = "see `starling user tokens NAME`, or as an administrator `starling user list`";
         match failure {
             DirectoryError::Invalid(text) => Self::BadRequest(text),
             DirectoryError::NotFound(text) => error(StatusCode::NOT_FOUND, "not_found", text, list),
@@ -159,6 +160,8 @@ pub(super) struct UserPatchBody {
 pub(super) struct UserTokenBody {
     /// How long it is valid, from `1s` to `366d`. The default is `30d`.
     ttl: Option<String>,
+    /// For how long from now its holder may extend it by renewals, at most `366d`. By default, a renewal keeps the expiry.
+    renew_for: Option<String>,
 }
 
 /// `GET /v1/users`
@@ -204,23 +207,51 @@ pub async fn remove(State(api): State<Api>, name: Segment, _: NoBody) -> ApiResu
 
 /// `POST /v1/users/{name}/tokens`
 pub async fn issue(State(api): State<Api>, Segment(user): Segment, body: Bounded) -> ApiResult<Response> {
-    let ttl = body.json::<UserTokenBody>()?.ttl;
+    let UserTokenBody { ttl, renew_for } = body.json()?;
+    let renew_for = renew_for.map(|text| input::span("renew_for", &text, users::TTL_MAX)).transpose()?;
     let ttl = ttl.map_or(Ok(TTL_DEFAULT), |text| input::span("ttl", &text, users::TTL_MAX))?;
     let name = user.clone();
-    let (token, info) = change(&api, move |edit| users::issue(edit, &name, ttl)).await?;
-    audit::outcome(&format!("token {}, valid for {ttl}", info.id));
+    let (token, info) = change(&api, move |edit| users::issue_renewable(edit, &name, ttl, renew_for)).await?;
+    let renewable = renew_for.map(|span| format!(", renewable for {span}")).unwrap_or_default();
+    audit::outcome(&format!("token {}, valid for {ttl}{renewable}", info.id));
     let document = IssuedTokenDocument { token, id: info.id, user, expires_at_ms: info.expires.0 };
     Ok((StatusCode::CREATED, NO_STORE, Json(document)).into_response())
 }
 
+/// `POST /v1/whoami/renew`
+pub async fn renew(State(api): State<Api>, headers: HeaderMap, _: NoBody) -> ApiResult<Response> {
+    let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.split_once(' '));
+    let Some(id) = bearer.and_then(|(_, token)| TokenHash::parse(token.trim())).map(|hash| hash.id()) else {
+        let hint = "single sign-on renews by itself, and `starling token rotate` replaces api.token";
+        return Err(refused("only a user's token can be renewed, and this request has none".into(), hint));
+    };
+    let user = api.principal().name.clone();
+    let (name, old) = (user.clone(), id.clone());
+    let (token, info) = change(&api, move |edit| users::renew(edit, &name, &old)).await?;
+    audit::object(&user);
+    audit::outcome(&format!("token {} replaces {id}", info.id));
+    let document = IssuedTokenDocument { token, id: info.id, user, expires_at_ms: info.expires.0 };
+    Ok((StatusCode::CREATED, NO_STORE, Json(document)).into_response())
+}
+
+/// Fails unless the caller is this user or an administrator. Only users have names without a space or a colon.
+fn require_holder(api: &Api, user: &str) -> ApiResult<()> {
+    match api.principal().name == user || api.allows(Permission::Administer) {
+        true => Ok(()),
+        false => Err(api.denied("can only list and revoke its own tokens")),
+    }
+}
+
 /// `GET /v1/users/{name}/tokens`
 pub async fn tokens(State(api): State<Api>, Segment(user): Segment) -> ApiResult<Json<UserTokenList>> {
+    require_holder(&api, &user)?;
     let name = user.clone();
     Ok(token_list(user, read(&api, move |lines| users::tokens(lines, &name, wall_now())).await?))
 }
 
 /// `DELETE /v1/users/{name}/tokens`
 pub async fn revoke_all(State(api): State<Api>, user: Segment, _: NoBody) -> ApiResult<Json<UserTokenList>> {
+    require_holder(&api, &user.0)?;
     let name = user.0.clone();
     Ok(token_list(user.0, change(&api, move |edit| users::revoke_all(edit, &name)).await?))
 }
@@ -232,6 +263,7 @@ pub async fn revoke(
     _: NoBody,
 ) -> ApiResult<Json<UserTokenList>> {
     let Path((user, id)) = path.map_err(|e| ApiError::BadRequest(format!("path: {}", e.body_text())))?;
+    require_holder(&api, &user)?;
     let name = user.clone();
     Ok(token_list(user, vec![change(&api, move |edit| users::revoke(edit, &name, &id)).await?]))
 }

@@ -53,12 +53,14 @@ impl Measured {
         let sum = |map: &std::collections::BTreeMap<String, u32>| map.values().map(|n| u64::from(*n)).sum();
         let all: u64 = sum(&queue.gpus_total);
         let best = own.iter().flat_map(|r| &r.links).filter_map(|l| l.bandwidth_bps).max();
+        let mut diagnosis = local::diagnosis(api).await.unwrap_or_default();
+        starling_protocol::diagnosis::take_departed(&mut diagnosis, &view);
         Facts {
             certificate_left: Span::millis(about.certificate.1.0.saturating_sub(wall_now().0)),
             certificate_lifetime: Some(Span::millis(
                 about.certificate.1.0.saturating_sub(about.certificate.0.0),
             )),
-            diagnosis: local::diagnosis(api).await.unwrap_or_default(),
+            diagnosis,
             contact_age: report.contacts.iter().map(|(_, _, age)| *age).min(),
             disk_free: health.as_ref().map(|h| h.disk_free),
             disk_full: health.as_ref().is_some_and(|h| h.disk_full),

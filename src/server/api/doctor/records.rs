@@ -4,12 +4,14 @@ use starling_base::PeerName;
 use starling_client::documents::{Finding, Weight};
 use starling_model::alert::AlertKind;
 use starling_model::report::View;
-use starling_protocol::diagnosis::Diagnosis;
+use starling_protocol::diagnosis::{Diagnosis, take_departed};
 
 use super::{alerts_elsewhere, few, finding, ok};
 
-const STRANDED_TODO: &str = "Restart the missing peers. If they are gone for good, `starling recover` lists the records \
-                             and shows how to rebuild them.";
+const RESTART_TODO: &str = "Restart the peers that are down. If they are gone for good, `starling recover` lists the records \
+                            and shows how to rebuild them.";
+const RECOVER_TODO: &str =
+    "No restart brings those disks back. `starling recover` lists the records and shows how to rebuild them.";
 
 /// Judges this peer's own records, and what the other members gossip about theirs.
 pub(super) fn check(view: &View, me: &PeerName, own: Option<&Diagnosis>) -> Vec<Finding> {
@@ -18,7 +20,7 @@ pub(super) fn check(view: &View, me: &PeerName, own: Option<&Diagnosis>) -> Vec<
         return vec![finding(Weight::Bad, "records", "this peer's core does not answer", todo)];
     };
     let mut found =
-        vec![majorities(own, &alerts_elsewhere(view, me, AlertKind::RecordsStranded)), replicas(own)];
+        vec![majorities(view, own, &alerts_elsewhere(view, me, AlertKind::RecordsStranded)), replicas(own)];
     let here = own.failing_example.iter().map(|(job, error)| {
         format!("{} job(s) keep failing to start, such as {} at {error}", own.failing_starts, job.short())
     });
@@ -30,13 +32,13 @@ pub(super) fn check(view: &View, me: &PeerName, own: Option<&Diagnosis>) -> Vec<
     found
 }
 
-fn majorities(own: &Diagnosis, elsewhere: &[&str]) -> Finding {
+fn majorities(view: &View, own: &Diagnosis, elsewhere: &[&str]) -> Finding {
     if own.stranded() == 0 {
         return match elsewhere {
             [] => {
                 ok("records", format!("all {} record(s) here have a majority of live replicas", own.records))
             }
-            _ => finding(Weight::Bad, "records", few(elsewhere), STRANDED_TODO),
+            _ => finding(Weight::Bad, "records", few(elsewhere), AlertKind::RecordsStranded.todo()),
         };
     }
     let mut kinds = Vec::new();
@@ -53,13 +55,20 @@ fn majorities(own: &Diagnosis, elsewhere: &[&str]) -> Finding {
     if !own.stranded_objects.is_empty() {
         kinds.push(few(&own.stranded_objects));
     }
-    let text = format!(
-        "{} record(s) have no majority of live replicas and cannot be read or changed: {}. Missing peers: {}",
+    let mut text = format!(
+        "{} record(s) have no majority of live replicas and cannot be read or changed: {}",
         own.stranded(),
-        kinds.join(", "),
-        few(&own.missing)
+        kinds.join(", ")
     );
-    finding(Weight::Bad, "records", text, STRANDED_TODO)
+    let mut down = own.clone();
+    let departed = take_departed(&mut down, view);
+    if !down.missing.is_empty() {
+        text += &format!(". Missing peers: {}", few(&down.missing));
+    }
+    if !departed.is_empty() {
+        text += &format!(". These peers were removed, or run with a new disk: {}", few(&departed));
+    }
+    finding(Weight::Bad, "records", text, if down.missing.is_empty() { RECOVER_TODO } else { RESTART_TODO })
 }
 
 fn replicas(own: &Diagnosis) -> Finding {

@@ -308,3 +308,18 @@ fn what_other_members_find_in_their_records_counts_too() {
     gossip_alert(&mut view, "b", AlertKind::RecordsStranded);
     assert_eq!(check(&view), [Weight::Bad, Weight::Ok]);
 }
+
+#[test]
+fn a_restart_is_advised_only_for_a_peer_that_is_down() {
+    let own = Diagnosis { stranded_finished: 1, missing: [name("b")].into(), ..Diagnosis::default() };
+    let mut view = view_of_two();
+    let found = records::check(&view, &name("a"), Some(&own)).remove(0);
+    assert!(found.text.ends_with("run with a new disk: b") && !found.text.contains("Missing"), "{found:?}");
+    assert!(format!("{found:?}").contains("No restart brings"), "{found:?}");
+    view.members.get_mut(&name("b")).expect("a member").liveness = starling_model::report::Liveness::Lost;
+    let found = records::check(&view, &name("a"), Some(&own)).remove(0);
+    assert!(
+        found.text.ends_with("Missing peers: b") && format!("{found:?}").contains("Restart the"),
+        "{found:?}"
+    );
+}

@@ -1,0 +1,198 @@
+//! Explains why a job waits: it asks the job's coordinator, and adds what only other records and clusters can tell.
+
+use std::time::Duration;
+
+use starling_base::{JobId, PeerName, Span};
+use starling_client::documents::{
+    AheadDocument, AmountDocument, CandidateDocument, CauseDocument, WhyDocument,
+};
+use starling_control::objects;
+use starling_model::dataset::Dataset;
+use starling_model::files::{DatasetUse, StageMode, is_lost};
+use starling_model::object::Object;
+use starling_model::report::{Liveness, View};
+use starling_model::tenant::{Amount, shortfall};
+use starling_model::{JobRecord, JobSpec, JobState};
+use starling_protocol::api::Look;
+use starling_protocol::{ClientRequest, ClientResponse};
+
+use super::local::{CLAIMS_DEFAULT, report_of};
+use super::{Api, ApiError, ApiResult, resolve, tenants};
+
+/// An explanation does without other records that cannot be read within this.
+const READ_WITHIN: Duration = Duration::from_secs(2);
+/// The acting owner is asked for `why` this long before this peer answers itself.
+const OWNER_ANSWERS_WITHIN: Duration = Duration::from_secs(4);
+/// Queues that are asked who is ahead, how long, and how many are named.
+const QUEUES_ASKED_MAX: usize = 8;
+pub(super) const QUEUE_ANSWERS_WITHIN: Span = Span::secs(1);
+const AHEAD_MAX: usize = 5;
+
+/// The explanation of a submitted job.
+pub(super) async fn of_job(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
+    let (document, missing) = tokio::join!(why_at_owner(api, record), missing_dataset(api, record));
+    let mut document = document?;
+    if let Some(cause) = missing.filter(|_| document.state == Some(JobState::Pending)) {
+        document.summary = format!("pending: {}", cause.text);
+        document.staging = None;
+        bar(&mut document, &cause);
+    }
+    Ok(document)
+}
+
+/// The answer to a dry run.
+pub(super) async fn of_spec(api: &Api, spec: &JobSpec) -> ApiResult<WhyDocument> {
+    let ClientResponse::Why(why) = api.call(ClientRequest::WhySpec { spec: Box::new(spec.clone()) }).await?
+    else {
+        return Err(ApiError::Internal("why"));
+    };
+    let mut document = WhyDocument { asked: Some(api.handle.about().name), ..WhyDocument::from(*why) };
+    let could_run = document.refused.is_none() && document.clusters.iter().any(|row| row.fits_ever);
+    if could_run && let Ok(Some(lack)) = tokio::time::timeout(READ_WITHIN, quota_lack(api, spec)).await {
+        let text = format!("tenant {}: {lack}", spec.tenant);
+        document.summary = format!("it would wait for the quota of {text}");
+        bar(&mut document, &CauseDocument { code: "quota".into(), text, passing: true });
+    }
+    Ok(document)
+}
+
+/// Puts a cause that holds at every cluster first, and withdraws the predictions.
+fn bar(document: &mut WhyDocument, cause: &CauseDocument) {
+    for row in document.clusters.iter_mut().filter(|row| row.fits_ever) {
+        (row.fits_ever, row.fits_now, row.estimate, row.score) = (cause.passing, false, None, None);
+        row.terms.clear();
+        row.reasons.insert(0, cause.text.clone());
+        row.causes.insert(0, cause.clone());
+    }
+}
+
+/// What a job would lack of its tenant's quota, by what the clusters use now.
+async fn quota_lack(api: &Api, spec: &JobSpec) -> Option<String> {
+    let ceiling = starling_control::quotas::limits(api).await.ok()?.remove(&spec.tenant)?.ceiling();
+    ceiling.iter().any(Option::is_some).then_some(())?;
+    let quota = tenants::with_clusters(api, spec.tenant.clone()).await.ok()?;
+    let gpu_ms = |hours: f64| (hours * 3.6e6).round() as u64;
+    let amount = |used: &AmountDocument| Amount {
+        gpus: used.gpus,
+        cpus: (used.cpus * 1e3).round() as u64,
+        memory: used.memory_bytes,
+        gpu_ms: gpu_ms(used.gpu_hours),
+        ..Amount::ZERO
+    };
+    let spent = Amount { gpu_ms: gpu_ms(quota.spent_gpu_hours), ..Amount::ZERO };
+    let used = quota.clusters.iter().fold(spent, |sum, cluster| sum.plus(amount(&cluster.used)));
+    let of = |nodes, resources| Amount::of(nodes, resources, spec.max_runtime);
+    let wanted = match (spec.groups.list.as_slice(), spec.requirements.gpu_share) {
+        ([], None) => of(spec.nodes, &spec.resources),
+        // It may fit on a GPU that the tenant already uses in part.
+        ([], share) => Amount { gpus: 0, ..of(spec.nodes, &spec.resources).shared(share).whole() },
+        (groups, _) => {
+            groups.iter().fold(Amount::ZERO, |sum, group| sum.plus(of(group.nodes, &group.resources)))
+        }
+    };
+    shortfall(ceiling, used, wanted)
+}
+
+/// Why a waiting job cannot get one of its datasets. The job's record only knows where they were when it was submitted.
+async fn missing_dataset(api: &Api, record: &JobRecord) -> Option<CauseDocument> {
+    let view = &api.handle.view();
+    let datasets = record.spec.datasets().iter().filter(|_| record.state == JobState::Pending);
+    let causes = datasets.map(|used| async move {
+        let read = tokio::time::timeout(READ_WITHIN, objects::get::<Dataset>(&*api.handle, &used.name));
+        let dataset = read.await.ok()?.ok()?;
+        let has_newer = dataset.as_ref().and_then(Object::latest).is_some_and(|latest| latest > used.version);
+        let follows = has_newer && record.spec.stage_of(used) == StageMode::Follow;
+        unavailable(used, dataset.as_ref(), view).filter(|_| !follows)
+    });
+    futures::future::join_all(causes).await.into_iter().flatten().min_by_key(|cause| cause.passing)
+}
+
+fn unavailable(used: &DatasetUse, dataset: Option<&Object<Dataset>>, view: &View) -> Option<CauseDocument> {
+    let mut cached = view.members.values().filter(|member| member.caches(&used.tree.id));
+    if cached.any(|member| member.liveness != Liveness::Lost) {
+        return None;
+    }
+    let (label, name) = (used.label(), &used.name);
+    let remedy =
+        format!("store it again with `starling data put {name}`, cancel the job, and submit it again");
+    let (text, passing) = match dataset.and_then(|dataset| dataset.tree(used.version)) {
+        None => (format!("its dataset {label} was removed; {remedy}"), false),
+        Some(stored) if is_lost(stored, view) => {
+            let places = stored.places();
+            (
+                format!(
+                    "its dataset {label} is lost, because the disks that stored it ({places}) have left the mesh; {remedy}"
+                ),
+                false,
+            )
+        }
+        Some(stored) if stored.out_of_reach(view) => (
+            format!(
+                "no cluster that has its dataset {label} can be reached (it was stored at {})",
+                stored.places()
+            ),
+            true,
+        ),
+        Some(_) => return None,
+    };
+    Some(CauseDocument { code: "data-unavailable".into(), text, passing })
+}
+
+/// The explanation of the job's coordinator, or this peer's if that one does not answer.
+pub(super) async fn why_at_owner(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
+    let (job, me) = (record.id(), api.handle.about().name);
+    if let Some(owner) = acting_owner(record, &api.handle.view()).filter(|owner| *owner != me) {
+        let uri = format!("/v1/local/jobs/{job}/why");
+        let answer = tokio::time::timeout(OWNER_ANSWERS_WITHIN, resolve::ask(api, &owner, "GET", uri)).await;
+        let read =
+            answer.ok().and_then(Result::ok).and_then(|b| serde_json::from_slice::<WhyDocument>(&b).ok());
+        if let Some(document) = read {
+            return Ok(document);
+        }
+    }
+    why_here(api, job).await
+}
+
+/// The first home that looks alive drives the job.
+fn acting_owner(record: &JobRecord, view: &View) -> Option<PeerName> {
+    let alive = |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive);
+    record.homes().iter().map(|home| home.peer.clone()).find(|peer| alive(peer))
+}
+
+/// The explanation as this peer sees it.
+pub async fn why_here(api: &Api, job: JobId) -> ApiResult<WhyDocument> {
+    match api.call(ClientRequest::Why { job }).await? {
+        ClientResponse::Why(why) => {
+            let mut document = WhyDocument::from(*why);
+            document.asked = Some(api.handle.about().name);
+            who_is_ahead(api, job, &mut document).await;
+            Ok(document)
+        }
+        _ => Err(ApiError::Internal("why")),
+    }
+}
+
+/// Asks the clusters where claims stand who is ahead there. Who does not answer in time is left out.
+async fn who_is_ahead(api: &Api, job: JobId, why: &mut WhyDocument) {
+    let waits = |row: &CandidateDocument| row.queue_place.is_some_and(|n| n > 0);
+    let asked = why.clusters.iter_mut().filter(|row| waits(row)).take(QUEUES_ASKED_MAX);
+    let answers = asked.map(|row| async {
+        let look = Look { claims: CLAIMS_DEFAULT, reasons: false };
+        let report = report_of(api, &row.cluster, look, QUEUE_ANSWERS_WITHIN).await;
+        let queue = report.map(|r| r.queue).unwrap_or_default();
+        row.ahead = queue
+            .iter()
+            .filter(|c| !c.granted)
+            .take_while(|c| c.job != job)
+            .take(AHEAD_MAX)
+            .map(|c| AheadDocument {
+                job: c.job,
+                priority: c.priority,
+                gpus: c.gpus,
+                gpu_share: c.gpu_share,
+                age_ms: c.age.as_millis(),
+            })
+            .collect();
+    });
+    futures::future::join_all(answers).await;
+}
