@@ -42,7 +42,7 @@ fn a_removal_and_a_new_disk_say_what_they_have_cost() {
     assert!(again.code != 0 && !again.out.contains("unchanged"), "{again:?}");
 
     run(alpha, &format!("job {id} release")).ok();
-    let lost = "its dataset scans@1 is lost, because the disks that stored it (gamma) have left the mesh";
+    let lost = "its dataset scans@1 is lost (stored only at gamma, which left the mesh";
     let why = until("the loss is named", || {
         let why = get(&alpha.state, &format!("/v1/jobs/{id}/why"))?;
         if why["summary"].to_string().contains(lost) { Ok(why) } else { Err(why.to_string()) }

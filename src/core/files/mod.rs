@@ -378,13 +378,10 @@ pub(crate) fn waits(view: &View, record: &JobRecord) -> Option<String> {
     let names = || code.copies.iter().map(|copy| copy.holder.peer.as_str()).collect::<Vec<_>>().join(", ");
     match (code.durable, code.holders().any(reachable)) {
         (false, _) => Some(format!("its code is being copied to {}", names())),
-        (true, false) if starling_model::files::is_lost(code, view) => Some(format!(
-            "its code is lost, because the disks that stored it ({}) have left the mesh; cancel the job, and submit it again",
-            names()
-        )),
-        (true, false) => {
-            Some(format!("no cluster that has its code can be reached (it was stored at {})", names()))
-        }
+        (true, false) => Some(match starling_model::files::loss(code, view) {
+            Some(cause) => format!("its code is lost ({cause}); cancel the job, and submit it again"),
+            None => format!("no cluster that has its code can be reached (it was stored at {})", names()),
+        }),
         (true, true) => None,
     }
 }

@@ -115,14 +115,6 @@ fn liveness(view: &View, copy: &TreeCopy) -> Option<Liveness> {
     view.members.get(&copy.holder.peer).filter(|m| m.store == copy.holder.store).map(|m| m.liveness)
 }
 
-/// Whether every disk with a confirmed copy has left the mesh, and no reachable member is known to have the tree.
-pub fn is_lost(stored: &StoredTree, view: &View) -> bool {
-    stored.durable
-        && !view.members.is_empty()
-        && stored.witnesses(view).is_empty()
-        && !view.members.values().any(|member| member.caches(&stored.tree.id))
-}
-
 impl StoredTree {
     /// The peers whose answers decide whether the tree still exists: those with a confirmed copy, and reachable ones
     /// that may have one. The most promising come first.
@@ -165,17 +157,15 @@ impl JobRecord {
             ));
         }
         let (id, newest) = self.checkpoint_to_restore()?;
-        if is_lost(newest, view) {
-            return Some(format!(
-                "its checkpoint {id} is lost, because the disks that stored it ({}) have left the mesh; `{reject} {id}` gives that checkpoint up",
-                newest.places()
-            ));
-        }
         newest.out_of_reach(view).then(|| {
-            format!(
-                "no cluster that has its checkpoint {id} can be reached (it was stored at {}); `{reject} {id}` gives that checkpoint up",
-                newest.places()
-            )
+            let why = match super::loss(newest, view) {
+                Some(cause) => format!("its checkpoint {id} is lost ({cause})"),
+                None => format!(
+                    "no cluster that has its checkpoint {id} can be reached (it was stored at {})",
+                    newest.places()
+                ),
+            };
+            format!("{why}; `{reject} {id}` gives that checkpoint up")
         })
     }
 }

@@ -126,3 +126,12 @@ impl Custody {
         self.fault(view, placement).into_iter().chain(is_outside.then_some(CopyFault::Outside)).min()
     }
 }
+
+/// Why a durable tree is lost, if it is. One that a member still caches is about to be adopted.
+pub fn loss(stored: &StoredTree, view: &View) -> Option<String> {
+    let is_lost = stored.durable
+        && !view.members.is_empty()
+        && stored.holders().all(|home| member(view, home).is_none())
+        && !view.members.values().any(|member| member.caches(&stored.tree.id));
+    is_lost.then(|| CopyFault::Lost.cause(stored, view))
+}

@@ -30,12 +30,12 @@ use std::collections::BTreeMap;
 pub use change::FilesChange;
 pub use checkpoint::{
     CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX, CheckpointId, CheckpointState, Checkpointing, Snapshot,
-    Taken, is_lost,
+    Taken,
 };
 pub use checkpoint_change::{CheckpointChange, DropCause};
 pub use dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageMode, split_entry};
 pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
-pub use health::{CopyFault, Custody};
+pub use health::{CopyFault, Custody, loss};
 pub use locality::dataset_sources;
 pub use outputs::{AttemptOutputs, OutputsChange, Shortfall, Unsaved};
 pub use restricted::Restricted;

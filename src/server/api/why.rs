@@ -8,7 +8,7 @@ use starling_client::documents::{
 };
 use starling_control::objects;
 use starling_model::dataset::Dataset;
-use starling_model::files::{DatasetUse, StageMode, is_lost};
+use starling_model::files::{DatasetUse, StageMode, loss};
 use starling_model::object::Object;
 use starling_model::report::{Liveness, View};
 use starling_model::tenant::{Amount, shortfall};
@@ -115,18 +115,11 @@ fn unavailable(used: &DatasetUse, dataset: Option<&Object<Dataset>>, view: &View
     let (label, name) = (used.label(), &used.name);
     let remedy =
         format!("store it again with `starling data put {name}`, cancel the job, and submit it again");
-    let (text, passing) = match dataset.and_then(|dataset| dataset.tree(used.version)) {
+    let stored = dataset.and_then(|dataset| dataset.tree(used.version));
+    let (text, passing) = match stored.map(|stored| (stored, loss(stored, view))) {
         None => (format!("its dataset {label} was removed; {remedy}"), false),
-        Some(stored) if is_lost(stored, view) => {
-            let places = stored.places();
-            (
-                format!(
-                    "its dataset {label} is lost, because the disks that stored it ({places}) have left the mesh; {remedy}"
-                ),
-                false,
-            )
-        }
-        Some(stored) if stored.out_of_reach(view) => (
+        Some((_, Some(cause))) => (format!("its dataset {label} is lost ({cause}); {remedy}"), false),
+        Some((stored, None)) if stored.out_of_reach(view) => (
             format!(
                 "no cluster that has its dataset {label} can be reached (it was stored at {})",
                 stored.places()

@@ -146,3 +146,26 @@ fn an_array_places_no_job_while_no_holder_of_its_code_is_there() {
     mesh.run(Span::secs(120));
     assert_eq!(mesh.gpus.len(), 8);
 }
+
+#[test]
+fn a_job_whose_code_has_left_the_mesh_is_told_so_and_gets_no_estimate() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1), ("c", 1), ("d", 1), ("e", 1)]);
+    let last_two = [name("d"), name("e")];
+    let job = (0..=u8::MAX).find_map(|byte| {
+        let code = Some(Tree { id: TreeId::from_bytes([byte; 32]), ..CODE });
+        let job = mesh.submit(
+            "e",
+            JobSpec { hold: true, files: Some(FilesSpec { code, ..FilesSpec::default() }), ..job(1, 50) },
+        );
+        mesh.run(Span::secs(1));
+        mesh.end_fetches(None);
+        let keeps_majority =
+            mesh.get("a", job).homes().iter().filter(|home| last_two.contains(&home.peer)).count() < 2;
+        (keeps_majority && mesh.holders(job).iter().all(|holder| last_two.contains(holder))).then_some(job)
+    });
+    let job = job.expect("some code is stored at d and e");
+    mesh.lose(&["d", "e"]);
+    let ClientResponse::Why(why) = mesh.ask("a", ClientRequest::Why { job }) else { panic!("no answer") };
+    assert!(why.summary.contains("its code is lost (stored only at"), "{}", why.summary);
+    assert!(why.clusters.iter().all(|row| !row.fits_now && row.estimate.is_none()), "{why:#?}");
+}
