@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use starling_base::address::Address;
 use starling_base::{PeerName, StoreId};
+use starling_client::documents::CaDocument;
 use starling_host::network::{lookup_with_retries, source_address};
 use starling_model::config::LISTEN_PORT;
 use starling_runtime::tokens::{JoinError, Joined, Joiner, Token, join_from};
@@ -26,6 +27,15 @@ pub(super) fn check_mesh(settings: &Settings, identity: &Identity) -> Result<(),
         return Err(OpenError::OtherMesh(settings.state.clone()));
     }
     Ok(())
+}
+
+/// Whether the state folder has a CA key that is not known to be of the token's mesh, as that of an interrupted join is.
+pub(super) fn would_replace_ca_key(settings: &Settings) -> bool {
+    let (folder, token) =
+        (settings.identity(), settings.wish.join.as_ref().and_then(|(token, _)| Token::from_text(token)));
+    let root = std::fs::read(folder.join("ca.pem")).ok().and_then(|pem| CaDocument::from_pem(&pem).ok());
+    let wanted = token.map(|token| data_encoding::HEXLOWER.encode(&token.ca_fingerprint));
+    folder.join("ca.key").exists() && root.is_none_or(|root| Some(root.fingerprint) != wanted)
 }
 
 /// A join that has passed every check that needs neither the disk nor the mesh.

@@ -169,9 +169,8 @@ pub async fn open(settings: &Settings) -> Result<(Opened, Result<Acceptor, Value
         // The store is made before the keys are, so keys alone are what is left of a peer.
         Ok(identity) if !Store::is_at(&state) => return Err(OpenError::StoreLost(identity.name().clone())),
         Ok(identity) => joining::check_mesh(settings, &identity).map(|()| None)?,
-        Err(IdentityError::Missing(_))
-            if settings.wish.join.is_none() && folder.join("ca.key").exists() && !Store::is_at(&state) =>
-        {
+        // Founding a mesh and joining one would both replace the CA key.
+        Err(IdentityError::Missing(_)) if folder.join("ca.key").exists() && !Store::is_at(&state) => {
             return Err(IdentityError::Exists(folder).into());
         }
         Err(IdentityError::Missing(_)) => joining::Plan::new(settings).await?,
@@ -204,6 +203,9 @@ pub async fn open(settings: &Settings) -> Result<(Opened, Result<Acceptor, Value
             let name = settings.wish.name.clone().unwrap_or_else(host_name);
             match &plan {
                 None => (Identity::create_mesh(&folder, &name, lifetime)?, Vec::new(), None),
+                Some(_) if joining::would_replace_ca_key(settings) => {
+                    return Err(IdentityError::Exists(folder).into());
+                }
                 Some(plan) => match plan.join(settings, &name, store.id()).await {
                     Ok(joined) => {
                         let issuer = joined.issuer();
@@ -399,6 +401,36 @@ mod tests {
             refused.contains("belongs to a mesh") && !settings.identity().join("ca.key").exists(),
             "{refused}"
         );
+    }
+
+    #[tokio::test]
+    async fn a_join_does_not_replace_a_ca_key() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let mut settings = Settings::new(folder.path().to_owned());
+        // The store is there, but has no member list yet.
+        let fingerprint = open(&settings).await.expect("a first start").0.identity.ca_fingerprint();
+        std::fs::remove_file(settings.identity().join("peer.pem")).expect("removes");
+        let own = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
+        let address = own.local_addr().expect("an address").to_string();
+        let join = |ca_fingerprint| {
+            let token = starling_runtime::tokens::Token { id: [1; 8], secret: [2; 16], ca_fingerprint };
+            Some((token.to_text(), address.clone()))
+        };
+        (settings.listen, settings.api) = ("127.0.0.1:0".parse().expect("an address"), None);
+        settings.wish.join = join(fingerprint);
+        assert!(!joining::would_replace_ca_key(&settings), "an interrupted join may finish");
+        settings.wish.join = join([3; 32]);
+        for _ in ["with a store", "without one"] {
+            let refused = open(&settings).await.err().expect("refused");
+            assert!(matches!(refused, OpenError::Identity(IdentityError::Exists(_))), "{refused}");
+            for entry in std::fs::read_dir(folder.path()).expect("reads").flatten() {
+                if entry.path() != settings.identity() {
+                    std::fs::remove_file(entry.path()).expect("a file of the store");
+                }
+            }
+        }
+        settings.wish.join = join(fingerprint);
+        assert!(matches!(open(&settings).await, Err(OpenError::Identity(IdentityError::Exists(_)))));
     }
 
     #[tokio::test]
