@@ -154,6 +154,8 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ]),
         ("apply", &["starling apply -f mesh/ --dry-run", "starling apply -f mesh/"]),
         ("export", &["starling export > mesh.yaml", "starling export --kind Tenant,User"]),
+        ("backup", &["starling backup /mnt/backups/mesh --key-file backup.key", "starling backup s3://backups/mesh --key-file backup.key"]),
+        ("restore", &["starling restore /mnt/backups/mesh --key-file backup.key", "starling restore s3://backups/mesh --key-file backup.key --number 41"]),
         ("peer", &["starling peer"]),
         ("doctor", &["starling doctor"]),
         ("incidents", &["starling incidents --past"]),

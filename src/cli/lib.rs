@@ -8,6 +8,7 @@ mod apply;
 mod args;
 mod audit;
 mod audit_search;
+mod backup;
 mod batch;
 mod bundle;
 mod cancel;
@@ -227,6 +228,8 @@ pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
         Action::Run(args, flags) => return Box::pin(submit::run(asking, args, flags)).await,
         Action::Resume(args) => return Box::pin(resume::resume(asking, args)).await,
         Action::Storage(args) => return Box::pin(storage::storage(asking, args)).await,
+        Action::Backup(args) => return Box::pin(backup::backup(asking, args)).await,
+        Action::Restore(args) => return Box::pin(backup::restore(asking, args)).await,
         Action::Released(command) => command,
     };
     let reads_only = command.reads_only();

@@ -5,6 +5,7 @@
 
 mod apply;
 mod audit;
+mod backup;
 mod checkpoint_advice;
 mod checkpoints;
 mod datasets;
@@ -37,6 +38,7 @@ use std::collections::BTreeMap;
 
 pub use apply::*;
 pub use audit::{AuditPage, PeerAuditEntry};
+pub use backup::*;
 pub use checkpoints::{CheckpointsDocument, KeptCheckpoint};
 pub use datasets::*;
 pub use energy::EnergyDocument;

@@ -2,6 +2,7 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod backup_key;
 pub mod client;
 pub mod documents;
 mod failover;

@@ -148,7 +148,8 @@ async fn call(peer: &dyn PeerHandle, request: ObjectRequest) -> Result<ObjectRes
     }
 }
 
-async fn catalog<K: Kind>(
+/// The versions in this peer's catalog, of one name or of all, and whether the catalog is loaded.
+pub async fn catalog<K: Kind>(
     peer: &dyn PeerHandle,
     name: Option<&str>,
 ) -> Result<(BTreeMap<String, u64>, bool)> {

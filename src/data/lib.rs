@@ -29,7 +29,9 @@ mod tests;
 
 pub use encryption::Key;
 pub use error::{Error, ErrorKind, Result};
-pub use http::{Body, FetchError, Proofs, Prover, Remote, Route, fetch, handle, handle_arriving, serve};
+pub use http::{
+    Body, FetchError, Proofs, Prover, Remote, Route, blocks, fetch, handle, handle_arriving, serve,
+};
 pub use limits::Limits;
 pub use manifest::{Entries, Entry, Kind, Manifest};
 pub use progress::{Progress, Transfer};

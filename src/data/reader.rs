@@ -22,7 +22,7 @@ use crate::freshness::Stamp;
 use crate::manifest::{Chunk, Entry, Kind, Manifest};
 
 /// A batch ends with the chunk that takes it to this size, or to [`BATCH_CHUNKS`].
-const BATCH_BYTES: usize = 1 << 20;
+pub(crate) const BATCH_BYTES: usize = 1 << 20;
 const BATCH_CHUNKS: usize = 512;
 const SPARE_MAX: usize = 2;
 pub(crate) const BATCH_BYTES_MAX: usize = BATCH_BYTES + 4 + CHUNK_MAX;

@@ -49,6 +49,7 @@ pub mod report_json;
 pub mod requirements;
 pub mod reserve;
 pub mod restarts;
+pub mod restore;
 pub mod resume;
 pub mod samples;
 pub mod sbatch;

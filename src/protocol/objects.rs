@@ -31,6 +31,9 @@ pub enum ObjectRequest {
         /// Only this name.
         name: Option<String>,
     },
+    /// Stores a job's [restored](starling_model::restore) record on this disk, and answers with it. It travels here because
+    /// `ClientRequest` cannot grow. The caller must have found that no member has the job.
+    RestoreJob(Box<starling_model::JobRecord>),
 }
 
 /// The answer to an [`ObjectRequest`].

@@ -19,4 +19,4 @@ pub use handle::{
     CallError, ImagePull, MemberInfo, PeerHandle, PeerSettings, ProxyRequest, ProxyResponse, SelfInfo,
 };
 pub use starling_history::{eventlog, time_zone, usage};
-pub use starling_s3::S3;
+pub use starling_s3::{S3, list_page as list_s3_page};

@@ -10,6 +10,7 @@ mod connector;
 mod credentials;
 mod export;
 mod import;
+mod listing;
 mod prune;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use tokio::sync::Semaphore;
 use self::bucket::Bucket;
 pub use self::credentials::ConfigSecrets;
 pub use self::export::MARKER;
+pub use self::listing::list_page;
 
 /// The name of the folder for imports inside the state folder.
 pub const FOLDER: &str = "s3-imports";

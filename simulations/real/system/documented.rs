@@ -146,6 +146,15 @@ fn applying(a: &mut Asker, mesh: &Mesh) {
     a.ask(mesh, "alpha", Method::DELETE, "/v1/apply-locks/run", Value::Null).expect("released");
 }
 
+fn backing_up(a: &mut Asker, mesh: &Mesh) {
+    a.get(mesh, "/v1/local/backup/usage");
+    let name = a.post(mesh, "/v1/backup/list", json!({"kind": "job"}))["names"][0].take();
+    let item = a.post(mesh, "/v1/backup/read", json!({"kind": "job", "name": name}))["item"].take();
+    for path in ["/v1/restore/check", "/v1/restore/items"] {
+        assert_eq!(a.post(mesh, path, item.clone())["exists"], true);
+    }
+}
+
 fn users(a: &mut Asker, mesh: &Mesh) {
     a.post(mesh, "/v1/users", json!({"name": "ada", "role": "viewer", "tenants": ["vision"]}));
     a.ask(mesh, "alpha", Method::PATCH, "/v1/users/ada", json!({"priority_max": 60})).expect("changed");
@@ -190,6 +199,7 @@ fn every_answer_is_as_the_document_says() {
     datasets(&mut a, &mesh);
     services(&mut a, &mesh);
     applying(&mut a, &mesh);
+    backing_up(&mut a, &mesh);
     a.ask(&mesh, "alpha", Method::PUT, "/v1/secrets/TOKEN", json!({"value": "x"})).expect("set");
     a.get(&mesh, "/v1/secrets?tenant=default");
     a.post(&mesh, "/v1/secret-key", Value::Null);
@@ -368,6 +378,8 @@ fn every_answer_is_as_the_document_says() {
     }
     // These need an identity provider, so sso.rs compares them with the document.
     left.retain(|operation| !operation.contains(" /v1/sso/"));
+    // This needs object storage, so backup.rs compares it.
+    left.remove("get /v1/backup/objects");
     left.remove("post /v1/tenants/{name}/reclaim");
     assert_eq!(left, BTreeSet::from(["post /v1/jobs/{id}/release".to_owned()]));
 }

@@ -7,6 +7,7 @@ mod alerts;
 mod apply;
 mod as_user;
 mod audit;
+mod backup;
 mod bad_input;
 mod bandwidth;
 mod batches;

@@ -26,9 +26,9 @@ pub struct ExportArgs {
 
 /// The objects of one kind.
 #[derive(Default)]
-struct Exported {
+pub struct Exported {
     /// Each one's name and text.
-    objects: Vec<(String, String)>,
+    pub objects: Vec<(String, String)>,
     /// Some may be missing, because their records could not be read.
     partial: bool,
 }
@@ -60,7 +60,7 @@ pub async fn export(asking: &Asking, args: ExportArgs) -> CommandResult {
     Ok(reply.with_code(if complete { exit::OK } else { exit::PARTIAL }))
 }
 
-async fn of_kind(asking: &Asking, kind: &str) -> Result<Exported, Failure> {
+pub async fn of_kind(asking: &Asking, kind: &str) -> Result<Exported, Failure> {
     let (client, mut found) = (&asking.client, Exported::default());
     match kind {
         user::KIND => {

@@ -168,7 +168,7 @@ fn duplicates(objects: &[Declared]) -> Vec<String> {
 }
 
 /// Reads one document, which has `before` lines before it in its file.
-fn object(text: &str, before: usize) -> Result<Object, Vec<Mistake>> {
+pub fn object(text: &str, before: usize) -> Result<Object, Vec<Mistake>> {
     let json = text.trim_start().starts_with('{').then(|| from_json(text).ok()).flatten();
     let node = json.map_or_else(|| from_yaml(text), Ok).map_err(|error| {
         // The parser's own words name lines too, so it must see the document at its place.

@@ -23,13 +23,16 @@ use std::time::Duration;
 
 use axum::http::Method;
 use clap::Args;
-pub use export::{ExportArgs, export};
+pub use export::{ExportArgs, export, of_kind};
 use serde_json::{Value, json};
 use starling_client::documents::{APPLY_LOCK_MS, ServiceChange};
 use starling_host::say;
 
 use self::files::Declared;
 use self::plan::{Action, Change, Step};
+pub use self::{
+    pool::KIND as POOL, reservation::KIND as RESERVATION, tenant::KIND as TENANT, user::KIND as USER,
+};
 use crate::output::count;
 use crate::{Asking, CommandResult, Failure, Reply, data, error_text, exit, plain};
 
@@ -54,10 +57,25 @@ pub async fn apply(asking: &Asking, args: ApplyArgs) -> CommandResult {
         return Ok(report(asking, &changes, true));
     }
     // The plan is made under the lock too, so that it starts from all of an earlier run's changes.
+    locked(asking, Duration::ZERO, async |lock| carry_out(lock, &objects).await).await
+}
+
+/// Does `work` while no other run of `apply` or `restore` changes the mesh. It waits up to `patience` for such a run.
+pub async fn locked<T>(
+    asking: &Asking,
+    patience: Duration,
+    work: impl AsyncFnOnce(&Lock<'_>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
     let lock = Lock { asking, id: format!("{:016x}", RandomState::new().hash_one(std::process::id())) };
-    lock.put(false).await?;
+    let begun = tokio::time::Instant::now();
+    while let Err(failure) = lock.put(false).await {
+        if failure.document().error.code != "conflict" || begun.elapsed() >= patience {
+            return Err(failure);
+        }
+        tokio::time::sleep(Duration::from_millis(APPLY_LOCK_MS / 10)).await;
+    }
     let result = tokio::select! {
-        result = Box::pin(carry_out(&lock, &objects)) => result,
+        result = Box::pin(work(&lock)) => result,
         never = lock.keep_renewing() => match never {},
     };
     // A lock that cannot be released expires.
@@ -65,8 +83,28 @@ pub async fn apply(asking: &Asking, args: ApplyArgs) -> CommandResult {
     result
 }
 
+/// Applies one exported object, and says whether that has changed anything. One that exists is changed only if `may_update`.
+pub async fn one(lock: &Lock<'_>, yaml: &str, may_update: bool) -> Result<bool, Failure> {
+    let object = files::object(yaml, 0).map_err(|mistakes| {
+        Failure::Lines(
+            "it cannot be read".into(),
+            String::new(),
+            mistakes.iter().map(ToString::to_string).collect(),
+        )
+    })?;
+    let declared = [Declared { object, file: "the backup".into(), line: 1 }];
+    match plan::plan(lock.asking, &declared).await?.pop() {
+        Some(Change { action: Action::Update, .. }) if !may_update => Err(Failure::usage(
+            "this mesh has another one of that name, which was kept",
+            "`starling export` shows it",
+        )),
+        Some(Change { step: Some(step), .. }) => take(lock, 0, step).await,
+        _ => Ok(false),
+    }
+}
+
 /// Keeps other runs from changing the mesh at the same time.
-struct Lock<'a> {
+pub struct Lock<'a> {
     asking: &'a Asking,
     id: String,
 }
@@ -78,6 +116,11 @@ impl Lock<'_> {
 
     async fn put(&self, renew: bool) -> Result<(), Failure> {
         send(self.asking, Method::PUT, &self.path(), &json!({ "renew": renew })).await
+    }
+
+    /// Fails if the lock was lost.
+    pub async fn confirm(&self) -> Result<(), Failure> {
+        self.put(true).await
     }
 
     async fn keep_renewing(&self) -> std::convert::Infallible {
@@ -120,7 +163,7 @@ async fn carry_out(lock: &Lock<'_>, objects: &[Declared]) -> CommandResult {
 /// Takes one step, and says whether it has changed anything.
 async fn take(lock: &Lock<'_>, index: usize, step: Step) -> Result<bool, Failure> {
     let asking = lock.asking;
-    lock.put(true).await?;
+    lock.confirm().await?;
     match step {
         Step::Send(method, path, body) => send(asking, method, &path, &body).await?,
         Step::Put(args) => return Ok(data::put::put(asking, args).await?.document["created"] == true),

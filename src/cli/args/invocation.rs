@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches};
 
 use super::{Cli, Command, Global, RunArgs};
+use crate::backup::{BackupArgs, RestoreArgs};
 use crate::storage::StorageArgs;
 
 /// A parsed command line.
@@ -24,6 +25,8 @@ pub enum Action {
     Run(RunArgs, RunFlags),
     Resume(ResumeArgs),
     Storage(StorageArgs),
+    Backup(BackupArgs),
+    Restore(RestoreArgs),
     /// Any command that [`Command`] describes completely.
     Released(Command),
 }
@@ -37,6 +40,8 @@ pub fn command_line() -> clap::Command {
     };
     Cli::command()
         .mut_subcommand("run", run)
+        .subcommand(BackupArgs::augment_args(clap::Command::new("backup")))
+        .subcommand(RestoreArgs::augment_args(clap::Command::new("restore")))
         .subcommand(ResumeArgs::augment_args(clap::Command::new("resume")))
         .subcommand(StorageArgs::augment_args(clap::Command::new("storage")))
 }
@@ -52,6 +57,8 @@ impl Invocation {
                     RunFlags { checkpoints, ..RunFlags::from_arg_matches(own)? },
                 )
             }
+            Some(("backup", own)) => Action::Backup(BackupArgs::from_arg_matches(own)?),
+            Some(("restore", own)) => Action::Restore(RestoreArgs::from_arg_matches(own)?),
             Some(("resume", own)) => Action::Resume(ResumeArgs::from_arg_matches(own)?),
             Some(("storage", own)) => Action::Storage(StorageArgs::from_arg_matches(own)?),
             _ => Action::Released(Command::from_arg_matches(matches)?),
@@ -65,7 +72,7 @@ impl Action {
     pub fn is_dry_run(&self) -> bool {
         match self {
             Self::Run(args, _) => args.dry_run,
-            Self::Resume(_) | Self::Storage(_) => false,
+            Self::Resume(_) | Self::Storage(_) | Self::Backup(_) | Self::Restore(_) => false,
             Self::Released(command) => command.is_dry_run(),
         }
     }

@@ -17,6 +17,7 @@ use starling_model::trace::{self, SpanNote};
 use starling_protocol::api::{ClientError, ClientRequest, ClientResponse, Output};
 use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::message::{Message, Origin, RecordKey};
+use starling_protocol::objects::ObjectRequest;
 use starling_scheduler::placement;
 
 use super::search::Search;
@@ -130,9 +131,15 @@ impl Peer {
                 let census = self.census(&request);
                 self.reply(token, ClientResponse::Census(Box::new(census)));
             }
-            ClientRequest::Object(request) => {
-                self.with_objects(|objects, cx| objects.on_request(cx, token, *request))
-            }
+            ClientRequest::Object(request) => match *request {
+                ObjectRequest::RestoreJob(record) => {
+                    match self.with_register(|register| register.restore(&record)) {
+                        Ok(()) => self.reply(token, ClientResponse::Job(record)),
+                        Err(error) => self.reply_error(token, error),
+                    }
+                }
+                request => self.with_objects(|objects, cx| objects.on_request(cx, token, request)),
+            },
             ClientRequest::Inspect(look) => {
                 let inspect = self.inspect(look);
                 self.reply(token, ClientResponse::Inspect(Box::new(inspect)));

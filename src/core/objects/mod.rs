@@ -114,6 +114,7 @@ impl Objects {
                 let versions = cards.map(|card| (card.origin.name.name.clone(), card.version)).collect();
                 return reply(cx, token, Ok(ObjectResponse::Known { versions, loaded: self.sync.loaded() }));
             }
+            ObjectRequest::RestoreJob(_) => Err(ObjectError::Invalid("a job is not an object".into())),
             ObjectRequest::Get(name) => self.resolve(cx, name, Request { token, write: None }),
             ObjectRequest::Write { name, based_on, content, trees } => self
                 .plan(cx, based_on, content, trees)

@@ -1,11 +1,13 @@
-//! Runs the surveys of `recovery`, and carries out their verdicts on this disk.
+//! Runs the surveys of `recovery`, and carries out their verdicts on this disk. A restored job begins in the same way.
 
 use std::collections::BTreeMap;
 
 use starling_base::{Home, JobId, PeerName};
+use starling_model::JobRecord;
+use starling_protocol::api::ClientError;
 use starling_protocol::message::{Origin, RecordKey, RegisterAnswer};
 use starling_protocol::tenants::Card;
-use starling_protocol::value::Value;
+use starling_protocol::value::{Value, ValueError};
 
 use super::proposer::{PATIENCE, Task};
 use super::recovery::{Candidate, Verdict};
@@ -87,17 +89,42 @@ impl<P: Requester> Handler<'_, P> {
             Value::Object(copy) => (None, Value::Object(Box::new(copy.recovered(generation, &me)))),
             Value::Contact(_) => return,
         };
-        let text = match self.cx.acceptor.rebuild(origin.clone(), value) {
-            Ok(write) => {
-                self.cx.write(write);
-                self.proposer.fast.remove(&key);
-                self.cx.effects.push(Notice::Accepted(key));
-                // The read announces a quota or an object to the other peers.
-                self.propose(origin, Task::Read, Upkeep::Background.into(), PATIENCE);
-                format!("{what} was rebuilt from a surviving copy")
-            }
+        let text = match self.hold_alone(key, origin, value) {
+            Ok(()) => format!("{what} was rebuilt from a surviving copy"),
             Err(why) => format!("the record cannot be rebuilt: {why}"),
         };
         self.cx.event("record.recovered", job, text);
+    }
+
+    /// Takes a job from a backup of another mesh, unless this disk knows it.
+    pub(crate) fn restore(&mut self, record: &JobRecord) -> Result<(), ClientError> {
+        let (job, origin) = (record.id(), Origin::Job(record.birth.clone()));
+        let (key, undecided) =
+            (RecordKey::Job(job), |why: String| ClientError::Undecided { of: job.to_string(), why });
+        if self.cx.acceptor.forgotten(&job) {
+            return Err(undecided("it was restored before, and has been deleted since".into()));
+        } else if self.cx.acceptor.slot(&key).is_some() {
+            return Err(undecided("another request has restored it meanwhile".into()));
+        } else if !matches!(record.homes(), [home] if self.members.is_me(home)) {
+            return Err(undecided("its record is meant for another disk".into()));
+        } else if self.members.disk_full {
+            return Err(ClientError::DiskFull);
+        } else if self.cx.acceptor.counts().0 >= self.cx.cfg.jobs_max {
+            return Err(ClientError::TooMany(self.cx.cfg.jobs_max));
+        }
+        self.hold_alone(key, origin, Value::job(record.clone())).map_err(|why| undecided(why.to_string()))?;
+        self.cx.event("record.recovered", Some(job), "the record was restored from a backup".into());
+        Ok(())
+    }
+
+    /// Stores the first value of a generation whose only replica is this disk. Ordinary repair then adds the others.
+    fn hold_alone(&mut self, key: RecordKey, origin: Origin, value: Value) -> Result<(), ValueError> {
+        let write = self.cx.acceptor.rebuild(origin.clone(), value)?;
+        self.cx.write(write);
+        self.proposer.fast.remove(&key);
+        self.cx.effects.push(Notice::Accepted(key));
+        // The read announces a quota or an object to the other peers, and a job to the holders of its trees.
+        self.propose(origin, Task::Read, Upkeep::Background.into(), PATIENCE);
+        Ok(())
     }
 }

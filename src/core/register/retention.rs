@@ -102,7 +102,9 @@ impl<P: Requester> Handler<'_, P> {
     /// jobs vanish that people still look for. Where many are kept, they are forgotten for their number.
     pub(super) fn too_young(&self, request: &RegisterRequest) -> bool {
         let (RegisterBody::Forget, RecordKey::Job(job)) = (&request.body, &request.key) else { return false };
-        let Some(at) = self.cx.acceptor.job(job).and_then(|record| record.finished_at) else { return false };
+        let Some(at) = self.cx.acceptor.job(job).and_then(starling_model::restore::retained_since) else {
+            return false;
+        };
         let few = self.cx.acceptor.index().ended.len() < self.cx.cfg.retain_jobs / 2;
         // Clocks differ a little.
         few && self.age(at) < self.cx.cfg.retain.scale(9, 10)

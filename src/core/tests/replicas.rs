@@ -703,3 +703,31 @@ fn an_array_ends_although_the_tombstones_of_its_jobs_have_left_the_mesh() {
     mesh.run(Span::secs(150));
     assert_eq!(mesh.get("b", array).expect("there").state, JobState::Failed);
 }
+
+#[test]
+fn a_restored_job_keeps_its_id_and_gets_replicas_and_a_new_retention() {
+    use starling_protocol::objects::ObjectRequest;
+    let mut old = Mesh::new(&["a", "b", "c"], 3);
+    let job = old.submit("a");
+    old.end("a", job);
+    let saved = old.get("a", job).expect("a record");
+
+    let mut new = Mesh::new(&["x", "y", "z"], 3);
+    let retain = Span::secs(100);
+    new.retain = retain;
+    ["x", "y", "z"].into_iter().for_each(|peer| new.start(peer));
+    new.views();
+    new.run(retain.scale(2, 1));
+    let (view, at) = (new.peer("x").view.clone(), new.time().wall);
+    let home = view.members.values().next().expect("a member").home();
+    let record = starling_model::restore::restored(&saved, &view, &home, &[], at).expect("restored");
+    let request = ClientRequest::Object(Box::new(ObjectRequest::RestoreJob(Box::new(record))));
+    assert!(matches!(new.ask("y", request.clone()), ClientResponse::Error(_)), "it is meant for x");
+    assert!(matches!(new.ask("x", request.clone()), ClientResponse::Job(_)));
+    assert!(matches!(new.ask("x", request), ClientResponse::Error(_)), "it would undo later changes");
+    new.run(retain.scale(1, 2));
+    let restored = new.get("z", job).expect("its old end is past the retention, but its restore is not");
+    assert_eq!((restored.homes().len(), restored.finished_at), (3, saved.finished_at));
+    new.run(retain);
+    assert!(new.get("z", job).is_err());
+}

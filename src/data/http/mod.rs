@@ -11,6 +11,7 @@
 //!
 //! A writer repeats `offer`, and sends what it is asked for, until the store says that it is done.
 
+pub mod blocks;
 mod connection;
 mod fetch;
 mod idle;

@@ -37,7 +37,7 @@ const ROUNDS_MAX: u32 = 256;
 ///
 /// An interrupted transfer reconnects and resumes by itself for as long as it makes progress.
 #[derive(Clone)]
-pub struct Remote(Connection);
+pub struct Remote(pub(super) Connection);
 
 /// Where a push reads its chunks.
 enum Source<'a> {
@@ -300,7 +300,7 @@ impl Remote {
     }
 
     /// Sends these pages, and returns what the store wants next.
-    async fn offer(&self, manifest: &Manifest, pages: Vec<Hash>) -> Result<Frame> {
+    pub(super) async fn offer(&self, manifest: &Manifest, pages: Vec<Hash>) -> Result<Frame> {
         let pages = pages.iter().take(WANTED_MAX).filter_map(|hash| manifest.pages().get(hash));
         let request = wire::whole(pages.map(Frame::Page));
         let mut answer = self.0.call(Route { tree: manifest.id(), action: Action::Offer }, request).await?;
@@ -366,7 +366,7 @@ impl Remote {
 }
 
 /// Counts the rounds of one transfer, and decides whether an interrupted one goes on.
-struct Run<'a> {
+pub(super) struct Run<'a> {
     connection: &'a Connection,
     meter: Arc<Meter>,
     bytes_before: u64,
@@ -380,7 +380,7 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn new(remote: &'a Remote, meter: Arc<Meter>) -> Self {
+    pub fn new(remote: &'a Remote, meter: Arc<Meter>) -> Self {
         let (connection, bytes_before) = (&remote.0, remote.0.bytes());
         Self {
             connection,
@@ -394,7 +394,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    async fn go_on(&mut self, round: Result<()>) -> Result<()> {
+    pub async fn go_on(&mut self, round: Result<()>) -> Result<()> {
         // Bytes that were sent may not have arrived, so only what the receiver confirmed counts as progress.
         let sent = self.meter.moved() - std::mem::replace(&mut self.moved, self.meter.moved());
         let confirmed = self.meter.done().saturating_sub(sent);

@@ -7,6 +7,7 @@ mod durations;
 mod entry;
 mod ledger;
 mod levels;
+pub mod pieces;
 mod summary;
 mod tally;
 #[cfg(test)]

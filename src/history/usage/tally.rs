@@ -12,6 +12,7 @@ use super::durations::Histogram;
 use super::entry::{Account, Capacity};
 use super::ledger::Snapshot;
 use super::levels::Levels;
+use super::pieces::Restored;
 use super::summary::{Figure, Summary, Totals};
 use super::{HOUR_MS, LOG};
 use crate::eventlog::archive::{Archive, Segment, Tier};
@@ -166,7 +167,7 @@ pub(super) fn tally(archive: &Archive, snapshot: Snapshot, query: &Query) -> io:
         });
         for (segment, result) in some.into_iter().zip(results) {
             match result.unwrap_or_else(|_| Err(io::Error::other("its reader failed"))) {
-                Ok(Some((summary, is_fine))) => this.add(summary, is_fine)?,
+                Ok(Some((summary, is_fine))) => this.add(&query.cluster, summary, is_fine)?,
                 Ok(None) => {}
                 Err(error) => {
                     let (from, to) = (date(*segment.during.start()), date(*segment.during.end()));
@@ -184,7 +185,20 @@ pub(super) fn tally(archive: &Archive, snapshot: Snapshot, query: &Query) -> io:
             }
         }
     }
-    this.add(Summary::of(snapshot.unbooked, &query.period), true)?;
+    this.add(&query.cluster, Summary::of(snapshot.unbooked, &query.period), true)?;
+    for piece in Restored::all(archive)? {
+        let (from_ms, to_ms) = (*piece.during.start(), *piece.during.end());
+        this.tally.recorded_from_ms = this.tally.recorded_from_ms.min(from_ms);
+        if from_ms < query.period.end && to_ms >= query.period.start {
+            match piece.read() {
+                Ok(summary) => this.add(piece.cluster(), summary, false)?,
+                Err(error) => this
+                    .tally
+                    .gaps
+                    .push(format!("the restored history from {} on cannot be read: {error}", date(from_ms))),
+            }
+        }
+    }
     Ok(this.finish())
 }
 
@@ -215,8 +229,8 @@ impl Tallying<'_> {
     }
 
     /// A fine summary holds only the period. Of a coarse one, every hour that overlaps the period counts in full.
-    fn add(&mut self, summary: Summary, is_fine: bool) -> io::Result<()> {
-        let Query { cluster, period, by, step_ms, wants, .. } = self.query;
+    fn add(&mut self, cluster: &str, summary: Summary, is_fine: bool) -> io::Result<()> {
+        let Query { period, by, step_ms, wants, .. } = self.query;
         let first_hour = summary.from_ms / HOUR_MS;
         let start_of = |hour: u64| first_hour.saturating_add(hour).saturating_mul(HOUR_MS);
         let counts = |hour: u64| start_of(hour) < period.end && start_of(hour + 1) > period.start;

@@ -65,6 +65,10 @@ const POLICY: [(Least, &str); 5] = [
         "POST /v1/jobs/{id}/confirm-lost /v1/recovery /v1/local/census /v1/tokens /v1/silences /v1/secret-key
          /v1/tenants/{name}/reclaim /v1/users /v1/users/{name}/tokens /v1/trust/rotate
          /v1/storage/verify /v1/local/storage/verify
+         /v1/backup/list /v1/backup/read /v1/backup/{kind}/{name}/trees/{tree}/{action}
+         /v1/restore/check /v1/restore/items /v1/restore/trees/{tree}/{action}
+         GET /v1/backup/objects /v1/backup/object /v1/local/backup/usage
+         PUT /v1/backup/object
          GET /v1/recovery /v1/members/{name}/removal /v1/users /v1/users/{name} /v1/sso/settings
          PUT /v1/pool /v1/tenants/{name} /v1/sso/settings /v1/sso/suspended/{name}
          PATCH /v1/users/{name}

@@ -132,7 +132,9 @@ impl Limits {
 
 /// Routes that hold their answer open and take a stream permit themselves.
 fn is_long(route: &str) -> bool {
-    ["/logs", "/output", "/wait", "/v1/events", "/page/live"].iter().any(|end| route.ends_with(end))
+    ["/logs", "/output", "/wait", "/v1/events", "/page/live", "/v1/backup/object"]
+        .iter()
+        .any(|end| route.ends_with(end))
 }
 
 /// Lets a submit outlast the usual time limit of a request while the job's code is copied.

@@ -6,6 +6,7 @@
 mod access;
 mod apply_lock;
 pub(crate) mod audit;
+mod backup;
 mod batch;
 mod checkpoint_interval;
 mod control;

@@ -63,6 +63,14 @@ pub(super) const OUTPUTS: &[Parameter] = &[
 pub(super) const OUTPUT: &[Parameter] =
     &[("path", Required(&Pattern(".{1,4096}", "model.pt")), "The file's path among the outputs.")];
 
+const S3_URL: Kind =
+    Required(&Pattern("s3://[a-z0-9]{3,63}(/[A-Za-z0-9_-]{1,64}){1,8}", "s3://backups/mesh/trees"));
+pub(super) const BACKUP_OBJECT: &[Parameter] = &[("url", S3_URL, "The object's address.")];
+pub(super) const BACKUP_FOLDER: &[Parameter] =
+    &[("url", S3_URL, "The folder's address."), ("next", Text(2_048), "The `next` of the page before.")];
+pub(super) const USAGE_PIECE: &[Parameter] =
+    &[("piece", Text(160), "The piece to get, in place of the list.")];
+
 const fn list(array: Kind) -> [Parameter; 12] {
     [
         ("tenant", Text(128), "Only those of this tenant."),
@@ -242,12 +250,14 @@ fn variable(path: &str, name: &'static str) -> Parameter {
         ("puts", "id") => (Pattern("[0-9]{1,20}-[0-9]{1,20}", "1-7"), "A put's id."),
         ("users", "name") => (Pattern("[a-z0-9][a-z0-9._-]{0,62}", "ada"), "A user's name."),
         ("users", "id") => (Pattern("[0-9a-f]{16}", "9f86d081884c7d65"), "A token's id."),
+        ("backup", "kind") => (Words(&["dataset", "job", "service"]), "The item's kind."),
+        ("backup", "name") => (Pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,127}", "corpus"), "The item's name."),
         (_, "name") => (PEER, "The name of a peer and its cluster."),
         (_, "tree") => (
             Pattern("[0-9a-fA-F]{64}", "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"),
             "A file tree's id.",
         ),
-        ("uploads", "action") => (Words(&["offer", "upload"]), "The step of the tree protocol."),
+        ("uploads" | "restore", "action") => (Words(&["offer", "upload"]), "The step of the tree protocol."),
         (_, "action") => (Words(&["pages", "chunks"]), "The step of the tree protocol."),
         (_, "address") => (Pattern("[!-~]{1,128}", "berlin.example:7420"), "HOST or HOST:PORT."),
         _ => panic!("{path}: the variable {name} has no description"),

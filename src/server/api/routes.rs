@@ -11,6 +11,7 @@ use starling_model::report_json::StatusReport;
 use starling_protocol::census::{Census, CensusRequest};
 use starling_runtime::PeerHandle;
 
+use super::backup::{bucket, restore, save};
 use super::files::{download, live, upload};
 use super::parameters::*;
 use super::permission::{ForCaller, Permission, Routes};
@@ -262,6 +263,26 @@ pub(crate) static ROUTES: &[Route] = &[
         takes of::<ApplyLockBody>, gives 200 of::<ApplyLockDocument>; fails 422).unaudited(),
     route!("DELETE" "/v1/apply-locks/{id}" Use "Release that lock" &[], JSON, delete(super::apply_lock::release),
         gives 200 of::<ApplyLockDocument>).unaudited(),
+    route!("POST" "/v1/backup/list" Administer "List the items of one kind for a backup" &[], JSON, post(save::list),
+        takes of::<BackupListRequest>, gives 200 of::<BackupList>).audited("backup.list"),
+    route!("POST" "/v1/backup/read" Administer "Get one item for a backup; a secret is encrypted under the given key" &[], JSON, post(save::read),
+        takes of::<BackupReadRequest>, gives 200 of::<BackupRead>).unaudited(),
+    route!("POST" "/v1/backup/{kind}/{name}/trees/{tree}/{action}" Administer "Download an item's files with the tree protocol" &[], BYTES, post(save::tree),
+        takes binary, gives 200 binary).audited("backup.read"),
+    route!("GET" "/v1/local/backup/usage" Administer "List the pieces of this peer's usage history, or get one" USAGE_PIECE, JSON, get(super::backup::usage::local),
+        gives 200 object; fails 409).for_peers(),
+    route!("GET" "/v1/backup/objects" Administer "List a folder of a backup in object storage" BACKUP_FOLDER, JSON, get(bucket::list),
+        gives 200 of::<BackupList>; fails 404 409),
+    route!("GET" "/v1/backup/object" Administer "Read an object of a backup from object storage" BACKUP_OBJECT, BYTES, get(bucket::get),
+        gives 200 binary; fails 404 409).audited("backup.read"),
+    route!("PUT" "/v1/backup/object" Administer "Write an object of a backup to object storage" BACKUP_OBJECT, BYTES, put(bucket::put),
+        takes binary, gives 200 binary; fails 404).unaudited(),
+    route!("POST" "/v1/restore/check" Administer "Get how far an item of a backup is restored" &[], JSON, post(restore::check),
+        takes of::<BackupItem>, gives 200 of::<RestoreStatus>).unaudited(),
+    route!("POST" "/v1/restore/trees/{tree}/{action}" Administer "Upload an item's files with the tree protocol" &[], BYTES, post(restore::upload),
+        takes binary, gives 200 binary).audited("restore.upload"),
+    route!("POST" "/v1/restore/items" Administer "Create an item of a backup, unless it exists or its files are missing" &[], JSON, post(restore::create),
+        takes of::<BackupItem>, gives 200 of::<RestoreStatus>).audited("restore.create"),
     route!("GET" "/v1/reservations" View "List the reservations of the whole mesh, newest first" LIST, JSON, get(reservations::list),
         gives 200 of::<ReservationList>),
     route!("POST" "/v1/reservations" Use "Request a reservation of GPUs; poll it until it is no longer pending" &[], JSON, post(reservations::reserve),

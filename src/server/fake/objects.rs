@@ -21,6 +21,9 @@ impl Fake {
                 let versions = existing.map(|(name, r)| (name.name.clone(), r.version)).collect();
                 return Ok(ObjectResponse::Known { versions, loaded: true });
             }
+            ObjectRequest::RestoreJob(_) => {
+                return Err(ObjectError::Invalid("this peer restores no jobs".into()));
+            }
             ObjectRequest::Write { name, based_on, content, trees } => (name, based_on, content, trees),
         };
         name.check().map_err(ObjectError::Invalid)?;

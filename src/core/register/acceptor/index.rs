@@ -88,7 +88,7 @@ impl Outline {
             ties: Ties::of(record),
             listed: Listed::of(record),
             key: record.key,
-            ended_at: record.finished_at.filter(|_| ended),
+            ended_at: starling_model::restore::retained_since(record).filter(|_| ended),
             copying_outputs: record.result_is_unsettled(),
             waiting: (!ended && record.placement.is_none()).then(|| value_digest(bytes)),
         }))
