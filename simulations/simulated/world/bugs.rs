@@ -125,7 +125,7 @@ impl Bug {
                 &[Form::Keys, Form::Files]
             }
             Bug::TrustsItsDisk => &[Form::Members, Form::Files],
-            Bug::IgnoresCache => &[Form::Keys, Form::Files],
+            Bug::IgnoresCache => &[Form::Recover, Form::Files],
             Bug::RemovesAtOnce => &[Form::Members],
             Bug::LostKeepRunning => &[Form::Recover],
             _ => &[Form::Keys],

@@ -234,6 +234,7 @@ impl World {
         for _ in 0..deaths {
             let i = self.any_but_the_first();
             self.fault("death");
+            self.cache_outputs_of(i);
             self.stop_for_good(i);
             if self.scenario.bug == Some(Bug::LostKeepRunning) {
                 self.machines[i].attempts.values_mut().for_each(|r| r.done_at = r.done_at + Span::secs(120));

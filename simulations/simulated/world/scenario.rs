@@ -373,13 +373,9 @@ impl Scenario {
             Bug::ConfirmedAlive => self.never_of = 1,
             Bug::StartsOver | Bug::GrantsUnfetched | Bug::PinsForgotten => {}
             Bug::TrustsItsDisk => (self.faults.lost_disk, self.faults.roll_back) = (Span::ZERO, Span::ZERO),
-            // A restored disk counts as a new one, and still has its trees.
-            Bug::IgnoresCache => {
-                (self.faults.lost_disk, self.faults.roll_back) = (Span::ZERO, Span::secs(12))
-            }
             Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence => self.faults.partition = Span::secs(5),
             Bug::NeverUnpins => self.retain = Some(Span::secs(5)),
-            Bug::RemovesAtOnce | Bug::LostKeepRunning => self.jobs *= 2,
+            Bug::RemovesAtOnce | Bug::LostKeepRunning | Bug::IgnoresCache => self.jobs *= 2,
             Bug::ForgedAccept | Bug::StaleRead => self.faults.partition = Span::secs(8),
         }
         self

@@ -1,4 +1,4 @@
-//! Flips bits in a copy just before another holder of its tree is removed, and requires that the tree survives (M4).
+//! Puts trees into the two situations in which one copy decides: the other one is corrupt (M4), or this one is only cached (F8).
 
 use starling_base::{Span, TreeId};
 use starling_model::files::Role;
@@ -60,6 +60,14 @@ impl World {
             self.note(|w| format!("{} ROTS at {}", tree, w.machines[i].name));
             self.machines[i].trees.rotten.insert(tree);
         }
+    }
+
+    /// The first machine, which never dies, has half of the outputs of a dying one in its cache.
+    pub(super) fn cache_outputs_of(&mut self, dying: usize) {
+        let outputs =
+            self.machines[dying].trees.kept.iter().filter(|tree| self.files.contents.contains_key(tree));
+        let cached: Vec<TreeId> = outputs.filter(|tree| tree.as_bytes()[1] % 2 == 0).copied().collect();
+        self.machines[0].trees.made.extend(cached);
     }
 
     /// M4, at the moment of a removal.
