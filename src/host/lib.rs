@@ -4,6 +4,7 @@
 
 pub mod clock;
 mod file_lock;
+pub mod jumps;
 pub mod log_files;
 pub mod network;
 pub mod private;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use starling_backend::Backend;
 use starling_base::Span;
-use starling_host::clock;
+use starling_host::jumps;
 use starling_model::config::HistoryConfig;
 use starling_model::files::S3Address;
 use starling_model::report::{CapacityReport, View};
@@ -105,15 +105,21 @@ async fn book(usage: &UsageLog, node: &Node) {
 
 async fn age(events: &EventLog, usage: &UsageLog, config: &HistoryConfig, node: &Node) {
     let (fine, folder) = (config.fine, config.archive.as_ref().map(|to| to.join(node.about().name)));
+    jumps::watch();
     loop {
         tokio::time::sleep(AGE_EVERY.min(fine).to_std()).await;
-        events.age(clock::wall(), fine);
-        if let Ok(Err(error)) = usage.with_ledger(move |ledger| ledger.age(fine)).await {
-            tracing::warn!(%error, "cannot compress the old files of the usage log");
+        let now = jumps::trusted_wall(fine);
+        if let Some(now) = now {
+            events.age(now, fine);
+            if let Ok(Err(error)) = usage.with_ledger(move |ledger| ledger.age(fine)).await {
+                tracing::warn!(%error, "cannot compress the old files of the usage log");
+            }
         }
+        // While the clock is in doubt nothing counts as old, but the limit on the size still applies.
+        let now = now.unwrap_or_default();
         for log in eventlog::LOGS.into_iter().chain([usage::LOG]) {
             let (archive, config, folder) = (events.archive().clone(), config.clone(), folder.clone());
-            let thin_out = move || archive.thin_out(log, &config, folder.as_ref(), clock::wall());
+            let thin_out = move || archive.thin_out(log, &config, folder.as_ref(), now);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(thin_out).await {
                 tracing::warn!("the old files of the {log} log stay on this disk for now: {error}");
             }

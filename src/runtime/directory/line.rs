@@ -21,7 +21,7 @@ const TEXT_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * 1024;
 /// Far below overflow, and far above any time in milliseconds.
 const COUNTER_MAX: u64 = 1 << 53;
 /// An expired entry is kept this long, so that its holder is told that it expired.
-const KEPT_AFTER_EXPIRY_MS: u64 = 7 * 86_400_000;
+pub(super) const KEPT_AFTER_EXPIRY_MS: u64 = 7 * 86_400_000;
 
 /// The trust root that is valid now.
 #[derive(Debug, Clone, Copy)]

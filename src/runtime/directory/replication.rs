@@ -14,11 +14,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use data_encoding::BASE64_NOPAD;
 use serde::{Deserialize, Serialize};
-use starling_base::{PeerName, Rng};
-use starling_host::clock;
+use starling_base::{PeerName, Rng, Span};
+use starling_host::{clock, jumps};
 use tokio::sync::mpsc;
 
-use super::line::Signed;
+use super::line::{KEPT_AFTER_EXPIRY_MS, Signed};
 use super::{Directory, DirectoryError, Lines};
 use crate::members::Members;
 use crate::mesh::MeshLink;
@@ -234,7 +234,9 @@ impl Replicator {
             }
         }
         if ticks.is_multiple_of(PRUNE_EVERY) {
-            self.write(|directory| directory.prune(clock::wall())).await;
+            if let Some(now) = jumps::trusted_wall(Span::millis(KEPT_AFTER_EXPIRY_MS)) {
+                self.write(move |directory| directory.prune(now)).await;
+            }
             if let refused @ 1.. = std::mem::take(&mut self.refused) {
                 tracing::warn!(
                     "ignored {refused} invalid directory entries from other peers in the last minute"
