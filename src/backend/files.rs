@@ -309,6 +309,15 @@ impl AttemptDir {
     pub fn run(&self) -> PathBuf {
         self.0.join("run")
     }
+    /// Itself, and the folders that the nodes of a gang have in it.
+    pub(crate) fn with_nodes(&self) -> Vec<Self> {
+        let is_node = |entry: &fs::DirEntry| {
+            entry.file_name().as_encoded_bytes().starts_with(b"node-")
+                && entry.file_type().is_ok_and(|kind| kind.is_dir())
+        };
+        let nodes = fs::read_dir(&self.0).into_iter().flatten().flatten().filter(is_node);
+        nodes.map(|entry| entry.path()).chain([self.0.clone()]).map(Self::new).collect()
+    }
     /// A file of it.
     pub fn file(&self, name: &str) -> PathBuf {
         self.0.join(name)
@@ -563,7 +572,7 @@ impl AttemptDir {
             remove(&self.file(name))
                 .or_else(|e| if e.kind() == io::ErrorKind::IsADirectory { Ok(()) } else { Err(e) })?;
         }
-        // Only an empty one goes: results that the job left in it stay as long as its logs.
+        // Only an empty one goes: what the job left in it stays as long as its logs, while the disk has room.
         let _ = fs::remove_dir(self.run());
         Ok(())
     }

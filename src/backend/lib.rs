@@ -141,6 +141,11 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
+    /// The tenants' download caches, if the peer sees them. They are evicted when its disk is low on space.
+    fn job_cache(&self) -> Option<job_cache::JobCache> {
+        None
+    }
+
     /// The id of the Unix user as whom this job will run, if that user needs access to the job's folders. Blocks.
     fn job_user(&self, _spec: &starling_model::JobSpec) -> Option<u32> {
         None

@@ -32,7 +32,8 @@ impl Provider {
         Self { stable_paths: config.stable_paths, cache }
     }
 
-    fn cache(&self) -> Option<&JobCache> {
+    /// The tenants' download caches, unless they are turned off.
+    pub fn cache(&self) -> Option<&JobCache> {
         self.cache.as_ref().ok()?.as_ref()
     }
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::fs::{AtFlags, FileType};
+use rustix::fs::{AtFlags, FileType, Mode};
 
 use crate::chunker::Hash;
 use crate::encryption::EncryptedFile;
@@ -18,7 +18,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::folder::{Folder, file_type, is_executable};
 use crate::freshness::Stamp;
 use crate::manifest::{Entry, Kind, Manifest};
-use crate::reader::{Files, Reader, holds, sized, unpack};
+use crate::reader::{Files, Reader, holds, holds_all, sized, unpack};
 
 /// Up to this many entries are synced one by one. For more, one `syncfs` is much cheaper, although
 /// it also waits for other programs' writes.
@@ -219,6 +219,39 @@ impl Assembly {
                 self.have[span(&entry)].fill(linked);
             }
         }
+    }
+
+    /// Hard-links the missing files from a folder that holds the tree. What fails is simply left missing.
+    pub fn take_from(&mut self, donor: &mut Folder) {
+        let (manifest, mut buffer) = (self.manifest.clone(), Vec::new());
+        for entry in manifest.entries() {
+            if self.have[span(&entry)].contains(&false) {
+                let taken = self.take(donor, &entry, &mut buffer).unwrap_or(false);
+                self.have[span(&entry)].fill(taken);
+                if !taken {
+                    // If the link stays, the chunks that are written through it are what the file should hold.
+                    let _ = self.folder.remove(&entry.path);
+                }
+            }
+        }
+    }
+
+    fn take(&mut self, donor: &mut Folder, entry: &Entry, buffer: &mut Vec<u8>) -> io::Result<bool> {
+        self.link(donor, &entry.path, entry)?;
+        let file = self.folder.read(&entry.path)?;
+        let (stat, ours) = (rustix::fs::fstat(&file)?, rustix::fs::fstat(&self.folder)?);
+        // Through a further name, such as one in a download cache, the stored file could still be changed.
+        if file_type(&stat) != FileType::RegularFile || stat.st_nlink != 2 {
+            return Ok(false);
+        }
+        if stat.st_uid != ours.st_uid {
+            std::os::unix::fs::fchown(&file, Some(ours.st_uid), Some(ours.st_gid))?;
+        }
+        rustix::fs::fchmod(
+            &file,
+            Mode::from_raw_mode(if entry.kind.is_executable() { 0o700 } else { 0o600 }),
+        )?;
+        Ok(holds_all(&file, &self.manifest, entry, buffer))
     }
 
     fn link(&mut self, from: &mut Folder, path: &Path, entry: &Entry) -> io::Result<()> {

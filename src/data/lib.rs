@@ -41,4 +41,4 @@ pub use scan::{
     scan_outputs, scan_parts, scan_permitted_outputs, scan_upload,
 };
 pub use store::merge::{Layer, Rewrites};
-pub use store::{CacheReservation, Collected, Hold, Store, StoreConfig, StoredTree, View};
+pub use store::{CacheReservation, Collected, Garbage, Hold, Store, StoreConfig, StoredTree, View};

@@ -198,6 +198,30 @@ pub fn walk(root: &Path, visit: &mut dyn FnMut(&Path, &Metadata)) {
     let _ = step(root, 0, visit);
 }
 
+/// The space that the files and folders at and below `root` take on their disk.
+pub fn size(root: &Path) -> u64 {
+    let mut bytes = 0_u64;
+    walk(root, &mut |_, meta| bytes = bytes.saturating_add(meta.blocks().saturating_mul(512)));
+    bytes
+}
+
+/// Removes a folder, although a job has made parts of it read-only. No link is followed, and a missing folder is no error.
+pub fn remove_all(root: &Path) -> io::Result<()> {
+    let remove = || match fs::remove_dir_all(root) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    };
+    remove().or_else(|_| {
+        walk(root, &mut |path, meta| {
+            if meta.is_dir() && meta.mode() & 0o700 != 0o700 {
+                // If this fails, so does the removal.
+                let _ = fs::set_permissions(path, Permissions::from_mode(meta.mode() | 0o700));
+            }
+        });
+        remove()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -329,6 +329,10 @@ impl Backend for SlurmBackend {
         true
     }
 
+    fn job_cache(&self) -> Option<starling_backend::job_cache::JobCache> {
+        self.keeper.provider().cache().cloned()
+    }
+
     fn workspace(&self) -> Option<Workspace> {
         let config = &self.keeper.config;
         let workspace = Workspace::shared(config.attempts(), None).confined(isolation::confines(config));

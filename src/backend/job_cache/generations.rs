@@ -5,11 +5,11 @@
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::PathBuf;
 
 use starling_base::Bytes;
-use starling_host::shared_folder;
+use starling_host::shared_folder::size;
 
 use super::tools::TOOLS;
 
@@ -79,25 +79,4 @@ impl Generations {
         };
         TOOLS.iter().flat_map(|tool| older(tool.name)).collect()
     }
-}
-
-fn size(folder: &Path) -> u64 {
-    let mut bytes = 0_u64;
-    shared_folder::walk(folder, &mut |_, meta| {
-        bytes = bytes.saturating_add(meta.blocks().saturating_mul(512))
-    });
-    bytes
-}
-
-/// Removes a folder, although a job has made parts of it read-only. No link is followed.
-pub(super) fn remove(folder: &Path) -> io::Result<()> {
-    fs::remove_dir_all(folder).or_else(|_| {
-        shared_folder::walk(folder, &mut |path, meta| {
-            if meta.is_dir() {
-                // If this fails, so does the removal.
-                let _ = fs::set_permissions(path, Permissions::from_mode(0o700));
-            }
-        });
-        fs::remove_dir_all(folder)
-    })
 }

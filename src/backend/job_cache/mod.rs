@@ -12,10 +12,10 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use starling_base::{Bytes, Span};
-use starling_host::{clock, private};
+use starling_host::{clock, private, shared_folder};
 use starling_model::config::JobsConfig;
 use starling_model::input::words;
 
@@ -23,9 +23,12 @@ use self::generations::Generations;
 pub(crate) use self::tools::accept;
 use crate::environment::{self, Env};
 use crate::files::{AttemptDir, optional};
+use crate::hold::open;
 
 /// The default folder, beside that of the attempts.
 pub const FOLDER: &str = "job-cache";
+/// A tenant's folder on its way out. No tenant has this name.
+const EVICTED: &str = ".evicted";
 /// Lists the offered folders, one on each line. The program never sees it.
 pub(crate) const OFFER_VARIABLE: &str = "STARLING_GUARD_CACHE";
 
@@ -54,6 +57,7 @@ pub fn is_folder_name(tenant: &str) -> bool {
 }
 
 /// The caches of a cluster whose peer sees its jobs' files.
+#[derive(Clone)]
 pub struct JobCache {
     folders: Arc<Folders>,
     wake: SyncSender<()>,
@@ -63,6 +67,8 @@ struct Folders {
     root: PathBuf,
     attempts: PathBuf,
     limit: Option<Bytes>,
+    /// Held while folders are retired or removed.
+    trimming: Mutex<()>,
     /// Held for reading from the choice of an attempt's folders until its spec, which names them, is on disk.
     starting: RwLock<()>,
 }
@@ -92,6 +98,7 @@ impl JobCache {
             root: root.canonicalize()?,
             attempts: attempts.to_owned(),
             limit: config.cache_bytes,
+            trimming: Mutex::default(),
             starting: RwLock::default(),
         });
         let ((wake, woken), trimmed) = (sync_channel(1), folders.clone());
@@ -124,6 +131,27 @@ impl JobCache {
         }
     }
 
+    /// The folders of the tenants of which no attempt has the cache now. Blocks.
+    pub(crate) fn idle(&self) -> Vec<PathBuf> {
+        let Ok(offered) = self.folders.offered(is_running) else { return Vec::new() };
+        let tenants =
+            fs::read_dir(&self.folders.root).into_iter().flatten().flatten().map(|entry| entry.path());
+        tenants.filter(|tenant| !offered.iter().any(|folder| folder.starts_with(tenant))).collect()
+    }
+
+    /// Deletes one of those, unless an attempt has got it since. Blocks.
+    pub(crate) fn evict(&self, tenant: &Path) -> io::Result<()> {
+        let (_trimming, evicted) = (open(&self.folders.trimming), self.folders.root.join(EVICTED));
+        shared_folder::remove_all(&evicted)?;
+        let starting = self.folders.starting.write();
+        if !self.folders.offered(is_running)?.iter().any(|folder| folder.starts_with(tenant)) {
+            // No tool survives the loss of single files, so the folder goes by one rename.
+            optional(fs::rename(tenant, &evicted))?;
+        }
+        drop(starting);
+        shared_folder::remove_all(&evicted)
+    }
+
     /// Has the limit enforced soon. Call it when an attempt has been forgotten.
     pub fn trim_soon(&self) {
         // If the channel is full, that is arranged already.
@@ -131,8 +159,13 @@ impl JobCache {
     }
 }
 
+fn is_running(attempt: &AttemptDir) -> bool {
+    !matches!(attempt.ended(), Ok(Some(_)))
+}
+
 impl Folders {
     fn trim(&self) {
+        let _trimming = open(&self.trimming);
         for tenant in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let cache = Generations(tenant.path());
             // On a full disk the first step may fail, and the second makes room.
@@ -147,27 +180,27 @@ impl Folders {
             return Ok(());
         }
         drop(self.starting.write());
+        let offered = self.offered(|_| true)?;
+        retired.retain(|folder| !offered.contains(folder));
+        retired.iter().try_for_each(|folder| shared_folder::remove_all(folder))
+    }
+
+    /// The folders that were offered to the attempts that `count`.
+    fn offered(&self, count: fn(&AttemptDir) -> bool) -> io::Result<Vec<PathBuf>> {
+        let mut offered = Vec::new();
         for entry in fs::read_dir(&self.attempts)? {
-            let path = entry?.path();
+            let attempt = AttemptDir::new(entry?.path());
             // A forgotten attempt has no spec, and a folder with another name is still being prepared.
-            if crate::local::parse_key_of(&path).is_none() {
+            if crate::local::parse_key_of(attempt.path()).is_none() || !count(&attempt) {
                 continue;
             }
             // On Slurm, a gang's programs are in the specs of its nodes.
-            let specs = [
-                optional(AttemptDir::new(path.join("node-0")).spec())?,
-                optional(AttemptDir::new(path).spec())?,
-            ];
-            for (_, offer) in specs
-                .iter()
-                .flatten()
-                .flat_map(|spec| &spec.ranks)
-                .flat_map(|rank| &rank.env)
-                .filter(|(name, _)| name == OFFER_VARIABLE)
-            {
-                retired.retain(|folder| offer.lines().all(|line| Path::new(line) != folder));
-            }
+            let specs =
+                [optional(AttemptDir::new(attempt.file("node-0")).spec())?, optional(attempt.spec())?];
+            let variables = specs.iter().flatten().flat_map(|spec| &spec.ranks).flat_map(|rank| &rank.env);
+            let offers = variables.filter(|(name, _)| name == OFFER_VARIABLE);
+            offered.extend(offers.flat_map(|(_, offer)| offer.lines().map(PathBuf::from)));
         }
-        retired.iter().try_for_each(|folder| generations::remove(folder))
+        Ok(offered)
     }
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{FdFlags, fcntl_setfd};
 use starling_base::Bytes;
-use starling_host::say;
+use starling_host::{say, shared_folder};
 
-use super::generations::{Generations, remove};
+use super::generations::Generations;
 use crate::environment::Env;
 
 /// Where a pod mounts its tenant's folder.
@@ -45,7 +45,7 @@ fn hold(
         for retired in cache.retired() {
             let lock = File::open(&retired)?;
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
-                remove(&retired)?;
+                shared_folder::remove_all(&retired)?;
             }
         }
     }

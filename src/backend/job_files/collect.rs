@@ -167,7 +167,9 @@ impl JobFiles {
         if let Some(note) = &selected.note {
             found.report.lacks(Shortfall::LeftBehind, note);
         }
-        match import(self.trees.store(), &selected.scan).await {
+        // The user's own folder lives on, and its files may change.
+        let is_disposable = selection.folder == workspace.files(key);
+        match import(self.trees.store(), &selected.scan, is_disposable).await {
             Ok(tree) => found.tree = tree,
             Err(error) => found.not_stored(&error),
         }
@@ -279,7 +281,7 @@ impl JobFiles {
         if scan.manifest().bytes() == 0 {
             return Ok(None);
         }
-        Ok(import(self.trees.store(), &scan).await?.as_ref().and_then(describe))
+        Ok(import(self.trees.store(), &scan, false).await?.as_ref().and_then(describe))
     }
 }
 
@@ -349,8 +351,12 @@ fn select(
     }))
 }
 
-async fn import(store: &Store, scan: &Scan) -> Result<Option<Hold>, Error> {
-    if scan.manifest().files() == 0 { Ok(None) } else { store.import(scan).await.map(Some) }
+async fn import(store: &Store, scan: &Scan, by_links: bool) -> Result<Option<Hold>, Error> {
+    match scan.manifest().files() {
+        0 => Ok(None),
+        _ if by_links => store.import_by_links(scan).await.map(Some),
+        _ => store.import(scan).await.map(Some),
+    }
 }
 
 /// Whether a tree has a named path, or a link through which that path leads.

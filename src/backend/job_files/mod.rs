@@ -10,6 +10,7 @@ pub mod datasets;
 mod earlier;
 mod folder;
 mod group_addresses;
+mod leftovers;
 mod parts;
 mod prefetch;
 mod restore;
@@ -36,6 +37,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub use self::collect::store_live_paths;
 use self::datasets::{DatasetOptions, Datasets};
+use self::leftovers::Leftovers;
 use self::staging::Stage;
 pub use self::staging::run_in;
 pub use self::workspace::Workspace;
@@ -149,8 +151,14 @@ impl JobFiles {
         cancel: CancellationToken,
     ) -> Self {
         backend.serve_trees(trees.clone());
+        let workspace = backend.workspace();
+        if let Some(workspace) = workspace.clone() {
+            trees
+                .store()
+                .share_disk_with(|disk| Arc::new(Leftovers::new(workspace, backend.job_cache(), disk)));
+        }
         Self {
-            workspace: backend.workspace(),
+            workspace,
             checkpoints: Reporter::new(backend.clone(), trees.clone(), core.clone(), cancel.clone()),
             datasets: Datasets::open(backend.clone(), trees.clone(), cancel.clone()),
             backend,
@@ -200,6 +208,13 @@ impl JobFiles {
                 }
             }
             other => self.backend.command(other).await,
+        }
+    }
+
+    /// Removes all that a forgotten attempt of a deleted job has left at this cluster.
+    pub fn erase(&self, key: AttemptKey) {
+        if let Some(workspace) = self.workspace.clone() {
+            self.spawn(&self.cancel, async move { workspace.erase(key).await });
         }
     }
 

@@ -327,6 +327,33 @@ impl Workspace {
         }
     }
 
+    /// The folders of the attempts that the backend has forgotten, oldest first. Blocks.
+    pub(super) fn forgotten_attempts(&self) -> Vec<AttemptDir> {
+        let mut all: Vec<_> =
+            keys_in(&self.attempts).filter_map(|key| Some((self.attempt(key).forgotten()?, key))).collect();
+        all.sort_unstable();
+        all.into_iter().map(|(_, key)| self.attempt(key)).collect()
+    }
+
+    /// Removes the scratch files, logs and kept folders of an attempt, if the backend has forgotten it.
+    pub(super) async fn erase(&self, key: AttemptKey) {
+        let attempt = self.attempt(key);
+        let is_forgotten = blocking(move || {
+            let dirs = attempt.forgotten().map(|_| attempt.with_nodes()).unwrap_or_default();
+            for folder in dirs.iter().flat_map(|dir| [dir.run(), dir.logs()]) {
+                if let Err(error) = shared_folder::remove_all(&folder) {
+                    tracing::warn!(%key, "{}", failed("remove", &folder, &error));
+                }
+            }
+            Ok(!dirs.is_empty())
+        });
+        if is_forgotten.await.unwrap_or(false) {
+            let spool = self.spool(key);
+            self.delete(key, self.home(key), self.files(key)).await;
+            self.delete(key, spool.root().into(), spool.shared()).await;
+        }
+    }
+
     pub(super) async fn sweep(&self) {
         for key in self.stale_in(self.root.clone()).await {
             self.delete(key, self.home(key), self.files(key)).await;

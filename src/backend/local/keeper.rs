@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use rustix::fs::{Mode, mkfifoat};
 use starling_base::{ContactId, Instant};
-use starling_host::{clock, private};
+use starling_host::{clock, private, shared_folder};
 use starling_model::Outcome;
 use starling_model::config::JobsConfig;
 use starling_model::staging::Staging;
@@ -389,7 +389,7 @@ impl Keeper {
         forgotten.push_back(key);
         while forgotten.len() > self.config.attempts_kept {
             let Some(oldest) = forgotten.pop_front() else { break };
-            if let Err(error) = fs::remove_dir_all(self.dir(oldest).path()) {
+            if let Err(error) = shared_folder::remove_all(self.dir(oldest).path()) {
                 tracing::warn!(key = %oldest, trace = self.dir(oldest).trace(), %error, "an old attempt's folder could not be removed");
             }
         }

@@ -299,6 +299,10 @@ impl Backend for LocalBackend {
         program.connect().await.map(Stream::Left)
     }
 
+    fn job_cache(&self) -> Option<crate::job_cache::JobCache> {
+        self.keeper.provider.cache().cloned()
+    }
+
     fn workspace(&self) -> Option<Workspace> {
         let workspace = Workspace::shared(self.keeper.config.attempts(), self.keeper.runtime());
         Some(workspace.with_isolation(self.keeper.isolation.clone()))

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use starling_base::TreeId;
+use starling_base::{Span, TreeId};
+use starling_host::jumps;
 
 use super::{COMPLETE, Form, INCOMING, REPLACED, Slot, State, Store, TRASH, modified, now, trees_in};
 use crate::error::{Error, Result, lock};
@@ -23,8 +24,10 @@ pub struct Collected {
     pub bytes: u64,
 }
 
+/// Nothing counts as older than the last jump of the clock.
 pub(super) fn age(time: SystemTime) -> Duration {
-    now().duration_since(time).unwrap_or_default()
+    let age = now().duration_since(time).unwrap_or_default();
+    jumps::since_last().map_or(age, |since| age.min(since.to_std()))
 }
 
 impl Slot {
@@ -44,7 +47,7 @@ impl State {
     }
 
     pub(super) fn may_evict(&self, tree: &TreeId, slot: &Slot, grace: Duration) -> bool {
-        self.is_cache(tree, slot) && (slot.cached || age(slot.used.max(slot.viewed)) >= grace)
+        self.is_cache(tree, slot) && (slot.pins_awaited == 0 || age(slot.used.max(slot.viewed)) >= grace)
     }
 }
 
@@ -54,14 +57,35 @@ impl Store {
     pub fn collect(&self) -> Result<Collected> {
         self.save_times_of_use();
         lock(&self.0.manifests).release_large();
-        // Twice the reserve, so that the cache yields before the peer has to refuse jobs.
-        let wanted = self.0.config.keep_free.saturating_mul(2);
-        let short = Folder::open(&self.0.folder).map_or(0, |folder| folder.shortfall(wanted));
-        let collected = self.evict(short, self.0.config.cache_bytes)?;
+        let collected = self.evict(self.shortfall(2), self.0.config.cache_bytes)?;
         self.recheck_sources();
         self.encrypt_idle_trees();
         self.remove_replaced_files()?;
         self.empty_trash().map(|()| collected)
+    }
+
+    /// The part of [`Self::collect`] that cannot wait: it deletes discarded trees, and makes room if the disk is low on
+    /// space, also with the peer's [`Garbage`](super::Garbage). It is cheap when there is nothing to do. Blocks.
+    pub fn relieve(&self) -> Result<Collected> {
+        // Twice the reserve, so that garbage yields before the peer has to refuse jobs.
+        let short = self.shortfall(2);
+        let state = lock(&self.0.state);
+        let is_due = state.trees.iter().any(|(tree, slot)| {
+            (slot.discarded || (short > 0 && slot.cache_bytes() > 0))
+                && state.may_evict(tree, slot, self.0.config.grace)
+        });
+        drop(state);
+        let collected = if is_due { self.evict(short, u64::MAX) } else { Ok(Collected::default()) };
+        if let Some(garbage) = self.0.garbage.get().filter(|_| short > 0) {
+            garbage.relieve(self.shortfall(2), self.shortfall(1));
+        }
+        collected
+    }
+
+    /// How many bytes must be freed before the reserve is free this many times.
+    fn shortfall(&self, reserves: u64) -> u64 {
+        let wanted = self.0.config.keep_free.saturating_mul(reserves);
+        Folder::open(&self.0.folder).map_or(0, |folder| folder.shortfall(wanted))
     }
 
     /// Deletes the least recently used trees, until at least `bytes` are gone and at most `keep` are left.
@@ -69,14 +93,19 @@ impl Store {
         let config = self.0.config;
         let state = lock(&self.0.state);
         let cache = state.trees.iter().filter(|(tree, slot)| state.is_cache(tree, slot));
-        let mut cache: Vec<_> = cache.map(|(tree, slot)| (slot.used, slot.cache_bytes(), *tree)).collect();
+        let mut cache: Vec<_> =
+            cache.map(|(tree, slot)| (!slot.discarded, slot.used, slot.cache_bytes(), *tree)).collect();
         drop(state);
         cache.sort_unstable();
-        let total = cache.iter().map(|(_, size, _)| *size).fold(0, u64::saturating_add);
+        let total = cache.iter().map(|(_, _, size, _)| *size).fold(0, u64::saturating_add);
         let excess = total.saturating_sub(keep).max(bytes);
         let mut collected = Collected::default();
-        for (used, size, tree) in cache {
-            let due = collected.bytes < excess && size > 0 || age(used) >= config.cache_time;
+        let cache_time = Span(u64::try_from(config.cache_time.as_micros()).unwrap_or(u64::MAX));
+        let expires = jumps::trusted_wall(cache_time).is_some();
+        for (is_wanted, used, size, tree) in cache {
+            let due = !is_wanted
+                || (collected.bytes < excess && size > 0)
+                || (expires && age(used) >= config.cache_time);
             if due && self.remove(tree)? {
                 collected.trees += 1;
                 collected.bytes = collected.bytes.saturating_add(size);

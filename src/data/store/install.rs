@@ -64,7 +64,8 @@ impl Store {
         let mut state = lock(&self.0.state);
         let cached =
             state.pinned.contains(&tree) || state.reserved.get(&tree).and_then(Weak::upgrade).is_some();
-        let mut slot = Slot { sample, cached, ..Slot::new((manifest.files(), manifest.bytes()), form) };
+        let pins_awaited = u32::from(!cached);
+        let mut slot = Slot { sample, pins_awaited, ..Slot::new((manifest.files(), manifest.bytes()), form) };
         // Holds on a damaged copy carry over to the repaired one.
         if let Some(Slot { holds, views, viewed, generation, .. }) = state.trees.remove(&tree) {
             slot = Slot { holds, views, viewed, generation: generation + 1, ..slot };

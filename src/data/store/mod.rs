@@ -38,7 +38,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use starling_base::TreeId;
@@ -51,7 +51,7 @@ use self::index::Sample;
 use self::manifests::Manifests;
 use self::receive::Session;
 pub(crate) use self::receive::{Need, Receiver};
-pub use self::space::CacheReservation;
+pub use self::space::{CacheReservation, Garbage};
 pub use self::view::View;
 use crate::encryption::Key;
 use crate::error::{Error, ErrorKind, Result, lock};
@@ -135,6 +135,7 @@ struct Shared {
     state: Mutex<State>,
     manifests: Mutex<Manifests>,
     corruptions: AtomicU64,
+    garbage: OnceLock<Arc<dyn Garbage>>,
 }
 
 struct State {
@@ -169,12 +170,14 @@ struct Slot {
     /// When a view was last known to exist.
     viewed: SystemTime,
     form: Form,
-    /// It came into the cache by a reservation or has had its pin, so no pin is on its way and it needs no grace.
-    cached: bool,
     /// When it was written or last read back whole.
     verified: SystemTime,
     /// See [`Hold::is_doubted`].
     is_doubted: bool,
+    /// How many pushes of it have not been followed by a pin. Without any, no pin is on its way and it needs no grace.
+    pins_awaited: u32,
+    /// Its owner is deleted, and nobody has asked for it since.
+    discarded: bool,
     sample: Option<Arc<Sample>>,
     /// The first path that was found corrupt or changed. It is empty if that is not known.
     damage: Option<PathBuf>,
@@ -198,6 +201,7 @@ impl Store {
     /// Like [`Self::open`]. With a key, trees are encrypted as they arrive, and [`Self::collect`] encrypts
     /// older ones. It fails, and changes nothing, if a tree is encrypted and this is not its key.
     pub fn open_with_key(folder: &Path, config: StoreConfig, key: Option<Key>) -> Result<Self> {
+        starling_host::jumps::watch();
         for part in ["", COMPLETE, INCOMING, SCRATCH, TRASH].map(|part| folder.join(part)) {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(&part);
             made.map_err(|e| Error::io("create", &part, e))?;
@@ -229,6 +233,7 @@ impl Store {
             renames: Mutex::default(),
             manifests: Mutex::default(),
             corruptions: AtomicU64::new(0),
+            garbage: OnceLock::new(),
         }));
         store.clear_scratch()?;
         store.finish_adoptions()?;
@@ -238,7 +243,7 @@ impl Store {
     /// Protects a tree from collection, if it is complete and not known to be damaged. Does no I/O.
     pub fn hold(&self, tree: TreeId) -> Option<Hold> {
         self.hold_if(tree, |slot| {
-            slot.used = now();
+            (slot.used, slot.discarded) = (now(), false);
             slot.damage.is_none()
         })
     }
@@ -253,6 +258,9 @@ impl Store {
     /// before the first call. Does no I/O.
     pub fn set_pinned(&self, trees: BTreeSet<TreeId>) {
         let mut state = lock(&self.0.state);
+        for tree in &trees {
+            state.trees.entry(*tree).and_modify(Slot::note_pin);
+        }
         (state.pinned, state.pins_known) = (trees, true);
     }
 
@@ -262,13 +270,21 @@ impl Store {
         let is_new = state.pinned.insert(tree);
         if let Some(slot) = state.trees.get_mut(&tree) {
             slot.is_doubted |= is_new && scrub::is_older(slot.verified, self.0.config.grace);
-            slot.cached = true;
+            slot.note_pin();
         }
     }
 
     /// Removes one tree from the pinned set.
     pub fn unpin(&self, tree: TreeId) {
         lock(&self.0.state).pinned.remove(&tree);
+    }
+
+    /// Has a tree deleted soon instead of being cached, unless it is pinned or somebody asks for it first. Does no I/O.
+    pub fn discard(&self, tree: TreeId) {
+        let mut state = lock(&self.0.state);
+        if state.is_unpinned(&tree) {
+            state.trees.entry(tree).and_modify(|slot| slot.discarded = true);
+        }
     }
 
     /// All complete trees, sorted by id. Does no I/O.
@@ -346,10 +362,14 @@ impl Form {
 }
 
 impl Slot {
+    fn note_pin(&mut self) {
+        (self.pins_awaited, self.discarded) = (self.pins_awaited.saturating_sub(1), false);
+    }
+
     fn new((files, bytes): (u64, u64), form: Form) -> Self {
         let (holds, views) = Default::default();
         let (used, saved, viewed) = (now(), SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH);
-        let (cached, sample, damage, generation) = (false, None, None, 0);
+        let (sample, damage, generation) = (None, None, 0);
         Self {
             files,
             bytes,
@@ -359,9 +379,10 @@ impl Slot {
             views,
             viewed,
             form,
-            cached,
             verified: used,
             is_doubted: false,
+            pins_awaited: 1,
+            discarded: false,
             sample,
             damage,
             recheck: used,

@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
@@ -57,12 +58,24 @@ pub(crate) struct Receiver {
     tree: TreeId,
     limits: Limits,
     stage: Arc<Mutex<Stage>>,
+    /// A folder whose files may be linked into the tree.
+    donor: Option<Arc<Path>>,
 }
 
 impl Store {
     /// Copies a scanned folder into the store. On return the tree is verified and synced.
     pub async fn import(&self, scan: &Scan) -> Result<Hold> {
-        let receiver = self.receiver(scan.id(), Limits::NONE).await?;
+        self.import_through(self.receiver(scan.id(), Limits::NONE).await?, scan).await
+    }
+
+    /// Like [`Self::import`], for a folder to which nothing writes any more. Its files are hard-linked where that is
+    /// possible, so they need no room for a copy. They stay in the folder, but become private to the store's user.
+    pub async fn import_by_links(&self, scan: &Scan) -> Result<Hold> {
+        let donor = scan.source().ok().filter(|_| self.0.key.is_none()).map(|(folder, _)| folder.into());
+        self.import_through(Receiver { donor, ..self.receiver(scan.id(), Limits::NONE).await? }, scan).await
+    }
+
+    async fn import_through(&self, receiver: Receiver, scan: &Scan) -> Result<Hold> {
         let meter = Meter::new(|_| {});
         loop {
             receiver.seed(scan.manifest().clone(), &[]).await?;
@@ -90,7 +103,7 @@ impl Store {
             let idle = || Session { stage: Arc::new(Mutex::new(Stage::Idle)), used: now() };
             let session = sessions.entry(tree).or_insert_with(idle);
             session.used = now();
-            Ok(Receiver { store: store.clone(), tree, limits, stage: session.stage.clone() })
+            Ok(Receiver { store: store.clone(), tree, limits, stage: session.stage.clone(), donor: None })
         })
         .await
     }
@@ -194,7 +207,7 @@ impl Receiver {
         if let Some(hold) = self.store.hold_own(self.tree) {
             self.limits.check(Size { bytes: hold.bytes(), files: hold.files(), folders: 0 })?;
             // The sender may be about to have it pinned.
-            hold.with_slot(|slot| slot.cached = false);
+            hold.with_slot(|slot| slot.pins_awaited = slot.pins_awaited.saturating_add(1));
             *stage = Stage::Idle;
             return Ok(Need::Nothing(hold));
         }
@@ -258,8 +271,14 @@ impl Receiver {
             tried.push(source.id());
             let Ok(mut source) = source.open_reader() else { continue };
             assembly.link_from(&mut source);
-            let _claim = self.claim(&assembly)?;
-            assembly.copy_from(&mut source)?;
+            if self.donor.is_none() {
+                let _claim = self.claim(&assembly)?;
+                assembly.copy_from(&mut source)?;
+            }
+        }
+        // It comes last, because a file that is shared with a stored tree takes no room once the folder is gone.
+        if let Some(mut donor) = self.donor.as_ref().and_then(|path| Folder::open(path).ok()) {
+            assembly.take_from(&mut donor);
         }
         lock(&self.store.0.manifests).release_large();
         let claim = self.claim(&assembly)?;
@@ -280,7 +299,13 @@ impl Receiver {
                 remove_all(&staged)?;
             }
             let folder = open(&files)?;
-            self.store.require_space(&folder, manifest.entries().len() as u64 * ENTRY_BYTES)?;
+            if self.donor.is_some() {
+                // Names and folders may use most of the reserve, which the folder itself may have reached into.
+                let names = (manifest.size().folders + 1) * ENTRY_BYTES + 2 * manifest.records().len() as u64;
+                self.store.require_free(&folder, names.saturating_add(self.store.0.config.keep_free / 8))?;
+            } else {
+                self.store.require_space(&folder, manifest.entries().len() as u64 * ENTRY_BYTES)?;
+            }
             return Assembly::begin(manifest.clone(), folder, resume, true, |_| false);
         };
         let earlier = File::options().read(true).write(true).open(&encrypted);
@@ -294,6 +319,9 @@ impl Receiver {
     }
 
     fn claim(&self, assembly: &Assembly) -> Result<Claim> {
+        if self.donor.is_some() && assembly.unwritten() == 0 {
+            return Ok(Claim::default());
+        }
         let tags =
             self.store.0.key.as_ref().map_or(0, |_| TAG_BYTES * u64::from(assembly.manifest.chunks().end));
         self.store.claim_space(assembly.unwritten() + tags + assembly.manifest.records().len() as u64)

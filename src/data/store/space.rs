@@ -1,5 +1,6 @@
 //! Reserves room on the disk and in the cache before a tree is written.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use crate::folder::Folder;
 pub(super) const ENTRY_BYTES: u64 = 4096;
 
 /// Disk space that one transfer has yet to fill, and that later ones must leave to it.
+#[derive(Default)]
 pub(crate) struct Claim(Arc<AtomicU64>);
 
 impl Claim {
@@ -29,7 +31,20 @@ pub struct CacheReservation {
     _bytes: Option<Arc<u64>>,
 }
 
+/// The files on the store's disk that lie outside the store and may be deleted to make room. Both methods block.
+pub trait Garbage: Send + Sync {
+    /// Deletes `bytes` of them, or nothing if they do not amount to that.
+    fn make_room(&self, bytes: u64);
+    /// Deletes up to `wanted` bytes. The peer refuses jobs unless `needed` bytes are freed.
+    fn relieve(&self, wanted: u64, needed: u64);
+}
+
 impl Store {
+    /// Names what else may be deleted when the disk is low on space. Only the first call counts.
+    pub fn share_disk_with(&self, garbage: impl FnOnce(&Path) -> Arc<dyn Garbage>) {
+        self.0.garbage.get_or_init(|| garbage(&self.0.folder));
+    }
+
     /// Makes room in the cache for a tree of this size, by evicting the least recently used trees.
     ///
     /// The error is [`ErrorKind::TooLarge`] if the tree can never fit, and [`ErrorKind::Busy`] if trees in use
@@ -95,12 +110,19 @@ impl Store {
         self.require_space(&folder, total).map(|()| claim)
     }
 
-    /// Gives up cached trees before it refuses, but only if that can be enough. Blocks.
+    /// Gives up cached trees and other garbage before it refuses, but only if that can be enough. Blocks.
     pub(super) fn require_space(&self, folder: &Folder, bytes: u64) -> Result<()> {
-        let needed = bytes.saturating_add(self.0.config.keep_free);
+        self.require_free(folder, bytes.saturating_add(self.0.config.keep_free))
+    }
+
+    /// The same without regard to the reserve. Blocks.
+    pub(super) fn require_free(&self, folder: &Folder, needed: u64) -> Result<()> {
         if folder.shortfall(needed) > 0 {
             self.remove_leftovers(Duration::ZERO)?;
             self.empty_trash()?;
+            if let Some(garbage) = self.0.garbage.get() {
+                garbage.make_room(folder.shortfall(needed).saturating_sub(self.evictable_bytes()));
+            }
         }
         while let short @ 1.. = folder.shortfall(needed) {
             if short > self.evictable_bytes() || self.evict(short, u64::MAX)?.trees == 0 {

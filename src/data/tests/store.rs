@@ -234,3 +234,60 @@ async fn a_scrub_reads_each_pinned_tree_once_and_finds_flipped_bits() {
     disk.store.set_pinned([good.id(), bad.id()].into());
     assert_eq!(disk.store.scrub(day, u64::MAX).await, 0, "the time of the last reading survives a restart");
 }
+
+#[tokio::test]
+async fn a_tree_that_two_jobs_have_pushed_has_its_grace_until_both_have_pinned_it() {
+    let disk = Disk::with(StoreConfig { grace: Duration::from_secs(3600), ..Disk::EAGER });
+    disk.store.set_pinned(BTreeSet::new());
+    let folder = folder_with(&["code"]);
+    let tree = disk.add(folder.path()).await.id();
+    disk.add(folder.path()).await;
+    for left in [1, 0] {
+        disk.store.pin(tree);
+        disk.store.unpin(tree);
+        disk.store.collect().expect("collects");
+        assert_eq!(disk.store.list().len(), left);
+    }
+}
+
+#[tokio::test]
+async fn a_deleted_jobs_tree_is_not_cached_unless_it_is_wanted_again() {
+    let disk = Disk::with(StoreConfig { keep_free: 0, ..StoreConfig::default() });
+    disk.store.set_pinned(BTreeSet::new());
+    let mut trees = Vec::new();
+    for name in ["deleted", "cached", "pinned by another", "read again"] {
+        trees.push(disk.add(folder_with(&[name]).path()).await.id());
+    }
+    trees.iter().for_each(|tree| disk.store.pin(*tree));
+    [0, 1, 3].into_iter().for_each(|n| disk.store.unpin(trees[n]));
+    [0, 2, 3].into_iter().for_each(|n| disk.store.discard(trees[n]));
+    drop(disk.store.hold(trees[3]));
+    disk.store.relieve().expect("collects");
+    assert_eq!(
+        Vec::from_iter(trees.iter().map(|tree| disk.store.hold(*tree).is_some())),
+        [false, true, true, true]
+    );
+}
+
+#[tokio::test]
+async fn an_import_by_links_shares_only_files_that_nobody_else_can_change() {
+    let (folder, elsewhere) = (folder_with(&["model", "linked", "stored"]), temporary());
+    let disk = Disk::new();
+    let earlier = disk.add(folder_with(&["stored"]).path()).await;
+    fs::hard_link(folder.path().join("linked"), elsewhere.path().join("cache")).expect("links");
+    fs::set_permissions(folder.path().join("model"), fs::Permissions::from_mode(0o4777)).expect("ours");
+    let scan = scan_upload(folder.path(), &UploadOptions::default(), |_| {}).expect("scans");
+    disk.store.import_by_links(&scan).await.expect("stored").verify().await.expect("intact");
+    let meta = |root: &Path, name: &str| root.join(name).metadata().expect("there");
+    let (ours, theirs) = (disk.stored(&scan), disk.stored(&earlier));
+    let is_shared = |name| meta(&ours, name).ino() == meta(folder.path(), name).ino();
+    assert_eq!(["model", "linked", "stored"].map(is_shared), [true, false, false]);
+    assert_eq!(meta(&ours, "stored").ino(), meta(&theirs, "stored").ino());
+    assert_eq!(meta(&ours, "model").mode() & 0o7777, 0o700);
+
+    let changed = folder_with(&["early"]);
+    let scan = scan_upload(changed.path(), &UploadOptions::default(), |_| {}).expect("scans");
+    write(changed.path(), "early", "later");
+    assert!(disk.store.import_by_links(&scan).await.is_err() && disk.store.hold(scan.id()).is_none());
+    assert_eq!(fs::read(changed.path().join("early")).expect("it stays"), b"later");
+}

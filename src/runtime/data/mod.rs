@@ -39,10 +39,13 @@ pub use self::space::{DiskSpace, measure_disk};
 /// The name of the store's folder inside the state folder.
 pub const FOLDER: &str = "trees";
 
-const COLLECT_EVERY: Duration = Duration::from_secs(60);
+const SCRUB_PAUSE: Duration = Duration::from_secs(60);
 /// Each tree that is pinned or in use is read back this often, as far as the rate allows.
 const SCRUB_EVERY: Duration = Duration::from_secs(24 * 3600);
 const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
+/// The disk is checked for low space this often, and a whole collection takes the place of every so many checks.
+const RELIEVE_EVERY: Duration = Duration::from_secs(1);
+const CHECKS_PER_COLLECTION: u64 = 60;
 const WORKERS_MAX: usize = 4;
 const BLOCKING_THREADS_MAX: usize = 64;
 /// How long a stop waits for disk work. What is cut off resumes after the next start.
@@ -331,16 +334,19 @@ fn lookup() -> Flow {
 
 async fn scrub(store: Store) {
     loop {
-        tokio::time::sleep(COLLECT_EVERY).await;
+        tokio::time::sleep(SCRUB_PAUSE).await;
         store.scrub(SCRUB_EVERY, SCRUB_BYTES_PER_SECOND).await;
     }
 }
 
 async fn collect(store: Store, metrics: Metrics) {
-    loop {
-        tokio::time::sleep(COLLECT_EVERY).await;
+    for round in 1_u64.. {
+        tokio::time::sleep(RELIEVE_EVERY).await;
         let store = store.clone();
-        match tokio::task::spawn_blocking(move || store.collect()).await {
+        let is_whole = round.is_multiple_of(CHECKS_PER_COLLECTION);
+        match tokio::task::spawn_blocking(move || if is_whole { store.collect() } else { store.relieve() })
+            .await
+        {
             Ok(Ok(collected)) => drop(metrics.collected.inc_by(collected.trees)),
             Ok(Err(error)) => tracing::warn!("cannot delete unused files: {error}"),
             Err(error) => tracing::debug!("a collection of unused files was stopped: {error}"),

@@ -105,7 +105,7 @@ impl Keeper {
                 return true;
             }
             over -= 1;
-            if let Err(error) = fs::remove_dir_all(self.dir(*oldest).path()) {
+            if let Err(error) = starling_host::shared_folder::remove_all(self.dir(*oldest).path()) {
                 tracing::warn!(key = %oldest, trace = self.dir(*oldest).trace(), %error, "an old attempt's folder could not be removed");
             }
             false
