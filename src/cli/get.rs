@@ -95,7 +95,8 @@ fn readable_checkpoints(job: &JobDetails) -> impl Iterator<Item = &KeptCheckpoin
 
 /// Whether a newer checkpoint than those is about to arrive.
 fn is_saving(job: &JobDetails) -> bool {
-    checkpoints(job).is_some_and(|all| all.saving || (job.done && !all.kept.first().is_none_or(is_copied)))
+    let may_arrive = job.done && !job.is_incomplete();
+    checkpoints(job).is_some_and(|all| all.saving || (may_arrive && !all.kept.first().is_none_or(is_copied)))
 }
 
 /// Reads the job again for as long as something of it `is_coming`, within a bound.
@@ -122,7 +123,7 @@ async fn get_checkpoint(asking: &Asking, job: JobDetails, args: GetArgs) -> Comm
     let (id, job) = (job.id.short(), await_files(asking, job, is_saving).await?);
     let is_wanted =
         |kept: &&KeptCheckpoint| args.from_checkpoint.as_ref().is_none_or(|name| *name == kept.name);
-    let Some(kept) = readable_checkpoints(&job).find(is_wanted) else {
+    let Some(mut kept) = readable_checkpoints(&job).find(is_wanted) else {
         let names: Vec<&str> = readable_checkpoints(&job).map(|kept| kept.name.as_str()).collect();
         let (which, hint) = match names.is_empty() {
             true if checkpoints(&job).is_some() => ("", format!("no finished save was found in its checkpoint folder; see `starling job {id}` and `starling logs {id}`")),
@@ -134,7 +135,16 @@ async fn get_checkpoint(asking: &Asking, job: JobDetails, args: GetArgs) -> Comm
     let folder = args.dir.unwrap_or_else(|| PathBuf::from(format!("checkpoint-{id}")));
     warn_if_not_empty(&folder);
     let mut download = Download::new(job.id, &folder, &args.path);
-    download.add(asking, LayerDocument::whole(kept.stored.tree)).await?;
+    if let Err(failure) = download.add(asking, LayerDocument::whole(kept.stored.tree)).await {
+        // One that never became durable may have gone with its cluster. Parts of two checkpoints must not be mixed.
+        let is_gone = matches!(failure.code(), exit::NOT_FOUND | exit::UNREACHABLE) && !kept.stored.durable;
+        let is_clean = std::fs::read_dir(&folder).map_or(true, |mut entries| entries.next().is_none());
+        let earlier = readable_checkpoints(&job).filter(is_wanted).find(|kept| kept.stored.durable);
+        let Some(earlier) = earlier.filter(|_| is_gone && is_clean) else { return Err(failure) };
+        download.problems.push(format!("the newer checkpoint {} cannot be read", kept.name));
+        kept = earlier;
+        download.add(asking, LayerDocument::whole(kept.stored.tree)).await?;
+    }
     if args.from_checkpoint.is_none() {
         download.problems.extend(job.result_problem.clone());
         download.problems.extend(is_saving(&job).then(|| "a newer checkpoint is still being stored".into()));
@@ -391,7 +401,9 @@ async fn get_parts(asking: &Asking, job: &JobDetails, folder: &Path, paths: &[Pa
     let mut text =
         format!("{}: the outputs of {fetched} of {} jobs\n", plain(&shown), parts.len() + unlisted);
     if unlisted > 0 {
-        text += &format!("{unlisted} jobs have not been started, or their records cannot be reached\n");
+        text += &format!(
+            "{unlisted} jobs were not started or have been deleted, or their records cannot be reached\n"
+        );
     }
     let code = match (complete, fetched) {
         (true, _) => exit::OK,

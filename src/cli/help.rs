@@ -24,7 +24,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("submit", &["starling submit job.yaml", "starling submit train.sbatch --env EPOCHS=3 --wait"]),
         ("resume", &["starling resume train", "starling resume k3vq7m2a --workdir . --max-runtime 12h"]),
         ("jobs", &["starling jobs --state running", "starling jobs --tenant vision --since 2h"]),
-        ("job", &["starling job train", "starling job k3vq7m2a release"]),
+        ("job", &["starling job train", "starling job k3vq7m2a release", "starling job keep train", "starling job rm k3vq7m2a p5xw2d7c"]),
         ("why", &["starling why train"]),
         ("wait", &["starling wait train evaluate --timeout 2h"]),
         ("watch", &["starling watch train"]),

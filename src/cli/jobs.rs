@@ -217,6 +217,7 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
         ("after", format!("job {} (condition: {}), {met}", a.id.short(), a.on))
     }));
     rows.extend(job.finished_at_ms.map(|at| ("finished", age(at))));
+    rows.extend(job.expiry_words().map(|expiry| ("expires", expiry)));
     rows.extend(job.cancelled_by.as_ref().map(|by| ("cancel", format!("requested by {}", plain(by)))));
     rows.extend(
         job.checkpoint.as_ref().map(|c| ("checkpoint", format!("{} (attempt {})", plain(&c.uri), c.epoch))),

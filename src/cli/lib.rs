@@ -39,6 +39,7 @@ mod plan;
 mod progress;
 mod reserve;
 mod resume;
+mod retention;
 mod run_document;
 mod samples;
 mod sbatch;
@@ -230,6 +231,7 @@ pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
         Action::Storage(args) => return Box::pin(storage::storage(asking, args)).await,
         Action::Backup(args) => return Box::pin(backup::backup(asking, args)).await,
         Action::Restore(args) => return Box::pin(backup::restore(asking, args)).await,
+        Action::Job(verb) => return Box::pin(retention::perform(asking, verb)).await,
         Action::Released(command) => command,
     };
     let reads_only = command.reads_only();

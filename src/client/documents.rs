@@ -46,7 +46,7 @@ pub use exports::{ExportDocument, ExportState};
 pub use files::*;
 pub use images::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
 pub use incidents::*;
-pub use job_details::{JobDetails, JobDetailsList, ResultState, ResumeRequest, WaitDetails};
+pub use job_details::{JobDetails, JobDetailsList, JobRemoval, ResultState, ResumeRequest, WaitDetails};
 pub use mesh::*;
 pub use nodes::{CordonBody, NodeDocument, NodeList, SamplesDocument, SamplesWithNotices, UncordonBody};
 pub use pool::*;

@@ -8,6 +8,7 @@ use starling_protocol::api::{AttemptKey, ClientRequest};
 use super::peer::Peer;
 use crate::context::Context;
 use crate::jobs::coordinator::{on_copy_read, on_unsettled_read};
+use crate::jobs::removal;
 use crate::lease::SentRenewal;
 use crate::objects::{ObjectPurpose, Objects};
 use crate::quota::TenantPurpose;
@@ -37,6 +38,8 @@ pub enum Purpose {
         /// When it was proposed.
         begun: WallTime,
     },
+    /// A user keeps or deletes a job.
+    Retain { token: u64, job: JobId },
     /// The coordinator places a job.
     Place(JobId),
     /// The coordinator checks whether this disk's copy of a record is current.
@@ -101,7 +104,7 @@ impl Requester for Purpose {
     fn role(&self) -> Role {
         match self {
             Self::Submit { .. } => Role::Submit,
-            Self::Client { .. } => Role::Client,
+            Self::Client { .. } | Self::Retain { .. } => Role::Client,
             Self::Files(_) => Role::Files,
             Self::Upkeep(Upkeep::Move(_)) => Role::Move,
             Self::Renew(sent) | Self::LeaseReacquire(sent) => Role::Lease { first: sent.first },
@@ -129,6 +132,7 @@ impl Peer {
             Purpose::Client { token, job, request, begun } => {
                 self.client_done(token, job, *request, begun, result);
             }
+            Purpose::Retain { token, job } => self.with(|_, cx| removal::on_result(cx, token, job, result)),
             Purpose::Place(job) => self.with(|parts, cx| parts.coordinator.on_placed(cx, job, result)),
             Purpose::CheckCopy => self.with(|_, cx| on_copy_read(cx, result)),
             Purpose::Unsettled(job) => self.with(|_, cx| on_unsettled_read(cx, job, result)),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 pub(crate) use crate::context::Timer;
 use crate::jobs::coordinator::groups::turns::QUOTA_TURN;
 use crate::jobs::coordinator::{RequestState, offered_placement};
+use crate::jobs::removal;
 use crate::jobs::search::{SEARCH, Search};
 use starling_base::{Instant, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::report::View;
@@ -157,6 +158,9 @@ impl Peer {
             Input::Policies(policies) => self.with(|parts, cx| parts.coordinator.on_policies(cx, *policies)),
             Input::Data(DataEvent::Prefetched { ticket, part }) => {
                 self.with_executor(|exec, cx, gates| exec.on_prefetched(cx, gates, ticket, *part))
+            }
+            Input::Data(DataEvent::Retain { token, birth, wanted }) => {
+                self.with(|_, cx| removal::begin(cx, token, &birth, wanted))
             }
             Input::Data(event) => {
                 let running = event.checkpoints_of().and_then(|key| self.parts.executor.reporter(&key));
@@ -322,6 +326,10 @@ impl Peer {
                 ObjectMessage::Named { name, body } if name == WANTED => {
                     let Ok(wanted) = serde_json::from_value(body) else { return };
                     self.with(|parts, cx| parts.files.on_wanted(cx, wanted));
+                }
+                ObjectMessage::Named { name, body } if name == removal::ERASE => {
+                    let attempts = serde_json::from_value(body).unwrap_or_default();
+                    self.with(|parts, cx| parts.files.erase(cx, attempts));
                 }
                 ObjectMessage::Named { name, body } if name == SEARCH => {
                     let Ok(search) = serde_json::from_value::<Search>(body) else { return };

@@ -83,10 +83,15 @@ impl CoreHandle {
 
     /// A user's request and its answer.
     pub async fn call(&self, request: ClientRequest) -> Result<ClientResponse, CallError> {
+        self.call_with(|token| Input::Client { token, request }).await
+    }
+
+    /// The same for a request that is another kind of input. `input` makes it from its token.
+    pub async fn call_with(&self, input: impl FnOnce(u64) -> Input) -> Result<ClientResponse, CallError> {
         let token = self.tokens.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
         self.waiting.insert(token, sender);
-        if !self.input(Input::Client { token, request }).await {
+        if !self.input(input(token)).await {
             self.waiting.remove(&token);
             return Err(CallError::Stopping);
         }

@@ -11,6 +11,7 @@ use starling_base::{JobId, WallTime};
 use crate::array::ArrayChange;
 use crate::files::{OutputsChange, Salvage};
 use crate::record::{Change, Refused};
+use crate::retention::Retention;
 use crate::{AttemptSummary, JobRecord};
 
 /// State that a record keeps under a key of its own. Peers that do not know the key keep it as they found it.
@@ -29,6 +30,8 @@ pub enum Amendment {
     Salvage(Box<Salvage>),
     /// An attempt that a recovery gave up has ended at a surviving cluster, which will hand over its work.
     Survivor(Box<AttemptSummary>),
+    /// A user keeps the job, lets it expire again, or deletes it.
+    Retain(Retention),
     /// This new job continues the ended one.
     ResumedAs(JobId),
     /// A job that this one waits for has ended as it should, and this one takes over the trees that it needs of it.
@@ -74,6 +77,7 @@ impl JobRecord {
             Amendment::Outputs(change) => next.outputs_apply(change)?,
             Amendment::Salvage(salvage) => next.salvage(salvage)?,
             Amendment::Survivor(attempt) => next.take_survivor(attempt)?,
+            Amendment::Retain(wanted) => next.retain_as(*wanted)?,
             Amendment::ResumedAs(job) => next.note_resumed_as(*job),
             Amendment::Inherit { which, from } => next.inherit(*which, from)?,
             Amendment::Unmet { which, why, at } => {
@@ -91,6 +95,7 @@ impl JobRecord {
             Amendment::Outputs(change) => self.outputs_reflects(change),
             Amendment::Salvage(salvage) => salvage.trees(self).is_empty(),
             Amendment::Survivor(attempt) => !self.takes_survivor(attempt.epoch),
+            Amendment::Retain(wanted) => self.retention() == *wanted,
             Amendment::ResumedAs(job) => self.resumed_as() == Some(*job),
             Amendment::Inherit { which, .. } => self.waits_for().all(|(waiting, _)| waiting != *which),
             Amendment::Unmet { .. } => false,

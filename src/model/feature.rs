@@ -80,6 +80,8 @@ features! {
     JobOptions = "job-options", None;
     /// Jobs with groups give way to the one that is first in line for their tenant's quota.
     QuotaTurns = "quota-turns", None;
+    /// Honours `starling job keep` and `starling job rm`.
+    Retention = "retention", None;
     /// Denies having a job only to a peer that knows the same members.
     Search = "search", None;
     /// Lists a cached or restored copy of a tree whose holders cannot be reached.

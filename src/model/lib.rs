@@ -51,6 +51,7 @@ pub mod reserve;
 pub mod restarts;
 pub mod restore;
 pub mod resume;
+pub mod retention;
 pub mod samples;
 pub mod sbatch;
 pub mod secret;

@@ -238,6 +238,8 @@ impl DataWork {
             DataCommand::Release { ticket } => self.files.release(ticket),
             DataCommand::Pin(tree) => self.data.store().pin(tree),
             DataCommand::Unpin(tree) => self.data.store().unpin(tree),
+            DataCommand::Discard(tree) => self.data.store().discard(tree),
+            DataCommand::Erase(key) => self.files.erase(key),
             DataCommand::CheckpointProgress { key, listed, durable, fenced, problem } => {
                 self.files.checkpoints().answer(key, listed, durable, fenced, problem);
             }

@@ -21,10 +21,13 @@ use starling_model::alert::{Alert, AlertsReport};
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
 use starling_model::node_health::{NodeChange, NodeRefusal, NodeReport};
+use starling_model::record::Birth;
 use starling_model::report::View;
+use starling_model::retention::Retention;
 use starling_model::samples::{SampledAttempt, Samples};
 use starling_model::spec_input::SpecDefaults;
 use starling_protocol::api::{AttemptKey, Event, Flash, Look};
+use starling_protocol::data::DataEvent;
 use starling_protocol::{ClientRequest, ClientResponse, Input, codec};
 use starling_runtime::data::DataService;
 use starling_runtime::directory::Directory;
@@ -77,6 +80,7 @@ pub(super) struct NodeParts {
     pub roster: Arc<Roster>,
     pub started_at: WallTime,
     pub settings: PeerSettings,
+    pub retain: Span,
     pub monitor: Arc<crate::health::Monitor>,
     pub drain_file: DecisionFile<Drain>,
     /// What that file held at the start.
@@ -229,6 +233,15 @@ impl PeerHandle for Node {
 
     async fn call(&self, request: ClientRequest) -> Result<ClientResponse, CallError> {
         self.parts.core.call(request).await
+    }
+
+    fn retains_for(&self) -> Option<Span> {
+        Some(self.parts.retain)
+    }
+
+    async fn retain(&self, job: Birth, wanted: Retention) -> Result<ClientResponse, CallError> {
+        let birth = Box::new(job);
+        self.parts.core.call_with(|token| Input::Data(DataEvent::Retain { token, birth, wanted })).await
     }
 
     async fn proxy(&self, peer: &PeerName, request: ProxyRequest) -> Result<ProxyResponse, CallError> {

@@ -371,6 +371,7 @@ impl Startup<'_> {
             roster: opened.roster.clone(),
             started_at: clock::wall(),
             settings: settings.compared(),
+            retain: settings.retain,
             monitor: monitor.clone(),
             drain_file,
             drain,

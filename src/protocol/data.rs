@@ -6,6 +6,7 @@ use starling_model::JobSpec;
 use starling_model::files::{AttemptOutputs, CheckpointId, Role, S3Address, Snapshot, Tree, Unsaved};
 use starling_model::flow::Flow;
 use starling_model::record::Birth;
+use starling_model::retention::Retention;
 
 use crate::api::AttemptKey;
 
@@ -17,6 +18,11 @@ pub enum DataCommand {
     Pin(TreeId),
     /// No record needs this disk's copy any more, so it becomes cache.
     Unpin(TreeId),
+    /// The job or dataset of this unpinned tree is deleted, so the tree is not worth caching.
+    Discard(TreeId),
+    /// The job is deleted, so all that this attempt has left at the cluster goes too. The backend has forgotten it, or else
+    /// nothing is done.
+    Erase(AttemptKey),
     /// Brings something for queued jobs, and keeps it until `Release`. [`DataEvent::Prefetched`] answers.
     Prefetch {
         /// Names the request in this run of the peer.
@@ -154,6 +160,15 @@ pub enum DataEvent {
         checkpoint: CheckpointId,
         /// What the holders said.
         why: String,
+    },
+    /// A user keeps or deletes a job. It is answered like `Input::Client`, with the job's record.
+    Retain {
+        /// Names the request.
+        token: u64,
+        /// The job.
+        birth: Box<Birth>,
+        /// What is to become of it.
+        wanted: Retention,
     },
     /// An export has ended.
     Exported {

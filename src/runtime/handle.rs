@@ -14,7 +14,9 @@ use starling_model::alert::{Alert, AlertsReport};
 use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
 use starling_model::node_health::{NodeChange, NodeRefusal, NodeReport};
+use starling_model::record::Birth;
 use starling_model::report::View;
+use starling_model::retention::Retention;
 use starling_model::samples::{SampledAttempt, Samples};
 use starling_model::spec_input::SpecDefaults;
 use starling_protocol::api::{AttemptKey, Event};
@@ -273,6 +275,14 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn note(&self, _event: Event) {}
     /// Tells the other members what is wrong here, and what was said about it.
     fn tell_alerts(&self, _report: AlertsReport) {}
+    /// How long it keeps an ended job, if that is known.
+    fn retains_for(&self) -> Option<Span> {
+        None
+    }
+    /// Keeps a job, lets it expire again, or deletes it. The answer has its record.
+    async fn retain(&self, _job: Birth, _wanted: Retention) -> Result<ClientResponse, CallError> {
+        Err(CallError::Invalid("this peer cannot keep or delete jobs".into()))
+    }
     /// Settings in effect.
     fn settings(&self) -> PeerSettings {
         PeerSettings::default()

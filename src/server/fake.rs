@@ -1,6 +1,7 @@
 //! A fake peer for tests. It keeps records in a map and represents other peers by their routers.
 
 mod objects;
+mod retention;
 pub mod services;
 pub mod usage;
 
@@ -18,6 +19,7 @@ use starling_model::record::{Birth, CancelIntent, Change, MoveIntent};
 use starling_model::report::{
     CapacityReport, HealthReport, LinkSample, Liveness, MemberView, NodeCapacity, Report, View,
 };
+use starling_model::retention::Retention;
 use starling_model::{JobRecord, JobSpec, Placement, QueueReport};
 use starling_protocol::api::*;
 use starling_protocol::census::Census;
@@ -307,6 +309,9 @@ impl Fake {
 
 #[async_trait]
 impl PeerHandle for Fake {
+    async fn retain(&self, job: Birth, wanted: Retention) -> Result<ClientResponse, CallError> {
+        Ok(self.change_retention(job.id(), wanted))
+    }
     fn about(&self) -> SelfInfo {
         SelfInfo {
             name: self.me.clone(),

@@ -233,6 +233,7 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
             }
             dt { "Submitted" } dd { (time(job.submitted_at_ms)) }
             @if let Some(at) = job.finished_at_ms { dt { "Finished" } dd { (time(at)) } }
+            @if let Some(expiry) = job.expiry_words() { dt { "Expires" } dd { (expiry) } }
             @if let Some(cancel) = &record.cancel { dt { "Cancelled by" } dd { (cancel.by) } }
             @if let Some(moving) = &record.moving {
                 dt { "Moving to" } dd { (moving.to.as_str()) ", requested by " (moving.by) }

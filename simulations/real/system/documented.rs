@@ -85,6 +85,9 @@ fn resuming(a: &mut Asker, mesh: &Mesh) {
     let next = a.post(mesh, &format!("/v1/jobs/{id}/resume"), json!({"max_runtime": "1h"}));
     a.get(mesh, &format!("/v1/jobs/{}/wait", next["id"].as_str().expect("an id")));
     a.get(mesh, &format!("/v1/jobs/{id}/result"));
+    for (method, part) in [(Method::PUT, "/keep"), (Method::DELETE, "/keep"), (Method::DELETE, "")] {
+        a.ask(mesh, "alpha", method, &format!("/v1/jobs/{id}{part}"), Value::Null).expect(part);
+    }
 }
 
 fn datasets(a: &mut Asker, mesh: &Mesh) {

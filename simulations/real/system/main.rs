@@ -44,6 +44,7 @@ mod remote;
 mod removal;
 mod replica_container;
 mod reserve;
+mod retention;
 mod roles;
 mod sbatch_scripts;
 mod scraped;

@@ -129,6 +129,8 @@ impl World {
                 return self.checkpoint_progress(i, key, listed, durable, fenced);
             }
             DataCommand::FinishCheckpoints(key) => return self.finish_checkpoints(i, key),
+            // Unpinned trees and forgotten attempts are gone already.
+            DataCommand::Discard(_) | DataCommand::Erase(_) => return,
             DataCommand::Export(_) => unreachable!("no simulated job exports"),
             DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),
             DataCommand::Verify(tree) => DataWork::Verify(tree),
@@ -263,7 +265,7 @@ impl World {
         };
         let expired_here = record.state.is_final() && record.homes().iter().any(|home| lacks(&home.peer));
         let expired_after_moving = record.sealed.is_some() && self.users.buried.contains(&record.id());
-        self.scenario.retain.is_some() && (expired_here || expired_after_moving)
+        self.scenario.retain.is_some() && (expired_here || expired_after_moving || record.is_removed())
     }
 
     /// No listed disk has the tree.

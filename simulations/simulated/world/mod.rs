@@ -26,6 +26,7 @@ mod objects;
 mod outputs;
 mod preemption;
 mod reserved;
+mod retention;
 mod scenario;
 mod services;
 mod shapes;

@@ -21,6 +21,8 @@ pub enum Act {
     Submit(usize),
     Read(usize),
     Cancel(usize),
+    /// Its user has read it as ended or not, and may keep or delete it.
+    Tidy(usize, bool),
     /// An operator sends it to another cluster.
     Move(usize),
     /// The judge reads it after the world has healed.
@@ -53,6 +55,8 @@ pub struct UserJob {
     /// What was submitted first, because a submit that is repeated must be the same.
     pub spec: Option<Box<JobSpec>>,
     pub cancelled: bool,
+    /// It was read as kept before its end.
+    pub kept: bool,
     pub ops: Vec<Op>,
     /// After the world had healed nobody knew of it any more.
     pub gone: bool,
@@ -159,6 +163,7 @@ impl World {
             Act::Unreserve(n) => self.unreserve(n),
             Act::UseObjects => self.use_objects(),
             Act::Limit => self.limit(),
+            Act::Tidy(n, has_ended) => self.keep_or_delete(n, has_ended),
             Act::TendService => self.tend_service(),
             Act::Operate => self.operate(),
             Act::TendFiles => self.tend_files(),
@@ -405,6 +410,7 @@ impl World {
             && matches!(response, ClientResponse::Error(ClientError::NoSuchJob(_)));
         let ended = gone || matches!(&response, ClientResponse::Job(r) if r.state.is_final());
         self.users.jobs[n].gone |= last && gone;
+        self.check_not_expired(n, &response, last && gone);
         if last && !ended {
             self.at(Span::millis(500), Event::User(Act::LastRead(n)));
         }
@@ -426,6 +432,9 @@ impl World {
             ClientResponse::Job(record) => {
                 if last && ended {
                     self.users.jobs[n].last.push((*record).clone());
+                }
+                if self.scenario.retain.is_some() {
+                    self.at(Span::ZERO, Event::User(Act::Tidy(n, ended)));
                 }
                 Told::Record(record)
             }

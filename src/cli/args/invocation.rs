@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use clap::{ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches};
+use clap::{ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches, Subcommand};
 
 use super::{Cli, Command, Global, RunArgs};
 use crate::backup::{BackupArgs, RestoreArgs};
@@ -27,6 +27,7 @@ pub enum Action {
     Storage(StorageArgs),
     Backup(BackupArgs),
     Restore(RestoreArgs),
+    Job(JobVerb),
     /// Any command that [`Command`] describes completely.
     Released(Command),
 }
@@ -42,6 +43,7 @@ pub fn command_line() -> clap::Command {
         .mut_subcommand("run", run)
         .subcommand(BackupArgs::augment_args(clap::Command::new("backup")))
         .subcommand(RestoreArgs::augment_args(clap::Command::new("restore")))
+        .mut_subcommand("job", JobVerb::add_to)
         .subcommand(ResumeArgs::augment_args(clap::Command::new("resume")))
         .subcommand(StorageArgs::augment_args(clap::Command::new("storage")))
 }
@@ -59,6 +61,7 @@ impl Invocation {
             }
             Some(("backup", own)) => Action::Backup(BackupArgs::from_arg_matches(own)?),
             Some(("restore", own)) => Action::Restore(RestoreArgs::from_arg_matches(own)?),
+            Some(("job", own)) if own.subcommand().is_some() => Action::Job(JobVerb::read(own)?),
             Some(("resume", own)) => Action::Resume(ResumeArgs::from_arg_matches(own)?),
             Some(("storage", own)) => Action::Storage(StorageArgs::from_arg_matches(own)?),
             _ => Action::Released(Command::from_arg_matches(matches)?),
@@ -72,7 +75,7 @@ impl Action {
     pub fn is_dry_run(&self) -> bool {
         match self {
             Self::Run(args, _) => args.dry_run,
-            Self::Resume(_) | Self::Storage(_) | Self::Backup(_) | Self::Restore(_) => false,
+            Self::Resume(_) | Self::Job(_) | Self::Storage(_) | Self::Backup(_) | Self::Restore(_) => false,
             Self::Released(command) => command.is_dry_run(),
         }
     }
@@ -99,6 +102,51 @@ pub struct RunFlags {
     /// Shell script to run before the command in each attempt, such as 'pip install -r requirements.txt'
     #[arg(long, value_name = "SCRIPT")]
     pub setup: Option<String>,
+}
+
+/// The verbs of `starling job` that may come before the job.
+#[derive(Debug, Subcommand)]
+pub enum JobVerb {
+    /// Delete ended jobs with their outputs, checkpoints and logs
+    Rm {
+        /// Job ids (at least their first 4 characters) or job names; ID.INDEX for a job of an array
+        #[arg(value_name = "ID")]
+        ids: Vec<String>,
+    },
+    /// Exempt jobs and their files from expiry
+    Keep {
+        /// Job ids (at least their first 4 characters) or job names; ID.INDEX for a job of an array
+        #[arg(value_name = "ID")]
+        ids: Vec<String>,
+        /// Let them expire again, counted from their end
+        #[arg(long)]
+        undo: bool,
+    },
+}
+
+impl JobVerb {
+    fn add_to(job: clap::Command) -> clap::Command {
+        let about = "Show, keep or delete a job, release it from hold, or confirm that its attempt is lost";
+        Self::augment_subcommands(job)
+            .about(about)
+            .subcommand_negates_reqs(true)
+            .disable_help_subcommand(true)
+    }
+
+    /// It also takes the job before the verb, as the other verbs do.
+    fn read(job: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut verb = Self::from_arg_matches(job)?;
+        let (Self::Rm { ids } | Self::Keep { ids, .. }) = &mut verb;
+        ids.splice(..0, job.get_one::<String>("id").cloned());
+        let mistake = match (ids.is_empty(), job.contains_id("word")) {
+            (true, _) => {
+                "name at least one job. For a job that is itself named rm or keep, write `starling job -- NAME`\n"
+            }
+            (_, true) => "give only one verb\n",
+            _ => return Ok(verb),
+        };
+        Err(clap::Error::raw(clap::error::ErrorKind::InvalidValue, mistake))
+    }
 }
 
 /// Continue an ended job from its checkpoint

@@ -5,9 +5,12 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::{JobId, PeerName};
+use starling_base::{JobId, PeerName, WallTime};
 use starling_model::files::{ResultStatus, Tree};
 use starling_model::options::{JobOptions, OPTIONS_VARIABLE};
+use starling_model::report::{Liveness, View};
+use starling_model::retention::Retention;
+use starling_model::timestamp::to_rfc3339;
 use starling_model::{JobRecord, JobState};
 
 use super::{JobDocument, JobList, OutputsState};
@@ -32,6 +35,13 @@ pub struct JobDetails {
     /// The job that continues this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_as: Option<JobId>,
+    /// When the job and its files are deleted, in milliseconds since 1970. It is absent while the job has not ended or is
+    /// kept. The same holds for the array or job with groups that it is a part of, and lists omit it for such a part.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<u64>,
+    /// True if a user has exempted the job from expiry, or the array or job with groups that it is a part of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept: Option<bool>,
     /// The settings that `spec` has no field for, such as `checkpoint_paths`. Lists omit them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
@@ -81,8 +91,42 @@ impl JobDetails {
         // The record keeps them in `env`, where they would look like one of the user's variables.
         let options =
             job.spec.as_mut().and_then(|spec| JobOptions::decode(&spec.env.remove(OPTIONS_VARIABLE)?));
+        let (resumed_as, kept) =
+            (record.resumed_as(), (record.retention() == Retention::Kept).then_some(true));
         let secrets = record.spec.secrets.clone();
-        Self { job, secrets, options, result, result_problem, resumes, resumed_as: record.resumed_as() }
+        Self { job, secrets, options, result, result_problem, resumes, resumed_as, expires_at_ms: None, kept }
+    }
+
+    /// An ended job's result is not complete while its last checkpoint is being copied, or if that is out of reach.
+    pub fn observe_last_checkpoint(&mut self, record: &JobRecord, view: &View) {
+        let newest = record.files.checkpoints().next_back().filter(|(_, stored)| !stored.durable);
+        let Some((name, stored)) = newest.filter(|_| self.result == Some(ResultState::Complete)) else {
+            return;
+        };
+        let (had, awaited): (Vec<_>, Vec<_>) = stored.copies.iter().partition(|copy| copy.confirmed);
+        // The attempt's own cluster has it before any copy is confirmed.
+        let mut sources = had.iter().map(|copy| &copy.holder.peer).chain(record.cluster_of(name.epoch));
+        if !sources.any(|peer| view.members.get(peer).is_some_and(|member| member.liveness != Liveness::Lost))
+        {
+            let id = record.id().short();
+            self.result = Some(ResultState::Incomplete);
+            self.result_problem = Some(format!(
+                "the only cluster that has its last checkpoint cannot be reached; `starling checkpoint reject {id} {name}` gives that checkpoint up"
+            ));
+        } else if !awaited.is_empty()
+            && awaited.iter().all(|copy| copy.problem.is_none() && view.is_live(&copy.holder))
+        {
+            self.result = Some(ResultState::Pending);
+        }
+    }
+
+    /// When the job and its files are deleted, for people. It is none until that is worth saying.
+    pub fn expiry_words(&self) -> Option<String> {
+        match (self.expires_at_ms, self.kept) {
+            (Some(at), _) => Some(to_rfc3339(WallTime(at / 1_000 * 1_000))),
+            (None, Some(true)) => Some("never, because it is kept".into()),
+            _ => None,
+        }
     }
 
     /// The folders that are kept and restored in place. A job in a list does not name them.
@@ -191,6 +235,21 @@ impl From<JobDetails> for WaitDetails {
     }
 }
 
+/// The response to `DELETE /v1/jobs/{id}`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct JobRemoval {
+    /// The job.
+    pub id: JobId,
+    /// How many jobs this request has deleted. The parts of an array or a job with groups count too.
+    pub deleted: u32,
+    /// How many of those parts it has left, because they are kept.
+    pub kept: u32,
+    /// Present if a large array is not deleted yet. Repeat the request with this value as `from`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<u32>,
+}
+
 /// What the job that continues an ended one does differently. Everything that is left out stays as it was.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -205,4 +264,49 @@ pub struct ResumeRequest {
     /// How often to retry the job if it fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retries: Option<u32>,
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::{Bytes, Epoch, Home, StoreId, TraceId, TreeId};
+    use starling_model::files::holders::Plan;
+    use starling_model::files::{CheckpointId, Role};
+    use starling_model::record::Birth;
+    use starling_model::report::MemberView;
+
+    use super::*;
+
+    #[test]
+    fn a_result_waits_for_the_second_copy_of_its_last_checkpoint_and_is_incomplete_without_the_first() {
+        let home = |name: &str| Home { peer: name.parse().expect("a name"), store: StoreId([1; 16]) };
+        let homes = vec![home("a")].try_into().expect("one");
+        let birth = Birth { tenant: "default".into(), minter: home("a").peer, sequence: 1, homes };
+        let spec =
+            starling_model::spec_input::parse_spec(b"{run: x, checkpoint: auto}").expect("a spec").spec;
+        let mut record = JobRecord::new(birth, spec, TraceId([1; 16]), WallTime(1));
+        record.state = JobState::Succeeded;
+        let tree = Tree { id: TreeId::from_bytes([7; 32]), files: 1, bytes: Bytes(1) };
+        let plan = Plan { add: vec![home("a"), home("b")], drop: Vec::new(), wanted: 2 };
+        record.files.add(Role::Checkpoint(CheckpointId { epoch: Epoch(1), sequence: 2 }), tree, &plan);
+        record.files.trees[0].copies[0].confirmed = true;
+        let seen_with = |names: &[&str]| {
+            let member = |name: &&str| {
+                let Home { peer, store } = home(name);
+                let liveness = Liveness::Alive;
+                (
+                    peer.clone(),
+                    MemberView { peer, store, witness: false, liveness, draining: false, report: None },
+                )
+            };
+            let mut job = JobDetails::new(JobDocument::new(&record, false), &record);
+            job.observe_last_checkpoint(
+                &record,
+                &View { members: names.iter().map(member).collect(), isolated: false },
+            );
+            job
+        };
+        assert_eq!(seen_with(&["a", "b"]).result, Some(ResultState::Pending));
+        assert_eq!(seen_with(&["a"]).result, Some(ResultState::Complete));
+        assert!(seen_with(&["b"]).result_problem.is_some_and(|why| why.contains("checkpoint reject")));
+    }
 }

@@ -184,6 +184,14 @@ impl Collector {
         }
     }
 
+    /// Ends the pause before the next try.
+    pub fn hurry(&mut self, cx: &mut Context, key: AttemptKey) {
+        if let Some((_, Phase::Ready(at))) = self.0.get_mut(&key) {
+            *at = cx.now.mono;
+            self.advance(cx, key);
+        }
+    }
+
     pub fn tick(&mut self, cx: &mut Context) {
         let keys: Vec<AttemptKey> = self.0.keys().copied().collect();
         for key in keys {

@@ -38,9 +38,9 @@ use starling_model::record::Change;
 use starling_model::recovery::recoveries;
 use starling_model::report::{Liveness, MemberView, View};
 use starling_model::{JobRecord, job_input};
-use starling_protocol::api::{AttemptKey, ClientError};
+use starling_protocol::api::{AttemptKey, ClientError, Output};
 use starling_protocol::census::{CensusAction, CensusRequest};
-use starling_protocol::data::{DataEvent, FilesHint};
+use starling_protocol::data::{DataCommand, DataEvent, FilesHint};
 use starling_protocol::message::{Message, RecordKey};
 use starling_protocol::storage::StorageDiagnosis;
 use starling_protocol::value::{Value, ValueError};
@@ -206,6 +206,14 @@ impl Files {
         }
     }
 
+    /// The job of these attempts is deleted. Outputs that were left behind go once its record has confirmed that.
+    pub fn erase(&mut self, cx: &mut Context, attempts: Vec<AttemptKey>) {
+        for key in attempts {
+            self.collector.hurry(cx, key);
+            cx.out.push(Output::Data(DataCommand::Erase(key)));
+        }
+    }
+
     /// Whether the backend must still keep this attempt's folder.
     pub fn needs_folder(&self, key: &AttemptKey) -> bool {
         self.collector.needs_folder(key)
@@ -220,8 +228,8 @@ impl Files {
     pub fn on_event(&mut self, cx: &mut Context, event: DataEvent, running: Option<Reporter>) {
         let jobs = match event {
             DataEvent::Fetched { tree, problem } => self.pins.fetched(cx, tree, problem),
-            // The executor takes these.
-            DataEvent::Prefetched { .. } => return,
+            // Other subsystems take these.
+            DataEvent::Prefetched { .. } | DataEvent::Retain { .. } => return,
             DataEvent::Damaged(tree) => self.pins.damaged(tree),
             DataEvent::Repaired(tree) => self.pins.records(&tree),
             DataEvent::Verified { tree, intact } => {
@@ -265,7 +273,16 @@ impl Files {
             self.exporter.saw(cx, record);
         }
         match purpose {
-            FilesPurpose::Hold(key) => self.holder.on_result(cx, &mut self.pins, key, result),
+            FilesPurpose::Hold(key) => {
+                let before = cx.out.len();
+                self.holder.on_result(cx, &mut self.pins, key, result);
+                let deleted = cx.out[before..].iter().filter_map(|output| match output {
+                    Output::Data(DataCommand::Unpin(tree)) if is_deleted(result, tree) => Some(*tree),
+                    _ => None,
+                });
+                let discards: Vec<_> = deleted.map(|tree| Output::Data(DataCommand::Discard(tree))).collect();
+                cx.out.extend(discards);
+            }
             FilesPurpose::Export(job) => self.exporter.on_result(cx, job, result),
             FilesPurpose::Add(key) => {
                 // The durable pin is written before the collector lets go of its own.
@@ -276,6 +293,9 @@ impl Files {
                     self.checkpoints.forget(&key);
                 }
                 self.collector.on_result(cx, &mut self.pins, key, result);
+                if matches!(result, OpResult::Forgotten) {
+                    cx.out.push(Output::Data(DataCommand::Erase(key)));
+                }
             }
             FilesPurpose::Checkpoint(key, step) => {
                 let record = match result {
@@ -299,6 +319,16 @@ impl Files {
                 }
             }
         }
+    }
+}
+
+/// Whether this result of a read says that a tree's job, or its version of an object, no longer exists.
+fn is_deleted(result: &OpResult, tree: &TreeId) -> bool {
+    match result {
+        OpResult::Value { value: Value::Object(record), .. } => {
+            record.files.trees.iter().all(|stored| stored.tree.id != *tree)
+        }
+        other => matches!(other, OpResult::Forgotten),
     }
 }
 

@@ -3,5 +3,6 @@
 pub(crate) mod array_cancel;
 pub(crate) mod coordinator;
 pub(crate) mod inquests;
+pub(crate) mod removal;
 pub mod requests;
 pub(crate) mod search;

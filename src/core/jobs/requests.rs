@@ -36,6 +36,8 @@ const LOCATE_GIVE_UP: Span = Span::secs(3);
 const LOCATE_FIRST: usize = 5;
 /// Jobs under a key that nobody was told of, remembered.
 const UNTOLD_MAX: usize = 4_096;
+/// The token of the peer's own reads of parents. Those of users count up from 1.
+const PARENT_TOKEN: u64 = u64::MAX;
 /// Bytes of a key.
 pub const KEY_BYTES_MAX: usize = 256;
 
@@ -79,8 +81,20 @@ impl Peer {
     }
 
     fn reply(&mut self, token: u64, response: ClientResponse) {
-        self.out.push(Output::Reply { token, response });
+        let (job, record) = match (token, response) {
+            (PARENT_TOKEN, ClientResponse::Job(record)) => (record.id(), Some(*record)),
+            (PARENT_TOKEN, ClientResponse::Error(ClientError::NoSuchJob(job))) => (job, None),
+            (PARENT_TOKEN, _) => return,
+            (token, response) => return self.out.push(Output::Reply { token, response }),
+        };
+        self.with_register(|register| register.parent_read(job, record));
     }
+
+    /// Finds and reads a job as for a user, because the record of a part names only the id of its parent.
+    pub(crate) fn read_parent(&mut self, job: JobId) {
+        self.with_birth(PARENT_TOKEN, job, ClientRequest::Get { job });
+    }
+
     pub(crate) fn reply_error(&mut self, token: u64, error: ClientError) {
         self.reply(token, ClientResponse::Error(error));
     }
@@ -256,9 +270,10 @@ impl Peer {
             return Err(ClientError::DiskFull);
         }
         let (held, _) = self.acceptor.counts();
-        // Each group and each job of an array has a record too. Finished ones beyond `retain_jobs` are deleted.
+        // Each group and each job of an array has a record too. Finished ones without files go beyond `retain_jobs`.
         let children = spec.array.as_ref().map_or(spec.groups.list.len(), |array| {
-            self.cfg.retain_jobs.saturating_add(array.at_once as usize).min(array.len() as usize)
+            let retained = if spec.files.is_some() { usize::MAX } else { self.cfg.retain_jobs };
+            retained.saturating_add(array.at_once as usize).min(array.len() as usize)
         });
         if held + children >= self.cfg.jobs_max {
             return Err(ClientError::TooMany(self.cfg.jobs_max));

@@ -66,6 +66,8 @@ pub(crate) enum Notice {
     Moved(JobId),
     /// A job that must move exists on this disk alone, so it has to be created first.
     Unborn(JobId),
+    /// A part of this job is due for deletion, so its record is wanted for `Handler::parent_read`.
+    ParentWanted(JobId),
 }
 
 /// An operation that has ended.

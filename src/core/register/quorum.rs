@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use starling_base::{Home, PeerName, Span};
+use starling_model::JobRecord;
 use starling_model::record::Change;
+use starling_model::retention::Retention;
 use starling_protocol::message::{
     AnswerBody, Ballot, RecordKey, RegisterAnswer, RegisterBody, RegisterRequest,
 };
@@ -329,11 +331,11 @@ impl<P: Requester> Handler<'_, P> {
 
     /// By the value that is being installed, else by what this home holds: an end is never taken back.
     fn moves_an_ended_job(&self, op: &Op<P>) -> bool {
+        // A minority may have deleted a job just before a user kept it.
+        let is_over = |record: &JobRecord| record.state.is_final() && record.retention() != Retention::Kept;
         match (&op.proposed, op.key) {
-            (Some((Value::Job(record), _)), _) if op.installs => record.state.is_final(),
-            (_, RecordKey::Job(job)) => {
-                self.cx.acceptor.job(&job).is_some_and(|record| record.state.is_final())
-            }
+            (Some((Value::Job(record), _)), _) if op.installs => is_over(record),
+            (_, RecordKey::Job(job)) => self.cx.acceptor.job(&job).is_some_and(is_over),
             _ => false,
         }
     }

@@ -43,7 +43,7 @@ pub(crate) struct Keeper {
 }
 
 /// Up to `most` jobs of a set from a random place on, so that one which cannot be dealt with holds up no other.
-fn sample<'s>(
+pub(super) fn sample<'s>(
     jobs: &'s BTreeSet<JobId>,
     rng: &mut Rng,
     most: usize,

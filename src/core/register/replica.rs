@@ -30,9 +30,9 @@ impl<P: Requester> Handler<'_, P> {
         let jobs_max = cfg.jobs_max.saturating_mul(if coordinates { COORDINATOR_LIMIT_FACTOR } else { 1 });
         let room = Room { disk_full: self.cx.disk_full, jobs_max };
         self.watch_accept(&request);
-        let handled = match self.too_young(&request) {
-            true => Handled::refused("it ended a short while ago by the clock here"),
-            false => {
+        let handled = match self.reason_to_keep(&request) {
+            Some(why) => Handled::refused(why),
+            None => {
                 let barred = |register: &_, record: &_| self.keys.bars(register, record);
                 self.cx.acceptor.answer((&cfg.name, cfg.store), from, &request, value, room, Some(&barred))
             }

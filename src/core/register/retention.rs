@@ -1,31 +1,52 @@
-//! Garbage-collects ("forgets") records that have ended and outlived their retention, oldest first.
+//! Garbage-collects ("forgets") records that have ended and outlived their retention, are too many, or were deleted.
 //!
 //! The final value is first written to *all* replicas, and then a tombstone. The job's acting owner starts that, a few
 //! records at a time. Other replicas step in if it never does.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
 
 use starling_base::{Instant, JobId, Span, WallTime};
 use starling_model::JobRecord;
+use starling_model::restore::retained_since;
+use starling_model::retention::Retention as Wish;
 use starling_protocol::message::{Origin, RecordKey, RegisterBody, RegisterRequest};
 use starling_protocol::value::Value;
 
+use super::acceptor::ended::TenantRank;
 use super::proposer::{OpResult, PATIENCE, Task};
+use super::repair::sample;
 use super::retention_clock::Ageing;
-use super::{Handler, Requester, SLICE, Upkeep};
+use super::{Handler, Notice, Requester, SLICE, Upkeep};
 use crate::members::cannot_read;
 
 /// The most records that are being forgotten at once.
 const FORGETS_MAX: usize = 16;
 /// The pause between two rounds over the forward pointers.
 const POINTERS_EVERY: Span = Span::secs(3600);
+/// What was read of an array or a job with groups counts for this long, and is not asked for again before.
+const PARENT_READ_LASTS: Span = Span::secs(30);
+/// The most such records that are remembered.
+const PARENTS_MAX: usize = 256;
+
+/// What is known of an array or a job with groups.
+#[derive(Debug, Clone)]
+enum Parent {
+    Unknown,
+    Gone,
+    Read(Arc<JobRecord>),
+}
 
 #[derive(Debug)]
 pub(super) struct Retention {
     clock: Ageing,
-    /// The last ended record that this round has looked at, and at most how many older ones are still here.
-    cursor: Option<((WallTime, JobId), usize)>,
+    /// The last record that the round over the expired ones has looked at.
+    expired_cursor: Option<(WallTime, JobId)>,
+    /// The same for the tenants with too many, and at most how many of that tenant's earlier records are still here.
+    excess_cursor: Option<(String, Option<TenantRank>, usize)>,
+    /// The parents of records that are due, and when each was asked for.
+    parents: BTreeMap<JobId, (Instant, Parent)>,
     forgetting: BTreeSet<JobId>,
     /// Records that another home would not forget yet, and when it is asked again.
     refused: BTreeMap<JobId, Instant>,
@@ -36,8 +57,17 @@ pub(super) struct Retention {
 
 impl Retention {
     pub fn new(clock: Ageing) -> Self {
-        let (forgetting, refused) = Default::default();
-        Self { clock, cursor: None, forgetting, refused, pointers_due: None, pointers_cursor: None }
+        let (expired_cursor, excess_cursor, parents, forgetting, refused) = Default::default();
+        Self {
+            clock,
+            expired_cursor,
+            excess_cursor,
+            parents,
+            forgetting,
+            refused,
+            pointers_due: None,
+            pointers_cursor: None,
+        }
     }
 }
 
@@ -47,28 +77,118 @@ impl<P: Requester> Handler<'_, P> {
         self.sweep_pointers();
         self.retention.clock.advance(self.cx.now, self.cx.cfg.retain);
         // Also where nothing has ended yet: without the row the next start believes any time of day.
-        if let Some(write) = self.retention.clock.note() {
+        for write in self.retention.clock.note() {
             self.cx.write(write);
         }
+        let now = self.cx.now.mono;
+        self.retention.parents.retain(|_, (asked, _)| now.since(*asked) < PARENT_READ_LASTS);
+        // Half of the room, so that records with an unreachable replica hold up no others.
+        let room = (FORGETS_MAX / 2).saturating_sub(self.retention.forgetting.len());
+        let removed: Vec<JobId> =
+            sample(&self.cx.acceptor.index().ended.removed, self.cx.rng, room).collect();
+        for job in removed {
+            if let Some(record) = self.cx.acceptor.job_shared(&job) {
+                self.forget_job(job, &record);
+            }
+        }
+        self.forget_excess();
+        self.forget_expired();
+    }
+
+    fn forget_expired(&mut self) {
+        let (now, retain) = (self.retention.clock.time(self.cx.now), self.cx.cfg.retain);
         for _ in 0..SLICE / 2 {
             if self.retention.forgetting.len() >= FORGETS_MAX {
                 return;
             }
-            let (ended, (last, older)) = (&self.cx.acceptor.index().ended, self.retention.cursor.unzip());
-            let older = older.unwrap_or_default();
-            let crowds = ended.len() > older.saturating_add(self.cx.cfg.retain_jobs);
-            let next = ended.range((last.map_or(Unbounded, Excluded), Unbounded)).next().copied();
-            let Some((at, job)) = next.filter(|(at, _)| crowds || self.age(*at) >= self.cx.cfg.retain) else {
-                self.retention.cursor = None;
+            let from = self.retention.expired_cursor.map_or(Unbounded, Excluded);
+            let next = self.cx.acceptor.index().ended.by_age.range((from, Unbounded)).next().copied();
+            self.retention.expired_cursor = next.filter(|(at, _)| self.age(*at) >= retain);
+            let Some((_, job)) = self.retention.expired_cursor else {
                 return self.retention.refused.retain(|_, again| *again > self.cx.now.mono);
             };
-            self.retention.cursor = Some(((at, job), older + 1));
-            // One that goes for the number of them does not wait: its room is needed.
-            if (crowds || !self.retention.refused.contains_key(&job))
+            if !self.retention.refused.contains_key(&job)
                 && let Some(record) = self.cx.acceptor.job_shared(&job)
+                && self
+                    .parent_allows(&record, |parent| parent.expiry(None, retain).is_some_and(|at| at <= now))
             {
                 self.forget_job(job, &record);
             }
+        }
+    }
+
+    /// Tenants share `retain_jobs` for records without results. One with results goes only if its own tenant has more
+    /// than that, so no tenant's jobs delete another's results.
+    fn forget_excess(&mut self) {
+        let (ended, limit) = (&self.cx.acceptor.index().ended, self.cx.cfg.retain_jobs);
+        if ended.by_age.len() <= limit {
+            self.retention.excess_cursor = None;
+            return;
+        }
+        let share = ended.fair_share(limit);
+        for _ in 0..SLICE / 2 {
+            if self.retention.forgetting.len() >= FORGETS_MAX {
+                return;
+            }
+            let Some((_, _, job)) = self.next_excess(share, limit) else { return };
+            let Some(record) = self.cx.acceptor.job_shared(&job) else { continue };
+            // An array that is under way needs of a job without results only how it ended.
+            let has_noted_end = |parent: &JobRecord| {
+                let rank = || parent.spec.array.as_ref()?.rank(record.array_of?.index);
+                parent.array.as_ref().zip(rank()).is_some_and(|(array, rank)| array.has_ended(rank))
+            };
+            let lets_go = |parent: &JobRecord| {
+                parent.retention() != Wish::Kept
+                    && (parent.state.is_final() || (!record.has_results() && has_noted_end(parent)))
+            };
+            if self.parent_allows(&record, lets_go) {
+                self.forget_job(job, &record);
+            }
+        }
+    }
+
+    /// Moves the cursor to the next record that is one too many for its tenant. None ends the round.
+    fn next_excess(&mut self, share: usize, limit: usize) -> Option<TenantRank> {
+        let (tenant, mut last, mut passed) = self.retention.excess_cursor.take().unwrap_or_default();
+        let tenants =
+            self.cx.acceptor.index().ended.by_tenant.range::<str, _>((Included(&*tenant), Unbounded));
+        for (name, jobs) in tenants {
+            if *name != tenant {
+                (last, passed) = (None, 0);
+            }
+            let next = jobs.range((last.map_or(Unbounded, Excluded), Unbounded)).next().copied();
+            let is_excess = |rank: &TenantRank| jobs.len() > passed + if rank.0 { limit } else { share };
+            if let Some(rank) = next.filter(is_excess) {
+                self.retention.excess_cursor = Some((name.clone(), Some(rank), passed + 1));
+                return Some(rank);
+            }
+        }
+        None
+    }
+
+    /// Whether the record has no parent, or one that `allows` its deletion. This disk's copy of the parent may be stale
+    /// or absent, so only a read of its register can say yes.
+    fn parent_allows(&mut self, record: &JobRecord, allows: impl Fn(&JobRecord) -> bool) -> bool {
+        let Some(id) = record.parent().filter(|id| !self.cx.acceptor.forgotten(id)) else { return true };
+        if self.cx.acceptor.job(&id).is_some_and(|parent| !parent.is_removed() && !allows(parent)) {
+            return false;
+        }
+        match self.retention.parents.get(&id) {
+            Some((_, Parent::Gone)) => return true,
+            Some((_, Parent::Read(parent))) => return allows(parent),
+            None if self.retention.parents.len() < PARENTS_MAX => {
+                self.retention.parents.insert(id, (self.cx.now.mono, Parent::Unknown));
+                self.cx.effects.push(Notice::ParentWanted(id));
+            }
+            _ => {}
+        }
+        false
+    }
+
+    /// Answers [`Notice::ParentWanted`]. None means that no member has the job.
+    pub(crate) fn parent_read(&mut self, id: JobId, record: Option<JobRecord>) {
+        if let Some((_, parent)) = self.retention.parents.get_mut(&id) {
+            *parent = record.map_or(Parent::Gone, |record| Parent::Read(record.into()));
         }
     }
 
@@ -95,19 +215,27 @@ impl<P: Requester> Handler<'_, P> {
     }
 
     fn age(&self, ended: WallTime) -> Span {
-        Span::millis(self.retention.clock.time(self.cx.now, self.cx.cfg.retain).0.saturating_sub(ended.0))
+        Span::millis(self.retention.clock.time(self.cx.now).0.saturating_sub(ended.0))
     }
 
-    /// Asked to forget what ended a short while ago by the clock here: one peer whose clock is wrong would make the ends of
-    /// jobs vanish that people still look for. Where many are kept, they are forgotten for their number.
-    pub(super) fn too_young(&self, request: &RegisterRequest) -> bool {
-        let (RegisterBody::Forget, RecordKey::Job(job)) = (&request.body, &request.key) else { return false };
-        let Some(at) = self.cx.acceptor.job(job).and_then(starling_model::restore::retained_since) else {
-            return false;
+    /// Why this replica refuses a request to forget a record. One peer whose clock is wrong must not make the ends of jobs
+    /// vanish that people still look for. Where many are kept, they are forgotten for their number.
+    pub(super) fn reason_to_keep(&self, request: &RegisterRequest) -> Option<&'static str> {
+        let (RegisterBody::Forget, RecordKey::Job(job)) = (&request.body, &request.key) else { return None };
+        let (record, ended) = (self.cx.acceptor.job(job)?, &self.cx.acceptor.index().ended);
+        let counted = match record.has_results() {
+            true => ended.by_tenant.get(&record.spec.tenant).map_or(0, BTreeSet::len),
+            false => ended.by_age.len(),
         };
-        let few = self.cx.acceptor.index().ended.len() < self.cx.cfg.retain_jobs / 2;
         // Clocks differ a little.
-        few && self.age(at) < self.cx.cfg.retain.scale(9, 10)
+        let is_young = self.age(retained_since(record)?) < self.cx.cfg.retain.scale(9, 10);
+        match record.retention() {
+            Wish::Kept => Some("a user keeps it"),
+            Wish::Expires if is_young && counted < self.cx.cfg.retain_jobs / 2 => {
+                Some("it ended a short while ago by the clock here")
+            }
+            _ => None,
+        }
     }
 
     fn forget_job(&mut self, job: JobId, record: &JobRecord) {
@@ -134,6 +262,7 @@ impl<P: Requester> Handler<'_, P> {
     pub(super) fn forget_settled(&mut self, job: JobId, result: OpResult) {
         if let OpResult::Value { value: Value::Job(record), .. } = result
             && record.state.is_final()
+            && record.retention() != Wish::Kept
         {
             let origin = Origin::Job(record.birth.clone());
             return self.propose(origin, Task::Forget, Upkeep::Forget(job).into(), PATIENCE);

@@ -232,9 +232,13 @@ impl Mesh {
     }
 
     pub(crate) fn ask(&mut self, peer: &str, request: ClientRequest) -> ClientResponse {
+        self.ask_with(peer, |token| Input::Client { token, request })
+    }
+
+    pub(crate) fn ask_with(&mut self, peer: &str, input: impl FnOnce(u64) -> Input) -> ClientResponse {
         self.tokens += 1;
         let token = self.tokens;
-        self.input(&name(peer), Input::Client { token, request });
+        self.input(&name(peer), input(token));
         self.settle();
         for _ in 0..120 {
             if let Some(answer) = self.replies.remove(&token) {

@@ -8,5 +8,6 @@ pub(crate) mod mesh;
 pub(crate) mod queue;
 pub(crate) mod register;
 mod replicas;
+mod retention;
 pub(crate) mod retry;
 pub(crate) mod value;

@@ -414,8 +414,8 @@ fn a_step_of_most_clocks_makes_nobody_forget_also_over_a_restart() {
         all.iter().for_each(|peer| mesh.start(peer));
         mesh.views();
     }
-    // Ten days of the step were believed at once, and two more on each day since.
-    mesh.now = mesh.now + days(11);
+    // Two days of the step are believed on each day.
+    mesh.now = mesh.now + days(16);
     mesh.run(Span::secs(180));
     assert_eq!(mesh.get("a", job), Err(ClientError::NoSuchJob(job)));
 }

@@ -12,7 +12,7 @@ use crate::context::Timer;
 use crate::files;
 use crate::idempotency::{Decided, Keys};
 use crate::jobs::coordinator::repair_copy;
-use crate::jobs::inquests;
+use crate::jobs::{inquests, removal};
 use crate::objects::{self, Objects};
 use crate::peer::Peer;
 use crate::register::census::{Known, stranded};
@@ -60,6 +60,7 @@ impl Peer {
             Notice::Accepted(key) => self.with(|parts, cx| parts.coordinator.on_accepted(cx, &key)),
             Notice::Contested(birth) => self.with(|parts, cx| parts.executor.on_look(cx, birth)),
             Notice::Moved(job) => self.parts.coordinator.drive_at(job, self.now.mono),
+            Notice::ParentWanted(job) => self.read_parent(job),
             Notice::Unborn(job) => self.op_done(Purpose::Unsettled(job), OpResult::Missing),
         }
     }
@@ -90,6 +91,7 @@ impl Peer {
                 Value::Job(_) | Value::Contact(_) => {}
             }
         }
+        let result = removal::hide_removed(&purpose, result);
         self.op_done(purpose, result);
         if began {
             self.with_register(|register| register.next_in_line(key));

@@ -163,7 +163,7 @@ settings! {
         log_files: "number | 2 to 100 | 4 | log files kept per rank and stream",
         attempts_kept: "number | 1 to 1000000 | 1000 | the number of finished attempts whose logs this cluster keeps",
         retain: "duration | 1 s to 10 years | 30 days | how long the record of a finished job is kept",
-        retain_jobs: "number | 1 to 10000000 | 100000 | the most finished jobs that a peer keeps; those that finished first are deleted first",
+        retain_jobs: "number | 1 to 10000000 | 100000 | the most finished jobs that a peer keeps; jobs with results are deleted early only if their own tenant has more",
     }
     JOBS "jobs" for c: JobsConfig {
         stable_paths: "boolean | | true | whether a job with `checkpoint` sees its folders below `/starling`; pods always do",

@@ -332,6 +332,8 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
         new.resumed_as().is_some_and(|job| old.amend(&Amendment::ResumedAs(job)).as_ref() == Ok(new));
     installed
         || resumed
+        || (old.retention() != new.retention()
+            && old.amend(&Amendment::Retain(new.retention())).as_ref() == Ok(new))
         || has_inherited(old, new)
         || old.differs_in_outputs_only(new)
         || tries.iter().any(|change| old.apply(change).as_ref() == Ok(new))

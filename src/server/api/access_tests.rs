@@ -51,8 +51,8 @@ const POLICY: [(Least, &str); 5] = [
          /v1/datasets/{name}/versions /v1/datasets/{name}/prefetch /v1/datasets/{name}/pin /v1/datasets/{name}/unpin
          /v1/services /v1/services/{name}/rollback /v1/services/{name}/restart /v1/services/{name}/keys /v1/services/{name}/check
          DELETE /v1/datasets/{name} /v1/reservations/{id} /v1/secrets/{name} /v1/services/{name}
-         /v1/services/{name}/keys/{key} /v1/apply-locks/{id}
-         PUT /v1/secrets/{name} /v1/apply-locks/{id}
+         /v1/services/{name}/keys/{key} /v1/apply-locks/{id} /v1/jobs/{id} /v1/jobs/{id}/keep
+         PUT /v1/jobs/{id}/keep /v1/secrets/{name} /v1/apply-locks/{id}
          GET /v1/secrets /v1/audit/search /v1/local/audit",
     ),
     (
@@ -425,4 +425,24 @@ async fn a_keyless_peers_administrator_governs_its_own_cluster_only() {
         200
     );
     assert_eq!([hub, edge].map(|fake| fake.state.lock().expect("state").draining), [false, true]);
+}
+
+#[tokio::test]
+async fn a_job_is_not_deleted_while_another_tenants_job_waits_for_it() {
+    use starling_model::array::{After, ArrayChange, On};
+    let fake = Fake::new("a");
+    let (first, app) = (put(&fake, "vision"), router(fake.clone()));
+    let (ada, uri) = (user("ada", Role::Member, "vision"), format!("/v1/jobs/{first}"));
+    let refusal = async || call(&app, &ada, "DELETE", &uri, "").await.1["error"]["message"].to_string();
+    fake.place(first, "a");
+    assert!(refusal().await.contains("has not ended"));
+    fake.close(first, 0);
+    let mut spec = Fake::spec("{name: hidden, tenant: speech, run: x}");
+    spec.after
+        .push(After { birth: fake.state.lock().expect("state").records[&first].birth.clone(), on: On::Ok });
+    let second = fake.put(spec);
+    assert!(refusal().await.contains("a job of another tenant still depends"));
+    fake.change(second, starling_model::record::Change::Array(ArrayChange::Met { which: 0 }));
+    assert_eq!(call(&app, &ada, "DELETE", &uri, "").await.1["deleted"], 1);
+    assert_eq!(call(&app, &ada, "GET", &uri, "").await.0, 404);
 }

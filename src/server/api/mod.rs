@@ -41,6 +41,7 @@ mod proxy;
 mod reservations;
 pub mod resolve;
 mod resume;
+mod retention;
 pub mod round;
 mod routes;
 pub mod samples;

@@ -193,6 +193,11 @@ pub(super) const REMOVE: &[Parameter] = &[
     ("force", Flag, "Remove the member at once, even if that leaves records without a majority."),
     PATIENCE,
 ];
+pub(super) const REMOVE_JOB: &[Parameter] = &[(
+    "from",
+    Integer(0, u32::MAX as u64),
+    "The `next` of the previous answer, to go on with a large array.",
+)];
 pub(super) const REMOVE_DATASET: &[Parameter] = &[
     ("version", Integer(1, EXACT_MAX), "Remove only this version."),
     ("force", Flag, "Remove it even if unfinished jobs use it."),

@@ -11,6 +11,7 @@ use starling_model::spec::PlacementSpec;
 use starling_protocol::diagnosis::Diagnosis;
 
 use super::Slot;
+use super::ended::{EndedJobs, Ending};
 use super::listing::{Listed, Shelves};
 
 /// The hash tree over waiting jobs has this many branches, and each branch has this many leaves.
@@ -68,7 +69,7 @@ pub(super) struct JobOutline {
     ties: Ties,
     listed: Listed,
     key: Option<KeyId>,
-    ended_at: Option<WallTime>,
+    ending: Option<Ending>,
     copying_outputs: bool,
     /// The digest of the accepted value, if the job has neither ended nor a placement.
     waiting: Option<u64>,
@@ -88,8 +89,8 @@ impl Outline {
             ties: Ties::of(record),
             listed: Listed::of(record),
             key: record.key,
-            ended_at: starling_model::restore::retained_since(record).filter(|_| ended),
-            copying_outputs: record.result_is_unsettled(),
+            ending: Ending::of(record),
+            copying_outputs: record.result_is_unsettled() && !record.is_removed(),
             waiting: (!ended && record.placement.is_none()).then(|| value_digest(bytes)),
         }))
     }
@@ -104,11 +105,13 @@ impl Ties {
 
     fn of(record: &JobRecord) -> Self {
         let (ended, placement) = (record.state.is_final(), &record.spec.placement);
-        let needed = record.files.trees.iter().filter(|tree| tree.role != Role::Code || !ended);
+        let stays = !record.is_removed();
+        let needed = record.files.trees.iter().filter(|tree| stays && (tree.role != Role::Code || !ended));
         let mut custody: Vec<Custody> = needed.map(Custody::of).collect();
         custody.sort();
         custody.dedup();
-        let collector = record.files.collecting.and_then(|epoch| record.cluster_of(epoch)).cloned();
+        let collector =
+            record.files.collecting.filter(|_| stays).and_then(|epoch| record.cluster_of(epoch)).cloned();
         let has_files = !custody.is_empty() || collector.is_some();
         Self {
             ended,
@@ -158,7 +161,7 @@ pub(crate) struct Index {
     pub groups: BTreeMap<ReplicaSet, BTreeMap<Ties, Group>>,
     pub(super) shelves: Shelves,
     pub by_key: BTreeSet<(KeyId, JobId)>,
-    pub ended: BTreeSet<(WallTime, JobId)>,
+    pub ended: EndedJobs,
     pub placed: BTreeSet<JobId>,
     /// The digest and the homes of each job that has neither ended nor a placement.
     pub waiting: BTreeMap<JobId, (u64, Arc<[Home]>)>,
@@ -197,9 +200,9 @@ impl Index {
             *live = live.saturating_add_signed(step);
         }
         let Outline::Job(job) = outline else { return };
-        let JobOutline { mut set, ties, listed, key, ended_at, copying_outputs, waiting } = *job;
+        let JobOutline { mut set, ties, listed, key, ending, copying_outputs, waiting } = *job;
         toggle(&mut self.by_key, key.map(|key| (key, id)), add);
-        toggle(&mut self.ended, ended_at.map(|at| (at, id)), add);
+        ending.iter().for_each(|ending| self.ended.change(id, listed.tenant(), ending, add));
         toggle(&mut self.placed, ties.lease.as_ref().map(|_| id), add);
         toggle(&mut self.copying_outputs, copying_outputs.then_some(id), add);
         if let Some(homes) = &ties.children_at {

@@ -57,13 +57,17 @@ pub(super) struct Listed {
 }
 
 impl Listed {
+    pub fn tenant(&self) -> &str {
+        &self.shelf.tenant
+    }
+
     pub fn of(record: &JobRecord) -> Self {
         let job = ListedJob::of(JobId::default(), record);
         let lost = record.attempts.iter().any(|attempt| attempt.outcome == Some(Outcome::Lost));
         Self {
             submitted_at: job.submitted_at,
             shelf: Shelf {
-                parent: record.array_of.map(|of| of.parent).or(record.group_of.as_ref().map(|of| of.parent)),
+                parent: record.parent(),
                 reservations: record.is_reservation(),
                 exposed: lost || record.placement.is_some(),
                 state: job.state,
@@ -145,8 +149,10 @@ fn allows(filter: &JobFilter, shelf: &Shelf) -> bool {
         && filter.tenant.as_ref().is_none_or(|tenant| *tenant == shelf.tenant)
 }
 
-fn touches(filter: &JobFilter, record: &JobRecord) -> bool {
-    filter.touched.as_ref().is_none_or(|(cluster, since)| record.touched_by(cluster, *since))
+/// The tests that need the whole record.
+fn passes(filter: &JobFilter, record: &JobRecord) -> bool {
+    !record.is_removed()
+        && filter.touched.as_ref().is_none_or(|(cluster, since)| record.touched_by(cluster, *since))
 }
 
 impl Acceptor {
@@ -176,7 +182,7 @@ impl Acceptor {
             let job = ListedJob { id, submitted_at, name, tenant, submitted_by, state, cluster, reason, gpu };
             if filter.matches(&job) {
                 spent += 1;
-                found.extend(self.job(&id).filter(|record| touches(filter, record)));
+                found.extend(self.job(&id).filter(|record| passes(filter, record)));
             }
             if nth % LABELS_PER_RECORD == 0 {
                 spent += 1;
@@ -205,7 +211,7 @@ impl Acceptor {
             let shelf = Listed::of(record).shelf;
             takes_parent(filter, shelf.parent)
                 && allows(filter, &shelf)
-                && touches(filter, record)
+                && passes(filter, record)
                 && filter.matches(&ListedJob::of(*id, record))
         };
         let mut jobs: Vec<_> =

@@ -4,6 +4,7 @@
 //! never means "the record is empty". The acceptor creates a register's slot only from a certified `Origin`, which proves
 //! that the register exists and names its replicas.
 
+pub(crate) mod ended;
 pub(crate) mod index;
 mod listing;
 mod load;

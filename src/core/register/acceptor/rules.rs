@@ -242,7 +242,8 @@ impl Acceptor {
             {
                 return Err(AnswerBody::Forgotten);
             }
-            if room.disk_full {
+            // Deleting a record needs its final value at every replica, also at one that was too full to take it earlier.
+            if room.disk_full && !matches!(first, Some(Value::Job(record)) if record.state.is_final()) {
                 return refuse(DISK_FULL);
             }
             // A record that this disk holds already takes no more room in its next generation.

@@ -275,6 +275,9 @@ pub async fn shown(api: &Api, record: &JobRecord) -> JobDetails {
         (job.result, job.result_problem) =
             whole.map(|whole| (whole.result, whole.result_problem)).unwrap_or_default();
     }
+    if job.done && record.parent().is_some() {
+        Box::pin(crate::api::retention::add_expiry_of_part(api, record, &mut job)).await;
+    }
     job
 }
 

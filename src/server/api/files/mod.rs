@@ -43,7 +43,11 @@ impl Api {
         if let Some(files) = job.files.as_mut().filter(|_| record.spec.files.is_some()) {
             files.observe(record, &self.handle.view(), wall_now());
         }
-        JobDetails::new(job, record)
+        let mut job = JobDetails::new(job, record);
+        job.observe_last_checkpoint(record, &self.handle.view());
+        let retain = self.handle.retains_for().filter(|_| record.parent().is_none());
+        job.expires_at_ms = retain.and_then(|retain| record.expiry(None, retain)).map(|at| at.0);
+        job
     }
 
     pub(crate) fn data(&self) -> ApiResult<DataService> {

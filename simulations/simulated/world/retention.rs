@@ -1,0 +1,35 @@
+//! Where records expire, users keep some jobs as they submit them, and delete others when they see them ended.
+
+use starling_model::feature::Feature;
+use starling_model::retention::Retention;
+use starling_protocol::data::DataEvent;
+use starling_protocol::{ClientResponse, Input};
+
+use super::World;
+
+impl World {
+    pub(super) fn keep_or_delete(&mut self, n: usize, has_ended: bool) {
+        let wanted = match (n % 4, has_ended) {
+            (1, false) => Retention::Kept,
+            (2, true) => Retention::Removed,
+            _ => return,
+        };
+        if self.healed || !(0..self.machines.len()).all(|i| self.supports(i, Feature::Retention)) {
+            return;
+        }
+        let birth = self.users.jobs[n].id.and_then(|job| Some(Box::new(self.newest(&job)?.birth.clone())));
+        if let Some((birth, i)) = birth.zip(self.any_peer()) {
+            let token = self.users.token();
+            self.input(i, Input::Data(DataEvent::Retain { token, birth, wanted }));
+        }
+    }
+
+    /// E1: a job that was kept before its end is never reported missing once the world has healed.
+    pub(super) fn check_not_expired(&mut self, n: usize, response: &ClientResponse, is_gone: bool) {
+        let job = &mut self.users.jobs[n];
+        job.kept |= matches!(response, ClientResponse::Job(record) if record.retention() == Retention::Kept && !record.state.is_final());
+        if job.kept && is_gone {
+            self.violation(format!("E1: job {n} was kept, and is forgotten"));
+        }
+    }
+}
