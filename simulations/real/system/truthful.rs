@@ -6,6 +6,7 @@ use serde_json::json;
 use super::as_user::{User, add_user};
 use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan};
+use super::secret_jobs::cli_with_input;
 use super::service_calls::{INGRESS, SERVE, apply, serves};
 
 fn run(peer: &PeerProcess, line: &str) -> Out {
