@@ -19,11 +19,11 @@ fn a_removal_and_a_new_disk_say_what_they_have_cost() {
     let (alpha, gamma, folder) =
         (mesh.peer("alpha"), mesh.peer("gamma"), tempfile::tempdir().expect("a folder"));
     std::fs::write(folder.path().join("part"), "data").expect("written");
-    run(gamma, &format!("data put scans {} --in-place", folder.path().display())).ok();
+    run(gamma, &format!("data put scans {} --copies 1", folder.path().display())).ok();
     let id = submit(&alpha.state, "{run: 'true', data: [scans], hold: true}");
     let file = mesh.folder.path().join("reservation.yaml");
     let until_text = starling::model::timestamp::to_rfc3339(starling::base::WallTime(
-        starling::surface::documents::wall_now().0 + 3_600_000,
+        starling::surface::documents::wall_now().0 / 1_000 * 1_000 + 3_600_000,
     ));
     std::fs::write(
         &file,
