@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::as_user::{User, add_user};
 use super::harness::*;
+use super::laptop::{Laptop, fingerprint, plan, tls_address};
 use super::mesh::{Mesh, PeerProcess, Plan};
 use super::secret_jobs::cli_with_input;
 use super::service_calls::{INGRESS, SERVE, apply, serves};
@@ -119,7 +120,7 @@ fn a_secret_in_use_is_replaced_by_a_restart_and_not_removed_silently() {
 
 #[test]
 fn a_user_manages_only_its_own_tokens_and_a_keyless_administrator_is_told_to_sign_in() {
-    let mesh = Mesh::start([Plan::new("alpha")]);
+    let mesh = Mesh::start([plan("alpha")]);
     let alpha = mesh.peer("alpha");
     let (ada, bob) =
         (add_user(alpha, "ada", "viewer", &["vision"]), add_user(alpha, "bob", "member", &["vision"]));
@@ -145,6 +146,12 @@ fn a_user_manages_only_its_own_tokens_and_a_keyless_administrator_is_told_to_sig
         "{now}"
     );
     assert!(run(alpha, "user renew").err.contains("only a user's token"));
+
+    let (laptop, token) = (Laptop::new(mesh.folder.path(), "laptop"), User::issue(alpha, "bob").token);
+    laptop.run(&["login", &tls_address(alpha), "--token", &token, "--fingerprint", &fingerprint(alpha)]).ok();
+    assert!(laptop.run(&["user", "renew"]).ok().out.contains("You stay logged in"));
+    laptop.run(&["whoami"]).ok();
+    assert!(User { token }.run(alpha, &["whoami"]).err.contains("revoked"));
 
     let id = submit(&alpha.state, "{run: 'true', hold: true}");
     let token = run(alpha, "token create --no-admit --json").ok().json();
