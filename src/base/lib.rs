@@ -8,6 +8,7 @@ pub mod decode;
 pub mod ids;
 pub mod rng;
 pub mod secrets;
+pub mod share;
 pub mod text;
 pub mod time;
 mod tree_id;

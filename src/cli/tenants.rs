@@ -134,7 +134,7 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
     let path = |name: &str| format!("/v1/tenants/{}", escape(name));
     match command {
         TenantCommand::List => {
-            let list: TenantList = asking.client.get("/v1/tenants").await?;
+            let list: WithFiles<TenantList> = asking.client.get("/v1/tenants").await?;
             let style = asking.style;
             let mut table = Table::new(
                 style,
@@ -147,12 +147,20 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
                     "GPU-HOURS",
                     "WEIGHT",
                     "STORAGE",
+                    "ON DISKS",
                 ],
             );
-            for t in &list.tenants {
-                table.row(row(t).into_iter().chain([storage(t).unwrap_or_else(|| "-".into())]));
+            let mut tenants = list.quotas.tenants.clone();
+            let unlimited =
+                list.files.keys().filter(|name| list.quotas.tenants.iter().all(|t| t.tenant != **name));
+            tenants
+                .extend(unlimited.map(|name| TenantDocument { tenant: name.clone(), ..Default::default() }));
+            tenants.sort_by(|a, b| a.tenant.cmp(&b.tenant));
+            for t in &tenants {
+                let sizes = [storage(t), on_disks(&list, &t.tenant)];
+                table.row(row(t).into_iter().chain(sizes.map(|size| size.unwrap_or_else(|| "-".into()))));
             }
-            let text = if list.tenants.is_empty() {
+            let text = if tenants.is_empty() {
                 "no tenant has a quota; set one with: starling tenant set NAME --gpus N\n".into()
             } else {
                 table.render()
@@ -160,8 +168,8 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
             Ok(Reply::new(&list, text))
         }
         TenantCommand::Show { name } => {
-            let document: TenantDocument = asking.client.get(&path(&name)).await?;
-            Ok(Reply::new(&document, shown(asking, &document)))
+            let document: WithFiles<TenantDocument> = asking.client.get(&path(&name)).await?;
+            Ok(Reply::new(&document, shown_with(asking, &document.quotas, on_disks(&document, &name))))
         }
         TenantCommand::Set(args) => {
             let payload = Value::Object(body(&args)?).to_string().into_bytes();
@@ -214,6 +222,20 @@ fn storage(t: &TenantDocument) -> Option<String> {
     Some(format!("{}{}/{}", if complete { "" } else { "at least " }, Bytes(used_bytes), Bytes(limit_bytes)))
 }
 
+/// `3 GiB (jobs 2 GiB, datasets 1 GiB)`, if the tenant has files.
+fn on_disks<T>(answer: &WithFiles<T>, tenant: &str) -> Option<String> {
+    let TenantFilesDocument { job_bytes, dataset_bytes, over_share_at } = answer.files.get(tenant)?;
+    let [all, jobs, datasets] =
+        [job_bytes.saturating_add(*dataset_bytes), *job_bytes, *dataset_bytes].map(Bytes);
+    let mut text = format!("{all} (jobs {jobs}, datasets {datasets})");
+    for (words, clusters) in [("without", &answer.files_uncounted), ("its whole share at", over_share_at)] {
+        if !clusters.is_empty() {
+            text.push_str(&format!(", {words} {}", starling_base::text::names(clusters)));
+        }
+    }
+    Some(text)
+}
+
 fn row(t: &TenantDocument) -> [String; 7] {
     let name = plain(&t.tenant);
     let Some(limits) = &t.limits else {
@@ -243,6 +265,10 @@ fn row(t: &TenantDocument) -> [String; 7] {
 }
 
 fn shown(asking: &Asking, t: &TenantDocument) -> String {
+    shown_with(asking, t, None)
+}
+
+fn shown_with(asking: &Asking, t: &TenantDocument, on_disks: Option<String>) -> String {
     let style = asking.style;
     let mut text = String::new();
     let mut line =
@@ -251,6 +277,9 @@ fn shown(asking: &Asking, t: &TenantDocument) -> String {
     line("tenant", name);
     if t.storage.is_some() || t.ledger.is_empty() {
         line("storage", storage(t).unwrap_or_else(|| "no limit".into()));
+    }
+    if let Some(on_disks) = on_disks {
+        line("on disks", on_disks);
     }
     if t.ledger.is_empty() {
         return text;

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt;
+use starling_model::access::Principal;
 use starling_model::object::{Content, Draft, Edit, Kind, Object, ObjectName, ObjectRecord, check_name};
 use starling_model::report::Liveness;
 use starling_protocol::api::ClientError;
-use starling_protocol::objects::{ObjectError, ObjectRequest, ObjectResponse};
+use starling_protocol::objects::{ObjectError, ObjectRequest, ObjectResponse, Tag};
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::PeerHandle;
 
@@ -64,7 +65,32 @@ pub async fn load_catalog(peer: &dyn PeerHandle) -> Result<()> {
 
 /// Reads every object that this peer's catalog names.
 pub async fn list<K: Kind>(peer: &dyn PeerHandle) -> Result<Listing<K>> {
-    let (mut unread, complete) = catalog::<K>(peer, None).await?;
+    read_all(peer, catalog::<K>(peer, None).await?).await
+}
+
+/// Like [`known`], for the objects that may have one of these tags. It can include others.
+pub async fn known_with<K: Kind>(peer: &dyn PeerHandle, tags: Vec<Tag>) -> Result<BTreeMap<String, u64>> {
+    Ok(ask_catalog(peer, ObjectRequest::Tagged { kind: K::KIND.into(), tags }).await?.0)
+}
+
+/// Like [`list`], for the objects that may have one of these tags. It can include others.
+pub async fn list_with<K: Kind>(peer: &dyn PeerHandle, tags: Vec<Tag>) -> Result<Listing<K>> {
+    read_all(peer, ask_catalog(peer, ObjectRequest::Tagged { kind: K::KIND.into(), tags }).await?).await
+}
+
+/// Reads at least the objects of this caller's tenants. Other tenants' objects do not make it slower.
+pub async fn list_for<K: Kind>(peer: &dyn PeerHandle, caller: &Principal) -> Result<Listing<K>> {
+    // The administrator of one cluster has no tenants, and sees those of a mesh without users.
+    match caller.sees_all() || caller.tenants.is_empty() {
+        true => list(peer).await,
+        false => list_with(peer, caller.tenants.iter().cloned().map(Tag::Tenant).collect()).await,
+    }
+}
+
+async fn read_all<K: Kind>(
+    peer: &dyn PeerHandle,
+    (mut unread, complete): (BTreeMap<String, u64>, bool),
+) -> Result<Listing<K>> {
     let names: Vec<String> = unread.keys().cloned().collect();
     let reads = futures::stream::iter(names).map(|name| async move { (get::<K>(peer, &name).await, name) });
     let mut reads =
@@ -153,7 +179,11 @@ pub async fn catalog<K: Kind>(
     peer: &dyn PeerHandle,
     name: Option<&str>,
 ) -> Result<(BTreeMap<String, u64>, bool)> {
-    match call(peer, ObjectRequest::Known { kind: K::KIND.into(), name: name.map(Into::into) }).await? {
+    ask_catalog(peer, ObjectRequest::Known { kind: K::KIND.into(), name: name.map(Into::into) }).await
+}
+
+async fn ask_catalog(peer: &dyn PeerHandle, request: ObjectRequest) -> Result<(BTreeMap<String, u64>, bool)> {
+    match call(peer, request).await? {
         ObjectResponse::Known { versions, loaded } => Ok((versions, loaded)),
         ObjectResponse::Record(_) => Err(Error::Internal("a look at the catalog")),
     }

@@ -27,6 +27,8 @@ const ASKED_AT_ONCE: usize = 3;
 const WRITES_AT_ONCE: usize = 32;
 /// The most problems that a rotation lists.
 const PROBLEMS_MAX: usize = 100;
+/// With more, one tenant's share of the API's requests could take all of the core's searches for unknown names.
+const READS_AT_ONCE: usize = 2;
 /// How often and how long a rotation of the trust root tries to rotate this key too.
 const ROTATION_TRIES: u32 = 5;
 const ROTATION_WITHIN: Duration = Duration::from_secs(12);
@@ -84,7 +86,10 @@ pub async fn read_all(
     names: &[String],
 ) -> Result<Result<SecretValues, String>> {
     let secrets: Vec<SecretRef> = names.iter().map(|name| SecretRef::new(tenant, name)).collect();
-    let values = futures::future::try_join_all(secrets.iter().map(|secret| read(peer, secret))).await?;
+    let mut values = Vec::new();
+    for some in secrets.chunks(READS_AT_ONCE) {
+        values.extend(futures::future::try_join_all(some.iter().map(|secret| read(peer, secret))).await?);
+    }
     let mut all = SecretValues::default();
     for (name, value) in names.iter().zip(values) {
         let Some(value) = value else {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(crate) use crate::context::Timer;
+use crate::files::crowding::{Crowding, OVER_DISK_SHARE};
 use crate::jobs::coordinator::groups::turns::QUOTA_TURN;
 use crate::jobs::coordinator::{RequestState, offered_placement};
 use crate::jobs::removal;
@@ -42,6 +43,7 @@ pub struct Peer {
     pub(super) staying: Arc<View>,
     pub(super) ring: Ring,
     pub(super) disk_full: bool,
+    pub(super) crowding: Crowding,
     pub(super) counters: BTreeMap<&'static str, u64>,
 }
 
@@ -83,6 +85,7 @@ impl Peer {
             staying: Arc::default(),
             ring: Ring::default(),
             disk_full: false,
+            crowding: Crowding::default(),
             counters: BTreeMap::new(),
             cfg,
         };
@@ -330,6 +333,9 @@ impl Peer {
                 ObjectMessage::Named { name, body } if name == removal::ERASE => {
                     let attempts = serde_json::from_value(body).unwrap_or_default();
                     self.with(|parts, cx| parts.files.erase(cx, attempts));
+                }
+                ObjectMessage::Named { name, body } if name == OVER_DISK_SHARE => {
+                    self.crowding.on_message(from, body, self.now.mono);
                 }
                 ObjectMessage::Named { name, body } if name == SEARCH => {
                     let Ok(search) = serde_json::from_value::<Search>(body) else { return };

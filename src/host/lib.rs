@@ -5,12 +5,14 @@
 pub mod clock;
 mod file_lock;
 pub mod jumps;
+pub mod lobby;
 pub mod log_files;
 pub mod network;
 pub mod private;
 pub mod processes;
 pub mod shared_folder;
 pub mod supervisor;
+pub mod turns;
 
 pub use file_lock::FileLock;
 

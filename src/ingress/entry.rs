@@ -8,6 +8,7 @@ use hyper::{Method, Request, Response, Version};
 use starling_serving::Service;
 
 use crate::hop::{self, Sent};
+use crate::listener::Caller;
 use crate::problem::Problem;
 use crate::reply::Reply;
 use crate::request::{self, Call};
@@ -22,11 +23,7 @@ struct Accepted {
     call: Call,
 }
 
-pub async fn answer(
-    shared: &Arc<Shared>,
-    caller: &HeaderValue,
-    request: Request<Incoming>,
-) -> Response<Reply> {
+pub async fn answer(shared: &Arc<Shared>, caller: &Caller, request: Request<Incoming>) -> Response<Reply> {
     if request.uri().path() == "/" {
         // For the health checks of load balancers.
         return Response::new(Reply::text("ok\n"));
@@ -56,7 +53,7 @@ pub async fn answer(
 /// The body is read only once the key is known to be right. `named` is set to the service that an error counts for.
 async fn accept(
     shared: &Shared,
-    caller: &HeaderValue,
+    caller: &Caller,
     request: Request<Incoming>,
     named: &mut Option<Arc<Served>>,
 ) -> Result<Accepted, Problem> {
@@ -88,10 +85,11 @@ async fn accept(
         checked => checked?,
     };
     let limit = service.target().settings.max_body.0.min(shared.config.buffer_bytes);
-    let body = shared.budget.read(body, limit, shared.config.client_timeout).await?;
+    caller.count_for(shared, &service)?;
+    let body = request::Buffer::new(shared, &service).read(body, limit, shared.config.client_timeout).await?;
     let affinity = affinity::of(&head.headers, &body);
     headers::strip(&mut head.headers);
-    head.headers.insert(headers::FORWARDED_FOR, caller.clone());
+    head.headers.insert(headers::FORWARDED_FOR, caller.address.clone());
     if let Some(host) = head.headers.remove(HOST) {
         head.headers.insert(headers::FORWARDED_HOST, host);
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use starling_base::PeerName;
+use starling_base::share::Pool;
 use starling_host::supervisor::essential;
 use starling_model::report::View;
 use starling_protocol::api::AttemptKey;
@@ -15,7 +16,6 @@ use starling_serving::{Service, ServiceReport};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::timeout;
 
-use crate::request::Budget;
 use crate::service::Served;
 use crate::{Certificate, Config, Connect, Known, Mesh, Replica, Shared, Stream};
 use crate::{hop, listener, lock, metrics, reports};
@@ -54,7 +54,8 @@ impl Ingress {
             .build()?;
         let shared = Arc::new(Shared {
             me,
-            budget: Budget::new(config.buffer_bytes),
+            bodies: Pool::new(config.buffer_bytes),
+            several_tenants: false.into(),
             config,
             mesh,
             replicas: Default::default(),
@@ -126,6 +127,7 @@ impl Ingress {
                 _ => drop(services.insert(name.into(), Served::new(name, &self.shared.me, known))),
             }
         }
+        self.shared.count_tenants();
         let _there = self.runtime.enter();
         lock(&self.shared.replicas).attach(&self.shared);
         reports::update_routers(&self.shared);
@@ -135,6 +137,7 @@ impl Ingress {
     /// Forgets a service. Its streams go on.
     pub fn remove_service(&self, name: &str) {
         lock(&self.shared.services).remove(name);
+        self.shared.count_tenants();
         self.shared.changed.notify_one();
     }
 

@@ -248,8 +248,8 @@ async fn answer(
     if shared.stopping.is_cancelled() || !shared.mesh.is_member(peer) || served.state().slots.free() == 0 {
         return None;
     }
-    let body =
-        shared.budget.read(body, shared.config.buffer_bytes, shared.config.client_timeout).await.ok()?;
+    let buffer = request::Buffer::new(shared, &served.known().service);
+    let body = buffer.read(body, shared.config.buffer_bytes, shared.config.client_timeout).await.ok()?;
     let affinity = take_number(&mut head.headers, headers::AFFINITY);
     let call = Call { method: head.method, path, headers: head.headers, body, affinity };
     let mut response =

@@ -27,6 +27,7 @@ mod visit;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ pub use handle::{Ingress, IngressThreads};
 pub use listener::make_room_for;
 use serde::{Deserialize, Serialize};
 use starling_base::lock;
+use starling_base::share::Pool;
 use starling_base::{Instant, PeerName, Span};
 use starling_protocol::api::AttemptKey;
 use starling_serving::Service;
@@ -135,7 +137,10 @@ struct Shared {
     clusters: Mutex<reports::Clusters>,
     services: Mutex<BTreeMap<String, Arc<service::Served>>>,
     hops: hop::Hops,
-    budget: Arc<request::Budget>,
+    /// The memory for request bodies.
+    bodies: Pool,
+    /// Whether the services belong to more than one tenant. Otherwise nothing is kept free for others.
+    several_tenants: AtomicBool,
     /// The requests that named no service.
     strays: metrics::Outcomes,
     /// Tells the reporter that a service or a replica has changed.
@@ -148,6 +153,18 @@ struct Shared {
 impl Shared {
     fn service(&self, name: &str) -> Option<Arc<service::Served>> {
         lock(&self.services).get(name).cloned()
+    }
+
+    fn has_several_tenants(&self) -> bool {
+        self.several_tenants.load(Ordering::Relaxed)
+    }
+
+    /// Must follow every change to the services.
+    fn count_tenants(&self) {
+        let services = lock(&self.services);
+        let mut parties = services.values().map(|served| service::party(&served.known().service));
+        let several = parties.next().is_some_and(|first| parties.any(|other| other != first));
+        self.several_tenants.store(several, Ordering::Relaxed);
     }
 
     fn all_services(&self) -> Vec<Arc<service::Served>> {

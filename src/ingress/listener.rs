@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -13,14 +13,19 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use starling_base::share::{Permit, Pool};
+use starling_host::lobby::{Lobby, Ticket};
+use starling_serving::Service;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Semaphore;
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use crate::problem::Problem;
 use crate::request::HEAD_BYTES_MAX;
-use crate::{Io, Shared, entry};
+use crate::service::party;
+use crate::{Io, Shared, entry, lock};
 
 const BACKLOG: u32 = 4096;
 /// `accept` fails when descriptors run out, and would fail again at once.
@@ -30,6 +35,33 @@ const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
 const LINGER: Duration = Duration::from_secs(2);
 /// Open files that callers must leave to the rest of the peer.
 const FILES_SPARED: u64 = 512;
+/// While all places are taken, a connection has this long to show a valid key.
+const STRANGERS_STAY: Duration = Duration::from_secs(2);
+
+/// The other end of a connection.
+pub struct Caller {
+    pub address: HeaderValue,
+    ticket: Arc<Ticket>,
+    /// The connections of all tenants, and this one's part of them.
+    connections: Pool,
+    share: Mutex<Option<Permit>>,
+}
+
+impl Caller {
+    /// It has shown a key of this service. The connection counts for that tenant, also while it is idle.
+    pub fn count_for(&self, shared: &Shared, service: &Service) -> Result<(), Problem> {
+        self.ticket.leave();
+        let mut share = lock(&self.share);
+        let tenant = share.as_ref().and_then(Permit::party).map(|party| &party.tenant);
+        if tenant != Some(&service.target().job.tenant) {
+            *share = None;
+            let mut permit = self.connections.permit(Some(party(service)));
+            permit.grow(1, shared.has_several_tenants()).map_err(|_| Problem::OverShare)?;
+            *share = Some(permit);
+        }
+        Ok(())
+    }
+}
 
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
@@ -59,7 +91,12 @@ pub async fn accept(shared: Arc<Shared>, listener: TcpListener, tls: Option<TlsA
         tracing::info!("the limit on open files allows the ingress only {allowed} connections");
     }
     let places = Arc::new(Semaphore::new(allowed as usize));
-    while let Ok(place) = places.clone().acquire_owned().await {
+    let (connections, lobby) = (Pool::new(allowed), Lobby::new(usize::MAX));
+    loop {
+        let Ok(Ok(place)) = timeout(ACCEPT_PAUSE, places.clone().acquire_owned()).await else {
+            lobby.evict_older_than(STRANGERS_STAY);
+            continue;
+        };
         let Ok((stream, from)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;
             continue;
@@ -67,25 +104,32 @@ pub async fn accept(shared: Arc<Shared>, listener: TcpListener, tls: Option<TlsA
         // This fails only for a connection that has ended already.
         let _ = stream.set_nodelay(true);
         let (shared, tls, tasks) = (shared.clone(), tls.clone(), &shared.tasks);
-        tasks.spawn(async move {
+        let address =
+            HeaderValue::try_from(from.ip().to_canonical().to_string()).expect("an address is ASCII");
+        let caller = Caller {
+            address,
+            ticket: lobby.enter(),
+            connections: connections.clone(),
+            share: Mutex::default(),
+        };
+        tasks.spawn(caller.ticket.evicted.clone().run_until_cancelled_owned(async move {
             let _place = place;
             // Boxed, so that a plain connection does not carry the memory of a TLS session.
             match tls {
-                None => Box::pin(serve(&shared, stream, from)).await,
+                None => Box::pin(serve(&shared, stream, caller)).await,
                 Some(tls) => {
                     if let Ok(Ok(stream)) = Box::pin(timeout(HANDSHAKE_WITHIN, tls.accept(stream))).await {
-                        Box::pin(serve(&shared, Box::new(stream), from)).await;
+                        Box::pin(serve(&shared, Box::new(stream), caller)).await;
                     }
                 }
             }
-        });
+        }));
     }
 }
 
-async fn serve(shared: &Arc<Shared>, stream: impl Io, from: SocketAddr) {
+async fn serve(shared: &Arc<Shared>, stream: impl Io, caller: Caller) {
     let patience = shared.config.client_timeout;
     let mut stream = WriteTimeout { stream, patience, stalled: None };
-    let caller = HeaderValue::try_from(from.ip().to_canonical().to_string()).expect("an address is ASCII");
     let caller = &caller;
     // Boxed, so that its memory is freed when the response begins and not when the connection ends.
     let answer =

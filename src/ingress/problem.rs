@@ -1,6 +1,6 @@
 //! The errors that the ingress itself answers with, in the form that OpenAI clients read.
 
-use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use hyper::{Response, StatusCode};
 use serde_json::json;
 
@@ -22,6 +22,7 @@ pub enum Problem {
     QueueFull,
     QueueTimeout,
     NoMemory,
+    OverShare,
     ReplicaTimeout,
     OldHttp,
 }
@@ -60,6 +61,11 @@ impl Problem {
             Self::QueueFull => (503, "queue_full", "No replica has a free slot, and the queue is full."),
             Self::QueueTimeout => (503, "queue_timeout", "No replica had a free slot in time."),
             Self::NoMemory => (503, "buffer_full", "This peer holds too many request bodies at the moment."),
+            Self::OverShare => (
+                503,
+                "over_share",
+                "The service's tenant has its whole share of this peer's connections or memory for request bodies.",
+            ),
             Self::ReplicaTimeout => (504, "replica_timeout", "The replica did not begin to respond in time."),
             Self::OldHttp => (
                 505,
@@ -82,6 +88,9 @@ impl Problem {
         let mut add = |name, value| response.headers_mut().insert(name, HeaderValue::from_static(value));
         add(CONTENT_TYPE, "application/json");
         add(headers::ERROR, code);
+        if self == Self::OverShare {
+            add(CONNECTION, "close");
+        }
         match status {
             401 => add(WWW_AUTHENTICATE, "Bearer"),
             503 => add(RETRY_AFTER, if self == Self::QueueTimeout { "5" } else { "1" }),

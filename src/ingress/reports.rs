@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_base::share::Party;
 use starling_base::{PeerName, Span};
 use starling_model::CapacityReport;
 use starling_model::report::{Liveness, View};
@@ -12,6 +13,7 @@ use starling_serving::{Service, ServiceReport};
 use tokio::time::{Instant, timeout_at};
 
 use crate::service::is_restricted;
+use crate::service::party;
 use crate::{Shared, lock, now};
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -112,6 +114,15 @@ pub fn read<'a>(peer: &PeerName, pages: impl IntoIterator<Item = &'a str>) -> Re
     reports
 }
 
+/// Each tenant's first item, then each one's second, and so on. What does not fit then belongs to those with the most.
+fn in_turns<T>(items: impl Iterator<Item = (Party, T)>) -> Vec<T> {
+    let mut counts = BTreeMap::<Party, usize>::new();
+    let ranked = items.map(|(party, item)| (*counts.entry(party).and_modify(|n| *n += 1).or_default(), item));
+    let mut ranked: Vec<_> = ranked.collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, item)| item).collect()
+}
+
 /// Packs reports into pages of JSON. If there is no room for all, the idle ones are left out first, and are counted.
 fn write(mut reports: Vec<(String, ServiceReport)>) -> (Vec<String>, usize) {
     reports.sort_by_key(|(_, report)| *report == ServiceReport::default());
@@ -146,8 +157,10 @@ pub async fn publish(shared: Arc<Shared>) {
                 state.load = state.meter.report(now());
             }
         }
-        let (mut pages, left_out) =
-            write(services.iter().map(|served| (served.name.clone(), served.report())).collect());
+        let reports = services
+            .iter()
+            .map(|served| (party(&served.known().service), (served.name.clone(), served.report())));
+        let (mut pages, left_out) = write(in_turns(reports));
         if left_out > 0 && !std::mem::replace(&mut warned, true) {
             tracing::warn!(
                 "this cluster's reports of {left_out} services do not fit into gossip, and are left out"
@@ -196,6 +209,15 @@ mod tests {
             (read.len() + left_out, read[&"z".repeat(63)].replicas.len()),
             (2_001, REPLICAS_LISTED_MAX)
         );
+    }
+
+    #[test]
+    fn one_tenants_many_services_do_not_push_out_anothers_report() {
+        let busy = || ServiceReport { slots: 9, ..ServiceReport::default() };
+        let greedy = (0..2_000).map(|n| (Party::tenant("greedy"), (format!("a-{n}"), busy())));
+        let (pages, left_out) =
+            write(in_turns(greedy.chain([(Party::tenant("modest"), ("z".repeat(63), busy()))])));
+        assert!(left_out > 0 && pages[0].contains("zzz"));
     }
 
     #[test]

@@ -2,8 +2,6 @@
 //!
 //! Bodies are buffered so that a refused request can go elsewhere, and so that a slow caller never holds a slot.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,8 +9,12 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
 use hyper::http::uri::PathAndQuery;
 use hyper::{HeaderMap, Method, Request, Uri};
+use starling_base::share::{Permit, Shortage};
+use starling_serving::Service;
 
+use crate::Shared;
 use crate::problem::Problem;
+use crate::service::party;
 
 /// The limit on the first line and the headers of a request.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
@@ -44,33 +46,23 @@ pub fn split(uri: &Uri) -> Option<(&str, PathAndQuery)> {
     Some((name, path.ok()?))
 }
 
-/// The bytes that request bodies may still take.
-pub struct Budget(AtomicU64);
-
-/// A body that gives its memory back to the budget when its last user drops it.
-struct Buffer {
+/// A body that gives its memory back when its last user drops it.
+pub struct Buffer {
     bytes: Vec<u8>,
     reserved: u64,
-    budget: Arc<Budget>,
+    memory: Permit,
+    has_rivals: bool,
 }
 
-impl Budget {
-    pub fn new(bytes: u64) -> Arc<Self> {
-        Arc::new(Self(bytes.into()))
-    }
-
-    #[cfg(test)]
-    pub fn left(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+impl Buffer {
+    /// An empty body, which counts against the share of the service's tenant.
+    pub fn new(shared: &Shared, service: &Service) -> Self {
+        let memory = shared.bodies.permit(Some(party(service)));
+        Self { bytes: Vec::new(), reserved: 0, memory, has_rivals: shared.has_several_tenants() }
     }
 
     /// Reads a body. Memory is counted as it arrives, so announcing a large body reserves nothing.
-    pub async fn read(
-        self: &Arc<Self>,
-        mut body: Incoming,
-        limit: u64,
-        within: Duration,
-    ) -> Result<Bytes, Problem> {
+    pub async fn read(mut self, mut body: Incoming, limit: u64, within: Duration) -> Result<Bytes, Problem> {
         if body.is_end_stream() {
             return Ok(Bytes::new());
         }
@@ -78,21 +70,18 @@ impl Budget {
         if expected > limit {
             return Err(Problem::TooLarge);
         }
-        let mut buffer = Buffer { bytes: Vec::new(), reserved: 0, budget: self.clone() };
         let read = async {
             while let Some(frame) = body.frame().await {
                 if let Some(data) = frame.map_err(|_| Problem::BadBody)?.data_ref() {
-                    buffer.push(data, expected)?;
+                    self.push(data, expected)?;
                 }
             }
             Ok::<(), Problem>(())
         };
         tokio::time::timeout(within, read).await.map_err(|_| Problem::SlowBody)??;
-        Ok(Bytes::from_owner(buffer))
+        Ok(Bytes::from_owner(self))
     }
-}
 
-impl Buffer {
     fn push(&mut self, data: &[u8], limit: u64) -> Result<(), Problem> {
         let needed = (self.bytes.len() + data.len()) as u64;
         if needed > limit {
@@ -100,11 +89,10 @@ impl Buffer {
         }
         if needed > self.reserved {
             let size = (2 * self.reserved).clamp(needed, limit);
-            let take = |left: u64| left.checked_sub(size - self.reserved);
-            self.budget
-                .0
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
-                .map_err(|_| Problem::NoMemory)?;
+            self.memory.grow(size - self.reserved, self.has_rivals).map_err(|why| match why {
+                Shortage::Full => Problem::NoMemory,
+                Shortage::OverShare => Problem::OverShare,
+            })?;
             self.reserved = size;
             self.bytes.reserve_exact(size as usize - self.bytes.len());
         }
@@ -116,11 +104,5 @@ impl Buffer {
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
-    }
-}
-
-impl Drop for Buffer {
-    fn drop(&mut self) {
-        self.budget.0.fetch_add(self.reserved, Ordering::Relaxed);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use starling_base::PeerName;
+use starling_base::share::Party;
 use starling_serving::router::Offer;
 use starling_serving::{Load, Meter, Miss, Probe, ReplicaReport, ReplicaState, Router};
 use starling_serving::{Service, ServiceReport, Settings, Slots};
@@ -58,6 +59,11 @@ impl Member {
 pub fn is_restricted(service: &Service) -> bool {
     let mut placements = service.revisions.iter().map(|revision| &revision.job.placement);
     placements.any(|placement| !placement.regions.is_empty() || !placement.compliance.is_empty())
+}
+
+/// Whose share of the ingress a service's requests count against.
+pub fn party(service: &Service) -> Party {
+    Party::tenant(&service.target().job.tenant)
 }
 
 impl Served {

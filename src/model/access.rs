@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::share::Party;
 
 /// The most tenants of one user.
 pub const TENANTS_MAX: usize = 64;
@@ -89,6 +90,12 @@ impl Principal {
     /// An administrator of this name.
     pub fn administrator(name: impl Into<String>) -> Self {
         Self { name: name.into(), role: Role::Admin, tenants: BTreeSet::new(), priority_max: 100 }
+    }
+
+    /// Whose share of a peer's limits its requests count against. An administrator may use all of them.
+    pub fn party(&self) -> Option<Party> {
+        let tenant = || self.tenants.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        (self.role != Role::Admin).then(|| Party { tenant: tenant(), user: Some(self.name.clone()) })
     }
 
     /// Whether it sees the jobs, logs and data of every tenant.

@@ -86,6 +86,10 @@ features! {
     Search = "search", None;
     /// Lists a cached or restored copy of a tree whose holders cannot be reached.
     Adoption = "adoption", None;
+    /// Keeps more than 4,096 names, and compares catalogs by buckets.
+    ManyNames = "many-names", None;
+    /// Tells the members which tenants are over their share of its disk.
+    DiskShares = "disk-shares", None;
 }
 
 impl Feature {

@@ -12,6 +12,7 @@ use starling_data::{Error, Hold, Limits, Manifest, Progress, Store};
 use starling_driver::{BackendWork, CoreHandle};
 use starling_host::clock;
 use starling_host::supervisor::essential;
+use starling_host::turns::Turns;
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
 use starling_protocol::api::{AttemptKey, Flash, StopReason};
@@ -29,7 +30,7 @@ use crate::images::Images;
 use crate::replicas::Replicas;
 use crate::secrets::Secrets;
 
-/// How many copies of each class are fetched at once. The code of starting attempts does not wait behind them.
+/// How many copies of each class are fetched for a tenant at once. The code of starting attempts does not wait behind them.
 const FETCHES_AT_ONCE: usize = 8;
 /// Damage that a read has found is reported this often.
 const CHECK_EVERY: Span = Span::secs(10);
@@ -108,8 +109,9 @@ pub struct DataWork {
     images: Arc<Images>,
     replicas: Arc<Replicas>,
     core: CoreHandle,
-    fetches: Arc<[Semaphore; Class::ALL.len()]>,
     verifications: Arc<Semaphore>,
+    fetches: Arc<[Turns; Class::ALL.len()]>,
+    trees_changed: Arc<tokio::sync::Notify>,
     /// Cancelled once the backend knows its attempts again.
     adopted: CancellationToken,
     cancel: CancellationToken,
@@ -142,7 +144,7 @@ impl DataWork {
                 .with_secrets(secrets)
                 .with_addresses(addresses),
         );
-        let fetches = Arc::new(Class::ALL.map(|_| Semaphore::new(FETCHES_AT_ONCE)));
+        let fetches = Arc::new(Class::ALL.map(|_| Turns::new(FETCHES_AT_ONCE)));
         let this = Self {
             backend,
             files,
@@ -153,10 +155,16 @@ impl DataWork {
             core,
             fetches,
             verifications: Arc::new(Semaphore::new(VERIFICATIONS_AT_ONCE)),
+            trees_changed: Arc::default(),
             adopted: CancellationToken::new(),
             cancel,
         };
         this.spawn(this.clone().check());
+        this.spawn(crate::disk_room::measure(
+            this.data.store().clone(),
+            this.core.clone(),
+            this.trees_changed.clone(),
+        ));
         this
     }
 
@@ -228,6 +236,9 @@ impl DataWork {
 
     fn command(&self, command: DataCommand) {
         let this = self.clone();
+        if matches!(command, DataCommand::Pin(_) | DataCommand::Unpin(_)) {
+            self.trees_changed.notify_one();
+        }
         match command {
             DataCommand::Prefetch { ticket, what } => match *what {
                 Prefetch::Image(image) => {
@@ -236,6 +247,7 @@ impl DataWork {
                 other => self.files.prefetch(ticket, other),
             },
             DataCommand::Release { ticket } => self.files.release(ticket),
+            DataCommand::DiskUse(disk_use) => self.data.set_disk_use(disk_use),
             DataCommand::Pin(tree) => self.data.store().pin(tree),
             DataCommand::Unpin(tree) => self.data.store().unpin(tree),
             DataCommand::Discard(tree) => self.data.store().discard(tree),
@@ -276,8 +288,9 @@ impl DataWork {
         }
         // A tree that is here must not wait behind slow transfers.
         if self.data.store().hold(tree).is_none() {
-            let _permit = self.fetches[flow.class as usize].acquire().await;
+            let _turn = self.fetches[flow.class as usize].take(&flow.tenant).await;
             self.data.fetch(tree, from, flow).await?;
+            self.trees_changed.notify_one();
         }
         Ok(())
     }

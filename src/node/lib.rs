@@ -10,6 +10,7 @@ mod data_service;
 mod data_work;
 mod dataset_lookup;
 mod datasets;
+mod disk_room;
 mod energy;
 mod error;
 mod export;

@@ -206,8 +206,15 @@ impl PeerHandle for Node {
     }
 
     fn pull_image(&self, image: &str) -> starling_runtime::ImagePull {
+        self.pull_image_for(None, image)
+    }
+    fn pull_image_for(
+        &self,
+        party: Option<starling_base::share::Party>,
+        image: &str,
+    ) -> starling_runtime::ImagePull {
         let _there = self.parts.data.runtime().enter();
-        self.parts.images.pull(image)
+        self.parts.images.pull(party, image)
     }
 
     fn view(&self) -> Arc<View> {

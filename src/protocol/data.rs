@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName, TreeId};
 use starling_model::JobSpec;
+use starling_model::files::disk_share::DiskUse;
 use starling_model::files::{AttemptOutputs, CheckpointId, Role, S3Address, Snapshot, Tree, Unsaved};
 use starling_model::flow::Flow;
 use starling_model::record::Birth;
@@ -75,6 +76,8 @@ pub enum DataCommand {
         /// Whether the logs are wanted.
         logs: bool,
     },
+    /// Answers [`DataEvent::DiskRoom`], and follows changes: how this disk is divided among the tenants.
+    DiskUse(DiskUse),
     /// Writes a tree to object storage. [`DataEvent::Exported`] answers.
     Export(Box<ExportTask>),
 }
@@ -133,6 +136,8 @@ pub enum DataEvent {
         /// Its state, and the reason if it failed.
         part: Box<starling_model::staging::Part>,
     },
+    /// The bytes that the store can still take, if its cache gives way. It is measured every few seconds.
+    DiskRoom(u64),
     /// A pinned tree that was here is missing or corrupt.
     Damaged(TreeId),
     /// A damaged tree is whole again, perhaps because a user has uploaded it.

@@ -34,6 +34,24 @@ pub enum ObjectRequest {
     /// Stores a job's [restored](starling_model::restore) record on this disk, and answers with it. It travels here because
     /// `ClientRequest` cannot grow. The caller must have found that no member has the job.
     RestoreJob(Box<starling_model::JobRecord>),
+    /// The same for the objects that may have one of these tags. Its cost does not grow with the number of others.
+    Tagged {
+        /// The kind.
+        kind: String,
+        /// The tags.
+        tags: Vec<Tag>,
+    },
+}
+
+/// Something by which the catalog finds existing objects.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Tag {
+    /// It belongs to this tenant.
+    Tenant(String),
+    /// One of its trees is registered in place.
+    InPlace,
+    /// Its trees must stay in certain regions or compliance domains.
+    Restricted,
 }
 
 /// The answer to an [`ObjectRequest`].
@@ -85,6 +103,26 @@ pub struct ObjectCard {
     pub version: u64,
     /// Whether the object exists at that version.
     pub exists: bool,
+    /// The tenant whose share the name counts against, also after a deletion. Older peers drop this field and the next.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// What the object is like at that revision, if it exists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traits: Option<Traits>,
+}
+
+/// What a card says of an existing object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Traits {
+    /// The length of its body.
+    pub bytes: usize,
+    /// See [`Tag::InPlace`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub in_place: bool,
+    /// See [`Tag::Restricted`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restricted: bool,
 }
 
 impl ObjectCard {
@@ -97,7 +135,24 @@ impl ObjectCard {
             revision: record.revision,
             version: record.version,
             exists: record.content.is_some(),
+            tenant: record.content.as_ref().map(|content| content.tenant.clone()),
+            traits: record.content.as_ref().map(|content| Traits {
+                bytes: content.body.len(),
+                in_place: record.keeping.values().any(|keeping| keeping.in_place),
+                restricted: !content.restriction.is_none(),
+            }),
         }
+    }
+
+    /// The object's tags. None if they are unknown, because the card came through an older peer.
+    pub fn tags(&self) -> Option<Vec<Tag>> {
+        if !self.exists {
+            return Some(Vec::new());
+        }
+        let Traits { in_place, restricted, .. } = self.traits?;
+        let tenant = Some(Tag::Tenant(self.tenant.clone()?));
+        let tags = [tenant, in_place.then_some(Tag::InPlace), restricted.then_some(Tag::Restricted)];
+        Some(tags.into_iter().flatten().collect())
     }
 }
 

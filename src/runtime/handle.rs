@@ -263,6 +263,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn pull_image(&self, _image: &str) -> ImagePull {
         ImagePull::Failed("this cluster runs no images".into())
     }
+    /// The same, within this party's share of the pulls that may run at once.
+    fn pull_image_for(&self, _party: Option<starling_base::share::Party>, image: &str) -> ImagePull {
+        self.pull_image(image)
+    }
     /// Log files of an attempt at this cluster; none if it never ran here.
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>>;
     /// Events as they come.

@@ -22,11 +22,11 @@ use std::time::Duration;
 
 use object_store::ObjectStoreExt;
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Result, Store};
+use starling_host::turns::Turns;
 use starling_http::Proxies;
 use starling_model::config::S3Config;
 use starling_model::files::{CheckpointId, S3Address, StoreScope};
 use starling_model::flow::Flow;
-use tokio::sync::Semaphore;
 
 use self::bucket::Bucket;
 pub use self::credentials::ConfigSecrets;
@@ -49,8 +49,8 @@ pub struct S3 {
     folder: PathBuf,
     proxies: Proxies,
     first_pause: Duration,
-    imports: Arc<Semaphore>,
-    exports: Arc<Semaphore>,
+    imports: Arc<Turns>,
+    exports: Arc<Turns>,
     secrets: Option<Arc<dyn ConfigSecrets>>,
 }
 
@@ -62,8 +62,8 @@ impl S3 {
             folder,
             proxies: Proxies::from_env(),
             first_pause: FIRST_PAUSE,
-            imports: Arc::new(Semaphore::new(IMPORTS_AT_ONCE)),
-            exports: Arc::new(Semaphore::new(EXPORTS_AT_ONCE)),
+            imports: Arc::new(Turns::new(IMPORTS_AT_ONCE)),
+            exports: Arc::new(Turns::new(EXPORTS_AT_ONCE)),
             secrets: None,
         }
     }
@@ -84,9 +84,21 @@ impl S3 {
         limits: Limits,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Hold> {
+        self.import_for("", url, store, limits, progress).await
+    }
+
+    /// Like [`Self::import`], in this tenant's turn.
+    pub async fn import_for(
+        &self,
+        tenant: &str,
+        url: &str,
+        store: &Store,
+        limits: Limits,
+        progress: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<Hold> {
         let address = parse(url)?;
         let bucket = self.open(&address).await?;
-        let _permit = self.imports.acquire().await;
+        let _turn = self.imports.take(tenant).await;
         let source = import::Source { bucket, address, is_prefix: url.ends_with('/') };
         import::import(&source, &self.folder, store, limits, &progress).await
     }
@@ -109,7 +121,7 @@ impl S3 {
             ));
         }
         let bucket = self.open(to).await?;
-        let _permit = self.exports.acquire().await;
+        let _turn = self.exports.take(&flow.tenant).await;
         export::export(&bucket, tree, to, progress).await
     }
 

@@ -9,11 +9,14 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, HttpBody};
+use axum::http::header::CONNECTION;
 use axum::http::{Method, Request};
 use axum::response::IntoResponse;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
 use starling_base::PeerName;
+use starling_base::share::Pool;
+use starling_host::lobby::Lobby;
 use starling_host::supervisor::essential;
 use starling_transport::{Identity, client_verifier, server_certificate};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -27,13 +30,14 @@ use tower::ServiceExt;
 use super::api::{ApiError, Caller};
 use super::auth::gate::Gate;
 pub use super::auth::load_or_create_token;
-use super::auth::lobby::Lobby;
 use super::auth::{ApiToken, Authenticator, ending, origin};
 
 /// Connections at once over all listeners.
 const CONNECTIONS_MAX: usize = 1_024;
 /// Of these, TCP connections that have not yet shown valid credentials. Tests have few file descriptors.
 pub(crate) const UNAUTHENTICATED_MAX: usize = if cfg!(test) { 32 } else { 512 };
+/// The number of which users get their shares. Tests have few file descriptors.
+pub(crate) const USERS_CONNECTIONS_MAX: usize = if cfg!(test) { 16 } else { CONNECTIONS_MAX };
 /// A TLS handshake or a request's head that takes longer is cut off.
 const HEAD_WITHIN: Duration = Duration::from_secs(10);
 /// After the shutdown signal, open answers may go on for this long.
@@ -111,6 +115,7 @@ pub async fn serve_with(
         shutdown: shutdown.clone(),
         tasks: TaskTracker::new(),
         seats: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        users: Pool::new(USERS_CONNECTIONS_MAX as u64),
         lobby: Lobby::new(UNAUTHENTICATED_MAX),
         pool: Handle::current(),
     };
@@ -147,6 +152,7 @@ struct Server {
     shutdown: CancellationToken,
     tasks: TaskTracker,
     seats: Arc<Semaphore>,
+    users: Pool,
     lobby: Arc<Lobby>,
     pool: Handle,
 }
@@ -190,6 +196,8 @@ impl Server {
                 certificate: None,
                 address: None,
                 ticket: None,
+                users: self.users.clone(),
+                seat: Default::default(),
             };
             let server = self.clone();
             self.tasks.spawn(async move {
@@ -209,8 +217,15 @@ impl Server {
             let (server, tls, ticket) = (self.clone(), tls.clone(), self.lobby.enter());
             let evicted = ticket.evicted.clone();
             let (authenticator, address) = (authenticator.clone(), Some(address));
-            let mut gate =
-                Gate { authenticator, proved: None, certificate: None, address, ticket: Some(ticket) };
+            let mut gate = Gate {
+                authenticator,
+                proved: None,
+                certificate: None,
+                address,
+                ticket: Some(ticket),
+                users: self.users.clone(),
+                seat: Default::default(),
+            };
             let _ = stream.set_nodelay(true);
             self.tasks.spawn(evicted.run_until_cancelled_owned(async move {
                 match tls {
@@ -255,6 +270,9 @@ impl Server {
                     return Ok(ApiError::Forbidden(why.into()).into_response());
                 }
                 let mut ended = gate.admit(&mut request, pool.is_none()).await;
+                if let Err(refusal) = gate.seat(&request) {
+                    return Ok(([(CONNECTION, "close")], refusal).into_response());
+                }
                 let reads = request.method() == Method::GET;
                 let request = request.map(Body::new);
                 let Ok(response) = match pool {

@@ -10,9 +10,9 @@ use axum::extract::State;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
+use starling_base::share::Permit;
 use starling_model::report::View;
 use starling_server::api::{Api, ApiResult};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
@@ -26,12 +26,12 @@ struct Watch {
     events: Receiver<std::sync::Arc<starling_protocol::api::Event>>,
     seen: u64,
     ticks: tokio::time::Interval,
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
 }
 
 /// The stream.
 pub async fn live(State(api): State<Api>) -> ApiResult<Response> {
-    let permit = api.limits.stream()?;
+    let permit = api.stream_permit()?;
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (events, seen) = (api.handle.journal(), print_of(&api.handle.view()));

@@ -18,6 +18,8 @@ fn refusals_keep_their_wording() {
     assert_eq!(KEY_TAKEN, "another job has its key");
     assert_eq!(KEY_OUTRANKED, "a job of higher rank has its key");
     assert_eq!(DISK_FULL, "disk nearly full");
+    // A cluster's refusal of one tenant, for which a coordinator does not avoid that cluster.
+    assert_eq!(starling_base::share::WHOLE_SHARE, "has its whole share of");
     // A refused connection. `doctor` recognises a duplicate identity by these.
     assert_eq!(REFUSES, "it refuses this peer: ");
     assert_eq!(STARTED_SINCE, " has started again since");

@@ -51,6 +51,7 @@ mod scraped;
 mod secrets;
 mod seeing;
 mod services;
+mod shares;
 mod skypilot;
 mod slurm_shims;
 mod sso;

@@ -131,6 +131,7 @@ impl World {
             DataCommand::FinishCheckpoints(key) => return self.finish_checkpoints(i, key),
             // Unpinned trees and forgotten attempts are gone already.
             DataCommand::Discard(_) | DataCommand::Erase(_) => return,
+            DataCommand::DiskUse(_) => return,
             DataCommand::Export(_) => unreachable!("no simulated job exports"),
             DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),
             DataCommand::Verify(tree) => DataWork::Verify(tree),

@@ -143,7 +143,7 @@ impl JobFiles {
             ));
             return Ok(());
         }
-        let _permit = self.outputs.acquire().await;
+        let _turn = self.outputs.take(&spec.tenant).await;
         let is_stale = found.left.tries >= FIRST_RESCAN && found.left.tries.is_power_of_two();
         let (selection, selected) = match found.left.selected.take().filter(|_| !is_stale) {
             Some(selected) => (selection, selected),
@@ -234,7 +234,7 @@ impl JobFiles {
                 .filter(|path| patterns.iter().all(|pattern| path != Path::new(pattern)));
             found.absent = named.map(|path| (path, SkipReason::Missing)).collect();
         }
-        let _permit = self.outputs.acquire().await;
+        let _turn = self.outputs.take(&spec.tenant).await;
         if ranks.iter().any(|sent| sent.all.is_some()) {
             let all = ranks.iter().filter_map(|sent| sent.all.clone().or_else(|| sent.tree.clone()));
             found.left.served = self.merge_ranks(all.collect(), restored).await?;

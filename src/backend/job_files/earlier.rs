@@ -104,7 +104,7 @@ impl JobFiles {
         let outputs = layers.iter().map(|layer| layer.tree.id()).collect();
         let tree = if layers.is_empty() { None } else { Some(self.trees.store().overlay(layers).await?) };
         if let (Some(tree), Some(folder)) = (&tree, folder) {
-            let _permit = self.checkouts.acquire().await;
+            let _turn = self.checkouts.take(&start.spec.tenant).await;
             folder.add(tree, start.spec.image.is_some()).await?;
         }
         if !matches!(folder, Some(Folder::User(_))) {

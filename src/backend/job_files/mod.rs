@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
+use starling_host::turns::Turns;
 use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
 use starling_protocol::api::AttemptKey;
@@ -135,9 +136,9 @@ pub struct JobFiles {
     datasets: Arc<Datasets>,
     secrets: Option<Arc<dyn crate::secrets::SecretSource>>,
     addresses: Option<Arc<dyn crate::group_addresses::AddressSource>>,
-    checkouts: Semaphore,
+    checkouts: Turns,
     /// Separate from the checkouts, so that storing results never delays a start.
-    outputs: Semaphore,
+    outputs: Turns,
     logs: Semaphore,
     cancel: CancellationToken,
 }
@@ -170,8 +171,8 @@ impl JobFiles {
             left: Mutex::default(),
             secrets: None,
             addresses: None,
-            checkouts: Semaphore::new(COPIES_AT_ONCE),
-            outputs: Semaphore::new(COPIES_AT_ONCE),
+            checkouts: Turns::new(COPIES_AT_ONCE),
+            outputs: Turns::new(COPIES_AT_ONCE),
             logs: Semaphore::new(COPIES_AT_ONCE),
             cancel,
         }

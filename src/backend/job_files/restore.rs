@@ -85,7 +85,7 @@ impl JobFiles {
                 other => other?,
             };
             writing.store(true, Ordering::Relaxed);
-            let _permit = self.checkouts.acquire().await;
+            let _turn = self.checkouts.take(&start.spec.tenant).await;
             // If this finds the local copy corrupt, the next try repairs it from the other holders.
             workspace.create_spool(start.key, limits, Some(&hold), image.clone()).await?;
             Ok(Ok(hold))

@@ -362,7 +362,7 @@ impl JobFiles {
         if !workspace.shared || code.is_none() && !needs_folder(workspace, spec) {
             return Ok(Place::Backend { _code: code });
         }
-        let _permit = self.checkouts.acquire().await;
+        let _turn = self.checkouts.take(&spec.tenant).await;
         workspace.create(key, code.as_ref(), spec.image.clone()).await?;
         Ok(Place::Folder(workspace.files(key)))
     }

@@ -122,6 +122,32 @@ pub struct TenantList {
     pub tenants: Vec<TenantDocument>,
 }
 
+/// What a tenant's files take on the clusters' disks. Every copy counts, and files that several jobs share count once.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct TenantFilesDocument {
+    /// The code, outputs, checkpoints and logs of its jobs.
+    pub job_bytes: u64,
+    /// Its datasets, except where they are registered in place.
+    pub dataset_bytes: u64,
+    /// The clusters where it has its whole share of the disk, so that its new jobs do not start there.
+    pub over_share_at: Vec<PeerName>,
+}
+
+/// An answer about tenants, with what their files take.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "{T}WithFiles")]
+pub struct WithFiles<T> {
+    /// The fields that peers of every version give.
+    #[serde(flatten)]
+    pub quotas: T,
+    /// The tenants that have files, whether or not they have a quota. Older peers omit it.
+    #[serde(default)]
+    pub files: BTreeMap<String, TenantFilesDocument>,
+    /// The clusters whose files are not counted, because they did not answer or run an older version.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub files_uncounted: Vec<PeerName>,
+}
+
 impl From<Amount> for AmountDocument {
     fn from(a: Amount) -> Self {
         Self {

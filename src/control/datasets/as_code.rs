@@ -7,6 +7,7 @@ use starling_base::TreeId;
 use starling_model::dataset::Dataset;
 use starling_model::files::Restriction;
 use starling_model::spec::PlacementSpec;
+use starling_protocol::objects::Tag;
 use tokio::sync::Mutex;
 
 use super::submit::LOOKUP_WITHIN;
@@ -25,7 +26,7 @@ impl Restrictions {
     /// have such a restriction cannot be read.
     pub async fn check(&self, cx: &dyn Context, code: TreeId, placement: &PlacementSpec) -> Result<()> {
         let peer = &**cx.peer();
-        let mut catalog = objects::known::<Dataset>(peer).await?;
+        let mut catalog = objects::known_with::<Dataset>(peer, vec![Tag::Restricted]).await?;
         {
             let mut seen = self.0.lock().await;
             seen.retain(|name, _| catalog.contains_key(name));

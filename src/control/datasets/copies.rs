@@ -82,7 +82,7 @@ pub async fn prefetch_here(
     let (used, flow) = (usable(&dataset, Some(version))?, dataset.transfer(Class::Prefetch, version));
     let (tree, peer) = (used.tree.id, cx.peer().clone());
     let fetch = |_| async move { peer.prefetch(used, flow).await.map_err(failed) };
-    work.prefetches.start(cx.data()?.runtime(), tree, fetch)?;
+    work.prefetches.start(cx.data()?.runtime(), cx.principal().party(), tree, fetch)?;
     arrival_here(cx, work, tree).await
 }
 

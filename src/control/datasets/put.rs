@@ -12,11 +12,12 @@ use starling_data::{Hold, Progress};
 use starling_model::dataset::{
     COPIES_ASKED_MAX, Dataset, Reservation, SOURCE_BYTES_MAX, VERSIONS_MAX, Version,
 };
-use starling_model::files::{COPIES, Restriction, Tree};
+use starling_model::files::{COPIES, Restriction, Tree, disk_share};
 use starling_model::flow::{Class, Flow};
 use starling_model::input::words;
 use starling_model::object::{Draft, Object, TreeEdit};
 use starling_model::spec::limits::LIST_MAX;
+use starling_protocol::objects::Tag;
 use starling_runtime::CallError;
 use tokio::time::Instant;
 
@@ -42,8 +43,26 @@ pub async fn check(cx: &dyn Context, name: &str, request: PutRequest) -> Result<
         && let Step::Add(draft) = step(cx, name, current.as_ref(), draft, &request, tree)?
     {
         quota::check(cx, &draft.tenant, reservation(name, &draft, tree)).await?;
+        if cx.data()?.store().hold(tree.id).is_none() {
+            require_disk_share(cx, &draft.tenant, tree.bytes)?;
+        }
     }
     Ok(UploadLimitsDocument { bytes_max: LIMITS.bytes, files_max: LIMITS.files })
+}
+
+/// Fails if these bytes would take the tenant past its share of this peer's disk.
+pub fn require_disk_share(cx: &dyn Context, tenant: &str, more: Bytes) -> Result<()> {
+    let disk = cx.data()?.disk_use();
+    // What does not fit at all is refused by the store, which says that the disk is full.
+    if !disk.is_over_share(tenant, more.0) || disk.room.is_some_and(|room| room <= more.0) {
+        return Ok(());
+    }
+    let held = Bytes(disk.tenants.get(tenant).map_or(0, |held| held.total()));
+    let message = format!(
+        "tenant {tenant} has {held} at {}, and this upload would exceed its share of the disk space",
+        cx.name()
+    );
+    Err(error(Code::OverQuota, message, disk_share::REMEDY))
 }
 
 /// Starts a put that was [admitted](admit), or joins the same one if it is running.
@@ -53,11 +72,16 @@ pub async fn start(
     name: String,
     request: PutRequest,
 ) -> Result<PutDocument> {
-    let task = work.puts.start(cx.data()?.runtime(), (name.clone(), request.clone()), |reporter| {
-        reporter.update(|put| put.name.clone_from(&name));
-        let cx = cx.clone();
-        async move { run(&*cx, name, request, reporter).await }
-    })?;
+    let task = work.puts.start(
+        cx.data()?.runtime(),
+        cx.principal().party(),
+        (name.clone(), request.clone()),
+        |reporter| {
+            reporter.update(|put| put.name.clone_from(&name));
+            let cx = cx.clone();
+            async move { run(&*cx, name, request, reporter).await }
+        },
+    )?;
     report(&*cx, task).await
 }
 
@@ -249,7 +273,7 @@ async fn run(
 /// the bytes, so only the others matter.
 async fn refuse_if_in_place_elsewhere(cx: &dyn Context, tree: Tree) -> Result<()> {
     let here = cx.peer().about().name;
-    for dataset in objects::list::<Dataset>(&**cx.peer()).await?.objects {
+    for dataset in objects::list_with::<Dataset>(&**cx.peer(), vec![Tag::InPlace]).await?.objects {
         for (version, stored) in dataset.versions() {
             if stored.tree.id == tree.id
                 && dataset.is_in_place(version.number)
@@ -291,7 +315,7 @@ async fn read_source(
             listed(now);
             progress(now);
         };
-        return s3.import(address, data.store(), LIMITS, progress).await.map_err(failed);
+        return s3.import_for(tenant, address, data.store(), LIMITS, progress).await.map_err(failed);
     }
     if let Some(path) = &mut request.in_place {
         let (asked, roots) = (path.clone(), data.in_place_roots().to_vec());

@@ -5,6 +5,7 @@ use starling_client::documents::{StorageDocument, TenantDocument};
 use starling_model::dataset::{Dataset, Reservation, StorageQuota, usage};
 use starling_model::object::{Draft, Edit, Object};
 use starling_protocol::api::ClientError;
+use starling_protocol::objects::Tag;
 
 use crate::error::error;
 use crate::{Code, Context, Error, Result, objects};
@@ -28,7 +29,7 @@ async fn with_reservation(
 ) -> Result<Option<(Object<StorageQuota>, StorageQuota)>> {
     let peer = &**cx.peer();
     let Some(quota) = objects::get::<StorageQuota>(peer, tenant).await? else { return Ok(None) };
-    let mut listing = objects::list::<Dataset>(peer).await?;
+    let mut listing = datasets_of(cx, &[tenant]).await?;
     if !listing.complete || !listing.unreadable.is_empty() {
         let message =
             format!("the storage of tenant {tenant} cannot be counted, because some datasets cannot be read");
@@ -45,6 +46,11 @@ async fn with_reservation(
         error(Code::OverQuota, why, &hint)
     })?;
     Ok(Some((quota, body)))
+}
+
+async fn datasets_of(cx: &dyn Context, tenants: &[&str]) -> Result<objects::Listing<Dataset>> {
+    let tags = tenants.iter().map(|tenant| Tag::Tenant((*tenant).into())).collect();
+    objects::list_with(&**cx.peer(), tags).await
 }
 
 /// Sets a tenant's storage quota, or removes it.
@@ -84,7 +90,7 @@ pub async fn added(cx: &dyn Context, tenant: &str, others: Result<TenantDocument
         others => others?,
     };
     if let Some(quota) = objects::get::<StorageQuota>(&**cx.peer(), tenant).await? {
-        describe(&mut document, &quota, &objects::list::<Dataset>(&**cx.peer()).await?);
+        describe(&mut document, &quota, &datasets_of(cx, &[tenant]).await?);
     }
     Ok(document)
 }
@@ -96,7 +102,8 @@ pub async fn add_all(cx: &dyn Context, tenants: &mut Vec<TenantDocument>) -> Res
     if quotas.is_empty() {
         return Ok(());
     }
-    let datasets = objects::list::<Dataset>(&**cx.peer()).await?;
+    let limited: Vec<&str> = quotas.iter().map(|quota| quota.name.as_str()).collect();
+    let datasets = datasets_of(cx, &limited).await?;
     for quota in quotas {
         if tenants.iter().all(|document| document.tenant != quota.name) {
             tenants.push(TenantDocument { tenant: quota.name.clone(), ..TenantDocument::default() });

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use starling_base::share::{Party, Pool};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::{Error, Result};
 
 /// The most tasks of one kind that run at once.
-const RUNNING_MAX: usize = 64;
+const RUNNING_MAX: u64 = 64;
 /// How many ended tasks are remembered for clients that have yet to ask.
 const ENDED_KEPT: usize = 256;
 
@@ -62,17 +63,23 @@ impl<T: Clone> Task<T> {
 }
 
 /// The tasks of one kind. `K` says what a task does, and `T` is its progress.
-pub(super) struct Tasks<K, T>(Mutex<BTreeMap<u64, (K, Task<T>)>>);
+pub(super) struct Tasks<K, T>(Mutex<BTreeMap<u64, (K, Task<T>)>>, Pool);
 
 impl<K, T> Default for Tasks<K, T> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self(Mutex::default(), Pool::new(RUNNING_MAX))
     }
 }
 
 impl<K: PartialEq, T: Clone + Default + Send + Sync + 'static> Tasks<K, T> {
     /// Starts `work` on `runtime`, unless a task with this key is running already.
-    pub fn start<F>(&self, runtime: &Handle, key: K, work: impl FnOnce(Reporter<T>) -> F) -> Result<Task<T>>
+    pub fn start<F>(
+        &self,
+        runtime: &Handle,
+        party: Option<Party>,
+        key: K,
+        work: impl FnOnce(Reporter<T>) -> F,
+    ) -> Result<Task<T>>
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
@@ -81,9 +88,7 @@ impl<K: PartialEq, T: Clone + Default + Send + Sync + 'static> Tasks<K, T> {
             return Ok(task.clone());
         }
         let ended: Vec<u64> = tasks.iter().filter(|(_, (_, task))| !task.runs()).map(|(n, _)| *n).collect();
-        if tasks.len() - ended.len() >= RUNNING_MAX {
-            return Err(Error::Overloaded);
-        }
+        let permit = self.1.take(party, 1).map_err(|_| Error::Overloaded)?;
         ended.iter().rev().skip(ENDED_KEPT).for_each(|number| drop(tasks.remove(number)));
         let number = tasks.last_key_value().map_or(1, |(last, _)| last + 1);
         let (sender, status) = watch::channel(Status { progress: T::default(), outcome: None });
@@ -91,6 +96,7 @@ impl<K: PartialEq, T: Clone + Default + Send + Sync + 'static> Tasks<K, T> {
         let work = work(reporter.clone());
         runtime.spawn(async move {
             let outcome = work.await;
+            drop(permit);
             reporter.0.send_modify(|status| status.outcome = Some(outcome));
         });
         let task = Task { number, status };
@@ -125,14 +131,14 @@ mod tests {
             reporter.update(|done| *done = 7);
             async { gate.await.map_err(|_| Error::Internal("gate")) }
         };
-        let status = tasks.start(&runtime, "a", work).expect("starts").status(Duration::ZERO).await;
+        let status = tasks.start(&runtime, None, "a", work).expect("starts").status(Duration::ZERO).await;
         assert_eq!((status.progress, status.outcome.is_none()), (7, true));
 
         let fails = |_| async { Err(Error::Overloaded) };
-        let joined = tasks.start(&runtime, "a", fails).expect("joins");
+        let joined = tasks.start(&runtime, None, "a", fails).expect("joins");
         go.send(()).expect("it still runs");
         assert!(matches!(joined.status(Duration::MAX).await.outcome, Some(Ok(()))));
-        assert_eq!(tasks.start(&runtime, "a", fails).expect("starts again").number, 2);
+        assert_eq!(tasks.start(&runtime, None, "a", fails).expect("starts again").number, 2);
         assert!(matches!(
             tasks.newest(&"a").expect("kept").status(Duration::MAX).await.outcome,
             Some(Err(_))

@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use starling_base::{Epoch, PeerName, work};
+use starling_base::{Epoch, PeerName, share, work};
 use starling_model::feature::Feature;
 use starling_model::gpu_share;
 use starling_model::report::{CapacityReport, Liveness, QueueReport};
@@ -352,6 +352,12 @@ impl Executor {
         if let Some(why) = self.closed_to(cx.members(), quota, &claim.birth.tenant) {
             return Some(why);
         }
+        // A job that has run may have work to finish or save, so only a first start waits for disk space.
+        if claim.epoch.0 <= 1
+            && let Some(why) = cx.crowding.refusal_at(cx.view, &cx.cfg.name, &claim.birth.tenant)
+        {
+            return Some(why);
+        }
         if claim.image && !cx.cfg.runs_images {
             return Some("runs no images".into());
         }
@@ -376,7 +382,10 @@ impl Executor {
                  job does not fit in the rest"
             ));
         }
-        (self.requests.len() >= REQUESTS_MAX).then(|| "the queue is full".into())
+        let own = self.tenants.get(&claim.birth.tenant).copied().unwrap_or(0);
+        let is_full = share::room_among(REQUESTS_MAX, self.requests.len(), own) == 0;
+        (is_full && !self.requests.contains_key(&claim.birth.id()))
+            .then(|| format!("tenant {} {} the queue", claim.birth.tenant, share::WHOLE_SHARE))
     }
 
     /// Why nothing new of this tenant is taken. Placement checks the list too, but an older coordinator does not know it.
@@ -507,8 +516,15 @@ impl Executor {
         };
         // A tenant's requests may preempt only as far as its share covers all of them.
         let promises = RefCell::new(Promises::of_pinned(&limits, sched, requests));
+        // Their queued requests are refused when they are next repeated, and get no offer until then.
+        let mut crowded = cx.crowding.tenants();
+        crowded.retain(|tenant| cx.crowding.refusal_at(view, me, tenant).is_some());
+        crowded.extend(cx.crowding.outgrowing.iter().map(String::as_str));
+        let has_room = |claim: &Claim| claim.epoch.0 > 1 || !crowded.contains(claim.birth.tenant.as_str());
         let may = |key: &AttemptKey| {
-            let Some(waiting) = requests.get(&key.job).filter(|w| reached(&w.coordinator)) else {
+            let Some(waiting) =
+                requests.get(&key.job).filter(|w| reached(&w.coordinator) && has_room(&w.claim))
+            else {
                 return false;
             };
             let mut promises = promises.borrow_mut();

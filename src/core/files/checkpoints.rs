@@ -82,8 +82,9 @@ fn add(
     let (placement, me) = (&reporter.placement, &cx.cfg.name);
     // Just after a start this peer may not have heard its own report, and would leave itself out.
     holders::may_store(cx.view.members.get(me)?, placement)?;
+    let view = cx.crowding.view_for(cx.view, &reporter.birth.tenant, placement, reporter.copies);
     let plan =
-        holders::first_plan_with_target(cx.view, placement, &rendezvous_key(key.job), me, reporter.copies);
+        holders::first_plan_with_target(&view, placement, &rendezvous_key(key.job), me, reporter.copies);
     let epoch = key.epoch;
     (!plan.add.is_empty()).then(|| match unsaved {
         Some(unsaved) => {

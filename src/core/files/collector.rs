@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, Home, Instant, JobId, Span};
 use starling_model::extension::Amendment;
-use starling_model::files::{AttemptOutputs, CheckpointChange, FilesChange, OutputsChange, Tree, holders};
+use starling_model::files::{
+    AttemptOutputs, COPIES, CheckpointChange, FilesChange, OutputsChange, Tree, holders,
+};
 use starling_model::record::{Birth, Change};
 use starling_model::report::MemberView;
 use starling_model::spec::PlacementSpec;
@@ -76,7 +78,8 @@ impl Row {
         let shares_files = self.outputs.as_ref().is_some_and(|spec| spec.checkpointing().is_some());
         let own = outputs.tree.filter(|_| !shares_files);
         let rendezvous = own.map_or_else(|| rendezvous_key(self.birth.id()), |tree| tree.id);
-        let plan = holders::first_plan(cx.view, &self.placement, &rendezvous, &cx.cfg.name);
+        let view = cx.crowding.view_for(cx.view, &self.birth.tenant, &self.placement, COPIES);
+        let plan = holders::first_plan(&view, &self.placement, &rendezvous, &cx.cfg.name);
         if outputs.tree.is_some() && plan.add.is_empty() {
             return None;
         }
@@ -152,6 +155,12 @@ impl Collector {
 
     pub fn pending(&self, except: &BTreeSet<JobId>) -> usize {
         self.0.iter().filter(|(key, (row, _))| row.left_pause.is_none() && !except.contains(&key.job)).count()
+    }
+
+    /// The attempts whose outputs are being stored for the first time, each with its tenant.
+    pub fn storing(&self) -> impl Iterator<Item = (&AttemptKey, &str)> {
+        let storing = self.0.iter().filter(|(_, (row, _))| row.outputs.is_some() && row.left_pause.is_none());
+        storing.map(|(key, (row, _))| (key, row.birth.tenant.as_str()))
     }
 
     pub fn outputs_pending(&self) -> usize {
@@ -296,7 +305,8 @@ impl Collector {
         let task = match (&*outputs, *logs, row.left_pause) {
             (Some(outputs), ..) => row.hand_over(cx, outputs),
             (None, Some(tree), _) => {
-                let plan = holders::first_plan(cx.view, &row.placement, &tree.id, &cx.cfg.name);
+                let view = cx.crowding.view_for(cx.view, &row.birth.tenant, &row.placement, COPIES);
+                let plan = holders::first_plan(&view, &row.placement, &tree.id, &cx.cfg.name);
                 let change =
                     (!plan.add.is_empty()).then_some(FilesChange::AddLogs { epoch: key.epoch, tree, plan });
                 change.map(|change| Task::Job(Change::Files(change)))

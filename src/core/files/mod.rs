@@ -9,6 +9,8 @@
 mod adoption;
 pub(crate) mod checkpoints;
 mod collector;
+pub(crate) mod crowding;
+mod disk_use;
 mod exporter;
 mod hand_over;
 mod holder;
@@ -84,6 +86,7 @@ pub(crate) struct Files {
     watch: Watch,
     adoption: Adoption,
     verification: Verification,
+    accounts: disk_use::Accounts,
 }
 
 impl Files {
@@ -97,6 +100,7 @@ impl Files {
             watch: Watch::default(),
             adoption: Adoption::default(),
             verification: Verification::default(),
+            accounts: Default::default(),
             pins,
         })
     }
@@ -114,6 +118,11 @@ impl Files {
     /// The number of jobs and objects with files that would be lost with this disk.
     pub fn only_here(&self) -> usize {
         self.holder.only_here.len() + self.collector.outputs_pending()
+    }
+
+    /// The tenants that the outputs of their ended attempts are likely to take past their share of this disk.
+    pub fn outgrowing(&self) -> BTreeSet<String> {
+        self.accounts.outgrowing(self.collector.storing().map(|(_, tenant)| tenant))
     }
 
     /// The number of ended attempts whose outputs or logs their records do not list yet.
@@ -136,6 +145,7 @@ impl Files {
         self.exporter.tick(cx, &leaving);
         self.holder.tick(cx, leaving);
         self.collector.tick(cx);
+        self.accounts.tick(cx);
         self.watch.tick(cx);
     }
 
@@ -244,6 +254,7 @@ impl Files {
                 }
                 self.pins.damaged(tree)
             }
+            DataEvent::DiskRoom(room) => return self.accounts.measured(cx, room),
             DataEvent::Snapshot { key, .. }
             | DataEvent::CheckpointProgress(key)
             | DataEvent::CheckpointCorrupt { key, .. } => {
@@ -261,6 +272,9 @@ impl Files {
                 return self.exporter.exported(cx, job, role, problem);
             }
             DataEvent::Collected { key, outputs, logs } => {
+                if let Some((_, tenant)) = self.collector.storing().find(|(other, _)| **other == key) {
+                    self.accounts.collected(tenant, outputs.tree.map_or(0, |tree| tree.bytes.0));
+                }
                 return self.collector.collected(cx, &mut self.pins, key, outputs, logs);
             }
         };
@@ -271,6 +285,13 @@ impl Files {
         if let (FilesPurpose::Hold(_), OpResult::Value { value: Value::Job(record), .. }) = (&purpose, result)
         {
             self.exporter.saw(cx, record);
+        }
+        match (purpose, result) {
+            (FilesPurpose::Hold(key), OpResult::Value { value, .. }) => {
+                self.accounts.note(cx, key, Subject::of(value))
+            }
+            (FilesPurpose::Hold(key), OpResult::Forgotten) => self.accounts.note(cx, key, None),
+            _ => {}
         }
         match purpose {
             FilesPurpose::Hold(key) => {

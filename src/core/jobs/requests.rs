@@ -8,7 +8,7 @@ use crate::files;
 use starling_base::{BoundedVec, Epoch, Home, Instant, JobId, KeyId, PeerName, Span, TraceId, WallTime};
 use starling_model::JobRecord;
 use starling_model::feature::Feature;
-use starling_model::files::{CheckpointChange, FilesChange};
+use starling_model::files::{COPIES, CheckpointChange, FilesChange};
 use starling_model::groups::{HOMES_BYTES, PLACED_BYTES};
 use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent, Refused, key_id};
 use starling_model::report::{Liveness, View};
@@ -134,7 +134,7 @@ impl Peer {
                 let quotas = tenants.iter().map(|tenant| &tenant.card);
                 let mut found = Diagnosis::of(&self.cfg.name, &self.view, std::iter::empty(), quotas);
                 census::diagnose_jobs(self.members(), &self.acceptor, &mut found);
-                found.add_objects(&self.view, self.parts.objects.cards());
+                self.parts.objects.diagnose(&self.view, &mut found);
                 found.backend_closed =
                     self.parts.executor.closed_below.clone().filter(|_| !self.parts.executor.is_draining());
                 found.unreachable = self.parts.executor.unreachable();
@@ -226,7 +226,8 @@ impl Peer {
             // This life has given out half a thousand million numbers: the next one begins anew.
             return self.reply_error(token, ClientError::TooMany(self.cfg.jobs_max));
         }
-        let for_files = match files::prepare(&self.view, &mut record) {
+        let view = self.crowding.view_for(&self.view, &record.spec.tenant, &record.spec.placement, COPIES);
+        let for_files = match files::prepare(&view, &mut record) {
             Ok(room) => room,
             Err(error) => return self.reply_error(token, error),
         };
@@ -278,9 +279,19 @@ impl Peer {
         if held + children >= self.cfg.jobs_max {
             return Err(ClientError::TooMany(self.cfg.jobs_max));
         }
+        let (own, room) = self.acceptor.share_of(&spec.tenant, self.cfg.jobs_max);
+        if children >= room {
+            return Err(ClientError::OverQuota(format!(
+                "tenant {} has {own} jobs at this peer and its share of limits.jobs ({}) has room for {room} more, \
+                 counting ended jobs and each job of an array: delete some of its jobs, or raise limits.jobs",
+                spec.tenant, self.cfg.jobs_max
+            )));
+        }
         if spec.reserve.is_some() {
             reservations::can_reserve(self.members(), spec, self.parts.quota.gpus_at_once(&spec.tenant))?;
         } else if let Some(why) = self.parts.quota.never_fits(spec) {
+            return Err(ClientError::OverQuota(why));
+        } else if let Some(why) = self.crowding.refusal(&self.view, &spec.tenant, &spec.placement) {
             return Err(ClientError::OverQuota(why));
         }
         let placer = &mut self.parts.coordinator.placer;

@@ -6,30 +6,29 @@ use std::ops::Bound::{Excluded, Unbounded};
 use starling_model::object::{NAMES_MAX, ObjectName};
 use starling_protocol::api::{Event, Output};
 use starling_protocol::message::RecordKey;
-use starling_protocol::objects::{Entry, NameStep, ObjectCard, Vote};
+use starling_protocol::objects::{Entry, NameStep, ObjectCard, Tag, Vote};
 use starling_protocol::value::ValueError;
 
-use super::hash;
+use super::index::Index;
 use crate::context::{Context, Effect};
 use crate::files::rows;
 
 const ROW_PREFIX: &[u8] = b"object/";
 /// A page's entries leave room for the rest of a message within its limit of 16 KiB.
-const PAGE_BYTES_MAX: usize = 14_000;
+pub(super) const PAGE_BYTES_MAX: usize = 14_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     entries: BTreeMap<ObjectName, Entry>,
-    /// The XOR of the hashes of all cards.
-    digest: u64,
+    index: Index,
 }
 
-fn json(entry: &Entry) -> Vec<u8> {
+pub(super) fn json(entry: &Entry) -> Vec<u8> {
     serde_json::to_vec(entry).expect("an entry has only plain fields")
 }
 
-fn card_hash(entry: &Entry) -> u64 {
-    if matches!(entry, Entry::Card(_)) { hash(&json(entry)) } else { 0 }
+fn first_of(kind: &str) -> ObjectName {
+    ObjectName { kind: kind.into(), name: String::new() }
 }
 
 impl Catalog {
@@ -42,8 +41,13 @@ impl Catalog {
     }
 
     fn insert(&mut self, entry: Entry) {
-        self.digest ^= card_hash(&entry);
-        self.digest ^= self.entries.insert(entry.name().clone(), entry).as_ref().map_or(0, card_hash);
+        if let Some(Entry::Card(old)) = self.entries.get(entry.name()) {
+            self.index.change(old, false);
+        }
+        if let Entry::Card(card) = &entry {
+            self.index.change(card, true);
+        }
+        self.entries.insert(entry.name().clone(), entry);
     }
 
     fn store(&mut self, cx: &mut Context, entry: Entry) {
@@ -54,7 +58,25 @@ impl Catalog {
 
     /// Equal on two members exactly when they have the same cards, and 0 without any.
     pub fn digest(&self) -> u64 {
-        self.digest
+        self.index.digest
+    }
+
+    pub fn index(&self) -> &Index {
+        &self.index
+    }
+
+    /// The cards of one kind, in order.
+    pub fn of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a ObjectCard> {
+        let entries = self.entries.range(first_of(kind)..).take_while(move |(name, _)| name.kind == kind);
+        entries.filter_map(|(_, entry)| if let Entry::Card(card) = entry { Some(card) } else { None })
+    }
+
+    /// The cards of one kind that may have one of these tags. A card comes once for each.
+    pub fn tagged<'a>(&'a self, kind: &'a str, tags: Vec<Tag>) -> impl Iterator<Item = &'a ObjectCard> {
+        let sets = tags.into_iter().map(Some).chain([None]).filter_map(|tag| self.index.tagged.get(&tag));
+        let names = sets
+            .flat_map(move |names| names.range(first_of(kind)..).take_while(move |name| name.kind == kind));
+        names.filter_map(|name| self.card(name))
     }
 
     pub fn entries(&self) -> impl Iterator<Item = &Entry> {
@@ -93,7 +115,10 @@ impl Catalog {
         let news = match self.card(name) {
             None => self.takes(name),
             Some(known) if known.origin == card.origin => {
-                (card.generation, card.revision) > (known.generation, known.revision)
+                let rank = |card: &ObjectCard| {
+                    (card.generation, card.revision, card.traits.is_some(), card.tenant.is_some())
+                };
+                rank(card) > rank(known)
             }
             // Only the loss of a majority of the catalogs can lead here. Every member makes the same choice.
             Some(known) => {
@@ -112,7 +137,9 @@ impl Catalog {
                 card.generation,
                 card.homes.clone(),
             ));
-            self.store(cx, Entry::Card(card.clone()));
+            // Neither a deleted record nor an older peer names the tenant.
+            let tenant = card.tenant.clone().or_else(|| self.card(name)?.tenant.clone());
+            self.store(cx, Entry::Card(ObjectCard { tenant, ..card.clone() }));
         }
         news
     }

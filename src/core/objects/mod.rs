@@ -2,25 +2,33 @@
 //!
 //! An object is an ordinary register. `catalog` maps each name to its register, `sync` copies that between members, and
 //! `naming` has the members agree on the register of a new name. `upkeep` is the work of the register's replicas.
+//! `index` and `buckets` keep large catalogs cheap, and `shares` divides the names among the tenants.
 
+mod buckets;
 mod catalog;
+mod index;
 mod naming;
+mod outcome;
+mod shares;
 mod sync;
 mod upkeep;
 
 use std::collections::BTreeMap;
 
+use buckets::{BUCKETS, Comparison};
 use catalog::Catalog;
 use naming::{Found, Search};
+use outcome::outcome;
 use ring::digest;
 use starling_base::text::names;
 use starling_base::{Home, Instant, ObjectId, PeerName, Rng, Span};
+use starling_model::feature::Feature;
 use starling_model::object::{
     Content, ObjectChange, ObjectName, ObjectOrigin, ObjectRecord, ObjectWrite, TreeEdit,
 };
-use starling_model::record::Refused;
-use starling_model::report::{Liveness, MemberView};
+use starling_model::report::{Liveness, MemberView, View};
 use starling_protocol::api::{ClientError, ClientResponse, Output};
+use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::message::{Message, Origin, RecordKey};
 use starling_protocol::objects::{
     Entry, ObjectCard, ObjectError, ObjectMessage, ObjectRequest, ObjectResponse,
@@ -32,7 +40,6 @@ pub(crate) use upkeep::replica_view;
 
 use crate::completion::Purpose;
 use crate::context::Context;
-use crate::files::Subject;
 use crate::register::proposer::{Fresh, OpResult, Task};
 
 /// The most requests that wait for the members' answer about a name.
@@ -95,6 +102,15 @@ impl Objects {
         self.catalog.cards()
     }
 
+    /// Adds the objects to a diagnosis. It looks at their cards only if some have lost their majority.
+    pub fn diagnose(&self, view: &View, found: &mut Diagnosis) {
+        let sets = &self.catalog.index().replica_sets;
+        match sets.keys().all(|homes| view.has_majority(homes)) {
+            true => found.records += sets.values().sum::<u64>(),
+            false => found.add_objects(view, self.cards()),
+        }
+    }
+
     /// The first replicas of the names that are being created. Their registers may not be on any disk yet.
     pub fn unborn(&self) -> impl Iterator<Item = &[Home]> {
         let stored = self.catalog.entries().filter_map(|entry| match entry {
@@ -107,17 +123,23 @@ impl Objects {
     pub fn on_request(&mut self, cx: &mut Context, token: u64, request: ObjectRequest) {
         self.sync.want(cx);
         let started = match request {
-            ObjectRequest::Known { kind, name } => {
-                let named =
-                    |own: &ObjectName| own.kind == kind && name.as_ref().is_none_or(|n| *n == own.name);
-                let cards = self.cards().filter(|card| card.exists && named(&card.origin.name));
-                let versions = cards.map(|card| (card.origin.name.name.clone(), card.version)).collect();
-                return reply(cx, token, Ok(ObjectResponse::Known { versions, loaded: self.sync.loaded() }));
+            ObjectRequest::Known { kind, name: Some(name) } => {
+                return self.reply_known(
+                    cx,
+                    token,
+                    self.catalog.card(&ObjectName { kind, name }).into_iter(),
+                );
+            }
+            ObjectRequest::Known { kind, name: None } => {
+                return self.reply_known(cx, token, self.catalog.of_kind(&kind));
+            }
+            ObjectRequest::Tagged { kind, tags } => {
+                return self.reply_known(cx, token, self.catalog.tagged(&kind, tags));
             }
             ObjectRequest::RestoreJob(_) => Err(ObjectError::Invalid("a job is not an object".into())),
             ObjectRequest::Get(name) => self.resolve(cx, name, Request { token, write: None }),
             ObjectRequest::Write { name, based_on, content, trees } => self
-                .plan(cx, based_on, content, trees)
+                .plan(cx, &name, based_on, content, trees)
                 .and_then(|write| self.resolve(cx, name, Request { token, write: Some(Box::new(write)) })),
         };
         if let Err(error) = started {
@@ -125,17 +147,47 @@ impl Objects {
         }
     }
 
-    /// Chooses the holders of the trees that a write adds.
+    fn reply_known<'a>(&self, cx: &mut Context, token: u64, cards: impl Iterator<Item = &'a ObjectCard>) {
+        let versions =
+            cards.filter(|card| card.exists).map(|card| (card.origin.name.name.clone(), card.version));
+        reply(
+            cx,
+            token,
+            Ok(ObjectResponse::Known { versions: versions.collect(), loaded: self.sync.loaded() }),
+        );
+    }
+
+    /// Checks a write against its tenant's shares, and chooses the holders of the trees that it adds.
     fn plan(
         &mut self,
         cx: &Context,
+        name: &ObjectName,
         based_on: u64,
         content: Option<Content>,
         trees: Vec<TreeEdit>,
     ) -> Result<ObjectWrite, ObjectError> {
         let restriction = content.as_ref().map(|content| content.restriction.clone()).unwrap_or_default();
-        let planned = trees.into_iter().map(|edit| edit.plan(cx.view, &restriction).map(|plan| (edit, plan)));
-        let trees = planned.collect::<Result<_, _>>().map_err(ObjectError::Invalid)?;
+        let usage = &self.catalog.index().usage;
+        if let Some(why) =
+            content.as_ref().and_then(|new| usage.refusal(cx, name, self.catalog.card(name), new))
+        {
+            return Err(ObjectError::Invalid(why));
+        }
+        let (tenant, placement) = (content.as_ref().map_or("", |new| &new.tenant), restriction.placement());
+        let plan = |edit: TreeEdit| {
+            let plan = match &edit {
+                TreeEdit::Add { copies, in_place: false, .. } => {
+                    match cx.crowding.refusal(cx.view, tenant, &placement) {
+                        Some(why) => Err(why),
+                        None => edit
+                            .plan(&cx.crowding.view_for(cx.view, tenant, &placement, *copies), &restriction),
+                    }
+                }
+                _ => edit.plan(cx.view, &restriction),
+            };
+            plan.map(|plan| (edit, plan))
+        };
+        let trees = trees.into_iter().map(plan).collect::<Result<_, _>>().map_err(ObjectError::Invalid)?;
         Ok(ObjectWrite { based_on, id: id(&mut self.rng), content, trees })
     }
 
@@ -177,8 +229,13 @@ impl Objects {
         let Some(found) = found else { return self.searches.push(search) };
         let answer = match found {
             Found::Chosen(origin) => {
+                // The name counts for its creator even if the write then fails.
+                let content =
+                    search.request.as_ref().and_then(|request| request.write.as_ref()?.content.as_ref());
+                let tenant = content.map(|content| content.tenant.clone());
                 self.searches.push(search);
-                return self.on_chosen(cx, &ObjectRecord::blank(origin));
+                return self
+                    .spread(cx, ObjectCard { tenant, ..ObjectCard::of(&ObjectRecord::blank(origin)) });
             }
             Found::Nothing if search.request.as_ref().is_some_and(|request| request.write.is_some()) => {
                 Err(ObjectError::Conflict(search.name))
@@ -193,8 +250,12 @@ impl Objects {
 
     /// This peer has learned a chosen value. If that is news, it tells every member.
     pub fn on_chosen(&mut self, cx: &mut Context, record: &ObjectRecord) {
-        let card = ObjectCard::of(record);
+        self.spread(cx, ObjectCard::of(record));
+    }
+
+    fn spread(&mut self, cx: &mut Context, card: ObjectCard) {
         if self.on_card(cx, &card) {
+            let card = self.catalog.card(&card.origin.name).unwrap_or(&card);
             for peer in cx.view.members.keys().filter(|peer| **peer != cx.cfg.name) {
                 send(cx, peer, ObjectMessage::Card(card.clone()));
             }
@@ -230,7 +291,22 @@ impl Objects {
                 self.conclude(cx, search, found);
             }
             ObjectMessage::Card(card) => _ = self.on_card(cx, &card),
-            ObjectMessage::Digest(digest) if digest != self.catalog.digest() => self.sync.fetch(cx, &from),
+            ObjectMessage::Digest(digest) if digest != self.catalog.digest() => {
+                match self.sync.loaded() && cx.members().has(&from, Feature::ManyNames) {
+                    true => buckets::ask(cx, &self.catalog, &from, 0),
+                    false => self.sync.fetch(cx, &from),
+                }
+            }
+            ObjectMessage::Named { name, body } if name == BUCKETS => match serde_json::from_value(body) {
+                Ok(Comparison::Hashes { first, hashes }) => {
+                    buckets::answer(cx, &self.catalog, &from, first, &hashes)
+                }
+                Ok(Comparison::Cards { cards, next }) => {
+                    cards.iter().for_each(|card| _ = self.on_card(cx, card));
+                    next.into_iter().for_each(|next| buckets::ask(cx, &self.catalog, &from, next));
+                }
+                Err(_) => {}
+            },
             ObjectMessage::Fetch { after } => {
                 let Some(members) = members_hash(cx) else { return };
                 let ((entries, more), loaded) = (self.catalog.page(after.as_ref()), self.sync.loaded());
@@ -334,46 +410,6 @@ impl Objects {
             self.upkeep.relocate(cx, record, next);
         }
     }
-}
-
-/// The answer to a user whose register operation has ended.
-fn outcome(
-    cx: &mut Context,
-    name: ObjectName,
-    write: Option<&ObjectWrite>,
-    result: OpResult,
-) -> Result<ObjectResponse, ObjectError> {
-    let why = match (result, write) {
-        (OpResult::Value { value: Value::Object(record), refused: None }, _) => {
-            if write.is_some() {
-                Subject::Object(&record).hint_holders(cx);
-            }
-            return Ok(ObjectResponse::Record(Some(record)));
-        }
-        (
-            OpResult::Value { value: Value::Object(record), refused: Some(Refused::ObjectChanged) },
-            Some(write),
-        ) => {
-            if write.based_on > record.version || record.writer_after(write.based_on).is_some() {
-                return Err(ObjectError::Conflict(name));
-            }
-            "it has been written many times since it was read".to_owned()
-        }
-        (OpResult::Value { refused: Some(why), .. }, _) => return Err(ObjectError::Invalid(why.to_string())),
-        (OpResult::Missing, None) => return Ok(ObjectResponse::Record(None)),
-        (OpResult::Missing, Some(_)) => return Err(ObjectError::Conflict(name)),
-        (OpResult::Timeout { answered, needed }, _) => {
-            format!("only {answered} of the {needed} replicas needed answered in time")
-        }
-        (OpResult::Rejected(why), _) => format!("its replicas refuse: {why}"),
-        (OpResult::Value { .. } | OpResult::Forgotten, _) => {
-            "its replicas gave an answer of the wrong kind".into()
-        }
-    };
-    Err(match write {
-        Some(_) => ObjectError::Unknown(name, why),
-        None => ObjectError::Unavailable(format!("cannot read {name}: {why}")),
-    })
 }
 
 /// Chooses the first replicas for a new name.

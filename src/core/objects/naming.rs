@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use starling_base::{Instant, PeerName, Rng, Span};
-use starling_model::object::{NAMES_MAX, ObjectName, ObjectOrigin};
+use starling_model::object::{ObjectName, ObjectOrigin};
 use starling_protocol::message::Ballot;
 use starling_protocol::objects::{NameStep, ObjectError, ObjectMessage, Vote};
 
@@ -131,8 +131,9 @@ impl Search {
     ) -> Option<Found> {
         let round = self.round.as_mut().filter(|round| members_hash(cx) == Some(round.members))?;
         let Some(vote) = vote else {
-            let why =
-                format!("the mesh has {NAMES_MAX} names, which is its limit: reuse one, even a deleted one");
+            let why = format!(
+                "{from} has as many names as it can keep: upgrade it if it is older, or reuse a name, even a removed one"
+            );
             return Some(Found::Failed(ObjectError::Invalid(why)));
         };
         self.ballot_max = self.ballot_max.max(vote.promised.round.min(ROUND_MAX));

@@ -1,7 +1,7 @@
 //! A replica's duties for objects: catching up with the catalog, reminding holders, and moving off lost replicas.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Home, ObjectId};
 use starling_model::object::{ObjectChange, ObjectOrigin, ObjectRecord};
@@ -18,10 +18,15 @@ use crate::register::proposer::{OpResult, Task};
 
 /// The most objects that are settled or moved at once.
 const IN_FLIGHT_MAX: usize = 16;
+/// The most that wait for one of those places. Others are found again in a later round.
+const WAITING_MAX: usize = 512;
 
-/// The objects with an operation of this kind under way.
+/// The objects with an operation of this kind under way, and those that are next.
 #[derive(Debug, Default)]
-pub(super) struct Upkeep(BTreeSet<ObjectId>);
+pub(super) struct Upkeep {
+    in_flight: BTreeSet<ObjectId>,
+    waiting: BTreeMap<ObjectId, (ObjectOrigin, Task)>,
+}
 
 /// The members among which an object's replicas are chosen. One that has not been heard from may only remain a replica.
 pub(crate) fn replica_view<'v>(view: &'v View, homes: &[Home]) -> Cow<'v, View> {
@@ -35,7 +40,12 @@ pub(crate) fn replica_view<'v>(view: &'v View, homes: &[Home]) -> Cow<'v, View> 
 
 impl Upkeep {
     fn start(&mut self, cx: &mut Context, origin: &ObjectOrigin, task: Task) {
-        if self.0.len() < IN_FLIGHT_MAX && self.0.insert(origin.id()) {
+        let id = origin.id();
+        if self.in_flight.len() >= IN_FLIGHT_MAX {
+            if self.waiting.len() < WAITING_MAX && !self.in_flight.contains(&id) {
+                self.waiting.insert(id, (origin.clone(), task));
+            }
+        } else if self.in_flight.insert(id) {
             let purpose = Purpose::Object(ObjectPurpose::Upkeep(Box::new(origin.clone())));
             cx.propose_on(Origin::Object(origin.clone()), task, purpose);
         }
@@ -73,7 +83,14 @@ impl Upkeep {
     }
 
     pub fn on_result(&mut self, cx: &mut Context, origin: &ObjectOrigin, result: &OpResult) {
-        self.0.remove(&origin.id());
+        self.in_flight.remove(&origin.id());
+        // After a timeout, the members that the waiting moves name may be gone.
+        if matches!(result, OpResult::Timeout { .. }) {
+            self.waiting.clear();
+        }
+        if let Some((_, (origin, task))) = self.waiting.pop_first() {
+            self.start(cx, &origin, task);
+        }
         match result {
             OpResult::Value { value: Value::Object(record), .. } => Subject::Object(record).hint_holders(cx),
             // Its creator died after the name was decided. Only a register that exists can move off lost replicas.

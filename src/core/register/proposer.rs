@@ -50,7 +50,7 @@ pub(crate) struct Proposer<P> {
 /// How long an operation counts answers, but for a cluster's renewals. `new_disks` waits it out after a lost disk.
 pub(crate) const PATIENCE: Span = Span::secs(10);
 /// Moved home sets remembered; who is forgotten here is found again by its forward pointers.
-const MOVED_MAX: usize = 65_536;
+const MOVED_MAX: usize = 65_536 + starling_model::object::NAMES_MAX;
 /// An operation that hears no majority asks everybody who holds the record at this resend.
 pub(crate) const SEARCH_AT: u32 = 2;
 /// Fast rights kept; beyond it the oldest keys pay one more round.

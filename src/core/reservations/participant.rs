@@ -213,6 +213,12 @@ impl Keeping {
         if self.rows.len() >= PROMISES_MAX {
             return never(format!("keeps {PROMISES_MAX} reservations already, the most that it may"));
         }
+        let own = self.rows.values().filter(|kept| kept.row.birth.tenant == birth.tenant).count();
+        if starling_base::share::room_among(PROMISES_MAX, self.rows.len(), own) == 0 {
+            return never(format!(
+                "keeps {own} reservations of this tenant, which is its share of {PROMISES_MAX}"
+            ));
+        }
         if let Some(most) = admission.gpus_max.filter(|most| u64::from(asked.gpus) > *most) {
             return never(format!("tenant {} may use {most} GPUs at most", birth.tenant));
         }

@@ -28,9 +28,11 @@ mod grants;
 mod groups;
 mod limits;
 mod membership;
+mod names;
 mod objects;
 mod places;
 mod reserve;
+mod shares;
 mod why;
 
 struct Site {

@@ -26,6 +26,7 @@ macro_rules! scope {
             staying: &$peer.staying,
             ring: &$peer.ring,
             disk_full: $peer.disk_full,
+            crowding: &$peer.crowding,
             disk_confirmed: $peer.parts.register.past.confirmed(),
             acceptor: $acceptor,
             rng: &mut $peer.rng,
@@ -88,7 +89,8 @@ impl Peer {
                 self.propose(origin, Task::Contact(change), purpose, PATIENCE);
             }
             Effect::AttemptClosed(key, record) => {
-                self.with(|parts, cx| parts.files.attempt_closed(cx, key, &record))
+                self.with(|parts, cx| parts.files.attempt_closed(cx, key, &record));
+                self.crowding.outgrowing = self.parts.files.outgrowing();
             }
             // The collector removes the folder once it has the outputs.
             Effect::ForgetAttempt(key) if self.parts.files.needs_folder(&key) => {}
@@ -114,6 +116,7 @@ impl Peer {
         self.timer_in(self.cfg.pace.queue_every, Timer::Queue);
         self.parts.quota.tend_shares();
         self.tend_reservations();
+        self.crowding.outgrowing = self.parts.files.outgrowing();
         self.with_executor(Executor::on_queue_timer);
     }
 }

@@ -213,6 +213,7 @@ impl Peer {
         self.with_register(|register| register.resend_surveys());
         self.tend_ledgers();
         self.tend_objects();
+        self.crowding.expire(self.now.mono);
         let leaving = self.parts.register.absences.departing(self.members());
         self.with(|parts, cx| parts.files.tick(cx, leaving));
         for record in self.with_register(|register| register.sweep()) {

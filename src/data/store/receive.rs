@@ -97,8 +97,14 @@ impl Store {
         blocking(move || {
             let mut sessions = store.live_sessions();
             if sessions.len() >= SESSIONS_MAX && !sessions.contains_key(&tree) {
-                let message = format!("the store is already receiving {SESSIONS_MAX} trees. Try again later");
-                return Err(Error::new(ErrorKind::Busy, message));
+                // Otherwise one sender could shut out all others, by offering trees that it never sends.
+                let left = sessions.iter().filter(|(_, session)| Arc::strong_count(&session.stage) == 1);
+                let Some(oldest) = left.min_by_key(|(_, session)| session.used).map(|(tree, _)| *tree) else {
+                    let message =
+                        format!("the store is already receiving {SESSIONS_MAX} trees. Try again later");
+                    return Err(Error::new(ErrorKind::Busy, message));
+                };
+                sessions.remove(&oldest);
             }
             let idle = || Session { stage: Arc::new(Mutex::new(Stage::Idle)), used: now() };
             let session = sessions.entry(tree).or_insert_with(idle);

@@ -97,6 +97,15 @@ impl Store {
         blocking(move || store.claim_space(bytes).map(drop)).await
     }
 
+    /// How many bytes the store could take before it reaches the reserve. The cache counts as room, but is added up only
+    /// if less than `enough` is free. Blocks.
+    pub fn room(&self, enough: u64) -> Result<u64> {
+        let folder = Folder::open(&self.0.folder).map_err(|e| Error::io("open", &self.0.folder, e))?;
+        let (free, reserve) = (u64::MAX - folder.shortfall(u64::MAX), self.0.config.keep_free);
+        let cache = if free.saturating_sub(reserve) < enough { self.evictable_bytes() } else { 0 };
+        Ok(free.saturating_add(cache).saturating_sub(reserve))
+    }
+
     /// Fails unless `bytes` fit on the disk besides what running transfers have claimed. Blocks.
     pub(crate) fn claim_space(&self, bytes: u64) -> Result<Claim> {
         let claim = Claim(Arc::new(bytes.into()));

@@ -291,3 +291,14 @@ async fn an_import_by_links_shares_only_files_that_nobody_else_can_change() {
     assert!(disk.store.import_by_links(&scan).await.is_err() && disk.store.hold(scan.id()).is_none());
     assert_eq!(fs::read(changed.path().join("early")).expect("it stays"), b"later");
 }
+
+#[tokio::test]
+async fn trees_that_are_offered_and_never_sent_do_not_shut_out_others() {
+    let disk = Disk::new();
+    for n in 0..260 {
+        let scan = scan(folder_with(&[&format!("file-{n}")]).path());
+        let receiver = disk.store.receiver(scan.id(), Limits::NONE).await.expect("there is room");
+        receiver.seed(scan.manifest().clone(), &[]).await.expect("it waits for its chunks");
+    }
+    disk.add(folder_with(&["sent"]).path()).await;
+}

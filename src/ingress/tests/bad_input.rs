@@ -236,3 +236,28 @@ async fn bodies_and_connections_are_bounded() {
     until(|| peer.queued() == 2).await;
     assert_eq!(peer.ingress.shared.tasks.len(), 2);
 }
+
+#[tokio::test]
+async fn one_tenants_callers_leave_connections_and_memory_for_other_tenants() {
+    let [peer] = mesh([("a", "eu")], &service("slots: 1"), &Config { connections: 16, ..config() });
+    let mut other = service("slots: 1");
+    other.revisions[0].job.tenant = "modest".into();
+    peer.ingress.put_service("other", 1, other);
+    let ask_other = async |body: &str| {
+        let wire = peer.send(&post("", body).replacen("/chat/", "/other/", 1)).await;
+        until(|| peer.ingress.shared.service("other").unwrap().state().queue.len() == 1).await;
+        wire
+    };
+    let mut held = vec![peer.ask(&"x".repeat(890 << 10)).await];
+    until(|| peer.queued() == 1).await;
+    peer.ask(&"x".repeat(10 << 10)).await.expect(503, "over_share").await;
+    until(|| peer.ingress.shared.tasks.len() == 1).await;
+    for count in 2..=14 {
+        held.push(peer.ask("").await);
+        until(|| peer.queued() == count).await;
+    }
+    peer.ask("").await.expect(503, "over_share").await;
+    // Connections that never show a key take the rest, and must give way.
+    let _silent = (peer.send("").await, peer.send("").await);
+    let _queued = ask_other(&"x".repeat(10 << 10)).await;
+}

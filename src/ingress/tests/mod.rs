@@ -377,7 +377,7 @@ impl Peer {
             let load = state.meter.clone().report(crate::now());
             let busy: u32 = state.replicas.keys().map(|number| state.slots.in_flight(*number)).sum();
             (busy, state.queue.len(), load.in_flight, load.queued) == (0, 0, 0, 0)
-                && self.ingress.shared.budget.left() == BUFFER_BYTES
+                && self.ingress.shared.bodies.free() == BUFFER_BYTES
         })
         .await;
     }

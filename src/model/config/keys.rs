@@ -156,7 +156,7 @@ settings! {
         watts(c.1): "number | 1 to 10000 | required | the most power that each GPU may draw",
     }
     LIMITS "limits" for c: LimitsConfig {
-        jobs: "number | 1 to 10000000 | 1000000 | the most job records on this peer, including finished ones; at the limit, a submit is refused at once; the peer still stores jobs that it coordinates and that other peers accepted, up to twice this number",
+        jobs: "number | 1 to 10000000 | 1000000 | the most job records on this peer, including finished ones; a tenant may have seven eighths of what the others leave, and its further submits are refused at once; the peer still stores jobs that it coordinates and that other peers accepted, up to twice this number",
         claims: "number | 1 to 16 | 3 | how many clusters are asked at once to run a job; doubles every 5 s while the job waits, up to 64",
         disk_reserve: "size | up to 1 PiB | 256 MiB | new jobs are refused when the state folder's disk has less free space than this",
         log_bytes: "size | 64 KiB to 1 TiB | 16 MiB | the size at which a log file is rotated",

@@ -11,6 +11,7 @@ mod checkpoint_change;
 #[cfg(test)]
 mod checkpoint_tests;
 mod dataset_use;
+pub mod disk_share;
 mod export;
 mod health;
 pub mod holders;

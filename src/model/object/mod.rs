@@ -23,7 +23,9 @@ use crate::files::{Files, Restriction, Role, StoredTree};
 use crate::report::MemberView;
 
 /// The most names of all kinds that a mesh has. A deleted object keeps its name's place.
-pub const NAMES_MAX: usize = 4_096;
+pub const NAMES_MAX: usize = 131_072;
+/// The same while a member lacks [`Feature::ManyNames`].
+pub const OLDER_NAMES_MAX: usize = 4_096;
 /// The longest name, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
 /// The most trees that one object lists.

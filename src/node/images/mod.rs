@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use starling_backend::hold::open;
 use starling_backend::{Backend, pull};
+use starling_base::share::{Party, Pool};
 use starling_host::supervisor::essential;
 use starling_model::config::RegistriesConfig;
 use starling_model::flow::Class;
@@ -44,6 +45,7 @@ pub struct Images {
     answers: Mutex<BTreeMap<String, Answer>>,
     /// The pulls that users asked for, with their results and when those came.
     pulls: Mutex<BTreeMap<String, Option<(ImagePull, Instant)>>>,
+    pulling: Pool,
     cancel: CancellationToken,
 }
 
@@ -65,6 +67,7 @@ impl Images {
             data,
             answers: Mutex::default(),
             pulls: Mutex::default(),
+            pulling: Pool::new(IMAGES_MAX as u64),
             cancel,
         }
     }
@@ -128,7 +131,7 @@ impl Images {
 
     /// Begins to pull an image to every node, or says how far that has come. Each result is given out once, so the
     /// next call pulls again.
-    pub fn pull(self: &Arc<Self>, image: &str) -> ImagePull {
+    pub fn pull(self: &Arc<Self>, party: Option<Party>, image: &str) -> ImagePull {
         let mut pulls = open(&self.pulls);
         pulls.retain(|_, result| result.as_ref().is_none_or(|(_, at)| at.elapsed() < RESULT_LASTS));
         match pulls.get(image).cloned() {
@@ -137,13 +140,18 @@ impl Images {
                 pulls.remove(image);
                 return result;
             }
-            None if pulls.len() >= IMAGES_MAX => {
-                return ImagePull::Failed(format!(
-                    "{IMAGES_MAX} images are being pulled already; try again later"
-                ));
-            }
-            None => drop(pulls.insert(image.to_owned(), None)),
+            None => {}
         }
+        let Ok(permit) = self.pulling.take(party, 1) else {
+            return ImagePull::Failed(format!(
+                "your share of {IMAGES_MAX} pulls at once is in use; try again later"
+            ));
+        };
+        if pulls.len() >= 2 * IMAGES_MAX {
+            // Whoever still wants one of these results only starts a pull that finds the image there.
+            pulls.retain(|_, result| result.is_none());
+        }
+        pulls.insert(image.to_owned(), None);
         let (this, image) = (self.clone(), image.to_owned());
         tokio::spawn(essential(
             "image pulls",
@@ -152,6 +160,7 @@ impl Images {
                 let listed = pull::list(Class::Prefetch, &name, |flow, from| this.data.track(flow, from, ""));
                 let pulled = this.backend.prefetch_image(&name, true, &listed).await;
                 let result = pulled.map_or_else(ImagePull::Failed, |()| ImagePull::Done);
+                drop(permit);
                 open(&this.pulls).insert(image, Some((result, Instant::now())));
             }),
         ));

@@ -311,8 +311,16 @@ fn golden_bytes_of_objects() {
     let origin = ObjectOrigin { name: name.clone(), homes: homes.clone().try_into().expect("fits") };
     let ballot = Ballot { round: 1, proposer: "a".into(), boot: 2 };
     let vote = Vote { promised: ballot.clone(), accepted: None };
-    let card =
-        ObjectCard { origin: origin.clone(), generation: 1, homes, revision: 3, version: 2, exists: true };
+    let card = ObjectCard {
+        origin: origin.clone(),
+        generation: 1,
+        homes,
+        revision: 3,
+        version: 2,
+        exists: true,
+        tenant: None,
+        traits: None,
+    };
     let entries = vec![Entry::Card(card), Entry::Vote(name.clone(), vote.clone())];
     let messages = [
         ObjectMessage::Ask { round: 4, members: 5, name, step: NameStep::Accept(ballot, origin.clone()) },

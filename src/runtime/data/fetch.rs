@@ -5,8 +5,9 @@ use std::sync::{Arc, Mutex, Weak};
 
 use starling_base::{PeerName, TreeId};
 use starling_data::{Error, ErrorKind, FetchError, Hold, Limits, Progress, Result, Store};
+use starling_host::turns::{Turn, Turns};
 use starling_model::flow::Class;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::lock;
@@ -24,7 +25,7 @@ struct Fetch {
     turn: tokio::sync::Mutex<Option<Failure>>,
     progress: Mutex<Option<Progress>>,
     /// The callers of one class share one of its places.
-    places: [OnceCell<Option<OwnedSemaphorePermit>>; CLASSES],
+    places: [OnceCell<Turn>; CLASSES],
 }
 
 struct Failure {
@@ -38,19 +39,18 @@ pub(super) struct Fetcher {
     routes: Arc<Routes>,
     metrics: Metrics,
     fetches: Mutex<HashMap<TreeId, Weak<Fetch>>>,
-    places: [Arc<Semaphore>; CLASSES],
+    places: [Turns; CLASSES],
 }
 
 impl Fetcher {
     pub fn new(store: Store, routes: Arc<Routes>, metrics: Metrics) -> Self {
-        let places = std::array::from_fn(|_| Arc::new(Semaphore::new(FETCHES_MAX)));
+        let places = std::array::from_fn(|_| Turns::new(FETCHES_MAX));
         Self { store, routes, metrics, fetches: Mutex::default(), places }
     }
 
-    pub async fn fetch(&self, tree: TreeId, from: Vec<PeerName>, class: Class) -> Result<Hold> {
+    pub async fn fetch(&self, tree: TreeId, from: Vec<PeerName>, class: Class, tenant: &str) -> Result<Hold> {
         let (asked, fetch) = (Instant::now(), self.join(tree));
-        let place = self.places[class as usize].clone().acquire_owned();
-        fetch.places[class as usize].get_or_init(|| async { place.await.ok() }).await;
+        fetch.places[class as usize].get_or_init(|| self.places[class as usize].take(tenant)).await;
         let mut last = fetch.turn.lock().await;
         if let Some(hold) = self.store.hold(tree) {
             return Ok(hold);

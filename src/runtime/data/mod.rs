@@ -23,6 +23,7 @@ use starling_base::{Bytes, PeerName, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Remote, Result, Store, StoreConfig};
 use starling_host::supervisor::essential;
 use starling_model::config::{BandwidthConfig, DataConfig};
+use starling_model::files::disk_share::DiskUse;
 use starling_model::flow::{Class, Flow};
 use starling_model::transfer::TransferReport;
 use starling_transport::{MemberStream, Net, RecvStream, SendStream, TUNNEL_HEAD};
@@ -92,6 +93,7 @@ struct Shared {
     server: Arc<Server>,
     fetcher: Fetcher,
     metrics: Metrics,
+    disk_use: std::sync::Mutex<Arc<DiskUse>>,
 }
 
 /// The service's threads. Dropping this ends its tasks and closes its port.
@@ -147,6 +149,7 @@ impl DataService {
             server,
             fetcher,
             metrics,
+            disk_use: Default::default(),
         };
         Ok((Self(Arc::new(shared)), DataThreads(Some(threads))))
     }
@@ -181,6 +184,16 @@ impl DataService {
     /// The trees on this peer's disk.
     pub fn store(&self) -> &Store {
         &self.0.store
+    }
+
+    /// How this peer's disk is divided among the tenants, as the core said last.
+    pub fn disk_use(&self) -> Arc<DiskUse> {
+        starling_base::lock(&self.0.disk_use).clone()
+    }
+
+    /// Takes the core's word for [`Self::disk_use`].
+    pub fn set_disk_use(&self, disk_use: DiskUse) {
+        *starling_base::lock(&self.0.disk_use) = Arc::new(disk_use);
     }
 
     /// How much the store keeps of trees that no record needs.
@@ -230,8 +243,9 @@ impl DataService {
         }
         let _waiting = self.0.routes.join(tree, flow);
         let (shared, from, class) = (self.0.clone(), self.others(from), flow.class);
+        let tenant = flow.tenant.clone();
         AbortOnDropHandle::new(
-            self.0.runtime.spawn(async move { shared.fetcher.fetch(tree, from, class).await }),
+            self.0.runtime.spawn(async move { shared.fetcher.fetch(tree, from, class, &tenant).await }),
         )
         .await?
     }

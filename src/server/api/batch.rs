@@ -52,7 +52,7 @@ pub async fn submit(
         return Err(ApiError::BadRequest(format!("jobs: not 1 to {BATCH_JOBS_MAX}")));
     }
     // Each job counts as a request; the first has this request's own permit.
-    let _permits = api.limits.requests(jobs.len() as u32 - 1)?;
+    let _permits = api.request_permits(jobs.len() as u64 - 1)?;
     let named = jobs::Named::default();
     let jobs = futures::future::join_all(jobs.iter().map(|job| one(&api, &head, job, &named, until))).await;
     Ok(Json(BatchDocument { jobs }))
@@ -165,7 +165,7 @@ mod tests {
     #[tokio::test]
     async fn each_job_counts_against_the_requests_at_once() {
         let api = Api::new(Fake::new("a"), Watched::default());
-        let mut others: Vec<_> = std::iter::from_fn(|| api.limits.requests(1).ok()).collect();
+        let mut others: Vec<_> = std::iter::from_fn(|| api.request_permits(1).ok()).collect();
         others.truncate(others.len() - 3);
         let app = routes::build(api);
         for (jobs, wanted) in [(4, 503), (3, 200), (3, 200)] {

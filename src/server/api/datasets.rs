@@ -30,7 +30,8 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
 
 /// `GET /v1/datasets`
 pub async fn list(State(api): State<Api>) -> ApiResult<Json<DatasetList>> {
-    let (listing, view) = (objects::list::<Dataset>(&*api.handle).await?, api.handle.view());
+    let (listing, view) =
+        (objects::list_for::<Dataset>(&*api.handle, api.principal()).await?, api.handle.view());
     let present =
         listing.objects.iter().filter(|dataset| !dataset.body.removed && api.sees_shared(&dataset.tenant));
     let mut datasets: Vec<_> = present.map(|dataset| DatasetDocument::new(dataset, &view)).collect();
@@ -61,7 +62,7 @@ pub async fn transfer(
         let wanted = "path: give a dataset, a tree id of 64 hexadecimal digits, and then offer, upload, pages or chunks";
         return Err(ApiError::BadRequest(wanted.into()));
     };
-    let permit = api.limits.stream()?;
+    let permit = api.upload_permit()?;
     if route.writes() {
         let Restriction { regions, compliance } = Restriction::of(&upload::placement(request.headers())?);
         let tenant = upload::named_tenant(request.headers())?.map(str::to_owned);

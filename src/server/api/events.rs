@@ -8,8 +8,8 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use starling_base::JobId;
+use starling_base::share::Permit;
 use starling_client::documents::{EventDocument, wall_now};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
@@ -30,13 +30,13 @@ struct Watch {
     api: Api,
     /// Whether the caller sees every event that it asks for.
     sees_all: bool,
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
 }
 
 /// Events from now on; `job` and `kind` (a prefix such as `job.`) choose some. A reader that is too
 /// slow gets a `lagged` event with the number it missed.
 pub async fn events(State(api): State<Api>, Q(query): Q<EventQuery>) -> ApiResult<Response> {
-    let permit = api.limits.stream()?;
+    let permit = api.stream_permit()?;
     let events = api.handle.events();
     let job = match &query.job {
         Some(text) => Some(resolve::resolve(&api, text).await?),

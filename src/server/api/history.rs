@@ -100,6 +100,7 @@ async fn here(api: &Api, filter: HistoryFilter) -> ApiResult<HistoryList> {
     let peer = api.handle.about().name;
     let (own, all) = (api.clone(), api.sees_events_of(filter.job).await);
     let log = log(api)?;
+    let _turn = if filter.archives { Some(api.search_turn().await) } else { None };
     let entries =
         log.history_where(filter, move |e| all || own.sees_event(e.job, e.tenant.as_deref(), &e.kind));
     let Found { mut entries, incomplete } = entries.await.map_err(disk)?;

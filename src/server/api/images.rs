@@ -93,7 +93,7 @@ pub async fn prefetch_here(State(api): State<Api>, body: Bounded) -> ApiResult<J
 }
 
 fn pull_here(api: &Api, image: &str) -> ImagePullDocument {
-    let (done, error) = match api.handle.pull_image(image) {
+    let (done, error) = match api.handle.pull_image_for(api.party(), image) {
         ImagePull::Pulling => (false, None),
         ImagePull::Done => (true, None),
         ImagePull::Failed(why) => (true, Some(why)),

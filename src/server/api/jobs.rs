@@ -350,7 +350,7 @@ pub async fn wait(
         Some(text) => input::span("timeout", text, WAIT_MAX)?,
         None => WAIT_DEFAULT,
     };
-    let _permit = api.limits.stream()?;
+    let _permit = api.stream_permit()?;
     let deadline = Instant::now() + timeout.to_std();
     let mut events = api.handle.events();
     let job = resolve::resolve(&api, &id.0).await?;

@@ -7,23 +7,28 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::Method;
+use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use starling_base::PeerName;
+use starling_base::share::{Party, Permit, Pool, Shortage};
 pub use starling_client::limits::BODY_BYTES_MAX;
+use starling_host::turns::{Turn, Turns};
 use starling_model::access::Principal;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::audit::audited;
 use super::{Api, ApiError, ApiResult};
 
 /// Requests answered at once.
-const REQUESTS_MAX: usize = 512;
+const REQUESTS_MAX: u64 = 512;
 /// Of these, followed logs, event streams and long polls, beside `REQUESTS_MAX`.
-const STREAMS_MAX: usize = 512;
+const STREAMS_MAX: u64 = 512;
 /// Requests of other peers, kept apart so that users here cannot starve them.
-const LOCAL_MAX: usize = 256;
+const LOCAL_MAX: u64 = 256;
+/// Uploads at once. The store receives twice as many trees, so that copies and outputs always find room.
+const UPLOADS_MAX: u64 = 128;
+/// Searches of the history and sums of usage that one tenant may have running or first in line.
+const SEARCHES_EACH: usize = 2;
 /// An ordinary request ends after this long.
 pub(super) const REQUEST_SECS: u64 = 30;
 
@@ -84,40 +89,85 @@ impl std::fmt::Display for Caller {
     }
 }
 
-/// Counting semaphores and counters of one router.
+impl Caller {
+    /// Whose share its requests count against. Peers and their administrators have none.
+    fn party(&self) -> Option<Party> {
+        match self {
+            Self::User(user) | Self::Forwarded { user, .. } => user.party(),
+            Self::Anonymous => Some(Party::tenant("")),
+            Self::Local(_) | Self::Token | Self::Member(_) | Self::Peer => None,
+        }
+    }
+}
+
+/// The limits and counters of one router.
 pub struct Limits {
-    requests: Arc<Semaphore>,
-    streams: Arc<Semaphore>,
-    local: Arc<Semaphore>,
+    requests: Pool,
+    streams: Pool,
+    uploads: Pool,
+    local: Pool,
+    searches: Turns,
     answered: Mutex<BTreeMap<(String, u16), u64>>,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self::new(REQUESTS_MAX, STREAMS_MAX)
+        Self {
+            requests: Pool::new(REQUESTS_MAX),
+            streams: Pool::new(STREAMS_MAX),
+            uploads: Pool::new(UPLOADS_MAX),
+            local: Pool::new(LOCAL_MAX),
+            searches: Turns::new(SEARCHES_EACH),
+            answered: Mutex::default(),
+        }
+    }
+}
+
+/// The answer to a caller who gets no more of `what`.
+pub(crate) fn refusal(why: Shortage, what: &str) -> ApiError {
+    match why {
+        Shortage::Full => ApiError::Overloaded,
+        Shortage::OverShare => super::files::error(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "overloaded",
+            format!(
+                "you or your tenant have your whole share of this peer's {what}, and the rest is kept for others"
+            ),
+            "have fewer of them open at once, or use another peer as well",
+        ),
+    }
+}
+
+impl Api {
+    pub(super) fn party(&self) -> Option<Party> {
+        self.principal().party().filter(|_| self.own_cluster().is_none())
+    }
+
+    /// A permit that lives as long as a long answer does.
+    pub fn stream_permit(&self) -> ApiResult<Permit> {
+        self.limits
+            .streams
+            .take(self.party(), 1)
+            .map_err(|why| refusal(why, "followed logs, waits and downloads"))
+    }
+
+    /// The same for an upload.
+    pub(super) fn upload_permit(&self) -> ApiResult<Permit> {
+        self.limits.uploads.take(self.party(), 1).map_err(|why| refusal(why, "uploads"))
+    }
+
+    /// Permits for a request that does the work of so many more.
+    pub(super) fn request_permits(&self, count: u64) -> ApiResult<Permit> {
+        self.limits.requests.take(self.party(), count).map_err(|why| refusal(why, "requests"))
+    }
+
+    /// Waits until the caller may read much of this peer's history.
+    pub(super) async fn search_turn(&self) -> Turn {
+        self.limits.searches.take(&self.party().map(|party| party.tenant).unwrap_or_default()).await
     }
 }
 
 impl Limits {
-    pub fn new(requests: usize, streams: usize) -> Self {
-        Self {
-            requests: Arc::new(Semaphore::new(requests)),
-            streams: Arc::new(Semaphore::new(streams)),
-            local: Arc::new(Semaphore::new(LOCAL_MAX)),
-            answered: Mutex::default(),
-        }
-    }
-
-    /// A permit that lives as long as a long answer does.
-    pub fn stream(&self) -> ApiResult<OwnedSemaphorePermit> {
-        self.streams.clone().try_acquire_owned().map_err(|_| ApiError::Overloaded)
-    }
-
-    /// Permits for a request that does the work of so many more.
-    pub fn requests(&self, count: u32) -> ApiResult<OwnedSemaphorePermit> {
-        self.requests.clone().try_acquire_many_owned(count).map_err(|_| ApiError::Overloaded)
-    }
-
     /// Answers so far by route and status.
     pub fn answered(&self) -> Vec<((String, u16), u64)> {
         let answered = self.answered.lock().unwrap_or_else(PoisonError::into_inner);
@@ -172,9 +222,10 @@ async fn admitted(api: &Api, route: &str, mut request: Request, next: Next) -> A
     }
     let lane = if route.starts_with("/v1/local/") { &api.limits.local } else { &api.limits.requests };
     // Strangers who send a body slowly must not hold the users' permits. The listeners bound their number.
-    let stranger = request.extensions().get::<Caller>() == Some(&Caller::Anonymous);
-    let permit = (!stranger || request.method() != Method::POST).then(|| lane.clone().try_acquire_owned());
-    let _permit = permit.transpose().map_err(|_| ApiError::Overloaded)?;
+    let caller = request.extensions().get::<Caller>();
+    let counts = caller != Some(&Caller::Anonymous) || request.method() != Method::POST;
+    let permit = counts.then(|| lane.take(caller.and_then(Caller::party), 1));
+    let _permit = permit.transpose().map_err(|why| refusal(why, "requests"))?;
     let more_time = MoreTime::default();
     if request.method() == Method::POST {
         request.extensions_mut().insert(more_time.clone());
@@ -187,18 +238,4 @@ async fn admitted(api: &Api, route: &str, mut request: Request, next: Next) -> A
     tokio::time::timeout(Duration::from_secs(more), answer)
         .await
         .map_err(|_| ApiError::TooSlow(REQUEST_SECS + more))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn streams_have_a_limit_and_give_back() {
-        let limits = Limits::new(1, 1);
-        let held = limits.stream().expect("first");
-        assert!(matches!(limits.stream(), Err(ApiError::Overloaded)));
-        drop(held);
-        assert!(limits.stream().is_ok());
-    }
 }

@@ -127,7 +127,7 @@ pub async fn logs(
     bulk: Bulk,
 ) -> ApiResult<Response> {
     query.check()?;
-    let permit = api.limits.stream()?;
+    let permit = api.stream_permit()?;
     let job = resolve::resolve(&api, &id.0).await?;
     let record = resolve::get(&api, job).await?;
     super::audit::concerns_job(&record);
@@ -188,7 +188,7 @@ pub async fn logs(
         let tree = OpenTree::open(&own, &data, &copy, &flow).await?;
         Ok((TEXT, stored::body(tree, &query).await?).into_response())
     };
-    bulk.answer(&api, api.limits.stream()?, work).await
+    bulk.answer(&api, api.stream_permit()?, work).await
 }
 
 async fn passed_on(
@@ -196,7 +196,7 @@ async fn passed_on(
     cluster: &PeerName,
     uri: String,
     flow: &Flow,
-    permit: tokio::sync::OwnedSemaphorePermit,
+    permit: starling_base::share::Permit,
 ) -> ApiResult<Response> {
     let request = api.request_to(cluster, "GET", uri, Vec::new());
     let answer = api.handle.proxy_within(cluster, request, flow).await?;
@@ -221,7 +221,7 @@ pub async fn local_logs(
         .epoch
         .map(Epoch)
         .ok_or_else(|| ApiError::BadRequest("the parameter epoch is required".into()))?;
-    let permit = api.limits.stream()?;
+    let permit = api.stream_permit()?;
     if !api.sees_all_here() {
         // Another tenant's job is not found.
         super::audit::concerns_job(&resolve::get(&api, job).await?);
@@ -247,7 +247,7 @@ async fn stream_here(
     api: &Api,
     key: AttemptKey,
     query: &LogQuery,
-    permit: tokio::sync::OwnedSemaphorePermit,
+    permit: starling_base::share::Permit,
 ) -> ApiResult<Response> {
     let start = listing(api, key, query).await;
     if start.is_none() && !(query.follow && lives(api, key).await) {
@@ -281,7 +281,7 @@ struct Streaming {
     idle: u32,
     /// Nothing more will be written, so the answer ends when the files are read.
     last: bool,
-    _permit: tokio::sync::OwnedSemaphorePermit,
+    _permit: starling_base::share::Permit,
 }
 
 impl Streaming {

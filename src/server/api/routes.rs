@@ -18,7 +18,7 @@ use super::permission::{ForCaller, Permission, Routes};
 use super::shapes::{Make, binary, either, event_stream, object, of, submission, submissions, text};
 use super::{
     Api, batch, datasets, doctor, events, history, incidents, jobs, local, logs, membership, mesh, metrics,
-    openapi, operator, reservations, services, tenants, trace, users,
+    openapi, operator, reservations, services, tenant_files, tenants, trace, users,
 };
 use crate::memory::Memory;
 
@@ -251,10 +251,10 @@ pub(crate) static ROUTES: &[Route] = &[
         gives 200 of::<RecoveryPlan>; fails 409),
     route!("POST" "/v1/recovery" Administer "Remove the lost members permanently, and rebuild the stranded records" RECOVER, JSON, post(membership::recover),
         takes of::<membership::RecoverBody>, gives 200 of::<RecoveryDocument>).audited("mesh.recover"),
-    route!("GET" "/v1/tenants" View "List the tenants that have quotas, as this peer last saw them" &[], JSON, get(tenants::list),
-        gives 200 of::<TenantList>),
-    route!("GET" "/v1/tenants/{name}" View "Get a tenant's quota, with each cluster's share and usage" &[], JSON, get(tenants::show),
-        gives 200 of::<TenantDocument>),
+    route!("GET" "/v1/tenants" View "List the tenants that have quotas, as this peer last saw them, and what each tenant's files take" &[], JSON, get(tenant_files::list),
+        gives 200 of::<WithFiles<TenantList>>),
+    route!("GET" "/v1/tenants/{name}" View "Get a tenant's quota, with each cluster's share and usage" &[], JSON, get(tenant_files::show),
+        gives 200 of::<WithFiles<TenantDocument>>),
     route!("PUT" "/v1/tenants/{name}" Administer "Change a tenant's quota; omitted limits stay, and null removes a limit" &[], JSON, put(tenants::set),
         takes of::<tenants::LimitsPatchBody>, gives 200 of::<TenantDocument>; fails 422).audited("quota.set"),
     route!("DELETE" "/v1/tenants/{name}" Administer "Remove a tenant's quota" &[], JSON, delete(tenants::remove),

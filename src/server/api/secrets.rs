@@ -72,7 +72,7 @@ pub async fn list(State(api): State<Api>, Q(query): Q<TenantQuery>) -> ApiResult
         api.require_control(tenant)?;
         audit::concerns(tenant);
     }
-    let listing = objects::list::<Secret>(&*api.handle).await?;
+    let listing = objects::list_for::<Secret>(&*api.handle, api.principal()).await?;
     let shown = |stored: &&Object<Secret>| {
         api.principal().controls(&stored.tenant) && query.tenant.as_ref().is_none_or(|t| *t == stored.tenant)
     };

@@ -33,7 +33,7 @@ fn named(tenant: &Segment) -> ApiResult<String> {
     Err(ApiError::BadRequest(format!("tenant: {}", words::NAME)))
 }
 
-/// `GET /v1/tenants`: as this peer last saw them.
+/// The quotas, as this peer last saw them.
 pub async fn list(State(api): State<Api>) -> ApiResult<Json<TenantList>> {
     let mut tenants = known(&api).await?.into_iter().map(TenantDocument::from).collect();
     storage::add_all(&api, &mut tenants).await?;
@@ -45,6 +45,9 @@ pub async fn list(State(api): State<Api>) -> ApiResult<Json<TenantList>> {
 pub struct LocalTenants {
     /// The reports, by tenant name.
     tenants: std::collections::BTreeMap<String, SpendDocument>,
+    /// What each tenant's files take on its disk. Older peers omit it.
+    #[serde(default)]
+    pub(super) files: Option<std::collections::BTreeMap<String, TenantFilesDocument>>,
 }
 
 /// `GET /v1/local/tenants`
@@ -52,10 +55,10 @@ pub async fn local(State(api): State<Api>) -> ApiResult<Json<LocalTenants>> {
     let me = api.handle.about().name;
     let tenants = known(&api).await?.into_iter();
     let tenants = tenants.map(|r| (r.card.tenant, SpendDocument::new(me.clone(), r.here))).collect();
-    Ok(Json(LocalTenants { tenants }))
+    Ok(Json(LocalTenants { tenants, files: Some(super::tenant_files::here(&api)) }))
 }
 
-/// `GET /v1/tenants/{name}`: the ledger as a quorum holds it, and what every cluster says.
+/// A tenant's ledger as a quorum holds it, and what every cluster says.
 pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
     api.require_sight(&tenant)?;
@@ -69,29 +72,11 @@ pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<Ten
 pub(super) async fn with_clusters(api: &Api, tenant: String) -> starling_control::Result<TenantDocument> {
     let mut document = asked(api, ClientRequest::TenantGet { tenant: tenant.clone() }).await?;
     let me = api.handle.about().name;
-    let view = api.handle.view();
-    let mut others = Vec::new();
-    for member in view.members.values().filter(|m| !m.witness && m.peer != me) {
-        match member.liveness {
-            Liveness::Lost => document.unanswered.push(member.peer.clone()),
-            _ => others.push(member.peer.clone()),
-        }
-    }
     let own = known(api).await?.into_iter().find(|r| r.card.tenant == tenant);
-    if view.members.get(&me).is_none_or(|m| !m.witness) {
+    if api.handle.view().members.get(&me).is_none_or(|m| !m.witness) {
         document.clusters.extend(own.map(|r| SpendDocument::new(me, r.here)));
     }
-    let deadline = tokio::time::Instant::now() + round::WITHIN;
-    let mut answers = futures::stream::iter(others)
-        .map(|peer| async move {
-            let uri = "/v1/local/tenants".to_owned();
-            let answer = tokio::time::timeout(ANSWERS_WITHIN, resolve::ask(api, &peer, "GET", uri));
-            let answer = round::answer_by(api, &peer, deadline, answer).await;
-            let said = answer.and_then(Result::ok).and_then(Result::ok);
-            (peer, said.and_then(|bytes| serde_json::from_slice::<LocalTenants>(&bytes).ok()))
-        })
-        .buffer_unordered(ASKED_AT_ONCE);
-    while let Some((peer, said)) = answers.next().await {
+    for (peer, said) in ask_clusters(api).await {
         match said {
             None => document.unanswered.push(peer),
             Some(mut said) => document.clusters.push(said.tenants.remove(&tenant).unwrap_or(SpendDocument {
@@ -104,8 +89,27 @@ pub(super) async fn with_clusters(api: &Api, tenant: String) -> starling_control
         }
     }
     document.clusters.sort_by(|a, b| a.cluster.cmp(&b.cluster));
-    document.unanswered.sort();
     Ok(document)
+}
+
+/// What each other cluster says of the tenants, if it answers, in the order of their names.
+pub(super) async fn ask_clusters(api: &Api) -> Vec<(PeerName, Option<LocalTenants>)> {
+    let (view, deadline) = (api.handle.view(), tokio::time::Instant::now() + round::WITHIN);
+    let others = view.members.values().filter(|m| !m.witness && m.peer != api.name);
+    let others: Vec<_> = others.map(|m| (m.peer.clone(), m.liveness)).collect();
+    let answers = futures::stream::iter(others).map(|(peer, liveness)| async move {
+        if liveness == Liveness::Lost {
+            return (peer, None);
+        }
+        let uri = "/v1/local/tenants".to_owned();
+        let answer = tokio::time::timeout(ANSWERS_WITHIN, resolve::ask(api, &peer, "GET", uri));
+        let answer = round::answer_by(api, &peer, deadline, answer).await;
+        let said = answer.and_then(Result::ok).and_then(Result::ok);
+        (peer, said.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
+    });
+    let mut answers: Vec<_> = answers.buffer_unordered(ASKED_AT_ONCE).collect().await;
+    answers.sort_by(|a, b| a.0.cmp(&b.0));
+    answers
 }
 
 /// `PUT /v1/tenants/{name}`: what is not named stays; null lifts a limit.

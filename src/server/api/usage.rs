@@ -131,6 +131,7 @@ async fn here(api: &Api, asked: &Asked) -> ApiResult<Tally> {
         changes: (CHANGES / api.handle.view().members.len().max(1))
             .clamp(CHANGES_OF_ONE.start, CHANGES_OF_ONE.end),
     };
+    let _turn = api.search_turn().await;
     log.tally(query).await.map_err(|error| match error.kind() {
         ErrorKind::InvalidInput => ApiError::BadRequest(error.to_string()),
         _ => ApiError::Conflict(format!("the usage history cannot be read: {error}")),

@@ -1,16 +1,19 @@
 //! Authenticates the requests of one connection, and marks each with its caller.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use axum::http::Request;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
+use starling_base::lock;
+use starling_base::share::{Permit, Pool};
+use starling_host::lobby::Ticket;
 
-use super::lobby::Ticket;
 use super::{Authenticator, Expires, Proof, Refusal};
-use crate::api::{Address, Caller};
+use crate::api::limits::refusal;
+use crate::api::{Address, ApiResult, Caller};
 
 /// What is known of a connection.
 pub(crate) struct Gate {
@@ -21,9 +24,22 @@ pub(crate) struct Gate {
     pub certificate: Option<Vec<u8>>,
     pub address: Option<SocketAddr>,
     pub ticket: Option<Arc<Ticket>>,
+    /// The connections of all users, and this one's part of them.
+    pub users: Pool,
+    pub seat: Mutex<Option<Permit>>,
 }
 
 impl Gate {
+    /// Counts the connection for the user who has sent this admitted request, until it ends or another user sends one.
+    pub fn seat(&self, request: &Request<Incoming>) -> ApiResult<()> {
+        let Some(Caller::User(user)) = request.extensions().get() else { return Ok(()) };
+        let (party, mut seat) = (user.party(), lock(&self.seat));
+        if seat.as_ref().is_none_or(|seat| seat.party() != party.as_ref()) {
+            *seat = Some(self.users.take(party, 1).map_err(|why| refusal(why, "connections"))?);
+        }
+        Ok(())
+    }
+
     /// Marks a request with its caller. Unless the request is `brief`, returns a future that resolves when
     /// its token no longer holds.
     pub async fn admit(

@@ -3,7 +3,6 @@
 mod api_token;
 pub(crate) mod ending;
 pub(crate) mod gate;
-pub(crate) mod lobby;
 pub(crate) mod origin;
 #[cfg(test)]
 mod tests;

@@ -205,3 +205,62 @@ async fn sign_ins_that_never_finish_leave_room_for_users() {
     let answer = router.oneshot(request.expect("a request")).await.expect("an answer");
     assert_eq!(answer.status(), StatusCode::OK);
 }
+
+#[tokio::test]
+async fn a_user_who_holds_its_share_of_the_connections_is_refused_and_others_are_not() {
+    let server = Server::start().await;
+    server.change(|edit| users::add(edit, "bob", Rights::default()));
+    let (ada, bob) = (server.token(), server.change(|edit| users::issue(edit, "bob", Span::secs(3_600))).0);
+    // Tests share 16 connections.
+    let mut held = Vec::new();
+    for _ in 0..13 {
+        held.push(server.events(&ada).await);
+    }
+    let refusal = server.ask("GET /v1/whoami", &ada).await;
+    assert!(
+        refusal.starts_with("HTTP/1.1 503") && refusal.contains("share of this peer's connections"),
+        "{refusal}"
+    );
+    for token in [bob, server.api_token()] {
+        assert!(server.ask("GET /v1/whoami", &token).await.starts_with("HTTP/1.1 200"));
+    }
+}
+
+#[tokio::test]
+async fn a_user_who_holds_its_share_of_the_streams_or_requests_is_refused_and_others_are_not() {
+    use axum::body::Body;
+    use axum::http::Request;
+    use futures::FutureExt;
+    use starling_model::access::Principal;
+    use tower::ServiceExt;
+
+    let router = crate::router(Fake::new("a"));
+    let call = |user: &str, tenant: &str, method: &str, path: &str| {
+        let who = Principal {
+            role: Role::Member,
+            tenants: [tenant.into()].into(),
+            ..Principal::administrator(user)
+        };
+        let endless = Body::from_stream(futures::stream::pending::<std::io::Result<Vec<u8>>>());
+        let request = Request::builder().method(method).uri(path).extension(Caller::User(Arc::new(who)));
+        Box::pin(router.clone().oneshot(request.body(endless).expect("a request")))
+    };
+    let (mut streams, mut requests) = (Vec::new(), Vec::new());
+    for _ in 0..392 {
+        streams.push(call("ada", "speech", "GET", "/v1/events").await.expect("an answer"));
+        let mut submit = call("ada", "speech", "POST", "/v1/jobs");
+        assert!(submit.as_mut().now_or_never().is_none(), "it waits for its body");
+        requests.push(submit);
+    }
+    assert!(streams.iter().all(|stream| stream.status() == StatusCode::OK));
+    for path in ["/v1/events", "/v1/whoami"] {
+        for (user, tenant, status) in [("ada", "speech", 503), ("bob", "speech", 200), ("cy", "vision", 200)]
+        {
+            assert_eq!(
+                call(user, tenant, "GET", path).await.expect("an answer").status(),
+                status,
+                "{user} {path}"
+            );
+        }
+    }
+}

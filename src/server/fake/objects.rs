@@ -16,7 +16,7 @@ impl Fake {
             ObjectRequest::Get(name) => {
                 return Ok(ObjectResponse::Record(objects.get(&name).cloned().map(Box::new)));
             }
-            ObjectRequest::Known { kind, .. } => {
+            ObjectRequest::Known { kind, .. } | ObjectRequest::Tagged { kind, .. } => {
                 let existing = objects.iter().filter(|(name, r)| name.kind == kind && r.content.is_some());
                 let versions = existing.map(|(name, r)| (name.name.clone(), r.version)).collect();
                 return Ok(ObjectResponse::Known { versions, loaded: true });

@@ -156,6 +156,7 @@ impl Coordinator {
         }
         let (mut reads, mut makes, mut cancels) = (Vec::new(), Vec::new(), Vec::new());
         let room = ASKED_MAX.saturating_sub(opening.in_flight);
+        let (_, share) = cx.acceptor.share_of(&record.spec.tenant, cx.cfg.jobs_max);
         for rank in state.living().filter(|rank| !opening.ended.contains_key(rank)) {
             if reads.len() + makes.len() + cancels.len() >= room {
                 break;
@@ -170,6 +171,13 @@ impl Coordinator {
                 continue;
             }
             match id.and_then(|id| cx.acceptor.job(id)) {
+                // Arrays that each fitted when they were submitted must not exceed their tenant's share together.
+                None if makes.len() >= share
+                    && record.cancel.is_none()
+                    && !opening.asked.contains_key(&rank) =>
+                {
+                    busy = true;
+                }
                 // Creating it only reads it if another peer was first.
                 None => makes.push(rank),
                 Some(child) if child.state.is_final() => reads.push(rank),

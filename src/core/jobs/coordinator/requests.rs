@@ -145,7 +145,9 @@ impl Coordinator {
     ///
     /// That happens to a healthy cluster, and to many jobs at once when they are moved off a cordoned node.
     pub fn strike_for_refusal(&mut self, cx: &mut Context, cluster: &PeerName, why: &str) {
-        if ![STILL_RECORDING, STILL_RECORDING_RELEASED].contains(&why) {
+        if ![STILL_RECORDING, STILL_RECORDING_RELEASED].contains(&why)
+            && !why.contains(starling_base::share::WHOLE_SHARE)
+        {
             self.strike(cx, cluster, false);
         }
     }

@@ -124,6 +124,12 @@ impl Coordinator {
         let spokesman = self.spokesman(&record.id());
         let requests = self.requests(&spokesman).unwrap_or(&none);
         for row in clusters {
+            let is_new = row.fits_ever && record.state == JobState::Pending && record.epoch.0 == 0;
+            if is_new && let Some(why) = cx.crowding.refusal_at(cx.view, &row.cluster, &record.spec.tenant) {
+                (row.fits_now, row.estimate) = (false, None);
+                row.reasons.insert(0, Reason::Refused { why });
+                continue;
+            }
             if let Some((strikes, left)) = self.resting(cx, &row.cluster).filter(|_| row.fits_ever) {
                 row.reasons.push(Reason::RestsAfter { strikes, left });
             }

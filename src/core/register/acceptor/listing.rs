@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
-use starling_base::{JobId, PeerName, WallTime, work};
+use starling_base::{JobId, PeerName, WallTime, share, work};
 use starling_model::{JobRecord, JobState, Outcome};
 use starling_protocol::api::{JobFilter, ListedJob};
 
@@ -89,6 +89,8 @@ pub(super) struct Shelves {
     shelves: BTreeMap<Shelf, BTreeMap<At, Label>>,
     /// One copy of each set of details, with the number of labels that use it.
     details: BTreeMap<Arc<Details>, usize>,
+    /// How many jobs each tenant has on all of its shelves.
+    tenants: BTreeMap<String, u64>,
 }
 
 impl Shelves {
@@ -96,12 +98,14 @@ impl Shelves {
         let known = self.details.get_key_value(&details).map(|(known, _)| known.clone());
         let details = known.unwrap_or_else(|| Arc::new(details));
         *self.details.entry(details.clone()).or_default() += 1;
+        share::add(&mut self.tenants, &shelf.tenant, 1);
         self.shelves.entry(shelf).or_default().insert((submitted_at, id), Label { name, details });
     }
 
     pub fn remove(&mut self, id: JobId, listed: &Listed) {
         let Some(labels) = self.shelves.get_mut(&listed.shelf) else { return };
         labels.remove(&(listed.submitted_at, id));
+        share::subtract(&mut self.tenants, &listed.shelf.tenant, 1);
         if labels.is_empty() {
             self.shelves.remove(&listed.shelf);
         }
@@ -156,6 +160,12 @@ fn passes(filter: &JobFilter, record: &JobRecord) -> bool {
 }
 
 impl Acceptor {
+    /// How many jobs of a tenant this disk holds, and how many more its share of `limit` allows.
+    pub(crate) fn share_of(&self, tenant: &str, limit: usize) -> (usize, usize) {
+        let own = self.index().shelves.tenants.get(tenant).map_or(0, |jobs| *jobs as usize);
+        (own, share::room_among(limit, self.counts().0, own))
+    }
+
     /// The newest jobs that the filter lets through, as this disk accepted them last.
     pub fn scan(&self, filter: &JobFilter) -> Vec<&JobRecord> {
         self.scan_slice(filter, usize::MAX).0

@@ -230,7 +230,7 @@ impl Acceptor {
         if matches!(origin, Origin::Ledger(..)) && held.is_none() && self.ledgers().count() >= LEDGERS_MAX {
             return refuse("holds as many ledgers as it may");
         }
-        if matches!(origin, Origin::Object(_)) && held.is_none() && self.objects().count() >= 2 * NAMES_MAX {
+        if matches!(origin, Origin::Object(_)) && held.is_none() && self.slots.others.len() >= 2 * NAMES_MAX {
             return refuse("holds as many objects as it may");
         }
         if let Origin::Job(birth) = origin {

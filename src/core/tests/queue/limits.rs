@@ -41,10 +41,11 @@ fn an_array_is_refused_if_its_jobs_would_exceed_the_limit() {
     for array in ["100", "500%10"] {
         assert_eq!(submit(&mut mesh, array), ClientResponse::Error(ClientError::TooMany(100)));
     }
-    assert!(matches!(submit(&mut mesh, "99"), ClientResponse::Submitted { .. }));
+    assert!(matches!(submit(&mut mesh, "88"), ClientResponse::Error(ClientError::OverQuota(_))));
+    assert!(matches!(submit(&mut mesh, "87"), ClientResponse::Submitted { .. }));
     mesh.run(Span::secs(15));
-    assert_eq!(mesh.gpus.len(), 99);
-    assert!(matches!(submit(&mut mesh, "99"), ClientResponse::Submitted { existed: true, .. }));
+    assert_eq!(mesh.gpus.len(), 87);
+    assert!(matches!(submit(&mut mesh, "87"), ClientResponse::Submitted { existed: true, .. }));
     // Here its finished jobs are deleted in time to make room for the later ones.
     assert!(matches!(submit(&mut limited(10), "500%10"), ClientResponse::Submitted { .. }));
 }

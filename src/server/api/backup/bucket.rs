@@ -51,7 +51,7 @@ pub async fn get(State(api): State<Api>, Q(query): Q<Address>, bulk: Bulk) -> Ap
     let work = |_| async move {
         Ok(s3.get(&from, BACKUP_OBJECT_BYTES_MAX as u64).await.map_err(failed)?.into_response())
     };
-    bulk.answer(&api, api.limits.stream()?, work).await
+    bulk.answer(&api, api.stream_permit()?, work).await
 }
 
 /// `PUT /v1/backup/object`
@@ -81,5 +81,5 @@ pub async fn put(
         s3.put(&to, content.into()).await.map_err(failed)?;
         Ok(Vec::<u8>::new().into_response())
     };
-    bulk.answer(&api, api.limits.stream()?, work).await
+    bulk.answer(&api, api.stream_permit()?, work).await
 }

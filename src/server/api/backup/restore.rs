@@ -50,7 +50,7 @@ pub async fn upload(State(api): State<Api>, bulk: Bulk, request: Request) -> Api
             .receive(Destination::Here(data.store().clone()), route, Limits::NONE, None, request.into_body())
             .await)
     };
-    bulk.answer(&api, api.limits.stream()?, work).await
+    bulk.answer(&api, api.stream_permit()?, work).await
 }
 
 /// The error does not quote the body, which may be a secret.

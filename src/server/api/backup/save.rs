@@ -286,5 +286,5 @@ pub async fn tree(
     let work = move |data: DataService| async move {
         Ok(Location::of(&own, &data, &stored, &flow).await?.answer(&data, route, request.into_body()).await)
     };
-    bulk.answer(&api, api.limits.stream()?, work).await
+    bulk.answer(&api, api.stream_permit()?, work).await
 }

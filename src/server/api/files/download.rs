@@ -120,7 +120,7 @@ pub async fn listing(api: &Api, record: &JobRecord, offset: usize, limit: usize)
     let main = record.files.outputs().or(layers.last().map(|layer| &layer.stored));
     let tree = main.ok_or(ApiError::Internal("outputs"))?.tree.id;
     // The manifest may have to come from another peer, which is bulk work.
-    let (data, _permit) = (api.data()?, api.limits.stream()?);
+    let (data, _permit) = (api.data()?, api.stream_permit()?);
     let (runtime, api, job) = (data.runtime().clone(), api.clone(), record.id());
     let flow = super::download_of(record, "outputs");
     let page = runtime.spawn(async move {
@@ -195,7 +195,7 @@ pub async fn file(
     let wanted = "query: give path=PATH, percent-encoded, and nothing else";
     let path = path_of(query.as_deref()).ok_or_else(|| ApiError::BadRequest(wanted.into()))?;
     audit::outcome(&format!("file {}", path.display()));
-    let permit = api.limits.stream()?;
+    let permit = api.stream_permit()?;
     let record = record(&api, &id.0).await?;
     let (layers, flow) = (outputs(&api, &record)?, super::download_of(&record, "outputs"));
     let own = api.clone();
@@ -243,7 +243,7 @@ pub async fn read(
         let wanted = "path: give a job, a tree id of 64 hexadecimal digits, and then pages or chunks";
         return Err(ApiError::BadRequest(wanted.into()));
     };
-    let permit = api.limits.stream()?;
+    let permit = api.stream_permit()?;
     let record = record(&api, &id).await?;
     let layers = record.result_layers();
     let mut listed = record.files.trees.iter().chain(layers.iter().map(|layer| &layer.stored));

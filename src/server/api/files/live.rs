@@ -10,13 +10,13 @@ use axum::Json;
 use axum::extract::State;
 use starling_base::{Home, JobId, PeerName, TreeId};
 use starling_client::documents::LiveFilesRequest;
+use starling_host::turns::Turns;
 use starling_model::files::{Role, StoredTree, Tree, TreeCopy};
 use starling_model::spec::limits::LIST_MAX;
 use starling_model::spec_input::output_path;
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::AttemptKey;
 use starling_runtime::CallError;
-use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::input::{Bounded, Segment};
@@ -30,12 +30,12 @@ const LIMITS: starling_data::Limits = starling_data::Limits { bytes: 1 << 30, fi
 /// The trees that were last made through this peer.
 pub(crate) struct LiveTrees {
     recent: Mutex<VecDeque<(JobId, StoredTree)>>,
-    copying: Semaphore,
+    copying: Turns,
 }
 
 impl Default for LiveTrees {
     fn default() -> Self {
-        Self { recent: Mutex::default(), copying: Semaphore::new(COPIES_AT_ONCE) }
+        Self { recent: Mutex::default(), copying: Turns::new(COPIES_AT_ONCE) }
     }
 }
 
@@ -111,7 +111,7 @@ fn check(api: &Api, record: &JobRecord, body: &Bounded) -> ApiResult<(PeerName, 
 }
 
 async fn here(api: &Api, record: &JobRecord, paths: Vec<PathBuf>) -> ApiResult<Tree> {
-    let _permit = api.live_trees.copying.acquire().await;
+    let _turn = api.live_trees.copying.take(&record.spec.tenant).await;
     let (handle, spec) = (api.handle.clone(), record.spec.clone());
     let key = AttemptKey { job: record.id(), epoch: record.epoch };
     let copy =

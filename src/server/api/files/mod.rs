@@ -20,6 +20,7 @@ use axum::response::Response;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http_body_util::BodyExt;
+use starling_base::share::Permit;
 use starling_base::{PeerName, TreeId};
 use starling_client::documents::{ErrorBody, JobDetails, JobDocument, wall_now};
 use starling_data::{ErrorKind, FileStream, Hold, Limits, Manifest, Remote, Route};
@@ -29,7 +30,6 @@ use starling_model::flow::{Class, Flow};
 use starling_model::report::Liveness;
 use starling_model::spec::PlacementSpec;
 use starling_runtime::data::DataService;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Api, ApiError, ApiResult};
@@ -89,7 +89,7 @@ impl Bulk {
     pub(super) async fn answer<F>(
         self,
         api: &Api,
-        permit: OwnedSemaphorePermit,
+        permit: Permit,
         work: impl FnOnce(DataService) -> F,
     ) -> ApiResult<Response>
     where

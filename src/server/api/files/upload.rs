@@ -111,6 +111,9 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
     let placement = placement(request.headers())?;
     let holder = candidates(&api, &placement, &route.tree).await?.swap_remove(0);
     let flow = Flow::new(Class::Start, tenant(&api, request.headers())?, "upload");
+    if holder == api.name {
+        starling_control::datasets::put::require_disk_share(&api, &flow.tenant, starling_base::Bytes(0))?;
+    }
     let flow = Flow { regions: placement.regions, compliance: placement.compliance, ..flow };
     let own = api.clone();
     let work = move |data: starling_runtime::data::DataService| async move {
@@ -120,7 +123,7 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
         };
         Ok(own.receive(to, route, data.upload_limits(), None, request.into_body()).await)
     };
-    bulk.answer(&api, api.limits.stream()?, work).await
+    bulk.answer(&api, api.upload_permit()?, work).await
 }
 
 /// Refuses a job whose code was never uploaded or is restricted, before it gets a record or uses up its idempotency key.

@@ -1,0 +1,50 @@
+//! Turns the end of a register operation into the answer to a user's read or write of an object.
+
+use starling_model::object::{ObjectName, ObjectWrite};
+use starling_model::record::Refused;
+use starling_protocol::objects::{ObjectError, ObjectResponse};
+use starling_protocol::value::Value;
+
+use crate::context::Context;
+use crate::files::Subject;
+use crate::register::proposer::OpResult;
+
+/// The answer to a user whose register operation has ended.
+pub(super) fn outcome(
+    cx: &mut Context,
+    name: ObjectName,
+    write: Option<&ObjectWrite>,
+    result: OpResult,
+) -> Result<ObjectResponse, ObjectError> {
+    let why = match (result, write) {
+        (OpResult::Value { value: Value::Object(record), refused: None }, _) => {
+            if write.is_some() {
+                Subject::Object(&record).hint_holders(cx);
+            }
+            return Ok(ObjectResponse::Record(Some(record)));
+        }
+        (
+            OpResult::Value { value: Value::Object(record), refused: Some(Refused::ObjectChanged) },
+            Some(write),
+        ) => {
+            if write.based_on > record.version || record.writer_after(write.based_on).is_some() {
+                return Err(ObjectError::Conflict(name));
+            }
+            "it has been written many times since it was read".to_owned()
+        }
+        (OpResult::Value { refused: Some(why), .. }, _) => return Err(ObjectError::Invalid(why.to_string())),
+        (OpResult::Missing, None) => return Ok(ObjectResponse::Record(None)),
+        (OpResult::Missing, Some(_)) => return Err(ObjectError::Conflict(name)),
+        (OpResult::Timeout { answered, needed }, _) => {
+            format!("only {answered} of the {needed} replicas needed answered in time")
+        }
+        (OpResult::Rejected(why), _) => format!("its replicas refuse: {why}"),
+        (OpResult::Value { .. } | OpResult::Forgotten, _) => {
+            "its replicas gave an answer of the wrong kind".into()
+        }
+    };
+    Err(match write {
+        Some(_) => ObjectError::Unknown(name, why),
+        None => ObjectError::Unavailable(format!("cannot read {name}: {why}")),
+    })
+}

@@ -1,0 +1,107 @@
+//! Each tenant's share of the mesh's names.
+//!
+//! Every member counts from its own cards, so racing creations can pass a share by a few. A removed name keeps its card and
+//! its register, and so goes on counting for the tenant that had it last.
+
+use std::collections::BTreeMap;
+
+use starling_base::share;
+use starling_base::text::names;
+use starling_model::feature::Feature;
+use starling_model::object::{Content, NAMES_MAX, OLDER_NAMES_MAX, ObjectName};
+use starling_model::report::MemberView;
+use starling_protocol::objects::ObjectCard;
+
+use crate::context::Context;
+
+/// The kinds that members create. The few objects of other kinds are settings, which a full share must not block.
+const KINDS: [&str; 3] = ["dataset", "secret", SERVICE];
+const SERVICE: &str = "service";
+/// Replicas keep objects in memory, so an object counts once more for each time that its body has this many bytes.
+const BYTES_PER_NAME: usize = 4_096;
+
+fn weight(bytes: usize) -> u64 {
+    1 + (bytes / BYTES_PER_NAME) as u64
+}
+
+fn weight_of(card: &ObjectCard) -> u64 {
+    weight(card.traits.map_or(0, |traits| traits.bytes))
+}
+
+/// A sum over all cards, and over those of each tenant.
+#[derive(Debug, Default)]
+struct Sums {
+    all: u64,
+    tenants: BTreeMap<String, u64>,
+}
+
+impl Sums {
+    fn change(&mut self, tenant: Option<&String>, count: u64, add: bool) {
+        self.all = if add { self.all.saturating_add(count) } else { self.all.saturating_sub(count) };
+        let change = if add { share::add } else { share::subtract };
+        tenant.into_iter().for_each(|tenant| change(&mut self.tenants, tenant, count));
+    }
+
+    /// What the tenant has, and how much more it may take of the limit.
+    fn share(&self, tenant: &str, limit: usize) -> (u64, u64) {
+        let own = self.tenants.get(tenant).copied().unwrap_or(0);
+        (own, share::room((limit as u64).saturating_sub(self.all), own))
+    }
+}
+
+/// What the cards take of the limits.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    names: Sums,
+    weights: Sums,
+}
+
+impl Usage {
+    pub fn change(&mut self, card: &ObjectCard, add: bool) {
+        self.names.change(card.tenant.as_ref(), 1, add);
+        self.weights.change(card.tenant.as_ref(), weight_of(card), add);
+    }
+
+    /// Why this content may not be written under a name, of which `card` is known.
+    pub fn refusal(
+        &self,
+        cx: &Context,
+        name: &ObjectName,
+        card: Option<&ObjectCard>,
+        new: &Content,
+    ) -> Option<String> {
+        let (tenant, is_shared) = (&new.tenant, KINDS.contains(&name.kind.as_str()));
+        if card.is_none() {
+            // A member that has not been heard from may be an older one, unless the mesh has outgrown those already.
+            let may_be_older = |member: &&MemberView| match member.supports(Feature::ManyNames).known() {
+                _ if member.peer == cx.cfg.name => false,
+                Some(supports) => !supports,
+                None => self.names.all <= OLDER_NAMES_MAX as u64,
+            };
+            let (own, room) = self.names.share(tenant, OLDER_NAMES_MAX);
+            if self.names.all >= OLDER_NAMES_MAX as u64 || (is_shared && room == 0) {
+                let older: Vec<_> = cx.view.members.values().filter(may_be_older).map(|m| &m.peer).collect();
+                if !older.is_empty() {
+                    return Some(format!(
+                        "tenant {tenant} has {own} names, and the mesh has only {OLDER_NAMES_MAX} for all tenants until \
+                         {} run this version: upgrade or start them, or reuse a name, even a removed one",
+                        names(older)
+                    ));
+                }
+            }
+        }
+        let had = match card {
+            // A service's controller must always be able to write, and a card without traits does not tell the size.
+            Some(card) if card.exists && (name.kind == SERVICE || card.traits.is_none()) => return None,
+            Some(card) if card.tenant.as_ref().is_none_or(|owner| owner == tenant) => weight_of(card),
+            _ => 0,
+        };
+        let (own, room) = self.weights.share(tenant, NAMES_MAX);
+        (is_shared && weight(new.body.len()).saturating_sub(had) > room).then(|| {
+            format!(
+                "tenant {tenant} has {own} of the mesh's {NAMES_MAX} names, which is its whole share, counting removed \
+                 ones: reuse one of its names, even a removed one"
+            )
+        })
+    }
+}

@@ -1,0 +1,143 @@
+//! Many names in a small mesh: tenants' shares of them, and work that must not grow with their number.
+
+use starling_base::Home;
+use starling_model::files::Restriction;
+use starling_model::object::{Content, NAMES_MAX, ObjectName, ObjectOrigin, ObjectRecord};
+use starling_protocol::objects::{
+    ObjectCard, ObjectError, ObjectMessage, ObjectRequest, ObjectResponse, Tag, Traits,
+};
+
+use super::*;
+
+fn secret(name: &str) -> ObjectName {
+    ObjectName { kind: "secret".into(), name: name.into() }
+}
+
+/// The card of an existing secret whose replica is no member, so that nobody looks after its register.
+fn card(tenant: &str, number: usize, bytes: usize) -> ObjectCard {
+    let homes = vec![Home { peer: name("z"), store: StoreId([9; 16]) }].try_into().unwrap();
+    let blank = ObjectRecord::blank(ObjectOrigin { name: secret(&format!("{tenant}-{number}")), homes });
+    let (tenant, traits) = (Some(tenant.into()), Some(Traits { bytes, ..Traits::default() }));
+    ObjectCard { revision: 1, version: 1, exists: true, tenant, traits, ..ObjectCard::of(&blank) }
+}
+
+impl Mesh {
+    fn hear(&mut self, peer: &str, cards: impl IntoIterator<Item = ObjectCard>) {
+        for card in cards {
+            let message = Message::Object(Box::new(ObjectMessage::Card(card)));
+            self.input(&name(peer), Input::Message { from: name(peer), message });
+        }
+    }
+
+    fn set(
+        &mut self,
+        tenant: &str,
+        name: ObjectName,
+        based_on: u64,
+        bytes: Option<usize>,
+    ) -> Result<(), String> {
+        let content = bytes.map(|bytes| Content {
+            tenant: tenant.into(),
+            restriction: Restriction::default(),
+            body: "x".repeat(bytes),
+        });
+        let write = ObjectRequest::Write { name, based_on, content, trees: Vec::new() };
+        match self.ask("a", ClientRequest::Object(Box::new(write))) {
+            ClientResponse::Object(_) => Ok(()),
+            ClientResponse::Error(ClientError::Object(ObjectError::Invalid(why))) => Err(why),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn tagged(&mut self, peer: &str, tag: Tag) -> Vec<String> {
+        let request = ObjectRequest::Tagged { kind: "secret".into(), tags: vec![tag] };
+        match self.ask(peer, ClientRequest::Object(Box::new(request))) {
+            ClientResponse::Object(ObjectResponse::Known { versions, .. }) => versions.into_keys().collect(),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn one_tenant_gets_over_100_000_names_and_leaves_some_for_others() {
+    let mut mesh = Mesh::new(&[("a", 1)]);
+    let share = NAMES_MAX / 8 * 7;
+    assert!(share > 100_000);
+    // A body of 40 KiB counts 11 times.
+    let (large, small) = ((share - 2) / 11, (share - 2) % 11);
+    mesh.hear("a", (0..large + small).map(|n| card("greedy", n, if n < large { 40 << 10 } else { 1 })));
+    assert_eq!(mesh.set("greedy", secret("one"), 0, Some(1)), Ok(()));
+    assert_eq!(mesh.set("greedy", secret("two"), 0, Some(1)), Ok(()));
+    assert_eq!(mesh.set("greedy", secret("two"), 1, None), Ok(()));
+    let why = mesh.set("greedy", secret("three"), 0, Some(1)).unwrap_err();
+    assert!(why.starts_with(&format!("tenant greedy has {share} of")), "a removed name still counts: {why}");
+    assert!(mesh.set("greedy", secret("one"), 1, Some(5_000)).is_err(), "nor can it grow");
+
+    assert_eq!(mesh.set("greedy", secret("one"), 1, Some(2)), Ok(()));
+    assert_eq!(mesh.set("greedy", secret("two"), 2, Some(1)), Ok(()));
+    assert_eq!(mesh.set("modest", secret("first"), 0, Some(5_000)), Ok(()));
+    let quota = ObjectName { kind: "storage-quota".into(), name: "greedy".into() };
+    assert_eq!(mesh.set("greedy", quota, 0, Some(1)), Ok(()));
+    assert_eq!(mesh.tagged("a", Tag::Tenant("modest".into())), ["first"]);
+}
+
+#[test]
+fn a_mesh_with_a_released_peer_shares_the_4096_names_that_it_keeps() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1)]);
+    mesh.wire = 0x530e;
+    mesh.tell_views();
+    mesh.hear("a", (0..3_584).map(|n| card("greedy", n, 1)));
+    let why = mesh.set("greedy", secret("next"), 0, Some(1)).unwrap_err();
+    assert!(why.contains("only 4096 for all tenants until b run"), "{why}");
+    assert_eq!(mesh.set("modest", secret("first"), 0, Some(1)), Ok(()));
+    mesh.wire = SPEAKS;
+    mesh.tell_views();
+    assert_eq!(mesh.set("greedy", secret("next"), 0, Some(1)), Ok(()));
+}
+
+#[test]
+fn a_card_that_came_through_an_older_peer_has_every_tag_and_the_same_hash() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1)]);
+    // The first request loads a catalog.
+    assert!(["a", "b"].iter().all(|peer| mesh.tagged(peer, Tag::Restricted).is_empty()));
+    mesh.run(Span::secs(2));
+    let new = card("t", 1, 9);
+    let json = serde_json::to_string(&new).unwrap();
+    let older = json.replace(r#","tenant":"t","traits":{"bytes":9}"#, "");
+    assert_ne!(older, json);
+    mesh.hear("a", [new.clone()]);
+    mesh.hear("b", [serde_json::from_str(&older).unwrap()]);
+    mesh.drop = |message| {
+        assert!(
+            !matches!(message, Message::Object(message) if matches!(**message, ObjectMessage::Named { .. }))
+        );
+        false
+    };
+    mesh.run(Span::secs(12));
+    assert_eq!(mesh.tagged("b", Tag::Restricted), ["t-1"]);
+    mesh.hear("b", [new]);
+    assert!(mesh.tagged("b", Tag::Restricted).is_empty());
+}
+
+#[test]
+fn catalogs_that_differ_exchange_only_the_buckets_that_do() {
+    thread_local!(static CARDS_SENT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) });
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1)]);
+    assert_eq!(mesh.set("t", secret("loads-the-catalogs"), 0, None), Ok(()));
+    mesh.drop = |message| {
+        if let Message::Object(message) = message {
+            let json = serde_json::to_string(message).unwrap();
+            assert!(json.len() < 16 << 10);
+            CARDS_SENT.set(CARDS_SENT.get() + json.matches("\"exists\"").count());
+        }
+        false
+    };
+    mesh.hear("a", (0..2_000).map(|n| card("t", n, 1)));
+    mesh.run(Span::secs(6));
+    assert_eq!(mesh.tagged("b", Tag::Tenant("t".into())).len(), 2_000);
+    CARDS_SENT.set(0);
+    mesh.hear("a", [card("u", 1, 1)]);
+    mesh.run(Span::secs(12));
+    assert_eq!(mesh.tagged("b", Tag::Tenant("u".into())), ["u-1"]);
+    assert!((1..40).contains(&CARDS_SENT.get()), "{}", CARDS_SENT.get());
+}

@@ -1,0 +1,174 @@
+//! A greedy tenant gets the refusal at each limit of the core, and a modest one goes on.
+
+use starling_base::TreeId;
+use starling_model::array::ArraySpec;
+use starling_model::files::{AttemptOutputs, FilesSpec, Tree};
+use starling_protocol::data::{DataCommand, DataEvent};
+
+use super::*;
+
+fn of(tenant: &str) -> JobSpec {
+    JobSpec { tenant: tenant.into(), ..job(1, 50) }
+}
+
+fn tree(number: u8, mib: u64) -> Tree {
+    Tree { id: TreeId::from_bytes([number; 32]), files: 1, bytes: Bytes::mib(mib) }
+}
+
+fn with_code(tenant: &str, code: Tree) -> JobSpec {
+    JobSpec { files: Some(FilesSpec { code: Some(code), ..FilesSpec::default() }), ..of(tenant) }
+}
+
+impl Mesh {
+    fn refusal(&mut self, spec: JobSpec) -> Option<String> {
+        match self.ask("a", ClientRequest::Submit { spec: Box::new(spec), key: None }) {
+            ClientResponse::Submitted { .. } => None,
+            ClientResponse::Error(ClientError::OverQuota(why)) => Some(why),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn measure(&mut self, peer: &str, mib: u64) {
+        self.input(&name(peer), Input::Data(DataEvent::DiskRoom(Bytes::mib(mib).0)));
+        self.settle();
+    }
+
+    /// Lets every fetch succeed, and every ended attempt leave these outputs. Returns what `a` said last of each tenant.
+    fn store_files(&mut self, outputs: Tree) -> BTreeMap<String, Bytes> {
+        let mut said = BTreeMap::new();
+        for _ in 0..5 {
+            self.run(Span::secs(1));
+            for (peer, command) in std::mem::take(&mut self.data) {
+                let event = match command {
+                    DataCommand::Fetch { tree, .. } => DataEvent::Fetched { tree, problem: None },
+                    DataCommand::Collect { key, .. } => {
+                        let mut stored = Box::<AttemptOutputs>::default();
+                        stored.tree = Some(outputs);
+                        DataEvent::Collected { key, outputs: stored, logs: None }
+                    }
+                    DataCommand::DiskUse(disk) if peer == name("a") => {
+                        said =
+                            disk.tenants.into_iter().map(|(name, held)| (name, Bytes(held.jobs))).collect();
+                        continue;
+                    }
+                    _ => continue,
+                };
+                self.input(&peer, Input::Data(event));
+            }
+        }
+        said
+    }
+
+    fn holders_of(&mut self, job: JobId, tree: Tree) -> Vec<PeerName> {
+        let record = self.get("a", job);
+        let stored = record.files.trees.iter().find(|stored| stored.tree == tree).expect("it is listed");
+        stored.holders().map(|home| home.peer.clone()).collect()
+    }
+}
+
+#[test]
+fn one_tenants_queue_leaves_job_records_for_others() {
+    let mut mesh = Mesh::new(&[("a", 1)]);
+    mesh.sites.values_mut().for_each(|site| site.core.cfg.jobs_max = 50);
+    let refusals: Vec<String> = (0..55).filter_map(|_| mesh.refusal(of("greedy"))).collect();
+    assert_eq!(refusals.len(), 55 - 44);
+    assert!(refusals[0].starts_with("tenant greedy has 44 jobs"), "{}", refusals[0]);
+    assert_eq!(mesh.refusal(of("modest")), None);
+}
+
+#[test]
+fn arrays_that_each_fit_do_not_exceed_the_share_together() {
+    let mut mesh = Mesh::new(&[("a", 1)]);
+    mesh.sites.values_mut().for_each(|site| site.core.cfg.jobs_max = 200);
+    let array = JobSpec { array: ArraySpec::parse("100").ok(), hold: true, ..of("greedy") };
+    for job in [(); 4].map(|()| mesh.submit("a", array.clone())) {
+        mesh.ask("a", ClientRequest::Release { job, by: "test".into() });
+    }
+    mesh.run(Span::secs(15));
+    assert_eq!(mesh.sites[&name("a")].core.acceptor.counts().0, 175);
+    assert_eq!(mesh.refusal(of("modest")), None);
+}
+
+#[test]
+fn a_tenant_over_its_share_of_the_disks_keeps_its_results_and_starts_nothing_new() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 0)]);
+    ["a", "b"].into_iter().for_each(|peer| mesh.measure(peer, 100));
+    let (code, outputs) = (tree(1, 60), tree(2, 30));
+    let running = mesh.submit("a", with_code("greedy", code));
+    mesh.store_files(outputs);
+    let queued = mesh.submit("a", with_code("greedy", code));
+    mesh.measure("a", 99);
+    assert_eq!(
+        mesh.store_files(outputs),
+        [("greedy".into(), Bytes::mib(60))].into(),
+        "shared code counts once"
+    );
+
+    // Only the disk that takes the second copies is short.
+    mesh.measure("b", 19);
+    let why = mesh.refusal(of("greedy")).expect("it is refused");
+    assert!(why.starts_with("tenant greedy has its whole share of the disk space at b"), "{why}");
+    mesh.finish(running);
+    assert_eq!(mesh.store_files(outputs)["greedy"], Bytes::mib(90));
+    assert_eq!(mesh.holders_of(running, outputs), [name("a"), name("b")]);
+    assert!(mesh.get("a", queued).attempts.is_empty());
+
+    let modest = mesh.submit("a", with_code("modest", tree(3, 1)));
+    mesh.store_files(tree(4, 1));
+    assert_eq!(mesh.get("a", modest).state, JobState::Running);
+    mesh.finish(modest);
+    mesh.run(Span::secs(120));
+    assert!(mesh.get("a", queued).attempts.is_empty(), "the announcement is repeated");
+    let coordinator = mesh.get("a", queued).homes()[0].peer.clone();
+    let why = format!("{:?}", mesh.ask(coordinator.as_str(), ClientRequest::Why { job: queued }));
+    assert!(why.contains("whole share of the disk space at b"), "{why}");
+
+    // The message that says so is lost.
+    mesh.drop = |message| matches!(message, Message::Object(_));
+    mesh.measure("b", 100);
+    mesh.run(Span::secs(90));
+    assert_eq!(mesh.get("a", queued).state, JobState::Running);
+}
+
+#[test]
+fn a_tenant_over_its_share_of_one_disk_goes_on_at_the_others() {
+    let mut mesh = Mesh::new(&[("a", 16), ("b", 16), ("c", 16)]);
+    let first = mesh.submit("c", with_code("greedy", tree(1, 60)));
+    mesh.store_files(tree(2, 1));
+    assert!(mesh.holders_of(first, tree(1, 60)).contains(&name("c")));
+    mesh.measure("c", 19);
+    let jobs: Vec<_> =
+        (10..22).map(|n| (mesh.submit("a", with_code("greedy", tree(n, 1))), tree(n, 1))).collect();
+    mesh.store_files(tree(2, 1));
+    mesh.run(Span::secs(30));
+    for (job, code) in jobs {
+        assert_ne!(mesh.get("a", job).placement.expect("it runs").cluster, name("c"));
+        assert_eq!(mesh.holders_of(job, code), [name("a"), name("b")]);
+        mesh.finish(job);
+        let outputs = Tree { files: 2, ..tree(code.id.as_bytes()[0] + 100, 1) };
+        mesh.store_files(outputs);
+        assert!(!mesh.holders_of(job, outputs).contains(&name("c")));
+    }
+}
+
+#[test]
+fn jobs_that_end_faster_than_their_outputs_are_stored_wait_for_that_on_a_small_disk() {
+    for (free_mib, started) in [(100, 1..=2), (100_000, 8..=8)] {
+        let mut mesh = Mesh::new(&[("a", 1)]);
+        mesh.measure("a", free_mib);
+        let jobs = [(); 8].map(|()| mesh.submit("a", with_code("greedy", tree(1, 1))));
+        mesh.store_files(tree(2, 1));
+        let finish_running = |mesh: &mut Mesh| {
+            if let Some(job) = jobs.into_iter().find(|job| mesh.get("a", *job).state == JobState::Running) {
+                mesh.finish(job);
+            }
+            mesh.run(Span::secs(3));
+        };
+        (0..8).for_each(|_| finish_running(&mut mesh));
+        assert!(started.contains(&mesh.gpus.len()), "{} with {free_mib} MiB", mesh.gpus.len());
+        // They turn out to be small.
+        mesh.store_files(tree(2, 1));
+        (0..8).for_each(|_| finish_running(&mut mesh));
+        assert_eq!(mesh.gpus.len(), 8);
+    }
+}
