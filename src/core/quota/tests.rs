@@ -349,7 +349,9 @@ fn however_many_a_limit_holds_back_each_says_so() {
         solo.submit(&FOUR.replace("gpus: 4", &format!("gpus: 4, memory: {n}MiB")));
     }
     assert_eq!(solo.running.len(), 2);
-    assert!(solo.whys().iter().all(|why| why == "0 of 4 GPUs wanted are free"), "{:?}", solo.whys());
+    // The cluster is full too, but free GPUs would not help them.
+    let quota = "it waits for the quota of tenant t: 0 of 4 GPUs are left, 4 more are wanted";
+    assert!(solo.whys().iter().all(|why| why == quota), "{:?}", solo.whys());
     solo.running.reverse();
     solo.end_one();
     solo.pass(5);
