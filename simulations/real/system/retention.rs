@@ -3,8 +3,6 @@
 use std::fs;
 use std::path::Path;
 
-use serde_json::Value;
-
 use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan, SmallDisk};
 
@@ -65,7 +63,9 @@ fn garbage_makes_room_and_deleting_reopens_a_full_disk() {
     let peer = PeerProcess::start(&disk.0, plan, None);
     let state = &peer.state;
     let is_full = |wanted: bool| {
-        until("the peer notices", || holds(get(state, "/v1/peer")?["disk_full"] == Value::Bool(wanted)))
+        until("the peer notices", || {
+            holds(get(state, "/v1/peer")?["disk_full"].as_bool().unwrap_or(false) == wanted)
+        })
     };
     let scratch = finished(state, "run: head -c 80M /dev/zero > scratch");
     until("the scratch folder is deleted", || {

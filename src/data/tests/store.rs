@@ -279,7 +279,7 @@ async fn an_import_by_links_shares_only_files_that_nobody_else_can_change() {
     let scan = scan_upload(folder.path(), &UploadOptions::default(), |_| {}).expect("scans");
     disk.store.import_by_links(&scan).await.expect("stored").verify().await.expect("intact");
     let meta = |root: &Path, name: &str| root.join(name).metadata().expect("there");
-    let (ours, theirs) = (disk.stored(&scan), disk.stored(&earlier));
+    let (ours, theirs) = (disk.stored(&scan).join("files"), disk.stored(&earlier).join("files"));
     let is_shared = |name| meta(&ours, name).ino() == meta(folder.path(), name).ino();
     assert_eq!(["model", "linked", "stored"].map(is_shared), [true, false, false]);
     assert_eq!(meta(&ours, "stored").ino(), meta(&theirs, "stored").ino());
