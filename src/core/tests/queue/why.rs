@@ -262,7 +262,11 @@ fn an_exhausted_quota_is_the_first_reason_wherever_the_job_queues() {
     for wanted in [vec![], vec![name("b")]] {
         let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 0)]);
         mesh.prices = [(name("a"), 500), (name("b"), 50_000)].into();
-        let patch = starling_model::tenant::LimitsPatch { gpus: Some(Some(8)), ..Default::default() };
+        let patch = starling_model::tenant::LimitsPatch {
+            gpus: Some(Some(8)),
+            grace: Some(None),
+            ..Default::default()
+        };
         mesh.ask("a", ClientRequest::TenantSet { tenant: "t".into(), patch: Some(Box::new(patch)) });
         let of = |tenant: &str, gpus| JobSpec {
             tenant: tenant.into(),
