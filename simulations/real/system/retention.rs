@@ -74,7 +74,7 @@ fn garbage_makes_room_and_deleting_reopens_a_full_disk() {
     is_full(false);
 
     // There is no room for a second copy of this, and it leaves less than the reserve.
-    let model = finished(state, "{outputs: model, run: head -c 80M /dev/zero > model}");
+    let model = finished(state, "{outputs: model, run: head -c 88M /dev/zero > model}");
     is_full(true);
     cli(state, &["job", "rm", &model]).ok();
     is_full(false);
@@ -83,7 +83,7 @@ fn garbage_makes_room_and_deleting_reopens_a_full_disk() {
     fs::create_dir(&set).expect("a folder");
     fs::write(set.join("file"), vec![1; 20 << 20]).expect("written");
     cli(state, &["data", "put", "set", set.to_str().expect("a path")]).ok();
-    fs::write(disk.0.join("filler"), vec![1; 60 << 20]).expect("written");
+    fs::write(disk.0.join("filler"), vec![1; 68 << 20]).expect("written");
     is_full(true);
     cli(state, &["data", "rm", "set"]).ok();
     is_full(false);
