@@ -70,6 +70,21 @@ tests:
             exp_annotations:
               summary: "a:1 refuses new jobs: its disk is nearly full."
               do: "Free space; it takes jobs again by itself."
+  # Files count as lost only if no cached copy is adopted within a minute.
+  - interval: 15s
+    input_series:
+      - series: 'starling_files_faulty{instance="a:1",job="starling",fault="lost"}'
+        values: 1x2 0x4 1x20
+    alert_rule_test:
+      - eval_time: 1m15s
+        alertname: StarlingFilesLost
+      - eval_time: 4m
+        alertname: StarlingFilesLost
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: "a:1", job: starling, fault: lost}
+            exp_annotations:
+              summary: "Stored files have no intact copy, as a:1 reports."
+              do: "`starling storage` lists them."
   # A member that is only suspect, or that comes back within two minutes.
   - interval: 15s
     input_series:
