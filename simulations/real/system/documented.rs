@@ -151,7 +151,9 @@ fn applying(a: &mut Asker, mesh: &Mesh) {
 
 fn backing_up(a: &mut Asker, mesh: &Mesh) {
     a.get(mesh, "/v1/local/backup/usage");
-    let name = a.post(mesh, "/v1/backup/list", json!({"kind": "job"}))["names"][0].take();
+    // The newest jobs may be replicas that are still stopping, which a backup passes over.
+    let names = a.post(mesh, "/v1/backup/list", json!({"kind": "job"}))["names"].take();
+    let name = names.as_array().and_then(|names| names.last()).expect("a job");
     let item = a.post(mesh, "/v1/backup/read", json!({"kind": "job", "name": name}))["item"].take();
     for path in ["/v1/restore/check", "/v1/restore/items"] {
         assert_eq!(a.post(mesh, path, item.clone())["exists"], true);
