@@ -68,6 +68,7 @@ fn of_jobs_that_wait_nobody_reads_where_all_hold_the_same() {
 fn of_many_jobs_a_word_holds_so_many() {
     const JOBS: usize = 900;
     let mut mesh = Mesh::new(&THREE, 3);
+    mesh.peers.values_mut().for_each(|core| core.cfg.jobs_max = 2 * JOBS);
     mesh.drop = |_, _, m| matches!(m, Message::Homes(_));
     for n in 0..JOBS as u64 {
         // At one instant: no time passes. Each differs, so that none is dormant.
