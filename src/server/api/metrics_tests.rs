@@ -99,7 +99,8 @@ async fn however_many_there_are_the_series_are_few() {
             labels.insert(label.split('=').next().unwrap_or_default().to_owned());
         }
     }
-    let known = ["kind", "le", "liveness", "model", "outcome", "route", "severity", "state", "status", "to"];
+    let known =
+        ["fault", "kind", "le", "liveness", "model", "outcome", "route", "severity", "state", "status", "to"];
     assert_eq!(labels, known.map(str::to_owned).into(), "{labels:?}");
     assert!(!more.contains("tenant-") && !more.contains("nobody1"), "{more}");
 }

@@ -273,7 +273,8 @@ async fn records_of_every_kind_need_a_majority() {
     assert_eq!(both().await, ["ok", "warn"]);
     fake.state.lock().expect("state").away.insert(name("b"), Liveness::Lost);
     let (weight, text) = says(&fake, "records").await;
-    assert!(weight == "bad" && text.contains(&job.short()) && text.ends_with("b; c"), "{text}");
+    assert!(weight == "bad" && text.contains(&job.short()), "{text}");
+    assert!(text.contains("Missing peers: b.") && text.ends_with("new disk: c"), "{text}");
     fake.place(job, "a");
     fake.close(job, 0);
     assert!(says(&fake, "records").await.1.contains("1 finished job"));
