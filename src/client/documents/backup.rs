@@ -57,6 +57,7 @@ pub struct BackupItem {
     /// The items of its kind that must be restored before it.
     pub after: Vec<String>,
     /// Its content, in a form that depends on its kind.
+    #[schemars(extend("additionalProperties" = true))]
     pub body: serde_json::Value,
 }
 
