@@ -292,7 +292,8 @@ impl Objects {
             }
             ObjectMessage::Card(card) => _ = self.on_card(cx, &card),
             ObjectMessage::Digest(digest) if digest != self.catalog.digest() => {
-                match self.sync.loaded() && cx.members().has(&from, Feature::ManyNames) {
+                let announces = |peer| cx.view.supports(peer, Feature::ManyNames).is_yes();
+                match self.sync.loaded() && announces(&cx.cfg.name) && announces(&from) {
                     true => buckets::ask(cx, &self.catalog, &from, 0),
                     false => self.sync.fetch(cx, &from),
                 }
