@@ -191,11 +191,12 @@ fn a_verb_of_job_may_come_before_or_after_the_job() {
         ("starling job a keep --undo", r#"Keep { ids: ["a"], undo: true }"#),
         ("starling job a release", "Some(Release)"),
         ("starling job help", r#"id: "help""#),
-        ("starling job -- keep", r#"id: "keep""#),
+        ("starling job keep", r#"id: "keep""#),
+        ("starling job rm release", "Some(Release)"),
     ] {
         assert!(action(line).expect(line).contains(meant), "{line}");
     }
-    for line in ["starling job", "starling job rm", "starling job a release rm"] {
+    for line in ["starling job", "starling job a release rm"] {
         assert!(action(line).is_err(), "{line}");
     }
 }

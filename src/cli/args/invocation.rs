@@ -61,7 +61,7 @@ impl Invocation {
             }
             Some(("backup", own)) => Action::Backup(BackupArgs::from_arg_matches(own)?),
             Some(("restore", own)) => Action::Restore(RestoreArgs::from_arg_matches(own)?),
-            Some(("job", own)) if own.subcommand().is_some() => Action::Job(JobVerb::read(own)?),
+            Some(("job", own)) if own.subcommand().is_some() => JobVerb::read(own)?,
             Some(("resume", own)) => Action::Resume(ResumeArgs::from_arg_matches(own)?),
             Some(("storage", own)) => Action::Storage(StorageArgs::from_arg_matches(own)?),
             _ => Action::Released(Command::from_arg_matches(matches)?),
@@ -134,18 +134,21 @@ impl JobVerb {
     }
 
     /// It also takes the job before the verb, as the other verbs do.
-    fn read(job: &ArgMatches) -> Result<Self, clap::Error> {
+    fn read(job: &ArgMatches) -> Result<Action, clap::Error> {
         let mut verb = Self::from_arg_matches(job)?;
         let (Self::Rm { ids } | Self::Keep { ids, .. }) = &mut verb;
-        ids.splice(..0, job.get_one::<String>("id").cloned());
-        let mistake = match (ids.is_empty(), job.contains_id("word")) {
-            (true, _) => {
-                "name at least one job. For a job that is itself named rm or keep, write `starling job -- NAME`\n"
-            }
-            (_, true) => "give only one verb\n",
-            _ => return Ok(verb),
-        };
-        Err(clap::Error::raw(clap::error::ErrorKind::InvalidValue, mistake))
+        let first = job.get_one::<String>("id");
+        // These lines keep their released meaning, in which `rm` or `keep` is the name of a job.
+        if first.is_none() && (ids.is_empty() || *ids == ["release"] || *ids == ["confirm-lost"]) {
+            let line = ["starling", "job", "--"].into_iter().chain(job.subcommand_name());
+            let matches = Cli::command().try_get_matches_from(line.chain(ids.iter().map(String::as_str)))?;
+            return Command::from_arg_matches(&matches).map(Action::Released);
+        }
+        if job.contains_id("word") {
+            return Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, "give only one verb\n"));
+        }
+        ids.splice(..0, first.cloned());
+        Ok(Action::Job(verb))
     }
 }
 
