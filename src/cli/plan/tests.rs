@@ -160,7 +160,7 @@ fn office_hours(steady_priority: u8) -> String {
     let first = timestamp::parse(FIRST_DAY).expect("a time").0;
     let rows = |day: u64| {
         let at = |hour: u64| timestamp::to_rfc3339(WallTime(first + day * DAY_MS + hour * HOUR_MS));
-        let gpus = if steady_priority < 75 || day % 2 == 0 { 10 } else { 60 };
+        let gpus = if steady_priority < 75 || day.is_multiple_of(2) { 10 } else { 60 };
         let office = if day % 7 < 5 { format!("{},21600,40,50\n", at(9)) } else { String::new() };
         format!("{},86400,{gpus},{steady_priority}\n{office}", at(0))
     };

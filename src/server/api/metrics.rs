@@ -114,11 +114,7 @@ impl Collector for Scrape {
         if let Some(TreeFaults { counts, .. }) = &self.faults {
             let series = CopyFault::ALL
                 .map(|fault| ([("fault", fault.as_str())], counts.get(&fault).copied().unwrap_or(0)));
-            out.gauges(
-                "files_faulty",
-                "Jobs and dataset versions whose files lack copies.",
-                series.into_iter(),
-            )?;
+            out.gauges("files_faulty", "Jobs and dataset versions whose files lack copies.", series)?;
         }
         peer(out, api)?;
         let view = api.handle.view();
