@@ -1,8 +1,8 @@
 //! The replicated register that holds each record. It follows CASPaxos: every record has its own small replica set
 //! (its "homes") and changes only by compare-and-swap at a majority.
 //!
-//! The register imports nothing that is built on it. Its callers name their operations with a [`Requester`], and learn what
-//! happened from [`Notice`]s and [`Finished`] operations after each call. Idempotency keys take part through [`KeyRules`].
+//! The register imports nothing that is built on it. Its callers name their operations with a `Requester`, and learn what
+//! happened from `Notice`s and `Finished` operations after each call. Idempotency keys take part through `KeyRules`.
 
 pub(crate) mod absences;
 pub mod acceptor;
