@@ -76,6 +76,18 @@ fn faults_text(style: Style, report: &StorageReport) -> String {
     }
 }
 
+/// Moves to `unanswered` the peers that missed the start or restarted since, and so did not read all their copies.
+fn set_aside_unverified(report: &mut StorageReport, before: &StorageReport) {
+    let (finished, interrupted): (Vec<_>, Vec<_>) = std::mem::take(&mut report.clusters)
+        .into_iter()
+        .partition(|now| before.clusters.iter().any(|then| then.name == now.name && then.boot == now.boot));
+    report.clusters = finished;
+    report.unanswered.extend(interrupted.into_iter().map(|cluster| cluster.name));
+    report.unanswered.extend(before.unanswered.iter().cloned());
+    report.unanswered.sort();
+    report.unanswered.dedup();
+}
+
 async fn verify(asking: &Asking) -> CommandResult {
     let before: StorageReport = asking.client.send(Method::POST, "/v1/storage/verify", None).await?;
     let mut polls = 0;
@@ -91,11 +103,7 @@ async fn verify(asking: &Asking) -> CommandResult {
         polls += 1;
         tokio::time::sleep(POLL_EVERY).await;
     };
-    // A peer that missed the start has verified nothing, even if it answers now.
-    report.unanswered.extend(before.unanswered);
-    report.unanswered.sort();
-    report.unanswered.dedup();
-    report.clusters.retain(|cluster| !report.unanswered.contains(&cluster.name));
+    set_aside_unverified(&mut report, &before);
     let found_at =
         |name| before.clusters.iter().find(|cluster| cluster.name == name).map_or(0, |c| c.corrupt_found);
     let corrupt: u64 = report
@@ -116,7 +124,7 @@ async fn verify(asking: &Asking) -> CommandResult {
     text += &faults_text(asking.style, &report);
     if !report.unanswered.is_empty() {
         text += &format!(
-            "Not verified, because they are down or run an older version: {}\n",
+            "Not verified, because they were down, restarted or run an older version: {}\n",
             names(&report.unanswered)
         );
     }
@@ -127,4 +135,28 @@ async fn verify(asking: &Asking) -> CommandResult {
     };
     let document = json!({ "verified": verified, "corrupt": corrupt, "faults": report.faults, "unanswered": report.unanswered });
     Ok(Reply::new(&document, text).with_code(code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(boots: &[(&str, u64)]) -> StorageReport {
+        let cluster = |(name, boot): &(&str, u64)| {
+            let fields = json!({
+                "name": name, "boot": boot, "total_bytes": 0, "free_bytes": 0, "uses": [],
+                "partial": false, "unverified": 0, "corrupt_found": 0,
+            });
+            serde_json::from_value(fields).expect("a cluster")
+        };
+        StorageReport { clusters: boots.iter().map(cluster).collect(), ..StorageReport::default() }
+    }
+
+    #[test]
+    fn a_peer_that_restarted_or_missed_the_start_is_not_verified() {
+        let mut after = report(&[("alpha", 1), ("beta", 2), ("gamma", 1)]);
+        set_aside_unverified(&mut after, &report(&[("alpha", 1), ("beta", 1)]));
+        assert_eq!(after.clusters, report(&[("alpha", 1)]).clusters);
+        assert_eq!(json!(after.unanswered), json!(["beta", "gamma"]));
+    }
 }

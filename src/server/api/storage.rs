@@ -84,6 +84,7 @@ async fn here(api: &Api, with_space: bool) -> ApiResult<StorageReport> {
         partial: disk.is_partial,
         unverified: core.unverified,
         corrupt_found,
+        boot: api.handle.about().boot,
     };
     Ok(StorageReport { clusters: vec![cluster], faults, unanswered: Vec::new() })
 }
