@@ -99,7 +99,7 @@ fn same(a: &[u8], b: &[u8]) -> bool {
 }
 
 impl TokenBook {
-    /// Reads what was issued before, and drops what is over.
+    /// Reads what was issued before. Tokens that look expired are kept for now, because the clock may be wrong.
     pub fn load(kv: Arc<dyn DurableKv>, now: Now) -> Result<Self, TokenError> {
         let mut open = BTreeMap::new();
         let mut dead = Vec::new();
@@ -107,8 +107,9 @@ impl TokenBook {
             let id = key.get(ROW_PREFIX.len()..).and_then(|hex| data_encoding::HEXLOWER.decode(hex).ok());
             let id = id.and_then(|id| <[u8; 8]>::try_from(id).ok());
             match (id, serde_json::from_slice::<Row>(&value)) {
-                (Some(id), Ok(row)) if row.expires.0 + RETRY.as_millis() > now.wall.0 => {
-                    let left = Span::millis(row.expires.0.saturating_sub(now.wall.0)).min(TTL_MAX);
+                (Some(id), Ok(row)) => {
+                    let left =
+                        row.expires.0.checked_sub(now.wall.0).map_or(TTL_MAX, Span::millis).min(TTL_MAX);
                     open.insert(id, Open { row, deadline: now.mono + left, wrong: 0 });
                 }
                 _ => dead.push((key, None)),
@@ -183,7 +184,10 @@ impl TokenBook {
                 Err(TokenError::Used.into())
             };
         }
-        if now.wall >= open.row.expires || now.mono >= open.deadline {
+        // A clock that is far behind must not revive an old token after a restart.
+        let is_from_the_future =
+            open.row.expires.0.saturating_sub(now.wall.0) > (TTL_MAX + RETRY).as_millis();
+        if is_from_the_future || now.wall >= open.row.expires || now.mono >= open.deadline {
             return Err(TokenError::Expired.into());
         }
         allowed()?;
@@ -214,10 +218,12 @@ impl TokenBook {
         if books.unknown.1 > UNKNOWN_MAX { TokenError::Busy } else { TokenError::Unknown }
     }
 
-    /// Forgets what nobody can use any more, on disk too.
+    /// Forgets what nobody can use any more, on disk too. The time of day may have jumped, so it counts only if room is needed.
     fn sweep(&self, books: &mut Books, now: Now) -> Result<(), TokenError> {
+        let is_full = books.open.len() >= OPEN_MAX;
         let over = |open: &Open| {
-            now.mono > open.deadline + RETRY || now.wall.0 > open.row.expires.0 + RETRY.as_millis()
+            now.mono > open.deadline + RETRY
+                || (is_full && now.wall.0 > open.row.expires.0 + RETRY.as_millis())
         };
         let dead: Vec<_> = books.open.iter().filter(|(_, open)| over(open)).map(|(id, _)| *id).collect();
         if !dead.is_empty() {
@@ -291,6 +297,20 @@ mod tests {
         assert!(matches!(spend(&books, &token, "a", set_forward), Err(TokenError::Expired)));
         books.create(Span::secs(60), true, [7; 32], at(1000)).expect("room");
         assert_eq!(kv.scan(ROW_PREFIX).expect("rows").len(), 1, "what is over leaves the disk");
+    }
+
+    #[test]
+    fn a_wrong_clock_refuses_a_token_but_does_not_delete_it() {
+        let kv = Arc::new(MemoryKv::default());
+        let token = book(&kv, at(0)).create(Span::secs(600), true, [7; 32], at(0)).expect("room");
+        for wall in [at(90 * 86_400).wall, WallTime(0)] {
+            let wrong = Now { wall, ..at(1) };
+            let books = book(&kv, wrong);
+            books.create(Span::secs(600), true, [7; 32], wrong).expect("room");
+            assert!(matches!(spend(&books, &token, "a", wrong), Err(TokenError::Expired)));
+        }
+        let started_ahead = book(&kv, Now { wall: at(86_400).wall, ..at(2) });
+        assert!(matches!(spend(&started_ahead, &token, "a", at(3)), Ok(true)));
     }
 
     #[test]
