@@ -42,6 +42,11 @@ impl Heartbeat {
     }
 }
 
+/// Gives a sign for a guard that was just heard, and that does not share a disk with the peer. Blocks.
+pub fn note_sign(dir: &AttemptDir) {
+    Heartbeat::start(dir);
+}
+
 /// When an attempt whose guards are gone was last known to run. The guards of releases give no signs, so theirs end now.
 pub fn last_sign<'a>(
     dirs: impl IntoIterator<Item = &'a AttemptDir>,

@@ -259,10 +259,11 @@ impl Keeper {
             _ => None,
         };
         let mut answer = self.answer(key, nonce);
-        if self.has_right(key, index, &guard)
-            && let Some(live) = open(&self.live).get_mut(&key)
-        {
-            live.heard.insert(index, clock::now());
+        if self.has_right(key, index, &guard) {
+            starling_backend::heartbeat::note_sign(&self.dir(key));
+            if let Some(live) = open(&self.live).get_mut(&key) {
+                live.heard.insert(index, clock::now());
+            }
         }
         if let Some((may, master)) = begin {
             (answer.may, answer.master) = (may, master);

@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_backend::files::Ended;
+use starling_backend::heartbeat;
 use starling_backend::hold::open;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, WallTime};
 use starling_host::clock;
 use starling_model::Outcome;
 use starling_protocol::BackendEvent;
@@ -86,6 +87,13 @@ impl Live {
         (0..self.kept.parts).filter(|rank| !self.parts.contains_key(rank)).collect()
     }
 
+    /// Since when the nodes of all those ranks have been down, if they are.
+    fn down_since(&self) -> Option<Instant> {
+        let pods = &self.begun.as_ref()?.pods;
+        let since = |rank: &u32| Some(self.suspicion.down.get(pods.get(rank)?)?.1);
+        self.open_ranks().iter().map(since).collect::<Option<Vec<_>>>()?.into_iter().max()
+    }
+
     /// Why nobody can report the end of this rank, if that is so.
     fn why_lost(&self, rank: u32, uid: &str, now: Instant) -> Option<String> {
         let heard = self.heard.get(&rank).copied();
@@ -136,7 +144,20 @@ impl Keeper {
         if let Some(live) = open(&self.live).get_mut(&key) {
             live.note = live.hold.fenced.as_ref().map(|(_, why)| format!("it may still be running: {why}"));
         }
-        self.write_end(key, ended_now(outcome));
+        self.write_end(key, self.ended_unseen(key, outcome));
+    }
+
+    /// The end of an attempt that is given up. It is dated at the last sign of life, so that the wait is not billed.
+    fn ended_unseen(&self, key: AttemptKey, outcome: Outcome) -> Ended {
+        let dir = self.dir(key);
+        let started_at = dir.started().ok().flatten().map(|started| started.at);
+        let down_since =
+            open(&self.live).get(&key).filter(|live| !live.kept.guarded).and_then(Live::down_since);
+        let at = match down_since.map(|since| clock::now().since(since).as_millis()) {
+            Some(ago) => WallTime(clock::wall().0.saturating_sub(ago)).max(started_at.unwrap_or_default()),
+            None => heartbeat::last_sign([&dir], started_at),
+        };
+        Ended { at, ..ended_now(outcome) }
     }
 
     /// Ends an attempt that was cancelled before it became unreachable, and says whether it did.
@@ -208,8 +229,9 @@ impl Keeper {
             first.outcome = Outcome::Stopped(why.clone());
         }
         drop(all);
+        let ended = self.ended_unseen(key, Outcome::Stopped(why));
         for rank in ranks {
-            self.part_ended(key, rank, ended_now(Outcome::Stopped(why.clone())));
+            self.part_ended(key, rank, ended.clone());
         }
     }
 }

@@ -155,6 +155,25 @@ fn an_attempt_on_a_dead_node_ends_only_after_its_guards_deadline() {
 }
 
 #[test]
+fn the_wait_for_a_dead_node_is_not_part_of_the_attempt() {
+    for (guarded, grace) in [(true, GRACE), (true, None), (false, None)] {
+        let rig = Rig::running(guarded, grace, 1);
+        let dir = rig.keeper.dir(key(1));
+        let mut started = dir.started().expect("reads").expect("it runs");
+        started.at = WallTime(1_000);
+        dir.write_started(&started).expect("written");
+        if guarded {
+            let sign = std::fs::File::open(dir.file("alive")).expect("its guard was heard");
+            sign.set_modified(std::time::UNIX_EPOCH + Span::secs(5).to_std()).expect("set");
+        }
+        rig.pass(600, &[]);
+        rig.stop(StopReason::Cancel);
+        let at = dir.ended().expect("reads").expect("it is given up").at;
+        assert!(if guarded { at == WallTime(5_000) } else { at.0 <= clock::wall().0 - 600_000 }, "{at:?}");
+    }
+}
+
+#[test]
 fn neither_a_silent_guard_nor_a_node_that_is_not_ready_is_enough_alone() {
     let rig = Rig::running(true, GRACE, 1);
     rig.pass(1_000, &BOTH);
