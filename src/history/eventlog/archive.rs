@@ -2,23 +2,25 @@
 //!
 //! A compressed file is `archive/LOG-NUMBER-FROM-TO-FIRST.zst`. Its name has the times of its entries, and the number
 //! of its first entry if the log numbers them, so a query opens only the files that it needs. Once a file has moved to
-//! object storage, a file of the same name with the extension `.s3` holds its address.
+//! object storage, a file of the same name with the extension `.s3` holds its address. `-thinned` before the
+//! extension says that entries in or after the file were deleted (`shares`).
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind, Read, Write};
 use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 
 use starling_base::{Span, WallTime};
 use starling_host::{clock, private};
 use starling_model::config::HistoryConfig;
 use starling_model::files::S3Address;
 
-use super::lines;
+use super::{LOGS, lines, shares};
 
 const FOLDER: &str = "archive";
+const THINNED: &str = "-thinned";
 /// Less than other peers wait for a search.
 const SEARCH_WITHIN: Span = Span::secs(8);
 /// Far more than any log's file holds.
@@ -81,10 +83,32 @@ impl Segment {
             "s3" => Tier::Remote,
             _ => return None,
         };
-        let numbers = path.file_stem()?.to_str()?.strip_prefix(log)?.strip_prefix('-')?.split('-');
+        let numbers = path
+            .file_stem()?
+            .to_str()?
+            .trim_end_matches(THINNED)
+            .strip_prefix(log)?
+            .strip_prefix('-')?
+            .split('-');
         let numbers: Vec<u64> = numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
         let [number, from, to, first] = numbers[..] else { return None };
         Some(Self { number, tier, path, during: from..=to, first })
+    }
+
+    /// Whether entries in it, or between it and the next file, may have been deleted.
+    pub fn is_thinned(&self) -> bool {
+        self.path.file_stem().is_some_and(|stem| stem.to_string_lossy().ends_with(THINNED))
+    }
+
+    /// Renames a compressed file, so that it counts as thinned.
+    pub(super) fn mark_thinned(&mut self) -> io::Result<()> {
+        if !self.is_thinned() {
+            let stem = self.path.file_stem().unwrap_or_default().to_string_lossy();
+            let path = self.path.with_file_name(format!("{stem}{THINNED}.zst"));
+            fs::rename(&self.path, &path)?;
+            self.path = path;
+        }
+        Ok(())
     }
 
     /// Whether it may have entries of this period.
@@ -97,12 +121,14 @@ impl Segment {
 pub struct Archive {
     dir: PathBuf,
     store: OnceLock<Box<dyn ObjectStore>>,
+    /// For each of [`LOGS`].
+    tallies: [Mutex<shares::Tallies>; LOGS.len()],
 }
 
 impl Archive {
     /// The archive of the logs in this folder. It does no I/O.
     pub fn new(dir: &Path) -> Self {
-        Self { dir: dir.into(), store: OnceLock::new() }
+        Self { dir: dir.into(), store: OnceLock::new(), tallies: Default::default() }
     }
 
     /// Gives it access to object storage. Later calls change nothing.
@@ -139,7 +165,10 @@ impl Archive {
     pub(crate) fn read(&self, log: &str, segment: &Segment) -> io::Result<Option<(Vec<u8>, bool)>> {
         let bytes = match fs::read(&segment.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                let moved = |other: &Segment| other.number == segment.number && other.tier > segment.tier;
+                let moved = |other: &Segment| {
+                    other.number == segment.number
+                        && (other.tier, other.is_thinned()) > (segment.tier, segment.is_thinned())
+                };
                 let moved = self.segments(log)?.into_iter().find(moved);
                 return moved.map_or(Ok(None), |moved| self.read(log, &moved));
             }
@@ -240,9 +269,21 @@ impl Archive {
         let before_ms = before(now.0.min(newest), config.keep);
         let expired = all.iter().take_while(|segment| *segment.during.end() < before_ms).count();
         all[..expired].iter().try_for_each(|segment| fs::remove_file(&segment.path))?;
-        for (Segment { path, .. }, _) in
-            self.compressed(log, config)?.into_iter().filter(|(_, is_excess)| *is_excess)
+        let files = self.compressed(log, config)?;
+        if let Some(index) = LOGS.iter().position(|name| *name == log)
+            && files.iter().any(|(_, is_excess)| *is_excess)
         {
+            tracing::warn!("old entries of the {log} log are deleted, because it has outgrown history.bytes");
+            let files = files.into_iter().map(|(file, _)| file).collect();
+            return shares::trim(
+                self,
+                log,
+                files,
+                config.bytes.0,
+                &mut starling_base::lock(&self.tallies[index]),
+            );
+        }
+        for (Segment { path, .. }, _) in files.into_iter().filter(|(_, is_excess)| *is_excess) {
             tracing::warn!("{} is deleted, because the log has outgrown history.bytes", path.display());
             fs::remove_file(path)?;
         }
@@ -272,12 +313,16 @@ pub(super) fn aged(dir: &Path, log: &str) -> io::Result<Vec<Segment>> {
 /// Replaces a fine file with its compressed coarse form, which is on disk before the fine file goes.
 pub(super) fn compress(dir: &Path, log: &str, number: u64, path: &Path, coarsen: Coarsen) -> io::Result<()> {
     let Coarse { content, during, first } = coarsen(fs::read(path)?)?;
-    let mut encoder = zstd::Encoder::new(Vec::new(), zstd::DEFAULT_COMPRESSION_LEVEL)?;
-    encoder.include_checksum(true)?;
-    encoder.write_all(&content)?;
     let folder = dir.join(FOLDER);
     private::folder(&folder)?;
     let name = format!("{log}-{number:08}-{}-{}-{first}.zst", during.start(), during.end());
-    private::replace(&folder.join(name), &encoder.finish()?)?;
+    private::replace(&folder.join(name), &pack(&content)?)?;
     fs::remove_file(path)
+}
+
+pub(super) fn pack(content: &[u8]) -> io::Result<Vec<u8>> {
+    let mut encoder = zstd::Encoder::new(Vec::new(), zstd::DEFAULT_COMPRESSION_LEVEL)?;
+    encoder.include_checksum(true)?;
+    encoder.write_all(content)?;
+    encoder.finish()
 }

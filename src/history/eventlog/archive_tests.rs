@@ -159,3 +159,47 @@ fn a_busy_log_compresses_the_files_that_it_has_no_room_for() {
     Archive::new(folder.path()).newest_first("x", |_| true, take).expect("read");
     assert_eq!(times, (0..100).rev().collect::<Vec<_>>());
 }
+
+#[tokio::test]
+async fn a_flood_pushes_out_only_its_own_entries_and_the_rest_of_the_chain_holds() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let log = EventLog::open(folder.path()).expect("opens");
+    for day in 1..=10 {
+        let at = WallTime(day * DAY);
+        log.age(at, days(2));
+        for n in 0..if day < 3 { 1 } else { 100_u64 } {
+            let who = if n == 0 { "modest" } else { "greedy" };
+            let text = (day * 100 + n).wrapping_pow(31).to_string();
+            log.event(Event { tenant: Some(who.into()), ..Event::new("job.closed", None, text) }, at);
+            log.audit(AuditNote {
+                at_ms: at.0,
+                who: who.into(),
+                tenant: Some("modest".into()),
+                ..AuditNote::default()
+            });
+        }
+    }
+    log.flushed().await;
+    for name in LOGS {
+        let size = || -> u64 {
+            let files = archive::aged(log.archive().dir(), name).expect("listed");
+            files.iter().map(|file| file.path.metadata().expect("a file").len()).sum()
+        };
+        for _ in 0..2 {
+            let config = HistoryConfig { bytes: Bytes(size() * 3 / 4), ..HistoryConfig::default() };
+            log.archive().thin_out(name, &config, None, WallTime(10 * DAY)).expect("thinned out");
+            assert!(size() <= config.bytes.0);
+        }
+    }
+    let modest = HistoryFilter {
+        tenant: Some("modest".into()),
+        limit: 99,
+        archives: true,
+        ..HistoryFilter::default()
+    };
+    assert_eq!(log.history(modest).await.expect("read").len(), 10);
+    let entries = log.audit_entries(QUERY_MAX).await.expect("read");
+    assert_eq!(entries.iter().filter(|entry| entry.note.who == "modest").count(), 10);
+    let verdict = log.audit_verify().await.expect("read");
+    assert!(verdict.broken.is_none() && verdict.first > 100, "{verdict:?}");
+}

@@ -183,8 +183,9 @@ fn read_chain(archive: &Archive, wanted: Option<&(u64, String)>) -> io::Result<(
     let mut found = false;
     let mut before: Option<(u64, String)> = None;
     let segments = archive.segments(PREFIX)?;
-    let unreachable = segments.iter().rposition(|s| s.tier == Tier::Remote && !archive.is_connected());
-    for segment in &segments[unreachable.map_or(0, |last| last + 1)..] {
+    let skipped =
+        segments.iter().rposition(|s| s.is_thinned() || (s.tier == Tier::Remote && !archive.is_connected()));
+    for segment in &segments[skipped.map_or(0, |last| last + 1)..] {
         let (path, bytes) = match archive.read(PREFIX, segment) {
             Ok(read) => (&segment.path, read.unwrap_or_default().0),
             Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) => {

@@ -12,6 +12,7 @@
 pub mod archive;
 pub mod audit;
 pub(crate) mod lines;
+mod shares;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +23,7 @@ use std::time::{Duration, Instant};
 use archive::{Archive, Coarse, Segment, Tier};
 pub use audit::{AuditEntry, AuditNote, Verdict};
 pub use lines::Lines;
+use starling_base::share::{Party, Permit, Pool};
 use starling_base::{Epoch, JobId, Span, WallTime};
 use starling_host::supervisor::Essential;
 use starling_protocol::api::Event;
@@ -34,8 +36,8 @@ pub const LOGS: [&str; 2] = [EVENTS, audit::PREFIX];
 const FILE_BYTES: u64 = 1 << 20;
 /// Files of events that are not compressed.
 const FILES: usize = 32;
-/// Entries that may wait for the disk.
-const WAITING_MAX: usize = 4_096;
+/// Entries that may wait for the disk. One tenant's or caller's share of them is 4,096.
+const WAITING_MAX: usize = 4_681;
 /// What was written reaches its file, and audit entries the disk, so soon after the first of them, all together: each
 /// sync is one more that the records' own has to wait for.
 const SYNC_AFTER: Duration = Duration::from_millis(250);
@@ -110,8 +112,8 @@ impl<T> Found<T> {
 }
 
 enum Work {
-    Event(Arc<Event>, WallTime),
-    Audit(AuditNote),
+    Event(Arc<Event>, WallTime, Permit),
+    Audit(AuditNote, Permit),
     Age(WallTime, Span),
     Flush(tokio::sync::oneshot::Sender<()>),
     Head(tokio::sync::oneshot::Sender<std::io::Result<Option<(u64, String)>>>),
@@ -124,6 +126,8 @@ type Feeder = tokio::sync::mpsc::Sender<tokio::sync::oneshot::Sender<()>>;
 #[derive(Clone)]
 pub struct EventLog {
     work: SyncSender<Work>,
+    /// The places for entries in that queue.
+    places: Pool,
     /// Who brings events, to be asked for those that he has not brought yet.
     feeder: Arc<Mutex<Option<Feeder>>>,
     archive: Arc<Archive>,
@@ -143,6 +147,7 @@ impl EventLog {
         let (work, waiting) = sync_channel(WAITING_MAX);
         let log = Self {
             work,
+            places: Pool::new(WAITING_MAX as u64),
             feeder: Arc::default(),
             archive: Arc::new(Archive::new(&dir)),
             searches: Arc::new(tokio::sync::Semaphore::new(SEARCHES_AT_ONCE)),
@@ -170,11 +175,13 @@ impl EventLog {
         Ok(log)
     }
 
-    fn send(&self, work: Work) {
-        if let Err(TrySendError::Full(work)) = self.work.try_send(work) {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
-            self.audit_lost.fetch_add(matches!(work, Work::Audit(_)).into(), Ordering::Relaxed);
-        }
+    /// Queues an entry within the share of the tenant or caller that caused it. Returns whether it was dropped instead.
+    fn send(&self, party: Party, work: impl FnOnce(Permit) -> Work) -> bool {
+        let place = self.places.take(Some(party), 1).ok();
+        let is_dropped =
+            place.is_none_or(|place| matches!(self.work.try_send(work(place)), Err(TrySendError::Full(_))));
+        self.dropped.fetch_add(is_dropped.into(), Ordering::Relaxed);
+        is_dropped
     }
 
     /// The files of its logs.
@@ -189,12 +196,15 @@ impl EventLog {
 
     /// Takes an event; drops it where the disk is too far behind.
     pub fn event(&self, event: impl Into<Arc<Event>>, at: WallTime) {
-        self.send(Work::Event(event.into(), at));
+        let event: Arc<Event> = event.into();
+        let party = Party::tenant(event.tenant.as_deref().unwrap_or_default());
+        self.send(party, |place| Work::Event(event, at, place));
     }
 
     /// Takes an audit entry.
     pub fn audit(&self, note: AuditNote) {
-        self.send(Work::Audit(note));
+        let is_dropped = self.send(Party::tenant(&note.who), |place| Work::Audit(note, place));
+        self.audit_lost.fetch_add(is_dropped.into(), Ordering::Relaxed);
     }
 
     /// Records that an attempt was given a secret, on behalf of the user who submitted its job.
@@ -368,18 +378,18 @@ impl Writer {
     }
 
     fn take(&mut self, work: Work) {
-        if matches!(work, Work::Event(..) | Work::Audit(_)) {
+        if matches!(work, Work::Event(..) | Work::Audit(..)) {
             self.since.get_or_insert_with(Instant::now);
         }
         let done = match work {
-            Work::Event(event, at) => {
+            Work::Event(event, at, _place) => {
                 let entry = Entry::new(Arc::unwrap_or_clone(event), at);
                 self.tell_dropped(entry.at_ms);
                 serde_json::to_string(&entry)
                     .map_err(std::io::Error::other)
                     .and_then(|line| self.events.append(&line))
             }
-            Work::Audit(note) => {
+            Work::Audit(note, _place) => {
                 self.unsynced = true;
                 let lost = self.audit_lost.swap(0, Ordering::Relaxed);
                 self.audit.append_after_gap(lost, note).map_err(|(error, lost)| {
