@@ -316,7 +316,7 @@ pub trait PeerHandle: Send + Sync + 'static {
         let none =
             || starling_data::Error::new(starling_data::ErrorKind::Refused, "this peer has no data service");
         let data = self.data().ok_or_else(none)?;
-        let _room = data.store().reserve_cache(dataset.tree.id, dataset.tree.bytes.0).await?;
+        let _room = data.store().reserve_cache(&flow.tenant, dataset.tree.id, dataset.tree.bytes.0).await?;
         data.fetch(dataset.tree.id, &dataset.holders, &flow).await.map(drop)
     }
     /// The address given by `--api-tls`, if any.

@@ -95,8 +95,11 @@ impl Store {
         let cache = state.trees.iter().filter(|(tree, slot)| state.is_cache(tree, slot));
         let mut cache: Vec<_> =
             cache.map(|(tree, slot)| (!slot.discarded, slot.used, slot.cache_bytes(), *tree)).collect();
+        let within_shares = state.within_shares(config.cache_bytes);
         drop(state);
-        cache.sort_unstable();
+        cache.sort_unstable_by_key(|&(is_wanted, used, size, tree)| {
+            (is_wanted, within_shares.contains(&tree), used, size, tree)
+        });
         let total = cache.iter().map(|(_, _, size, _)| *size).fold(0, u64::saturating_add);
         let excess = total.saturating_sub(keep).max(bytes);
         let mut collected = Collected::default();

@@ -29,6 +29,7 @@ pub(crate) mod merge;
 mod mirror;
 mod receive;
 mod scrub;
+mod shares;
 mod space;
 mod view;
 
@@ -147,6 +148,8 @@ struct State {
     claims: Vec<Weak<AtomicU64>>,
     /// The sizes of the trees for which the cache keeps room.
     reserved: HashMap<TreeId, Weak<u64>>,
+    /// For whom each dataset is cached.
+    demands: HashMap<TreeId, shares::Demand>,
 }
 
 /// Where the content of a tree is.
@@ -220,9 +223,9 @@ impl Store {
         for (id, path) in trees_in(&folder.join(COMPLETE))? {
             trees.insert(id, read_slot(&path, key.as_ref())?);
         }
-        let (pinned, claims, reserved) = Default::default();
+        let (pinned, claims, reserved, demands) = Default::default();
         let store = Self(Arc::new(Shared {
-            state: Mutex::new(State { trees, pinned, pins_known: false, claims, reserved }),
+            state: Mutex::new(State { trees, pinned, pins_known: false, claims, reserved, demands }),
             folder,
             config,
             key,

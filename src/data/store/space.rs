@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use starling_base::share::WHOLE_SHARE;
 use starling_base::{Bytes, TreeId};
 
 use super::Store;
@@ -48,13 +49,16 @@ impl Store {
     /// Makes room in the cache for a tree of this size, by evicting the least recently used trees.
     ///
     /// The error is [`ErrorKind::TooLarge`] if the tree can never fit, and [`ErrorKind::Busy`] if trees in use
-    /// take the room. Nothing is evicted in either case. A tree that is stored or pinned needs no room, and
-    /// several reservations for one tree count once.
-    pub async fn reserve_cache(&self, tree: TreeId, bytes: u64) -> Result<CacheReservation> {
+    /// take the room or the tenant has its share. Nothing is evicted in either case. A tree that is stored or
+    /// pinned needs no room, and several reservations for one tree count once.
+    pub async fn reserve_cache(&self, tenant: &str, tree: TreeId, bytes: u64) -> Result<CacheReservation> {
         let (store, config) = (self.clone(), self.0.config);
         let (reservation, excess) = {
             let mut state = lock(&self.0.state);
             state.reserved.retain(|_, bytes| bytes.strong_count() > 0);
+            if bytes <= config.cache_bytes {
+                state.note_demand(tenant, tree, bytes, config.grace);
+            }
             let shared = state.reserved.get(&tree).and_then(Weak::upgrade);
             if shared.is_some() || state.trees.contains_key(&tree) || state.pinned.contains(&tree) {
                 return Ok(CacheReservation { _bytes: shared });
@@ -81,6 +85,14 @@ impl Store {
                     format!("its {size} do not fit, because {used}. {next}"),
                 ));
             };
+            if state.exceeds_share(tenant, bytes, config) {
+                let why = format!("tenant {tenant} {WHOLE_SHARE} the cache of {cache}");
+                let next = "Wait until its other datasets are not needed, or raise `data.cache_bytes`";
+                return Err(Error::new(
+                    ErrorKind::Busy,
+                    format!("its {size} do not fit, because {why}. {next}"),
+                ));
+            }
             let reservation = Arc::new(bytes);
             state.reserved.insert(tree, Arc::downgrade(&reservation));
             (reservation, evictable.saturating_sub(room))

@@ -135,19 +135,25 @@ async fn a_reservation_evicts_only_what_it_needs_and_nothing_if_it_cannot_fit() 
     for name in ["old", "mid", "use"] {
         let folder = folder_with(&[name]);
         let scan = scan(folder.path());
-        let _room = store.reserve_cache(scan.id(), 3).await.expect("fits");
+        let _room = store.reserve_cache("vision", scan.id(), 3).await.expect("fits");
         trees.push(store.import(&scan).await.expect("imports").id());
     }
     let _in_use = store.hold(trees[2]);
     let kept = || trees.iter().map(|tree| store.list().iter().any(|t| t.id == *tree)).collect::<Vec<_>>();
-    assert_fails(store.reserve_cache(new, 11).await, ErrorKind::TooLarge, "larger than the cache of 10 B");
-    assert_fails(store.reserve_cache(new, 8).await, ErrorKind::Busy, "in use take 3 B");
+    assert_fails(
+        store.reserve_cache("vision", new, 11).await,
+        ErrorKind::TooLarge,
+        "larger than the cache of 10 B",
+    );
+    assert_fails(store.reserve_cache("vision", new, 8).await, ErrorKind::Busy, "in use take 3 B");
     assert_eq!(kept(), [true; 3]);
-    let rooms = tokio::try_join!(store.reserve_cache(new, 4), store.reserve_cache(new, 4)).expect("fits");
+    let rooms =
+        tokio::try_join!(store.reserve_cache("vision", new, 4), store.reserve_cache("vision", new, 4))
+            .expect("fits");
     assert_eq!(kept(), [false, true, true]);
-    assert_fails(store.reserve_cache(other, 4).await, ErrorKind::Busy, "in use take 7 B");
+    assert_fails(store.reserve_cache("vision", other, 4).await, ErrorKind::Busy, "in use take 7 B");
     drop(rooms);
-    let _room = store.reserve_cache(other, 4).await.expect("fits");
+    let _room = store.reserve_cache("vision", other, 4).await.expect("fits");
 }
 
 #[tokio::test]
@@ -162,4 +168,30 @@ async fn disk_space_that_one_transfer_has_reserved_is_refused_to_the_next() {
     assert_eq!(disk.store.list().len(), 1);
     drop(first);
     disk.store.make_room(free / 3 * 2, 0).await.expect("fits again");
+}
+
+#[tokio::test]
+async fn one_tenants_datasets_neither_evict_those_of_another_nor_keep_them_out() {
+    let hour = Duration::from_secs(3600);
+    let disk = Disk::with(StoreConfig { cache_bytes: 12, cache_time: hour, grace: hour, keep_free: 0 });
+    let store = &disk.store;
+    store.set_pinned(BTreeSet::new());
+    let bring = async |tenant: &str, name: &str| {
+        let folder = folder_with(&[name]);
+        let scan = scan(folder.path());
+        let _room = store.reserve_cache(tenant, scan.id(), 3).await?;
+        store.import(&scan).await
+    };
+    let oldest = bring("modest", "m-1").await.expect("fits").id();
+    let mut in_use = Vec::new();
+    for n in 0..9 {
+        let hold = bring("greedy", &format!("g-{n}")).await.expect("fits");
+        in_use.extend((n >= 6).then_some(hold));
+    }
+    assert_fails(bring("greedy", "g-9").await.map(drop), ErrorKind::Busy, "greedy has its whole share");
+    let _first = store.hold(oldest).expect("it is still cached");
+    assert_fails(bring("modest", "m-2").await.map(drop), ErrorKind::Busy, "in use take 12 B");
+    in_use.pop();
+    assert_fails(bring("greedy", "g-9").await.map(drop), ErrorKind::Busy, "greedy has its whole share");
+    bring("modest", "m-2").await.expect("the room that became free is kept for it");
 }

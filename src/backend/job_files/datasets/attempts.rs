@@ -130,7 +130,7 @@ impl Datasets {
     /// Room is made before the job starts, so that a cluster without any refuses the job.
     async fn begin_stream(&self, reading: &Reading) -> Result<(Option<PathBuf>, Held), Error> {
         let access = self.access(reading.dataset.tree.id, reading.mirrored);
-        let (room, mirror) = self.reserve(&reading.dataset, access).await?;
+        let (room, mirror) = self.reserve(&reading.dataset, &reading.flow, access).await?;
         if let Some(mirror) = &mirror {
             mirror.mark(|markers| markers.begin()).await?;
         }

@@ -238,7 +238,7 @@ impl Datasets {
             None => {
                 // After an error, nobody may take the earlier result.
                 let _earlier = turn.take();
-                let (_room, mirror) = self.reserve(dataset, access).await?;
+                let (_room, mirror) = self.reserve(dataset, flow, access).await?;
                 let from = self.trees.sources(dataset, flow);
                 let filled = async {
                     match &mirror {
@@ -263,11 +263,13 @@ impl Datasets {
     async fn reserve(
         &self,
         dataset: &DatasetUse,
+        flow: &Flow,
         access: Access,
     ) -> Result<(CacheReservation, Option<Mirror>), Error> {
         // The name becomes a folder's name.
         check_name(&dataset.name).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
-        let room = self.trees.store().reserve_cache(dataset.tree.id, dataset.tree.bytes.0).await?;
+        let room =
+            self.trees.store().reserve_cache(&flow.tenant, dataset.tree.id, dataset.tree.bytes.0).await?;
         // A mirror's hard links would keep an evicted tree on the disk.
         self.sweep_mirrors().await;
         if access != Access::Mirror {
