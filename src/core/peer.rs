@@ -165,6 +165,7 @@ impl Peer {
             Input::Data(DataEvent::Retain { token, birth, wanted }) => {
                 self.with(|_, cx| removal::begin(cx, token, &birth, wanted))
             }
+            Input::Data(DataEvent::FolderSizes(sizes)) => self.on_folder_sizes(&sizes),
             Input::Data(event) => {
                 let running = event.checkpoints_of().and_then(|key| self.parts.executor.reporter(&key));
                 self.with(|parts, cx| parts.files.on_event(cx, event, running));

@@ -162,6 +162,7 @@ impl DataWork {
         this.spawn(this.clone().check());
         this.spawn(crate::disk_room::measure(
             this.data.store().clone(),
+            this.files.clone(),
             this.core.clone(),
             this.trees_changed.clone(),
         ));

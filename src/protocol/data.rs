@@ -138,6 +138,8 @@ pub enum DataEvent {
     },
     /// The bytes that the store can still take, if its cache gives way. It is measured every few seconds.
     DiskRoom(u64),
+    /// What the folders of attempts took on that disk when they were last measured. It follows each `DiskRoom`.
+    FolderSizes(std::collections::BTreeMap<AttemptKey, u64>),
     /// A pinned tree that was here is missing or corrupt.
     Damaged(TreeId),
     /// A damaged tree is whole again, perhaps because a user has uploaded it.

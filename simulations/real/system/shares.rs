@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 
 use super::harness::*;
-use super::mesh::{Mesh, Plan, SmallDisk};
+use super::mesh::{Mesh, PeerProcess, Plan, SmallDisk};
 use super::user_files::cli_in;
 
 #[test]
@@ -43,4 +43,26 @@ fn a_tenant_whose_outputs_fill_its_share_of_a_disk_is_refused_and_another_is_not
     run("modest", "1M").ok();
     let listed = cli(&state, &["tenant", "list"]).ok().out;
     assert!(listed.contains("(jobs 38") && listed.contains("its whole share at alpha"), "{listed}");
+}
+
+#[test]
+fn jobs_that_together_fill_a_disk_are_stopped_and_another_tenant_goes_on() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let Some(disk) = SmallDisk::mount(&folder.path().join("disk"), 256 + 128) else {
+        println!("not tried: a small disk needs root");
+        return;
+    };
+    let peer = PeerProcess::start(&disk.0, Plan::new("alpha"), None);
+    let run = |tenant: &str, script: &str| {
+        submit(&peer.state, &json!({ "tenant": tenant, "run": script }).to_string())
+    };
+    let space = rustix::fs::statvfs(&disk.0).expect("measured");
+    let room = space.f_bavail * space.f_frsize - (256 << 20);
+    let script = format!("head -c {} /dev/zero >scratch; exec sleep 600", room * 46 / 100);
+    let jobs = [(); 2].map(|()| run("greedy", &script));
+    until("one is stopped", || {
+        let said = format!("{:?}", jobs.each_ref().map(|id| job(&peer.state, id)));
+        if said.contains("this job was filling the rest") { Ok(()) } else { Err(said) }
+    });
+    succeeded(&peer.state, &run("modest", "true"));
 }

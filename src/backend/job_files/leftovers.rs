@@ -5,6 +5,7 @@
 //! backend forget, so outputs and snapshots that are not stored yet are never touched.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -12,8 +13,9 @@ use std::sync::Mutex;
 use starling_base::{Bytes, Instant, Span};
 use starling_data::Garbage;
 use starling_host::{clock, shared_folder};
+use starling_protocol::api::AttemptKey;
 
-use super::Workspace;
+use super::{JobFiles, Workspace};
 use crate::files::AttemptDir;
 use crate::hold::open;
 use crate::job_cache::JobCache;
@@ -35,6 +37,28 @@ struct Leftover {
     kind: Kind,
     folder: PathBuf,
     bytes: u64,
+}
+
+/// What attempts have on the store's disk, outside the store.
+#[derive(Debug, Default)]
+pub struct FolderUse {
+    /// The size of the folders of each attempt that the backend still has.
+    pub attempts: BTreeMap<AttemptKey, u64>,
+    /// The bytes that are deleted when the disk is low on space.
+    pub expendable: u64,
+}
+
+/// Measures the attempts' folders. What is expendable is added up only until it is `enough`. Blocks.
+pub fn measure_folders(files: &JobFiles, enough: u64) -> FolderUse {
+    let Some(leftovers) = &files.leftovers else { return FolderUse::default() };
+    let (mut rest, mut expendable) = (std::iter::once_with(|| leftovers.expendable()).flatten(), 0_u64);
+    while expendable < enough
+        && let Some(leftover) = rest.next()
+    {
+        expendable = expendable.saturating_add(leftover.bytes);
+    }
+    let attempts = leftovers.disk.metadata().map(|disk| leftovers.workspace.sizes_on(disk.dev()));
+    FolderUse { attempts: attempts.unwrap_or_default(), expendable }
 }
 
 pub(super) struct Leftovers {

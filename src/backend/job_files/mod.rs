@@ -39,6 +39,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 pub use self::collect::store_live_paths;
 use self::datasets::{DatasetOptions, Datasets};
 use self::leftovers::Leftovers;
+pub use self::leftovers::{FolderUse, measure_folders};
 use self::staging::Stage;
 pub use self::staging::run_in;
 pub use self::workspace::Workspace;
@@ -126,6 +127,7 @@ pub struct JobFiles {
     trees: Arc<dyn Trees>,
     core: Arc<dyn Core>,
     workspace: Option<Workspace>,
+    leftovers: Option<Arc<Leftovers>>,
     /// How long a failing fetch of code is retried.
     patience: Span,
     stages: Mutex<BTreeMap<AttemptKey, Stage>>,
@@ -153,13 +155,17 @@ impl JobFiles {
     ) -> Self {
         backend.serve_trees(trees.clone());
         let workspace = backend.workspace();
+        let mut leftovers = None;
         if let Some(workspace) = workspace.clone() {
-            trees
-                .store()
-                .share_disk_with(|disk| Arc::new(Leftovers::new(workspace, backend.job_cache(), disk)));
+            trees.store().share_disk_with(|disk| {
+                let made = Arc::new(Leftovers::new(workspace, backend.job_cache(), disk));
+                leftovers = Some(made.clone());
+                made
+            });
         }
         Self {
             workspace,
+            leftovers,
             checkpoints: Reporter::new(backend.clone(), trees.clone(), core.clone(), cancel.clone()),
             datasets: Datasets::open(backend.clone(), trees.clone(), cancel.clone()),
             backend,

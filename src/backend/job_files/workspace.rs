@@ -11,6 +11,7 @@
 //!
 //! An attempt that runs in its own `workdir` has no working folder.
 
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -333,6 +334,22 @@ impl Workspace {
             keys_in(&self.attempts).filter_map(|key| Some((self.attempt(key).forgotten()?, key))).collect();
         all.sort_unstable();
         all.into_iter().map(|(_, key)| self.attempt(key)).collect()
+    }
+
+    /// What the folders of the attempts that the backend still has take on one device. Blocks.
+    pub(super) fn sizes_on(&self, device: u64) -> BTreeMap<AttemptKey, u64> {
+        let size = |key: AttemptKey| {
+            let folders = [self.attempt(key).path().into(), self.home(key), self.spool(key).root().into()];
+            let mut bytes = 0_u64;
+            for folder in folders.iter().filter(|at| at.metadata().is_ok_and(|meta| meta.dev() == device)) {
+                shared_folder::walk(folder, &mut |_, meta| {
+                    // A file with several names counts once in all.
+                    bytes = bytes.saturating_add(meta.blocks().saturating_mul(512) / meta.nlink().max(1));
+                });
+            }
+            (key, bytes)
+        };
+        keys_in(&self.attempts).filter(|key| self.attempt(*key).forgotten().is_none()).map(size).collect()
     }
 
     /// Removes the scratch files, logs and kept folders of an attempt, if the backend has forgotten it.

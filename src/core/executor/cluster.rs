@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use starling_protocol::api::ClusterState;
 
 use super::*;
+use crate::files::overrun::Overrun;
 
 impl Executor {
     /// Reports and schedules again after the usable capacity has changed.
@@ -53,6 +54,15 @@ impl Executor {
             queued.map(|(job, w)| (w.key(*job), self.queue_entry(cx, &w.claim, &w.terms))).collect();
         for (key, request) in requests {
             self.sched.join(key, request, cx.now.mono);
+        }
+    }
+
+    /// Stops an attempt that is filling the disk. One that is being cancelled or drained keeps its notice.
+    pub fn stop_overrun(&mut self, cx: &mut Context, overrun: &Overrun) {
+        self.evict(cx, overrun.key, &overrun.why);
+        let is_evicted = self.attempts.get(&overrun.key).is_some_and(|a| a.row.preempted.is_some());
+        if overrun.is_urgent && is_evicted {
+            self.stop_within(cx, overrun.key, StopReason::Drain, Span::ZERO);
         }
     }
 

@@ -352,8 +352,7 @@ impl Executor {
         if let Some(why) = self.closed_to(cx.members(), quota, &claim.birth.tenant) {
             return Some(why);
         }
-        // A job that has run may have work to finish or save, so only a first start waits for disk space.
-        if claim.epoch.0 <= 1
+        if cx.crowding.delays(claim.birth.id(), claim.epoch)
             && let Some(why) = cx.crowding.refusal_at(cx.view, &cx.cfg.name, &claim.birth.tenant)
         {
             return Some(why);
@@ -520,7 +519,10 @@ impl Executor {
         let mut crowded = cx.crowding.tenants();
         crowded.retain(|tenant| cx.crowding.refusal_at(view, me, tenant).is_some());
         crowded.extend(cx.crowding.outgrowing.iter().map(String::as_str));
-        let has_room = |claim: &Claim| claim.epoch.0 > 1 || !crowded.contains(claim.birth.tenant.as_str());
+        let crowding = cx.crowding;
+        let has_room = |claim: &Claim| {
+            !crowded.contains(claim.birth.tenant.as_str()) || !crowding.delays(claim.birth.id(), claim.epoch)
+        };
         let may = |key: &AttemptKey| {
             let Some(waiting) =
                 requests.get(&key.job).filter(|w| reached(&w.coordinator) && has_room(&w.claim))

@@ -163,6 +163,12 @@ impl Collector {
         storing.map(|(key, (row, _))| (key, row.birth.tenant.as_str()))
     }
 
+    /// The attempts whose outputs could not be stored and are still in their folders, each with its tenant.
+    pub fn left_behind(&self) -> Vec<(AttemptKey, &str)> {
+        let left = self.0.iter().filter(|(_, (row, _))| row.left_pause.is_some());
+        left.map(|(key, (row, _))| (*key, row.birth.tenant.as_str())).collect()
+    }
+
     pub fn outputs_pending(&self) -> usize {
         self.0.values().filter(|(row, _)| row.needs_folder()).count()
     }

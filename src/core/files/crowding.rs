@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use starling_base::share::WHOLE_SHARE;
 use starling_base::text::names;
-use starling_base::{Instant, PeerName, Span};
+use starling_base::{Epoch, Instant, JobId, PeerName, Span};
 use starling_model::feature::Feature;
 use starling_model::files::disk_share::REMEDY;
 use starling_model::files::{COPIES, holders};
@@ -27,6 +27,8 @@ pub(super) const TENANTS_MAX: usize = 64;
 pub(super) const REPEAT_EVERY: Span = Span::secs(10);
 /// An announcement lapses after this long, in case the one that withdrew it was lost.
 const HOLDS_FOR: Span = Span::secs(35);
+/// The most jobs that are remembered as stopped.
+const STOPPED_MAX: usize = 4_096;
 
 /// Tells every member, including this one, which tenants are over their share of this disk.
 pub(super) fn announce(cx: &mut Context, tenants: &BTreeSet<String>) {
@@ -42,9 +44,24 @@ pub(crate) struct Crowding {
     heard: BTreeMap<PeerName, (BTreeSet<String>, Instant)>,
     /// The tenants that get no offers here until their outputs are stored. Nobody is told, because that is soon.
     pub outgrowing: BTreeSet<String>,
+    /// The jobs that were stopped for filling this disk.
+    stopped: BTreeSet<JobId>,
 }
 
 impl Crowding {
+    pub fn note_stopped(&mut self, job: JobId) {
+        if self.stopped.len() >= STOPPED_MAX {
+            self.stopped.pop_first();
+        }
+        self.stopped.insert(job);
+    }
+
+    /// Whether this attempt waits while its tenant is over its share. A job that has run may have work to finish or save,
+    /// so it does not, unless it was stopped for filling this disk.
+    pub fn delays(&self, job: JobId, epoch: Epoch) -> bool {
+        epoch.0 <= 1 || self.stopped.contains(&job)
+    }
+
     pub fn on_message(&mut self, from: PeerName, body: serde_json::Value, now: Instant) {
         match serde_json::from_value::<BTreeSet<String>>(body) {
             Ok(tenants) if (1..=TENANTS_MAX).contains(&tenants.len()) => {

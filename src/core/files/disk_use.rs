@@ -5,12 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Bytes, Instant, TreeId};
+use starling_model::files::COPIES;
 use starling_model::files::disk_share::{DiskUse, TenantBytes};
-use starling_model::files::{COPIES, StoredTree};
-use starling_protocol::api::Output;
+use starling_protocol::api::{AttemptKey, Output};
 use starling_protocol::data::DataCommand;
 use starling_protocol::message::RecordKey;
+use starling_protocol::storage::SpaceUse;
 
+use super::overrun::{Overrun, Overruns, Writer};
 use super::{Subject, crowding};
 use crate::context::Context;
 
@@ -19,15 +21,29 @@ const UNKNOWN_OUTPUTS: Bytes = Bytes::mib(64);
 /// The most tenants whose size of outputs is remembered.
 const SIZES_MAX: usize = 4_096;
 
-/// A tenant, and whether the trees are those of its datasets.
-type Account = (String, bool);
+/// A tenant and a kind of files.
+pub(super) type Account = (String, &'static str);
+
+/// A tree that a record has on this disk or is bringing here.
+#[derive(Debug, PartialEq)]
+struct Listed {
+    account: Account,
+    tree: TreeId,
+    bytes: u64,
+}
 
 /// What the tenants hold on this disk.
 #[derive(Debug, Default)]
 pub(super) struct Accounts {
-    records: BTreeMap<RecordKey, (Account, Vec<(TreeId, u64)>)>,
-    /// How often each account lists each tree. A tree that many jobs share counts once.
-    trees: BTreeMap<Account, BTreeMap<TreeId, usize>>,
+    records: BTreeMap<RecordKey, Vec<Listed>>,
+    /// How often each tenant lists each tree. The tree counts once, with the kind and size of its first listing.
+    trees: BTreeMap<(String, TreeId), (usize, &'static str, u64)>,
+    /// The size of each tenant's trees, by kind.
+    stored: BTreeMap<Account, u64>,
+    /// The size of the folders of each tenant's attempts.
+    folders: BTreeMap<String, BTreeMap<AttemptKey, u64>>,
+    overruns: Overruns,
+    /// The totals of `stored` and `folders`.
     disk: DiskUse,
     /// The size of each tenant's recent outputs.
     sizes: BTreeMap<String, u64>,
@@ -40,44 +56,86 @@ pub(super) struct Accounts {
 impl Accounts {
     /// Takes a record as it was read, or none if it was forgotten.
     pub fn note(&mut self, cx: &Context, key: RecordKey, record: Option<Subject>) {
-        let listed = record.and_then(|record| listed_here(cx, record));
-        if listed.as_ref() == self.records.get(&key) {
-            return;
+        let listed = record.map(|record| listed_here(cx, record)).unwrap_or_default();
+        let before = self.records.remove(&key).unwrap_or_default();
+        if listed != before {
+            listed.iter().for_each(|tree| self.count(tree, true));
+            before.iter().for_each(|tree| self.count(tree, false));
         }
-        if let Some((account, trees)) = &listed {
-            trees.iter().for_each(|tree| self.count(account, *tree, true));
+        if !listed.is_empty() {
+            self.records.insert(key, listed);
         }
-        let before = match listed {
-            Some(listed) => self.records.insert(key, listed),
-            None => self.records.remove(&key),
-        };
-        if let Some((account, trees)) = before {
-            trees.into_iter().for_each(|tree| self.count(&account, tree, false));
-        }
-        self.changed = true;
     }
 
-    fn count(&mut self, account: &Account, (tree, bytes): (TreeId, u64), add: bool) {
-        let trees = self.trees.entry(account.clone()).or_default();
-        let users = trees.entry(tree).or_default();
-        *users = if add { *users + 1 } else { users.saturating_sub(1) };
-        if *users != usize::from(add) {
-            return;
+    fn count(&mut self, listed: &Listed, add: bool) {
+        let (tenant, kind) = &listed.account;
+        let key = (tenant.clone(), listed.tree);
+        let (users, kind, bytes) = self.trees.remove(&key).unwrap_or((0, *kind, listed.bytes));
+        let users = if add { users + 1 } else { users.saturating_sub(1) };
+        self.trees.extend((users > 0).then_some((key, (users, kind, bytes))));
+        if users == usize::from(add) {
+            let account = (tenant.clone(), kind);
+            let sum = self.stored.remove(&account).unwrap_or(0);
+            let sum = if add { sum.saturating_add(bytes) } else { sum.saturating_sub(bytes) };
+            self.stored.extend((sum > 0).then_some((account, sum)));
+            self.add_up(tenant);
         }
-        let (tenant, is_dataset) = account;
-        let held = self.disk.tenants.entry(tenant.clone()).or_default();
-        let sum = if *is_dataset { &mut held.datasets } else { &mut held.jobs };
-        if add {
-            *sum = sum.saturating_add(bytes);
-            return;
+    }
+
+    fn add_up(&mut self, tenant: &str) {
+        let folders = self.folders.get(tenant).into_iter().flat_map(|sizes| sizes.values().copied());
+        let mut held = TenantBytes { jobs: folders.fold(0, u64::saturating_add), datasets: 0 };
+        let kinds = self.stored.range((tenant.to_owned(), "")..);
+        for ((_, kind), bytes) in kinds.take_while(|((name, _), _)| name == tenant) {
+            let sum = if *kind == "datasets" { &mut held.datasets } else { &mut held.jobs };
+            *sum = sum.saturating_add(*bytes);
         }
-        *sum = sum.saturating_sub(bytes);
-        if *held == TenantBytes::default() {
-            self.disk.tenants.remove(tenant);
+        self.changed |= self.disk.tenants.remove(tenant).unwrap_or_default() != held;
+        self.disk.tenants.extend((held.total() > 0).then(|| (tenant.to_owned(), held)));
+    }
+
+    /// The size of the trees, by tenant and kind.
+    pub fn space(&self) -> Vec<SpaceUse> {
+        let used = |((tenant, kind), bytes): (&Account, &u64)| SpaceUse {
+            tenant: Some(tenant.clone()),
+            kind: (*kind).into(),
+            bytes: *bytes,
+        };
+        self.stored.iter().map(used).collect()
+    }
+
+    /// Counts the folders of the attempts that are `running` or have `left` outputs behind, each given with its tenant.
+    /// Returns those that must stop.
+    pub fn folders_measured(
+        &mut self,
+        cx: &mut Context,
+        sizes: &BTreeMap<AttemptKey, u64>,
+        running: &[(AttemptKey, &str)],
+        left: &[(AttemptKey, &str)],
+    ) -> Vec<Overrun> {
+        let mut tenants: BTreeSet<String> = std::mem::take(&mut self.folders).into_keys().collect();
+        for (key, tenant) in running.iter().chain(left) {
+            if let Some(bytes) = sizes.get(key) {
+                self.folders.entry((*tenant).to_owned()).or_default().insert(*key, *bytes);
+            }
         }
-        trees.remove(&tree);
-        if trees.is_empty() {
-            self.trees.remove(account);
+        tenants.extend(self.folders.keys().cloned());
+        tenants.iter().for_each(|tenant| self.add_up(tenant));
+        self.tick(cx);
+        let mut writers = Vec::new();
+        for &(key, tenant) in running {
+            let trees = self.records.get(&RecordKey::from(key.job)).into_iter().flatten();
+            let saved = trees.filter(|tree| tree.account.1 == "checkpoints").map(|tree| tree.bytes);
+            let bytes = saved.chain(sizes.get(&key).copied()).fold(0, u64::saturating_add);
+            writers.push(Writer { key, tenant, bytes });
+        }
+        self.overruns.judge(&self.disk, &writers)
+    }
+
+    /// An attempt has ended. Its outputs are about to count as a tree, and must not count twice.
+    pub fn closed(&mut self, key: &AttemptKey, tenant: &str) {
+        if self.folders.get_mut(tenant).and_then(|sizes| sizes.remove(key)).is_some() {
+            self.add_up(tenant);
         }
     }
 
@@ -134,19 +192,15 @@ impl Accounts {
     }
 }
 
-/// The trees that a record has on this disk or is bringing here, with their sizes.
-fn listed_here(cx: &Context, record: Subject) -> Option<(Account, Vec<(TreeId, u64)>)> {
-    let (tenant, object) = match record {
-        Subject::Job(job) => (&job.spec.tenant, None),
-        Subject::Object(object) => (&object.content.as_ref()?.tenant, Some(object)),
-    };
-    let lies_outside = |stored: &StoredTree| {
-        object.and_then(|object| object.keeping_of(stored)).is_some_and(|keeping| keeping.in_place)
-            && stored.copies.first().is_some_and(|copy| cx.is_me(&copy.holder))
-    };
-    let here = record.files().copies().filter(|(stored, copy)| {
-        cx.is_me(&copy.holder) && (copy.confirmed || copy.problem.is_none()) && !lies_outside(stored)
-    });
-    let trees: Vec<_> = here.map(|(stored, _)| (stored.tree.id, stored.tree.bytes.0)).collect();
-    (!trees.is_empty()).then(|| ((tenant.clone(), object.is_some()), trees))
+fn listed_here(cx: &Context, record: Subject) -> Vec<Listed> {
+    let copies = record.files().copies();
+    copies
+        .filter(|(_, copy)| cx.is_me(&copy.holder) && (copy.confirmed || copy.problem.is_none()))
+        .map(|(stored, _)| Listed {
+            account: record.account(stored),
+            tree: stored.tree.id,
+            bytes: record.bytes_here(cx, stored),
+        })
+        .filter(|listed| listed.bytes > 0 && !listed.account.0.is_empty())
+        .collect()
 }

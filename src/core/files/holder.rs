@@ -395,7 +395,6 @@ impl Holder {
             record.files().copies().filter(|(_, copy)| copy.confirmed && cx.is_me(&copy.holder))
         {
             is_sound &= pins.presence(&stored.tree.id) == Presence::Stored;
-            pins.count(&stored.tree.id, record.bytes_here(cx, stored), || record.account(stored));
         }
         if is_sound {
             self.unsound.remove(&key);

@@ -15,6 +15,7 @@ mod exporter;
 mod hand_over;
 mod holder;
 mod last_copy;
+pub(crate) mod overrun;
 mod pins;
 mod review;
 mod salvage;
@@ -125,6 +126,16 @@ impl Files {
         self.accounts.outgrowing(self.collector.storing().map(|(_, tenant)| tenant))
     }
 
+    /// Counts the attempts' folders for their tenants, and returns those of the `running` that must stop.
+    pub fn folders_measured(
+        &mut self,
+        cx: &mut Context,
+        sizes: &BTreeMap<AttemptKey, u64>,
+        running: &[(AttemptKey, &str)],
+    ) -> Vec<overrun::Overrun> {
+        self.accounts.folders_measured(cx, sizes, running, &self.collector.left_behind())
+    }
+
     /// The number of ended attempts whose outputs or logs their records do not list yet.
     pub fn collecting(&self, except: &BTreeSet<JobId>) -> usize {
         self.collector.pending(except)
@@ -151,7 +162,7 @@ impl Files {
 
     /// What this disk keeps, and which of its records' trees lack copies.
     pub fn diagnose(&self, members: Members, acceptor: &Acceptor) -> StorageDiagnosis {
-        let (held, faults) = (self.pins.space(), self.watch.faults(members, acceptor));
+        let (held, faults) = (self.accounts.space(), self.watch.faults(members, acceptor));
         StorageDiagnosis { held, unverified: self.unverified() as u64, faults }
     }
 
@@ -199,6 +210,7 @@ impl Files {
 
     /// The record has an attempt's exit, so its results can be collected.
     pub fn attempt_closed(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) {
+        self.accounts.closed(&key, &record.spec.tenant);
         self.checkpoints.closing(cx, key, record);
         self.collector.begin(cx, key, record);
     }
@@ -239,7 +251,7 @@ impl Files {
         let jobs = match event {
             DataEvent::Fetched { tree, problem } => self.pins.fetched(cx, tree, problem),
             // Other subsystems take these.
-            DataEvent::Prefetched { .. } | DataEvent::Retain { .. } => return,
+            DataEvent::Prefetched { .. } | DataEvent::Retain { .. } | DataEvent::FolderSizes(_) => return,
             DataEvent::Damaged(tree) => self.pins.damaged(tree),
             DataEvent::Repaired(tree) => self.pins.records(&tree),
             DataEvent::Verified { tree, intact } => {

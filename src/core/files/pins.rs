@@ -8,7 +8,6 @@ use starling_model::flow::Flow;
 use starling_protocol::api::Output;
 use starling_protocol::data::DataCommand;
 use starling_protocol::message::RecordKey;
-use starling_protocol::storage::SpaceUse;
 
 use crate::context::Context;
 
@@ -36,18 +35,12 @@ struct Pin {
     /// How many times each record pins the tree.
     records: BTreeMap<RecordKey, usize>,
     presence: Presence,
-    /// The tenant, the kind and the size under which it is counted. The first record that confirms a copy decides.
-    counted: Option<(Account, u64)>,
 }
-
-/// A tenant and a kind of files.
-pub(super) type Account = (String, &'static str);
 
 /// Reference counts of pinned trees.
 #[derive(Debug, Default)]
 pub(super) struct Pins {
     trees: BTreeMap<TreeId, Pin>,
-    bytes: BTreeMap<Account, u64>,
 }
 
 impl Pins {
@@ -62,26 +55,6 @@ impl Pins {
     /// The records that pin a tree.
     pub fn records(&self, tree: &TreeId) -> Vec<RecordKey> {
         self.trees.get(tree).into_iter().flat_map(|pin| pin.records.keys().copied()).collect()
-    }
-
-    /// Counts a pinned tree's size, unless it is counted already.
-    pub fn count(&mut self, tree: &TreeId, bytes: u64, account: impl FnOnce() -> Account) {
-        if let Some(pin) = self.trees.get_mut(tree).filter(|pin| pin.counted.is_none() && bytes > 0) {
-            let account = account();
-            let sum = self.bytes.entry(account.clone()).or_default();
-            *sum = sum.saturating_add(bytes);
-            pin.counted = Some((account, bytes));
-        }
-    }
-
-    /// The size of the pinned trees, by tenant and kind.
-    pub fn space(&self) -> Vec<SpaceUse> {
-        let used = |((tenant, kind), bytes): (&Account, &u64)| SpaceUse {
-            tenant: Some(tenant.clone()),
-            kind: (*kind).into(),
-            bytes: *bytes,
-        };
-        self.bytes.iter().map(used).collect()
     }
 
     /// Counts a pin that the data service learns of through `Peer::pinned_trees`.
@@ -114,10 +87,7 @@ impl Pins {
             .get(&tree)
             .is_some_and(|pin| pin.records.is_empty() && pin.presence != Presence::Fetching)
         {
-            if let Some((account, bytes)) = self.trees.remove(&tree).and_then(|pin| pin.counted) {
-                let left = self.bytes.remove(&account).unwrap_or(0).saturating_sub(bytes);
-                self.bytes.extend((left > 0).then_some((account, left)));
-            }
+            self.trees.remove(&tree);
             cx.out.push(Output::Data(DataCommand::Unpin(tree)));
         }
     }

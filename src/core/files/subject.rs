@@ -17,7 +17,7 @@ use starling_protocol::message::Origin;
 use starling_protocol::objects::ObjectMessage;
 use starling_protocol::value::Value;
 
-use super::pins::Account;
+use super::disk_use::Account;
 use crate::context::Context;
 use crate::objects;
 

@@ -6,8 +6,10 @@ mod quota;
 mod register;
 mod reservations;
 
+use std::collections::BTreeMap;
+
 use starling_model::record::ContactChange;
-use starling_protocol::api::{BackendCommand, BackendEvent, Output};
+use starling_protocol::api::{AttemptKey, BackendCommand, BackendEvent, Output};
 
 use crate::context::{Context, Effect, Timer};
 use crate::executor::{Executor, Gates};
@@ -118,5 +120,18 @@ impl Peer {
         self.tend_reservations();
         self.crowding.outgrowing = self.parts.files.outgrowing();
         self.with_executor(Executor::on_queue_timer);
+    }
+
+    /// Stops the attempts that are filling this disk beyond their tenant's share.
+    pub(crate) fn on_folder_sizes(&mut self, sizes: &BTreeMap<AttemptKey, u64>) {
+        let overruns = self.with(|parts, cx| {
+            let running: Vec<_> =
+                parts.executor.open_attempts().map(|(key, spec)| (key, spec.tenant.as_str())).collect();
+            parts.files.folders_measured(cx, sizes, &running)
+        });
+        for overrun in overruns {
+            self.crowding.note_stopped(overrun.key.job);
+            self.with(|parts, cx| parts.executor.stop_overrun(cx, &overrun));
+        }
     }
 }

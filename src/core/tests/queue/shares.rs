@@ -172,3 +172,33 @@ fn jobs_that_end_faster_than_their_outputs_are_stored_wait_for_that_on_a_small_d
         assert_eq!(mesh.gpus.len(), 8);
     }
 }
+
+#[test]
+fn only_the_jobs_that_fill_the_last_room_are_stopped_and_they_wait_for_space() {
+    let mut mesh = Mesh::new(&[("a", 4)]);
+    let jobs = ["greedy", "greedy", "greedy", "modest"].map(|tenant| mesh.submit("a", of(tenant)));
+    mesh.run(Span::secs(3));
+    let stopped = |mesh: &mut Mesh, room, mib: [u64; 4]| {
+        mesh.measure("a", room);
+        let keys = jobs.map(|job| AttemptKey { job, epoch: starling_base::Epoch(1) });
+        let sizes = keys.into_iter().zip(mib.map(|mib| mib << 20)).collect();
+        mesh.input(&name("a"), Input::Data(DataEvent::FolderSizes(sizes)));
+        mesh.settle();
+        keys.map(|key| mesh.stops.contains(&key))
+    };
+    assert_eq!(stopped(&mut mesh, 60, [5, 5, 30, 0]), [false; 4]);
+    assert_eq!(stopped(&mut mesh, 0, [5, 5, 30, 0]), [false; 4], "something else fills the disk");
+    assert_eq!(stopped(&mut mesh, 20, [25, 25, 30, 0]), [false; 4], "there is room");
+    assert!(mesh.refusal(of("greedy")).is_some() && mesh.refusal(of("modest")).is_none());
+    assert_eq!(stopped(&mut mesh, 10, [29, 29, 31, 1]), [true, true, false, false]);
+    assert_ne!(mesh.notices[&jobs[0]], Span::ZERO);
+    assert_eq!(stopped(&mut mesh, 0, [32, 32, 31, 5]), [true, true, false, false]);
+    assert_eq!(mesh.notices[&jobs[0]], Span::ZERO);
+
+    mesh.measure("a", 5);
+    mesh.run(Span::secs(60));
+    assert_eq!(mesh.get("a", jobs[0]).state, JobState::Pending);
+    mesh.measure("a", 100);
+    mesh.run(Span::secs(90));
+    assert_eq!(mesh.get("a", jobs[0]).state, JobState::Running);
+}
