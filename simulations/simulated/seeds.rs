@@ -150,6 +150,7 @@ impl Totals {
             ("copies_deleted", seen.copies_deleted as u64),
             ("object_writes", seen.object_writes as u64),
             ("object_conflicts", seen.object_conflicts as u64),
+            ("names_reused", seen.names_reused as u64),
             ("messages", seen.messages),
             ("messages_lost", seen.lost),
             ("messages_repeated", seen.repeated),

@@ -12,7 +12,7 @@ use world::Form::*;
 use world::{Bug, FAULTS, Faults, Fixed, Form, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
-const PLANTED: [(Bug, u64); 25] = [
+const PLANTED: [(Bug, u64); 27] = [
     (Bug::NoGuard, 10),
     (Bug::GuardLate, 20),
     (Bug::SuspendWithoutBoottime, 10),
@@ -38,6 +38,8 @@ const PLANTED: [(Bug, u64); 25] = [
     (Bug::StartsOver, 10),
     (Bug::TrustsItsDisk, 40),
     (Bug::IgnoresCache, 80),
+    (Bug::KeepExpires, 40),
+    (Bug::KeepsNames, 10),
 ];
 
 fn run(seed: u64, fixed: &Fixed) -> Outcomes {
@@ -193,6 +195,19 @@ fn objects_hold_under_every_fault() {
         deleted += outcome.copies_deleted;
     }
     assert!(writes > 300 && conflicts > 100 && deleted > 30, "{writes} {conflicts} {deleted}");
+}
+
+#[test]
+fn names_are_reclaimed_and_used_again_under_every_fault() {
+    let mut reused = 0;
+    for seed in 1..=16 {
+        let fixed = Fixed { jobs: Some(1), ..in_turn(seed, Objects, &[Keys, Members, Upgrade]) };
+        let outcome =
+            World::new(Scenario { retain: Some(Span::secs(2)), ..Scenario::draw(seed, &fixed) }).run();
+        holds(&outcome);
+        reused += outcome.names_reused;
+    }
+    assert!(reused > 30, "{reused}");
 }
 
 #[test]

@@ -224,7 +224,7 @@ fn typed<K: Kind>(response: ObjectResponse) -> Result<(u64, Option<Object<K>>)> 
     };
     let unreadable = |cause| {
         let why =
-            format!("this peer cannot read {} ({cause}): upgrade it, or ask another", record.origin.name);
+            format!("this peer cannot read {} ({cause}): upgrade it, or ask another", record.origin.object());
         error(ObjectError::Invalid(why))
     };
     Ok((record.version, Object::of(&record).map_err(unreadable)?))

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 
-use starling_base::{Home, Instant, JobId, KeyId, PeerName, Rng, Span};
+use starling_base::{Home, Instant, JobId, KeyId, ObjectId, PeerName, Rng, Span};
 use starling_model::JobRecord;
 use starling_model::record::{Birth, Renewal};
 use starling_model::report::View;
@@ -67,6 +67,8 @@ pub(crate) enum Effect {
     Propose(Origin, Task, Purpose, Span),
     /// A record has moved to this generation and these replicas.
     Learn(RecordKey, u32, Vec<Home>),
+    /// An object's register is retired. Its tombstone stays until the name is reclaimed.
+    DeleteObject { id: ObjectId, tombstone: bool },
     /// The coordinator looks at a job no later than this.
     DriveAt(JobId, Instant),
     /// The coordinator looks at its waiting jobs, because a tenant's limits have changed.

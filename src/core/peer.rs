@@ -95,7 +95,10 @@ impl Peer {
             peer.learn(RecordKey::Ledger(card.id()), card.generation, card.held_by);
         }
         for card in peer.parts.objects.cards().cloned().collect::<Vec<_>>() {
-            peer.learn(RecordKey::Object(card.origin.id()), card.generation, card.homes);
+            match card.retired {
+                Some(_) => peer.delete_object(card.origin.id(), true),
+                None => peer.learn(RecordKey::Object(card.origin.id()), card.generation, card.homes),
+            }
         }
         peer.timers.insert((now.mono, Timer::Renew));
         peer.timers.insert((now.mono, Timer::Queue));

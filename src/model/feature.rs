@@ -90,6 +90,8 @@ features! {
     ManyNames = "many-names", None;
     /// Tells the members which tenants are over their share of its disk.
     DiskShares = "disk-shares", None;
+    /// Frees the names of deleted objects.
+    NameReclamation = "name-reclamation", None;
 }
 
 impl Feature {

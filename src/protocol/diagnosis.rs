@@ -87,7 +87,7 @@ impl Diagnosis {
         for card in cards.filter(|card| card.exists && !view.members.is_empty()) {
             self.records += 1;
             if !view.has_majority(&card.homes) {
-                self.stranded_objects.insert(card.origin.name.to_string());
+                self.stranded_objects.insert(card.origin.object().to_string());
                 self.missing.extend(unavailable(view, &card.homes).cloned());
             }
         }

@@ -109,6 +109,9 @@ pub struct ObjectCard {
     /// What the object is like at that revision, if it exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub traits: Option<Traits>,
+    /// The earliest epoch of the catalog in which a member knew that the register is retired. This is certain too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retired: Option<u64>,
 }
 
 /// What a card says of an existing object.
@@ -141,6 +144,7 @@ impl ObjectCard {
                 in_place: record.keeping.values().any(|keeping| keeping.in_place),
                 restricted: !content.restriction.is_none(),
             }),
+            retired: None,
         }
     }
 
@@ -177,10 +181,10 @@ pub enum Entry {
 
 impl Entry {
     /// The name that it is about.
-    pub fn name(&self) -> &ObjectName {
+    pub fn name(&self) -> ObjectName {
         match self {
-            Self::Card(card) => &card.origin.name,
-            Self::Vote(name, _) => name,
+            Self::Card(card) => card.origin.object(),
+            Self::Vote(name, _) => name.clone(),
         }
     }
 }

@@ -36,6 +36,7 @@ const NOT_SHOWN: [(&str, &str, &[&str]); 9] = [
             "spare_homes_spared",
             "keys_lost",
             "keys_ranked",
+            "names_reclaimed",
             "places_made",
             "queue_passes",
             "queue_pauses",

@@ -55,10 +55,14 @@ pub enum Bug {
     TrustsItsDisk,
     /// A peer that is asked for a lost tree does not look into its cache.
     IgnoresCache,
+    /// A job's exemption from expiry is cleared when it ends.
+    KeepExpires,
+    /// The members never hear of each other's tombstones of names.
+    KeepsNames,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 25] = [
+    pub const ALL: [Bug; 27] = [
         Bug::NoGuard,
         Bug::GuardLate,
         Bug::SuspendWithoutBoottime,
@@ -84,6 +88,8 @@ impl Bug {
         Bug::StartsOver,
         Bug::TrustsItsDisk,
         Bug::IgnoresCache,
+        Bug::KeepExpires,
+        Bug::KeepsNames,
     ];
 
     pub fn name(self) -> &'static str {
@@ -91,6 +97,8 @@ impl Bug {
             Bug::StartsOver => "starts-over",
             Bug::TrustsItsDisk => "trusts-its-disk",
             Bug::IgnoresCache => "ignores-cache",
+            Bug::KeepExpires => "keep-expires",
+            Bug::KeepsNames => "keeps-names",
             Bug::NoGuard => "no-guard",
             Bug::GuardLate => "guard-late",
             Bug::SuspendWithoutBoottime => "suspend-without-boottime",
@@ -126,6 +134,7 @@ impl Bug {
             }
             Bug::TrustsItsDisk => &[Form::Members, Form::Files],
             Bug::IgnoresCache => &[Form::Recover, Form::Files],
+            Bug::KeepsNames => &[Form::Objects],
             Bug::RemovesAtOnce => &[Form::Members],
             Bug::LostKeepRunning => &[Form::Recover],
             _ => &[Form::Keys],

@@ -52,6 +52,8 @@ pub struct Outcomes {
     /// Writes to objects that were acknowledged, and that lost to another.
     pub object_writes: usize,
     pub object_conflicts: usize,
+    /// The registers that names got after they were reclaimed.
+    pub names_reused: usize,
     /// Keys under which a second job ran, where that is a stated limit: the first one was forgotten.
     pub twice_forgotten: usize,
     /// The same where the two were given different replicas.
@@ -354,6 +356,7 @@ impl World {
             copies_deleted: self.files.deleted,
             object_writes: self.objects.writes,
             object_conflicts: self.objects.conflicts,
+            names_reused: self.objects.reused(),
             preempted_for_groups: self.preemptions.len(),
             twice_forgotten: self.users.twice_forgotten,
             twice_apart: self.users.twice_apart,

@@ -156,6 +156,11 @@ impl World {
         if from == to {
             return self.at(Span(1), Event::Deliver { to, from, message: Box::new(message) });
         }
+        if self.scenario.bug == Some(Bug::KeepsNames)
+            && matches!(&message, Message::Object(inner) if format!("{inner:?}").contains("catalog-tombstones"))
+        {
+            return;
+        }
         if self.scenario.bug == Some(Bug::ForgedAccept)
             && self.rng.chance(0.3)
             && self.forge(from, to, &message)

@@ -1,10 +1,11 @@
 //! Users who race to create, update and delete named objects with trees, and what the judge requires of the answers.
 //!
-//! - **O1**: a name has one register, and each of its versions has one value and one acknowledged writer.
+//! - **O1**: a name has one register at a time, and each of its versions has one value and one acknowledged writer.
 //! - **O2**: an answer is at least as new as every answer before its request, and a refused write never shows.
 //! - **O3**: a confirmed copy is on its disk, and every tree ends with its copies and pins.
 //! - **O4**: in the end no disk keeps a tree that no object lists there, and every catalog is up to date.
 //! - **O5**: after the healing every name can be written.
+//! - **O6**: where records expire, a deleted object leaves nothing on any disk, and its name can be used again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,13 +46,25 @@ struct Open {
 /// What the answers have shown of one name.
 #[derive(Debug, Default)]
 struct History {
-    origin: Option<ObjectOrigin>,
+    /// Its registers, by the epoch in which each began.
+    origins: BTreeMap<u64, ObjectOrigin>,
+    /// The versions that users have asked to delete.
+    deleted: BTreeSet<u64>,
     bodies: BTreeMap<u64, Option<String>>,
     /// The versions whose writes were acknowledged.
     acknowledged: BTreeSet<u64>,
     refused: BTreeSet<String>,
     /// A write has succeeded since things became calm.
     done: bool,
+    /// That write was a deletion, so the name is written again once it is reclaimed.
+    awaits_reclamation: bool,
+}
+
+impl History {
+    /// Whether the object may have been deleted at this version or later, and before a register began in `epoch`.
+    fn may_have_ended(&self, version: u64, epoch: u64) -> bool {
+        version == 0 || self.deleted.range(version - 1..).next().is_some_and(|deleted| *deleted < epoch)
+    }
 }
 
 /// The users' state, and the judge's.
@@ -95,6 +108,9 @@ impl World {
                 self.objects.names.push(History::default());
             }
             for name in 0..self.objects.names.len() {
+                if self.objects.names[name].awaits_reclamation && self.trace_of(name).is_none() {
+                    self.objects.names[name].done = false;
+                }
                 if !self.objects.names[name].done && self.objects.open.values().all(|open| open.name != name)
                 {
                     self.read_object(name);
@@ -146,7 +162,9 @@ impl World {
             (5..=7, Some(version), None) => Some(TreeEdit::Pin { version, cluster }),
             _ => None,
         };
-        let body = (choice != 9 || based_on == 0).then(|| unique.to_string());
+        let deletes = based_on > 0 && (choice == 9 || (choice >= 6 && self.scenario.retain.is_some()));
+        let (body, edit) = if deletes { (None, None) } else { (Some(unique.to_string()), edit) };
+        self.objects.names[name].deleted.extend(deletes.then_some(based_on));
         let released = |stored: &&StoredTree| {
             body.is_none() || edit == Some(TreeEdit::Remove { version: tree_number(stored) })
         };
@@ -164,7 +182,17 @@ impl World {
         self.note(|_| format!("OBJECT answer {token}: {response:?}"));
         let wrong = match response {
             ClientResponse::Object(ObjectResponse::Record(record)) => {
-                let wrong = open.judged.then(|| self.objects.note_value(&open, record.as_deref())).flatten();
+                let wrong = open
+                    .judged
+                    .then(|| {
+                        self.objects.note_value(&open, record.as_deref(), self.scenario.retain.is_some())
+                    })
+                    .flatten();
+                if let Some((_, body)) =
+                    open.write.as_ref().filter(|_| open.calm && self.scenario.retain.is_some())
+                {
+                    self.objects.names[open.name].awaits_reclamation = body.is_none();
+                }
                 if open.write.is_none() && self.runs(open.peer) {
                     self.write_object(open.peer, open.name, record.as_deref());
                 }
@@ -187,13 +215,13 @@ impl World {
     }
 
     /// For each name, the newest value that most of its replicas hold.
-    pub(super) fn chosen_objects(&self) -> BTreeMap<&ObjectName, &ObjectRecord> {
+    pub(super) fn chosen_objects(&self) -> BTreeMap<ObjectName, &ObjectRecord> {
         let cores = self.machines.iter().filter_map(|m| m.core.as_ref());
         let mut hints: Vec<&ObjectRecord> = cores.flat_map(|core| core.object_hints()).collect();
-        hints.sort_by_key(|record| record.revision);
+        hints.sort_by_key(|record| (record.origin.epoch(), record.revision));
         let held_by_most =
             |r: &&&ObjectRecord| 2 * hints.iter().filter(|other| other == r).count() > r.homes().len();
-        hints.iter().filter(held_by_most).map(|record| (&record.origin.name, *record)).collect()
+        hints.iter().filter(held_by_most).map(|record| (record.origin.object(), *record)).collect()
     }
 
     /// The machines that have a confirmed copy, and whether each really keeps the tree.
@@ -236,6 +264,9 @@ impl World {
         }
         let chosen = self.chosen_objects();
         for n in 0..self.objects.names.len() {
+            if self.objects.names[n].awaits_reclamation {
+                return Some(format!("O6: peer {:?} keeps the deleted name {n}", self.trace_of(n)));
+            }
             let Some(record) = chosen.get(&object_name(n)) else {
                 return Some(format!("O2: no majority holds name {n}"));
             };
@@ -248,12 +279,24 @@ impl World {
         None
     }
 
+    /// A member that has a card or a record of this name.
+    fn trace_of(&self, n: usize) -> Option<usize> {
+        let key = format!("object/note/n{n}").into_bytes();
+        self.members().find(|i| {
+            let m = &self.machines[*i];
+            m.disk.tables.get(&Table::Meta).is_some_and(|meta| meta.contains_key(&key))
+                || m.core
+                    .as_ref()
+                    .is_none_or(|core| core.object_hints().any(|r| r.origin.object() == object_name(n)))
+        })
+    }
+
     fn members(&self) -> impl Iterator<Item = usize> {
         (0..self.machines.len()).filter(|i| !self.machines[*i].absent)
     }
 
     fn stale_catalog(&self, record: &ObjectRecord) -> Option<String> {
-        let key = format!("object/note/{}", record.origin.name.name).into_bytes();
+        let key = format!("object/note/{}", record.origin.object().name).into_bytes();
         let up_to_date = |i: &usize| {
             let row = self.machines[*i].disk.tables.get(&Table::Meta).and_then(|meta| meta.get(&key));
             let entry = row.and_then(|row| serde_json::from_slice(row).ok());
@@ -286,22 +329,35 @@ impl World {
 }
 
 impl Objects {
+    pub fn reused(&self) -> usize {
+        self.names.iter().map(|name| name.origins.len().saturating_sub(1)).sum()
+    }
+
     /// Checks the value that answered a request against the earlier answers, and remembers it.
-    fn note_value(&mut self, open: &Open, record: Option<&ObjectRecord>) -> Option<String> {
+    fn note_value(&mut self, open: &Open, record: Option<&ObjectRecord>, expires: bool) -> Option<String> {
         let history = &mut self.names[open.name];
         let version = record.map_or(0, |record| record.version);
-        if version < open.floor {
+        let is_reclaimed = expires && version == 0 && history.may_have_ended(open.floor, u64::MAX);
+        if version < open.floor && !is_reclaimed {
             return Some(format!("O2: version {version} is returned after version {} was", open.floor));
         }
         let record = record?;
-        if *history.origin.get_or_insert_with(|| record.origin.clone()) != record.origin {
+        let epoch = record.origin.epoch();
+        let before = history.bodies.range(..=epoch).next_back().map_or(0, |(version, _)| *version);
+        if *history.origins.entry(epoch).or_insert_with(|| record.origin.clone()) != record.origin
+            || !history.may_have_ended(before, epoch)
+            || history.origins.range(epoch + 1..).next().is_some_and(|(next, _)| version > *next)
+        {
             return Some(format!(
                 "O1: there are two registers, {:?} and {:?}",
-                history.origin, record.origin
+                history.origins, record.origin
             ));
         }
         let mut values = vec![(version, record.content.as_ref().map(|content| content.body.clone()))];
+        // A slow deletion may be answered with the retirement that followed it.
+        values.retain(|_| !record.is_retired());
         if let Some((based_on, body)) = &open.write {
+            let based_on = epoch.max(*based_on);
             self.writes += 1;
             history.done |= open.calm;
             values.push((based_on + 1, body.clone()));

@@ -6,11 +6,13 @@ use starling_protocol::data::DataEvent;
 use starling_protocol::{ClientResponse, Input};
 
 use super::World;
+use super::scenario::Bug;
 
 impl World {
     pub(super) fn keep_or_delete(&mut self, n: usize, has_ended: bool) {
         let wanted = match (n % 4, has_ended) {
             (1, false) => Retention::Kept,
+            (1, true) if self.scenario.bug == Some(Bug::KeepExpires) => Retention::Expires,
             (2, true) => Retention::Removed,
             _ => return,
         };

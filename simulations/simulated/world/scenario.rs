@@ -374,7 +374,7 @@ impl Scenario {
             Bug::StartsOver | Bug::GrantsUnfetched | Bug::PinsForgotten => {}
             Bug::TrustsItsDisk => (self.faults.lost_disk, self.faults.roll_back) = (Span::ZERO, Span::ZERO),
             Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence => self.faults.partition = Span::secs(5),
-            Bug::NeverUnpins => self.retain = Some(Span::secs(5)),
+            Bug::NeverUnpins | Bug::KeepExpires | Bug::KeepsNames => self.retain = Some(Span::secs(5)),
             Bug::RemovesAtOnce | Bug::LostKeepRunning | Bug::IgnoresCache => self.jobs *= 2,
             Bug::ForgedAccept | Bug::StaleRead => self.faults.partition = Span::secs(8),
         }

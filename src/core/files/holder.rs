@@ -140,6 +140,10 @@ impl Holder {
         self.wake(cx, [key]);
     }
 
+    pub fn follows(&self, key: &RecordKey) -> bool {
+        self.records.contains_key(key)
+    }
+
     pub fn has_found(&self, key: &RecordKey, tree: &TreeId) -> bool {
         self.records.get(key).is_some_and(|followed| followed.found.contains(tree))
     }

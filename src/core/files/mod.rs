@@ -141,6 +141,11 @@ impl Files {
         self.collector.pending(except)
     }
 
+    /// Whether this disk may still have pins for a record.
+    pub fn follows(&self, key: &RecordKey) -> bool {
+        self.holder.follows(key)
+    }
+
     /// A recovery is about to rebuild this record.
     pub fn expect_rebuild(&mut self, cx: &mut Context, key: RecordKey) {
         self.holder.expect_rebuild(cx, key);

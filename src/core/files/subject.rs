@@ -167,8 +167,8 @@ impl<'a> Subject<'a> {
             Self::Object(record) => record,
         };
         let what = match stored.role {
-            Role::Version { version } => format!("{}@{version}", record.origin.name),
-            _ => record.origin.name.to_string(),
+            Role::Version { version } => format!("{}@{version}", record.origin.object()),
+            _ => record.origin.object().to_string(),
         };
         // Nobody waits for a copy beyond the usual ones.
         let enough = stored.holders().count() >= usize::from(stored.target);

@@ -26,15 +26,15 @@ pub(super) enum Comparison {
     Cards { cards: Vec<ObjectCard>, next: Option<u64> },
 }
 
-fn send(cx: &mut Context, to: &PeerName, message: &Comparison) {
+fn send(cx: &mut Context, catalog: &Catalog, to: &PeerName, message: &Comparison) {
     let body = serde_json::to_value(message).expect("a comparison has only plain fields");
-    super::answer(cx, to.clone(), ObjectMessage::Named { name: BUCKETS.into(), body });
+    catalog.epoch().answer(cx, to, ObjectMessage::Named { name: BUCKETS.into(), body });
 }
 
 /// Asks a member for the cards that it has in differing buckets, from number `first` on.
 pub(super) fn ask(cx: &mut Context, catalog: &Catalog, peer: &PeerName, first: u64) {
     let hashes = catalog.index().buckets.range(first..).map(|(number, bucket)| (*number, bucket.digest));
-    send(cx, peer, &Comparison::Hashes { first, hashes: hashes.collect() });
+    send(cx, catalog, peer, &Comparison::Hashes { first, hashes: hashes.collect() });
 }
 
 /// Answers [`Comparison::Hashes`].
@@ -54,7 +54,7 @@ pub(super) fn answer(
         for card in bucket.names.iter().filter_map(|name| catalog.card(name)) {
             let size = serde_json::to_vec(card).map_or(0, |json| json.len() + 1);
             if bytes + size > PAGE_BYTES_MAX {
-                send(cx, to, &Comparison::Cards { cards: std::mem::take(&mut cards), next: None });
+                send(cx, catalog, to, &Comparison::Cards { cards: std::mem::take(&mut cards), next: None });
                 bytes = 0;
             }
             cards.push(card.clone());
@@ -62,6 +62,11 @@ pub(super) fn answer(
         }
     }
     if !cards.is_empty() {
-        send(cx, to, &Comparison::Cards { cards, next: differing.next().map(|(number, _)| *number) });
+        send(
+            cx,
+            catalog,
+            to,
+            &Comparison::Cards { cards, next: differing.next().map(|(number, _)| *number) },
+        );
     }
 }

@@ -1,19 +1,24 @@
 //! This disk's catalog of names: a card for each name whose origin is chosen, and a Paxos vote for each that is not.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
-use starling_model::object::{NAMES_MAX, ObjectName};
+use starling_base::{Instant, Span};
+use starling_model::object::{NAMES_MAX, ObjectName, ObjectOrigin};
 use starling_protocol::api::{Event, Output};
 use starling_protocol::message::RecordKey;
 use starling_protocol::objects::{Entry, NameStep, ObjectCard, Tag, Vote};
 use starling_protocol::value::ValueError;
 
+use super::epoch::CatalogEpoch;
 use super::index::Index;
 use crate::context::{Context, Effect};
 use crate::files::rows;
 
 const ROW_PREFIX: &[u8] = b"object/";
+/// It lies among the entries, so that an older build refuses the catalog instead of overlooking the newer names.
+const EPOCH_KEY: &[u8] = b"object/~epoch";
 /// A page's entries leave room for the rest of a message within its limit of 16 KiB.
 pub(super) const PAGE_BYTES_MAX: usize = 14_000;
 
@@ -21,10 +26,15 @@ pub(super) const PAGE_BYTES_MAX: usize = 14_000;
 pub(super) struct Catalog {
     entries: BTreeMap<ObjectName, Entry>,
     index: Index,
+    epoch: CatalogEpoch,
 }
 
 pub(super) fn json(entry: &Entry) -> Vec<u8> {
     serde_json::to_vec(entry).expect("an entry has only plain fields")
+}
+
+fn row_key(ObjectName { kind, name }: &ObjectName) -> Vec<u8> {
+    [ROW_PREFIX, kind.as_bytes(), b"/", name.as_bytes()].concat()
 }
 
 fn first_of(kind: &str) -> ObjectName {
@@ -33,27 +43,85 @@ fn first_of(kind: &str) -> ObjectName {
 
 impl Catalog {
     pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Self, ValueError> {
-        let mut catalog = Self::default();
-        for entry in rows(meta, ROW_PREFIX) {
+        let epoch = rows(meta, EPOCH_KEY).next().transpose()?.unwrap_or_default();
+        let mut catalog = Self { epoch, ..Self::default() };
+        let entries = meta.range(ROW_PREFIX.to_vec()..EPOCH_KEY.to_vec()).count();
+        for entry in rows(meta, ROW_PREFIX).take(entries) {
             catalog.insert(entry?);
         }
         Ok(catalog)
     }
 
     fn insert(&mut self, entry: Entry) {
-        if let Some(Entry::Card(old)) = self.entries.get(entry.name()) {
+        if let Some(Entry::Card(old)) = self.entries.get(&entry.name()) {
             self.index.change(old, false);
         }
         if let Entry::Card(card) = &entry {
             self.index.change(card, true);
         }
-        self.entries.insert(entry.name().clone(), entry);
+        self.entries.insert(entry.name(), entry);
     }
 
     fn store(&mut self, cx: &mut Context, entry: Entry) {
-        let ObjectName { kind, name } = entry.name();
-        cx.write_meta([ROW_PREFIX, kind.as_bytes(), b"/", name.as_bytes()].concat(), Some(json(&entry)));
+        cx.write_meta(row_key(&entry.name()), Some(json(&entry)));
         self.insert(entry);
+    }
+
+    fn remove(&mut self, cx: &mut Context, name: &ObjectName) {
+        cx.write_meta(row_key(name), None);
+        if let Some(Entry::Card(card)) = self.entries.remove(name) {
+            self.index.change(&card, false);
+            cx.effects.extend(
+                card.retired.map(|_| Effect::DeleteObject { id: card.origin.id(), tombstone: false }),
+            );
+        }
+    }
+
+    pub fn epoch(&self) -> CatalogEpoch {
+        self.epoch
+    }
+
+    /// Enters a later epoch, and drops the tombstones that every member has dropped with that.
+    pub fn enter(&mut self, cx: &mut Context, epoch: CatalogEpoch) {
+        self.epoch = epoch;
+        cx.write_meta(EPOCH_KEY.to_vec(), Some(serde_json::to_vec(&epoch).expect("two numbers")));
+        for name in self.retired_before(epoch.previous).map(|card| card.origin.object()).collect::<Vec<_>>() {
+            cx.count("names_reclaimed");
+            self.remove(cx, &name);
+        }
+    }
+
+    /// Drops everything but the tombstones.
+    pub fn clear(&mut self, cx: &mut Context) {
+        let names = self.entries.keys().filter(|name| !self.index.retired.contains(name));
+        for name in names.cloned().collect::<Vec<_>>() {
+            self.remove(cx, &name);
+        }
+    }
+
+    /// The tombstones from the epochs before this one.
+    pub fn retired_before(&self, epoch: u64) -> impl Iterator<Item = &ObjectCard> {
+        self.index
+            .retired
+            .iter()
+            .filter_map(|name| self.card(name))
+            .filter(move |card| card.retired < Some(epoch))
+    }
+
+    /// The removed names after one, each with the time since this method first returned it.
+    pub fn removed_after(
+        &mut self,
+        name: Option<ObjectName>,
+        now: Instant,
+    ) -> impl Iterator<Item = (ObjectName, Span)> {
+        let removed = self.index.removed.range_mut((name.map_or(Unbounded, Excluded), Unbounded));
+        removed.map(move |(name, seen)| (name.clone(), now.since(*seen.get_or_insert(now))))
+    }
+
+    /// Whether this origin is old enough to have been reclaimed, and has no card.
+    pub fn may_be_reclaimed(&self, origin: &ObjectOrigin) -> bool {
+        origin.epoch() < self.epoch.previous
+            && self.card(&origin.object()).is_none_or(|card| card.origin != *origin)
     }
 
     /// Equal on two members exactly when they have the same cards, and 0 without any.
@@ -111,18 +179,25 @@ impl Catalog {
 
     /// Stores a card if it is news, and returns whether it was.
     pub fn merge_card(&mut self, cx: &mut Context, card: &ObjectCard) -> bool {
-        let name = &card.origin.name;
+        let name = &card.origin.object();
         let news = match self.card(name) {
             None => self.takes(name),
             Some(known) if known.origin == card.origin => {
                 let rank = |card: &ObjectCard| {
-                    (card.generation, card.revision, card.traits.is_some(), card.tenant.is_some())
+                    (
+                        card.retired.map(Reverse),
+                        card.generation,
+                        card.revision,
+                        card.traits.is_some(),
+                        card.tenant.is_some(),
+                    )
                 };
                 rank(card) > rank(known)
             }
             // Only the loss of a majority of the catalogs can lead here. Every member makes the same choice.
             Some(known) => {
-                let wins = card.origin.id() < known.origin.id();
+                let rank = |origin: &ObjectOrigin| (origin.epoch(), Reverse(origin.id()));
+                let wins = rank(&card.origin) > rank(&known.origin);
                 if wins {
                     let text =
                         format!("{name} was created twice, and the one that this peer knew is given up");
@@ -132,11 +207,11 @@ impl Catalog {
             }
         };
         if news {
-            cx.effects.push(Effect::Learn(
-                RecordKey::Object(card.origin.id()),
-                card.generation,
-                card.homes.clone(),
-            ));
+            let id = card.origin.id();
+            cx.effects.push(match card.retired {
+                Some(_) => Effect::DeleteObject { id, tombstone: true },
+                None => Effect::Learn(RecordKey::Object(id), card.generation, card.homes.clone()),
+            });
             // Neither a deleted record nor an older peer names the tenant.
             let tenant = card.tenant.clone().or_else(|| self.card(name)?.tenant.clone());
             self.store(cx, Entry::Card(ObjectCard { tenant, ..card.clone() }));
@@ -158,7 +233,7 @@ impl Catalog {
         let vote = self.vote(&name);
         let next = match step {
             NameStep::Prepare(ballot) if ballot > vote.promised => Vote { promised: ballot, ..vote },
-            NameStep::Accept(ballot, origin) if ballot >= vote.promised && origin.name == name => {
+            NameStep::Accept(ballot, origin) if ballot >= vote.promised && origin.object() == name => {
                 Vote { promised: ballot.clone(), accepted: Some((ballot, origin)) }
             }
             _ => return Some(vote),

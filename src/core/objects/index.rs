@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{Home, share};
+use starling_base::{Home, Instant, share};
 use starling_model::object::ObjectName;
 use starling_protocol::objects::{ObjectCard, Tag};
 
@@ -23,28 +23,40 @@ pub(super) struct Bucket {
 pub(super) struct Index {
     /// The XOR of the hashes of all cards.
     pub digest: u64,
-    /// The buckets that are not empty.
+    /// The buckets that have had a card.
     pub buckets: BTreeMap<u64, Bucket>,
     /// The existing objects under each of their tags, or under none if those are unknown.
     pub tagged: BTreeMap<Option<Tag>, BTreeSet<ObjectName>>,
     /// The number of existing objects with each set of replicas.
     pub replica_sets: BTreeMap<Vec<Home>, u64>,
+    /// The deleted objects that are not retired, each with the time at which reclamation first saw it.
+    pub removed: BTreeMap<ObjectName, Option<Instant>>,
+    /// The names whose cards are tombstones.
+    pub retired: BTreeSet<ObjectName>,
     pub usage: shares::Usage,
 }
 
 /// Older peers must come to the same hash, so it leaves out the fields that they drop.
-fn card_hash(card: &ObjectCard) -> u64 {
+pub(super) fn card_hash(card: &ObjectCard) -> u64 {
     let plain = ObjectCard { tenant: None, traits: None, ..card.clone() };
     hash(&super::catalog::json(&starling_protocol::objects::Entry::Card(plain)))
 }
 
 impl Index {
-    /// Adds a card to every index, or removes it. A removal must be followed by the card that replaces it.
+    /// Adds a card to every index, or removes it.
     pub fn change(&mut self, card: &ObjectCard, add: bool) {
-        let (name, hash) = (&card.origin.name, card_hash(card));
+        let (name, hash) = (&card.origin.object(), card_hash(card));
         let bucket = self.buckets.entry(ring_key(name) % BUCKETS).or_default();
         (self.digest, bucket.digest) = (self.digest ^ hash, bucket.digest ^ hash);
-        bucket.names.insert(name.clone());
+        if add {
+            bucket.names.insert(name.clone());
+            self.retired.extend(card.retired.map(|_| name.clone()));
+            self.removed.extend((!card.exists && card.retired.is_none()).then(|| (name.clone(), None)));
+        } else {
+            bucket.names.remove(name);
+            self.retired.remove(name);
+            self.removed.remove(name);
+        }
         for tag in card.tags().map_or_else(|| vec![None], |tags| tags.into_iter().map(Some).collect()) {
             let names = self.tagged.entry(tag.clone()).or_default();
             if add {

@@ -3,12 +3,15 @@
 //! An object is an ordinary register. `catalog` maps each name to its register, `sync` copies that between members, and
 //! `naming` has the members agree on the register of a new name. `upkeep` is the work of the register's replicas.
 //! `index` and `buckets` keep large catalogs cheap, and `shares` divides the names among the tenants.
+//! `reclamation` frees the names of deleted objects, and `epoch` keeps late messages from bringing them back.
 
 mod buckets;
 mod catalog;
+mod epoch;
 mod index;
 mod naming;
 mod outcome;
+mod reclamation;
 mod shares;
 mod sync;
 mod upkeep;
@@ -17,8 +20,10 @@ use std::collections::BTreeMap;
 
 use buckets::{BUCKETS, Comparison};
 use catalog::Catalog;
+use epoch::CatalogEpoch;
 use naming::{Found, Search};
 use outcome::outcome;
+use reclamation::{Reclamation, TOMBSTONES};
 use ring::digest;
 use starling_base::text::names;
 use starling_base::{Home, Instant, ObjectId, PeerName, Rng, Span};
@@ -29,9 +34,9 @@ use starling_model::object::{
 use starling_model::report::{Liveness, MemberView, View};
 use starling_protocol::api::{ClientError, ClientResponse, Output};
 use starling_protocol::diagnosis::Diagnosis;
-use starling_protocol::message::{Message, Origin, RecordKey};
+use starling_protocol::message::{Message, Origin, RecordKey, RegisterBody, RegisterRequest};
 use starling_protocol::objects::{
-    Entry, ObjectCard, ObjectError, ObjectMessage, ObjectRequest, ObjectResponse,
+    Entry, NameStep, ObjectCard, ObjectError, ObjectMessage, ObjectRequest, ObjectResponse, Vote,
 };
 use starling_protocol::value::{Value, ValueError};
 use sync::{Page, Sync};
@@ -75,6 +80,7 @@ pub(crate) struct Objects {
     sync: Sync,
     searches: Vec<Search>,
     upkeep: Upkeep,
+    reclamation: Reclamation,
     compare_at: Instant,
     /// The last record and the last entry of the catalog that were compared, unless their round is over.
     compared: (Option<ObjectId>, Option<ObjectName>),
@@ -91,6 +97,7 @@ impl Objects {
             sync: Sync::recover(meta),
             searches: Vec::new(),
             upkeep: Upkeep::default(),
+            reclamation: Reclamation::default(),
             compare_at: Instant(0),
             compared: (None, None),
             rng: Rng::new(seed),
@@ -121,7 +128,7 @@ impl Objects {
     }
 
     pub fn on_request(&mut self, cx: &mut Context, token: u64, request: ObjectRequest) {
-        self.sync.want(cx);
+        self.sync.want(cx, self.catalog.epoch());
         let started = match request {
             ObjectRequest::Known { kind, name: Some(name) } => {
                 return self.reply_known(
@@ -148,8 +155,7 @@ impl Objects {
     }
 
     fn reply_known<'a>(&self, cx: &mut Context, token: u64, cards: impl Iterator<Item = &'a ObjectCard>) {
-        let versions =
-            cards.filter(|card| card.exists).map(|card| (card.origin.name.name.clone(), card.version));
+        let versions = cards.filter(|card| card.exists).map(|card| (card.origin.object().name, card.version));
         reply(
             cx,
             token,
@@ -194,7 +200,7 @@ impl Objects {
     /// Passes a request to its object's register, after a search if the catalog does not name one.
     fn resolve(&mut self, cx: &mut Context, name: ObjectName, request: Request) -> Result<(), ObjectError> {
         name.check().map_err(ObjectError::Invalid)?;
-        if let Some(card) = self.catalog.card(&name) {
+        if let Some(card) = self.catalog.card(&name).filter(|card| card.retired.is_none()) {
             propose(cx, &card.origin, request);
             return Ok(());
         }
@@ -209,14 +215,14 @@ impl Objects {
         }
         let creates = request.write.as_ref().is_some_and(|write| write.based_on == 0);
         let proposal = creates.then(|| new_origin(cx, &name)).transpose()?;
-        self.searches.push(Search::new(cx, name, Some(request), proposal));
+        self.searches.push(Search::new(cx, self.catalog.epoch(), name, Some(request), proposal));
         self.on_timer(cx);
         Ok(())
     }
 
     /// Advances the searches that are due.
     pub fn on_timer(&mut self, cx: &mut Context) {
-        self.sync.tick(cx);
+        self.sync.tick(cx, self.catalog.epoch());
         let loading = self.sync.awaited(cx);
         for mut search in std::mem::take(&mut self.searches) {
             let found = search.tick(cx, &mut self.rng, &loading);
@@ -233,6 +239,7 @@ impl Objects {
                 let content =
                     search.request.as_ref().and_then(|request| request.write.as_ref()?.content.as_ref());
                 let tenant = content.map(|content| content.tenant.clone());
+                // If the name has a tombstone by now, the search goes on in the next epoch.
                 self.searches.push(search);
                 return self
                     .spread(cx, ObjectCard { tenant, ..ObjectCard::of(&ObjectRecord::blank(origin)) });
@@ -241,6 +248,13 @@ impl Objects {
                 Err(ObjectError::Conflict(search.name))
             }
             Found::Nothing => Ok(ObjectResponse::Record(None)),
+            Found::Failed(_) if self.catalog.index().retired.contains(&search.name) => {
+                Err(ObjectError::Unavailable(format!(
+                    "{} was removed, and its name is being freed, which needs every member: start, upgrade or remove \
+                     those that `starling member list` shows as down or older, or use another name",
+                    search.name
+                )))
+            }
             Found::Failed(error) => Err(error),
         };
         if let Some(request) = search.request {
@@ -250,14 +264,23 @@ impl Objects {
 
     /// This peer has learned a chosen value. If that is news, it tells every member.
     pub fn on_chosen(&mut self, cx: &mut Context, record: &ObjectRecord) {
-        self.spread(cx, ObjectCard::of(record));
+        let origin = &record.origin;
+        if !self.catalog.may_be_reclaimed(origin)
+            || cx.acceptor.slot(&RecordKey::Object(origin.id())).is_some()
+        {
+            let retired = record.is_retired().then_some(self.catalog.epoch().number);
+            self.spread(cx, ObjectCard { retired, ..ObjectCard::of(record) });
+        }
     }
 
     fn spread(&mut self, cx: &mut Context, card: ObjectCard) {
         if self.on_card(cx, &card) {
-            let card = self.catalog.card(&card.origin.name).unwrap_or(&card);
+            let card = self.catalog.card(&card.origin.object()).unwrap_or(&card);
             for peer in cx.view.members.keys().filter(|peer| **peer != cx.cfg.name) {
-                send(cx, peer, ObjectMessage::Card(card.clone()));
+                // A tombstone that its sender has lost in a crash would be missing from that member's report.
+                let is_durable = card.retired.is_some() && cx.members().has(peer, Feature::NameReclamation);
+                let send = if is_durable { CatalogEpoch::answer } else { CatalogEpoch::send };
+                send(self.catalog.epoch(), cx, peer, ObjectMessage::Card(card.clone()));
             }
         }
     }
@@ -267,21 +290,86 @@ impl Objects {
         let news = self.catalog.merge_card(cx, card);
         if news {
             self.changed.push(RecordKey::Object(card.origin.id()));
-            let ended = self.searches.extract_if(.., |search| search.name == card.origin.name);
+            let name = card.origin.object();
+            if card.retired.is_some() {
+                self.upkeep.forget(&card.origin.id());
+                self.searches.retain(|search| search.name != name || search.request.is_some());
+                return true;
+            }
+            let ended = self.searches.extract_if(.., |search| search.name == name);
             ended.filter_map(|search| search.request).for_each(|request| propose(cx, &card.origin, request));
         }
         news
     }
 
+    /// Whether a request may be a late one that would begin the register of a reclaimed name again.
+    pub fn may_revive(&self, request: &RegisterRequest) -> bool {
+        let (RegisterBody::Prepare { origin, .. } | RegisterBody::Accept { origin, .. }) = &request.body
+        else {
+            return false;
+        };
+        matches!(origin, Some(Origin::Object(origin)) if self.catalog.may_be_reclaimed(origin))
+    }
+
+    /// The periodic work on removed names. It must wait while anything on this peer uses a retired record.
+    pub fn reclaim(&mut self, cx: &mut Context) {
+        if self.sync.loaded() && cx.disk_confirmed {
+            self.reclamation.tick(cx, &mut self.catalog, &mut self.upkeep);
+        }
+    }
+
+    fn enter(&mut self, cx: &mut Context, epoch: CatalogEpoch) {
+        // The last epoch ended without this disk, so any of its entries may be for a reclaimed name.
+        if !self.sync.loaded() || epoch.previous != self.catalog.epoch().number {
+            self.catalog.clear(cx);
+            self.sync.restart(cx);
+        }
+        self.catalog.enter(cx, epoch);
+        self.reclamation.reports.clear();
+        self.searches.iter_mut().for_each(|search| search.enter(cx, epoch));
+    }
+
     pub fn on_message(&mut self, cx: &mut Context, from: PeerName, message: ObjectMessage) {
-        self.sync.want(cx);
+        let Some((sent_in, message)) = CatalogEpoch::open(cx, &from, message) else { return };
+        if sent_in.number > self.catalog.epoch().number {
+            self.enter(cx, sent_in);
+        }
+        let epoch = self.catalog.epoch();
+        self.sync.want(cx, epoch);
         match message {
+            ObjectMessage::Card(card) => {
+                if sent_in == epoch
+                    || (card.retired.is_none() && !self.catalog.may_be_reclaimed(&card.origin))
+                {
+                    self.on_card(cx, &card);
+                }
+            }
+            // Any answer brings the sender into this epoch.
+            _ if sent_in.number < epoch.number => {
+                epoch.send(cx, &from, ObjectMessage::Digest(self.catalog.digest()))
+            }
+            ObjectMessage::Named { name, body } if name == TOMBSTONES => {
+                let Ok(report) = serde_json::from_value(body) else { return };
+                let Some(next) = self.reclamation.on_report(cx, &self.catalog, from, report) else { return };
+                self.enter(cx, next);
+                for peer in cx.view.members.keys() {
+                    next.answer(cx, peer, ObjectMessage::Digest(self.catalog.digest()));
+                }
+            }
             ObjectMessage::Ask { round, members, name, step } => {
                 if let Some(card) = self.catalog.card(&name) {
-                    answer(cx, from, ObjectMessage::Card(card.clone()));
+                    epoch.answer(cx, &from, ObjectMessage::Card(card.clone()));
+                    // The tombstone alone does not tell the asker that no majority has gone on to use the name again.
+                    if card.retired.is_some()
+                        && step == NameStep::Query
+                        && self.sync.loaded()
+                        && members_hash(cx) == Some(members)
+                    {
+                        epoch.answer(cx, &from, ObjectMessage::Voted { round, vote: Some(Vote::default()) });
+                    }
                 } else if self.sync.loaded() && members_hash(cx) == Some(members) && name.check().is_ok() {
                     let vote = self.catalog.answer(cx, name, step);
-                    answer(cx, from, ObjectMessage::Voted { round, vote });
+                    epoch.answer(cx, &from, ObjectMessage::Voted { round, vote });
                 }
             }
             ObjectMessage::Voted { round, vote } => {
@@ -290,12 +378,11 @@ impl Objects {
                 let found = search.on_vote(cx, &mut self.rng, from, vote);
                 self.conclude(cx, search, found);
             }
-            ObjectMessage::Card(card) => _ = self.on_card(cx, &card),
             ObjectMessage::Digest(digest) if digest != self.catalog.digest() => {
                 let announces = |peer| cx.view.supports(peer, Feature::ManyNames).is_yes();
                 match self.sync.loaded() && announces(&cx.cfg.name) && announces(&from) {
                     true => buckets::ask(cx, &self.catalog, &from, 0),
-                    false => self.sync.fetch(cx, &from),
+                    false => self.sync.fetch(cx, epoch, &from),
                 }
             }
             ObjectMessage::Named { name, body } if name == BUCKETS => match serde_json::from_value(body) {
@@ -311,7 +398,7 @@ impl Objects {
             ObjectMessage::Fetch { after } => {
                 let Some(members) = members_hash(cx) else { return };
                 let ((entries, more), loaded) = (self.catalog.page(after.as_ref()), self.sync.loaded());
-                answer(cx, from, ObjectMessage::Page { after, members, loaded, entries, more });
+                epoch.answer(cx, &from, ObjectMessage::Page { after, members, loaded, entries, more });
             }
             ObjectMessage::Page { after, members, loaded, entries, more } => {
                 for entry in &entries {
@@ -336,6 +423,17 @@ impl Objects {
             (ObjectPurpose::Create(origin, request), OpResult::Value { .. }) => {
                 return propose(cx, &origin, request);
             }
+            // A new disk may have got the card in a late message, after the name was reclaimed.
+            (ObjectPurpose::Request(origin, request), OpResult::Missing)
+                if self.catalog.may_be_reclaimed(&origin)
+                    || (!self.sync.loaded() && request.write.is_none()) =>
+            {
+                let why = format!(
+                    "cannot look up {} until this peer has loaded the catalog of names: try again",
+                    origin.object()
+                );
+                return reply(cx, request.token, Err(ObjectError::Unavailable(why)));
+            }
             (ObjectPurpose::Request(origin, request), OpResult::Missing)
                 if request.write.as_ref().is_some_and(|write| write.based_on == 0) =>
             {
@@ -349,13 +447,13 @@ impl Objects {
                 (origin, request)
             }
         };
-        let answer = outcome(cx, origin.name, request.write.as_deref(), result);
+        let answer = outcome(cx, origin.object(), request.write.as_deref(), result);
         reply(cx, request.token, answer);
     }
 
     /// The periodic work. It does nothing in a mesh that has never used objects.
     pub fn tick(&mut self, cx: &mut Context) {
-        self.sync.tick(cx);
+        self.sync.tick(cx, self.catalog.epoch());
         if cx.now.mono < self.compare_at {
             return;
         }
@@ -364,14 +462,14 @@ impl Objects {
         let records: Vec<_> = cx.acceptor.objects_after(self.compared.0).take(COMPARED_MAX).collect();
         self.compared.0 = records.get(COMPARED_MAX - 1).map(|(id, _)| *id);
         for (_, record) in records {
-            if self.catalog.card(&record.origin.name).is_none() {
+            if self.catalog.card(&record.origin.object()).is_none() {
                 self.on_chosen(cx, &ObjectRecord::blank(record.origin.clone()));
             }
         }
         let remind = self.rng.below(REMIND_ONE_IN) == 0;
         let entries: Vec<&Entry> =
             self.catalog.entries_after(self.compared.1.as_ref()).take(COMPARED_MAX).collect();
-        self.compared.1 = entries.get(COMPARED_MAX - 1).map(|entry| entry.name().clone());
+        self.compared.1 = entries.get(COMPARED_MAX - 1).map(|entry| entry.name());
         let mut undecided = None;
         for entry in entries {
             match entry {
@@ -388,11 +486,11 @@ impl Objects {
         let others: Vec<&MemberView> = cx.view.members.values().filter(other).collect();
         if self.catalog.digest() != 0 && !others.is_empty() {
             let partner = others[self.rng.below(others.len() as u64) as usize];
-            send(cx, &partner.peer, ObjectMessage::Digest(self.catalog.digest()));
+            self.catalog.epoch().send(cx, &partner.peer, ObjectMessage::Digest(self.catalog.digest()));
         }
         // Decides a name whose creator gave up half way, while the replicas that it proposed still exist.
         if let Some((_, origin)) = undecided {
-            self.searches.push(Search::new(cx, origin.name.clone(), None, Some(origin)));
+            self.searches.push(Search::new(cx, self.catalog.epoch(), origin.object(), None, Some(origin)));
             self.on_timer(cx);
         }
     }
@@ -448,11 +546,6 @@ pub(crate) fn send(cx: &mut Context, to: &PeerName, message: ObjectMessage) {
     if *to == cx.cfg.name || cx.view.members.get(to).and_then(MemberView::keeps_objects) == Some(true) {
         cx.send(to.clone(), Message::Object(Box::new(message)), false);
     }
-}
-
-/// Answers a member with what this disk holds, so the answer waits for the writes before it.
-fn answer(cx: &mut Context, to: PeerName, message: ObjectMessage) {
-    cx.send(to, Message::Object(Box::new(message)), true);
 }
 
 /// The hash of the members and their disks. None until the view includes this disk.

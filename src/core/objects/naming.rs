@@ -10,7 +10,8 @@ use starling_model::object::{ObjectName, ObjectOrigin};
 use starling_protocol::message::Ballot;
 use starling_protocol::objects::{NameStep, ObjectError, ObjectMessage, Vote};
 
-use super::{Request, members_hash, names, send};
+use super::epoch::CatalogEpoch;
+use super::{Request, members_hash, names};
 use crate::context::{Context, Timer};
 use crate::register::proposer::PATIENCE;
 
@@ -35,6 +36,7 @@ pub(super) struct Search {
     pub request: Option<Request>,
     /// What to propose if nothing was accepted. None only looks the name up.
     proposal: Option<ObjectOrigin>,
+    epoch: CatalogEpoch,
     /// The round under way. None while the search waits to start over.
     round: Option<Round>,
     /// The highest ballot number seen. It is 0 until a lookup has found that it must prepare.
@@ -55,12 +57,19 @@ struct Round {
 impl Search {
     pub fn new(
         cx: &Context,
+        epoch: CatalogEpoch,
         name: ObjectName,
         request: Option<Request>,
         proposal: Option<ObjectOrigin>,
     ) -> Self {
         let (due, deadline) = (cx.now.mono, cx.now.mono + PATIENCE);
-        Self { name, request, proposal, round: None, ballot_max: 0, conflicts: 0, due, deadline }
+        Self { name, request, proposal, epoch, round: None, ballot_max: 0, conflicts: 0, due, deadline }
+    }
+
+    /// Starts over, because the name may have been reclaimed since the votes so far.
+    pub fn enter(&mut self, cx: &mut Context, epoch: CatalogEpoch) {
+        (self.epoch, self.round) = (epoch, None);
+        self.wait(cx, Span::ZERO);
     }
 
     /// The origins that this search may yet have chosen.
@@ -117,7 +126,7 @@ impl Search {
         let Some(Round { id, members, step, votes }) = &self.round else { return };
         for peer in cx.view.members.keys().filter(|peer| !votes.contains_key(*peer)) {
             let (name, step) = (self.name.clone(), step.clone());
-            send(cx, peer, ObjectMessage::Ask { round: *id, members: *members, name, step });
+            self.epoch.send(cx, peer, ObjectMessage::Ask { round: *id, members: *members, name, step });
         }
         self.wait(cx, RESEND_EVERY);
     }
@@ -151,7 +160,9 @@ impl Search {
         }
         let accepted =
             round.votes.values().filter_map(|vote| vote.accepted.as_ref()).max_by(|a, b| a.0.cmp(&b.0));
-        let origin = accepted.map(|(_, origin)| origin).or(self.proposal.as_ref()).cloned();
+        let origin = accepted
+            .map(|(_, origin)| origin.clone())
+            .or_else(|| Some(self.proposal.as_ref()?.in_epoch(self.epoch.number)));
         let members = round.members;
         match (round.step.clone(), origin) {
             (NameStep::Accept(_, origin), _) => return Some(Found::Chosen(origin)),

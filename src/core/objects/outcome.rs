@@ -17,6 +17,9 @@ pub(super) fn outcome(
     result: OpResult,
 ) -> Result<ObjectResponse, ObjectError> {
     let why = match (result, write) {
+        (OpResult::Value { value: Value::Object(record), .. }, None) if record.is_retired() => {
+            return Ok(ObjectResponse::Record(None));
+        }
         (OpResult::Value { value: Value::Object(record), refused: None }, _) => {
             if write.is_some() {
                 Subject::Object(&record).hint_holders(cx);
@@ -33,15 +36,14 @@ pub(super) fn outcome(
             "it has been written many times since it was read".to_owned()
         }
         (OpResult::Value { refused: Some(why), .. }, _) => return Err(ObjectError::Invalid(why.to_string())),
-        (OpResult::Missing, None) => return Ok(ObjectResponse::Record(None)),
+        (OpResult::Missing | OpResult::Forgotten, None) => return Ok(ObjectResponse::Record(None)),
         (OpResult::Missing, Some(_)) => return Err(ObjectError::Conflict(name)),
         (OpResult::Timeout { answered, needed }, _) => {
             format!("only {answered} of the {needed} replicas needed answered in time")
         }
         (OpResult::Rejected(why), _) => format!("its replicas refuse: {why}"),
-        (OpResult::Value { .. } | OpResult::Forgotten, _) => {
-            "its replicas gave an answer of the wrong kind".into()
-        }
+        (OpResult::Forgotten, _) => "it is deleted, and its name is being freed; try again".into(),
+        (OpResult::Value { .. }, _) => "its replicas gave an answer of the wrong kind".into(),
     };
     Err(match write {
         Some(_) => ObjectError::Unknown(name, why),

@@ -1,7 +1,7 @@
 //! Each tenant's share of the mesh's names.
 //!
-//! Every member counts from its own cards, so racing creations can pass a share by a few. A removed name keeps its card and
-//! its register, and so goes on counting for the tenant that had it last.
+//! Every member counts from its own cards, so racing creations can pass a share by a few. A removed name counts for the tenant
+//! that had it last, until it is reclaimed.
 
 use std::collections::BTreeMap;
 
@@ -62,6 +62,11 @@ impl Usage {
         self.weights.change(card.tenant.as_ref(), weight_of(card), add);
     }
 
+    /// Whether a tenant may be near the end of its share.
+    pub fn is_scarce(&self) -> bool {
+        self.weights.all > NAMES_MAX as u64 / 2
+    }
+
     /// Why this content may not be written under a name, of which `card` is known.
     pub fn refusal(
         &self,
@@ -99,8 +104,8 @@ impl Usage {
         let (own, room) = self.weights.share(tenant, NAMES_MAX);
         (is_shared && weight(new.body.len()).saturating_sub(had) > room).then(|| {
             format!(
-                "tenant {tenant} has {own} of the mesh's {NAMES_MAX} names, which is its whole share, counting removed \
-                 ones: reuse one of its names, even a removed one"
+                "tenant {tenant} has {own} of the mesh's {NAMES_MAX} names, which is its whole share: reuse a name, or \
+                 remove some. Removed names are freed within minutes while all members are up"
             )
         })
     }

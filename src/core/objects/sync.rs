@@ -12,7 +12,8 @@ use starling_model::regions::is_large;
 use starling_protocol::objects::{Entry, ObjectMessage};
 
 use super::catalog::Catalog;
-use super::{members_hash, send};
+use super::epoch::CatalogEpoch;
+use super::members_hash;
 use crate::context::Context;
 
 const LOADED_KEY: &[u8] = b"objects/loaded";
@@ -58,9 +59,15 @@ impl Sync {
     }
 
     /// Starts the load if this disk needs one.
-    pub fn want(&mut self, cx: &mut Context) {
+    pub fn want(&mut self, cx: &mut Context, epoch: CatalogEpoch) {
         self.wanted = true;
-        self.tick(cx);
+        self.tick(cx, epoch);
+    }
+
+    /// Loads the catalog again from its beginning.
+    pub fn restart(&mut self, cx: &mut Context) {
+        *self = Self { wanted: true, ..Self::default() };
+        cx.write_meta(LOADED_KEY.to_vec(), None);
     }
 
     /// The members for whose answer the load still waits. One of an older version cannot have voted.
@@ -72,7 +79,7 @@ impl Sync {
     }
 
     /// Ends the load if enough members have answered, and otherwise asks the others.
-    pub fn tick(&mut self, cx: &mut Context) {
+    pub fn tick(&mut self, cx: &mut Context, epoch: CatalogEpoch) {
         if self.loaded || !self.wanted {
             return;
         }
@@ -96,14 +103,14 @@ impl Sync {
                 awaited.truncate(size.div_ceil(ROUNDS));
                 self.asked = awaited.last().cloned();
             }
-            awaited.iter().for_each(|peer| self.fetch(cx, peer));
+            awaited.iter().for_each(|peer| self.fetch(cx, epoch, peer));
         }
     }
 
     /// Asks a member for the next page of its catalog.
-    pub fn fetch(&mut self, cx: &mut Context, from: &PeerName) {
+    pub fn fetch(&mut self, cx: &mut Context, epoch: CatalogEpoch, from: &PeerName) {
         let after = self.cursors.entry(from.clone()).or_default().clone();
-        send(cx, from, ObjectMessage::Fetch { after });
+        epoch.send(cx, from, ObjectMessage::Fetch { after });
     }
 
     pub fn on_page(&mut self, cx: &mut Context, catalog: &mut Catalog, from: PeerName, page: Page) {
@@ -111,7 +118,7 @@ impl Sync {
             return;
         }
         self.cursors.remove(&from);
-        let next = page.entries.last().filter(|_| page.more).map(|entry| entry.name().clone());
+        let next = page.entries.last().filter(|_| page.more).map(Entry::name);
         if !self.loaded {
             if page.members != self.members {
                 return;
@@ -123,12 +130,12 @@ impl Sync {
             }
             if next.is_none() || !page.loaded {
                 self.answers.insert(from, page.loaded);
-                return self.tick(cx);
+                return self.tick(cx, catalog.epoch());
             }
         }
         if next.is_some() {
             self.cursors.insert(from.clone(), next);
-            self.fetch(cx, &from);
+            self.fetch(cx, catalog.epoch(), &from);
         }
     }
 }
@@ -146,7 +153,7 @@ mod tests {
     /// Ticks after a pause, and returns the members that were asked.
     fn asked(peer: &mut Peer, sync: &mut Sync, pause: Span) -> Vec<PeerName> {
         peer.now.mono = peer.now.mono + pause;
-        peer.with(|_, cx| sync.want(cx));
+        peer.with(|_, cx| sync.want(cx, CatalogEpoch::default()));
         let to = |output| if let Output::Send { to, .. } = output { Some(to) } else { None };
         std::mem::take(&mut peer.out).into_iter().filter_map(to).collect()
     }

@@ -39,7 +39,7 @@ pub(crate) fn replica_view<'v>(view: &'v View, homes: &[Home]) -> Cow<'v, View> 
 }
 
 impl Upkeep {
-    fn start(&mut self, cx: &mut Context, origin: &ObjectOrigin, task: Task) {
+    pub fn start(&mut self, cx: &mut Context, origin: &ObjectOrigin, task: Task) {
         let id = origin.id();
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             if self.waiting.len() < WAITING_MAX && !self.in_flight.contains(&id) {
@@ -49,6 +49,11 @@ impl Upkeep {
             let purpose = Purpose::Object(ObjectPurpose::Upkeep(Box::new(origin.clone())));
             cx.propose_on(Origin::Object(origin.clone()), task, purpose);
         }
+    }
+
+    /// The object is retired.
+    pub fn forget(&mut self, id: &ObjectId) {
+        self.waiting.remove(id);
     }
 
     /// Writes the chosen value back to all replicas if this disk disagrees with the card. That also tells a former replica
@@ -66,7 +71,7 @@ impl Upkeep {
             }
             _ => (card.homes.iter().any(|home| cx.is_me(home)), &card.homes[..]),
         };
-        if due && cx.view.has_majority(homes) {
+        if due && card.retired.is_none() && cx.view.has_majority(homes) {
             self.start(cx, &card.origin, Task::Settle);
         }
     }

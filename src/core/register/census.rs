@@ -360,7 +360,7 @@ impl<P> Counter<'_, P> {
     }
 
     fn object(&mut self, key: RecordKey, slot: &Slot, record: &ObjectRecord) {
-        let name = &record.origin.name;
+        let name = &record.origin.object();
         if self.replicas(key, slot, record.sealed.as_deref()) {
             self.list(|| describe_object(name, record.content.as_ref()));
         }
@@ -407,7 +407,7 @@ impl<P> Counter<'_, P> {
             return;
         }
         let state = card.exists.then_some(starling_model::JobState::Failed);
-        self.list(|| StrandedRecord { state, ..describe_object(&card.origin.name, None) });
+        self.list(|| StrandedRecord { state, ..describe_object(&card.origin.object(), None) });
         let first = self.rest.members.values().find(|member| member.keeps_objects() != Some(false));
         if first.is_some_and(|member| member.peer == self.members.cfg.name) {
             let lost = ObjectRecord::lost(card.origin.clone(), generation, card.version, card.revision);

@@ -198,6 +198,11 @@ impl<P: Requester> Register<P> {
         })
     }
 
+    /// Whether an operation or a recovery may still act on this record.
+    pub fn works_on(&self, key: &RecordKey) -> bool {
+        self.proposer.lines.contains_key(key) || !self.recovery.is_idle()
+    }
+
     pub fn handler<'a>(&'a mut self, cx: Cx<'a>, keys: &'a mut dyn KeyRules) -> Handler<'a, P> {
         Handler {
             members: cx.members(),

@@ -221,6 +221,9 @@ impl<P: Requester> Handler<'_, P> {
     }
 
     fn op_begin(&mut self, mut op: Op<P>) {
+        if self.cx.acceptor.is_retired(&op.key) {
+            return self.op_end(op, OpResult::Forgotten);
+        }
         self.cx.timers.insert((op.deadline, Timer::OpDeadline(op.id)));
         // A right is for one change: whatever comes of this one, its ballot is never used for another value.
         let fast = if op.may_skip_prepare() { self.proposer.fast.remove(&op.key) } else { None };

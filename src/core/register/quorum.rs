@@ -119,6 +119,10 @@ impl<P: Requester> Handler<'_, P> {
     pub(super) fn op_advance(&mut self, mut op: Op<P>) {
         let majority = op.majority();
         let homes = op.homes.len();
+        // An object gets a tombstone only after its retirement was chosen, so one of them is proof.
+        if matches!(op.key, RecordKey::Object(_)) && !op.forgotten.is_empty() {
+            return self.op_end(op, OpResult::Forgotten);
+        }
         if op.phase == Phase::Forgetting {
             if op.forgotten.union(&op.unknown).count() + usize::from(self.is_home(&op)) >= homes {
                 return self.op_end(op, OpResult::Forgotten);

@@ -56,7 +56,7 @@ impl<P: Requester> Handler<'_, P> {
     ) {
         let me = Home { peer: self.cx.cfg.name.clone(), store: self.cx.cfg.store };
         let what = match &copy {
-            Value::Object(copy) => copy.origin.name.to_string(),
+            Value::Object(copy) => copy.origin.object().to_string(),
             Value::Job(_) => "the record".into(),
             _ => "a quota".into(),
         };

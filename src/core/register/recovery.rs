@@ -97,6 +97,10 @@ impl Recovery {
         self
     }
 
+    pub fn is_idle(&self) -> bool {
+        self.active.is_empty()
+    }
+
     /// Replaces the queue. Surveys that are under way go on.
     pub fn start(&mut self, cx: &mut Cx, candidates: Vec<Candidate>, jobs: Vec<JobId>) {
         let active: BTreeSet<RecordKey> = self.active.values().map(|survey| survey.candidate.key).collect();

@@ -79,6 +79,7 @@ impl Peer {
         match effect {
             Effect::Propose(origin, task, purpose, patience) => self.propose(origin, task, purpose, patience),
             Effect::Learn(key, generation, homes) => self.learn(key, generation, homes),
+            Effect::DeleteObject { id, tombstone } => self.delete_object(id, tombstone),
             Effect::DriveAt(job, at) => self.parts.coordinator.drive_at(job, at),
             Effect::LimitsChanged => self.parts.coordinator.agenda.look_at_waiting(),
             Effect::ClusterOpened => self.with_executor(Executor::capacity_changed),

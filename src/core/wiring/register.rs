@@ -1,6 +1,6 @@
 //! Connects the register and the idempotency keys to the subsystems above them.
 
-use starling_base::{Home, JobId, PeerName, Span};
+use starling_base::{Home, JobId, ObjectId, PeerName, Span};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::census::{Census, CensusAction, CensusRequest};
 use starling_protocol::message::{HomesWord, Message, Origin, RecordKey, RegisterAnswer, RegisterRequest};
@@ -47,6 +47,12 @@ impl Peer {
     /// Notes that a record has moved to these replicas.
     pub(crate) fn learn(&mut self, key: RecordKey, generation: u32, homes: Vec<Home>) {
         self.parts.register.proposer.learn(key, generation, homes);
+    }
+
+    pub(crate) fn delete_object(&mut self, id: ObjectId, tombstone: bool) {
+        self.parts.register.proposer.moved.remove(&RecordKey::Object(id));
+        self.parts.register.proposer.fast.remove(&RecordKey::Object(id));
+        self.acceptor.delete_object(id, tombstone).into_iter().for_each(|write| self.write(write));
     }
 
     /// False until the others have confirmed that this disk has lost nothing: until then the peer answers for
@@ -135,6 +141,9 @@ impl Peer {
     }
 
     pub(crate) fn on_register(&mut self, from: PeerName, request: RegisterRequest) {
+        if self.parts.objects.may_revive(&request) && self.acceptor.slot(&request.key).is_none() {
+            return;
+        }
         if let RecordKey::Job(job) = request.key
             && recovery::is_prepare(&request)
         {
@@ -224,6 +233,10 @@ impl Peer {
     /// Does the objects' periodic work, and moves those whose replicas should change.
     fn tend_objects(&mut self) {
         self.with_objects(Objects::tick);
+        let in_use = |key| self.parts.register.works_on(&key) || self.parts.files.follows(&key);
+        if !self.acceptor.retired().any(in_use) {
+            self.with_objects(Objects::reclaim);
+        }
         let (members, absences, mut due) = (self.members(), &self.parts.register.absences, Vec::new());
         let slice: Vec<_> =
             self.acceptor.objects_after(self.parts.register.keeper.objects_cursor).take(SLICE).collect();
@@ -232,7 +245,7 @@ impl Peer {
             let (homes, sealed) = (record.homes(), record.sealed.is_some());
             let view = objects::replica_view(&self.staying, homes);
             let next =
-                absences.better_homes_in(members, &view, homes, objects::ring_key(&record.origin.name));
+                absences.better_homes_in(members, &view, homes, objects::ring_key(&record.origin.object()));
             if sealed || next.is_some() {
                 let urgent = sealed || absences.overdue(members, homes);
                 due.push((record.clone(), next.filter(|_| !sealed), urgent));
@@ -254,7 +267,7 @@ impl Peer {
         }
         let known = Known {
             quotas: self.parts.quota.cards().values().collect(),
-            objects: self.parts.objects.cards().collect(),
+            objects: self.parts.objects.cards().filter(|card| card.retired.is_none()).collect(),
             unborn: self.parts.objects.unborn().collect(),
         };
         let found = self.parts.register.census(self.members(), &self.acceptor, request, known);

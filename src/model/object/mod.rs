@@ -22,7 +22,7 @@ use crate::feature::Feature;
 use crate::files::{Files, Restriction, Role, StoredTree};
 use crate::report::MemberView;
 
-/// The most names of all kinds that a mesh has. A deleted object keeps its name's place.
+/// The most names of all kinds that a mesh has. A deleted object keeps its name's place until that is reclaimed.
 pub const NAMES_MAX: usize = 131_072;
 /// The same while a member lacks [`Feature::ManyNames`].
 pub const OLDER_NAMES_MAX: usize = 4_096;
@@ -90,13 +90,33 @@ impl fmt::Display for ObjectName {
 /// A name and the first replicas of its register. The members agree on one origin for each name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectOrigin {
-    /// The name.
+    /// The name, followed by `~` and the catalog's epoch unless that was 0. See [`Self::object`].
     pub name: ObjectName,
     /// The replicas of generation 0.
     pub homes: BoundedVec<Home, 5>,
 }
 
 impl ObjectOrigin {
+    /// The same origin as proposed in an epoch of the catalog. A name that was reclaimed so gets a register with a new id.
+    pub fn in_epoch(&self, epoch: u64) -> Self {
+        let mut name = self.object();
+        if epoch > 0 {
+            name.name = format!("{}~{epoch}", name.name);
+        }
+        Self { name, homes: self.homes.clone() }
+    }
+
+    /// The name by which users know the object.
+    pub fn object(&self) -> ObjectName {
+        let ObjectName { kind, name } = &self.name;
+        ObjectName { kind: kind.clone(), name: name.split_once('~').map_or(&**name, |(name, _)| name).into() }
+    }
+
+    /// The epoch in which it was proposed. The object's versions start above this number.
+    pub fn epoch(&self) -> u64 {
+        self.name.name.split_once('~').and_then(|(_, epoch)| epoch.parse().ok()).unwrap_or(0)
+    }
+
     /// The register's id, which certifies this origin.
     pub fn id(&self) -> ObjectId {
         let mut hash = digest::Context::new(&digest::SHA256);
@@ -136,7 +156,7 @@ impl<K: Kind> Object<K> {
     pub fn of(record: &ObjectRecord) -> Result<Option<Self>, serde_json::Error> {
         let Some(content) = &record.content else { return Ok(None) };
         Ok(Some(Self {
-            name: record.origin.name.name.clone(),
+            name: record.origin.object().name,
             version: record.version,
             tenant: content.tenant.clone(),
             restriction: content.restriction.clone(),

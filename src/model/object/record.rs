@@ -14,6 +14,8 @@ use crate::recovery::{JUMP, recoveries};
 
 /// How many of the newest writes a record can tell apart from their rivals.
 const WRITERS_KEPT: usize = 32;
+/// The id of the write that retires a record. Users' writes have lower ones.
+const RETIREMENT: u64 = 1 << 53;
 
 /// What a write sets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,12 +29,12 @@ pub struct Content {
     pub body: String,
 }
 
-/// An object's record. It outlives a deletion, so that the name keeps its register.
+/// An object's record. It outlives a deletion, until the name is reclaimed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectRecord {
     /// Its name and first replicas.
     pub origin: ObjectOrigin,
-    /// The number of writes so far.
+    /// Rises with every write, and is 0 before the first.
     pub version: u64,
     /// Rises with every change, including those of holders and of the replica set.
     pub revision: u64,
@@ -153,8 +155,21 @@ impl ObjectRecord {
 
     /// The id of the write that replaced this version, while the record remembers it.
     pub fn writer_after(&self, version: u64) -> Option<u64> {
-        let since = usize::try_from(self.version.checked_sub(version)?).ok()?;
+        let since = usize::try_from(self.version.checked_sub(version.max(self.origin.epoch()))?).ok()?;
         self.writers.get(self.writers.len().checked_sub(since)?).copied()
+    }
+
+    /// The write that closes a deleted object's register for good, so that its name can be reclaimed.
+    ///
+    /// An object that a recovery found no copy of has none, because its holders keep its trees for the operator.
+    pub fn retirement(&self) -> Option<ObjectWrite> {
+        let write = ObjectWrite { based_on: self.version, id: RETIREMENT, content: None, trees: Vec::new() };
+        (self.content.is_none() && (self.version == 0 || !self.writers.is_empty())).then_some(write)
+    }
+
+    /// Whether its [retirement](Self::retirement) was written.
+    pub fn is_retired(&self) -> bool {
+        self.writers.last() == Some(&RETIREMENT)
     }
 
     /// Applies a change, or refuses it.
@@ -178,7 +193,7 @@ impl ObjectRecord {
         if matches!(change, ObjectChange::Write(_)) && bytes > OBJECT_BYTES_MAX && bytes > self.bytes() {
             return Err(Refused::Object(format!(
                 "{} would have {bytes} bytes, and the limit is {OBJECT_BYTES_MAX}: remove something from it first",
-                self.origin.name
+                self.origin.object()
             )));
         }
         Ok(next)
@@ -196,10 +211,10 @@ impl ObjectRecord {
     }
 
     fn write(&mut self, write: &ObjectWrite) -> Result<(), Refused> {
-        if write.based_on != self.version {
+        if write.based_on != self.version || self.is_retired() {
             return Err(Refused::ObjectChanged);
         }
-        self.version = self.version.saturating_add(1);
+        self.version = self.version.max(self.origin.epoch()).saturating_add(1);
         self.writers.push(write.id);
         self.writers.drain(..self.writers.len().saturating_sub(WRITERS_KEPT));
         self.content.clone_from(&write.content);

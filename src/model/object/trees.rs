@@ -115,7 +115,7 @@ impl ObjectRecord {
         | TreeEdit::Remove { version }
         | TreeEdit::Pin { version, .. }
         | TreeEdit::Unpin { version, .. }) = *edit;
-        let (name, role) = (&self.origin.name, Role::Version { version });
+        let (name, role) = (self.origin.object(), Role::Version { version });
         let listed = self.files.tree(role).is_some();
         let mut keeping = self.keeping.remove(&version).unwrap_or_default();
         match edit {

@@ -320,6 +320,7 @@ fn golden_bytes_of_objects() {
         exists: true,
         tenant: None,
         traits: None,
+        retired: None,
     };
     let entries = vec![Entry::Card(card), Entry::Vote(name.clone(), vote.clone())];
     let messages = [

@@ -77,6 +77,8 @@ pub struct Acceptor {
     by_minter: BTreeSet<(PeerName, u64, JobId)>,
     /// Per life of a minter (the upper half of its sequences): an unknown job below it was forgotten.
     floors: BTreeMap<(PeerName, u32), u64>,
+    /// The tombstones of objects. The catalog stores them, and restores them at a start.
+    retired: BTreeSet<ObjectId>,
 }
 
 /// Tombstones kept; older ones melt into their minter's floor.
@@ -265,6 +267,29 @@ impl Acceptor {
             writes.extend(self.melt());
         }
         writes
+    }
+
+    /// Deletes an object's register, and leaves a tombstone or removes that too.
+    pub(crate) fn delete_object(&mut self, id: ObjectId, tombstone: bool) -> Option<Write> {
+        match tombstone {
+            true => self.retired.insert(id),
+            false => self.retired.remove(&id),
+        };
+        let key = RecordKey::Object(id);
+        self.slots.others.remove(&key).map(|_| Write {
+            table: Table::Acceptors,
+            key: key_bytes(&key),
+            value: None,
+        })
+    }
+
+    /// The objects that have a tombstone.
+    pub(crate) fn retired(&self) -> impl Iterator<Item = RecordKey> {
+        self.retired.iter().copied().map(RecordKey::Object)
+    }
+
+    pub(crate) fn is_retired(&self, key: &RecordKey) -> bool {
+        matches!(key, RecordKey::Object(id) if self.retired.contains(id))
     }
 
     /// Takes a tombstone back.

@@ -56,9 +56,7 @@ impl Acceptor {
             // Asked as another disk.
             return plain(AnswerBody::Unknown);
         }
-        if let RecordKey::Job(id) = &request.key
-            && self.tombstones.contains_key(id)
-        {
+        if matches!(&request.key, RecordKey::Job(id) if self.forgotten(id)) || self.is_retired(&request.key) {
             return plain(AnswerBody::Forgotten);
         }
         let mut decoded = None;

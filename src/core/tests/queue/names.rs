@@ -75,6 +75,9 @@ fn one_tenant_gets_over_100_000_names_and_leaves_some_for_others() {
 
     assert_eq!(mesh.set("greedy", secret("one"), 1, Some(2)), Ok(()));
     assert_eq!(mesh.set("greedy", secret("two"), 2, Some(1)), Ok(()));
+    assert_eq!(mesh.set("greedy", secret("two"), 3, None), Ok(()));
+    mesh.run(Span::secs(40));
+    assert_eq!(mesh.set("greedy", secret("three"), 0, Some(1)), Ok(()), "the removed name was reclaimed");
     assert_eq!(mesh.set("modest", secret("first"), 0, Some(5_000)), Ok(()));
     let quota = ObjectName { kind: "storage-quota".into(), name: "greedy".into() };
     assert_eq!(mesh.set("greedy", quota, 0, Some(1)), Ok(()));
@@ -140,4 +143,97 @@ fn catalogs_that_differ_exchange_only_the_buckets_that_do() {
     mesh.run(Span::secs(12));
     assert_eq!(mesh.tagged("b", Tag::Tenant("u".into())), ["u-1"]);
     assert!((1..40).contains(&CARDS_SENT.get()), "{}", CARDS_SENT.get());
+}
+
+impl Mesh {
+    fn find(&mut self, peer: &str, name: &str) -> Option<ObjectRecord> {
+        match self.ask(peer, ClientRequest::Object(Box::new(ObjectRequest::Get(secret(name))))) {
+            ClientResponse::Object(ObjectResponse::Record(record)) => record.map(|record| *record),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The cards and registers of objects on all disks.
+    fn traces(&self) -> usize {
+        let count = |core: &Peer| {
+            core.parts.objects.cards().count() + core.object_hints().count() + core.acceptor.retired().count()
+        };
+        self.sites.values().map(|site| count(&site.core)).sum()
+    }
+
+    fn set_and_remove(&mut self, name: &str) {
+        self.sites.values_mut().for_each(|site| site.core.cfg.retain = Span::secs(2));
+        assert_eq!(self.set("t", secret(name), 0, Some(1)), Ok(()));
+        let version = self.find("a", name).unwrap().version;
+        assert_eq!(self.set("t", secret(name), version, None), Ok(()));
+    }
+}
+
+#[test]
+fn no_late_message_brings_a_reclaimed_name_back_or_harms_its_next_object() {
+    thread_local!(static SENT: std::cell::RefCell<Vec<Message>> = const { std::cell::RefCell::new(Vec::new()) });
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1), ("c", 1)]);
+    mesh.drop = |message| {
+        if matches!(
+            message,
+            Message::Object(_) | Message::Register(RegisterRequest { key: RecordKey::Object(_), .. })
+        ) {
+            SENT.with_borrow_mut(|sent| sent.push(message.clone()));
+        }
+        false
+    };
+    for _ in 0..2 {
+        mesh.set_and_remove("key");
+        mesh.run(Span::secs(10));
+    }
+    let sent = SENT.take();
+    let replay = |mesh: &mut Mesh| {
+        for (from, to) in [("a", "b"), ("a", "c"), ("b", "a"), ("c", "a")] {
+            mesh.lines.extend(sent.iter().map(|message| (name(from), name(to), message.clone())));
+        }
+        mesh.run(Span::secs(1));
+    };
+    replay(&mut mesh);
+    assert_eq!((mesh.find("b", "key"), mesh.traces()), (None, 0));
+
+    assert_eq!(mesh.set("u", secret("key"), 0, Some(3)), Ok(()));
+    replay(&mut mesh);
+    let record = mesh.find("c", "key").unwrap();
+    assert_eq!((record.version, &*record.content.unwrap().body, mesh.traces()), (7, "xxx", 6));
+    assert_eq!(mesh.tagged("b", Tag::Tenant("u".into())), ["key"]);
+}
+
+#[test]
+fn no_name_is_retired_while_a_member_is_down_or_older() {
+    for is_older in [false, true] {
+        let mut mesh = Mesh::new(&[("a", 1), ("b", 1), ("c", 1)]);
+        mesh.set_and_remove("key");
+        mesh.dead.extend((!is_older).then(|| name("c")));
+        mesh.wire = if is_older { 0x530e } else { SPEAKS };
+        mesh.tell_views();
+        mesh.run(Span::secs(10));
+        assert_eq!(mesh.find("a", "key").map(|record| record.version), Some(2));
+        (mesh.dead, mesh.wire) = (BTreeSet::new(), SPEAKS);
+        mesh.run(Span::secs(10));
+        assert_eq!(mesh.traces(), 0);
+    }
+}
+
+#[test]
+fn a_stored_epoch_and_tombstone_are_read() {
+    let card = r#"{"card":{"origin":{"name":{"kind":"secret","name":"key~3"},"homes":[]},"generation":0,"homes":[],
+        "revision":3,"version":6,"exists":false,"retired":3}}"#;
+    let rows = [
+        ("object/secret/key", card),
+        ("object/~epoch", r#"{"number":4,"previous":3}"#),
+        ("objects/loaded", ""),
+    ];
+    let meta = rows.into_iter().map(|(key, row)| (key.into(), row.into())).collect();
+    let mut mesh = Mesh::new(&[("a", 1)]);
+    mesh.sites.get_mut(&name("a")).unwrap().core.parts.objects =
+        crate::objects::Objects::recover(&meta, 1).unwrap();
+    assert_eq!(mesh.find("a", "key"), None);
+    mesh.run(Span::secs(2));
+    assert_eq!(mesh.set("t", secret("key"), 0, Some(1)), Ok(()));
+    assert_eq!(mesh.find("a", "key").unwrap().origin.name, secret("key~6"));
 }

@@ -1,0 +1,110 @@
+//! Frees the names of deleted objects, by epoch-based reclamation. See docs/decisions/18-objects.md.
+//!
+//! A replica retires the register, whose card becomes a tombstone. An epoch ends once every member has reported the same
+//! tombstones from earlier epochs, and all drop those as they enter the next.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use starling_base::{PeerName, Span};
+use starling_model::feature::Feature;
+use starling_model::object::{ObjectChange, ObjectName};
+use starling_protocol::message::RecordKey;
+use starling_protocol::objects::{ObjectCard, ObjectMessage};
+use starling_protocol::value::Value;
+
+use super::catalog::Catalog;
+use super::epoch::CatalogEpoch;
+use super::index::card_hash;
+use super::members_hash;
+use super::upkeep::Upkeep;
+use crate::context::Context;
+use crate::register::proposer::Task;
+
+/// The name of the message.
+pub(super) const TOMBSTONES: &str = "catalog-tombstones";
+/// Up to this many removed names stay for `limits.retain`, unless names are scarce.
+const REMOVED_KEPT: usize = 1_024;
+/// Otherwise they stay this long, so that the requests around the deletion have ended.
+const KEPT_AT_LEAST: Span = Span::secs(30);
+/// The most removed names that one tick looks at.
+const SLICE: usize = 256;
+/// No more are retired while this many wait for the end of an epoch, because they cannot be used meanwhile.
+const TOMBSTONES_MAX: usize = 1_024;
+
+/// What a member tells the first one: the hashes of its member list, and of the tombstones that it is ready to drop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Report {
+    members: u64,
+    tombstones: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Reclamation {
+    cursor: Option<ObjectName>,
+    /// The members' last reports in this epoch.
+    pub reports: BTreeMap<PeerName, Report>,
+}
+
+/// The tombstones that go when this epoch ends. Once all members are in it, nobody can add to them.
+fn due(catalog: &Catalog) -> impl Iterator<Item = &ObjectCard> {
+    catalog.retired_before(catalog.epoch().number)
+}
+
+fn report(cx: &Context, catalog: &Catalog) -> Option<Report> {
+    let tombstones = due(catalog).fold(0, |digest, card| digest ^ card_hash(card));
+    Some(Report { members: members_hash(cx)?, tombstones })
+}
+
+impl Reclamation {
+    /// Reports the tombstones, and retires the next names that are due. Nothing on this peer may use a retired record.
+    pub fn tick(&mut self, cx: &mut Context, catalog: &mut Catalog, upkeep: &mut Upkeep) {
+        let (index, members) = (catalog.index(), &cx.view.members);
+        if (index.removed.is_empty() && index.retired.is_empty())
+            || !members.values().all(|member| member.supports(Feature::NameReclamation).is_yes())
+        {
+            return;
+        }
+        if !index.retired.is_empty()
+            && let Some((first, report)) = members.keys().next().zip(report(cx, catalog))
+        {
+            let body = serde_json::to_value(report).expect("a report has only plain fields");
+            catalog.epoch().answer(cx, first, ObjectMessage::Named { name: TOMBSTONES.into(), body });
+        }
+        let can_finish = index.retired.len() < TOMBSTONES_MAX
+            && members.values().all(|member| cx.members().home_alive(&member.home()));
+        let is_urgent = index.removed.len() > REMOVED_KEPT || index.usage.is_scarce();
+        let kept = if is_urgent { KEPT_AT_LEAST.min(cx.cfg.retain) } else { cx.cfg.retain };
+        let slice: Vec<_> = catalog.removed_after(self.cursor.take(), cx.now.mono).take(SLICE).collect();
+        self.cursor = slice.get(SLICE - 1).map(|(name, _)| name.clone());
+        for (name, _) in slice.iter().filter(|(_, age)| can_finish && *age >= kept) {
+            if let Some(card) = catalog.card(name)
+                && card.homes.first().is_some_and(|home| cx.is_me(home))
+                && let Some(slot) = cx.acceptor.slot(&RecordKey::Object(card.origin.id()))
+                && let Some(Value::Object(record)) = &slot.value
+                && let Some(write) = record.retirement().filter(|write| write.based_on == card.version)
+            {
+                upkeep.start(cx, &card.origin, Task::Object(ObjectChange::Write(Box::new(write))));
+            }
+        }
+    }
+
+    /// Takes a member's report, and returns the next epoch if all agree.
+    pub fn on_report(
+        &mut self,
+        cx: &Context,
+        catalog: &Catalog,
+        from: PeerName,
+        new: Report,
+    ) -> Option<CatalogEpoch> {
+        self.reports.insert(from, new);
+        if !cx.view.members.keys().all(|peer| self.reports.get(peer) == Some(&new))
+            || report(cx, catalog)? != new
+        {
+            return None;
+        }
+        let previous = catalog.epoch().number;
+        let number = due(catalog).map(|card| card.version).fold(previous.checked_add(1)?, u64::max);
+        Some(CatalogEpoch { number, previous })
+    }
+}
