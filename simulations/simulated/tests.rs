@@ -201,7 +201,7 @@ fn objects_hold_under_every_fault() {
 fn names_are_reclaimed_and_used_again_under_every_fault() {
     let mut reused = 0;
     for seed in 1..=16 {
-        let fixed = Fixed { jobs: Some(1), ..in_turn(seed, Objects, &[Keys, Members, Upgrade]) };
+        let fixed = Fixed { jobs: Some(1), ..in_turn(seed, Objects, &[Keys, Members, Upgrade, Recover]) };
         let outcome =
             World::new(Scenario { retain: Some(Span::secs(2)), ..Scenario::draw(seed, &fixed) }).run();
         holds(&outcome);
@@ -338,6 +338,8 @@ fn mixed_seeds_that_failed_hold() {
         (20_541, Some(Services)),
         // A recovered service took the job of an old replica for one of its new revision.
         (2_515_202_507, None),
+        // A job was being placed at a member just as its removal finished.
+        (3_200_000_734, None),
     ] {
         holds(&run(seed, &Fixed { forced: forced.into_iter().collect(), ..Fixed::default() }));
     }

@@ -44,7 +44,7 @@ pub(crate) fn stranded(view: &View, homes: &[Home]) -> bool {
 }
 
 /// Whether the attempt's cluster is gone, and nobody can revoke its lease.
-fn lease_stranded(view: &View, cluster: &PeerName, lease_homes: &[Home]) -> bool {
+pub(crate) fn lease_stranded(view: &View, cluster: &PeerName, lease_homes: &[Home]) -> bool {
     let replaced = |home: &Home| home.peer == *cluster && !on_member(view, home);
     let gone = !view.members.contains_key(cluster) || lease_homes.iter().any(replaced);
     gone && stranded(view, lease_homes)
@@ -121,8 +121,11 @@ impl<P> Register<P> {
         // A record that is being created or moved may not be on any disk yet.
         let targets = self.proposer.targets().chain(known.unborn);
         let under_way = targets.filter(|homes| counter.names(homes)).count() as u64;
+        // Nor may a placement, whose lease must stay revocable.
+        let needs_them = |homes: &&[Home]| counter.names(homes) && !counter.rest.has_majority(homes);
+        let placing = self.proposer.leases_placed_under().filter(needs_them).count() as u64;
         let mut found = counter.found;
-        found.census.records = found.sets.values().sum::<u64>().max(under_way);
+        found.census.records = found.sets.values().sum::<u64>().max(under_way + placing);
         found.census.members = members.view.members.keys().cloned().collect();
         // A member's lease shows how many replicas it gave to its records before it went down.
         let down = members.view.members.values().filter(|member| !members.home_alive(&member.home()));

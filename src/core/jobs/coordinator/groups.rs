@@ -310,7 +310,11 @@ impl Coordinator {
         let Some(gang) = self.gangs.jobs.get_mut(&job) else { return };
         let Some(gather) = &gang.gather else { return };
         let offered = |asked: &Asked| Some(Placement { at, ..asked.offered.clone()?.1 });
-        let Some(placements) = gather.asked.values().map(offered).collect() else { return };
+        let Some(placements) = gather.asked.values().map(offered).collect::<Option<Vec<_>>>() else { return };
+        if placements.iter().any(|offered| super::offers::would_strand(cx, offered)) {
+            self.give_back(cx, job, "a cluster is being removed from the mesh");
+            return self.drive_soon(cx, job);
+        }
         let epoch = gather.epoch;
         (gang.busy, gang.given_back) = (true, 0);
         // The ids in the groups' placement requests were derived from these replicas.

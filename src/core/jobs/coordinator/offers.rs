@@ -11,6 +11,7 @@ use starling_scheduler::placement::Pick;
 
 use super::requests::{Offer, SentRequest, TAKE_SLACK};
 use super::*;
+use crate::register::census::lease_stranded;
 
 /// The reason for declining an offer from a cluster that no longer suits the job.
 const NO_MORE: &str = "its offer was declined: it now reports that it cannot run this job";
@@ -27,6 +28,11 @@ pub(crate) fn offered_placement(
     let certified = contact_id(from, series, &replicas) == contact;
     let contact_homes = BoundedVec::try_from(replicas).ok().filter(|_| certified)?;
     Some(Placement { cluster: from.clone(), contact, incarnation, series, contact_homes, at: WallTime(0) })
+}
+
+/// Whether the offer's cluster is being removed, and nobody could revoke its lease afterwards.
+pub(super) fn would_strand(cx: &Context, offered: &Placement) -> bool {
+    lease_stranded(cx.staying, &offered.cluster, &offered.contact_homes)
 }
 
 impl Coordinator {
@@ -153,6 +159,10 @@ impl Coordinator {
     fn take_offer(&mut self, cx: &mut Context, job: JobId, record: &JobRecord, cluster: PeerName) {
         let Some(awake) = self.jobs.get_mut(&job) else { return };
         let Some(offer) = awake.offers.remove(&cluster) else { return };
+        if would_strand(cx, &offer.placement) {
+            self.decline(cx, job, offer.epoch, cluster, "it is being removed from the mesh");
+            return self.drive_soon(cx, job);
+        }
         awake.placing = Some((cluster.clone(), offer.epoch));
         awake.waited = waited(record, &awake.requests, &cluster, &offer, cx.now.wall);
         self.placer.give(&cluster, record.spec.gpus_total(), cx.now.mono);
