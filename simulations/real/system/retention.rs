@@ -89,3 +89,28 @@ fn garbage_makes_room_and_deleting_reopens_a_full_disk() {
     is_full(false);
     drop(peer);
 }
+
+#[test]
+fn a_peer_without_root_deletes_locked_scratch_and_stores_a_last_checkpoint_that_fits_only_once() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let Some(disk) = SmallDisk::mount(&folder.path().join("disk"), 40) else {
+        eprintln!("not tried: only root may mount a small file system");
+        return;
+    };
+    // The build's folder may be closed to other users.
+    let (binary, user) = (folder.path().join("starling"), Some(65_534));
+    fs::hard_link(starling_exe(), &binary)
+        .or_else(|_| fs::copy(starling_exe(), &binary).map(drop))
+        .expect("a binary");
+    std::os::unix::fs::chown(folder.path(), user, user).expect("the peer's");
+    let tables = "[limits]\ndisk_reserve = \"12MiB\"\n".into();
+    let peer = PeerProcess::start(&disk.0, Plan { tables, binary, user, ..Plan::new("alpha") }, None);
+    let state = &peer.state;
+    let scratch =
+        finished(state, "run: mkdir -p a/b; head -c 18M /dev/zero >a/b/c; chmod 0 a/b; chmod 500 a .");
+    until("the scratch folder is deleted", || {
+        holds(!state.join(format!("attempts/{scratch}-1/run")).exists())
+    });
+    finished(state, "checkpoint: auto\nrun: head -c 16M /dev/zero >$CHECKPOINT_PATH/model");
+    assert_eq!(trees(state), 1);
+}

@@ -229,7 +229,7 @@ impl Importer {
     }
 
     fn store(&self, spooled: Spooled) -> Step {
-        let (trees, snapshot) = (self.trees.clone(), spooled.clone());
+        let (trees, snapshot, has_ended) = (self.trees.clone(), spooled.clone(), self.took_last);
         let (spool, Spooled { sequence, taken, .. }) = (self.workspace.spool(self.key), spooled.clone());
         let task = tokio::spawn(async move {
             let unsaved_outputs = blocking(move || Ok(Baseline::has_changed(&spool))).await?;
@@ -238,7 +238,13 @@ impl Importer {
             if scan.manifest().files() == 0 {
                 return Err(Error::new(ErrorKind::Invalid, "the snapshot is empty"));
             }
-            let hold = trees.store().import(&scan).await?;
+            let hold = match trees.store().import(&scan).await {
+                // Nothing writes to the spool any more, so the store can do without a copy.
+                Err(error) if has_ended && error.kind == ErrorKind::DiskFull => {
+                    trees.store().import_by_links(&scan).await?
+                }
+                imported => imported?,
+            };
             let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
             Ok(StoredSnapshot { snapshot: Snapshot { sequence, tree, taken }, hold, unsaved_outputs })
         });

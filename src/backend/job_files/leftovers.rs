@@ -81,7 +81,13 @@ impl Leftovers {
         let ours = device(&self.disk);
         let folders = folders.into_iter().filter(move |folder| device(folder) == ours);
         folders
-            .map(move |folder| Leftover { kind, bytes: shared_folder::size(&folder), folder })
+            .map(move |folder| {
+                // A peer without root could not see into a folder that the job has made unreadable.
+                if kind == Kind::Scratch {
+                    super::workspace::unlock(&folder);
+                }
+                Leftover { kind, bytes: shared_folder::size(&folder), folder }
+            })
             .filter(|leftover| leftover.bytes >= BYTES_MIN)
     }
 

@@ -447,7 +447,7 @@ pub(super) fn open_to_any_user(files: &Path, code: Option<&Manifest>) -> io::Res
 }
 
 /// Makes the peer's own read-only folders below `root` writable. Returns whether anything belongs to another user.
-fn unlock(root: &Path) -> bool {
+pub(super) fn unlock(root: &Path) -> bool {
     let own = rustix::process::geteuid().as_raw();
     let mut foreign = false;
     shared_folder::walk(root, &mut |path, meta| {

@@ -163,9 +163,12 @@ impl Collector {
         storing.map(|(key, (row, _))| (key, row.birth.tenant.as_str()))
     }
 
-    /// The attempts whose outputs could not be stored and are still in their folders, each with its tenant.
+    /// The attempts whose folders hold their last snapshots, or outputs that could not be stored, each with its tenant.
     pub fn left_behind(&self) -> Vec<(AttemptKey, &str)> {
-        let left = self.0.iter().filter(|(_, (row, _))| row.left_pause.is_some());
+        let left = self
+            .0
+            .iter()
+            .filter(|(_, (row, phase))| row.left_pause.is_some() || matches!(phase, Phase::Saving));
         left.map(|(key, (row, _))| (*key, row.birth.tenant.as_str())).collect()
     }
 

@@ -104,7 +104,7 @@ impl Accounts {
         self.stored.iter().map(used).collect()
     }
 
-    /// Counts the folders of the attempts that are `running` or have `left` outputs behind, each given with its tenant.
+    /// Counts the folders of the attempts that are `running` or have `left` files behind, each given with its tenant.
     /// Returns those that must stop.
     pub fn folders_measured(
         &mut self,
