@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use starling_base::{IncidentId, Instant, Span, WallTime};
 use starling_model::alert::{Alert, AlertKind, Severity};
 use starling_model::config::AlertsConfig;
-use starling_model::files::CopyFault;
+use starling_model::files_alert::OtherKind;
 use starling_protocol::Now;
 
 use super::observe::Seen;
@@ -124,8 +124,8 @@ impl Book {
                 continue;
             }
             let first = pending.get(&id).copied().unwrap_or(now.mono);
-            let of_files = CopyFault::of_alert(one.alert.kind, &one.alert.subject).map(CopyFault::holds);
-            if now.mono.since(first) < of_files.unwrap_or_else(|| rules.holds(one.alert.kind)) {
+            let fixed = OtherKind::of_alert(one.alert.kind, &one.alert.subject).map(|other| other.holds);
+            if now.mono.since(first) < fixed.unwrap_or_else(|| rules.holds(one.alert.kind)) {
                 self.pending.insert(id, first);
                 continue;
             }

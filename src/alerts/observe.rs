@@ -6,7 +6,7 @@ use starling_base::text::words;
 use starling_base::{Bytes, IncidentId, PeerName, Span};
 use starling_model::alert::{Alert, AlertKind, AlertsReport, Severity, incident_id};
 use starling_model::config::AlertsConfig;
-use starling_model::files::CopyFault;
+use starling_model::files_alert::OtherKind;
 use starling_model::report::{Liveness, MemberView, NodesOut, View};
 use starling_protocol::diagnosis::Diagnosis;
 
@@ -63,8 +63,8 @@ fn said<'a>(name: &'a PeerName, member: &'a MemberView) -> impl Iterator<Item = 
     let own = member.report.iter().filter_map(|r| r.alerts.as_ref()).flat_map(|a| &a.own);
     own.filter_map(move |a| match a.kind {
         // The next replica reports the records of a peer that is not alive.
-        kind if CopyFault::of_alert(kind, &a.subject)
-            .is_some_and(|fault| fault.subject(name) == a.subject) =>
+        kind if OtherKind::of_alert(kind, &a.subject)
+            .is_some_and(|other| other.subject(name) == a.subject) =>
         {
             (member.liveness == Liveness::Alive).then(|| a.clone())
         }
@@ -293,6 +293,9 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
     }
     for (fault, text) in found.storage.faults.sentences() {
         out.push(alert(AlertKind::Other, &fault.subject(me), fault.severity(), text));
+    }
+    for (what, text) in &found.no_room {
+        out.push(alert(AlertKind::Other, &what.kind().subject(me), Warning, text.clone()));
     }
     // A quota is the tenant's: clusters that see one see the same incident.
     for t in &facts.tenants {

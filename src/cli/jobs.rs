@@ -241,7 +241,11 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
     }
     rows.extend(job.files.iter().flat_map(file_rows));
     rows.extend(unsaid_problem(job).map(|why| ("incomplete", why)));
-    rows.extend(job.suggests_resume().then(|| ("next", resume::hint(job))));
+    rows.extend(
+        lost_outputs_remedy(job)
+            .or_else(|| job.suggests_resume().then(|| resume::hint(job)))
+            .map(|hint| ("next", hint)),
+    );
     let mut text: String =
         rows.iter().map(|(k, v)| format!("{} {}\n", style.dim(&format!("{k:<11}")), v.trim_end())).collect();
     if !job.attempts.is_empty() {

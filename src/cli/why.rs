@@ -28,12 +28,17 @@ pub async fn why(asking: &Asking, id: &str) -> CommandResult {
     Ok(Reply::new(&why, why_text(asking, &why)))
 }
 
-/// A line that says why a pending job waits, if that can be found out.
+/// A line that says why a pending job waits, or that a placed job's cluster is silent, if that can be found out.
 pub async fn line(asking: &Asking, job: &JobDocument) -> Option<String> {
-    (job.state == starling_model::JobState::Pending).then_some(())?;
+    if job.state != starling_model::JobState::Pending {
+        let name = job.cluster.as_ref().filter(|_| !job.done)?;
+        let list: ClusterList =
+            tokio::time::timeout(LINE_WITHIN, asking.client.get("/v1/clusters")).await.ok()?.ok()?;
+        list.clusters.iter().find(|cluster| cluster.name == *name && cluster.liveness != "alive")?;
+    }
     let path = format!("/v1/jobs/{}/why", job.id);
     let why: WhyDocument = tokio::time::timeout(LINE_WITHIN, asking.client.get(&path)).await.ok()?.ok()?;
-    let rest = why.summary.strip_prefix("pending")?;
+    let Some(rest) = why.summary.strip_prefix("pending") else { return Some(plain(&why.summary)) };
     Some(plain(rest.strip_prefix(&format!(" ({})", job.reason)).unwrap_or(rest).strip_prefix(": ")?))
 }
 
@@ -64,9 +69,14 @@ pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
     let state = why.state.map_or_else(String::new, |s| format!("{}: ", style.state(s.as_str())));
     // The summary of an ended or pending job begins with its state.
     let rest = why.state.and_then(|s| why.summary.strip_prefix(s.as_str()));
-    let summary =
-        rest.and_then(|rest| rest.strip_prefix(": ").or(rest.strip_prefix(" (waits for a cluster): ")));
+    let summary = rest.and_then(|rest| {
+        rest.strip_prefix(": ").or(rest.strip_prefix(" (waits for a cluster): ")).or(rest.strip_prefix(' '))
+    });
     let mut text = format!("{state}{}\n", plain(summary.unwrap_or(&why.summary)));
+    // An ended job starts nowhere.
+    if why.state.is_some_and(|state| state.is_final()) {
+        return text;
+    }
     if let Some(owner) = &why.owner {
         text.push_str(&style.dim(&format!("coordinated by {owner}")));
         text.push('\n');

@@ -1,7 +1,8 @@
-//! The incidents about stored files.
+//! The incidents about stored files and the lack of room.
 //!
 //! [`AlertKind`] cannot grow, so they have the kind `Other`, which released peers ignore, and a subject that starts with their name.
 
+use serde::{Deserialize, Serialize};
 use starling_base::{PeerName, Span};
 
 use crate::alert::{AlertKind, Severity};
@@ -52,7 +53,8 @@ impl CopyFault {
         match self {
             Self::Lost => {
                 "`starling storage` lists them. Put a dataset again, or copy what a lost peer had in trees/complete into that \
-                 folder of a member, and restart it. Otherwise remove the dataset or job."
+                 folder of a member, and restart it. For a job that waits, `starling why ID` says how it can go on. \
+                 Otherwise remove the dataset or job."
             }
             Self::Outside => {
                 "`starling storage` lists them. Give a cluster its earlier `region` and `compliance` again, and restart its peer."
@@ -66,7 +68,76 @@ impl CopyFault {
     }
 }
 
+/// What a peer has no room for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NoRoom {
+    /// An ended job's outputs, which are left in its working folder.
+    Outputs,
+    /// More files of a tenant.
+    DiskShare,
+    /// More jobs of a tenant.
+    JobShare,
+}
+
+impl NoRoom {
+    /// Every one.
+    pub const ALL: [Self; 3] = [Self::Outputs, Self::DiskShare, Self::JobShare];
+
+    /// Its kind of incident.
+    pub fn kind(self) -> OtherKind {
+        let (name, todo) = match self {
+            Self::Outputs => (
+                "outputs-unstored",
+                "`starling job ID` gives the whole reason. Free space at that cluster, or raise the limit and restart its \
+                 peer. It then stores them by itself.",
+            ),
+            Self::DiskShare => (
+                "disk-share",
+                "`starling storage` shows what takes the space. Delete ended jobs of the tenant with \
+                 `starling job rm ID`, remove some of its datasets, or add disk space.",
+            ),
+            Self::JobShare => (
+                "job-share",
+                "Delete ended jobs of the tenant with `starling job rm ID`, or raise `limits.jobs` and restart the peer.",
+            ),
+        };
+        OtherKind { name, todo, holds: Span::secs(10) }
+    }
+}
+
+/// A kind of incident that [`AlertKind`] has no variant for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OtherKind {
+    /// What people call it.
+    pub name: &'static str,
+    /// What to do about it.
+    pub todo: &'static str,
+    /// How long it must last to be an incident.
+    pub holds: Span,
+}
+
+impl OtherKind {
+    /// The one with this name.
+    pub fn named(name: &str) -> Option<Self> {
+        let of_fault =
+            |fault: CopyFault| Self { name: fault.incident_name(), todo: fault.todo(), holds: fault.holds() };
+        let mut all = CopyFault::ALL.map(of_fault).into_iter().chain(NoRoom::ALL.map(NoRoom::kind));
+        all.find(|kind| kind.name == name)
+    }
+
+    /// That of an alert, if it is one of these.
+    pub fn of_alert(kind: AlertKind, subject: &str) -> Option<Self> {
+        Self::named(subject.split_once('/').filter(|_| kind == AlertKind::Other)?.0)
+    }
+
+    /// The subject of the alert that this peer raises.
+    pub fn subject(self, peer: &PeerName) -> String {
+        format!("{}/{peer}", self.name)
+    }
+}
+
 /// The name under which people see an alert's kind.
 pub fn kind_name(kind: AlertKind, subject: &str) -> &'static str {
-    CopyFault::of_alert(kind, subject).map_or(kind.as_str(), CopyFault::incident_name)
+    OtherKind::of_alert(kind, subject).map_or(kind.as_str(), |other| other.name)
 }

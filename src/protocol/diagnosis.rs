@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, JobId, PeerName};
+use starling_model::files_alert::NoRoom;
 use starling_model::report::{Liveness, View};
 use starling_model::{JobRecord, Outcome};
 
@@ -48,6 +49,9 @@ pub struct Diagnosis {
     /// What its disk keeps, and which trees lack copies.
     #[serde(default)]
     pub storage: StorageDiagnosis,
+    /// What it has no room for, in words.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub no_room: BTreeMap<NoRoom, String>,
 }
 
 impl Diagnosis {
@@ -168,5 +172,7 @@ fn repeated_start_error(record: &JobRecord) -> Option<String> {
         _ => None,
     });
     let (cluster, why) = errors.next()?;
-    (1 + errors.count() >= FAILED_STARTS_MIN).then(|| format!("{cluster}: {why}"))
+    // A job that has lost all of its checkpoints is not tried again.
+    (1 + errors.count() >= FAILED_STARTS_MIN || record.files.checkpoints_lost())
+        .then(|| format!("{cluster}: {why}"))
 }

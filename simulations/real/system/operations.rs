@@ -104,8 +104,9 @@ fn a_followed_job_says_why_it_cannot_start_while_it_is_still_retried() {
 /// Every `starling …` in backquotes in the sources of the doctor and of incidents, so that no rare hint is missed.
 fn hinted_commands() -> BTreeSet<String> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut files =
-        ["model/alert.rs", "server/api/doctor.rs", "cli/incidents.rs"].map(|file| source.join(file)).to_vec();
+    let mut files = ["model/alert.rs", "model/files_alert.rs", "server/api/doctor.rs", "cli/incidents.rs"]
+        .map(|file| source.join(file))
+        .to_vec();
     for folder in ["server/api/doctor", "server/incidents", "alerts"] {
         files.extend(
             fs::read_dir(source.join(folder)).expect("a folder").map(|entry| entry.expect("a file").path()),
@@ -155,6 +156,10 @@ fn every_command_that_a_hint_names_runs() {
         commands.iter().partition(|c| c.starts_with("member remove") || c.starts_with("up "));
     for command in others.into_iter().chain(changes) {
         let held = submit(&alpha, "{run: 'true', hold: true}");
+        if command.starts_with("job rm") {
+            cli(&alpha, &["cancel", &held]).ok();
+            ended(&alpha, &held);
+        }
         let token = mesh.peer("alpha").token();
         let words: Vec<&str> = command.split(' ').collect();
         let filled = words.iter().map(|word| match (*word, words[0]) {

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, PeerName, TreeId, WallTime};
 use starling_model::JobRecord;
-use starling_model::files::{Role, StoredTree, TreeCopy};
+use starling_model::files::{Role, StoredTree, TreeCopy, loss};
 use starling_model::report::{Liveness, View};
 
 use super::exports::{ExportDocument, export_delay};
@@ -155,6 +155,18 @@ impl StoredDocument {
     }
 }
 
+/// What to do about outputs that their cluster could not store.
+pub fn unstored_outputs_remedy(record: &JobRecord) -> Option<String> {
+    let cluster = &record.attempts_left_behind().last()?.cluster;
+    Some(format!("{cluster} keeps trying to store them, so make room for them there"))
+}
+
+/// What to do about a job whose outputs are lost.
+pub fn lost_outputs_remedy(job: &super::JobDocument) -> Option<String> {
+    (job.outputs_state() == OutputsState::Lost)
+        .then(|| format!("run the job again, and delete this one with `starling job rm {}`", job.id.short()))
+}
+
 /// The size of a tree in words: `3 files, 2 KiB`.
 pub fn size_words(files: u64, bytes: u64) -> String {
     format!("{files} {}, {}", if files == 1 { "file" } else { "files" }, Bytes(bytes))
@@ -184,7 +196,10 @@ impl FilesDocument {
             datasets: record.spec.files.as_ref().map(super::DatasetUseDocument::all).unwrap_or_default(),
             outputs: files.outputs().map(StoredDocument::new),
             outputs_state,
-            outputs_note: files.outputs_note.clone(),
+            outputs_note: files.outputs_note.as_ref().map(|note| {
+                unstored_outputs_remedy(record)
+                    .map_or_else(|| note.clone(), |remedy| format!("{note}; {remedy}"))
+            }),
             outputs_problem: None,
             logs: logs.map(StoredDocument::new).collect(),
             checkpoints: super::CheckpointsDocument::of(record),
@@ -201,11 +216,22 @@ impl FilesDocument {
                 .saving
                 .and_then(|epoch| view.members.get(record.cluster_of(epoch)?));
             checkpoints.saving = saver.is_some_and(|member| member.liveness != Liveness::Lost);
-            checkpoints.problem =
-                record.checkpoint_wait(view).filter(|_| record.state == starling_model::JobState::Pending);
+            checkpoints.problem = match record.state {
+                starling_model::JobState::Pending => record.checkpoint_wait(view),
+                _ => record.files.checkpoints().next_back().and_then(|(name, stored)| {
+                    Some(format!("its checkpoint {name} is lost ({})", loss(stored, view)?))
+                }),
+            };
+        }
+        if self.outputs_state == OutputsState::Pending {
+            return;
         }
         let sources = sources(record, view);
-        if sources.is_empty() || self.outputs_state == OutputsState::Pending {
+        if sources.is_empty() {
+            // A copy that was found to be corrupt is no longer confirmed.
+            if let Some(cause) = record.files.outputs().and_then(|stored| loss(stored, view)) {
+                (self.outputs_state, self.outputs_problem) = (OutputsState::Lost, Some(cause));
+            }
             return;
         }
         let names = sources.keys().map(|peer| peer.as_str()).collect::<Vec<_>>().join(" and ");

@@ -135,8 +135,8 @@ impl IncidentDocument {
             subject: incident.subject.clone(),
             severity: incident.severity,
             text: incident.text.clone(),
-            todo: starling_model::files::CopyFault::of_alert(incident.kind, &incident.subject)
-                .map_or(incident.kind.todo(), |fault| fault.todo())
+            todo: starling_model::files_alert::OtherKind::of_alert(incident.kind, &incident.subject)
+                .map_or(incident.kind.todo(), |other| other.todo)
                 .into(),
             opened_at_ms: incident.opened.0,
             updated_at_ms: incident.updated.0,

@@ -139,6 +139,7 @@ impl Peer {
                     self.parts.executor.closed_below.clone().filter(|_| !self.parts.executor.is_draining());
                 found.unreachable = self.parts.executor.unreachable();
                 found.storage = self.parts.files.diagnose(self.members(), &self.acceptor);
+                found.no_room = super::coordinator::no_room(self.members(), &self.acceptor, &self.crowding);
                 self.reply(token, ClientResponse::Diagnosis(Box::new(found)));
             }
             ClientRequest::Census(request) => {

@@ -19,14 +19,18 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::State;
 use starling_base::PeerName;
-use starling_client::documents::{ClusterDocument, DoctorDocument, Finding, Weight, wall_now};
+use starling_client::documents::{
+    ClusterDocument, DoctorDocument, Finding, ReservationDocument, Weight, wall_now,
+};
+use starling_model::JobState;
 use starling_model::alert::{Alert, AlertKind};
 use starling_model::check::{Check, Verdict};
 use starling_model::report::{Liveness, MemberView, View};
+use starling_protocol::api::JobFilter;
 use starling_protocol::diagnosis::Diagnosis;
 use starling_transport::{OTHER_DISK, STARTED_SINCE};
 
-use super::{Api, ApiResult, local, mesh};
+use super::{Api, ApiResult, local, mesh, resolve};
 
 /// Commits that take longer on average make every change of a record slow.
 const COMMIT_SLOW_SECS: f64 = 0.1;
@@ -58,13 +62,15 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     let view = api.handle.view();
     let clusters = mesh::clusters(State(api.clone())).await.0.clusters;
     let me = mesh::peer(State(api.clone())).await.0;
-    let (answers, tcp, checks) = tokio::join!(
+    let (answers, tcp, checks, broken) = tokio::join!(
         peers::ask(&api, &me.name),
         transfers::probe(&api, &me.name),
-        api.handle.backend_checks()
+        api.handle.backend_checks(),
+        broken_reservations(&api)
     );
     let network = links::Network::of(&me, &answers, view.members.len());
     let diagnosis = local::diagnosis(&api).await.ok();
+    api.desk.remeasure();
     let refusal = refused(&me.name, &api.handle.refusals());
     let mut findings = vec![
         members(&clusters, view.isolated, &me.name, refusal.is_some()),
@@ -80,6 +86,9 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.push(disk(&api.handle.metrics()));
     findings.extend(records::check(&view, &me.name, diagnosis.as_ref()));
     findings.extend(diagnosis.iter().flat_map(|own| files::check(&view, &me.name, own)));
+    findings.extend(diagnosis.iter().flat_map(|own| files::room(&view, &me.name, own)));
+    findings.extend(alerted(&view));
+    findings.extend(broken);
     findings.extend(refusal);
     findings.extend(isolation(&api).await);
     findings.extend(checks.into_iter().map(of_backend));
@@ -128,6 +137,41 @@ fn alert_of(member: &MemberView, kind: AlertKind) -> Option<&Alert> {
 fn alerts_elsewhere<'a>(view: &'a View, me: &PeerName, kind: AlertKind) -> Vec<&'a str> {
     let others = view.members.values().filter(|m| m.peer != *me && m.liveness == Liveness::Alive);
     others.filter_map(|member| Some(alert_of(member, kind)?.text.as_str())).collect()
+}
+
+/// The confirmed reservations that a cluster no longer keeps.
+async fn broken_reservations(api: &Api) -> Option<Finding> {
+    let filter = JobFilter {
+        reservations: true,
+        states: [JobState::Running].into(),
+        limit: resolve::LIST_MAX,
+        ..JobFilter::default()
+    };
+    let found = resolve::list(api, &filter).await.ok()?;
+    let text = few(found.jobs.into_iter().filter_map(ReservationDocument::of).filter_map(|reservation| {
+        let (cluster, why) =
+            reservation.part.clusters.iter().find_map(|kept| Some((&kept.cluster, kept.lost.as_ref()?)))?;
+        Some(format!("reservation {} is broken at {cluster}: {why}", reservation.id.short()))
+    }));
+    let todo = "`starling reservations` lists them. Cancel each one, and reserve the GPUs again.";
+    (!text.is_empty()).then(|| finding(Weight::Warn, "reservations", text, todo))
+}
+
+/// What live members say is in the way of jobs, where no other check looks.
+fn alerted(view: &View) -> impl Iterator<Item = Finding> {
+    let kinds = [
+        (AlertKind::Disk, "space", Weight::Warn),
+        (AlertKind::NodeFailed, "nodes", Weight::Warn),
+        (AlertKind::Quota, "quotas", Weight::Note),
+    ];
+    kinds.into_iter().filter_map(|(kind, about, weight)| {
+        // A member with a full disk is reported as closed.
+        let members = view.members.values().filter(|m| m.liveness == Liveness::Alive && !m.disk_full());
+        let alerts = members.filter_map(|m| m.report.as_ref()?.alerts.as_ref()).flat_map(|told| &told.own);
+        let texts: BTreeMap<_, _> =
+            alerts.filter(|alert| alert.kind == kind).map(|alert| (&alert.subject, &alert.text)).collect();
+        (!texts.is_empty()).then(|| finding(weight, about, few(texts.values()), kind.todo()))
+    })
 }
 
 /// What a member says of this peer itself comes before any guess about the network.

@@ -106,9 +106,7 @@ fn what(api: &Api, text: &str) -> ApiResult<String> {
     let (kind, subject) = text.split_once(':').map_or((text, None), |(kind, subject)| (kind, Some(subject)));
     match (AlertKind::named(kind), subject) {
         (Some(_), None) => Ok(text.to_owned()),
-        (None, None) if starling_model::files::CopyFault::of_incident_name(kind).is_some() => {
-            Ok(text.to_owned())
-        }
+        (None, None) if starling_model::files_alert::OtherKind::named(kind).is_some() => Ok(text.to_owned()),
         (Some(_), Some(subject)) => {
             let plain =
                 (1..=130).contains(&subject.chars().count()) && !subject.chars().any(char::is_control);

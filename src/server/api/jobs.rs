@@ -25,7 +25,7 @@ use super::files::{download, upload};
 use super::input::{self, Bounded, NoBody, Q, Segment};
 use super::limits::{Caller, MoreTime};
 use super::local::report_of;
-use super::why::{QUEUE_ANSWERS_WITHIN, why_at_owner};
+use super::why::{QUEUE_ANSWERS_WITHIN, of_job};
 use super::{Api, ApiError, ApiResult, job_inputs, resolve};
 
 const LIST_DEFAULT: usize = 100;
@@ -289,7 +289,7 @@ async fn read_record(api: &Api, job: JobId) -> ApiResult<JobRecord> {
 /// How far what the job needs has come, as its coordinator or its attempt's cluster says; none where it runs or does not answer in time.
 pub async fn staging(api: &Api, record: &JobRecord) -> Option<Staging> {
     if record.state == JobState::Pending && Needs::of(&record.spec).is_some() {
-        let why = tokio::time::timeout(QUEUE_ANSWERS_WITHIN.to_std(), why_at_owner(api, record)).await;
+        let why = tokio::time::timeout(QUEUE_ANSWERS_WITHIN.to_std(), of_job(api, record)).await;
         return Some(why.ok()?.ok()?.staging?.bounded());
     }
     attempt_staging(api, record).await
@@ -313,7 +313,7 @@ pub async fn record(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobRe
 pub async fn why(State(api): State<Api>, id: Segment) -> ApiResult<Json<WhyDocument>> {
     let job = resolve::resolve(&api, &id.0).await?;
     let record = read_record(&api, job).await?;
-    let mut document = super::why::of_job(&api, &record).await?;
+    let mut document = of_job(&api, &record).await?;
     document.staging = attempt_staging(&api, &record).await.or(document.staging);
     Ok(Json(document))
 }

@@ -122,7 +122,18 @@ pub async fn explain_timeout(api: &Api, error: ApiError) -> ApiError {
         job.state.as_str(),
         job.reason
     );
-    body.hint = "restart the missing peers, which `starling doctor` names; if they are gone for good, see `starling recover`".into();
+    let view = api.handle.view();
+    let is_down = |peer: &PeerName| {
+        view.members
+            .get(peer)
+            .is_some_and(|m| m.liveness != Liveness::Alive || found.unanswered.contains(peer))
+    };
+    let hint = if job.homes.iter().any(is_down) {
+        "restart the missing peers, which `starling doctor` names; if they are gone for good, see `starling recover`"
+    } else {
+        "its other replicas were on disks that have left the mesh; see `starling recover`"
+    };
+    body.hint = hint.into();
     ApiError::Passed(status, body)
 }
 

@@ -70,7 +70,7 @@ pub async fn list(State(api): State<Api>, Q(query): Q<ClusterQuery>) -> ApiResul
     Ok(Json(ordered(list)))
 }
 
-async fn ask(api: Api, cluster: &PeerName) -> Option<NodeList> {
+pub(super) async fn ask(api: Api, cluster: &PeerName) -> Option<NodeList> {
     if *cluster == api.name {
         return Some(local(State(api)).await.0);
     }

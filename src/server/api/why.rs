@@ -4,20 +4,23 @@ use std::time::Duration;
 
 use starling_base::{JobId, PeerName, Span};
 use starling_client::documents::{
-    AheadDocument, AmountDocument, CandidateDocument, CauseDocument, WhyDocument,
+    AheadDocument, AmountDocument, CandidateDocument, CauseDocument, WhyDocument, lost_outputs_remedy,
+    unstored_outputs_remedy,
 };
 use starling_control::objects;
 use starling_model::dataset::Dataset;
 use starling_model::files::{DatasetUse, StageMode, loss};
+use starling_model::node_health::NodeHealth;
 use starling_model::object::Object;
 use starling_model::report::{Liveness, View};
+use starling_model::secret::{Secret, SecretRef};
 use starling_model::tenant::{Amount, shortfall};
 use starling_model::{JobRecord, JobSpec, JobState};
 use starling_protocol::api::Look;
 use starling_protocol::{ClientRequest, ClientResponse};
 
 use super::local::{CLAIMS_DEFAULT, report_of};
-use super::{Api, ApiError, ApiResult, resolve, tenants};
+use super::{Api, ApiError, ApiResult, nodes, resolve, tenants};
 
 /// An explanation does without other records that cannot be read within this.
 const READ_WITHIN: Duration = Duration::from_secs(2);
@@ -30,14 +33,92 @@ const AHEAD_MAX: usize = 5;
 
 /// The explanation of a submitted job.
 pub(super) async fn of_job(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
-    let (document, missing) = tokio::join!(why_at_owner(api, record), missing_dataset(api, record));
+    let (document, dataset, secret) =
+        tokio::join!(why_at_owner(api, record), missing_dataset(api, record), missing_secret(api, record));
     let mut document = document?;
-    if let Some(cause) = missing.filter(|_| document.state == Some(JobState::Pending)) {
+    if let Some(cause) = dataset.or(secret).filter(|_| document.state == Some(JobState::Pending)) {
         document.summary = format!("pending: {}", cause.text);
+        // No transfer is worth waiting for.
         document.staging = None;
+        for row in &mut document.clusters {
+            row.causes.retain(|cause| cause.code != "staging");
+            row.reasons = row.causes.iter().map(|cause| cause.text.clone()).collect();
+        }
         bar(&mut document, &cause);
+    } else if let Some(advice) = how_to_reopen(api, &document).await {
+        document.summary += &format!("; {advice}");
+    }
+    if document.state == Some(record.state) {
+        document.summary.extend(
+            silent_cluster(record, &api.handle.view())
+                .into_iter()
+                .chain(result_problems(api, record))
+                .map(|text| format!("; {text}")),
+        );
     }
     Ok(document)
+}
+
+/// What to do if a full disk or a cordon keeps a waiting job from the cluster that is first in line.
+async fn how_to_reopen(api: &Api, why: &WhyDocument) -> Option<String> {
+    let first = why.clusters.first().filter(|_| why.state == Some(JobState::Pending))?;
+    first.causes.iter().find(|cause| matches!(cause.code.as_str(), "closed" | "refused"))?;
+    let cluster = &first.cluster;
+    if api.handle.view().members.get(cluster)?.disk_full() {
+        return Some(
+            "`starling storage` shows what takes the space, and `starling job rm ID` deletes an ended job"
+                .into(),
+        );
+    }
+    let list = tokio::time::timeout(QUEUE_ANSWERS_WITHIN.to_std(), nodes::ask(api.clone(), cluster))
+        .await
+        .ok()??;
+    let node = list.nodes.into_iter().find(|listed| listed.node.state == NodeHealth::Cordoned)?.node;
+    let (name, reason) = (node.name, node.reason?);
+    Some(format!(
+        "its node {name} is cordoned ({reason}); once that is settled, run `starling node uncordon {cluster}/{name}`"
+    ))
+}
+
+/// The record calls an attempt running until its lease has expired, whatever has become of its cluster.
+fn silent_cluster(record: &JobRecord, view: &View) -> Option<String> {
+    let cluster = &record.placement.as_ref().filter(|_| !record.state.is_final())?.cluster;
+    (view.members.get(cluster)?.liveness != Liveness::Alive).then(|| {
+        format!("{cluster} is not responding, so the attempt may have stopped: start that peer, or see in `starling incidents` what becomes of the job")
+    })
+}
+
+/// What is missing from an ended job's result, and what to do about it.
+fn result_problems(api: &Api, record: &JobRecord) -> Vec<String> {
+    let job = api.job_document(record, false);
+    let Some(files) = job.files.as_ref().filter(|_| job.done) else { return Vec::new() };
+    let result = job.result_problem.as_ref().map(|why| format!("its result is incomplete: {why}"));
+    let outputs = files.outputs_problem.as_ref().map(|why| format!("outputs: {why}"));
+    let checkpoint = files.checkpoints.as_ref().and_then(|all| all.problem.clone());
+    [result, unstored_outputs_remedy(record), outputs, checkpoint, lost_outputs_remedy(&job)]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// A secret that was removed while the job waited.
+async fn missing_secret(api: &Api, record: &JobRecord) -> Option<CauseDocument> {
+    let tenant = &record.spec.tenant;
+    let first = async {
+        for name in &record.spec.secrets {
+            let object = SecretRef::new(tenant, name).object_name();
+            if objects::get::<Secret>(&*api.handle, &object).await.ok()?.is_none() {
+                return Some(name);
+            }
+        }
+        None
+    };
+    (record.state == JobState::Pending).then_some(())?;
+    let name = tokio::time::timeout(READ_WITHIN, first).await.ok()??;
+    let text = format!(
+        "its secret {name} was removed; store it again with `starling secret set {name} --tenant {tenant}`"
+    );
+    Some(CauseDocument { code: "refused".into(), text, passing: false })
 }
 
 /// The answer to a dry run.
@@ -132,7 +213,7 @@ fn unavailable(used: &DatasetUse, dataset: Option<&Object<Dataset>>, view: &View
 }
 
 /// The explanation of the job's coordinator, or this peer's if that one does not answer.
-pub(super) async fn why_at_owner(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
+async fn why_at_owner(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
     let (job, me) = (record.id(), api.handle.about().name);
     if let Some(owner) = acting_owner(record, &api.handle.view()).filter(|owner| *owner != me) {
         let uri = format!("/v1/local/jobs/{job}/why");

@@ -57,6 +57,8 @@ struct Held {
     services: Vec<ServiceHealth>,
     /// Marks or silences changed since they were last put on disk.
     unsaved: bool,
+    /// The peer should measure itself at its next look.
+    remeasure: bool,
 }
 
 /// Incidents, marks and silences of one peer: shared by the watch, the API and the page.
@@ -105,6 +107,11 @@ impl Desk {
     /// The health of the services that this peer controls.
     pub(crate) fn services(&self) -> Vec<ServiceHealth> {
         self.held().services.clone()
+    }
+
+    /// Has the peer measure itself at its next look, so that its incidents follow what the doctor has just found.
+    pub(crate) fn remeasure(&self) {
+        self.held().remeasure = true;
     }
 
     /// What was sent.

@@ -9,7 +9,7 @@ use starling_base::text::words;
 use starling_base::{IncidentId, Instant, PeerName, Span, StoreId, WallTime};
 use starling_client::documents::{IncidentDocument, Notice, boottime_now, wall_now};
 use starling_host::supervisor::essential;
-use starling_model::alert::{Alert, AlertsReport, Mark};
+use starling_model::alert::{Alert, AlertKind, AlertsReport, Mark};
 use starling_model::config::{AlertsConfig, NoticeFormat, NotifierConfig};
 use starling_model::report::{Liveness, NodesOut, Report, View};
 use starling_protocol::Now;
@@ -126,8 +126,9 @@ impl Watch {
         let present = circumstances(&view, &self.me);
         let changed = present != self.circumstances;
         self.circumstances = present;
+        let asked = std::mem::take(&mut self.desk().held().remeasure);
         // The core hears of a change a moment after this task may, so the facts are taken once more at the next look.
-        if changed || due(self.facts_at, FACTS_EVERY) {
+        if changed || asked || due(self.facts_at, FACTS_EVERY) {
             self.facts_at = Some(at.mono).filter(|_| !changed);
             let facts = self.measured.facts(&self.api).await;
             self.from_facts = of_self(&self.me, &facts, &self.rules);
@@ -308,10 +309,15 @@ fn circumstances(view: &View, me: &PeerName) -> Circumstances {
     (alive.map(|m| (m.peer.clone(), m.store)).collect(), closed, gpus)
 }
 
-/// Figures in the texts of a peer's own alerts change all the time: that alone is not said again.
+/// Figures in the texts of a peer's own alerts change all the time: that alone is not said again. A text that names
+/// files, tenants, missing peers or what is left is, because the other peers would go on naming the wrong ones.
 fn same_word(a: &AlertsReport, b: &AlertsReport) -> bool {
+    let text = |a: &Alert| {
+        matches!(a.kind, AlertKind::Other | AlertKind::RecordsStranded | AlertKind::Disk | AlertKind::Quota)
+            .then(|| a.text.clone())
+    };
     let own = |r: &AlertsReport| -> Vec<_> {
-        r.own.iter().map(|a| (a.kind, a.subject.clone(), a.severity)).collect()
+        r.own.iter().map(|a| (a.kind, a.subject.clone(), a.severity, text(a))).collect()
     };
     let rest = |r: &AlertsReport| AlertsReport { own: Vec::new(), ..r.clone() };
     own(a) == own(b) && rest(a) == rest(b)

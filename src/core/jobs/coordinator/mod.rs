@@ -41,6 +41,7 @@ pub(crate) use offers::offered_placement;
 pub(crate) use requests::RequestState;
 pub(crate) use state::Coordinator;
 use state::{AwakeJob, Idle};
+pub(crate) use why::no_room;
 
 /// A placement request is repeated this often until it is answered, and then with a growing interval.
 const REQUEST_EVERY: Span = Span::secs(2);

@@ -1,6 +1,7 @@
-//! Explains to users where a job could run, and why it waits.
+//! Explains to users where a job could run, why it waits, and what this peer has no room for.
 
 use starling_model::array::After;
+use starling_model::files_alert::NoRoom;
 use starling_model::staging::{Part, Staging};
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{Candidate, WhyReport};
@@ -9,6 +10,12 @@ use starling_scheduler::placement::groups::GroupPlan;
 use starling_scheduler::placement::{self, Reason};
 
 use super::*;
+use crate::files::crowding::Crowding;
+use crate::members::Members;
+use crate::register::acceptor::Acceptor;
+
+/// The most records that one diagnosis reads in search of outputs that could not be stored.
+const UNSETTLED_MAX: usize = 256;
 
 impl Coordinator {
     /// Explains where a job would run if it were submitted, with a plan for its groups.
@@ -136,7 +143,10 @@ impl Coordinator {
             let Some(sent) = requests.get(&row.cluster) else { continue };
             if let Some((_, why)) = &sent.refused {
                 row.fits_now = false;
-                row.reasons.insert(0, Reason::Refused { why: why.clone() });
+                // A closed cluster gives the same reason in its report.
+                if !row.reasons.contains(&Reason::Closed { why: why.clone() }) {
+                    row.reasons.insert(0, Reason::Refused { why: why.clone() });
+                }
                 continue;
             }
             let Prospects { waits, reserved, staging, yields, .. } = &sent.prospects;
@@ -163,6 +173,49 @@ impl Coordinator {
             row.reasons.extend((*yields && behind.is_none()).then_some(Reason::OlderFirst));
         }
     }
+}
+
+/// The tenants that have their whole share of this peer, and the outputs that its jobs could not store.
+pub(crate) fn no_room(
+    members: Members,
+    acceptor: &Acceptor,
+    crowding: &Crowding,
+) -> BTreeMap<NoRoom, String> {
+    let (me, limit, mut found) = (&members.cfg.name, members.cfg.jobs_max, BTreeMap::new());
+    let over: Vec<_> = crowding
+        .tenants()
+        .into_iter()
+        .filter(|tenant| crowding.refusal_at(members.view, me, tenant).is_some())
+        .collect();
+    if !over.is_empty() {
+        let text = format!(
+            "{me} starts no new jobs of tenants that have their whole share of the disk space: {}",
+            over.join(", ")
+        );
+        found.insert(NoRoom::DiskShare, text);
+    }
+    let over: Vec<_> = acceptor.tenants().filter(|tenant| acceptor.share_of(tenant, limit).1 == 0).collect();
+    if !over.is_empty() {
+        let text = format!(
+            "{me} refuses new jobs of tenants that have their whole share of limits.jobs ({limit}): {}",
+            over.join(", ")
+        );
+        found.insert(NoRoom::JobShare, text);
+    }
+    let unsettled =
+        acceptor.index().copying_outputs.iter().take(UNSETTLED_MAX).filter_map(|job| acceptor.job(job));
+    let mut left =
+        unsettled.filter(|record| members.coordinator_of(record).as_ref() == Some(me)).filter_map(|record| {
+            Some((record.id(), &record.attempts_left_behind().last()?.cluster, record.result_problem()?))
+        });
+    if let Some((job, cluster, why)) = left.next() {
+        let others = if left.next().is_some() { " (and others)" } else { "" };
+        found.insert(
+            NoRoom::Outputs,
+            format!("{cluster} could not store the outputs of job {}{others}: {why}", job.short()),
+        );
+    }
+    found
 }
 
 /// What keeps a waiting job from starting at any cluster, however much is free.

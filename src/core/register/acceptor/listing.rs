@@ -160,6 +160,11 @@ fn passes(filter: &JobFilter, record: &JobRecord) -> bool {
 }
 
 impl Acceptor {
+    /// The tenants of the jobs on this disk.
+    pub(crate) fn tenants(&self) -> impl Iterator<Item = &str> {
+        self.index().shelves.tenants.keys().map(String::as_str)
+    }
+
     /// How many jobs of a tenant this disk holds, and how many more its share of `limit` allows.
     pub(crate) fn share_of(&self, tenant: &str, limit: usize) -> (usize, usize) {
         let own = self.index().shelves.tenants.get(tenant).map_or(0, |jobs| *jobs as usize);

@@ -1,10 +1,12 @@
-//! The doctor's check of stored files: trees that are lost, unreadable or short of copies.
+//! The doctor's checks of storage: trees that are lost, unreadable or short of copies, and what there is no room for.
 
 use std::collections::BTreeMap;
 
 use starling_base::PeerName;
 use starling_client::documents::{Finding, Weight};
+use starling_model::alert::Alert;
 use starling_model::files::CopyFault;
+use starling_model::files_alert::{NoRoom, OtherKind};
 use starling_model::report::{Liveness, View};
 use starling_protocol::diagnosis::Diagnosis;
 
@@ -12,10 +14,7 @@ use super::{few, finding, ok};
 
 /// Judges this peer's own records, and what the other members gossip about theirs.
 pub(super) fn check(view: &View, me: &PeerName, own: &Diagnosis) -> Vec<Finding> {
-    let others = view.members.values().filter(|m| m.peer != *me && m.liveness == Liveness::Alive);
-    let alerts =
-        others.filter_map(|member| member.report.as_ref()?.alerts.as_ref()).flat_map(|told| &told.own);
-    let told = alerts
+    let told = told_by_others(view, me)
         .filter_map(|alert| Some((CopyFault::of_alert(alert.kind, &alert.subject)?, alert.text.clone())));
     let mut texts: BTreeMap<CopyFault, Vec<String>> = BTreeMap::new();
     for (fault, text) in own.storage.faults.sentences().chain(told) {
@@ -29,4 +28,20 @@ pub(super) fn check(view: &View, me: &PeerName, own: &Diagnosis) -> Vec<Finding>
         finding(weight, "files", few(texts), fault.todo())
     };
     texts.into_iter().map(describe).collect()
+}
+
+/// The outputs and the tenants that this peer or another has no room for.
+pub(super) fn room(view: &View, me: &PeerName, own: &Diagnosis) -> Vec<Finding> {
+    let describe = |what: NoRoom| {
+        let told = told_by_others(view, me)
+            .filter(|alert| OtherKind::of_alert(alert.kind, &alert.subject) == Some(what.kind()));
+        let text = few(own.no_room.get(&what).into_iter().chain(told.map(|alert| &alert.text)));
+        (!text.is_empty()).then(|| finding(Weight::Warn, "space", text, what.kind().todo))
+    };
+    NoRoom::ALL.into_iter().filter_map(describe).collect()
+}
+
+fn told_by_others<'a>(view: &'a View, me: &PeerName) -> impl Iterator<Item = &'a Alert> {
+    let others = view.members.values().filter(move |m| m.peer != *me && m.liveness == Liveness::Alive);
+    others.filter_map(|member| member.report.as_ref()?.alerts.as_ref()).flat_map(|told| &told.own)
 }
