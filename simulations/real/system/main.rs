@@ -52,6 +52,7 @@ mod secrets;
 mod seeing;
 mod services;
 mod shares;
+mod situations;
 mod skypilot;
 mod slurm_shims;
 mod sso;

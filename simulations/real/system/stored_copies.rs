@@ -30,7 +30,7 @@ fn stored_file(state: &Path, name: &str) -> PathBuf {
 }
 
 /// Corrupts a copy as a disk would, without changing its size or time.
-fn flip_a_bit(file: &Path) {
+pub fn flip_a_bit(file: &Path) {
     let (mut bytes, modified) = (fs::read(file).expect("reads"), file.metadata().and_then(|m| m.modified()));
     bytes[BYTES / 2] ^= 1;
     fs::set_permissions(file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).expect("ours");
@@ -115,20 +115,6 @@ fn a_cached_copy_is_adopted_if_it_is_intact_and_what_is_lost_is_called_lost() {
     cli(&alpha, &["data", "rm", "rotten"]).ok();
     assert_intact(&mesh, "beta", "gone");
     shows(&beta, &["doctor"], &["no stored files are known to be lost"]);
-}
-
-#[test]
-fn the_only_copy_is_called_corrupt_until_it_is_put_again() {
-    let mesh = Mesh::start([Plan::new("alpha")]);
-    let alpha = mesh.state("alpha");
-    put(&mesh, "alpha", "corpus", &[]);
-    flip_a_bit(&stored_file(alpha, "corpus"));
-    let verified = cli(alpha, &["storage", "verify"]);
-    assert!(verified.code != 0 && verified.out.contains("every copy is corrupt"), "{verified:?}");
-    shows(alpha, &["data", "show", "corpus"], &[" corrupt "]);
-    put(&mesh, "alpha", "corpus", &[]);
-    assert_intact(&mesh, "alpha", "corpus");
-    cli(alpha, &["storage", "verify"]).ok();
 }
 
 #[test]
