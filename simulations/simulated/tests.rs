@@ -12,7 +12,7 @@ use world::Form::*;
 use world::{Bug, FAULTS, Faults, Fixed, Form, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
-const PLANTED: [(Bug, u64); 27] = [
+const PLANTED: [(Bug, u64); 28] = [
     (Bug::NoGuard, 10),
     (Bug::GuardLate, 20),
     (Bug::SuspendWithoutBoottime, 10),
@@ -40,6 +40,7 @@ const PLANTED: [(Bug, u64); 27] = [
     (Bug::IgnoresCache, 80),
     (Bug::KeepExpires, 40),
     (Bug::KeepsNames, 10),
+    (Bug::EndlessDisk, 10),
 ];
 
 fn run(seed: u64, fixed: &Fixed) -> Outcomes {

@@ -59,10 +59,12 @@ pub enum Bug {
     KeepExpires,
     /// The members never hear of each other's tombstones of names.
     KeepsNames,
+    /// A disk reports room however much it holds.
+    EndlessDisk,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 27] = [
+    pub const ALL: [Bug; 28] = [
         Bug::NoGuard,
         Bug::GuardLate,
         Bug::SuspendWithoutBoottime,
@@ -90,6 +92,7 @@ impl Bug {
         Bug::IgnoresCache,
         Bug::KeepExpires,
         Bug::KeepsNames,
+        Bug::EndlessDisk,
     ];
 
     pub fn name(self) -> &'static str {
@@ -99,6 +102,7 @@ impl Bug {
             Bug::IgnoresCache => "ignores-cache",
             Bug::KeepExpires => "keep-expires",
             Bug::KeepsNames => "keeps-names",
+            Bug::EndlessDisk => "endless-disk",
             Bug::NoGuard => "no-guard",
             Bug::GuardLate => "guard-late",
             Bug::SuspendWithoutBoottime => "suspend-without-boottime",
@@ -134,7 +138,7 @@ impl Bug {
             }
             Bug::TrustsItsDisk => &[Form::Members, Form::Files],
             Bug::IgnoresCache => &[Form::Recover, Form::Files],
-            Bug::KeepsNames => &[Form::Objects],
+            Bug::KeepsNames | Bug::EndlessDisk => &[Form::Objects],
             Bug::RemovesAtOnce => &[Form::Members],
             Bug::LostKeepRunning => &[Form::Recover],
             _ => &[Form::Keys],

@@ -13,6 +13,7 @@ mod continuation;
 mod datasets;
 mod files;
 mod gossip;
+mod greedy;
 mod guards;
 mod judge;
 mod keepers;
@@ -164,6 +165,7 @@ pub struct World {
     continuations: continuation::Continuations,
     membership: membership::Membership,
     objects: objects::Objects,
+    greedy: greedy::GreedyTenant,
     services: services::Services,
     preemptions: Vec<preemption::Preemption>,
     /// Every job that a disk has held, whether or not a user was told of it.
@@ -241,6 +243,7 @@ impl World {
             continuations: continuation::Continuations::default(),
             membership: membership::Membership::default(),
             objects: objects::Objects::default(),
+            greedy: Default::default(),
             services: services::Services::default(),
             preemptions: Vec::new(),
             births: BTreeMap::new(),

@@ -25,7 +25,7 @@ pub const TREE_KIND: u8 = 9;
 /// Users turn to a new name this often, so that creations race throughout the faults.
 const NEW_NAME_EVERY: Span = Span::secs(5);
 /// After this long without an answer, a request was lost with its peer's process.
-const GIVE_UP_AFTER: Span = Span::secs(45);
+pub const GIVE_UP_AFTER: Span = Span::secs(45);
 
 /// A request that waits for its answer.
 #[derive(Debug)]
@@ -96,6 +96,7 @@ impl World {
         let pause = Span(200_000 + self.rng.below(1_500_000));
         self.at(pause, Event::User(Act::UseObjects));
         self.check_object_copies();
+        self.tend_greedy_tenant();
         let now = self.t;
         self.objects.open.retain(|_, open| now.since(open.since) < GIVE_UP_AFTER);
         if !self.healed {
@@ -276,7 +277,7 @@ impl World {
                 return Some(format!("{wrong}: {record:?}"));
             }
         }
-        None
+        self.unsettled_greedy()
     }
 
     /// A member that has a card or a record of this name.

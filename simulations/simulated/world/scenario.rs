@@ -371,7 +371,7 @@ impl Scenario {
                 self.faults.lost_disk = Span::ZERO;
             }
             Bug::ConfirmedAlive => self.never_of = 1,
-            Bug::StartsOver | Bug::GrantsUnfetched | Bug::PinsForgotten => {}
+            Bug::StartsOver | Bug::GrantsUnfetched | Bug::PinsForgotten | Bug::EndlessDisk => {}
             Bug::TrustsItsDisk => (self.faults.lost_disk, self.faults.roll_back) = (Span::ZERO, Span::ZERO),
             Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence => self.faults.partition = Span::secs(5),
             Bug::NeverUnpins | Bug::KeepExpires | Bug::KeepsNames => self.retain = Some(Span::secs(5)),

@@ -401,6 +401,7 @@ impl World {
         }
         self.answered_census(token, &response);
         self.answered_object(token, &response);
+        self.answered_greedy(token, &response);
         self.answered_service(token, &response);
         if self.answered_reserver(token, &response) {
             return;
