@@ -159,8 +159,7 @@ fn the_wait_for_a_dead_node_is_not_part_of_the_attempt() {
     for (guarded, grace) in [(true, GRACE), (true, None), (false, None)] {
         let rig = Rig::running(guarded, grace, 1);
         let dir = rig.keeper.dir(key(1));
-        let mut started = dir.started().expect("reads").expect("it runs");
-        started.at = WallTime(1_000);
+        let started = starling_backend::files::Started { at: WallTime(1_000), nodes: None };
         dir.write_started(&started).expect("written");
         if guarded {
             let sign = std::fs::File::open(dir.file("alive")).expect("its guard was heard");
