@@ -14,8 +14,10 @@ use starling_model::record::Change;
 use starling_protocol::message::RecordKey;
 use starling_protocol::value::ValueError;
 
+use super::disk_use::Accounts;
 use super::last_copy::{last_resort, relist};
 use super::pins::{Pins, Presence};
+use super::replacement::{self, Admission};
 use super::review::Review;
 use super::salvage::{self, Offer};
 use super::subject::Owner;
@@ -93,6 +95,7 @@ pub(super) struct Holder {
     pub unsound: BTreeSet<RecordKey>,
     leaving: BTreeSet<PeerName>,
     review: Review,
+    pub admission: Admission,
 }
 
 impl Holder {
@@ -247,7 +250,14 @@ impl Holder {
         cx.propose_on(followed.row.owner.origin(), task, Purpose::Files(FilesPurpose::Hold(key)));
     }
 
-    pub fn on_result(&mut self, cx: &mut Context, pins: &mut Pins, key: RecordKey, result: &OpResult) {
+    pub fn on_result(
+        &mut self,
+        cx: &mut Context,
+        pins: &mut Pins,
+        accounts: &Accounts,
+        key: RecordKey,
+        result: &OpResult,
+    ) {
         self.in_flight = self.in_flight.saturating_sub(1);
         self.hinted.remove(&key);
         match result {
@@ -256,10 +266,9 @@ impl Holder {
                 self.match_pins(cx, pins, key, record);
                 self.keep_found(cx, pins, key, Some(record));
                 let task = self.salvage(cx, pins, key, record).or_else(|| {
+                    let change = self.next_change(cx, pins, accounts, record);
                     let Followed { row, found, .. } = self.records.get(&key)?;
-                    let change = self
-                        .next_change(cx, pins, record)
-                        .or_else(|| relist(cx, record, row.pins.values(), found))?;
+                    let change = change.or_else(|| relist(cx, record, row.pins.values(), found))?;
                     Some(match record {
                         Subject::Job(_) => Task::Job(Change::Files(change)),
                         Subject::Object(_) => Task::Object(ObjectChange::Files(change)),
@@ -348,13 +357,27 @@ impl Holder {
     }
 
     /// Starts the fetches that are needed, and returns the next change that this holder should make to the record.
-    fn next_change(&self, cx: &mut Context, pins: &mut Pins, record: Subject) -> Option<FilesChange> {
+    fn next_change(
+        &mut self,
+        cx: &mut Context,
+        pins: &mut Pins,
+        accounts: &Accounts,
+        record: Subject,
+    ) -> Option<FilesChange> {
         let mut change = None;
         for (stored, copy) in record.files().copies() {
             if !cx.is_me(&copy.holder) {
                 continue;
             }
             let (tree, number) = (stored.tree.id, copy.number);
+            if !copy.confirmed
+                && pins.presence(&tree) == Presence::Unchecked
+                && let Err(why) = self.admission.admit(cx, accounts, record, stored)
+            {
+                change = change
+                    .or(copy.problem.is_none().then_some(FilesChange::Report { number, problem: Some(why) }));
+                continue;
+            }
             match pins.presence(&tree) {
                 Presence::Stored if !copy.confirmed => {
                     change = Some(FilesChange::Report { number, problem: None })
@@ -384,7 +407,7 @@ impl Holder {
             .trees
             .iter()
             .filter(leads)
-            .find_map(|stored| Some((stored, record.repair_plan(cx.view, stored, &self.leaving)?)))?;
+            .find_map(|stored| Some((stored, replacement::plan(cx, record, stored, &self.leaving)?)))?;
         for copy in stored.copies.iter().filter(|copy| plan.drop.contains(&copy.number)) {
             record.hint_dropped(cx, &copy.holder.peer);
         }

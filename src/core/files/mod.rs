@@ -17,6 +17,7 @@ mod holder;
 mod last_copy;
 pub(crate) mod overrun;
 mod pins;
+mod replacement;
 mod review;
 mod salvage;
 mod subject;
@@ -271,7 +272,10 @@ impl Files {
                 }
                 self.pins.damaged(tree)
             }
-            DataEvent::DiskRoom(room) => return self.accounts.measured(cx, room),
+            DataEvent::DiskRoom(room) => {
+                self.holder.admission.measured(&self.pins, room);
+                return self.accounts.measured(cx, room);
+            }
             DataEvent::Snapshot { key, .. }
             | DataEvent::CheckpointProgress(key)
             | DataEvent::CheckpointCorrupt { key, .. } => {
@@ -313,7 +317,7 @@ impl Files {
         match purpose {
             FilesPurpose::Hold(key) => {
                 let before = cx.out.len();
-                self.holder.on_result(cx, &mut self.pins, key, result);
+                self.holder.on_result(cx, &mut self.pins, &self.accounts, key, result);
                 let deleted = cx.out[before..].iter().filter_map(|output| match output {
                     Output::Data(DataCommand::Unpin(tree)) if is_deleted(result, tree) => Some(*tree),
                     _ => None,

@@ -202,3 +202,32 @@ fn only_the_jobs_that_fill_the_last_room_are_stopped_and_they_wait_for_space() {
     mesh.run(Span::secs(90));
     assert_eq!(mesh.get("a", jobs[0]).state, JobState::Running);
 }
+
+#[test]
+fn replaced_copies_leave_room_for_other_tenants_and_reach_the_disk_that_has_some() {
+    let mut mesh = Mesh::new(&["a", "b", "c", "d", "e", "f"].map(|peer| (peer, 1)));
+    let staying = |mesh: &mut Mesh, peers: &str| {
+        mesh.sites.iter_mut().for_each(|(peer, site)| site.draining = !peers.contains(peer.as_str()));
+        (0..25).for_each(|_| drop(mesh.store_files(tree(0, 1))));
+    };
+    staying(&mut mesh, "ab");
+    let mut store =
+        |tenant, code| (mesh.submit("a", JobSpec { hold: true, ..with_code(tenant, code) }), code);
+    let greedy: Vec<_> = (1..=12).map(|n| store("greedy", tree(n, 10))).collect();
+    let modest = store("modest", tree(13, 1));
+    mesh.store_files(tree(0, 1));
+    let copies = |mesh: &mut Mesh| {
+        let all: Vec<_> = greedy.iter().flat_map(|(job, code)| mesh.holders_of(*job, *code)).collect();
+        ["b", "c", "d", "e", "f"].map(|peer| all.iter().filter(|holder| **holder == name(peer)).count())
+    };
+
+    // Three copies would fit on each disk, but leave next to nothing.
+    ["c", "d", "e"].into_iter().for_each(|peer| mesh.measure(peer, 32));
+    staying(&mut mesh, "acde");
+    assert_eq!(copies(&mut mesh), [6, 2, 2, 2, 0]);
+    assert!(!mesh.holders_of(modest.0, modest.1).contains(&name("b")));
+
+    ["c", "d", "e"].into_iter().for_each(|peer| mesh.measure(peer, 5));
+    staying(&mut mesh, "acdef");
+    assert_eq!(copies(&mut mesh), [0, 2, 2, 2, 6]);
+}
