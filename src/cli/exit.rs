@@ -170,6 +170,7 @@ impl From<starling_data::Error> for Failure {
             Kind::NotFound => (404, "not_found", ""),
             Kind::Refused | Kind::InTheWay | Kind::Invalid => (400, "usage", ""),
             Kind::Changed | Kind::Denied => (409, "refused", ""),
+            Kind::OverQuota => (422, "over_quota", ""),
             Kind::DiskFull => (503, "disk_full", ""),
             Kind::Network | Kind::Busy => {
                 (503, "unreachable", "run the command again, at any peer; it resumes")

@@ -34,6 +34,8 @@ pub enum ErrorKind {
     Corrupt,
     /// The disk has no room for the tree.
     DiskFull,
+    /// The tenant has its whole share of the disk.
+    OverQuota,
     /// A manifest, request or answer is malformed.
     Invalid,
     /// The folder must not be uploaded: a state folder, a home folder or `/`.

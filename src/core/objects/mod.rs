@@ -145,9 +145,17 @@ impl Objects {
             }
             ObjectRequest::RestoreJob(_) => Err(ObjectError::Invalid("a job is not an object".into())),
             ObjectRequest::Get(name) => self.resolve(cx, name, Request { token, write: None }),
-            ObjectRequest::Write { name, based_on, content, trees } => self
-                .plan(cx, &name, based_on, content, trees)
-                .and_then(|write| self.resolve(cx, name, Request { token, write: Some(Box::new(write)) })),
+            ObjectRequest::Write { name, based_on, content, trees } => {
+                if let Some(Content { tenant, restriction, .. }) = &content
+                    && trees.iter().any(|edit| matches!(edit, TreeEdit::Add { in_place: false, .. }))
+                    && let Some(why) = cx.crowding.refusal(cx.view, tenant, &restriction.placement())
+                {
+                    let response = ClientResponse::Error(ClientError::OverQuota(why));
+                    return cx.out.push(Output::Reply { token, response });
+                }
+                self.plan(cx, &name, based_on, content, trees)
+                    .and_then(|write| self.resolve(cx, name, Request { token, write: Some(Box::new(write)) }))
+            }
         };
         if let Err(error) = started {
             reply(cx, token, Err(error));
@@ -163,7 +171,7 @@ impl Objects {
         );
     }
 
-    /// Checks a write against its tenant's shares, and chooses the holders of the trees that it adds.
+    /// Checks a write against its tenant's share of the names, and chooses the holders of the trees that it adds.
     fn plan(
         &mut self,
         cx: &Context,
@@ -183,11 +191,7 @@ impl Objects {
         let plan = |edit: TreeEdit| {
             let plan = match &edit {
                 TreeEdit::Add { copies, in_place: false, .. } => {
-                    match cx.crowding.refusal(cx.view, tenant, &placement) {
-                        Some(why) => Err(why),
-                        None => edit
-                            .plan(&cx.crowding.view_for(cx.view, tenant, &placement, *copies), &restriction),
-                    }
+                    edit.plan(&cx.crowding.view_for(cx.view, tenant, &placement, *copies), &restriction)
                 }
                 _ => edit.plan(cx.view, &restriction),
             };

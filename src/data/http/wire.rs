@@ -193,6 +193,7 @@ impl Error {
             ErrorKind::Invalid => StatusCode::BAD_REQUEST,
             ErrorKind::Refused | ErrorKind::Denied => StatusCode::FORBIDDEN,
             ErrorKind::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+            ErrorKind::OverQuota => StatusCode::UNPROCESSABLE_ENTITY,
             ErrorKind::Busy => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Network => StatusCode::BAD_GATEWAY,
             ErrorKind::Corrupt | ErrorKind::Io => StatusCode::INTERNAL_SERVER_ERROR,
