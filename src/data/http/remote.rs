@@ -190,6 +190,12 @@ impl Remote {
         }
     }
 
+    /// Fails unless the store has the tree and knows of no damage to it. An older store does not tell of damage.
+    pub async fn check(&self, tree: TreeId) -> Result<()> {
+        let request = wire::whole([Frame::WantPages(Vec::new())]);
+        self.0.call(Route { tree, action: Action::Pages }, request).await?.try_next().await.map(drop)
+    }
+
     /// The verified manifest of a tree.
     pub async fn manifest(&self, tree: TreeId) -> Result<Arc<Manifest>> {
         let (mut run, mut collector) = (Run::new(self, Meter::new(|_| {})), Collector::new(tree));

@@ -112,6 +112,10 @@ async fn answer(store: &Store, route: Route, limits: Limits, request: Frames) ->
     match route.action {
         Action::Pages => {
             let Frame::WantPages(hashes) = only_frame(request).await? else { return Err(unexpected()) };
+            // A request for no pages asks whether the copy is known to be damaged.
+            if let Some(damage) = store.problem(route.tree).filter(|_| hashes.is_empty()) {
+                return Err(damage);
+            }
             let manifest = store.hold_for_reading(route.tree)?.manifest().await?;
             blocking(move || Ok(wire::whole(page_frames(&manifest, &hashes)))).await
         }

@@ -199,6 +199,8 @@ async fn a_corrupt_holder_says_so_serves_its_other_files_and_is_repaired_by_one_
     flip_byte(&bad.stored(&scan).join("files/large"), 9 * MIB);
     let downloaded = remote(&bad).download(scan.id(), target.path(), |_| {}).await;
     assert_fails(downloaded, ErrorKind::Corrupt, "stored copy of \"large\"");
+    assert_fails(remote(&bad).check(scan.id()).await, ErrorKind::Corrupt, "stored copy of");
+    remote(&good).check(scan.id()).await.expect("it is intact");
     let file = remote(&bad).read_file(scan.manifest(), Path::new("z"), 0).await.expect("opens");
     assert_eq!(file.try_collect::<Vec<_>>().await.expect("reads").concat(), b"z");
     let (_, transfer) =

@@ -148,6 +148,7 @@ impl Location {
     }
 
     /// This peer's copy, or else that of the first peer to answer. All are asked at once, because one may have just died.
+    /// A copy that is known to be damaged comes last; its other files can still be read.
     async fn among(
         data: &DataService,
         tree: TreeId,
@@ -157,17 +158,24 @@ impl Location {
         if let Some(hold) = data.store().hold(tree) {
             return Ok(Self::Here(hold));
         }
-        let mut answers: FuturesUnordered<_> =
-            peers.chunks(1).map(|peer| data.locate_for(tree, peer, flow)).collect();
+        let mut answers = FuturesUnordered::new();
+        for peer in peers.chunks(1) {
+            answers.push(async move {
+                let remote = data.locate_for(tree, peer, flow).await?;
+                starling_data::Result::Ok((remote.check(tree).await.is_ok(), remote))
+            });
+        }
+        let mut damaged = None;
         let mut failure = starling_data::Error::new(ErrorKind::NotFound, "no reachable cluster has a copy");
         while let Some(answer) = answers.next().await {
             match answer {
-                Ok(remote) => return Ok(Self::There(remote)),
+                Ok((true, remote)) => return Ok(Self::There(remote)),
+                Ok((false, remote)) => damaged = Some(Self::There(remote)),
                 Err(cause) if cause.kind != ErrorKind::NotFound => failure = cause,
                 Err(_) => {}
             }
         }
-        Err(failure)
+        damaged.ok_or(failure)
     }
 }
 
