@@ -242,7 +242,9 @@ async fn through_peer(session: &Session, item: &BackupItem) -> Result<Restored, 
     }
     Ok(match status.exists && status.needs.is_empty() {
         true => Ok((is_new, status.waits.is_some())),
-        false => Err("the peer evicted its files before it could keep them; free space on its disk".into()),
+        false => {
+            Err("its files were evicted before they could be kept; free space on the peers' disks".into())
+        }
     })
 }
 

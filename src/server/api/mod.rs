@@ -116,6 +116,7 @@ pub struct Parts {
     pub(crate) services: Arc<starling_control::services::Board>,
     pub(crate) datasets: starling_control::datasets::Work,
     pub(crate) live_trees: files::live::LiveTrees,
+    pub(crate) restore_spread: std::sync::Mutex<backup::spread::Spread>,
     pub(crate) audit: audit::Throttle,
     pub(crate) failure_rate: checkpoint_interval::FailureRate,
 }
@@ -135,6 +136,7 @@ impl Api {
             services,
             datasets: Default::default(),
             live_trees: Default::default(),
+            restore_spread: Default::default(),
             audit: Default::default(),
             failure_rate: Default::default(),
         });

@@ -1,12 +1,13 @@
 //! The peer's part of `starling backup` and `starling restore`.
 //!
-//! The command drives both, an item at a time, so the peer keeps no state between requests. `save` describes what the mesh
-//! has, `restore` creates it in another mesh, `usage` gathers the clusters' histories, and `bucket` gives the command this
+//! The command drives both, an item at a time. `save` describes what the mesh has, `restore` creates it in another mesh,
+//! `spread` divides its files among the disks, `usage` gathers the clusters' histories, and `bucket` gives the command this
 //! peer's object storage.
 
 pub(super) mod bucket;
 pub(super) mod restore;
 pub(super) mod save;
+pub(super) mod spread;
 pub(super) mod usage;
 
 use axum::body::{Body, Bytes};

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use serde::de::DeserializeOwned;
-use starling_base::Home;
+use starling_base::{Home, PeerName, lock};
 use starling_client::documents::{BackupItem, BackupKind, RestoreStatus, wall_now};
 use starling_control::datasets::inside::require_storage;
 use starling_control::{objects, secrets};
@@ -12,6 +12,7 @@ use starling_data::{Limits, Route};
 use starling_model::JobRecord;
 use starling_model::dataset::Dataset;
 use starling_model::files::{Files, Restriction, Tree};
+use starling_model::flow::{Class, Flow};
 use starling_model::object::{Draft, Kind, Object, TreeEdit};
 use starling_model::restore::restored;
 use starling_model::secret::{SecretRef, check_value};
@@ -21,8 +22,9 @@ use starling_protocol::ring::Ring;
 use starling_runtime::CallError;
 use starling_runtime::data::DataService;
 use starling_serving::Service;
+use tokio_util::task::AbortOnDropHandle;
 
-use super::{SavedObject, SavedVersion, find_job, large_body, other_kind, usage};
+use super::{SavedObject, SavedVersion, find_job, large_body, other_kind, spread, usage};
 use crate::api::error::refused;
 use crate::api::files::Bulk;
 use crate::api::files::entitled::Destination;
@@ -44,11 +46,12 @@ pub async fn upload(State(api): State<Api>, bulk: Bulk, request: Request) -> Api
     let wanted = "path: give a tree id of 64 hexadecimal digits, and then offer or upload";
     let route = route.ok_or_else(|| ApiError::BadRequest(wanted.into()))?;
     require_storage(&api, &Restriction::default(), "a backup").await?;
+    let chosen = lock(&api.restore_spread).receiver(&route.tree);
+    let (receiver, restriction) = chosen.unwrap_or_else(|| (api.name.clone(), Restriction::default()));
     let own = api.clone();
     let work = move |data: DataService| async move {
-        Ok(own
-            .receive(Destination::Here(data.store().clone()), route, Limits::NONE, None, request.into_body())
-            .await)
+        let to = store_of(&own, &data, &receiver, restriction);
+        Ok(own.receive(to, route, Limits::NONE, None, request.into_body()).await)
     };
     bulk.answer(&api, api.stream_permit()?, work).await
 }
@@ -100,18 +103,48 @@ async fn secret(api: &Api, item: &BackupItem, create: bool) -> ApiResult<Restore
     Ok(RestoreStatus { exists: create || current.is_some(), ..RestoreStatus::default() })
 }
 
-/// Those of these trees that this peer lacks. Looking at the others keeps them from being evicted for a while.
-fn lacking(api: &Api, trees: impl IntoIterator<Item = Tree>) -> ApiResult<Vec<Tree>> {
-    let data = api.data()?;
-    Ok(trees.into_iter().filter(|tree| data.store().hold_own(tree.id).is_none()).collect())
+/// The store of a member that receives a tree.
+fn store_of(api: &Api, data: &DataService, peer: &PeerName, restriction: Restriction) -> Destination {
+    if *peer == api.name {
+        return Destination::Here(data.store().clone());
+    }
+    let (regions, compliance) = (restriction.regions, restriction.compliance);
+    let flow = Flow { regions, compliance, ..Flow::new(Class::Result, "default", "restore") };
+    Destination::There(data.remote_for(peer, &flow))
 }
 
-/// The status of an item that does not exist.
-async fn absent(api: &Api, item: &BackupItem, restriction: &Restriction) -> ApiResult<RestoreStatus> {
+/// The trees that their receivers lack. Looking at the others keeps them from being evicted for a while.
+async fn lacking(api: &Api, trees: &[(Tree, PeerName)], restriction: &Restriction) -> ApiResult<Vec<Tree>> {
+    let (data, mut needs) = (api.data()?, Vec::new());
+    for &(tree, ref receiver) in trees {
+        let has = match store_of(api, &data, receiver, restriction.clone()) {
+            Destination::Here(store) => store.hold_own(tree.id).is_some(),
+            Destination::There(remote) => {
+                let asked = data.runtime().spawn(async move { remote.check(tree.id).await });
+                // If the member does not answer, the upload says why.
+                matches!(AbortOnDropHandle::new(asked).await, Ok(Ok(())))
+            }
+        };
+        needs.extend((!has).then_some(tree));
+    }
+    Ok(needs)
+}
+
+/// The status of an item that does not exist, and the receiver of each of its trees.
+async fn absent(
+    api: &Api,
+    item: &BackupItem,
+    restriction: &Restriction,
+) -> ApiResult<(RestoreStatus, Vec<(Tree, PeerName)>)> {
     if !item.trees.is_empty() {
         require_storage(api, restriction, "it").await?;
     }
-    Ok(RestoreStatus { needs: lacking(api, item.trees.iter().copied())?, ..RestoreStatus::default() })
+    let (view, limits) = (api.handle.view(), api.data()?.upload_limits());
+    let choose =
+        |tree: &Tree| (*tree, lock(&api.restore_spread).choose(&view, &api.name, tree, restriction, limits));
+    let receivers: Vec<_> = item.trees.iter().map(choose).collect();
+    let needs = lacking(api, &receivers, restriction).await?;
+    Ok((RestoreStatus { needs, ..RestoreStatus::default() }, receivers))
 }
 
 /// The status of an item whose record lists these files.
@@ -127,7 +160,13 @@ async fn present(
     let (mut nowhere, mut waits, mut failing) = (Vec::new(), None, true);
     for stored in files.trees.iter().filter(|stored| item.trees.contains(&stored.tree)) {
         let (copies, wanted) = (stored.holders().filter(on_member).count(), stored.wanted);
-        nowhere.extend((copies == 0).then_some(stored.tree));
+        if copies == 0 {
+            // The other holders fetch the tree from the first.
+            let first = stored.copies.iter().map(|copy| &copy.holder).find(on_member);
+            let receiver = first.map_or(&api.name, |home| &home.peer);
+            lock(&api.restore_spread).assign(stored.tree.id, receiver, restriction);
+            nowhere.push((stored.tree, receiver.clone()));
+        }
         if copies < wanted.into() {
             let coming = || stored.copies.iter().filter(|copy| !copy.confirmed);
             failing &= coming().all(|copy| copy.problem.is_some());
@@ -140,7 +179,7 @@ async fn present(
             ));
         }
     }
-    let needs = lacking(api, nowhere)?;
+    let needs = lacking(api, &nowhere, restriction).await?;
     if !needs.is_empty() {
         require_storage(api, restriction, "it").await?;
     }
@@ -154,13 +193,14 @@ async fn job(api: &Api, item: &BackupItem, create: bool) -> ApiResult<RestoreSta
     let record = match find_job(api, saved.id()).await? {
         Some(record) => record,
         None => {
-            let status = absent(api, item, &restriction).await?;
+            let (status, receivers) = absent(api, item, &restriction).await?;
             if !create || !status.needs.is_empty() {
                 return Ok(status);
             }
             let here = Home { peer: api.name.clone(), store: api.handle.about().store };
-            let record =
+            let mut record =
                 restored(&saved, &view, &here, &item.trees, wall_now()).map_err(|why| refused(why, ""))?;
+            spread::list_copies(&view, &mut record, &receivers);
             api.call(ClientRequest::Object(Box::new(ObjectRequest::RestoreJob(Box::new(record.clone())))))
                 .await?;
             record
@@ -186,7 +226,7 @@ fn saved_object<K: Kind>(item: &BackupItem) -> ApiResult<SavedObject<K>> {
     Ok(saved)
 }
 
-/// Creates an object once this peer has its trees. `removed` is what an earlier object of that name has left.
+/// Creates an object once its trees have arrived. `removed` is what an earlier object of that name has left.
 async fn create_object<K: Kind>(
     api: &Api,
     item: &BackupItem,
@@ -194,14 +234,14 @@ async fn create_object<K: Kind>(
     removed: Option<Object<K>>,
     create: bool,
 ) -> ApiResult<RestoreStatus> {
-    let status = absent(api, item, &saved.restriction).await?;
+    let (status, receivers) = absent(api, item, &saved.restriction).await?;
     if !create || !status.needs.is_empty() {
         return Ok(status);
     }
     let add = |SavedVersion { number, tree, copies }| TreeEdit::Add {
         version: number,
         tree,
-        source: api.name.clone(),
+        source: receivers.iter().find(|(other, _)| *other == tree).map_or(&api.name, |(_, at)| at).clone(),
         copies,
         in_place: false,
     };
