@@ -353,3 +353,14 @@ chaos() {
 
 stage_chaos() { chaos 1 1; }
 stage_chaos_fresh() { chaos "$seed" 10; }
+
+stage_chaos_storage() {
+    if ! { [[ $(id -u) == 0 ]] && unshare --mount true; }; then
+        skip "starling chaos --storage needs root and the right to mount"
+        return
+    fi
+    [[ -e $logs/programs ]] || stage_compile
+    show "starling chaos --storage --peers 4 --seed $seed"
+    expect '.violations == 0 and .peers_replaced == 4 and ([.bits_flipped, .greedy_refusals, .fetched, .restored] | min > 0)' \
+        "$target/debug/starling" chaos --storage --peers 4 --seed "$seed" --json
+}

@@ -156,11 +156,13 @@ pub(crate) struct Asking {
 
 pub(crate) type CommandResult = Result<Reply, Failure>;
 
-/// Carries out a command line and returns the exit code. `work` runs the sample workloads of `starling work`.
+/// Carries out a command line and returns the exit code. `work` runs the sample workloads of `starling work`, and
+/// `storage_chaos` runs `starling chaos --storage`.
 pub fn run(
     line: impl IntoIterator<Item = OsString>,
     wiring: Wiring,
     work: fn(WorkCommand) -> ExitCode,
+    storage_chaos: fn(ChaosArgs) -> ExitCode,
 ) -> ExitCode {
     let Invocation { global, action } = match parse(line) {
         Ok(invocation) => invocation,
@@ -169,7 +171,11 @@ pub fn run(
             return ExitCode::from(if error.use_stderr() { exit::USAGE } else { exit::OK });
         }
     };
-    let Action::Released(command) = action else { return ask(&global, action) };
+    let command = match action {
+        Action::Released(command) => command,
+        Action::StorageChaos(args) => return storage_chaos(ChaosArgs { json: global.json, ..args }),
+        other => return ask(&global, other),
+    };
     match command {
         Command::Up(args) => (wiring.up)(UpArgs { state: global.state, ..args }),
         Command::Demo(args) => (wiring.demo)(DemoArgs { json: global.json, ..args }),
@@ -232,6 +238,7 @@ pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
         Action::Backup(args) => return Box::pin(backup::backup(asking, args)).await,
         Action::Restore(args) => return Box::pin(backup::restore(asking, args)).await,
         Action::Job(verb) => return Box::pin(retention::perform(asking, verb)).await,
+        Action::StorageChaos(args) => Command::Chaos(args),
         Action::Released(command) => command,
     };
     let reads_only = command.reads_only();

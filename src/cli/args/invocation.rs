@@ -5,9 +5,9 @@
 
 use std::path::PathBuf;
 
-use clap::{ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches, Subcommand};
+use clap::{Arg, ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches, Subcommand};
 
-use super::{Cli, Command, Global, RunArgs};
+use super::{ChaosArgs, Cli, Command, Global, RunArgs};
 use crate::backup::{BackupArgs, RestoreArgs};
 use crate::storage::StorageArgs;
 
@@ -28,6 +28,8 @@ pub enum Action {
     Backup(BackupArgs),
     Restore(RestoreArgs),
     Job(JobVerb),
+    /// `starling chaos --storage`
+    StorageChaos(ChaosArgs),
     /// Any command that [`Command`] describes completely.
     Released(Command),
 }
@@ -39,8 +41,14 @@ pub fn command_line() -> clap::Command {
         let about = run.get_about().cloned().unwrap_or_default();
         RunFlags::augment_args(run).about(about).mut_arg("checkpoint", |flag| flag.action(ArgAction::Append))
     };
+    let storage = Arg::new("storage")
+        .long("storage")
+        .action(ArgAction::SetTrue)
+        .conflicts_with_all(["minutes", "jobs_per_minute", "report", "plan"])
+        .help("Test stored files instead: a greedy tenant, flipped bits, replaced peers and a backup");
     Cli::command()
         .mut_subcommand("run", run)
+        .mut_subcommand("chaos", |chaos| chaos.arg(storage))
         .subcommand(BackupArgs::augment_args(clap::Command::new("backup")))
         .subcommand(RestoreArgs::augment_args(clap::Command::new("restore")))
         .mut_subcommand("job", JobVerb::add_to)
@@ -59,6 +67,9 @@ impl Invocation {
                     RunFlags { checkpoints, ..RunFlags::from_arg_matches(own)? },
                 )
             }
+            Some(("chaos", own)) if own.get_flag("storage") => {
+                Action::StorageChaos(ChaosArgs::from_arg_matches(own)?)
+            }
             Some(("backup", own)) => Action::Backup(BackupArgs::from_arg_matches(own)?),
             Some(("restore", own)) => Action::Restore(RestoreArgs::from_arg_matches(own)?),
             Some(("job", own)) if own.subcommand().is_some() => JobVerb::read(own)?,
@@ -75,7 +86,12 @@ impl Action {
     pub fn is_dry_run(&self) -> bool {
         match self {
             Self::Run(args, _) => args.dry_run,
-            Self::Resume(_) | Self::Job(_) | Self::Storage(_) | Self::Backup(_) | Self::Restore(_) => false,
+            Self::Resume(_)
+            | Self::Job(_)
+            | Self::Storage(_)
+            | Self::Backup(_)
+            | Self::Restore(_)
+            | Self::StorageChaos(_) => false,
             Self::Released(command) => command.is_dry_run(),
         }
     }

@@ -5,12 +5,13 @@ mod bounds;
 mod disks;
 mod guards;
 mod history;
+mod leaks;
 mod load;
 mod machines;
 mod nemesis;
 mod page;
 mod plan;
-mod storage;
+pub mod storage;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,15 +95,18 @@ pub fn main(args: ChaosArgs) -> ExitCode {
             }
             if summary.violations == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) }
         }
-        Err(error) => {
-            say!("starling: chaos: {error}");
-            ExitCode::from(match error {
-                FleetError::Network(_) | FleetError::Invalid(_) => EXIT_REFUSED,
-                FleetError::Interrupted => EXIT_INTERRUPTED,
-                _ => EXIT_FAULT,
-            })
-        }
+        Err(error) => unjudged(&error),
     }
+}
+
+/// Says why a run ended without a verdict, and returns the exit code.
+fn unjudged(error: &FleetError) -> ExitCode {
+    say!("starling: chaos: {error}");
+    ExitCode::from(match error {
+        FleetError::Network(_) | FleetError::Invalid(_) => EXIT_REFUSED,
+        FleetError::Interrupted => EXIT_INTERRUPTED,
+        _ => EXIT_FAULT,
+    })
 }
 
 /// What a peer under chaos is configured with: quick renewals, and every second one moves its jobs away
@@ -178,7 +182,7 @@ impl Folder {
 impl Drop for Folder {
     fn drop(&mut self) {
         if self.keep {
-            say!("logs, ledger and states are in {}", self.path.display());
+            say!("the logs and state folders are in {}", self.path.display());
         } else {
             // What cannot be removed is only litter.
             let _ = std::fs::remove_dir_all(&self.path);
@@ -234,7 +238,7 @@ async fn perform(
 
     history::read_all(&clients, &troubles.histories, &sent).await;
 
-    let leaks = storage::leaks(&mut stage.fleet, &jobs).await?;
+    let leaks = leaks::leaks(&mut stage.fleet, &jobs).await?;
 
     let (entries, malformed) = read_all(&yard.ledger)?;
     let verdict = judged(&entries, malformed, &sent, &jobs);
