@@ -40,10 +40,12 @@ pub use self::space::{DiskSpace, measure_disk};
 /// The name of the store's folder inside the state folder.
 pub const FOLDER: &str = "trees";
 
+/// However short the cache time is, an upload has this long to be listed by a record.
+const GRACE_MIN: Duration = Duration::from_secs(90);
 const SCRUB_PAUSE: Duration = Duration::from_secs(60);
 /// Each tree that is pinned or in use is read back this often, as far as the rate allows.
 const SCRUB_EVERY: Duration = Duration::from_secs(24 * 3600);
-const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
+const SCRUB_BYTES_PER_SECOND: u64 = 10 << 20;
 /// The disk is checked for low space this often, and a whole collection takes the place of every so many checks.
 const RELIEVE_EVERY: Duration = Duration::from_secs(1);
 const CHECKS_PER_COLLECTION: u64 = 60;
@@ -117,7 +119,7 @@ impl DataService {
             cache_bytes: cache_bytes.0,
             cache_time: config.cache_time.to_std(),
             keep_free: keep_free.0,
-            ..StoreConfig::default()
+            grace: config.cache_time.to_std().clamp(GRACE_MIN, StoreConfig::default().grace),
         };
         let key = config.key_file.as_deref().map(starling_data::Key::read).transpose()?;
         let store = Store::open_with_key(&state.join(FOLDER), store_config, key)?;
