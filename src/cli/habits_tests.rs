@@ -193,10 +193,13 @@ fn a_verb_of_job_may_come_before_or_after_the_job() {
         ("starling job help", r#"id: "help""#),
         ("starling job keep", r#"id: "keep""#),
         ("starling job rm release", "Some(Release)"),
+        ("starling job rm confirm-lost --epoch 2 --yes", "Some(ConfirmLost), epoch: Some(2), yes: true"),
+        ("starling job --yes keep --epoch 2 confirm-lost", "Some(ConfirmLost), epoch: Some(2), yes: true"),
+        ("starling job --yes keep confirm-lost", "Some(ConfirmLost), epoch: None, yes: true"),
     ] {
         assert!(action(line).expect(line).contains(meant), "{line}");
     }
-    for line in ["starling job", "starling job a release rm"] {
+    for line in ["starling job", "starling job a release rm", "starling job keep --undo"] {
         assert!(action(line).is_err(), "{line}");
     }
 }

@@ -209,7 +209,14 @@ pub fn run(
 fn parse(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Invocation, clap::Error> {
     let command = help::command();
     let line = states::respell_filter(&command, line.into_iter().map(Into::into).collect());
-    Invocation::read(&command.try_get_matches_from(line)?)
+    let parsed = command.try_get_matches_from(&line).and_then(|matches| Invocation::read(&matches));
+    // A line that is valid without the verbs `rm` and `keep` has its released meaning, in which they name a job.
+    if matches!(parsed, Err(_) | Ok(Invocation { action: Action::Job(_), .. }))
+        && let Ok(args::Cli { global, command: job @ Command::Job(_) }) = clap::Parser::try_parse_from(&line)
+    {
+        return Ok(Invocation { global, action: Action::Released(job) });
+    }
+    parsed
 }
 
 fn ask(global: &Global, action: Action) -> ExitCode {

@@ -153,17 +153,16 @@ impl JobVerb {
     fn read(job: &ArgMatches) -> Result<Action, clap::Error> {
         let mut verb = Self::from_arg_matches(job)?;
         let (Self::Rm { ids } | Self::Keep { ids, .. }) = &mut verb;
-        let first = job.get_one::<String>("id");
-        // These lines keep their released meaning, in which `rm` or `keep` is the name of a job.
-        if first.is_none() && (ids.is_empty() || *ids == ["release"] || *ids == ["confirm-lost"]) {
-            let line = ["starling", "job", "--"].into_iter().chain(job.subcommand_name());
-            let matches = Cli::command().try_get_matches_from(line.chain(ids.iter().map(String::as_str)))?;
-            return Command::from_arg_matches(&matches).map(Action::Released);
-        }
         if job.contains_id("word") {
             return Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, "give only one verb\n"));
         }
-        ids.splice(..0, first.cloned());
+        ids.splice(..0, job.get_one::<String>("id").cloned());
+        if ids.is_empty() {
+            return Err(clap::Error::raw(
+                clap::error::ErrorKind::MissingRequiredArgument,
+                "name at least one job\n",
+            ));
+        }
         Ok(Action::Job(verb))
     }
 }
