@@ -341,6 +341,8 @@ fn mixed_seeds_that_failed_hold() {
         (2_515_202_507, None),
         // A job was being placed at a member just as its removal finished.
         (3_200_000_734, None),
+        // A holder that read a record while it was isolated never dropped a surplus copy.
+        (4_100_002_806, None),
     ] {
         holds(&run(seed, &Fixed { forced: forced.into_iter().collect(), ..Fixed::default() }));
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use starling_base::share::WHOLE_SHARE;
-use starling_base::{Bytes, Instant, TreeId};
+use starling_base::{Bytes, Instant, Span, TreeId};
 use starling_model::feature::Feature;
 use starling_model::files::Tree;
 use starling_model::object::{Content, ObjectName, TreeEdit};
@@ -54,18 +54,22 @@ impl World {
         if !self.has_greedy_tenant() {
             return;
         }
+        // A removal rightly waits while no disk has room for the member's copies, so the operator lends some.
+        let is_enlarged =
+            self.healed && self.t.since(self.healed_at) > Span::secs(30) && !self.membership_settled();
         for i in 0..self.machines.len() {
             if self.runs(i) && self.supports(i, Feature::DiskShares) {
                 let held = self.machines[i].trees.kept.intersection(&self.greedy.trees).count() as u64;
                 let room = match self.scenario.bug {
                     Some(Bug::EndlessDisk) => u64::MAX,
+                    _ if is_enlarged => u64::MAX,
                     _ => DISK.0.saturating_sub(held * TREE.0).max(ROOM_MIN.0),
                 };
                 self.input(i, Input::Data(DataEvent::DiskRoom(room)));
             }
         }
         let waits = self.greedy.open.is_some_and(|(_, since, _)| self.t.since(since) < GIVE_UP_AFTER);
-        if !waits && self.greedy.phase != Phase::Done {
+        if !waits && !is_enlarged && self.greedy.phase != Phase::Done {
             self.ask_as_greedy(|_, _| ObjectRequest::Get(name()));
         }
     }

@@ -65,7 +65,7 @@ struct Followed {
     found: BTreeSet<TreeId>,
     /// The other holders, as last read.
     partners: BTreeSet<PeerName>,
-    /// A tree has too few good copies, so any new cluster is of interest.
+    /// A tree has too few good copies, or its repair was put off, so any new cluster is of interest.
     short: bool,
     /// When the record is read next. None while an operation is under way.
     due: Option<Instant>,
@@ -444,7 +444,7 @@ impl Holder {
             .values()
             .chain(&followed.found)
             .any(|tree| last_resort(cx, record, tree).is_some());
-        followed.short |= has_spare;
+        followed.short |= has_spare || cx.view.isolated;
         self.orphans.remove(&key);
         let elsewhere = |home: &Home| {
             !cx.is_me(home) && cx.view.members.get(&home.peer).is_some_and(|m| m.store == home.store)
