@@ -102,8 +102,8 @@ async fn evacuate(asking: &Asking, name: &PeerName, path: &str) -> Result<Remove
                 "nothing has moved off {name} for 3 minutes, so it stays a member, drained if it is up"
             );
             error.hint = format!(
-                "see `starling doctor` and repeat the command, keep the member with `starling undrain {name}`, or add \
-                 --force"
+                "`starling doctor` and `starling storage` show whether the other members are up and have room. Repeat \
+                 the command, keep the member with `starling undrain {name}`, or add --force"
             );
             return Err(ClientFailure::Api(409, error));
         }

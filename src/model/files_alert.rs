@@ -78,11 +78,13 @@ pub enum NoRoom {
     DiskShare,
     /// More jobs of a tenant.
     JobShare,
+    /// More names of a tenant.
+    NameShare,
 }
 
 impl NoRoom {
     /// Every one.
-    pub const ALL: [Self; 3] = [Self::Outputs, Self::DiskShare, Self::JobShare];
+    pub const ALL: [Self; 4] = [Self::Outputs, Self::DiskShare, Self::JobShare, Self::NameShare];
 
     /// Its kind of incident.
     pub fn kind(self) -> OtherKind {
@@ -96,6 +98,11 @@ impl NoRoom {
                 "disk-share",
                 "`starling storage` shows what takes the space. Delete ended jobs of the tenant with \
                  `starling job rm ID`, remove some of its datasets, or add disk space.",
+            ),
+            Self::NameShare => (
+                "name-share",
+                "Remove datasets, secrets or services of the tenant. Their names are freed within minutes while all \
+                 members are up.",
             ),
             Self::JobShare => (
                 "job-share",

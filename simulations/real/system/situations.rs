@@ -1,6 +1,7 @@
 //! In each bad situation, `doctor`, `incidents`, `job` and `why` name the real cause, and the remedy works.
 //!
 //! Every row has a mesh of its own, so that whatever else a command complains of is false. Several rows run at once.
+// tidy: long because it is one table
 
 use std::collections::BTreeSet;
 use std::fs;

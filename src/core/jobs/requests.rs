@@ -134,12 +134,12 @@ impl Peer {
                 let quotas = tenants.iter().map(|tenant| &tenant.card);
                 let mut found = Diagnosis::of(&self.cfg.name, &self.view, std::iter::empty(), quotas);
                 census::diagnose_jobs(self.members(), &self.acceptor, &mut found);
-                self.parts.objects.diagnose(&self.view, &mut found);
                 found.backend_closed =
                     self.parts.executor.closed_below.clone().filter(|_| !self.parts.executor.is_draining());
                 found.unreachable = self.parts.executor.unreachable();
                 found.storage = self.parts.files.diagnose(self.members(), &self.acceptor);
                 found.no_room = super::coordinator::no_room(self.members(), &self.acceptor, &self.crowding);
+                self.parts.objects.diagnose(&self.view, &mut found);
                 self.reply(token, ClientResponse::Diagnosis(Box::new(found)));
             }
             ClientRequest::Census(request) => {

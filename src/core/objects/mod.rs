@@ -1,4 +1,4 @@
-//! Named, versioned objects: users' requests, and the messages about names. See docs/decisions/18-objects.md.
+//! Named, versioned objects: users' requests, and the periodic work. See docs/decisions/18-objects.md.
 //!
 //! An object is an ordinary register. `catalog` maps each name to its register, `sync` copies that between members, and
 //! `naming` has the members agree on the register of a new name. `upkeep` is the work of the register's replicas.
@@ -9,6 +9,7 @@ mod buckets;
 mod catalog;
 mod epoch;
 mod index;
+mod messages;
 mod naming;
 mod outcome;
 mod reclamation;
@@ -18,16 +19,16 @@ mod upkeep;
 
 use std::collections::BTreeMap;
 
-use buckets::{BUCKETS, Comparison};
 use catalog::Catalog;
 use epoch::CatalogEpoch;
 use naming::{Found, Search};
 use outcome::outcome;
-use reclamation::{Reclamation, TOMBSTONES};
+use reclamation::Reclamation;
 use ring::digest;
 use starling_base::text::names;
 use starling_base::{Home, Instant, ObjectId, PeerName, Rng, Span};
 use starling_model::feature::Feature;
+use starling_model::files_alert::NoRoom;
 use starling_model::object::{
     Content, ObjectChange, ObjectName, ObjectOrigin, ObjectRecord, ObjectWrite, TreeEdit,
 };
@@ -36,10 +37,10 @@ use starling_protocol::api::{ClientError, ClientResponse, Output};
 use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::message::{Message, Origin, RecordKey, RegisterBody, RegisterRequest};
 use starling_protocol::objects::{
-    Entry, NameStep, ObjectCard, ObjectError, ObjectMessage, ObjectRequest, ObjectResponse, Vote,
+    Entry, ObjectCard, ObjectError, ObjectMessage, ObjectRequest, ObjectResponse,
 };
 use starling_protocol::value::{Value, ValueError};
-use sync::{Page, Sync};
+use sync::Sync;
 use upkeep::Upkeep;
 pub(crate) use upkeep::replica_view;
 
@@ -111,6 +112,11 @@ impl Objects {
 
     /// Adds the objects to a diagnosis. It looks at their cards only if some have lost their majority.
     pub fn diagnose(&self, view: &View, found: &mut Diagnosis) {
+        let tenants = self.catalog.index().usage.exhausted().join(", ");
+        if !tenants.is_empty() {
+            let text = format!("these tenants have their whole share of the mesh's names: {tenants}");
+            found.no_room.insert(NoRoom::NameShare, text);
+        }
         let sets = &self.catalog.index().replica_sets;
         match sets.keys().all(|homes| view.has_majority(homes)) {
             true => found.records += sets.values().sum::<u64>(),
@@ -319,105 +325,6 @@ impl Objects {
     pub fn reclaim(&mut self, cx: &mut Context) {
         if self.sync.loaded() && cx.disk_confirmed {
             self.reclamation.tick(cx, &mut self.catalog, &mut self.upkeep);
-        }
-    }
-
-    fn enter(&mut self, cx: &mut Context, epoch: CatalogEpoch) {
-        // The last epoch ended without this disk, so any of its entries may be for a reclaimed name.
-        if !self.sync.loaded() || epoch.previous != self.catalog.epoch().number {
-            self.catalog.clear(cx);
-            self.sync.restart(cx);
-        }
-        self.catalog.enter(cx, epoch);
-        self.reclamation.reports.clear();
-        self.searches.iter_mut().for_each(|search| search.enter(cx, epoch));
-    }
-
-    pub fn on_message(&mut self, cx: &mut Context, from: PeerName, message: ObjectMessage) {
-        let Some((sent_in, message)) = CatalogEpoch::open(cx, &from, message) else { return };
-        if sent_in.number > self.catalog.epoch().number {
-            self.enter(cx, sent_in);
-        }
-        let epoch = self.catalog.epoch();
-        self.sync.want(cx, epoch);
-        match message {
-            ObjectMessage::Card(card) => {
-                if sent_in == epoch
-                    || (card.retired.is_none() && !self.catalog.may_be_reclaimed(&card.origin))
-                {
-                    self.on_card(cx, &card);
-                }
-            }
-            // Any answer brings the sender into this epoch.
-            _ if sent_in.number < epoch.number => {
-                epoch.send(cx, &from, ObjectMessage::Digest(self.catalog.digest()))
-            }
-            ObjectMessage::Named { name, body } if name == TOMBSTONES => {
-                let Ok(report) = serde_json::from_value(body) else { return };
-                let Some(next) = self.reclamation.on_report(cx, &self.catalog, from, report) else { return };
-                self.enter(cx, next);
-                for peer in cx.view.members.keys() {
-                    next.answer(cx, peer, ObjectMessage::Digest(self.catalog.digest()));
-                }
-            }
-            ObjectMessage::Ask { round, members, name, step } => {
-                if let Some(card) = self.catalog.card(&name) {
-                    epoch.answer(cx, &from, ObjectMessage::Card(card.clone()));
-                    // The tombstone alone does not tell the asker that no majority has gone on to use the name again.
-                    if card.retired.is_some()
-                        && step == NameStep::Query
-                        && self.sync.loaded()
-                        && members_hash(cx) == Some(members)
-                    {
-                        epoch.answer(cx, &from, ObjectMessage::Voted { round, vote: Some(Vote::default()) });
-                    }
-                } else if self.sync.loaded() && members_hash(cx) == Some(members) && name.check().is_ok() {
-                    let vote = self.catalog.answer(cx, name, step);
-                    epoch.answer(cx, &from, ObjectMessage::Voted { round, vote });
-                }
-            }
-            ObjectMessage::Voted { round, vote } => {
-                let Some(at) = self.searches.iter().position(|search| search.awaits(round)) else { return };
-                let mut search = self.searches.swap_remove(at);
-                let found = search.on_vote(cx, &mut self.rng, from, vote);
-                self.conclude(cx, search, found);
-            }
-            ObjectMessage::Digest(digest) if digest != self.catalog.digest() => {
-                let announces = |peer| cx.view.supports(peer, Feature::ManyNames).is_yes();
-                match self.sync.loaded() && announces(&cx.cfg.name) && announces(&from) {
-                    true => buckets::ask(cx, &self.catalog, &from, 0),
-                    false => self.sync.fetch(cx, epoch, &from),
-                }
-            }
-            ObjectMessage::Named { name, body } if name == BUCKETS => match serde_json::from_value(body) {
-                Ok(Comparison::Hashes { first, hashes }) => {
-                    buckets::answer(cx, &self.catalog, &from, first, &hashes)
-                }
-                Ok(Comparison::Cards { cards, next }) => {
-                    cards.iter().for_each(|card| _ = self.on_card(cx, card));
-                    next.into_iter().for_each(|next| buckets::ask(cx, &self.catalog, &from, next));
-                }
-                Err(_) => {}
-            },
-            ObjectMessage::Fetch { after } => {
-                let Some(members) = members_hash(cx) else { return };
-                let ((entries, more), loaded) = (self.catalog.page(after.as_ref()), self.sync.loaded());
-                epoch.answer(cx, &from, ObjectMessage::Page { after, members, loaded, entries, more });
-            }
-            ObjectMessage::Page { after, members, loaded, entries, more } => {
-                for entry in &entries {
-                    if let Entry::Card(card) = entry {
-                        self.on_card(cx, card);
-                    }
-                }
-                self.sync.on_page(
-                    cx,
-                    &mut self.catalog,
-                    from,
-                    Page { after, members, loaded, entries, more },
-                );
-            }
-            ObjectMessage::Digest(_) | ObjectMessage::Hold(_) | ObjectMessage::Named { .. } => {}
         }
     }
 

@@ -67,6 +67,12 @@ impl Usage {
         self.weights.all > NAMES_MAX as u64 / 2
     }
 
+    /// The tenants that can have no further name.
+    pub fn exhausted(&self) -> Vec<&str> {
+        let tenants = self.weights.tenants.keys().map(String::as_str);
+        tenants.filter(|tenant| self.weights.share(tenant, NAMES_MAX).1 == 0).collect()
+    }
+
     /// Why this content may not be written under a name, of which `card` is known.
     pub fn refusal(
         &self,

@@ -9,6 +9,7 @@ pub mod acceptor;
 mod anti_entropy;
 pub(crate) mod census;
 pub(crate) mod deferred_replication;
+mod in_flight;
 pub(crate) mod incremental_decode;
 pub(crate) mod leaving;
 mod listings;

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use starling_base::{Home, Span};
 use starling_model::files::FilesChange;
-use starling_model::groups::GroupsChange;
 use starling_model::object::ObjectChange;
 use starling_model::record::Change;
 use starling_model::report::MemberView;
@@ -91,28 +90,6 @@ impl<P> Proposer<P> {
         let ops = self.active.values().filter(|op| op.key == key);
         let ops: Vec<_> = ops.map(|op| (op.id, op.phase, &op.task)).collect();
         format!("ops {ops:?} in line {:?}", self.lines.get(&key).map(VecDeque::len))
-    }
-
-    /// The replica sets that operations are creating a record at, or moving one to.
-    pub(crate) fn targets(&self) -> impl Iterator<Item = &[Home]> {
-        self.active.values().chain(self.lines.values().flatten()).filter_map(|op| match &op.task {
-            Task::Job(Change::Seal { next, .. })
-            | Task::Ledger(LedgerChange::Seal { next, .. })
-            | Task::Object(ObjectChange::Seal { next, .. }) => Some(&next[..]),
-            Task::Create(..) => Some(&op.homes[..]),
-            _ => op.installs.then_some(&op.homes[..]),
-        })
-    }
-
-    /// The replicas of the leases under which operations are placing jobs.
-    pub(crate) fn leases_placed_under(&self) -> impl Iterator<Item = &[Home]> {
-        let placements =
-            self.active.values().chain(self.lines.values().flatten()).flat_map(|op| match &op.task {
-                Task::Job(Change::Place { placement, .. }) => std::slice::from_ref(placement),
-                Task::Job(Change::Groups(GroupsChange::Place { placements, .. })) => placements,
-                _ => &[],
-            });
-        placements.map(|placement| &placement.contact_homes[..])
     }
 
     /// Where a register is held now, as far as this peer knows.

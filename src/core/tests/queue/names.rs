@@ -72,6 +72,9 @@ fn one_tenant_gets_over_100_000_names_and_leaves_some_for_others() {
     let why = mesh.set("greedy", secret("three"), 0, Some(1)).unwrap_err();
     assert!(why.starts_with(&format!("tenant greedy has {share} of")), "a removed name still counts: {why}");
     assert!(mesh.set("greedy", secret("one"), 1, Some(5_000)).is_err(), "nor can it grow");
+    let mut found = Default::default();
+    mesh.sites[&name("a")].core.parts.objects.diagnose(&mesh.view(), &mut found);
+    assert!(found.no_room[&starling_model::files_alert::NoRoom::NameShare].ends_with("names: greedy"));
 
     assert_eq!(mesh.set("greedy", secret("one"), 1, Some(2)), Ok(()));
     assert_eq!(mesh.set("greedy", secret("two"), 2, Some(1)), Ok(()));

@@ -1,0 +1,33 @@
+//! The replica sets that operations under way rely on. No disk may show them yet, so a census asks the proposer.
+
+use starling_base::Home;
+use starling_model::groups::GroupsChange;
+use starling_model::object::ObjectChange;
+use starling_model::record::Change;
+use starling_model::tenant::LedgerChange;
+
+use super::proposer::{Proposer, Task};
+
+impl<P> Proposer<P> {
+    /// The replica sets that operations are creating a record at, or moving one to.
+    pub(crate) fn targets(&self) -> impl Iterator<Item = &[Home]> {
+        self.active.values().chain(self.lines.values().flatten()).filter_map(|op| match &op.task {
+            Task::Job(Change::Seal { next, .. })
+            | Task::Ledger(LedgerChange::Seal { next, .. })
+            | Task::Object(ObjectChange::Seal { next, .. }) => Some(&next[..]),
+            Task::Create(..) => Some(&op.homes[..]),
+            _ => op.installs.then_some(&op.homes[..]),
+        })
+    }
+
+    /// The replicas of the leases under which operations are placing jobs.
+    pub(crate) fn leases_placed_under(&self) -> impl Iterator<Item = &[Home]> {
+        let placements =
+            self.active.values().chain(self.lines.values().flatten()).flat_map(|op| match &op.task {
+                Task::Job(Change::Place { placement, .. }) => std::slice::from_ref(placement),
+                Task::Job(Change::Groups(GroupsChange::Place { placements, .. })) => placements,
+                _ => &[],
+            });
+        placements.map(|placement| &placement.contact_homes[..])
+    }
+}
