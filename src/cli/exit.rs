@@ -175,7 +175,11 @@ impl From<starling_data::Error> for Failure {
             Kind::Network | Kind::Busy => {
                 (503, "unreachable", "run the command again, at any peer; it resumes")
             }
-            Kind::Corrupt => (500, "corrupt", "run the command again; a damaged copy is not used twice"),
+            Kind::Corrupt => (
+                500,
+                "corrupt",
+                "run the command again for another copy; `starling storage` lists what has no intact one",
+            ),
             Kind::Io => (409, "io", ""),
         };
         let body =

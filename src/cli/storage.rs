@@ -112,8 +112,13 @@ async fn verify(asking: &Asking) -> CommandResult {
         .map(|cluster| cluster.corrupt_found.saturating_sub(found_at(cluster.name.clone())))
         .sum();
     let verified: Vec<_> = report.clusters.iter().map(|cluster| &cluster.name).collect();
-    let is_lost = report.faults.counts.keys().any(|fault| *fault != CopyFault::Short);
+    let left = report.clusters.iter().map(|cluster| cluster.corrupt_left).fold(0, u64::saturating_add);
+    let is_lost = left > 0 || report.faults.counts.keys().any(|fault| *fault != CopyFault::Short);
     let outcome = match (corrupt, report.faults.counts.is_empty()) {
+        _ if left > 0 => format!(
+            "Corrupt copies that could not be repaired: {left}. Those of logs and of ended jobs' code are not listed; \
+             `starling job ID` shows a job's copies."
+        ),
         (0, _) => "No further copy was found to be corrupt.".to_owned(),
         (_, true) => format!("Corrupt copies found and repaired: {corrupt}."),
         (_, false) => {
@@ -133,7 +138,7 @@ async fn verify(asking: &Asking) -> CommandResult {
         (false, false) => exit::PARTIAL,
         (false, true) => exit::OK,
     };
-    let document = json!({ "verified": verified, "corrupt": corrupt, "faults": report.faults, "unanswered": report.unanswered });
+    let document = json!({ "verified": verified, "corrupt": corrupt, "unrepaired": left, "faults": report.faults, "unanswered": report.unanswered });
     Ok(Reply::new(&document, text).with_code(code))
 }
 

@@ -194,6 +194,8 @@ pub enum DataEvent {
         outputs: Box<AttemptOutputs>,
         /// Its logs, unless they are empty.
         logs: Option<Tree>,
+        /// The disk had no room for its logs, so they should be collected again.
+        logs_left: bool,
     },
 }
 

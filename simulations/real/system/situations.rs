@@ -309,6 +309,18 @@ const ROWS: &[Row] = &[
         remedy: |scene| scene.all(&["cancel $OTHER", WAIT]),
     },
     Row {
+        name: "a job that reads another's outputs waits for GPUs",
+        set_up: || {
+            let scene = Scene::one("").writing("1K", "").then(WAIT).running("resources: {gpus: 4}");
+            let keys = scene.fill_in("data: ['job:$OTHER'], resources: {gpus: 4}");
+            Some(scene.job(&keys))
+        },
+        operator: &[],
+        incidents: &[],
+        user: &[BUSY],
+        remedy: |scene| scene.all(&["cancel $OTHER", WAIT]),
+    },
+    Row {
         name: "a reservation has the GPUs",
         set_up: || Some(Scene::one("").reserve("alpha").job("resources: {gpus: 4}, preemptible: false")),
         operator: &[],
@@ -429,6 +441,29 @@ fn every_command_names_the_real_cause_and_the_remedy_works() {
         [(); ROWS_AT_ONCE].map(|()| scope.spawn(work)).map(|worker| worker.join().expect("it ends")).concat()
     });
     assert!(failed.is_empty(), "{failed:#?}");
+}
+
+#[test]
+fn a_blocked_array_names_the_cause_and_its_ended_jobs_can_be_deleted() {
+    let scene = Scene::one("").running("resources: {gpus: 4}");
+    let scene = scene.job("array: 0-1%1, resources: {gpus: 4}");
+    scene.says("why $JOB", &["its job 0 is pending", BUSY]);
+    scene.all(&["cancel $JOB.0"]);
+    scene.says("why $JOB", &["its job 1 is pending", BUSY]);
+    scene.all(&["job rm $JOB.0", "cancel $OTHER", "wait $JOB.1 --timeout 90s"]);
+}
+
+#[test]
+fn a_verification_fails_while_an_ended_jobs_code_is_corrupt() {
+    let scene = Scene::one("").then("run --workdir corpus --wait -- true");
+    let trees = fs::read_dir(scene.path("alpha/trees/complete")).expect("its trees").flatten();
+    flip_a_bit(
+        &trees.map(|tree| tree.path().join("files/data")).find(|file| file.exists()).expect("the code"),
+    );
+    for _ in 0..2 {
+        let verified = scene.run("storage verify");
+        assert!(verified.code == 5 && verified.out.contains("could not be repaired: 1."), "{verified:?}");
+    }
 }
 
 fn check(row: &Row) {

@@ -166,9 +166,10 @@ impl World {
             DataWork::Collect(key, earlier, logs) => {
                 let outputs =
                     earlier.map(|earlier| self.collect_outputs(i, key, &earlier)).unwrap_or_default();
-                let logs = logs.then(|| tree(3, &key.job.0, key.epoch.0));
+                let logs_left = logs && self.machines[i].full;
+                let logs = (logs && !logs_left).then(|| tree(3, &key.job.0, key.epoch.0));
                 self.machines[i].trees.made.extend(outputs.tree.iter().chain(&logs).map(|tree| tree.id));
-                DataEvent::Collected { key, outputs: Box::new(outputs), logs }
+                DataEvent::Collected { key, outputs: Box::new(outputs), logs, logs_left }
             }
         };
         self.input(i, Input::Data(event));

@@ -76,11 +76,12 @@ impl JobFiles {
             _ => AttemptOutputs::default(),
         };
         let logs = if logs { self.store_logs(key).await } else { Ok(None) };
+        let logs_left = logs.as_ref().is_err_and(|error| error.kind == ErrorKind::DiskFull);
         let logs = logs.unwrap_or_else(|error| {
             tracing::warn!(%key, "an attempt's logs stay at this cluster only: {error}");
             None
         });
-        DataEvent::Collected { key, outputs: Box::new(outputs), logs }
+        DataEvent::Collected { key, outputs: Box::new(outputs), logs, logs_left }
     }
 
     async fn store_outputs(

@@ -33,6 +33,9 @@ pub struct ClusterStorage {
     pub unverified: u64,
     /// The corrupt copies that were found since the peer started.
     pub corrupt_found: u64,
+    /// The kept copies that are corrupt now.
+    #[serde(default)]
+    pub corrupt_left: u64,
     /// The number of times that the peer has started. A restart ends a verification.
     pub boot: u64,
 }

@@ -36,6 +36,8 @@ const PENDING_MAX: usize = 4_096;
 const RETRY_AFTER: Span = Span::secs(2);
 /// The longest pause before outputs that were left behind are tried again.
 const LEFT_PAUSE_MAX: Span = Span::secs(300);
+/// The pause before logs that found no room are tried again.
+const LOGS_PAUSE: Span = Span::secs(20);
 
 /// A collection on disk.
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,9 +57,16 @@ struct Row {
     /// While the record says that outputs were left behind: the pause before the next try.
     #[serde(skip)]
     left_pause: Option<Span>,
+    /// The last try found no room for the logs.
+    #[serde(skip)]
+    logs_left: bool,
 }
 
 impl Row {
+    fn save(&self, cx: &mut Context, key: &AttemptKey) {
+        cx.write_meta(row_key(key), Some(serde_json::to_vec(self).expect("a row has only plain fields")));
+    }
+
     fn needs_folder(&self) -> bool {
         self.outputs.is_some() || self.checkpoint_copies.is_some()
     }
@@ -192,11 +201,9 @@ impl Collector {
                 checkpoint_copies: record.spec.checkpointing().filter(|_| saving).map(|wanted| wanted.copies),
                 follows_others: outputs && (key.epoch > Epoch(1) || record.files.outputs().is_some()),
                 left_pause: None,
+                logs_left: false,
             };
-            cx.write_meta(
-                row_key(&key),
-                Some(serde_json::to_vec(&row).expect("a row has only plain fields")),
-            );
+            row.save(cx, &key);
             self.0.insert(key, (row, Phase::New));
             self.advance(cx, key);
         }
@@ -224,8 +231,10 @@ impl Collector {
         key: AttemptKey,
         outputs: Box<AttemptOutputs>,
         logs: Option<Tree>,
+        logs_left: bool,
     ) {
         let Some((row, phase @ Phase::Storing)) = self.0.get_mut(&key) else { return };
+        row.logs_left = logs_left;
         let (outputs, logs) = (row.outputs.is_some().then_some(outputs), logs.filter(|_| row.logs));
         for tree in outputs.iter().filter_map(|outputs| outputs.tree).chain(logs) {
             pins.acquire(cx, tree.id, key.job);
@@ -321,7 +330,17 @@ impl Collector {
                 change.map(|change| Task::Job(Change::Files(change)))
             }
             (None, None, Some(pause)) => {
-                (row.logs, *phase) = (false, Phase::Ready(cx.now.mono + pause));
+                (row.logs, *phase) = (row.logs_left, Phase::Ready(cx.now.mono + pause));
+                return;
+            }
+            (None, None, None) if row.logs_left => {
+                // The folder may be what fills the disk, and the logs outlive it.
+                if row.needs_folder() {
+                    (row.outputs, row.checkpoint_copies, row.follows_others) = (None, None, false);
+                    row.save(cx, &key);
+                    cx.out.push(Output::Backend(BackendCommand::Forget { key }));
+                }
+                *phase = Phase::Ready(cx.now.mono + LOGS_PAUSE);
                 return;
             }
             (None, None, None) => {

@@ -75,7 +75,7 @@ impl Crowding {
         self.heard.retain(|_, (_, at)| now.since(*at) < HOLDS_FOR);
     }
 
-    fn is_over(&self, peer: &PeerName, tenant: &str) -> bool {
+    pub fn is_over(&self, peer: &PeerName, tenant: &str) -> bool {
         self.heard.get(peer).is_some_and(|(tenants, _)| tenants.contains(tenant))
     }
 

@@ -293,11 +293,11 @@ impl Files {
             DataEvent::Exported { job, role, problem } => {
                 return self.exporter.exported(cx, job, role, problem);
             }
-            DataEvent::Collected { key, outputs, logs } => {
+            DataEvent::Collected { key, outputs, logs, logs_left } => {
                 if let Some((_, tenant)) = self.collector.storing().find(|(other, _)| **other == key) {
                     self.accounts.collected(tenant, outputs.tree.map_or(0, |tree| tree.bytes.0));
                 }
-                return self.collector.collected(cx, &mut self.pins, key, outputs, logs);
+                return self.collector.collected(cx, &mut self.pins, key, outputs, logs, logs_left);
             }
         };
         self.holder.wake(cx, jobs);

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_base::share::WHOLE_SHARE;
 use starling_base::{PeerName, TreeId};
 use starling_model::files::disk_share::{LEFT_FREE_MAX, REMEDY};
-use starling_model::files::holders::Plan;
-use starling_model::files::{COPIES_MAX, StoredTree, TreeCopy};
+use starling_model::files::holders::{self, Plan};
+use starling_model::files::{COPIES_MAX, Role, StoredTree, TreeCopy};
 use starling_model::report::MemberView;
 
 use super::Subject;
@@ -54,7 +54,24 @@ pub(super) fn plan(
     })
 }
 
-/// Decides which further copies of durable trees this disk takes. New results are never declined.
+/// Whether these are new outputs from another disk, and all of their copies have room elsewhere.
+fn fits_elsewhere(cx: &Context, record: Subject, stored: &StoredTree) -> bool {
+    let (tenant, placement) = (record.account(stored).0, record.placement());
+    let takes = |m: &&MemberView| match stored.copies.iter().find(|copy| copy.holder == m.home()) {
+        _ if m.peer == cx.cfg.name || !cx.view.is_live(&m.home()) || m.draining => false,
+        Some(copy) => copy.problem.is_none(),
+        None => {
+            stored.copies.len() < COPIES_MAX
+                && !(m.disk_full() || cx.crowding.is_over(&m.peer, &tenant))
+                && holders::may_store(m, &placement) == Some(true)
+        }
+    };
+    matches!(stored.role, Role::Outputs(_))
+        && stored.copies.first().is_some_and(|first| !cx.is_me(&first.holder) && first.problem.is_none())
+        && cx.view.members.values().filter(takes).count() >= usize::from(stored.target)
+}
+
+/// Decides which copies this disk takes. A new result is declined only if another disk can take its place.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
     room: Option<u64>,
@@ -78,7 +95,8 @@ impl Admission {
     ) -> Result<(), String> {
         // Without a live holder, this disk may have the last copy already.
         let is_further = stored.durable && stored.holders().any(|home| cx.members().home_alive(home));
-        let Some(room) = self.room.filter(|_| is_further) else { return Ok(()) };
+        let may_decline = || is_further || (!stored.durable && fits_elsewhere(cx, record, stored));
+        let Some(room) = self.room.filter(|_| may_decline()) else { return Ok(()) };
         let (tenant, bytes) = (record.account(stored).0, stored.tree.bytes.0);
         let here = accounts.space().into_iter().filter(|used| used.tenant.as_ref() == Some(&tenant));
         let mut held = here.map(|used| used.bytes).fold(bytes, u64::saturating_add);

@@ -324,6 +324,7 @@ impl Objects {
     /// The periodic work on removed names. It must wait while anything on this peer uses a retired record.
     pub fn reclaim(&mut self, cx: &mut Context) {
         if self.sync.loaded() && cx.disk_confirmed {
+            self.reclamation.delete_removed_datasets(cx, &self.catalog, &mut self.upkeep, &mut self.rng);
             self.reclamation.tick(cx, &mut self.catalog, &mut self.upkeep);
         }
     }

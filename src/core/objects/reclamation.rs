@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use starling_base::{PeerName, Span};
+use starling_base::{ObjectId, PeerName, Rng, Span};
+use starling_model::dataset::Dataset;
 use starling_model::feature::Feature;
-use starling_model::object::{ObjectChange, ObjectName};
+use starling_model::object::{Kind, ObjectChange, ObjectName, ObjectWrite};
 use starling_protocol::message::RecordKey;
 use starling_protocol::objects::{ObjectCard, ObjectMessage};
 use starling_protocol::value::Value;
@@ -42,6 +43,7 @@ pub(super) struct Report {
 #[derive(Debug, Default)]
 pub(super) struct Reclamation {
     cursor: Option<ObjectName>,
+    datasets_cursor: Option<ObjectId>,
     /// The members' last reports in this epoch.
     pub reports: BTreeMap<PeerName, Report>,
 }
@@ -57,6 +59,40 @@ fn report(cx: &Context, catalog: &Catalog) -> Option<Report> {
 }
 
 impl Reclamation {
+    /// A removed dataset keeps its object for the sake of its version numbers, until its tenant runs short of names.
+    pub fn delete_removed_datasets(
+        &mut self,
+        cx: &mut Context,
+        catalog: &Catalog,
+        upkeep: &mut Upkeep,
+        rng: &mut Rng,
+    ) {
+        let usage = &catalog.index().usage;
+        if !usage.is_scarce() {
+            return;
+        }
+        let slice: Vec<_> = cx.acceptor.objects_after(self.datasets_cursor).take(SLICE).collect();
+        self.datasets_cursor = slice.get(SLICE - 1).map(|(id, _)| *id);
+        for (_, record) in slice {
+            if let Some(content) = &record.content
+                && record.origin.name.kind == Dataset::KIND
+                && record.files.trees.is_empty()
+                && record.homes().first().is_some_and(|home| cx.is_me(home))
+                && usage.is_short(&content.tenant)
+                && serde_json::from_str::<Dataset>(&content.body).is_ok_and(|dataset| dataset.removed)
+                && catalog.card(&record.origin.object()).is_some_and(|card| *card == ObjectCard::of(record))
+            {
+                let write = ObjectWrite {
+                    based_on: record.version,
+                    id: super::id(rng),
+                    content: None,
+                    trees: Vec::new(),
+                };
+                upkeep.start(cx, &record.origin, Task::Object(ObjectChange::Write(Box::new(write))));
+            }
+        }
+    }
+
     /// Reports the tombstones, and retires the next names that are due. Nothing on this peer may use a retired record.
     pub fn tick(&mut self, cx: &mut Context, catalog: &mut Catalog, upkeep: &mut Upkeep) {
         let (index, members) = (catalog.index(), &cx.view.members);

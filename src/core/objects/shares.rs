@@ -67,6 +67,12 @@ impl Usage {
         self.weights.all > NAMES_MAX as u64 / 2
     }
 
+    /// Whether the tenant has more names than it may still add.
+    pub fn is_short(&self, tenant: &str) -> bool {
+        let (own, room) = self.weights.share(tenant, NAMES_MAX);
+        own > room
+    }
+
     /// The tenants that can have no further name.
     pub fn exhausted(&self) -> Vec<&str> {
         let tenants = self.weights.tenants.keys().map(String::as_str);

@@ -171,7 +171,16 @@ pub async fn logs(
         }
         passed_on(&api, &attempt.cluster, query.uri(job, epoch), &flow, permit).await
     };
-    let Some(copy) = record.files.tree(Role::Logs(epoch)).cloned() else { return from_cluster.await };
+    let Some(copy) = record.files.tree(Role::Logs(epoch)).cloned() else {
+        if api.handle.members().iter().any(|member| member.name == attempt.cluster && !member.removed) {
+            return from_cluster.await;
+        }
+        return Err(ApiError::NotFound(format!(
+            "logs of attempt {epoch} of job {}: they were empty, or not copied before {} left the mesh",
+            job.short(),
+            attempt.cluster
+        )));
+    };
     if api
         .handle
         .view()

@@ -117,7 +117,13 @@ pub async fn remove(
             let hint = format!("`starling job rm {whole}` deletes all of its groups");
             return Err(refused(format!("job {id} is a group of job {whole}"), &hint));
         }
-        require_removable(&parent)?;
+        // An array that waits for disk space can only get it from the results of its own jobs.
+        let rank = || parent.spec.array.as_ref()?.rank(record.array_of?.index);
+        let has_noted_end =
+            parent.array.as_ref().zip(rank()).is_some_and(|(array, rank)| array.has_ended(rank));
+        if !has_noted_end || parent.retention() == Retention::Kept {
+            require_removable(&parent)?;
+        }
     }
     let made = record.array.as_ref().map_or(record.children(), |array| array.opened);
     let parts: Vec<JobId> = (0..made).filter_map(|rank| Some(record.child_birth(rank)?.id())).collect();

@@ -63,6 +63,8 @@ async fn verify_here(api: &Api) -> ApiResult<StorageReport> {
 async fn here(api: &Api, with_space: bool) -> ApiResult<StorageReport> {
     let (core, data) = (local::diagnosis(&api.as_peer()).await?.storage, api.handle.data());
     let corrupt_found = data.as_ref().map_or(0, |data| data.store().corruptions());
+    let trees = data.iter().flat_map(|data| data.store().list());
+    let corrupt_left = trees.filter(|tree| tree.pinned && tree.damaged).count() as u64;
     let disk = match data.filter(|_| with_space) {
         Some(data) => tokio::task::spawn_blocking(move || measure_disk(&data)).await.unwrap_or_default(),
         None => DiskSpace::default(),
@@ -84,6 +86,7 @@ async fn here(api: &Api, with_space: bool) -> ApiResult<StorageReport> {
         partial: disk.is_partial,
         unverified: core.unverified,
         corrupt_found,
+        corrupt_left,
         boot: api.handle.about().boot,
     };
     Ok(StorageReport { clusters: vec![cluster], faults, unanswered: Vec::new() })

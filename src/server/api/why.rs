@@ -15,7 +15,7 @@ use starling_model::object::Object;
 use starling_model::report::{Liveness, View};
 use starling_model::secret::{Secret, SecretRef};
 use starling_model::tenant::{Amount, shortfall};
-use starling_model::{JobRecord, JobSpec, JobState};
+use starling_model::{JobRecord, JobSpec, JobState, job_input};
 use starling_protocol::api::Look;
 use starling_protocol::{ClientRequest, ClientResponse};
 
@@ -33,6 +33,22 @@ const AHEAD_MAX: usize = 5;
 
 /// The explanation of a submitted job.
 pub(super) async fn of_job(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
+    let mut document = of_one(api, record).await?;
+    // An array asks for no capacity itself, so its newest job says what the clusters can do for it.
+    let waiting = async {
+        let rank = record.array.as_ref().filter(|_| !record.state.is_final())?.living().last()?;
+        let job = resolve::get(api, record.child_birth(rank)?.id()).await.ok()?;
+        let index = job.array_of.filter(|_| job.state == JobState::Pending)?.index;
+        Some((index, of_one(api, &job).await.ok()?))
+    };
+    if let Ok(Some((index, why))) = tokio::time::timeout(OWNER_ANSWERS_WITHIN, Box::pin(waiting)).await {
+        document.summary += &format!("; its job {index} is {}", why.summary);
+        document.clusters = why.clusters;
+    }
+    Ok(document)
+}
+
+async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
     let (document, dataset, secret) =
         tokio::join!(why_at_owner(api, record), missing_dataset(api, record), missing_secret(api, record));
     let mut document = document?;
@@ -179,6 +195,15 @@ async fn missing_dataset(api: &Api, record: &JobRecord) -> Option<CauseDocument>
     let view = &api.handle.view();
     let datasets = record.spec.datasets().iter().filter(|_| record.state == JobState::Pending);
     let causes = datasets.map(|used| async move {
+        if job_input::source_of(&used.entry).is_some() {
+            // The job's own record lists the outputs that it reads.
+            let cause = loss(record.files.trees.iter().find(|stored| stored.tree.id == used.tree.id)?, view)?;
+            let text = format!(
+                "its input {} is lost ({cause}); cancel the job, and submit both jobs again",
+                used.entry
+            );
+            return Some(CauseDocument { code: "data-unavailable".into(), text, passing: false });
+        }
         let read = tokio::time::timeout(READ_WITHIN, objects::get::<Dataset>(&*api.handle, &used.name));
         let dataset = read.await.ok()?.ok()?;
         let has_newer = dataset.as_ref().and_then(Object::latest).is_some_and(|latest| latest > used.version);
@@ -194,8 +219,9 @@ fn unavailable(used: &DatasetUse, dataset: Option<&Object<Dataset>>, view: &View
         return None;
     }
     let (label, name) = (used.label(), &used.name);
-    let remedy =
-        format!("store it again with `starling data put {name}`, cancel the job, and submit it again");
+    let remedy = format!(
+        "store it again with `starling data put {name}`; if the job still waits then, cancel it and submit it again"
+    );
     let stored = dataset.and_then(|dataset| dataset.tree(used.version));
     let (text, passing) = match stored.map(|stored| (stored, loss(stored, view))) {
         None => (format!("its dataset {label} was removed; {remedy}"), false),

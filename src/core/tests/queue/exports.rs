@@ -20,6 +20,7 @@ impl Mesh {
                         key,
                         outputs: Box::new(AttemptOutputs::whole(Some(OUTPUTS))),
                         logs: None,
+                        logs_left: false,
                     },
                     DataCommand::Fetch { tree, .. } => DataEvent::Fetched { tree, problem: None },
                     DataCommand::Export(_) => {

@@ -38,6 +38,7 @@ impl Mesh {
                         key,
                         outputs: Box::new(AttemptOutputs::whole(None)),
                         logs: None,
+                        logs_left: false,
                     };
                     self.input(&at, Input::Data(event));
                 }

@@ -240,3 +240,28 @@ fn a_stored_epoch_and_tombstone_are_read() {
     assert_eq!(mesh.set("t", secret("key"), 0, Some(1)), Ok(()));
     assert_eq!(mesh.find("a", "key").unwrap().origin.name, secret("key~6"));
 }
+
+#[test]
+fn only_a_tenant_that_is_short_of_names_loses_those_of_its_removed_datasets() {
+    let mut mesh = Mesh::new(&[("a", 1)]);
+    for (tenant, name, removed) in
+        [("greedy", "gone", true), ("greedy", "empty", false), ("modest", "old", true)]
+    {
+        let body = format!(r#"{{"copies":2,"last":1,"versions":[],"removed":{removed}}}"#);
+        let content = Some(Content { tenant: tenant.into(), restriction: Restriction::default(), body });
+        let name = ObjectName { kind: "dataset".into(), name: name.into() };
+        let write = ObjectRequest::Write { name, based_on: 0, content, trees: Vec::new() };
+        mesh.ask("a", ClientRequest::Object(Box::new(write)));
+    }
+    let left = |mesh: &mut Mesh| {
+        mesh.run(Span::secs(40));
+        mesh.sites[&name("a")]
+            .core
+            .object_hints()
+            .map(|record| record.origin.object().name)
+            .collect::<BTreeSet<_>>()
+    };
+    assert_eq!(left(&mut mesh).len(), 3);
+    mesh.hear("a", [card("greedy", 0, 70_000 * 4_096)]);
+    assert_eq!(left(&mut mesh), ["empty", "old"].map(String::from).into());
+}

@@ -44,7 +44,7 @@ impl Mesh {
                     DataCommand::Collect { key, .. } => {
                         let mut stored = Box::<AttemptOutputs>::default();
                         stored.tree = Some(outputs);
-                        DataEvent::Collected { key, outputs: stored, logs: None }
+                        DataEvent::Collected { key, outputs: stored, logs: None, logs_left: false }
                     }
                     DataCommand::DiskUse(disk) if peer == name("a") => {
                         said =
@@ -230,4 +230,54 @@ fn replaced_copies_leave_room_for_other_tenants_and_reach_the_disk_that_has_some
     ["c", "d", "e"].into_iter().for_each(|peer| mesh.measure(peer, 5));
     staying(&mut mesh, "acdef");
     assert_eq!(copies(&mut mesh), [0, 2, 2, 2, 6]);
+}
+
+impl Mesh {
+    /// Runs a job with files at `a`, until its results are to be collected.
+    fn end_job_at_a(&mut self) -> JobId {
+        let mut spec = with_code("greedy", tree(1, 1));
+        spec.placement.clusters = vec![name("a")];
+        let job = self.submit("a", spec);
+        self.store_files(tree(0, 1));
+        for (_, end) in self.sites.get_mut(&name("a")).unwrap().runs.values_mut() {
+            *end = Some((self.now, Outcome::Exited(0)));
+        }
+        self.run(Span::secs(2));
+        job
+    }
+}
+
+#[test]
+fn new_outputs_take_a_disks_last_room_only_if_no_other_has_any() {
+    for (b, c, second) in [(16, 70, Some("c")), (70, 16, Some("b")), (16, 16, None)] {
+        let mut mesh = Mesh::new(&[("a", 1), ("b", 1), ("c", 1)]);
+        mesh.measure("b", b);
+        mesh.measure("c", c);
+        let job = mesh.end_job_at_a();
+        mesh.store_files(tree(2, 15));
+        let holders = mesh.holders_of(job, tree(2, 15));
+        assert!(holders.len() == 2 && second.is_none_or(|peer| holders[1] == name(peer)), "{holders:?}");
+    }
+}
+
+#[test]
+fn logs_that_found_no_room_are_stored_later() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1)]);
+    let job = mesh.end_job_at_a();
+    for logs in [None, Some(tree(3, 1))] {
+        let asked = std::mem::take(&mut mesh.data).into_iter().find_map(|(_, command)| match command {
+            DataCommand::Collect { key, logs: true, .. } => Some(key),
+            _ => None,
+        });
+        let event = DataEvent::Collected {
+            key: asked.unwrap(),
+            outputs: Box::default(),
+            logs,
+            logs_left: logs.is_none(),
+        };
+        mesh.input(&name("a"), Input::Data(event));
+        mesh.run(Span::secs(22));
+    }
+    mesh.store_files(tree(0, 1));
+    assert_eq!(mesh.holders_of(job, tree(3, 1)).len(), 2);
 }
