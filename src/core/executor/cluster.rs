@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use starling_protocol::api::ClusterState;
 
 use super::*;
-use crate::files::overrun::Overrun;
 
 impl Executor {
     /// Reports and schedules again after the usable capacity has changed.
@@ -58,11 +57,11 @@ impl Executor {
     }
 
     /// Stops an attempt that is filling the disk. One that is being cancelled or drained keeps its notice.
-    pub fn stop_overrun(&mut self, cx: &mut Context, overrun: &Overrun) {
-        self.evict(cx, overrun.key, &overrun.why);
-        let is_evicted = self.attempts.get(&overrun.key).is_some_and(|a| a.row.preempted.is_some());
-        if overrun.is_urgent && is_evicted {
-            self.stop_within(cx, overrun.key, StopReason::Drain, Span::ZERO);
+    pub fn stop_overrun(&mut self, cx: &mut Context, key: AttemptKey, why: &str, is_urgent: bool) {
+        self.evict(cx, key, why);
+        let is_evicted = self.attempts.get(&key).is_some_and(|a| a.row.preempted.is_some());
+        if is_urgent && is_evicted {
+            self.stop_within(cx, key, StopReason::Drain, Span::ZERO);
         }
     }
 

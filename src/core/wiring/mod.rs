@@ -132,7 +132,9 @@ impl Peer {
         });
         for overrun in overruns {
             self.crowding.note_stopped(overrun.key.job);
-            self.with(|parts, cx| parts.executor.stop_overrun(cx, &overrun));
+            self.with(|parts, cx| {
+                parts.executor.stop_overrun(cx, overrun.key, &overrun.why, overrun.is_urgent)
+            });
         }
     }
 }
