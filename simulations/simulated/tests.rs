@@ -343,6 +343,8 @@ fn mixed_seeds_that_failed_hold() {
         (3_200_000_734, None),
         // A holder that read a record while it was isolated never dropped a surplus copy.
         (4_100_002_806, None),
+        // A replica whose record had no surviving copy could not be cancelled.
+        (4_100_009_032, None),
     ] {
         holds(&run(seed, &Fixed { forced: forced.into_iter().collect(), ..Fixed::default() }));
     }

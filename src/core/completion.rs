@@ -130,6 +130,10 @@ impl Peer {
                 self.client_submitted(token, job, begun, existed, result);
             }
             Purpose::Client { token, job, request, begun } => {
+                // No record can carry the cancel of a lost job, and a service's replica never ends by itself.
+                if matches!((&*request, &result), (ClientRequest::Cancel { .. }, OpResult::Forgotten)) {
+                    self.with(|parts, cx| parts.executor.supersede(cx, job, None));
+                }
                 self.client_done(token, job, *request, begun, result);
             }
             Purpose::Retain { token, job } => self.with(|_, cx| removal::on_result(cx, token, job, result)),

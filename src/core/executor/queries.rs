@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use starling_base::{ContactId, Epoch, Instant, JobId, Span};
 use starling_model::gpu_share;
+use starling_model::record::Birth;
 use starling_model::spec::JobSpec;
 use starling_protocol::api::{AttemptKey, AttemptView, NodeShare};
 
@@ -59,6 +60,10 @@ impl Executor {
     /// Whether the job has an open attempt here.
     pub fn runs(&self, job: &JobId) -> bool {
         self.of_job(job).any(|(_, a)| a.phase != Phase::Closed)
+    }
+    /// The job's birth, if an attempt of it is open here.
+    pub fn running_birth(&self, job: &JobId) -> Option<Birth> {
+        self.of_job(job).find(|(_, a)| a.phase != Phase::Closed).map(|(_, a)| a.row.birth.clone())
     }
     /// How many attempts of these jobs have ended without their records knowing it.
     pub fn ended_count(&self, jobs: &BTreeSet<JobId>) -> u64 {

@@ -475,7 +475,13 @@ impl Peer {
             && !any_lost
             && let Some(locate) = self.clients.locates.remove(&id)
         {
-            self.reply_error(locate.token, ClientError::NoSuchJob(locate.job));
+            // An attempt that has outlived its record can be cancelled once an inquest has confirmed the loss.
+            match (&locate.request, self.parts.executor.running_birth(&locate.job)) {
+                (ClientRequest::Cancel { .. }, Some(birth)) => {
+                    self.ask(locate.token, locate.job, birth, locate.request)
+                }
+                _ => self.reply_error(locate.token, ClientError::NoSuchJob(locate.job)),
+            }
         }
     }
 

@@ -230,3 +230,27 @@ fn the_folder_of_a_job_whose_record_is_lost_outlasts_a_drain_and_does_not_hold_u
     assert_eq!(parts.executor.epochs_of(&lost).count(), 1);
     assert_eq!(counted, parts.files.collecting(&Default::default()) as u64);
 }
+
+#[test]
+fn an_attempt_whose_record_has_no_copy_runs_on_until_its_cluster_cancels_it() {
+    let mut mesh = Mesh::new(&["a", "b", "c", "d", "e", "f", "g"].map(|peer| (peer, 64)));
+    let (mut spec, lost) = (job(1, 50), ["c", "d", "e", "f", "g"]);
+    spec.placement.clusters = vec![name("a")];
+    let jobs: Vec<_> = (0..24).map(|_| mesh.submit("g", spec.clone())).collect();
+    mesh.run(Span::secs(2));
+    let is_lost =
+        |job: &JobId| mesh.get("a", *job).homes().iter().all(|home| lost.contains(&home.peer.as_str()));
+    let job = jobs.into_iter().find(is_lost).expect("a job without a replica at a or b");
+    let is_stopped = |mesh: &Mesh| mesh.stops.iter().any(|key| key.job == job);
+    mesh.lose(&lost);
+    mesh.run(Span::secs(5));
+    assert!(!is_stopped(&mesh));
+    for token in 1_000..1_005 {
+        mesh.input(
+            &name("a"),
+            Input::Client { token, request: ClientRequest::Cancel { job, by: "a".into() } },
+        );
+        mesh.run(Span::secs(11));
+    }
+    assert!(is_stopped(&mesh));
+}
