@@ -16,7 +16,8 @@ use starling_protocol::BackendEvent;
 use starling_protocol::api::AttemptKey;
 
 use super::cancels::number_in;
-use super::{Keeper, Live, Phase, gang_outcome};
+use super::ends::gang_outcome;
+use super::{Keeper, Live, Phase};
 use crate::nodes::NodeMap;
 use crate::prepare::Kept;
 
