@@ -200,6 +200,8 @@ stage_slurm_current() {
     local -x PATH=$STARLING_SLURM/bin:$PATH
     show "$(slurmctld -V)"
     suite slurm --run "${scenarios[@]}"
+    # What Slurm does with a preempted job depends on its version.
+    ((${#scenarios[@]})) || suite slurm --run --ignored interruptions
 }
 
 # PyTorch comes from conda-forge, as Kubernetes does, because PyPI's build for Linux brings gigabytes of CUDA libraries.

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use starling_base::{JobId, PeerName};
 use starling_model::JobSpec;
+use starling_model::options::FIRST_RUN_VARIABLE;
 use starling_model::sbatch::{
     self, OutputFiles, SCRIPT_FOLDER_VARIABLE, SHIMS_MARKER, SHIMS_VARIABLE, Script,
 };
@@ -28,7 +29,7 @@ pub(crate) fn add_common_variables(env: &mut Env, command: &StartCommand) {
     for (name, value) in names.zip(values) {
         value.into_iter().for_each(|value| set(env, name, value));
     }
-    if command.key.epoch.0 > 1 {
+    if command.key.epoch.0 > 1 && !spec.env.contains_key(FIRST_RUN_VARIABLE) {
         set(env, "SLURM_RESTART_COUNT", command.key.epoch.0 - 1);
     }
 }
@@ -43,6 +44,10 @@ pub fn add_slurm_variables(env: &mut Env, command: &StartCommand, cluster: &Peer
     let all = sbatch::variables(&command.spec, command.key.job, cluster);
     if !all.is_empty() {
         set(env, SCRIPT_FOLDER_VARIABLE, folder.display());
+        let directives = sbatch::directives(sbatch::batch_script(&command.spec.run).unwrap_or_default()).0;
+        if sbatch::allows_requeue(&directives) != Some(false) {
+            set(env, sbatch::REQUEUE_VARIABLE, folder.join(".requeue").display());
+        }
     }
     for (name, value) in all {
         if env.iter().all(|(own, _)| *own != name) {

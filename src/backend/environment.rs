@@ -94,7 +94,9 @@ pub fn common_env(
         set(&mut env, name, value);
     }
     // The supervisor acts on these outside any container, so a job must not set them.
-    let is_reserved = |name: &str| name.starts_with("STARLING_GUARD_") && name != FIRST_RUN_VARIABLE;
+    let is_reserved = |name: &str| {
+        name.starts_with("STARLING_GUARD_") && name != FIRST_RUN_VARIABLE || name == sbatch::REQUEUE_VARIABLE
+    };
     for (name, value) in spec.env.iter().filter(|(name, _)| !is_reserved(name)) {
         set(&mut env, name, value);
     }

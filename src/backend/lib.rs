@@ -3,6 +3,7 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod allocation;
 pub mod batch_script;
 pub mod cgroup;
 pub mod checkpoints;
@@ -10,6 +11,7 @@ pub mod common_spec;
 pub mod conformance;
 mod container;
 pub mod environment;
+pub mod extension;
 pub mod fake;
 pub mod files;
 mod gpus;
@@ -27,6 +29,7 @@ pub mod other_user;
 mod program;
 pub mod provisions;
 pub mod pull;
+pub mod queued;
 pub mod replica;
 pub mod sampling;
 mod scripts;
@@ -102,6 +105,21 @@ pub trait Backend: Send + Sync + 'static {
     /// Must be visible to the guards when it returns.
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant);
 
+    /// A backend that can hold [queued allocations](starling_protocol::allocation) returns its `pending_max`. If they are
+    /// enabled, the core enforces that limit. Called once, before `adopt`.
+    fn use_native_queue(&self, _enabled: bool) -> Option<starling_base::Span> {
+        None
+    }
+
+    /// Gives up the folder of a forgotten allocation. False while the cluster may still have something of it. Blocks.
+    fn release_allocation(&self, _key: AttemptKey) -> bool {
+        true
+    }
+
+    /// The attempt may outlive its last renewal by this long, instead of the grace period in its spec. It is repeated while
+    /// the attempt runs. A backend that ignores it stops the attempt earlier than it must, which is safe.
+    async fn extend_grace(&self, _key: AttemptKey, _grace: starling_base::Span) {}
+
     /// Mean use of the GPUs in thousandths; none where it cannot be measured. Takes a moment.
     async fn gpu_use_milli(&self) -> Option<u32> {
         None
@@ -146,6 +164,11 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
+    /// The labels that describe the cluster's partitions. They are read after each [`BackendEvent::Nodes`].
+    fn partition_labels(&self) -> std::collections::BTreeMap<String, String> {
+        Default::default()
+    }
+
     /// The id of the Unix user as whom this job will run, if that user needs access to the job's folders. Blocks.
     fn job_user(&self, _spec: &starling_model::JobSpec) -> Option<u32> {
         None
@@ -161,6 +184,23 @@ pub trait Backend: Send + Sync + 'static {
         _progress: pull::PullProgress<'_>,
     ) -> Result<(), String> {
         Err("this cluster runs no images".into())
+    }
+
+    /// Copies a dataset to the caches of nodes while a job that reads it is queued here. The job waits until `progress`
+    /// says that the copies are there or have failed. The future is dropped when no job wants them any more.
+    #[doc(hidden)]
+    async fn prefetch_to_nodes(
+        &self,
+        _copies: &starling_protocol::prefetch::NodeCopies,
+        progress: tokio::sync::watch::Sender<starling_model::staging::Part>,
+    ) {
+        progress.send_modify(|part| part.state = starling_model::staging::PartState::There);
+    }
+
+    /// What placement must know of its pods, if it has any. Asked after `discover`, and after each `Nodes` event.
+    #[doc(hidden)]
+    fn pod_terms(&self) -> Option<starling_model::report::pod_terms::PodTerms> {
+        None
     }
 
     /// With a remote workspace: a version of a dataset that the attempt reads is whole in the peer's store.

@@ -23,14 +23,18 @@ const RESTARTS_MAX: u32 = 4;
 
 /// Runs a command that asks a peer.
 pub async fn run(global: &Global, command: Action) -> CommandResult {
+    let saved = context(global)?;
+    let tenant =
+        saved.as_ref().filter(|_| global.token.is_none()).and_then(|(_, context)| context.tenant.clone());
     let asking = |client, token| Asking {
         client,
         style: Style::new(global.color),
         json: global.json,
         token,
         secret: own_token(global),
+        tenant: tenant.clone(),
     };
-    let Some((name, context)) = context(global)? else {
+    let Some((name, context)) = saved else {
         let (client, token) = client(global)?;
         check_one_peer(&client, &command)?;
         return perform(&asking(client, token), command).await;

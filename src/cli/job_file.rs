@@ -97,17 +97,24 @@ pub async fn from_sbatch(asking: &Asking, mut line: CommandLine, dry_run: bool) 
     spread(asking, draft, dry_run).await
 }
 
-/// Settles what a script leaves to the mesh. A dry run goes on without that if the mesh cannot be asked.
+/// Settles what a job leaves to the mesh and the context. A dry run goes on if the mesh cannot be asked.
 async fn spread(asking: &Asking, mut draft: Draft, dry_run: bool) -> Result<Draft, Failure> {
-    if !dry_run {
-        return sbatch::spread(asking, draft).await;
+    draft.folder.take_if(|(_, reason)| dry_run && *reason == Reason::Empty);
+    match sbatch::spread(asking, draft.clone()).await {
+        Err(failure) if dry_run => {
+            let note = format!("the job is shown without the settings that depend on the mesh: {failure}");
+            say!("starling: {}", plain(&note));
+            draft.notes.push(note);
+        }
+        settled => draft = settled?,
     }
-    sbatch::spread(asking, draft.clone()).await.or_else(|failure| {
-        let note = format!("the job is shown without the settings that depend on the mesh: {failure}");
-        say!("starling: {}", plain(&note));
-        draft.notes.push(note);
-        Ok(draft)
-    })
+    let names_none =
+        || Document::read(&draft.document).is_ok_and(|document| document.get("tenant").is_none());
+    if let Some(tenant) = asking.tenant.as_ref().filter(|_| names_none()) {
+        let keys = json!({ "tenant": tenant });
+        draft.document = with_keys(&draft.document, &keys).map_err(upload::invalid)?.into_bytes();
+    }
+    Ok(draft)
 }
 
 /// A script with the options and arguments of sbatch's command line.
@@ -211,7 +218,11 @@ fn script(file: &Path, job: &Value, notes: Vec<String>, no_upload: bool) -> Draf
         if command.len() > 3 {
             command.remove(3);
         }
-        upload::names_a_file(&command, &folder).then_some((folder, Reason::Implicit))
+        if upload::names_a_file(&command, &folder) {
+            return Some((folder, Reason::Implicit));
+        }
+        // A folder that --chdir names must be there.
+        (job["workdir"] == job["env"]["SLURM_SUBMIT_DIR"]).then_some((folder, Reason::Empty))
     });
     Draft { folder, notes, ..Draft::new(job.to_string().into_bytes()) }
 }

@@ -330,7 +330,7 @@ fn outcome_text(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Exited(code) => format!("exit {code}"),
         Outcome::Signaled(signal) => format!("signal {signal}"),
-        Outcome::TimedOut => "exceeded max_runtime".into(),
+        Outcome::TimedOut => "reached its time limit".into(),
         Outcome::Cancelled => "cancelled".into(),
         Outcome::Stopped(why) if StopCause::of(why) == StopCause::Move => plain(why),
         Outcome::Stopped(why) => format!("stopped: {}", plain(why)),

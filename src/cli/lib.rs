@@ -76,11 +76,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use args::{Action, ConfigCommand, Invocation};
 pub use args::{
-    ChaosArgs, Cli, Command, DemoArgs, DemoScenario, Global, ReplayArgs, RunArgs, UpArgs, WorkCommand,
-    command_line,
+    API_OFF, ChaosArgs, Cli, Command, DemoArgs, DemoScenario, Global, ReplayArgs, RunArgs, UpArgs,
+    WorkCommand, command_line,
 };
+use args::{Action, ConfigCommand, Invocation};
 pub use exit::{EXIT_CODES, Failure, UP_EXIT_CODES};
 pub use output::{Style, Table, brief, plain};
 pub use page::page_link;
@@ -152,6 +152,8 @@ pub(crate) struct Asking {
     pub token: Option<String>,
     /// Any token that this machine knows: what must not get into a bundle.
     pub secret: Option<String>,
+    /// The context's tenant for jobs that name none.
+    pub tenant: Option<String>,
 }
 
 pub(crate) type CommandResult = Result<Reply, Failure>;

@@ -8,6 +8,7 @@ use starling_base::{Bytes, PeerName};
 use starling_client::documents::*;
 use starling_host::say;
 use starling_model::drivers;
+use starling_model::partition_limits::{self, LABEL_PREFIX, memory_words};
 
 use super::args::{ClustersArgs, MemberCommand, TokenCommand};
 use super::output::{Style, Table, brief, plain, round_trip};
@@ -82,7 +83,12 @@ fn gpus_text(gpus: &BTreeMap<String, GpuCount>, declared: bool) -> String {
 }
 
 fn cluster_text(style: Style, c: &ClusterDocument) -> String {
-    let labels: Vec<String> = c.labels.iter().map(|(k, v)| format!("{}={}", plain(k), plain(v))).collect();
+    let labels: Vec<String> = c
+        .labels
+        .iter()
+        .filter(|(key, _)| !key.starts_with(LABEL_PREFIX))
+        .map(|(k, v)| format!("{}={}", plain(k), plain(v)))
+        .collect();
     let tenants = match c.allowed_tenants.as_deref() {
         None => "all".into(),
         Some([]) => "none".into(),
@@ -96,7 +102,14 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
         ("labels", labels.join(" ")),
         ("tenants", tenants),
         ("GPUs", gpus_text(&c.gpus, c.declared)),
-        ("free", format!("{} CPU, {} memory", c.cpus_free_milli as f64 / 1e3, Bytes(c.memory_free_bytes))),
+        (
+            "free",
+            format!(
+                "{} CPU, {} memory",
+                c.cpus_free_milli as f64 / 1e3,
+                memory_words(Bytes(c.memory_free_bytes), &c.nodes)
+            ),
+        ),
         ("jobs", format!("{} running, {} queued for {} GPUs", c.running, c.queued, c.queued_gpus)),
         ("price", format!("{:.3} USD per GPU hour, PUE {:.2}", c.price_usd, c.pue)),
         ("containers", c.container_runtime.as_deref().map_or_else(|| "no runtime".into(), plain)),
@@ -115,7 +128,13 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
     let mut table = Table::new(style, &["NODES", "COUNT", "GPUS EACH", "CPUS", "MEMORY"]);
     for n in &c.nodes {
         let gpu = n.gpu_model.as_deref().map_or_else(|| "-".into(), |m| format!("{} {}", n.gpus, plain(m)));
-        table.row([plain(&n.name), n.count.to_string(), gpu, n.cpus.to_string(), n.memory.to_string()]);
+        table.row([
+            plain(&n.name),
+            n.count.to_string(),
+            gpu,
+            n.cpus.to_string(),
+            memory_words(n.memory, [n]),
+        ]);
     }
     text.push('\n');
     text.push_str(&table.render());
@@ -153,6 +172,12 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
             text.push('\n');
             text.push_str(&table.render());
             text.push_str(&more(left, what));
+        }
+    }
+    for (name, limits) in partition_limits::of_labels(&c.labels) {
+        if let Some(seconds) = limits.seconds_max {
+            let limit = crate::brief(seconds.saturating_mul(1_000));
+            text.push_str(&format!("the partition {} has a time limit of {limit}\n", plain(name)));
         }
     }
     if !c.reservations.is_empty() {

@@ -9,11 +9,11 @@ use starling_client::documents::{ClusterDocument, ClusterList, JobDocument, JobL
 use starling_host::say;
 use starling_import::sbatch::{self, Caller, Converted, Flexible, Site};
 use starling_model::array::AFTER_MAX;
-use starling_model::sbatch::{OutputFiles, Script, directives};
+use starling_model::sbatch::{OutputFiles, Script, directives, last};
 use starling_model::spec::Run;
 use starling_model::spec_input::{parse_before_upload, parse_spec};
 
-use super::upload::Draft;
+use super::upload::{Draft, Reason};
 use super::{Asking, Failure, plain};
 
 /// How much of a file that a script names is searched for Slurm's commands.
@@ -53,13 +53,31 @@ fn read_named_file(path: &Path) -> Option<String> {
     (!bytes.contains(&0)).then(|| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Completes a converted script with what depends on the mesh: its number of nodes, the size of a whole node, and the
+/// Completes a converted script with what depends on the mesh: its tenant, its number of nodes, the size of a whole node, and the
 /// jobs that `--dependency=singleton` waits for. Any other draft is returned as it is.
 pub async fn spread(asking: &Asking, mut draft: Draft) -> Result<Draft, Failure> {
     let Ok(mut job) = serde_json::from_slice::<Value>(&draft.document) else { return Ok(draft) };
     let Ok(run) = serde_json::from_value(job["run"].clone()).map(Run::Argv) else { return Ok(draft) };
     let Some(script) = Script::of(&run) else { return Ok(draft) };
     let mut notes = Vec::new();
+    let account = last(&directives(script.text).0, "account").map(|d| d.value.clone());
+    let account = account.filter(|_| job["tenant"].is_null());
+    if account.is_some() || matches!(draft.folder, Some((_, Reason::Empty))) {
+        // Peers that have no such route have no users either.
+        let caller = asking.client.get::<WhoAmI>("/v1/whoami").await.ok();
+        if let Some(tenant) =
+            account.filter(|name| caller.as_ref().is_some_and(|who| who.tenants.contains(name)))
+        {
+            notes.push(format!("--account={tenant}: the job belongs to the tenant of that name"));
+            job["tenant"] = json!(tenant);
+        }
+        let is_at_cluster = caller.is_none_or(|who| who.method == "socket");
+        draft.folder.take_if(|(_, reason)| *reason == Reason::Empty && is_at_cluster);
+    }
+    if let Some(tenant) = asking.tenant.as_ref().filter(|_| job["tenant"].is_null()) {
+        notes.push(format!("the job belongs to your context's tenant, {tenant}"));
+        job["tenant"] = json!(tenant);
+    }
     if let Some(flexible) = Flexible::of(&job) {
         let clusters = match asking.client.get::<ClusterList>("/v1/clusters").await {
             Ok(list) => list.clusters,
@@ -69,14 +87,18 @@ pub async fn spread(asking: &Asking, mut draft: Draft) -> Result<Draft, Failure>
                 Vec::new()
             }
         };
-        let site = |c: ClusterDocument| Site {
-            name: c.name,
-            backend: c.backend,
-            nodes: c.nodes,
-            slurm: c.slurm,
-            gpu_sharing: c.gpu_sharing,
+        let site = |c: ClusterDocument| {
+            let site = Site {
+                name: c.name,
+                backend: c.backend,
+                nodes: c.nodes,
+                slurm: c.slurm,
+                gpu_sharing: c.gpu_sharing,
+            };
+            flexible.narrow(site, &c.labels)
         };
-        notes.extend(flexible.fit(&mut job, &clusters.into_iter().map(site).collect::<Vec<_>>()));
+        let sites: Vec<Site> = clusters.into_iter().map(site).collect();
+        notes.extend(flexible.fit(&mut job, &sites));
     }
     if sbatch::is_singleton(&script) {
         notes.push(wait_for_namesakes(asking, &mut job).await?);

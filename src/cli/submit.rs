@@ -56,7 +56,8 @@ pub async fn draft(asking: &Asking, draft: Draft, dry_run: bool) -> CommandResul
 }
 
 /// `starling run -- CMD…`
-pub async fn run(asking: &Asking, args: RunArgs, flags: RunFlags) -> CommandResult {
+pub async fn run(asking: &Asking, mut args: RunArgs, flags: RunFlags) -> CommandResult {
+    args.tenant = args.tenant.or(asking.tenant.clone());
     if flags.checkpoint_every.is_some() && args.checkpoint.is_none() && args.checkpoint_to.is_none() {
         let hint = "name the folder that the program saves to, as in --checkpoint ./results";
         return Err(Failure::usage("--checkpoint-every needs --checkpoint", hint));

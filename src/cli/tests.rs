@@ -35,6 +35,7 @@ impl Peer {
             json: cli.global.json,
             token: None,
             secret: None,
+            tenant: None,
         };
         let done = tokio::time::timeout(std::time::Duration::from_secs(30), perform(&asking, cli.action));
         done.await.expect("in time")

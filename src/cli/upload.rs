@@ -33,6 +33,15 @@ pub enum Reason {
     Task,
     /// The command names a file in it. Credentials are left out, and a folder that cannot be taken is only a warning.
     Implicit,
+    /// A script names no file in it. It is sent without its content, so that a cluster that lacks it makes an empty one.
+    Empty,
+}
+
+impl Reason {
+    /// Whether the job is submitted even if the folder cannot be taken.
+    fn is_optional(self) -> bool {
+        matches!(self, Self::Implicit | Self::Empty)
+    }
 }
 
 /// A job that is ready to be sent, except for its folder.
@@ -134,7 +143,7 @@ impl<'a> Uploader<'a> {
         if !self.done.contains_key(&destination) {
             let uploaded = match self.upload(&destination, &spec.tenant).await {
                 Ok(uploaded) => Some(uploaded),
-                Err(failure) if reason != Reason::Implicit || blocks_the_submit(&failure) => {
+                Err(failure) if !reason.is_optional() || blocks_the_submit(&failure) => {
                     return Err(failure);
                 }
                 Err(failure) => {
@@ -153,11 +162,7 @@ impl<'a> Uploader<'a> {
         require_program(&spec, &upload.skipped)?;
         warn_of_skipped(&named_files(command, &destination.0), &upload.skipped);
         let document = with_code(&draft.document, &upload.code()).map_err(invalid)?.into_bytes();
-        Ok(Ready {
-            document,
-            upload: Some(upload),
-            fallback: (reason == Reason::Implicit).then_some(draft.document),
-        })
+        Ok(Ready { document, upload: Some(upload), fallback: reason.is_optional().then_some(draft.document) })
     }
 
     /// Uploads a folder as new code for a job that exists already.
@@ -196,7 +201,8 @@ impl<'a> Uploader<'a> {
             ..UploadOptions::default()
         };
         let (path, listed) = (folder.clone(), parts.clone());
-        let read = move |meter| match listed.is_empty() {
+        let has_content = *reason != Reason::Empty;
+        let read = move |meter| match has_content && listed.is_empty() {
             true => starling_data::scan_upload(&path, &options, meter),
             false => starling_data::scan_parts(&listed, &options, meter),
         };
@@ -204,7 +210,7 @@ impl<'a> Uploader<'a> {
         let (files, bytes) = (scan.manifest().files(), scan.manifest().bytes());
         let mut shown = folder.display().to_string();
         // A service's folder is read to find out whether it has changed, and mostly it has not.
-        if !(self.dry_run && self.service.is_some()) {
+        if has_content && !(self.dry_run && self.service.is_some()) {
             shown = announce(if self.dry_run { "would upload" } else { "uploading" }, folder, &scan);
             parts.iter().skip(1).for_each(|(_, source)| say!("  including {source:?}"));
             for kept in kept.iter().filter(|kept| arrives_emptied(folder, Path::new(kept), &scan)) {

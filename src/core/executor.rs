@@ -7,11 +7,15 @@
 //! hears of it, and an attempt's end is on disk before its capacity is freed.
 // tidy: long because admission, attempts and their ends change the same rows in one step
 
+mod allocation;
 mod attempt;
 mod bundles;
 mod cluster;
+mod contention;
 mod elsewhere;
+mod grace;
 mod lines;
+mod native_queue;
 mod nodes;
 mod prefetch;
 mod queries;
@@ -86,7 +90,8 @@ impl Executor {
     }
 
     pub fn look_again(&mut self, cx: &mut Context, job: JobId) {
-        let birth = self.of_job(&job).map(|(_, a)| a.row.birth.clone()).next();
+        let queued = self.allocations.open_of(job).map(|(_, a)| &a.row.birth);
+        let birth = self.of_job(&job).map(|(_, a)| &a.row.birth).chain(queued).next().cloned();
         if let Some(birth) = birth {
             self.on_look(cx, birth);
         }
@@ -106,6 +111,7 @@ impl Executor {
         if matches!(result, OpResult::Forgotten) {
             // The job ended long ago, so any attempt here is obsolete.
             self.supersede(cx, job, None);
+            self.withdraw_allocations(cx, job);
         }
         let OpResult::Value { value: Value::Job(record), .. } = result else { return None };
         Some(record)
@@ -116,8 +122,10 @@ impl Executor {
         let mine = record.placement.clone().filter(|p| p.cluster == cx.cfg.name);
         let current = mine.as_ref().map(|_| AttemptKey { job, epoch: record.epoch });
         self.supersede(cx, job, current);
+        self.follow_allocations(cx, gates.leases, record);
         let (Some(placement), Some(key)) = (mine, current) else { return };
-        if self.strays.contains(&key) {
+        if self.strays.contains(&key) || self.allocations.stage(&key).is_some_and(|stage| stage.is_closing())
+        {
             return;
         }
         if !self.attempts.contains_key(&key) {
@@ -140,14 +148,15 @@ impl Executor {
         }
         let unstarted = self.attempts.get(&key).is_some_and(|a| a.phase == Phase::Starting);
         if unstarted {
-            self.start(cx, gates.leases, key, record);
+            self.start(cx, gates, key, record);
         }
     }
 
     /// The shortest time until an attempt's lease expires, if any can.
     pub fn lease_left(&self, now: Instant, leases: &Leases) -> Option<Span> {
         let left = |attempt: &Attempt| {
-            let grace = attempt.row.spec.on_lost_contact.grace?;
+            let grace = attempt.extension.recorded.or(attempt.row.spec.on_lost_contact.grace);
+            let grace = grace.filter(|grace| *grace < Span::FOREVER)?;
             let renewed = leases.get(&attempt.row.binding.0).and_then(|c| c.renewed)?;
             Some((renewed + grace).since(now))
         };
@@ -164,6 +173,10 @@ impl Executor {
         placement: &Placement,
     ) {
         let spec = &record.spec;
+        let is_allocated = self.forget_allocation(cx, key);
+        if is_allocated && !self.sched.running().contains_key(&key) {
+            self.book_allocation(cx, gates.keeping, key, self.request_of(spec, &record.birth, cx.now.mono));
+        }
         let held = self.offers.get(&key.job).is_some_and(|g| g.epoch == key.epoch);
         self.drop_request(&key.job);
         gates.keeping.note_promises(cx, &mut self.sched);
@@ -204,6 +217,7 @@ impl Executor {
             node_names: Vec::new(),
             binding,
             moving_to: None,
+            grace: starling_model::grace::is_unsupervised(spec).then_some(Span::FOREVER),
             preempted: None,
             closed: None,
             trail: Some(Trail::of(record, placement)),
@@ -214,63 +228,39 @@ impl Executor {
         self.attempts.insert(key, Attempt::new(row, cx.now));
         self.report_dirty = true;
         if let Some(why) = refusal {
+            if is_allocated {
+                cx.backend(BackendCommand::Stop { key, notice: Span::ZERO, reason: StopReason::Superseded });
+            }
             return self.ended(cx, gates, key, Outcome::Refused(why), None, cx.now.wall);
         }
         let shares = self.attempts.get(&key).map(|a| a.row.shares.clone()).unwrap_or_default();
         self.watch_admit(cx, gates.quota, key, &shares);
         self.save(cx, key);
-        self.start(cx, gates.leases, key, record);
+        self.start(cx, gates, key, record);
     }
 
     /// Hands an admitted attempt to the backend, under a binding that is current.
-    fn start(&mut self, cx: &mut Context, leases: &Leases, key: AttemptKey, record: &JobRecord) {
+    fn start(&mut self, cx: &mut Context, gates: &Gates, key: AttemptKey, record: &JobRecord) {
         // During a rebinding, it is unknown which lease the record names.
         let Some(attempt) = self.attempts.get(&key).filter(|a| a.row.moving_to.is_none()) else {
             return;
         };
+        if attempt.row.grace.is_some_and(|grace| !gates.quota.covers(&record.spec.tenant, &key, grace)) {
+            // The coordinator prompts again in a second.
+            return;
+        }
         let binding = attempt.row.binding;
-        let renewed_at = leases.renewed_at(binding);
+        let renewed_at = gates.leases.renewed_at(binding);
         let Some(renewed_at) = renewed_at.filter(|at| young_enough(cx, *at, &record.spec)) else {
             return;
         };
-        let Some(restore) = checkpoints::restore(cx.view, record) else { return };
-        let mut spec = attempt.row.spec.clone();
-        (spec.image, spec.image_digest) = (spec.pinned_image(), None);
-        if let Some(of) = &record.group_of {
-            // The other groups' clusters are known only after placement.
-            let names = spec.env.get("STARLING_GROUPS").cloned().unwrap_or_default();
-            let at = names.split(',').zip(&of.clusters).map(|(name, cluster)| format!("{name}={cluster}"));
-            spec.env.insert("STARLING_GROUP_CLUSTERS".into(), at.collect::<Vec<_>>().join(","));
-            if of.expects_addresses(cx.view) {
-                spec.env.insert(starling_model::group_address::VARIABLE.into(), String::new());
-            }
-            spec.keep_shards_of(of.index as usize, &of.clusters);
-        }
-        if record.follows_only_failed_starts() {
-            spec.env.insert(starling_model::options::FIRST_RUN_VARIABLE.into(), "1".into());
-        }
-        let start = StartCommand {
-            key,
-            data: Default::default(),
-            secrets: Default::default(),
-            shares: attempt.row.shares.clone(),
-            binding,
-            renewed_at,
-            checkpoint: record
-                .checkpoint
-                .as_ref()
-                .map(|c| c.uri.clone())
-                .or_else(|| spec.checkpoint.as_ref().map(|c| c.path.clone())),
-            trace: record.trace,
-            restore,
-            code_from: crate::files::code_sources(cx.view, record),
-            spec,
-        };
+        let (spec, shares) = (attempt.row.spec.clone(), attempt.row.shares.clone());
+        let Some(start) = start_command(cx, record, spec, shares, (binding, renewed_at)) else { return };
         let now = cx.now.wall;
         if let Some(attempt) = self.attempts.get_mut(&key) {
             attempt.handed.get_or_insert(now);
         }
-        cx.backend(BackendCommand::Start(Box::new(start)));
+        cx.backend(BackendCommand::Start(start));
     }
 
     fn save(&mut self, cx: &mut Context, key: AttemptKey) {
@@ -311,6 +301,9 @@ impl Executor {
     }
 
     pub fn on_backend(&mut self, cx: &mut Context, gates: &mut Gates, event: BackendEvent) {
+        if self.on_allocation_event(cx, gates, &event) {
+            return;
+        }
         match event {
             BackendEvent::Cluster(state) => self.cluster_changed(cx, gates, *state),
             BackendEvent::GpusWithheld(gpus) => {
@@ -331,6 +324,7 @@ impl Executor {
                         Some(_) => {}
                         // Without a row, the attempt's capacity cannot be accounted for.
                         None => {
+                            self.forget_allocation(cx, *key);
                             self.strays.insert(*key);
                             self.report_dirty = true;
                             let reason = StopReason::Superseded;
@@ -342,13 +336,7 @@ impl Executor {
                     cx.timer_in(Span::ZERO, Timer::Attempt(key));
                 }
             }
-            BackendEvent::Staging { key, staging } => {
-                if let Some(attempt) = self.attempts.get_mut(&key)
-                    && attempt.phase == Phase::Starting
-                {
-                    attempt.staging = Some(staging.bounded());
-                }
-            }
+            BackendEvent::Staging { key, staging } => self.on_staging(cx, key, *staging),
             BackendEvent::Started { key, at } => {
                 let Some(attempt) = self.attempts.get_mut(&key) else { return };
                 attempt.started_at = Some(at);
@@ -616,6 +604,51 @@ impl Executor {
             self.stop(cx, key, StopReason::Drain);
         }
     }
+}
+
+/// The command for the record's current attempt, or None while an earlier attempt still has files to hand over.
+fn start_command(
+    cx: &Context,
+    record: &JobRecord,
+    mut spec: JobSpec,
+    shares: Vec<starling_protocol::api::NodeShare>,
+    (binding, renewed_at): ((starling_base::ContactId, u64), Instant),
+) -> Option<Box<StartCommand>> {
+    let restore = checkpoints::restore(cx.view, record)?;
+    (spec.image, spec.image_digest) = (spec.pinned_image(), None);
+    if let Some(of) = &record.group_of {
+        // The other groups' clusters are known only after placement.
+        let names = spec.env.get("STARLING_GROUPS").cloned().unwrap_or_default();
+        let at = names.split(',').zip(&of.clusters).map(|(name, cluster)| format!("{name}={cluster}"));
+        spec.env.insert("STARLING_GROUP_CLUSTERS".into(), at.collect::<Vec<_>>().join(","));
+        if of.expects_addresses(cx.view) {
+            spec.env.insert(starling_model::group_address::VARIABLE.into(), String::new());
+        }
+        spec.keep_shards_of(of.index as usize, &of.clusters);
+    }
+    spec.max_runtime = spec.max_runtime.map(|limit| limit.min(record.runtime_left().unwrap_or(limit)));
+    if record.follows_only_failed_starts() {
+        spec.env.insert(starling_model::options::FIRST_RUN_VARIABLE.into(), "1".into());
+    }
+    let mut start = StartCommand {
+        key: AttemptKey { job: record.id(), epoch: record.epoch },
+        data: Default::default(),
+        secrets: Default::default(),
+        shares,
+        binding,
+        renewed_at,
+        checkpoint: record
+            .checkpoint
+            .as_ref()
+            .map(|c| c.uri.clone())
+            .or_else(|| spec.checkpoint.as_ref().map(|c| c.path.clone())),
+        trace: record.trace,
+        restore,
+        code_from: crate::files::code_sources(cx.view, record),
+        spec,
+    };
+    starling_protocol::allocation::set_queued(&mut start, false);
+    Some(Box::new(start))
 }
 
 fn young_enough(cx: &Context, renewed: Instant, spec: &JobSpec) -> bool {

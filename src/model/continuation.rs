@@ -3,12 +3,15 @@
 //! An attempt's last snapshot is listed after its exit, so the job stays pending until then.
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Epoch, WallTime};
+use starling_base::{Epoch, Span, WallTime};
 
 use crate::extension::RecordPart;
 use crate::files::{CheckpointId, Role, StoredTree};
 use crate::restarts::STABLE_AFTER;
-use crate::{AttemptSummary, JobRecord, Outcome};
+use crate::stop_cause::StopCause;
+use crate::{AttemptSummary, JobRecord, JobSpec, JobState, Outcome};
+
+const NO_PROGRESS: &str = " without storing a new checkpoint, so it does not continue";
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -22,20 +25,41 @@ struct Continuation {
     /// The job failed on the checkpoint before `suspect` too, so that snapshot was not the cause.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     cleared: bool,
+    /// The part of `max_runtime` that attempts have used before a site's limit cut them short.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    spent: Option<Span>,
 }
 
 impl RecordPart for Continuation {
     const KEY: &'static str = "continuation";
 }
 
+fn run_time(attempt: &AttemptSummary) -> Option<Span> {
+    Some(Span::millis(attempt.ended_at?.0.saturating_sub(attempt.started_at?.0)))
+}
+
 /// Whether the program failed so early that what it restored may be the cause.
 fn failed_early(attempt: &AttemptSummary) -> bool {
-    let ran = attempt.started_at.zip(attempt.ended_at).map(|(from, to)| to.0.saturating_sub(from.0));
     matches!(attempt.outcome, Some(Outcome::Exited(..=-1 | 1..) | Outcome::Signaled(_)))
-        && ran.is_some_and(|ms| ms < STABLE_AFTER.as_millis())
+        && run_time(attempt).is_some_and(|ran| ran < STABLE_AFTER)
+}
+
+impl JobSpec {
+    /// Whether the job continues in a new attempt when it meets a time limit that its cluster has set.
+    pub fn outlasts_site_limits(&self) -> bool {
+        self.checkpointing().is_some()
+            && self.groups.list.is_empty()
+            && !self.env.contains_key("STARLING_GROUPS")
+    }
 }
 
 impl JobRecord {
+    /// The next attempt's time limit. Attempts that a site's limit cuts short share one `max_runtime`.
+    pub fn runtime_left(&self) -> Option<Span> {
+        let limit = self.spec.max_runtime?;
+        Some(limit - self.part::<Continuation>().spent.unwrap_or(Span::ZERO).min(limit))
+    }
+
     /// The checkpoint that the placed attempt starts from or, if there is none, the next one.
     pub fn checkpoint_to_restore(&self) -> Option<(CheckpointId, &StoredTree)> {
         let is_earlier = |id: &CheckpointId| self.placement.is_none() || id.epoch < self.epoch;
@@ -82,6 +106,7 @@ impl JobRecord {
         let mut state: Continuation = self.part();
         let waits = match attempt.outcome {
             Some(Outcome::TimedOut) => self.spec.options().continue_at_limit,
+            Some(Outcome::Stopped(ref why)) => StopCause::of(why) == StopCause::SiteLimit,
             _ if self.is_falling_back(&state) => failed_early(attempt),
             _ => self.fallback(attempt, &state).is_some(),
         };
@@ -91,7 +116,7 @@ impl JobRecord {
                 "attempt {} has ended; {} is storing its last snapshot",
                 attempt.epoch, attempt.cluster
             );
-            self.state = crate::JobState::Pending;
+            self.state = JobState::Pending;
             self.losses_in_a_row = 0;
             self.set_part(&state);
         }
@@ -107,7 +132,19 @@ impl JobRecord {
         let attempt = self.attempts.last().filter(|a| a.epoch == epoch && !self.state.is_final()).cloned();
         if let Some(attempt @ AttemptSummary { outcome: Some(outcome), cluster, .. }) = &attempt {
             let (progress, at) = (self.made_progress(epoch), attempt.ended_at.unwrap_or(WallTime(0)));
-            if *outcome == Outcome::TimedOut && progress {
+            if let Outcome::Stopped(limit) = outcome {
+                let spent = state.spent.unwrap_or(Span::ZERO) + run_time(attempt).unwrap_or(Span::ZERO);
+                let total = self.spec.max_runtime.filter(|_| !self.spec.options().continue_at_limit);
+                state.spent = total.map(|_| spent);
+                self.reason = format!("reached the {limit} at {cluster}");
+                if !progress {
+                    self.finish(JobState::Failed, format!("{}{NO_PROGRESS}", self.reason), at);
+                } else if total.is_some_and(|total| spent >= total) {
+                    self.settle(Outcome::TimedOut, cluster.as_str(), at);
+                } else {
+                    self.reason.push_str("; continues from its checkpoint");
+                }
+            } else if *outcome == Outcome::TimedOut && progress {
                 self.reason = format!("reached its time limit at {cluster}; continues from its checkpoint");
             } else if let Some((suspect, before)) = self.fallback(attempt, &state) {
                 self.drop_confirmed_suspect(&state);
@@ -126,7 +163,7 @@ impl JobRecord {
                 state.cleared |= self.is_falling_back(&state) && failed_early(attempt);
                 self.settle(outcome.clone(), cluster.as_str(), at);
                 if *outcome == Outcome::TimedOut {
-                    self.reason.push_str(" without storing a new checkpoint, so it does not continue");
+                    self.reason.push_str(NO_PROGRESS);
                 }
                 if let Some(note) = &attempt.note {
                     self.reason = format!("{} ({note})", self.reason);

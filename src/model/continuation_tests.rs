@@ -42,7 +42,9 @@ fn tree(number: u8) -> Tree {
 fn attempt(record: &JobRecord, outcome: Outcome, snapshots: &[u8]) -> JobRecord {
     let (epoch, at, (contact, contact_homes)) = (record.epoch.next(), WallTime(9), Default::default());
     let placement = Placement { cluster: home().peer, contact, incarnation: 1, series: 1, contact_homes, at };
-    let close = Change::Close { epoch, outcome, started_at: Some(at), at, note: None, nodes: None };
+    let ran = if outcome.stop_cause() == Some(StopCause::SiteLimit) { 60_000 } else { 0 };
+    let (started_at, at) = (Some(at), WallTime(at.0 + ran));
+    let close = Change::Close { epoch, outcome, started_at, at, note: None, nodes: None };
     let mut record = record.apply(&Change::Place { placement, epoch }).unwrap().apply(&close).unwrap();
     let plan = Plan { add: vec![home()], drop: Vec::new(), wanted: 1 };
     let store = |record: &JobRecord, change: Change| {
@@ -99,6 +101,24 @@ fn a_job_continues_at_its_time_limit_only_if_it_asks_and_makes_progress() {
         attempt(&submit(1, spec("checkpoint: auto")), Outcome::TimedOut, &[2]).state,
         JobState::Failed
     );
+}
+
+#[test]
+fn a_job_outlasts_a_sites_limit_while_it_makes_progress_and_has_run_time_left() {
+    let limited = |record: &JobRecord, snapshots: &[u8]| {
+        attempt(record, Outcome::Stopped(StopCause::SiteLimit.sentence("of 1m")), snapshots)
+    };
+    let record = limited(&submit(1, spec("checkpoint: auto")), &[2]);
+    assert_eq!(next(&record), (JobState::Pending, 0, tree(2)));
+    assert_eq!(record.reason, "reached the time limit of 1m at a; continues from its checkpoint");
+    assert_eq!(limited(&record, &[]).state, JobState::Failed);
+
+    let record = limited(&submit(1, spec("checkpoint: auto, max_runtime: 100s")), &[2]);
+    assert_eq!((record.state, record.runtime_left()), (JobState::Pending, Some(Span::secs(40))));
+    assert_eq!(limited(&record, &[4]).reason, "reached max_runtime at a");
+    let endless = submit(1, spec("checkpoint: auto, max_runtime: 100s, on_time_limit: continue"));
+    let record = limited(&limited(&endless, &[2]), &[4]);
+    assert_eq!((record.state, record.runtime_left()), (JobState::Pending, Some(Span::secs(100))));
 }
 
 #[test]

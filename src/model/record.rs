@@ -744,10 +744,15 @@ impl JobRecord {
             }
             Change::Free { epoch, contact, incarnation, at } => {
                 let placement = self.held(*epoch)?;
-                if (placement.contact, placement.incarnation) != (*contact, *incarnation) {
+                if (placement.contact, placement.incarnation) != (*contact, *incarnation)
+                    || crate::grace::awaited(self).is_some()
+                {
                     return Err(Refused::Unbound);
                 }
                 next.close(*epoch, Outcome::Lost, None, *at);
+                if crate::grace::extension(&self.spec).is_some() {
+                    next.noted(*epoch, "it may still be running until its peer is back");
+                }
             }
             Change::Rebind { epoch, from, to, series, homes } => {
                 let placement = self.held(*epoch)?;
@@ -901,6 +906,7 @@ impl JobRecord {
         let is_move = self.moving.is_some() && outcome.stop_cause() == Some(StopCause::Drain);
         let outcome = if is_move { StopCause::Move.outcome() } else { outcome };
         self.placement = None;
+        self.end_extension();
         let cluster = self.cluster_of(epoch).map(PeerName::to_string).unwrap_or_default();
         if let Some(last) = self.attempts.as_mut_slice().iter_mut().rfind(|a| a.epoch == epoch) {
             last.started_at = last.started_at.or(started_at);
@@ -952,7 +958,8 @@ impl JobRecord {
             Outcome::Exited(0) => self.finish(JobState::Succeeded, format!("exited with 0 at {cluster}"), at),
             Outcome::Cancelled => self.finish(JobState::Cancelled, format!("stopped at {cluster}"), at),
             Outcome::TimedOut => {
-                self.finish(JobState::Failed, format!("reached max_runtime at {cluster}"), at)
+                let limit = self.spec.max_runtime.map_or("the cluster's time limit", |_| "max_runtime");
+                self.finish(JobState::Failed, format!("reached {limit} at {cluster}"), at)
             }
             Outcome::Exited(code) => self.fail(format!("exited with {code} at {cluster}"), at),
             Outcome::Signaled(signal) => self.fail(format!("ended by signal {signal} at {cluster}"), at),
@@ -1029,6 +1036,7 @@ impl JobRecord {
         self.state = state;
         self.reason = reason;
         self.placement = None;
+        self.end_extension();
         self.files.job_ended();
         // A clock that is behind would make it look like one that ended long ago, and is forgotten.
         self.finished_at = Some(at.max(self.submitted_at));

@@ -70,6 +70,14 @@ pub fn last<'a>(all: &'a [Directive], name: &str) -> Option<&'a Directive> {
     all.iter().rfind(|d| d.name == name)
 }
 
+/// Names the file by which `scontrol requeue` reaches a script's supervisor on a cluster without Slurm.
+pub const REQUEUE_VARIABLE: &str = "STARLING_REQUEUE_FILE";
+
+/// Whether a script may be requeued, if it says so.
+pub fn allows_requeue(all: &[Directive]) -> Option<bool> {
+    all.iter().rfind(|d| ["requeue", "no-requeue"].contains(&d.name.as_str())).map(|d| d.name == "requeue")
+}
+
 /// What follows `sbatch` on a command line.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CommandLine {

@@ -28,6 +28,8 @@ pub enum StopCause {
     Stalled,
     /// Something else stopped it, such as a requeue, a cordon or the deletion of its pod.
     Other,
+    /// It has stored checkpoints, and met a time limit that its cluster has set.
+    SiteLimit,
 }
 
 /// Each cause's own words come before those of the backends that mean the same.
@@ -42,6 +44,7 @@ const OPENINGS: &[(StopCause, &str)] = &[
     (StopCause::NodeFailure, "the machine was restarted"),
     (StopCause::LeaseExpired, "lost contact"),
     (StopCause::Stalled, "no progress within stall_timeout"),
+    (StopCause::SiteLimit, "time limit"),
 ];
 
 impl StopCause {

@@ -245,7 +245,7 @@ impl Startup<'_> {
             (drivers::by_model(own.map(|model| (model, backend.versions()))), settings.versions.clone());
         let drivers = drivers::reported(&nodes, &versions.0, &versions.1);
         let gpu_sharing = backends::gpu_sharing(backend.kind(), &nodes);
-        let capacity = CapacityReport {
+        let mut capacity = CapacityReport {
             backend: backend.kind().into(),
             region: settings.region.clone(),
             zone: settings.zone.clone(),
@@ -265,6 +265,9 @@ impl Startup<'_> {
             nodes_out: NodesOut::default(),
             slurm: None,
         };
+        if let Some(terms) = backend.pod_terms() {
+            terms.write(&mut capacity);
+        }
         let build = BuildReport::speaking(SPEAKS);
         let inventory = Inventory::of(datasets.clone());
         let images = Inventory::of(settings.images.iter().chain(&found.images).cloned());
@@ -282,6 +285,7 @@ impl Startup<'_> {
         }
         self.spawn_until_shutdown("inventory", inventory::publish(inventory, data.clone(), mesh.clone()));
         let events_on = tasks::BackendEvents {
+            backend: backend.clone(),
             core: core.clone(),
             mesh: mesh.clone(),
             capacity: capacity.clone(),
@@ -371,6 +375,11 @@ impl Startup<'_> {
             roster: opened.roster.clone(),
             started_at: clock::wall(),
             settings: settings.compared(),
+            extends_grace: settings
+                .extra()
+                .jobs
+                .extend_grace
+                .unwrap_or(Some(settings.grace) == starling_model::spec::OnLostContact::default().grace),
             retain: settings.retain,
             monitor: monitor.clone(),
             drain_file,

@@ -111,6 +111,7 @@ pub async fn backend_work<F: Future<Output = ()>>(
 
 /// Brings the backend's events to the core, and its nodes, where they change, to the report.
 pub struct BackendEvents {
+    pub backend: Arc<dyn Backend>,
     pub core: CoreHandle,
     pub mesh: Mesh,
     pub capacity: CapacityReport,
@@ -164,9 +165,16 @@ impl BackendEvents {
     }
 
     fn nodes(&mut self, news: NodesNews) {
-        if (&news.out, &news.slurm, &news.drivers)
-            != (&self.capacity.nodes_out, &self.capacity.slurm, &self.versions.0)
+        if self.backend.pod_terms().is_some_and(|terms| terms.write(&mut self.capacity)) {
+            self.report_capacity();
+        }
+        let mut labels = self.capacity.labels.clone();
+        labels.retain(|key, _| !key.starts_with(starling_model::partition_limits::LABEL_PREFIX));
+        labels.extend(self.backend.partition_labels());
+        if (&news.out, &news.slurm, &news.drivers, &labels)
+            != (&self.capacity.nodes_out, &self.capacity.slurm, &self.versions.0, &self.capacity.labels)
         {
+            self.capacity.labels = labels;
             (self.capacity.nodes_out, self.capacity.slurm) = (news.out, news.slurm);
             self.versions.0 = news.drivers;
             self.report_capacity();

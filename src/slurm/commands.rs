@@ -11,6 +11,7 @@ use starling_host::processes::OwnGroup;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
+use super::accounts::OwnAccounts;
 use super::document::Document;
 use super::driver::{Driver, DriverError, NativeJob, NativeNode, Submission, SubmitError};
 use super::refusals;
@@ -69,7 +70,10 @@ impl Commands {
         if let Some(conf) = &self.conf {
             command.env("SLURM_CONF", conf);
         }
-        // Times are not read, but what is read shall not depend on the peer's language.
+        if name == "squeue" {
+            command.env("SLURM_TIME_FORMAT", "%s");
+        }
+        // What is read shall not depend on the peer's language.
         command.env("LC_ALL", "C").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.process_group(0).kill_on_drop(true).current_dir("/");
         command
@@ -216,11 +220,36 @@ impl Driver for Commands {
         self.squeue(Format::demand(), &["--states=pending", "--sort=i"]).await
     }
 
+    async fn expected_starts(&self, ids: &[u64]) -> Result<Vec<(u64, starling_base::WallTime)>, DriverError> {
+        let jobs = format!("--jobs={}", ids.iter().map(u64::to_string).collect::<Vec<_>>().join(","));
+        let text = self
+            .text("squeue", &["--noheader", "--local", "--states=pending", "--format=%A %S", &jobs])
+            .await?;
+        let read = |line: &str| {
+            let (id, seconds) = line.trim().split_once(' ')?;
+            Some((
+                id.parse().ok()?,
+                starling_base::WallTime(seconds.parse::<u64>().ok()?.checked_mul(1_000)?),
+            ))
+        };
+        Ok(text.lines().filter_map(read).collect())
+    }
+
     async fn site(&self, reservation: Option<&str>) -> Result<Site, DriverError> {
         let partitions = self.text("scontrol", &["--oneliner", "--all", "show", "partition"]).await?;
         let config = self.text("scontrol", &["show", "config"]).await?;
         let federation = self.text("scontrol", &["show", "federation"]).await?;
         let mut site = Site::of_scontrol(&partitions, &config, &federation);
+        let is_restricted =
+            site.partitions.values().any(|partition| partition.accounts != Default::default());
+        if site.enforces_accounts && is_restricted {
+            let user = std::env::var("USER").ok().map(|name| format!("users={name}"));
+            let args = ["--oneliner", "show", "assoc_mgr", "flags=assoc"].into_iter().chain(user.as_deref());
+            match self.text("scontrol", &args.collect::<Vec<_>>()).await {
+                Ok(all) => site.accounts = OwnAccounts::of_scontrol(&all, rustix::process::getuid().as_raw()),
+                Err(error) => tracing::info!(%error, "this user's Slurm accounts cannot be read"),
+            }
+        }
         if let Some(names) = reservation {
             let all = self.text("scontrol", &["--oneliner", "show", "reservation"]).await?;
             site.reservation = Some(Reservation::of_scontrol(&all, names));
@@ -266,6 +295,7 @@ impl Driver for Commands {
     async fn submit(&self, job: &Submission) -> Result<u64, SubmitError> {
         let mut args = vec![
             "--parsable".to_owned(),
+            // A later --requeue overrides it.
             "--no-requeue".into(),
             format!("--job-name={}", job.name),
             format!("--comment={}", job.comment),

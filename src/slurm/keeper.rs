@@ -7,9 +7,11 @@
 //! list* proves nothing by itself. Every call may block briefly on the disk.
 // tidy: long because every voice changes the same entry of one book
 
+mod allocations;
 mod cancels;
 mod ends;
 mod folders;
+mod guesses;
 mod health;
 mod real_users;
 mod waits;
@@ -109,6 +111,10 @@ struct Live {
     submit_error: Option<String>,
     /// What its user was last told about its wait.
     wait: Option<Part>,
+    /// It is a queued allocation, which no record names yet.
+    is_gated: bool,
+    /// When Slurm expects to start it.
+    expected_start: Option<starling_base::WallTime>,
 }
 
 /// What the loop must do with Slurm.
@@ -141,6 +147,8 @@ pub struct Keeper {
     users: Users,
     /// The mesh has users, whose jobs must be kept apart.
     pub(super) multi_user: AtomicBool,
+    /// The core decides when a pending attempt gives up its place.
+    pub(super) keeps_places: AtomicBool,
     pub(super) provider: std::sync::OnceLock<starling_backend::provisions::Provider>,
 }
 
@@ -170,6 +178,7 @@ impl Keeper {
             wanted_within: WANTED_WITHIN,
             users: Users::default(),
             multi_user: AtomicBool::new(false),
+            keeps_places: AtomicBool::new(false),
             provider: Default::default(),
         })
     }
@@ -235,6 +244,7 @@ impl Keeper {
         let Some(live) = live.get_mut(&key) else {
             return Hold::unknown(nonce);
         };
+        self.allocation_started(key, live);
         let stop = live.hold.stop.map(|(stop, _)| stop);
         live.hold.answer(nonce, stop, &self.renewals, clock::now())
     }
@@ -260,6 +270,12 @@ impl Keeper {
                     tracing::warn!(%key, trace = self.dir(key).trace(), %error, "a guard cannot be answered");
                 }
             }
+        }
+    }
+
+    pub(super) fn extend_grace(&self, key: AttemptKey, grace: Span) {
+        if open(&self.live).get(&key).is_some_and(|live| live.hold.fenced.is_none()) {
+            starling_backend::extension::grant(&self.dir(key), grace);
         }
     }
 
@@ -338,6 +354,7 @@ impl Keeper {
         }
         if let Some(live) = open(&self.live).get_mut(&key) {
             live.wanted = true;
+            self.admit_allocation(live, start);
             if live.announced
                 && let Ok(Some(started)) = self.started_file(key, live.kept.parts)
             {
@@ -360,7 +377,8 @@ impl Keeper {
         match prepared {
             Ok(Some(kept)) => {
                 let live = Live::new(kept, Binding::to(start.binding));
-                open(&self.live).insert(key, live);
+                open(&self.live)
+                    .insert(key, Live { is_gated: starling_protocol::allocation::is_queued(start), ..live });
                 self.submit(key);
             }
             Ok(None) => {
@@ -387,7 +405,7 @@ impl Keeper {
             // Only a hint for people and for the next run; the name is what counts.
             let _ = write_json_unsynced(&dir.file("native.json"), id);
         }
-        let was_deferred = {
+        let is_shown = {
             let mut all = open(&self.live);
             let Some(live) = all.get_mut(&key) else {
                 // Stopped meanwhile: the token is gone, and what was made is taken back.
@@ -402,10 +420,10 @@ impl Keeper {
                 live.native = Some(*id);
             }
             live.submit_error = result.as_ref().err().map(|error| words(&error.to_string(), WORDS_MAX));
-            result.is_ok() && live.deferred_since.take().is_some()
+            result.is_ok() && (live.deferred_since.take().is_some() || live.is_gated)
         };
         match result {
-            Ok(id) if was_deferred => {
+            Ok(id) if is_shown => {
                 self.show_wait(key, format!("submitted as job {id}"));
                 self.retry_deferred();
             }
@@ -444,6 +462,12 @@ impl Keeper {
     /// Says an end once, whoever told of it first.
     fn drop_live(&self, key: AttemptKey, ended: Ended) {
         let Some(live) = open(&self.live).remove(&key) else { return };
+        // Slurm's requeued copy could run nothing.
+        let is_requeued =
+            |job: &&NativeJob| job.restarts > 0 && job.state == NativeState::Pending && !live.cancelled;
+        if let Some(job) = live.seen.as_ref().filter(is_requeued) {
+            self.cancel(key, job.id);
+        }
         if live.announced { self.say_end(key, ended) } else { self.say_ended(key, ended) }
     }
 
@@ -458,6 +482,7 @@ impl Keeper {
 
     fn say_end(&self, key: AttemptKey, ended: Ended) {
         let Ended { outcome, started_at, at, .. } = ended;
+        self.say_limit(key, &outcome);
         self.out.say(BackendEvent::Ended { key, outcome, started_at, at });
     }
 
@@ -472,9 +497,13 @@ impl Keeper {
         }
         if dir.is_absent() || dir.revoke_token().unwrap_or(false) {
             // Out of the book at once: a submission that returns from now on takes its job back itself.
-            let native = open(&self.live).remove(&key).as_ref().and_then(Live::number);
-            if let Some(id) = native {
-                self.cancel(key, id);
+            let live = open(&self.live).remove(&key);
+            match live.as_ref().map(|live| (live, live.number())) {
+                Some((_, Some(id))) => self.cancel(key, id),
+                Some((live, None)) if live.phase != Phase::Deferred => {
+                    self.cancel_once_listed(key, &live.kept.mark)
+                }
+                _ => {}
             }
             return self.close_unstarted(key, guard::stopped_by(stop.reason));
         }
@@ -492,18 +521,17 @@ impl Keeper {
                 at: clock::wall(),
                 output_lost: 0,
             };
-            return self.write_end(key, ended);
+            return self.guess_end(key, ended);
         }
         if let Err(error) = dir.write_stop(stop) {
             tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot write an attempt's stop file");
         }
-        dir.wake();
         self.out.wake(key);
     }
 
     // Ends.
 
-    /// Writes the end where the guard did not, and says it.
+    /// Completes a guard's report with the cause that Slurm gives, and says it. Without a report, use [`Self::guess_end`].
     fn write_end(&self, key: AttemptKey, ended: Ended) {
         if let Err(error) = self.dir(key).write_ended(&ended) {
             // Tried again at the next look.
@@ -516,7 +544,7 @@ impl Keeper {
     fn close(&self, key: AttemptKey, ended: Ended) {
         let parts = open(&self.live).get(&key).map_or(0, |l| l.kept.parts);
         for node in self.node_dirs(key, parts).iter().filter(|node| matches!(node.ended(), Ok(None))) {
-            let _ = node.write_ended(&ended);
+            let _ = guesses::write_unless_ended(node, &ended);
         }
         self.drop_live(key, ended);
     }
@@ -568,7 +596,9 @@ impl Keeper {
             }
             (live.seen, live.seen_at) = (Some(job.clone()), asked_at);
         }
+        self.pass_on_preemption(key, &job);
         match job.state {
+            _ if self.fence_if_requeued(key, &job) => {}
             NativeState::Pending => self.pending(key, &job),
             NativeState::Active if job.word.contains("CONFIGURING") => {
                 self.show_wait(key, format!("job {} waits for its nodes to boot", job.id));
@@ -578,25 +608,20 @@ impl Keeper {
         }
     }
 
-    /// It waits in Slurm's queue; if it ran before, it was requeued over our "no".
+    /// It waits in Slurm's queue.
     fn pending(&self, key: AttemptKey, job: &NativeJob) {
         let dir = self.dir(key);
         if dir.token_taken() {
-            let over = matches!(dir.ended(), Ok(None)) && job.restarts > 0;
-            if over && self.guards_gone(key) == Some(true) {
-                self.cancel(key, job.id);
-                let outcome = Outcome::Stopped("requeued by Slurm".into());
-                self.write_end(key, self.unrecorded_end(key, outcome));
-            }
             return;
         }
         let now = clock::now();
-        let (since, wanted, age) = {
+        let (since, wanted, age, expected) = {
             let all = open(&self.live);
             let Some(live) = all.get(&key) else { return };
-            (live.pending_since, live.wanted, now.since(live.since))
+            (live.pending_since, live.wanted, now.since(live.since), live.expected_start)
         };
-        let too_long = since.is_some_and(|at| now.since(at) > self.config.pending_max);
+        let too_long = !self.keeps_places.load(Ordering::Relaxed)
+            && since.is_some_and(|at| now.since(at) > self.config.pending_max);
         // With several partitions, the reason may apply to only one of them.
         let outcome = if refusals::is_permanent(&job.reason) && !job.partition.contains(',') {
             Outcome::NotStarted(format!(
@@ -610,7 +635,13 @@ impl Keeper {
             Outcome::Refused(UNWANTED.to_owned())
         } else {
             if !matches!(job.reason.as_str(), "" | "None") {
-                self.show_wait(key, format!("job {} is pending ({})", job.id, job.reason));
+                let start = expected.map(|at| {
+                    format!(", and is expected to start by {}", starling_model::timestamp::to_rfc3339(at))
+                });
+                self.show_wait(
+                    key,
+                    format!("job {} is pending ({}){}", job.id, job.reason, start.unwrap_or_default()),
+                );
             }
             return;
         };
@@ -673,9 +704,15 @@ impl Keeper {
             _ if job.state == NativeState::NodeFail => return self.fence(key, "its node failed"),
             _ => return self.fence(key, UNSEEN),
         }
-        let outcome = slurm_outcome(job)
-            .unwrap_or_else(|| Outcome::Stopped(format!("its guard was ended: Slurm says {}", job.word)));
-        self.write_end(key, self.unrecorded_end(key, outcome));
+        let outcome = slurm_outcome(job).unwrap_or_else(|| {
+            let last = last_line(&dir);
+            Outcome::Stopped(format!("its guard was ended: Slurm says {}: {last}", job.word))
+        });
+        let mut ended = self.unrecorded_end(key, outcome);
+        if ended.outcome == Outcome::TimedOut {
+            ended.outcome = self.timed_out(key, &ended, &job.partition);
+        }
+        self.guess_end(key, ended);
     }
 
     /// Nobody can say that it has ended: its guard gets no more time, and when what it has is over, it has.
@@ -686,6 +723,10 @@ impl Keeper {
         if live.hold.fence(why, now) {
             tracing::warn!(%key, trace = self.dir(key).trace(), "{why}: waiting until its lease has expired");
         }
+        let dirs = self.node_dirs(key, live.kept.parts).into_iter().chain([self.dir(key)]);
+        if starling_backend::extension::withdraw(dirs) {
+            live.hold.leased_at = clock::now();
+        }
         // What was told to end before it was fenced, and has no time that could be over, ends by that word alone.
         let told = live.hold.stop.map(|(stop, _)| stop.reason);
         let told = told.filter(|reason| live.hold.for_ever(live.kept.grace, *reason));
@@ -694,7 +735,7 @@ impl Keeper {
         }
         drop(all);
         let outcome = told.map_or_else(|| Outcome::Stopped(why.to_owned()), guard::stopped_by);
-        self.write_end(key, self.unrecorded_end(key, outcome));
+        self.guess_end(key, self.unrecorded_end(key, outcome));
     }
 
     fn missing(&self, key: AttemptKey, asked_at: Instant) {
@@ -849,6 +890,8 @@ impl Live {
             deferred_since: None,
             submit_error: None,
             wait: None,
+            is_gated: false,
+            expected_start: None,
         }
     }
     fn cancel(&mut self) {

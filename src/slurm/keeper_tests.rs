@@ -14,6 +14,10 @@ mod cancel;
 mod gang;
 #[path = "restart_tests.rs"]
 mod restart;
+#[path = "shared_folder_tests.rs"]
+mod shared_folder;
+#[path = "site_stop_tests.rs"]
+mod site_stops;
 #[path = "wait_tests.rs"]
 mod wait;
 
@@ -182,7 +186,11 @@ fn slurms_ends_are_told_apart() {
         (2, NativeState::Preempted, Outcome::Stopped("preempted by Slurm".into())),
         (3, NativeState::Cancelled, Outcome::Cancelled),
         (4, NativeState::OutOfMemory, Outcome::Signaled(9)),
-        (5, NativeState::Failed, Outcome::Stopped("its guard was ended: Slurm says Failed".into())),
+        (
+            5,
+            NativeState::Failed,
+            Outcome::Stopped("its guard was ended: Slurm says Failed: it wrote nothing".into()),
+        ),
     ] {
         let desk = Desk::new();
         desk.submitted(n);
@@ -214,16 +222,6 @@ fn the_guards_word_comes_before_slurms_and_slurm_says_why_it_ended_one() {
     assert_eq!(desk.ended(), None, "why is not known yet");
     desk.list(&[job(2, NativeState::Timeout)]);
     assert_eq!(desk.ended(), Some(Outcome::TimedOut));
-}
-
-#[test]
-fn a_requeue_over_our_no_ends_the_attempt() {
-    let desk = Desk::new();
-    desk.submitted(1);
-    assert!(desk.keeper.dir(key(1)).take_token().expect("takes"));
-    desk.list(&[NativeJob { restarts: 1, ..job(1, NativeState::Pending) }]);
-    assert_eq!(desk.ended(), Some(Outcome::Stopped("requeued by Slurm".into())));
-    assert_eq!(desk.keeper.out.take_acts(), [Act::Cancel(key(1), 101)]);
 }
 
 /// Its guard heard Slurm's SIGTERM and said so, as it mostly does: the reason is told at the next list, and what Slurm

@@ -13,6 +13,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod access;
+mod accounts;
 mod answers;
 mod apptainer;
 mod batch_script;
@@ -22,11 +23,13 @@ mod document;
 pub mod driver;
 mod gpu_versions;
 mod gres;
+mod guard_binary;
 mod health;
 mod isolation;
 mod keeper;
 pub mod nodes;
 pub mod parse;
+mod partition_limits;
 mod poll;
 mod prepare;
 mod refusals;
@@ -155,30 +158,6 @@ impl Drop for SlurmBackend {
     }
 }
 
-/// Puts the guard's binary where the nodes see it, whole or not at all.
-fn place_guard(from: &Path, to: &Path) -> std::io::Result<()> {
-    use std::os::unix::fs::{MetadataExt, PermissionsExt};
-    // Running attempts wait for their lease while a peer restarts, and reading both files can take seconds. So the copy
-    // is stamped with the time at which the binary was installed, which no package can preset.
-    let source = std::fs::metadata(from)?;
-    let installed = std::time::UNIX_EPOCH
-        + std::time::Duration::new(source.ctime().unsigned_abs(), source.ctime_nsec() as u32);
-    if let Ok(copy) = std::fs::metadata(to)
-        && copy.len() == source.len()
-        && (copy.modified()? == installed || std::fs::read(from)? == std::fs::read(to)?)
-    {
-        return Ok(());
-    }
-    let aside = to.with_extension(format!("new-{:08x}", rand::random::<u32>()));
-    std::fs::copy(from, &aside)?;
-    std::fs::set_permissions(&aside, std::fs::Permissions::from_mode(0o700))?;
-    let copy = std::fs::File::open(&aside)?;
-    // Without the stamp, the next start compares the bytes.
-    let _ = copy.set_modified(installed);
-    copy.sync_all()?;
-    std::fs::rename(&aside, to)
-}
-
 fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
@@ -191,8 +170,8 @@ impl Backend for SlurmBackend {
 
     async fn discover(&self) -> anyhow::Result<Discovery> {
         let config = &self.keeper.config;
-        place_guard(&config.self_exe, &config.guard_path())
-            .map_err(|e| anyhow::anyhow!("the guard's copy {}: {e}", config.guard_path().display()))?;
+        guard_binary::place(&config.self_exe, &config.bin_folder())
+            .map_err(|e| anyhow::anyhow!("the guard's copy in {}: {e}", config.bin_folder().display()))?;
         self.open_to_users(&config.guard_path(), 0o755)?;
         let mut notes = vec![format!("Slurm is reached by {}", self.driver.describe())];
         // Running attempts wait for their lease meanwhile, so a slow controller's delays must not add up.
@@ -260,12 +239,27 @@ impl Backend for SlurmBackend {
         }
     }
 
+    async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
+        let keeper = self.keeper.clone();
+        // The core repeats it.
+        let _ = tokio::task::spawn_blocking(move || keeper.extend_grace(key, grace)).await;
+    }
+
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
         let keeper = self.keeper.clone();
         let done = tokio::task::spawn_blocking(move || keeper.renewed(contact, incarnation, sent_at)).await;
         if let Err(error) = done {
             tracing::error!(%error, "cannot pass a lease renewal to the supervisors");
         }
+    }
+
+    fn use_native_queue(&self, enabled: bool) -> Option<Span> {
+        self.keeper.keeps_places.store(enabled, Ordering::Relaxed);
+        Some(self.keeper.config.pending_max)
+    }
+
+    fn release_allocation(&self, key: AttemptKey) -> bool {
+        self.keeper.release_allocation(key)
     }
 
     async fn shutdown(&self) {
@@ -288,6 +282,10 @@ impl Backend for SlurmBackend {
 
     fn samples(&self, key: AttemptKey) -> Option<Samples> {
         self.keeper.samples(key)
+    }
+
+    fn partition_labels(&self) -> std::collections::BTreeMap<String, String> {
+        self.keeper.map().labels
     }
 
     fn job_user(&self, spec: &starling_model::JobSpec) -> Option<u32> {
@@ -421,18 +419,6 @@ mod tests {
         for bad in ["", "NOPE", "0", "-1", "999"] {
             assert_eq!(signal_number(bad), None, "{bad}");
         }
-    }
-
-    #[test]
-    fn the_guard_is_placed_whole_and_replaced_when_it_differs() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (from, to) = (folder.path().join("a"), folder.path().join("b"));
-        for text in ["one", "two", "two"] {
-            std::fs::write(&from, text).expect("writes");
-            place_guard(&from, &to).expect("places");
-            assert_eq!(std::fs::read_to_string(&to).expect("reads"), text);
-        }
-        assert_eq!(std::fs::read_dir(folder.path()).expect("lists").count(), 2, "nothing is left beside");
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use starling_base::{Bytes, MilliCpu};
 use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::partition_limits::{AdmittedAccounts, UNKNOWN_MEMORY};
 use starling_model::partitions::{NodeOf, SlurmReport};
 use starling_model::report::{CapacityReport, NodesOut};
 use starling_model::{NodeCapacity, gpu};
@@ -35,6 +36,8 @@ pub struct NodeMap {
     pub left_out: Vec<(String, String)>,
     /// Of all nodes, also of partitions that are not offered: a script may name them.
     report: Option<SlurmReport>,
+    /// The partitions' limits, as placement reads them.
+    pub(super) labels: BTreeMap<String, String>,
     /// The partitions that are used; all where there is none.
     partitions: Vec<String>,
     /// Slurm named nodes at all.
@@ -246,6 +249,10 @@ impl NodeMap {
             let unusable = map.unusable(node);
             let mut slots = Slot::all_of(node, names);
             slots.iter_mut().for_each(|slot| slot.node.usable = unusable.is_none());
+            // Without `RealMemory`, Slurm says that a node has one megabyte.
+            if node.memory == Bytes::mib(1) && !map.site.counts_memory {
+                slots.iter_mut().for_each(|slot| slot.node.memory = UNKNOWN_MEMORY);
+            }
             if !partitions.is_empty() && !node.partitions.iter().any(|p| partitions.contains(p)) {
                 others.extend(slots);
                 continue;
@@ -311,19 +318,24 @@ impl NodeMap {
             return None;
         }
         let down = node.partitions.iter().filter(|name| self.is_allowed(name)).find_map(|name| {
+            if self.site.admitted_by(name) == AdmittedAccounts::None {
+                return Some(format!("its partition {name} admits none of this user's accounts"));
+            }
             Some(format!("its partition {name} is {}", self.site.partitions.get(name)?.closed.as_ref()?))
         });
         down.or_else(|| Some(NOT_SHOWN.into()))
     }
 
-    fn is_allowed(&self, partition: &str) -> bool {
+    pub(super) fn is_allowed(&self, partition: &str) -> bool {
         let allowed = if self.partitions.is_empty() { self.shown.as_ref() } else { Some(&self.partitions) };
         allowed.is_none_or(|names| names.iter().any(|name| name == partition))
     }
 
     /// Whether a job that names no partition may be sent to this one.
     pub(super) fn is_open(&self, partition: &str) -> bool {
-        self.is_allowed(partition) && self.site.is_up(partition)
+        self.is_allowed(partition)
+            && self.site.is_up(partition)
+            && self.site.admitted_by(partition) != AdmittedAccounts::None
     }
 
     /// The slot that the core knows under this number.

@@ -95,9 +95,12 @@ pub(super) fn texts(value: Option<&Value>) -> Vec<String> {
     }
 }
 
+/// Ends the `word` of a job whose grace time has begun. Slurm has no state for that.
+pub(super) const PREEMPTION_MARK: &str = "PREEMPTED";
+
 /// One job; none where it has no number.
 pub fn job(value: &Value) -> Option<NativeJob> {
-    let states = words(value.get("job_state"));
+    let mut states = words(value.get("job_state"));
     // A running job that is being requeued shows both words; what comes next decides.
     let read: Vec<NativeState> = states.iter().map(|w| NativeState::read(w)).collect();
     let state = if states.iter().any(|w| w == "COMPLETING") {
@@ -107,6 +110,13 @@ pub fn job(value: &Value) -> Option<NativeJob> {
     } else {
         read.first().copied().unwrap_or(NativeState::Other)
     };
+    let is_set =
+        |time: &Value| number(time).map_or(time.as_str().is_some_and(|t| t.contains(':')), |n| n > 0);
+    if value.get("preempt_time").is_some_and(is_set)
+        && !matches!(state, NativeState::Pending | NativeState::Preempted)
+    {
+        states.push(PREEMPTION_MARK.into());
+    }
     Some(NativeJob {
         id: value.get("job_id").and_then(number)?,
         name: text(value, "name"),

@@ -12,6 +12,8 @@ use super::*;
 
 /// Lists between two looks at other users' pending jobs.
 const QUEUE_EVERY: u32 = 6 * NODES_EVERY;
+/// The expected starts of this many jobs are read, which bounds the command line.
+const EXPECTED_STARTS_MAX: usize = 1_000;
 /// The longest that a look at the nodes delays the list of jobs.
 const SURVEY_PATIENCE: Span = Span::secs(5);
 /// A list that could not be filtered delays the next one by this much for each foreign job,
@@ -33,7 +35,7 @@ impl Watch {
         let (mut failures, mut round) = (0_u32, 0_u32);
         let (mut answered, mut long_list_pause) = (clock::now(), Span::ZERO);
         let mut said: Option<ClusterState> = None;
-        let mut news: Option<NodesNews> = None;
+        let mut news: Option<(NodesNews, _)> = None;
         let mut queue = Waiting::default();
         let (mut no_jobs, mut no_nodes) = (Doubt::default(), Doubt::default());
         loop {
@@ -58,10 +60,10 @@ impl Watch {
                     // After an outage, the next round looks at everything.
                     round = if failures > 0 { 0 } else { round.wrapping_add(1) };
                     (failures, answered) = (0, clock::now() + long_list_pause);
-                    let now = map.news();
+                    let now = (map.news(), map.labels.clone());
                     if news.as_ref() != Some(&now) {
                         news = Some(now.clone());
-                        self.keeper.out.say(BackendEvent::Nodes(Box::new(now)));
+                        self.keeper.out.say(BackendEvent::Nodes(Box::new(now.0)));
                     }
                     let keeper = self.keeper.clone();
                     let believed = no_jobs.believes(jobs.is_empty());
@@ -114,6 +116,7 @@ impl Watch {
     async fn survey(&self, nodes: bool, queue: bool) -> Survey {
         let mut survey = Survey::default();
         if queue {
+            self.read_expected_starts().await;
             match self.driver.pending().await {
                 Ok(jobs) => survey.queue = Some(jobs),
                 Err(error) => tracing::info!(%error, "Slurm's pending jobs cannot be read"),
@@ -129,6 +132,16 @@ impl Watch {
             }
         }
         survey
+    }
+
+    async fn read_expected_starts(&self) {
+        let mut ids = self.keeper.pending_numbers();
+        ids.truncate(EXPECTED_STARTS_MAX);
+        if !ids.is_empty() {
+            // They only inform users, so a failure leaves none.
+            let starts = self.driver.expected_starts(&ids).await.unwrap_or_default();
+            self.keeper.set_expected_starts(&starts.into_iter().collect());
+        }
     }
 
     async fn set_nodes(&self, nodes: &[NativeNode], jobs: &[NativeJob], no_nodes: &mut Doubt) {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
+use starling_backend::allocation::AllocationRules;
 use starling_backend::common_spec::common_spec;
 use starling_backend::environment::{Warning, common_env, set, set_checkpoint_ranks};
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, write_json};
@@ -191,6 +192,7 @@ pub fn prepare(
         first.ranks.iter_mut().for_each(|rank| batch_script::adapt(rank, command, path, user));
         enclose(&mut first);
     }
+    AllocationRules::give(&mut first, spec, config.bin.as_deref());
     // `aside` will be the guard's folder `home`.
     let separate = |aside: &Path, home: &Path| {
         let own = [&[home.join("run"), files.clone(), spool.clone()][..], cache].concat();
@@ -208,12 +210,14 @@ pub fn prepare(
     };
     let more = |aside: &Path| -> io::Result<()> {
         write_json(&aside.join("slurm.json"), &kept)?;
+        starling_backend::queued::close_gate(aside, command)?;
         batch_script::write(spec, aside, user)?;
         for n in 0..parts {
             let name = format!("node-{n}");
             let mut guard = whole.guard(program.clone(), path, &name);
             guard.first_rank = n;
             enclose(&mut guard);
+            AllocationRules::give(&mut guard, spec, config.bin.as_deref());
             if let Some(rank) = guard.ranks.first_mut() {
                 for variable in ["STARLING_RANK", "RANK", "NODE_RANK"] {
                     set(&mut rank.env, variable, n);
@@ -404,6 +408,10 @@ fn options(
         let flags = if wish.reservation { "RB" } else { "B" };
         let seconds = wish.before.as_millis() / 1_000;
         put(&mut all, "signal", format!("{flags}:{}@{seconds}", wish.signal.word()));
+    }
+    let is_script = batch || sbatch::Script::of(&spec.run).is_some() && spec.nodes == 1;
+    if is_script && sbatch::allows_requeue(directives).unwrap_or(!map.site.requeues_on_request_only) {
+        put(&mut all, "requeue", String::new());
     }
     for (name, value) in &config.options {
         if !given(&all, &[name]) {

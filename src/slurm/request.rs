@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_base::Span;
 use starling_model::gpu_share;
 use starling_model::gres::shards_of;
+use starling_model::partition_limits::UNKNOWN_MEMORY;
 use starling_model::sbatch::{self, Directive};
 use starling_model::{JobSpec, gpu};
 use starling_protocol::api::StartCommand;
@@ -35,6 +36,12 @@ impl Options {
             // In front, because a script's last option may lack its value and would swallow the next one.
             None => self.0.insert(0, (name.to_owned(), value)),
         }
+    }
+
+    /// Whether the job gets whole nodes.
+    fn is_exclusive(&self) -> bool {
+        self.get("exclusive")
+            .is_some_and(|how| ["", "exclusive", "topo"].contains(&&*how.to_ascii_lowercase()))
     }
 
     /// The GPU type of each request for GPUs. It is empty where none is named.
@@ -102,7 +109,54 @@ pub(super) fn for_grant(
     directives: &[Directive],
     map: &NodeMap,
 ) -> Result<Vec<(String, String)>, String> {
-    let (mut options, spec) = (Options(options), &command.spec);
+    let mut options = narrow(Options(options), command, directives, map)?;
+    let reachable = reachable(&options, map);
+    if reachable.iter().any(|slot| slot.node.memory == UNKNOWN_MEMORY) {
+        options.0.retain(|(name, _)| !["mem", "mem-per-cpu", "mem-per-gpu"].contains(&name.as_str()));
+    }
+    if sbatch::Script::of(&command.spec.run).is_some() && options.is_exclusive() {
+        exclude_uncharged_gpus(&mut options, command.spec.resources.gpus, &reachable)?;
+    }
+    Ok(options.0)
+}
+
+/// The slots on which Slurm may start a job with these options, whatever its size.
+fn reachable<'a>(options: &Options, map: &'a NodeMap) -> Vec<&'a Slot> {
+    let default = map.site.partitions.iter().find(|(_, p)| p.is_default).map(|(name, _)| name.as_str());
+    let partitions = options.get("partition").or(default);
+    let is_used = |name: &String| partitions.is_none_or(|all| all.split(',').any(|used| used == name));
+    let is_reachable = |slot: &&Slot| {
+        slot.node.partitions.iter().any(is_used)
+            && options.get("constraint").is_none_or(|text| may_satisfy(text, &slot.node.features))
+    };
+    map.slots.iter().filter(is_reachable).collect()
+}
+
+/// Slurm gives an exclusive job all GPUs of its nodes, so it must stay off those with more than it is charged for.
+fn exclude_uncharged_gpus(options: &mut Options, charged: u32, slots: &[&Slot]) -> Result<(), String> {
+    let larger: BTreeMap<&str, u32> =
+        slots.iter().filter(|slot| slot.gpus() > charged).map(|s| (s.node.name.as_str(), s.gpus())).collect();
+    let Some(least) = larger.values().min() else { return Ok(()) };
+    let named = hosts(options.get("nodelist").unwrap_or_default());
+    let has_others = slots.iter().any(|s| s.gpus() == charged && !larger.contains_key(s.node.name.as_str()));
+    let forced = named.iter().filter_map(|name| larger.get(name.as_str())).max();
+    if let Some(gpus) = forced.or((!has_others).then_some(least)) {
+        return Err(format!(
+            "--exclusive would give it {gpus} GPUs on each node, but it is counted with {charged}. Add --gpus-per-node={gpus}"
+        ));
+    }
+    let all: Vec<&str> = options.get("exclude").into_iter().chain(larger.into_keys()).collect();
+    options.set("exclude", all.join(","));
+    Ok(())
+}
+
+fn narrow(
+    mut options: Options,
+    command: &StartCommand,
+    directives: &[Directive],
+    map: &NodeMap,
+) -> Result<Options, String> {
+    let spec = &command.spec;
     if let Some(name) = &map.site.federated_as {
         // Otherwise Slurm offers the job to every cluster of the federation.
         options.set("clusters", name.clone());
@@ -124,7 +178,7 @@ pub(super) fn for_grant(
     }
     let types: BTreeSet<String> = options.gpu_types().into_iter().collect();
     if in_script(&["nodelist", "nodefile", "reservation"]) || types.len() > 1 {
-        return Ok(options.0);
+        return Ok(options);
     }
     let own_limit =
         spec.max_runtime.filter(|_| !in_script(&["time"])).map(|limit| limit.0.div_ceil(1_000_000));
@@ -139,10 +193,17 @@ pub(super) fn for_grant(
         script_type.filter(|kind| !kind.is_empty() && map.slots.iter().any(|s| s.kind() == *kind));
     let any_gpu = spec.resources.gpus == 0 || script_type == Some("") && spec.resources.gpu.is_empty();
     let pools = grant.pools(&options, fixed_type, any_gpu);
-    let Some(best) = pools.iter().max_by_key(|pool| grant.rank(pool, &options)) else { return Ok(options.0) };
+    let Some(best) = pools.iter().max_by_key(|pool| grant.rank(pool, &options)) else { return Ok(options) };
+    if grant.admits_account(best, &options) == Some(false) {
+        return Err(format!(
+            "the Slurm partition {} does not admit its account. Name another partition or account",
+            best.name
+        ));
+    }
     // A QOS can lift a partition's limit.
     if let Some((time, limit)) = time.zip(best.partition.max_time)
         && time > limit
+        && !spec.outlasts_site_limits()
         && options.get("qos").is_none()
     {
         return Err(format!(
@@ -170,7 +231,12 @@ pub(super) fn for_grant(
     if let Some(limit) = limit.filter(|limit| own_limit.is_some() && asked > Some(*limit)) {
         options.set("time", sbatch::time_text(limit));
     }
-    Ok(options.0)
+    if let Some(limit) =
+        best.partition.max_time.filter(|_| spec.outlasts_site_limits() && !grant.has_time(best))
+    {
+        options.set("time", sbatch::time_text(limit));
+    }
+    Ok(options)
 }
 
 impl<'a> Grant<'a> {
@@ -191,6 +257,10 @@ impl<'a> Grant<'a> {
 
     fn has_time(&self, pool: &Pool) -> bool {
         self.time.zip(pool.partition.max_time).is_none_or(|(time, limit)| time <= limit)
+    }
+
+    fn admits_account(&self, pool: &Pool, options: &Options) -> Option<bool> {
+        self.map.site.accounts.is_admitted(options.get("account"), &pool.partition.accounts)
     }
 
     /// The cluster's models that the job accepts.
@@ -254,12 +324,20 @@ impl<'a> Grant<'a> {
     }
 
     /// How well a pool serves the grant, whatever its partition is like.
-    fn fit(&self, pool: &Pool<'a>, options: &Options) -> (bool, bool, usize, bool) {
-        let admits = pool.partition.accounts.admits(options.get("account"))
+    fn fit(&self, pool: &Pool<'a>, options: &Options) -> ([bool; 4], usize, bool) {
+        let account = self.admits_account(pool, options);
+        let admits = account.unwrap_or_else(|| pool.partition.accounts.admits(options.get("account")))
             && pool.partition.qos.admits(options.get("qos"));
         let granted = pool.slots.iter().filter(|slot| self.is_granted(slot)).count();
         let with_room = pool.slots.iter().filter(|slot| self.is_granted(slot) || self.has_room(slot)).count();
-        (self.has_time(pool), admits, granted, with_room >= self.spec.nodes as usize)
+        let has_time = self.has_time(pool) || self.spec.outlasts_site_limits();
+        let is_charged =
+            !options.is_exclusive() || pool.slots.iter().any(|s| s.gpus() <= self.spec.resources.gpus);
+        (
+            [account != Some(false), has_time, admits, is_charged],
+            granted,
+            with_room >= self.spec.nodes as usize,
+        )
     }
 
     /// The greatest is the best.
@@ -268,8 +346,11 @@ impl<'a> Grant<'a> {
         let max_time = partition.max_time.unwrap_or(u64::MAX);
         (
             self.fit(pool, options),
-            // If no partition allows enough time, the user is told of the one that allows most.
-            if self.has_time(pool) { 0 } else { max_time },
+            // If no partition allows enough time, the one that allows most is used or named in the refusal.
+            if self.has_time(pool) { u64::MAX } else { max_time },
+            // A single rank that was granted no node takes the first of as many as possible.
+            (self.nodes.is_empty() && self.spec.nodes == 1)
+                .then_some((!partition.preemptible, pool.slots.len())),
             (class.model.is_some(), !class.kind.is_empty()),
             (partition.is_default, !partition.preemptible, max_time),
             Reverse(*name),
@@ -332,6 +413,14 @@ impl<'a> Grant<'a> {
         let names: Vec<&str> = chosen.iter().map(|slot| slot.node.name.as_str()).collect();
         match constraint {
             Some(constraint) => options.set("constraint", constraint),
+            // A job that was granted no nodes must not wait for particular ones.
+            None if self.nodes.is_empty()
+                && !others.iter().any(|slot| names.contains(&slot.node.name.as_str())) =>
+            {
+                let excluded =
+                    others.iter().map(|slot| slot.node.name.as_str()).chain(options.get("exclude"));
+                options.set("exclude", excluded.collect::<Vec<_>>().join(","));
+            }
             None => options.set("nodelist", names.join(",")),
         }
     }

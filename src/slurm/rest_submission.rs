@@ -35,6 +35,7 @@ pub(super) fn body(version: u32, job: &Submission) -> Option<Value> {
                 fields.extend(wait.map(|seconds| ("wait_for_switch".to_owned(), json!(seconds))));
                 ("required_switches", json!(count))
             }
+            "requeue" => ("requeue", json!(true)),
             "constraint" => ("constraints", json!(value)),
             "nodes" if objects => ("nodes", json!(whole.map(|n| format!("{n}-{n}"))?)),
             "nodes" => ("nodes", json!([whole?, whole?])),

@@ -84,10 +84,12 @@ impl Seldom {
             }
         }
         let shown = open(&self.shown).said.clone();
-        let site = open(&self.site).said.clone().unwrap_or_default();
+        let mut site = open(&self.site).said.clone().unwrap_or_default();
+        site.accounts.configure(config);
         let restrictions = open(&self.restrictions).clone();
         let marked = super::health::cordoned(nodes, &restrictions);
         let mut map = NodeMap::of_site(&marked, &partitions, &config.gpu_names, shown.as_deref(), site);
+        map.describe_partitions(config);
         map.set_health(nodes, &partitions, restrictions);
         map
     }

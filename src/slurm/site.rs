@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
+use starling_model::partition_limits::AdmittedAccounts;
 use starling_model::sbatch;
 
+use super::accounts::OwnAccounts;
 use super::parse::{self, number, texts, words};
 
 /// A site's configuration. What could not be read is left at its default, which restricts nothing.
@@ -15,6 +17,13 @@ pub struct Site {
     /// Slurm allocates memory, as with `CR_Core_Memory`.
     pub(crate) counts_memory: bool,
     pub(crate) memory: MemoryRules,
+    /// `JobRequeue=0`: a script can be requeued only if it says so.
+    pub(crate) requeues_on_request_only: bool,
+    /// Slurm may suspend a job for another, and resume it later.
+    pub(crate) suspends: bool,
+    /// Users can submit only under the accounts that they belong to.
+    pub(crate) enforces_accounts: bool,
+    pub(crate) accounts: OwnAccounts,
     /// The cluster's name, if it is a member of a federation.
     pub(crate) federated_as: Option<String>,
     /// The reservation that the operator has named for all jobs.
@@ -68,15 +77,15 @@ pub(crate) struct Reservation {
 }
 
 /// The `Key=Value` pairs of one object, as scontrol prints them.
-struct Fields<'a>(BTreeMap<&'a str, &'a str>);
+pub(crate) struct Fields<'a>(BTreeMap<&'a str, &'a str>);
 
 impl<'a> Fields<'a> {
-    fn of(pairs: impl DoubleEndedIterator<Item = &'a str>) -> Self {
+    pub fn of(pairs: impl DoubleEndedIterator<Item = &'a str>) -> Self {
         // The first of two equal keys wins, because free text such as a comment comes last.
         Self(pairs.rev().filter_map(|pair| pair.split_once('=')).map(|(k, v)| (k.trim(), v.trim())).collect())
     }
 
-    fn get(&self, key: &str) -> &'a str {
+    pub fn get(&self, key: &str) -> &'a str {
         self.0.get(key).copied().unwrap_or_default()
     }
 
@@ -126,6 +135,10 @@ impl Site {
             partitions: partitions.lines().filter_map(partition).collect(),
             counts_memory: config.get("SelectTypeParameters").to_ascii_uppercase().contains("MEMORY"),
             memory: config.memory(),
+            requeues_on_request_only: matches!(config.get("JobRequeue"), "0" | "no" | "No"),
+            suspends: config.get("PreemptMode").contains("GANG"),
+            enforces_accounts: config.get("AccountingStorageEnforce").contains("associations"),
+            accounts: OwnAccounts::default(),
             federated_as: config.0.get("ClusterName").filter(|_| is_federated).map(|name| name.to_string()),
             reservation: None,
         }
@@ -153,6 +166,11 @@ impl Site {
         };
         let all = answer.get("partitions").and_then(Value::as_array).into_iter().flatten();
         Self { partitions: all.filter_map(partition).collect(), ..Self::default() }
+    }
+
+    /// Which of the user's accounts may use this partition.
+    pub(crate) fn admitted_by(&self, name: &str) -> AdmittedAccounts {
+        self.partitions.get(name).map(|p| self.accounts.admitted_by(&p.accounts)).unwrap_or_default()
     }
 
     /// Whether Slurm starts jobs in this partition, as far as is known.

@@ -6,8 +6,8 @@ use serde_json::{Map, Value};
 use super::driver::NativeJob;
 use super::parse;
 
-/// Each field's name in `--Format` and in Slurm's JSON. The last two hold text that users choose.
-const FIELDS: [(&str, &str); 17] = [
+/// Each field's name in `--Format` and in Slurm's JSON. The name and the comment hold text that users choose.
+const FIELDS: [(&str, &str); 18] = [
     ("JobID", "job_id"),
     ("State", "job_state"),
     ("Reason", "state_reason"),
@@ -25,6 +25,7 @@ const FIELDS: [(&str, &str); 17] = [
     ("UserName", "user_name"),
     ("Name", "name"),
     ("Comment", "comment"),
+    ("PreemptTime", "preempt_time"),
 ];
 /// The first fields are enough to say what a pending job asks for.
 const DEMAND_FIELDS: usize = 10;

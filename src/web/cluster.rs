@@ -9,6 +9,7 @@ use maud::{Markup, html};
 use starling_base::Bytes;
 use starling_client::documents::{ClusterDocument, HistoryEntry};
 use starling_model::gpu_share;
+use starling_model::partition_limits::{LABEL_PREFIX, memory_words};
 use starling_protocol::api::{InspectReport, Look};
 use starling_server::api::input::Segment;
 use starling_server::api::{Api, ApiError, history, local};
@@ -171,7 +172,7 @@ fn details(c: &ClusterDocument) -> Markup {
                     (gpus.used) " used, " (gpus.reserved) " reserved, " (gpus.free) " free of " (gpus.total())
                 }
             }
-            dt { "Free" } dd { (html::tenths(c.cpus_free_milli as f64 / 1e3)) " CPUs, " (Bytes(c.memory_free_bytes)) " of memory" }
+            dt { "Free" } dd { (html::tenths(c.cpus_free_milli as f64 / 1e3)) " CPUs, " (memory_words(Bytes(c.memory_free_bytes), &c.nodes)) " of memory" }
             dt { "Jobs" }
             dd { (c.running) " running, " (c.queued) " queued (requesting " (html::count(c.queued_gpus, "GPU")) ")" }
             dt { "Backend" }
@@ -188,7 +189,7 @@ fn details(c: &ClusterDocument) -> Markup {
             @for (label, load) in [("CPU load", c.cpu_use), ("GPU load", c.gpu_use)] {
                 dt { (label) } dd { (load.map_or_else(|| "not measured".into(), percent)) }
             }
-            @if !c.labels.is_empty() { dt { "Labels" } dd { @for (key, value) in &c.labels { (key) "=" (value) " " } } }
+            @if !c.labels.is_empty() { dt { "Labels" } dd { @for (key, value) in c.labels.iter().filter(|(key, _)| !key.starts_with(LABEL_PREFIX)) { (key) "=" (value) " " } } }
         }
     };
     panel("Details", reported([c]), body)
@@ -243,7 +244,7 @@ fn nodes(c: &ClusterDocument) -> Markup {
                 (cell(n.gpus.into()))
                 td.n { @if n.gpus > 0 { (n.gpu_memory) } }
                 td.n { (format!("{:.0}", n.cpus.0 as f64 / 1e3)) }
-                td.n { (n.memory) }
+                td.n { (memory_words(n.memory, [n])) }
                 td.soft.opt { @if n.declared { "declared (virtual)" } @else { "detected" } }
             }
         }

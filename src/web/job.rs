@@ -159,7 +159,7 @@ fn outcome(attempt: &AttemptDocument) -> (String, &'static str) {
             (format!("exit code {code}"), if *code == 0 { "ok" } else { "badend" })
         }
         Some(Outcome::Signaled(signal)) => (format!("killed by signal {signal}"), "badend"),
-        Some(Outcome::TimedOut) => ("exceeded max_runtime".into(), "badend"),
+        Some(Outcome::TimedOut) => ("reached its time limit".into(), "badend"),
         Some(Outcome::Cancelled) => ("cancelled".into(), "grey"),
         Some(Outcome::Stopped(why)) if StopCause::of(why) == StopCause::Move => (why.clone(), "grey"),
         Some(Outcome::Stopped(why)) => (format!("stopped: {why}"), "grey"),

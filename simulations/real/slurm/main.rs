@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
 mod absence;
+mod absent_peer;
 mod backend;
 mod checkpoints;
 mod datasets;
@@ -13,14 +14,17 @@ mod faults;
 mod files;
 mod ground;
 mod images;
+mod interruptions;
 mod mesh;
 mod nodes;
+mod queues;
 mod real_users;
 mod rest;
 mod rest_proxy;
 mod scripts;
 mod secrets;
 mod services;
+mod shared_site;
 mod shares;
 mod shims;
 mod site;
@@ -58,6 +62,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     faults::an_acknowledged_job_that_vanished_runs_once,
     absence::ten_minutes_without_a_controller_end_nothing_and_start_nothing_twice: Long,
     absence::ten_minutes_without_slurmrestd_end_nothing_and_start_nothing_twice: Long,
+    absent_peer::scripts_outlast_five_minutes_without_the_peer_as_under_sbatch: Long,
     absence::answers_after_45_seconds_end_nothing,
     rest::a_bad_way_to_slurmrestd_loses_nothing_and_starts_nothing_twice,
     rest::answers_of_slurmrestd_after_45_seconds_start_nothing_twice,
@@ -87,7 +92,13 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     checkpoints::the_nodes_of_a_gang_save_together,
     mesh::partitions_and_features_are_told_and_decide_where,
     site::capacity_is_read_rightly_and_jobs_get_what_was_granted,
+    queues::a_job_keeps_its_places_and_runs_once_where_room_comes_first,
+    queues::allocations_keep_to_their_limit_and_can_preempt: Long,
+    queues::jobs_get_their_turn_on_one_full_cluster_and_on_two: Long,
     mesh::nodes_of_a_hidden_partition_are_not_offered,
+    interruptions::a_preempted_job_is_signalled_once_and_runs_again: Long,
+    interruptions::a_job_with_checkpoints_passes_through_a_time_limit: Long,
+    interruptions::a_script_requeues_itself: Long,
     mesh::slurms_own_ends_are_told_apart,
     mesh::a_script_is_warned_before_its_time_limit,
     mesh::when_it_started_comes_back,

@@ -102,6 +102,38 @@ fn a_context_fails_over_without_running_a_job_twice() {
 }
 
 #[test]
+fn a_member_of_two_tenants_submits_scripts_from_a_folder_that_the_cluster_lacks() {
+    let mesh = Mesh::start([plan("alpha")]);
+    let (alpha, laptop) = (mesh.peer("alpha"), Laptop::new(mesh.folder.path(), "laptop"));
+    let ada = add_user(alpha, "ada", "member", &["vision", "speech"]);
+    laptop
+        .run(&["login", &tls_address(alpha), "--token", &ada.token, "--fingerprint", &fingerprint(alpha)])
+        .ok();
+    assert!(laptop.run(&["run", "--", "true"]).err.contains("--tenant"));
+    fails(&laptop.run(&["login", "--token", &ada.token, "--tenant", "other"]), 2, "one of your tenants");
+    laptop.run(&["login", "--token", &ada.token, "--tenant", "vision"]).ok();
+    laptop.run(&["run", "--name", "plain", "--", "true"]).ok();
+    let options =
+        [("account", "--account=speech"), ("tenant", "--tenant=speech"), ("site", "--account=lab7")];
+    for (name, option) in options {
+        laptop.run(&["slurm", "sbatch", "--hold", "-J", name, option, "--wrap", "echo made >result"]).ok();
+    }
+    for (tenant, wanted) in [("speech", ["account", "tenant"]), ("vision", ["plain", "site"])] {
+        let listed = laptop.run(&["slurm", "sacct", "-nP", "-o", "JobName", "-A", tenant]).ok().out;
+        let mut names: Vec<&str> = listed.lines().collect();
+        names.sort_unstable();
+        assert_eq!(names, wanted);
+    }
+
+    let moved = Laptop(laptop.0.with_extension("moved"));
+    fs::rename(&laptop.0, &moved.0).expect("renamed");
+    moved.run(&["job", "account", "release"]).ok();
+    moved.run(&["wait", "account"]).ok();
+    moved.run(&["get", "account", "got"]).ok();
+    assert_eq!(fs::read_to_string(moved.0.join("got/result")).expect("it came back"), "made\n");
+}
+
+#[test]
 fn a_root_is_trusted_only_on_the_users_word() {
     let mesh = Mesh::start([plan("alpha")]);
     let (alpha, laptop) = (mesh.peer("alpha"), Laptop::new(mesh.folder.path(), "laptop"));

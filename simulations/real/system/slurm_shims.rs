@@ -65,6 +65,13 @@ fn programs_submit_follow_and_cancel_jobs_by_number() {
     assert_eq!(states, format!("{array}_1|COMPLETED\n{array}_2|COMPLETED"));
     assert_eq!(ended(state, &format!("{array}_2"))["array_of"]["index"], 2);
 
+    // The exit code of a run that has requeued itself does not count.
+    let again =
+        "echo run$SLURM_RESTART_COUNT >>runs; [ $SLURM_RESTART_COUNT ] || scontrol requeue $SLURM_JOB_ID";
+    at("alpha", &format!("sbatch -W --wrap '{again}'"));
+    assert_eq!(read("runs"), "run\nrun1\n");
+    assert_eq!(shell(&mesh, "alpha", &format!("sbatch -W --no-requeue --wrap '{again}'")).0, Some(2));
+
     at("alpha", "scancel -u \"$(id -un)\"");
     assert_eq!(ended(state, number)["state"], "cancelled");
     assert_eq!(read(".command.log").lines().next(), Some(number));

@@ -116,7 +116,9 @@ impl Guard {
         let outcome = self.stopping.as_ref().map(|stopping| &stopping.outcome);
         let is_planned = outcome.is_none_or(|outcome| {
             *outcome == Outcome::Cancelled
-                || outcome.stop_cause().is_some_and(|cause| cause != StopCause::Stalled)
+                || outcome
+                    .stop_cause()
+                    .is_some_and(|cause| !matches!(cause, StopCause::Stalled | StopCause::SiteLimit))
         });
         let exit = Exit { ranks, ending, needs_progress: !is_planned || self.running_since.is_none() };
         let mut own = (first..).take(self.spec.ranks.len());

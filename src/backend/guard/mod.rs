@@ -5,6 +5,7 @@
 //! before anyone may assume that the attempt has ended, and records the outcome on disk.
 // tidy: long because it is one loop over one state, and each voice that it hears changes it
 
+mod absence;
 pub(crate) mod bring;
 mod checkpoints;
 mod courier;
@@ -15,6 +16,7 @@ pub(crate) mod init;
 pub mod logs;
 mod mask;
 mod monitor;
+pub mod node_probe;
 pub(crate) mod notice;
 pub(crate) mod output_files;
 mod pod;
@@ -25,6 +27,7 @@ pub mod remote;
 mod sampler;
 mod secrets;
 mod signals;
+mod site_stops;
 mod transfer;
 mod warnings;
 mod watchdog;
@@ -34,7 +37,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::process::ExitCode;
 
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, wait};
 use rustix::time::{TimerfdClockId, TimerfdFlags, Timespec, timerfd_create};
 use starling_base::text::node_list;
@@ -46,7 +49,7 @@ use starling_model::stop_cause::StopCause;
 use starling_protocol::api::StopReason;
 use starling_spool::Ending;
 
-pub use self::courier::{STEP_VARIABLE as TRANSFER_STEP_VARIABLE, Step as TransferStep};
+pub use self::courier::{Prefill, STEP_VARIABLE as TRANSFER_STEP_VARIABLE, Step as TransferStep};
 use self::deadline::Deadline;
 use self::logs::{RotatingFile, Stream};
 use self::monitor::Monitor;
@@ -114,6 +117,9 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
 }
 
 fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
+    if !crate::queued::wait_at_gate(&dir)? {
+        return Ok(ExitCode::SUCCESS);
+    }
     let spec = dir.spec()?;
     if reaper::is_needed(&spec) {
         return reaper::run(&dir, &spec);
@@ -138,13 +144,15 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
     };
     // Whoever daemonises below becomes this process's child, and is found.
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-    if !dir.take_token()? {
+    // The folder may have been erased and queued again since the look at its gate.
+    if !dir.take_token()? || crate::queued::is_gated(&dir) {
         return Ok(ExitCode::SUCCESS);
     }
     let scheduled = spec.remote.is_some();
     let mut guard = Guard::new(dir, spec, lock)?;
     let outcome = guard.fetch_files().err().unwrap_or_else(|| guard.run());
-    let code = if scheduled { code_of(&outcome) } else { 0 };
+    // After a failure, srun would kill the nodes that are still saving.
+    let code = if scheduled && !guard.site.is_gang_preempted { code_of(&outcome) } else { 0 };
     if let Some(sampler) = guard.sampler.take() {
         let has_failed = matches!(outcome, Outcome::Exited(1..) | Outcome::Signaled(_));
         sampler.finish(has_failed, outcome != Outcome::Stopped(LOST_CONTACT.into()));
@@ -185,6 +193,8 @@ struct Guard {
     wake: File,
     timer: OwnedFd,
     deadline: Option<Deadline>,
+    /// When it may next check that its extended grace period still holds.
+    evidence_due: Instant,
     watchdog: Option<Watchdog>,
     cgroup: Option<Cgroup>,
     sandbox: Sandbox,
@@ -202,6 +212,7 @@ struct Guard {
     signals: Option<Signals>,
     /// The scheduler has sent SIGTERM.
     terminated: bool,
+    site: site_stops::SiteStops,
     /// The files that it moves itself, because it shares no disk with its peer.
     transfers: Option<Transfers>,
     moving: transfer::Running,
@@ -217,7 +228,11 @@ struct Guard {
 
 impl Guard {
     fn new(dir: AttemptDir, spec: GuardSpec, lock: Option<File>) -> std::io::Result<Self> {
-        let wake = dir.open_wake()?;
+        // A FIFO carries nothing between machines, so a remote guard is woken only by its own threads.
+        let wake = match spec.remote {
+            Some(_) => eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?.into(),
+            None => dir.open_wake()?,
+        };
         // This clock goes on through suspend, so that a machine that wakes up past a deadline acts at once.
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
         // A remote one begins with the first answer.
@@ -234,6 +249,7 @@ impl Guard {
             wake,
             timer,
             deadline,
+            evidence_due: Instant(0),
             watchdog: None,
             cgroup,
             sandbox: Sandbox::default(),
@@ -248,6 +264,7 @@ impl Guard {
             asker,
             signals,
             terminated: false,
+            site: Default::default(),
             transfers,
             moving: transfer::Running::default(),
             serving: forwarder::Serving::default(),
@@ -262,6 +279,7 @@ impl Guard {
 
     /// Everything between the token and the end; afterwards no process is left.
     fn run(&mut self) -> Outcome {
+        self.watch_allocation();
         let begun = self.begin();
         if begun.is_ok() {
             while self.ranks.iter().any(|r| r.status.is_none()) || self.is_saving() {
@@ -279,6 +297,7 @@ impl Guard {
                 self.wait();
                 self.reap();
             }
+            self.find_site_stop();
         }
         self.monitor.iter().for_each(Monitor::end);
         let ending = self.ending();
@@ -475,6 +494,7 @@ impl Guard {
         let now = clock::now();
         self.read_signals(now);
         self.read_lease(now);
+        self.outlast_absence(now);
         if let (Some(watchdog), Some(deadline)) = (&self.watchdog, self.deadline) {
             watchdog.put_off(deadline.kill_at());
         }
@@ -490,6 +510,7 @@ impl Guard {
                 now,
             );
         }
+        self.look_for_site_stops(now);
         if self.warn_at().is_some_and(|at| now >= at) {
             self.echo_due = self.spec.remote.is_some() && self.spec.notice_to != NoticeTo::All;
             self.warn(now);
@@ -509,10 +530,7 @@ impl Guard {
     fn read_signals(&mut self, now: Instant) {
         for signal in self.signals.as_mut().map(Signals::take).unwrap_or_default() {
             if signal == Signal::TERM {
-                self.terminated = true;
-                let wait = self.spec.remote.as_ref().map_or(Span::ZERO, |r| r.kill_wait);
-                let notice = wait.scale(3, 4).min(self.spec.notice.max(Span::secs(1)));
-                self.stop(Outcome::Stopped(BY_SCHEDULER.into()), Allowance::within(notice), now);
+                self.terminate(now);
             } else if self.spec.notice_signal == Some(signal.as_raw()) {
                 if !std::mem::take(&mut self.echo_due) {
                     self.warn(now);
@@ -608,7 +626,11 @@ impl Guard {
         let renewal = self.deadline.map(|d| now + d.look_every());
         let saving =
             (self.notice.needs_polling() || self.is_saving()).then(|| now + checkpoints::SAVING_POLL);
-        [self.kill_at(), limit, notice, renewal, saving, self.warn_at()].into_iter().flatten().min()
+        let flush = self.ranks.iter().flat_map(|r| &r.streams).filter_map(|s| s.flush_at).min();
+        [self.kill_at(), limit, notice, renewal, saving, flush, self.warn_at(), self.limit_stop_at()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Waits for output, an end, the peer or the clock.

@@ -9,6 +9,7 @@ use starling_spool::Saving;
 
 use super::checkpoints::share;
 use super::recipients::Delivery;
+use super::site_stops::SELF_REQUEUED;
 use super::{BY_SCHEDULER, Guard, Rank, Stopping, logs, rank};
 use crate::files::{NoticeTo, Stop};
 
@@ -153,7 +154,7 @@ impl Guard {
             stopping.kill_at = stopping.kill_at.min(now + notice);
         }
         let foreseen = [Outcome::TimedOut, Outcome::Stopped(BY_SCHEDULER.into())].contains(&stopping.outcome);
-        if self.notice.warned && foreseen {
+        if self.notice.warned && foreseen || stopping.outcome == Outcome::Stopped(SELF_REQUEUED.into()) {
             // Its time to save is over.
             if self.ranks.iter().all(|rank| rank.status.is_some()) {
                 self.notice.deliveries.iter().for_each(Delivery::terminate);
@@ -166,6 +167,10 @@ impl Guard {
 
     fn notify(&mut self, signal: Signal, to: NoticeTo, is_final: bool) {
         self.notice.told_to_end |= is_final && !self.ranks.iter().all(Rank::has_ended);
+        if signal == Signal::TERM && self.site.signalled_all {
+            // Many programs abandon their save at a second one.
+            return;
+        }
         // In a container, its first process chooses.
         let is_literal = to != NoticeTo::All
             || self.spec.options().warn_all
@@ -191,7 +196,7 @@ impl Guard {
         };
         self.spec.notice_to == NoticeTo::All
             && self.had_notice()
-            && share(&self.spec).is_some()
+            && (share(&self.spec).is_some() || self.site.signalled_all)
             && self.ranks.iter().any(outlived)
     }
 

@@ -171,6 +171,13 @@ fn try_become(
     super::secrets::fill(&mut spec)?;
     super::group_addresses::fill(dir, &mut spec)?;
     crate::replica::port::fill(dir, &mut spec)?;
+    if spec.remote.is_some() {
+        // This node may remember these folders as an earlier job saw them.
+        let named = ["STARLING_DATA", "CHECKPOINT_PATH"].into_iter().filter_map(|name| spec.variable(name));
+        for folder in named.flat_map(str::lines).map(Path::new).chain([spec.workdir.as_path()]) {
+            starling_host::nfs::refresh_below(&spec.workdir, folder);
+        }
+    }
     let creates_files = index == output_files::ROLE;
     let is_warning = index.starts_with(WARNING);
     let index: usize = match index.strip_prefix(WARNING) {
@@ -227,7 +234,10 @@ fn exec(spec: &GuardSpec, index: usize, tell: Option<&OwnedFd>) -> Result<std::c
     let rank = spec.ranks.get(index).ok_or("there is no such rank")?;
     let (program, arguments) = rank.argv.split_first().ok_or("the command is empty")?;
     if !spec.workdir.is_dir() {
-        return Err(format!("the working directory {} does not exist", spec.workdir.display()));
+        return Err(format!(
+            "the working directory {} does not exist at this cluster; `starling submit --upload .` sends a copy",
+            spec.workdir.display()
+        ));
     }
     let mut command = Command::new(program);
     if spec.inherit {

@@ -42,6 +42,9 @@ pub struct Context {
     /// Whether the token is an administrator's, which goes only to peers that hold the CA key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub admin: bool,
+    /// The tenant of jobs that name none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 /// How to get the next token from the identity provider.

@@ -28,6 +28,9 @@ pub struct LoginArgs {
     /// Log in as an administrator: send the token only to peers that prove to hold the CA key
     #[arg(long)]
     admin: bool,
+    /// Tenant of your jobs and services that name none, if you belong to several
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<String>,
 }
 
 /// `starling context`.
@@ -80,15 +83,28 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
         None => {
             let (own, old) = saved.pick(name.as_deref())?;
             name = Some(own);
-            (Context { peers: old.peers.clone(), admin: old.admin, ..Context::default() }, old.targets())
+            (
+                Context {
+                    peers: old.peers.clone(),
+                    admin: old.admin,
+                    tenant: old.tenant.clone(),
+                    ..Context::default()
+                },
+                old.targets(),
+            )
         }
     };
-    let root = trust::root(&targets, global.ca.as_deref(), args.fingerprint.as_deref(), &saved).await?;
+    // Without a terminal nobody can confirm a root, so an invitation must be read first.
+    let is_piped =
+        global.token.as_deref() == Some("-") && !std::io::IsTerminal::is_terminal(&std::io::stdin());
+    let token = if is_piped { Some(read_token()?) } else { global.token.clone() };
+    let fingerprint = args.fingerprint.or_else(|| split_invitation(token.as_deref()?).1);
+    let root = trust::root(&targets, global.ca.as_deref(), fingerprint.as_deref(), &saved).await?;
     context.ca = root.certificate;
     context.admin |= args.admin;
-    let token = match global.token.as_deref() {
-        Some("-") => read_token()?,
-        Some(token) => token.to_owned(),
+    let token = match token.as_deref() {
+        Some("-") => split_invitation(&read_token()?).0,
+        Some(token) => split_invitation(token).0,
         None => {
             let offer: SsoOffer = context.client(targets.clone(), None)?.get("/v1/sso").await?;
             if !offer.enabled {
@@ -107,6 +123,12 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
         context.admin = who.role == Role::Admin;
         context.learn(client.get("/v1/endpoints").await?, wall_now().0);
     }
+    let is_own = |tenant: &String| who.role == Role::Admin || who.tenants.contains(tenant);
+    if let Some(tenant) = args.tenant.as_ref().filter(|tenant| !is_own(tenant)) {
+        let text = format!("{} does not belong to tenant {}", rights(&who), plain(tenant));
+        return Err(Failure::usage(text, "give one of your tenants with --tenant"));
+    }
+    context.tenant = args.tenant.or(context.tenant.filter(is_own));
     (context.mesh, context.user) = (who.mesh.clone(), who.name.clone());
     (context.token, context.last) = (Some(token), Some(client.target().to_string()));
     let peers: Vec<String> = context.targets().iter().map(ToString::to_string).collect();
@@ -134,6 +156,14 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
     (document["context"], document["peers"]) = (json!(name), json!(peers));
     document["fingerprint"] = json!(root.fingerprint);
     Ok(Reply::new(&document, text))
+}
+
+/// The token and the fingerprint of `TOKEN#FINGERPRINT`. Any other text is a token.
+fn split_invitation(text: &str) -> (String, Option<String>) {
+    match text.rsplit_once('#').map(|(token, root)| (token, trust::fingerprint(root))) {
+        Some((token, Ok(root))) => (token.to_owned(), Some(root)),
+        _ => (text.to_owned(), None),
+    }
 }
 
 fn read_token() -> Result<String, Failure> {

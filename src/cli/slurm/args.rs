@@ -31,6 +31,9 @@ pub enum SlurmCommand {
 #[derive(Debug, Clone, Args)]
 #[command(disable_help_flag = true)]
 pub struct SqueueArgs {
+    /// Only jobs of these tenants, separated by commas
+    #[arg(short = 'A', long, alias = "accounts")]
+    pub account: Option<String>,
     /// Only jobs in these states, separated by commas, or `all`; `--state` works too
     #[arg(short = 't', long, value_parser = states::parse_slurm)]
     pub states: Option<String>,
@@ -134,6 +137,9 @@ pub struct ScancelArgs {
 /// `sacct`.
 #[derive(Debug, Clone, Args)]
 pub struct SacctArgs {
+    /// Only jobs of these tenants, separated by commas
+    #[arg(short = 'A', long, alias = "accounts")]
+    pub account: Option<String>,
     /// Only these jobs: ids, numbers or names, separated by commas; may be repeated
     #[arg(short = 'j', long, alias = "job")]
     pub jobs: Vec<String>,

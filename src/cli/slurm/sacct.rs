@@ -102,6 +102,7 @@ pub async fn sacct(asking: &Asking, args: SacctArgs, numeric: bool) -> CommandRe
     let filter = Filter {
         me: false,
         users: items(&args.user),
+        tenants: items(&args.account),
         names: items(&args.name),
         states: items(&args.states),
         clusters: Filter::clusters(args.clusters.as_ref()),

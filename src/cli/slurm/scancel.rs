@@ -31,6 +31,7 @@ pub async fn scancel(asking: &Asking, args: ScancelArgs) -> CommandResult {
     let filter = Filter {
         me: args.me,
         users: items(&args.user),
+        tenants: Vec::new(),
         names: items(&args.name),
         states: items(&args.only.as_deref().map(str::to_ascii_uppercase)),
         clusters: Filter::clusters(args.clusters.as_ref()),

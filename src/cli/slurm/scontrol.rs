@@ -4,9 +4,9 @@ use axum::http::Method;
 use serde_json::json;
 use starling_client::client::escape;
 use starling_client::documents::{ClusterDocument, ClusterList, JobDocument};
-use starling_host::say;
 use starling_model::array::INDICES_MAX;
 use starling_model::report::NodeTotals;
+use starling_model::sbatch::REQUEUE_VARIABLE;
 
 use super::args::ScontrolArgs;
 use super::fields::{Field, Row};
@@ -44,15 +44,22 @@ pub fn locally(args: &ScontrolArgs) -> Option<CommandResult> {
         }
         ["show", "hostname" | "hostnames"] => Some(hostnames(variable("SLURM_JOB_NODELIST"))),
         ["show", "hostname" | "hostnames", list] => Some(hostnames(Some(list.to_owned()))),
-        // submitit asks for this when it is warned of a stop. A failure here would make it report a preempted job as failed.
-        ["requeue", id] if is_this_job(id) => {
-            say!(
-                "starling: scontrol requeue: the job restarts if it was preempted or moved, but not after its time limit"
-            );
-            Some(Ok(Reply::new(&json!({ "requeued": false }), String::new())))
-        }
+        ["requeue", id] if is_this_job(id) => Some(requeue()),
         _ => None,
     }
+}
+
+/// Ends the attempt in which this command runs, so that the job starts again.
+fn requeue() -> CommandResult {
+    if let Some(id) = variable(super::srun::NATIVE_ID_VARIABLE) {
+        return Err(shims::exec(shims::native("scontrol")?.args(["requeue", &id])));
+    }
+    let disabled =
+        || Failure::usage("scontrol: this job cannot be requeued", "submit it without --no-requeue");
+    let file = variable(REQUEUE_VARIABLE).ok_or_else(disabled)?;
+    std::fs::write(&file, "")
+        .map_err(|error| Failure::Io(format!("scontrol: cannot write {file}: {error}")))?;
+    Ok(Reply::new(&json!({ "requeued": true }), String::new()))
 }
 
 fn is_this_job(id: &str) -> bool {

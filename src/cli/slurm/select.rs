@@ -22,6 +22,7 @@ pub const UNFINISHED: [JobState; 3] = [JobState::Pending, JobState::Placed, JobS
 pub struct Filter {
     pub me: bool,
     pub users: Vec<String>,
+    pub tenants: Vec<String>,
     pub names: Vec<String>,
     /// Slurm's words, in upper case.
     pub states: Vec<String>,
@@ -34,9 +35,10 @@ impl Filter {
         items(option.filter(|list| *list != "all"))
     }
 
-    /// Whether the job is of one of the users.
+    /// Whether the job is of one of the users, and of one of the tenants.
     pub fn has_user(&self, job: &JobDocument, caller: &Caller) -> bool {
         (!self.me || caller.owns(job))
+            && (self.tenants.is_empty() || self.tenants.contains(&job.tenant))
             && (self.users.is_empty() || self.users.iter().any(|name| caller.selects(name, job)))
     }
 

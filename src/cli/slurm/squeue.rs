@@ -58,6 +58,7 @@ pub async fn squeue(asking: &Asking, args: SqueueArgs, numeric: bool) -> Command
     let mut filter = Filter {
         me: args.me,
         users: items(&args.user),
+        tenants: items(&args.account),
         names: items(&args.name),
         states: items(&args.states),
         clusters: Filter::clusters(args.clusters.as_ref()),

@@ -19,7 +19,7 @@ pub const OPEN_MODE_VARIABLE: &str = "SLURM_OPEN_MODE";
 /// Names the signal that the job's supervisor sends to every task itself, so that `srun` must not forward it.
 pub const WARNING_VARIABLE: &str = "SRUN_WARNING_SIGNAL";
 /// On a Slurm cluster, the id that Slurm gave to the job. `SLURM_JOB_ID` then holds the mesh's number.
-const NATIVE_ID_VARIABLE: &str = "STARLING_NATIVE_JOB_ID";
+pub(super) const NATIVE_ID_VARIABLE: &str = "STARLING_NATIVE_JOB_ID";
 const ID_VARIABLES: [&str; 2] = ["SLURM_JOB_ID", "SLURM_JOBID"];
 
 /// The most tasks of one step off Slurm, which is also Slurm's default `MaxTasksPerNode`.

@@ -21,7 +21,14 @@ async fn own_names(peer: &Peer) -> (String, String) {
 }
 
 fn asking_of(peer: &Peer) -> Asking {
-    Asking { client: peer.client(), style: Style { colour: false }, json: false, token: None, secret: None }
+    Asking {
+        client: peer.client(),
+        style: Style { colour: false },
+        json: false,
+        token: None,
+        secret: None,
+        tenant: None,
+    }
 }
 
 /// Runs a command as a shim does.

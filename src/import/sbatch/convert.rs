@@ -101,7 +101,7 @@ pub(super) fn keep_on_slurm(job: &mut Value) {
 
 pub(super) fn on_several_nodes(job: &mut Value, notes: &mut Vec<String>) {
     keep_on_slurm(job);
-    job["on_lost_contact"] = json!({ "grace": "never" });
+    job["on_lost_contact"]["grace"] = json!("never");
     notes.push(format!(
         "the script has several nodes, {ON_SLURM}. Its steps on other nodes have no supervisor, so it keeps running \
          if its cluster is cut off, and restarts elsewhere only after you confirm that it has stopped \
@@ -162,7 +162,11 @@ impl Conversion<'_> {
                     return Err(format!("give one or more of {}", MAIL_TYPES.replace(' ', ", ")));
                 }
             }
-            "no-requeue" if last(self.all, "requeue").is_none_or(|other| other.line < d.line) => {
+            "requeue" => self.notes.push(d.says(
+                ": each run on Slurm has a new SLURM_JOB_ID, so name what the next one reads after STARLING_JOB_ID",
+            )),
+            "tenant" => self.job["tenant"] = json!(value),
+            "no-requeue" if starling_model::sbatch::allows_requeue(self.all) == Some(false) => {
                 self.job["on_lost_contact"] = json!({ "then": "fail" });
                 self.notes.push(
                     d.says(": the job fails if its cluster is lost, but runs again if it is preempted"),

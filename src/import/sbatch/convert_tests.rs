@@ -60,6 +60,11 @@ fn a_file_becomes_a_job() {
         ("a.sh", None, Then::Fail)
     );
     assert_eq!(plain.placement.clusters.len(), 2);
+    let gang = parsed(&with("-N2 --no-requeue")).spec;
+    assert_eq!(
+        (gang.on_lost_contact.then, starling_model::tenant::Limits::default().never_fits(&gang)),
+        (Then::Fail, None)
+    );
 }
 
 #[test]
@@ -281,5 +286,20 @@ fn output_files_are_relative_where_they_lie_in_the_working_folder() {
         let files = OutputFiles::of(&spec).expect("a script");
         let found = (files.stdout.as_deref(), files.stderr.as_deref(), OutputFiles::kept(&spec).len());
         assert_eq!(found, (stdout, stderr, kept), "{options}");
+    }
+}
+
+#[test]
+fn an_exclusive_script_is_counted_by_the_nodes_of_its_partition() {
+    use starling_model::partition_limits::{PartitionLimits, labels};
+    let slurm = site("slurm", &[(4, 64, 8), (1, 16, 0)]);
+    let gpus = [(slurm.nodes[0].gpu_model.clone().unwrap_or_default(), 8)].into();
+    let labels = labels(&[("big", PartitionLimits { gpus, ..Default::default() })].into());
+    for (options, wanted) in [("-p big --exclusive", (1, 64, 8, 0)), ("--exclusive", (1, 16, 0, 0))] {
+        let mut made = with(options);
+        let flexible = Flexible::of(&made.document).expect("it is flexible");
+        let narrowed = flexible.narrow(slurm.clone(), &labels);
+        flexible.fit(&mut made.document, &[narrowed]);
+        assert_eq!(counts(&parsed(&made).spec), wanted, "{options}");
     }
 }

@@ -2,9 +2,12 @@
 //!
 //! A job has a fixed number of equal nodes. So the script gets the fewest on which some cluster can run it.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 use starling_base::PeerName;
 use starling_model::gpu_share::{GpuShare, Sharing, SharingByModel, WHOLE};
+use starling_model::partition_limits::{self, UNKNOWN_MEMORY};
 use starling_model::partitions::{Needs, SlurmReport};
 use starling_model::sbatch::{Directive, Script, directives, last};
 use starling_model::sbatch::{Request, Share};
@@ -80,6 +83,31 @@ impl Flexible {
             request,
             needs: Needs::of(&run).unwrap_or_default(),
         })
+    }
+
+    /// Keeps those of a cluster's nodes that the script's partition and constraint allow, as far as that is known.
+    #[doc(hidden)]
+    pub fn narrow(&self, mut site: Site, labels: &BTreeMap<String, String>) -> Site {
+        let mut partitions = partition_limits::of_labels(labels);
+        partitions.retain(|name, _| self.needs.partitions.iter().any(|own| own == name));
+        site.nodes.retain(|group| {
+            let kind = (group.gpu_model.clone().unwrap_or_default(), group.gpus);
+            partitions.is_empty() || partitions.values().any(|partition| partition.gpus.contains(&kind))
+        });
+        // Of features, and of an older peer's partitions, only the totals are known. They tell if all nodes are alike.
+        let Some(report) = &site.slurm else { return site };
+        let named = report
+            .partitions
+            .iter()
+            .filter(|set| partitions.is_empty() && self.needs.partitions == [&*set.name]);
+        let features = report.features.iter().filter(|set| self.needs.constraint.as_ref() == Some(&set.name));
+        for set in named.chain(features) {
+            let is_typical = |group: &NodeCapacity| group.gpus.checked_mul(set.up) == Some(set.gpus);
+            if self.request.exclusive && site.nodes.iter().any(is_typical) {
+                site.nodes.retain(is_typical);
+            }
+        }
+        site
     }
 
     /// Adapts the job to these clusters. Every change is explained in the notes that it returns.
@@ -172,13 +200,13 @@ fn shards_as_share(job: &mut Value, count: u32, kind: &str, sites: &[&Site]) -> 
 /// Enlarges the share to a whole node, and keeps the job where it gets one. Returns the end of a note.
 fn whole_nodes(job: &mut Value, request: &Request, nodes: u64, sites: &[&Site], share: &mut Share) -> String {
     let sizes = |site: &&Site| site.groups(request, nodes).into_iter().map(size).collect::<Vec<_>>();
-    // Slurm chooses the nodes and gives them whole, so the mesh counts what the job gets at least.
+    // The mesh counts the smallest node, and the cluster keeps the job off those with more GPUs.
     let on_slurm = sites.iter().filter(|site| site.is_slurm()).flat_map(sizes);
     let on_slurm = on_slurm.reduce(|a, b| (a.0.min(b.0), a.1.min(b.1), a.2.min(b.2)));
     // Elsewhere, a job has a node to itself only if it fills the largest one. Pods never get all of a node.
     let local = sites.iter().filter(|site| site.backend == "local" && nodes == 1);
     let local: Vec<_> = local.filter_map(|site| Some((sizes(site).into_iter().max()?, &site.name))).collect();
-    let (whole, place) = match (on_slurm, local.iter().map(|(size, _)| *size).max()) {
+    let (whole, mut place) = match (on_slurm, local.iter().map(|(size, _)| *size).max()) {
         (None, Some(largest)) => {
             let names = local.iter().filter(|(size, _)| *size == largest).map(|(_, name)| name.as_str());
             let names: Vec<&str> = names.collect();
@@ -190,12 +218,22 @@ fn whole_nodes(job: &mut Value, request: &Request, nodes: u64, sites: &[&Site], 
             (on_slurm, "Slurm clusters".to_owned())
         }
     };
+    if let Some((gpus, ..)) = on_slurm.filter(|_| request.exclusive) {
+        let able = sites.iter().copied().filter(|site| site.is_slurm() && !sizes(site).is_empty());
+        let (equal, larger): (Vec<_>, Vec<_>) =
+            able.partition(|site| sizes(site).iter().any(|size| size.0 == gpus));
+        if !larger.is_empty() {
+            let names: Vec<&str> = equal.iter().map(|site| site.name.as_str()).collect();
+            job["placement"]["clusters"] = json!(names);
+            place = names.join(" or ");
+        }
+    }
     if let Some((gpus, cpus, megabytes)) = whole {
         if request.exclusive {
             (share.gpus, share.cpus) = (gpus, cpus);
         }
         let asked = if request.all_memory { megabytes } else { request.megabytes(share.cpus, share.gpus) };
-        share.megabytes = asked.min(megabytes);
+        share.megabytes = if asked == UNKNOWN_MEMORY.0 >> 20 { 0 } else { asked.min(megabytes) };
     }
     let memory = if share.megabytes > 0 { format!(", {} MiB", share.megabytes) } else { String::new() };
     let counted = format!("{} CPU(s), {} GPU(s){memory}", share.cpus, share.gpus);

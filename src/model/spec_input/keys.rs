@@ -49,7 +49,7 @@ job_keys! {
         checkpoint(short_or_mapping("checkpoint", text())): "folder, list of folders, `auto`, URI or mapping | | none | where the job saves its progress, such as `./results`; see [`checkpoint`](#checkpoint)",
         communication(words(&["sync", "async", "none"])): "word | `sync`, `async`, `none` | `sync` | how the job's parts communicate; unless it is `sync`, its `groups` may run in different clusters, and its nodes do not ask for [one switch or rack](scheduling.md#keep-a-gang-under-one-switch)",
         max_runtime(text()): "duration | 1 s to 10 years | no limit | the time limit of each attempt; setting it lets the job be backfilled",
-        on_time_limit(words(&["fail", "continue"])): "word | `fail`, `continue` | `fail` | with `continue`, an attempt that reaches its time limit is followed by another, if it stored a new checkpoint; not with `groups`",
+        on_time_limit(words(&["fail", "continue"])): "word | `fail`, `continue` | `fail` | with `continue`, an attempt that reaches `max_runtime` is followed by another, if it stored a new checkpoint; not with `groups`",
         stall_timeout(text()): "duration | 1 s to 10 years | none | restarts an attempt that has written no log line or checkpoint for this long, without using up a retry",
         retries(count(0, RETRIES_MAX)): "number | 0 to 1000 | 0 | how many times a failed attempt is retried; losing a cluster does not use up a retry (see [limits on restarts](scheduling.md#limits-on-restarts))",
         on_lost_contact(mapping("on_lost_contact")): "mapping | | 2 min, restart | failover: what happens when the job's cluster becomes unreachable",
@@ -103,7 +103,7 @@ job_keys! {
         to(text()): "`s3://BUCKET/PREFIX` | a prefix of at most 768 bytes | none | also [export](data.md#export-outputs-and-checkpoints) them to `PREFIX/JOB/EPOCH/checkpoint-N/`; not with storage of your own",
     }
     LOST_CONTACT "on_lost_contact" {
-        grace(text()): "duration or `never` | 1 s to 30 days | the peer's `timing.grace`, 2 min | how long the attempt may keep running after its cluster last renewed its lease. With `never`, it keeps running, and only `starling job ID confirm-lost` starts another attempt",
+        grace(text()): "duration or `never` | 1 s to 30 days | the peer's `timing.grace`, 2 min, which [can be extended](../explanation/guarantees.md#when-a-peer-is-absent) | how long the attempt may keep running after its cluster last renewed its lease. With `never`, it keeps running, and only `starling job ID confirm-lost` starts another attempt",
         then(words(&["restart", "fail"])): "word | `restart`, `fail` | `restart` | whether the job then restarts on another cluster or fails",
     }
     WARN "warn" {

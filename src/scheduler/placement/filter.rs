@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 
 use starling_base::{Instant, Span, WallTime};
 use starling_model::gpu_share::{self, Sharing, WHOLE};
+use starling_model::partition_limits::{self, LABEL_PREFIX, PartitionRefusal};
 use starling_model::partitions::{Needs, NodeSet};
 use starling_model::report::Liveness;
+use starling_model::report::pod_terms::{self, DatasetPlaces};
 use starling_model::spec::{JobSpec, Run};
 
 use super::reason::Reason;
@@ -166,7 +168,19 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
     if (spec.image.is_some() || spec.run == Run::Image) && capacity.container_runtime.is_none() {
         no(Reason::NoImages)?;
     }
+    if spec.image.is_none() && capacity.labels.contains_key(pod_terms::NEEDS_IMAGE) {
+        no(Reason::Label {
+            key: pod_terms::NEEDS_IMAGE.into(),
+            wanted: "false".into(),
+            have: Some("true".into()),
+        })?;
+    }
     let accepts = |model: &str| names.iter().zip(does.0).any(|(name, does)| *does && name == model);
+    if let Some(PartitionRefusal { partition, wanted, allowed }) =
+        partition_limits::refusal(spec, &capacity.labels, accepts)
+    {
+        no(Reason::Label { key: format!("{LABEL_PREFIX}{partition}"), wanted, have: Some(allowed) })?;
+    }
     let mut lacks_share = false;
     for unmet in super::requirements::unmet(spec, capacity, accepts) {
         lacks_share |= matches!(unmet, super::Unmet::GpuShare { .. });
@@ -175,7 +189,9 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
     if let Some(most) = wish.price_max_milli.filter(|most| capacity.price_milli > *most) {
         no(Reason::Price { most, have: capacity.price_milli })?;
     }
-    if let Some(reason) = room(spec, site, does, names).filter(|_| !lacks_share) {
+    if let Some(reason) =
+        room(spec, site, does, names).or_else(|| disk(spec, site, does, names)).filter(|_| !lacks_share)
+    {
         no(reason)?;
     }
     Some(())
@@ -221,6 +237,25 @@ fn room(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String]) -> Optio
         Reason::Memory { wanted: need.memory, have: memory }
     } else {
         Reason::Shape { nodes: spec.nodes, gpus: need.gpus, cpus: need.cpus, memory: need.memory, have }
+    })
+}
+
+/// Why the nodes' disks would not hold the datasets that the job's pods copy.
+fn disk(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String]) -> Option<Reason> {
+    let capacity = site.report()?.capacity.as_ref()?;
+    let needed = DatasetPlaces::of(capacity, &spec.tenant)?.disk(spec);
+    let (mut room, mut largest) = (0_u64, None);
+    for shape in site.shapes.iter().filter(|shape| does.shape(spec, shape) && ranks(spec, shape) > 0) {
+        let model = shape.model.and_then(|model| names.get(usize::from(model)));
+        let has = pod_terms::disk(capacity, model.map(String::as_str))?;
+        let each = has.0.checked_div(needed.0)?.min(ranks(spec, shape));
+        (room, largest) =
+            (room.saturating_add(each.saturating_mul(shape.count.into())), largest.max(Some(has)));
+    }
+    (room < u64::from(spec.nodes)).then(|| Reason::Label {
+        key: pod_terms::DISK.into(),
+        wanted: format!("{} x {needed}", spec.nodes),
+        have: largest.map(|bytes| bytes.to_string()),
     })
 }
 

@@ -5,6 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, MilliCpu, PeerName, Span, WallTime};
 use starling_model::access::tenant_not_allowed;
+use starling_model::partition_limits::LABEL_PREFIX;
+use starling_model::report::pod_terms;
 use starling_model::stop_cause::RESERVED_FOR_TENANT;
 use starling_model::timestamp::to_rfc3339;
 
@@ -269,6 +271,9 @@ impl Reason {
             Self::TenantNotAllowed { .. } => "tenant-not-allowed",
             Self::Region { .. } => "region",
             Self::Zone { .. } => "zone",
+            Self::Label { key, .. } if key.starts_with(LABEL_PREFIX) => "partition",
+            Self::Label { key, .. } if key == pod_terms::NEEDS_IMAGE => "needs-image",
+            Self::Label { key, .. } if key == pod_terms::DISK => "ephemeral-storage",
             Self::Label { .. } => "label",
             Self::Partition { .. } => "partition",
             Self::Feature { .. } => "feature",
@@ -381,9 +386,17 @@ impl fmt::Display for Reason {
                 write!(f, "is in region {have:?}; wanted: {}", wanted.join(", "))
             }
             Self::Zone { have, wanted } => write!(f, "is in zone {have:?}; wanted: {}", wanted.join(", ")),
-            Self::Label { key, wanted, have: Some(have) } => {
-                write!(f, "wants label {key}={wanted}, has {have}")
+            Self::Label { key, .. } if key == pod_terms::NEEDS_IMAGE => {
+                f.write_str("has no default image (kubernetes.image), so the job must name one with --image")
             }
+            Self::Label { key, wanted, have: Some(have) } if key == pod_terms::DISK => write!(
+                f,
+                "its pods would need {wanted} of ephemeral storage for datasets, but a node has at most {have}; see node_cache and kubernetes.shared_claim"
+            ),
+            Self::Label { key, wanted, have: Some(have) } => match key.strip_prefix(LABEL_PREFIX) {
+                Some(name) => write!(f, "wants {wanted}, but the Slurm partition {name} allows {have}"),
+                None => write!(f, "wants label {key}={wanted}, has {have}"),
+            },
             Self::Label { key, wanted, have: None } => {
                 write!(f, "wants label {key}={wanted}, has no such label")
             }

@@ -164,6 +164,9 @@ impl Api {
         self.require(Permission::Use)?;
         match self.principal().controls(tenant) {
             true => Ok(()),
+            false if tenant == "default" && self.principal().tenants.len() > 1 => {
+                Err(self.denied("does not belong to tenant default; name one of yours with --tenant"))
+            }
             false => Err(self.denied(format!("does not belong to tenant {tenant:.128}"))),
         }
     }

@@ -1,24 +1,99 @@
 //! Decides how an attempt ended, from its guards' reports and Slurm's reason for stopping them.
 
-use starling_backend::files::Ended;
+use starling_backend::allocation::{AllocationRules, PREEMPTED, PREEMPTION_NOTICE, REQUEUED, limit_words};
+use starling_backend::files::{Ended, Stop};
 use starling_backend::guard::BY_SCHEDULER;
 use starling_backend::hold::open;
 use starling_base::Span;
 use starling_host::clock;
 use starling_model::Outcome;
-use starling_protocol::api::AttemptKey;
+use starling_model::stop_cause::StopCause;
+use starling_protocol::BackendEvent;
+use starling_protocol::api::{AttemptKey, StopReason};
 
 use super::folders::{lives, may_run};
 use super::{CANCEL_AFTER, Keeper, UNSEEN};
 use crate::driver::{NativeJob, NativeState};
+use crate::parse::PREEMPTION_MARK;
 
 /// How long Slurm is waited for to say why it ended an attempt.
 const WHY_PATIENCE: Span = Span::secs(60);
 
 impl Keeper {
+    /// Slurm can also mark a job that it only suspends. The guard tells those apart.
+    fn is_certainly_preempted(&self, job: &NativeJob) -> bool {
+        job.state == NativeState::Preempted || is_preempted(job) && !open(&self.map).site.suspends
+    }
+
+    /// Gives a job notice when its grace time begins, if Slurm does not.
+    pub(super) fn pass_on_preemption(&self, key: AttemptKey, job: &NativeJob) {
+        let needs_notice = || Some(AllocationRules::of(&self.dir(key).spec().ok()?)?.needs_preemption_notice);
+        let is_running = || open(&self.live).get(&key).is_some_and(|l| l.announced && l.hold.stop.is_none());
+        if self.is_certainly_preempted(job)
+            && job.word.starts_with("RUNNING")
+            && is_running()
+            && needs_notice() == Some(true)
+            && matches!(self.dir(key).ended(), Ok(None))
+        {
+            self.stop(key, Stop { reason: StopReason::Drain, notice: PREEMPTION_NOTICE });
+        }
+    }
+
+    /// Handles a job that Slurm has requeued without a report from its guard, and says whether this is one.
+    /// Slurm also requeues a job whose node it has merely lost, so the guard may be alive.
+    pub(super) fn fence_if_requeued(&self, key: AttemptKey, job: &NativeJob) -> bool {
+        let dir = self.dir(key);
+        let is_requeued = job.restarts > 0
+            && (job.state == NativeState::Pending
+                || job.state.is_over() && job.state != NativeState::NodeFail)
+            && dir.token_taken()
+            && matches!(dir.ended(), Ok(None));
+        if is_requeued && self.guards_gone(key) != Some(false) {
+            self.fence(key, REQUEUED);
+        }
+        is_requeued
+    }
+
+    /// The outcome of an attempt that Slurm says has timed out. The limit was the site's, unless `max_runtime` is over.
+    pub(super) fn timed_out(&self, key: AttemptKey, ended: &Ended, partition: &str) -> Outcome {
+        let Ok(guard) = self.dir(key).spec() else { return Outcome::TimedOut };
+        let ran = Span::millis(ended.at.0.saturating_sub(ended.started_at.unwrap_or(ended.at).0));
+        // Slurm counts from the start of the allocation, which is a little earlier.
+        if guard.max_runtime.is_some_and(|own| ran + Span::secs(60) >= own) {
+            return Outcome::TimedOut;
+        }
+        let (rules, text) = (AllocationRules::of(&guard).unwrap_or_default(), limit_words(None, partition));
+        let outcome = rules.at_limit(&text);
+        if !rules.continues {
+            self.out.say(BackendEvent::Note { key, text });
+        }
+        outcome
+    }
+
+    /// Passes on the site's time limit, if the guard has named it as the cause.
+    pub(super) fn say_limit(&self, key: AttemptKey, outcome: &Outcome) {
+        if *outcome == Outcome::TimedOut
+            && let Some(text) =
+                self.dir(key).note().filter(|note| StopCause::of(note) == StopCause::SiteLimit)
+        {
+            self.out.say(BackendEvent::Note { key, text });
+        }
+    }
+
     /// A guard's word is final, unless Slurm made it end: then Slurm says why.
-    pub(super) fn settle(&self, key: AttemptKey, ended: Ended) {
-        if ended.outcome != Outcome::Stopped(BY_SCHEDULER.into()) {
+    pub(super) fn settle(&self, key: AttemptKey, mut ended: Ended) {
+        // The guard may have had no answer from Slurm, or its notice from the peer.
+        let may_be_preempted = matches!(ended.outcome, Outcome::Exited(_) | Outcome::Signaled(_))
+            || ended.outcome.stop_cause() == Some(StopCause::Drain);
+        let seen = open(&self.live).get(&key).and_then(|live| live.seen.clone());
+        let is_asking = open(&self.live).get(&key).is_some_and(|live| live.asking_why.is_some());
+        if may_be_preempted
+            && (is_asking || seen.as_ref().is_some_and(|job| self.is_certainly_preempted(job)))
+        {
+            ended.outcome = Outcome::Stopped(PREEMPTED.into());
+        }
+        if !matches!(&ended.outcome, Outcome::Stopped(why) if [BY_SCHEDULER, PREEMPTED, REQUEUED].contains(&&**why))
+        {
             return self.close(key, ended);
         }
         let mut all = open(&self.live);
@@ -43,7 +118,13 @@ impl Keeper {
         if let Some(id) = left {
             self.cancel(key, id);
         }
-        let outcome = why.unwrap_or(ended.outcome.clone());
+        let is_known = ended.outcome != Outcome::Stopped(BY_SCHEDULER.into());
+        let outcome = match why.filter(|why| !is_known || *why == Outcome::Cancelled) {
+            Some(Outcome::TimedOut) => {
+                self.timed_out(key, &ended, seen.as_ref().map_or("", |job| &job.partition))
+            }
+            why => why.unwrap_or(ended.outcome.clone()),
+        };
         self.write_end(key, Ended { outcome, ..ended });
     }
 
@@ -70,7 +151,8 @@ impl Keeper {
         for node in &self.node_dirs(key, parts) {
             match node.ended() {
                 Ok(Some(ended)) => nodes.push(ended),
-                _ if !may_run(node) => {}
+                // Its guard may have reported just now.
+                _ if !may_run(node) => nodes.extend(node.ended().ok().flatten()),
                 _ => {
                     // Slurm ends what is left, and its word that it did counts.
                     let mut all = open(&self.live);
@@ -105,11 +187,15 @@ impl Keeper {
     }
 }
 
+fn is_preempted(job: &NativeJob) -> bool {
+    job.state == NativeState::Preempted || job.word.ends_with(PREEMPTION_MARK)
+}
+
 /// Why Slurm told an attempt's guard to end, as the attempt's batch job shows it: none where it does not yet, an
 /// inner none where it never will. A batch job that waits, or ended in its own way after it was started again, was
 /// requeued: its second guard found the right to run taken.
 pub(super) fn why_ended(job: &NativeJob, tidied: bool) -> Option<Option<Outcome>> {
-    let requeued = Outcome::Stopped("requeued by Slurm".into());
+    let requeued = Outcome::Stopped(REQUEUED.into());
     match job.state {
         NativeState::Pending => Some(Some(requeued)),
         NativeState::Active | NativeState::Other => None,
@@ -123,10 +209,9 @@ pub fn slurm_outcome(job: &NativeJob) -> Option<Outcome> {
     match job.state {
         NativeState::Timeout => Some(Outcome::TimedOut),
         NativeState::Cancelled => Some(Outcome::Cancelled),
-        NativeState::Preempted => Some(Outcome::Stopped("preempted by Slurm".into())),
         NativeState::NodeFail => Some(Outcome::Stopped("its node failed".into())),
         NativeState::OutOfMemory => Some(Outcome::Signaled(9)),
-        _ => None,
+        _ => is_preempted(job).then(|| Outcome::Stopped(PREEMPTED.into())),
     }
 }
 
@@ -142,6 +227,9 @@ pub(super) fn gang_outcome(whole: Ended, nodes: &[Ended]) -> Ended {
         matches!(&e.outcome, Outcome::Cancelled | Outcome::TimedOut)
             || matches!(&e.outcome, Outcome::Stopped(why) if why != BY_SCHEDULER)
     });
+    // Slurm may signal the step alone. srun then exits with 1 like its guards, and with more if one was killed.
+    let signalled = nodes.iter().find(|e| e.outcome == Outcome::Stopped(BY_SCHEDULER.into()));
+    let told = told.or(signalled.filter(|_| whole.outcome == Outcome::Exited(1)));
     let outcome = match (whole_stopped, nodes.iter().filter(by_itself).min_by_key(|e| e.at), told) {
         (true, ..) => whole.outcome.clone(),
         (false, Some(first), _) => first.outcome.clone(),

@@ -4,7 +4,7 @@ use ring::digest;
 use serde::Serialize;
 use starling_base::{Epoch, Home, PeerName, WallTime};
 use starling_model::feature::Feature;
-use starling_model::partitions::Needs;
+use starling_model::partition_limits::placement_script;
 use starling_model::spec::{JobSpec, Resources, Run};
 use starling_model::{JobRecord, JobState};
 use starling_scheduler::placement::{Deferral, START_MARGIN};
@@ -117,9 +117,9 @@ fn request(spec: &JobSpec) -> impl Serialize + '_ {
         hold: _,
         submitted_by: _,
     } = spec;
-    let program = (*run == Run::Image, Needs::of(run).map(|needs| needs.script()), image, image_digest);
+    let program = (*run == Run::Image, placement_script(run), image, image_digest);
     let files = files.as_ref().map(|f| (&f.datasets, &f.stage, &f.restricted));
-    let size = (resources, nodes, groups, communication, max_runtime);
+    let size = (resources, nodes, groups, communication, max_runtime, spec.outlasts_site_limits());
     let features: Vec<&str> = spec.features().map(Feature::name).collect();
     let inputs = (data, data_sizes, files, features, requirements);
     (tenant, priority, spec.may_be_preempted(), on_lost_contact.grace, placement, size, program, inputs)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use starling_model::files::FilesSpec;
 use starling_model::options::OPTIONS_VARIABLE;
-use starling_model::partitions::Needs;
+use starling_model::partition_limits::placement_script;
 use starling_model::policy::Weights;
 use starling_model::spec::{JobSpec, Run};
 
@@ -114,9 +114,9 @@ fn key_of(spec: &JobSpec) -> JobSpec {
 
 /// What of its program decides where it may run: that it is the image's own, and what its script asks of a Slurm.
 fn run_of(run: &Run) -> Run {
-    match (run, Needs::of(run)) {
+    match (run, placement_script(run)) {
         (Run::Image, _) => Run::Image,
-        (_, Some(needs)) => Run::Script(needs.script()),
+        (_, Some(lines)) => Run::Script(lines),
         (_, None) => Run::Argv(Vec::new()),
     }
 }
@@ -131,6 +131,7 @@ fn alike(key: &JobSpec, spec: &JobSpec) -> bool {
         && key.data_sizes == spec.data_sizes
         && key.communication == spec.communication
         && key.max_runtime == spec.max_runtime
+        && key.checkpointing().is_some() == spec.checkpointing().is_some()
         && key.preemptible == Some(spec.may_be_preempted())
         && key.placement == spec.placement
         && key.groups == spec.groups
@@ -153,7 +154,11 @@ fn hash(spec: &JobSpec) -> u64 {
     for n in [spec.gpus_milli(), r.cpus.0, r.memory.0, u64::from(spec.nodes)] {
         eat(&n.to_le_bytes());
     }
-    eat(&[spec.placement.policy as u8, u8::from(spec.may_be_preempted())]);
+    eat(&[
+        spec.placement.policy as u8,
+        u8::from(spec.may_be_preempted()),
+        u8::from(spec.checkpointing().is_some()),
+    ]);
     for text in
         r.gpu.iter().chain(&spec.data).chain(&spec.image).chain([&spec.tenant]).chain(&spec.placement.regions)
     {

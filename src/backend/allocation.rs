@@ -1,0 +1,148 @@
+//! What a guard on a Slurm node is told about its allocation, and what it asks Slurm.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde::{Deserialize, Serialize};
+use starling_base::Span;
+use starling_model::input::words::span_text;
+use starling_model::spec::Run;
+use starling_model::stop_cause::StopCause;
+use starling_model::{JobSpec, Outcome, sbatch};
+
+use crate::environment::set;
+use crate::files::GuardSpec;
+use crate::scripts::Scripts;
+
+/// Why an attempt was stopped that Slurm has marked for preemption.
+pub const PREEMPTED: &str = "preempted by Slurm";
+/// Why an attempt was stopped that Slurm has put back into its queue.
+pub const REQUEUED: &str = "requeued by Slurm";
+/// The notice of a preempted job. Slurm cuts it short when the grace time is over.
+pub const PREEMPTION_NOTICE: Span = Span::secs(86_400);
+const RULES_VARIABLE: &str = "STARLING_GUARD_ALLOCATION";
+/// Slurm's SIGTERM may reach every process of the job while this runs. `$1` is a further folder of commands.
+const QUERY: &str = r#"trap '' TERM; PATH=$PATH${1:+:$1}; export SLURM_TIME_FORMAT=%s
+exec scontrol --oneliner show job "${SLURM_JOB_ID:?}""#;
+const QUERY_WITHIN: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
+
+/// How an attempt meets the end of its allocation.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AllocationRules {
+    /// The folder of Slurm's commands, if the operator has named one.
+    bin: Option<PathBuf>,
+    /// The job is stopped before the site's time limit, and continues.
+    pub continues: bool,
+    /// It has no job step, so Slurm tells none of its processes when the grace time of a preemption begins.
+    pub needs_preemption_notice: bool,
+}
+
+impl AllocationRules {
+    /// Gives a guard the rules for its job.
+    pub fn give(guard: &mut GuardSpec, job: &JobSpec, bin: Option<&Path>) {
+        let command = match &job.run {
+            Run::Script(script) => std::slice::from_ref(script),
+            Run::Argv(argv) => argv,
+            Run::Image => &[],
+        };
+        let is_script = sbatch::batch_script(&job.run).is_some() || sbatch::Script::of(&job.run).is_some();
+        let rules = Self {
+            bin: bin.map(Path::to_owned),
+            continues: job.outlasts_site_limits(),
+            needs_preemption_notice: job.nodes == 1
+                && !is_script
+                && !Scripts::of(command, &guard.workdir).calls("srun"),
+        };
+        let text = serde_json::to_string(&rules).unwrap_or_default();
+        guard.ranks.iter_mut().for_each(|rank| set(&mut rank.env, RULES_VARIABLE, &text));
+    }
+
+    /// None for a guard that does not run under Slurm.
+    pub fn of(guard: &GuardSpec) -> Option<Self> {
+        serde_json::from_str(guard.variable(RULES_VARIABLE)?).ok()
+    }
+
+    /// The outcome of an attempt that the site's time limit has ended. `limit` comes from [`limit_words`].
+    pub fn at_limit(&self, limit: &str) -> Outcome {
+        if self.continues { Outcome::Stopped(limit.into()) } else { Outcome::TimedOut }
+    }
+
+    /// Asks Slurm about the allocation in which this process runs. Blocks for a few seconds at most.
+    pub(crate) fn ask(&self) -> Option<AllocationState> {
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", QUERY, "starling"]).args(&self.bin);
+        let mut child =
+            command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+        let mut line = [0; 4_096];
+        let length = child.stdout.take().and_then(|mut out| {
+            let ready = || poll(&mut [PollFd::new(&out, PollFlags::IN)], Some(&QUERY_WITHIN));
+            rustix::io::retry_on_intr(ready).ok().filter(|ready| *ready > 0)?;
+            out.read(&mut line).ok()
+        });
+        // The guard reaps it with its other children.
+        let _ = child.kill();
+        AllocationState::read(&String::from_utf8_lossy(line.get(..length?)?))
+    }
+}
+
+/// Names a site's time limit.
+pub fn limit_words(limit: Option<Span>, partition: &str) -> String {
+    let length = limit.map(|limit| format!("of {} ", span_text(limit))).unwrap_or_default();
+    StopCause::SiteLimit.sentence(format_args!("{length}in the Slurm partition {partition}"))
+}
+
+/// What Slurm says about an allocation.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct AllocationState {
+    /// Slurm has begun to end it.
+    pub is_completing: bool,
+    pub restarts: u32,
+    pub is_preempted: bool,
+    pub limit: Option<Span>,
+    /// What is left of the limit.
+    pub left: Span,
+    pub partition: String,
+}
+
+impl AllocationState {
+    fn read(line: &str) -> Option<Self> {
+        let field =
+            |key: &str| line.split_whitespace().find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='));
+        let time = |key: &str| field(key)?.parse::<u64>().ok();
+        let (limit, ran) = (sbatch::seconds(field("TimeLimit")?), sbatch::seconds(field("RunTime")?));
+        let span = |seconds: u64| Span::secs(seconds.min(u32::MAX.into()));
+        Some(Self {
+            is_completing: field("JobState")? == "COMPLETING",
+            restarts: field("Restarts")?.parse().ok()?,
+            // Slurm can also mark a job that it only suspends.
+            is_preempted: time("PreemptTime") > time("SuspendTime"),
+            limit: limit.map(span),
+            left: span(limit.unwrap_or(0).saturating_sub(ran.unwrap_or(0))),
+            partition: field("Partition")?.into(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grace_time_is_told_from_a_suspension() {
+        let head = "JobId=1 JobState=RUNNING Restarts=0 RunTime=00:00:07 TimeLimit=00:01:00";
+        for (times, wanted) in [
+            ("PreemptTime=None SuspendTime=None", false),
+            ("PreemptTime=1010 SuspendTime=None", true),
+            ("PreemptTime=1010 SuspendTime=1005", true),
+            ("PreemptTime=1010 SuspendTime=1015", false),
+        ] {
+            let state =
+                AllocationState::read(&format!("{head} {times} Partition=main")).expect("it is whole");
+            assert_eq!((state.is_preempted, state.left), (wanted, Span::secs(53)), "{times}");
+        }
+        assert_eq!(AllocationState::read(head), None);
+    }
+}
