@@ -12,7 +12,7 @@ use world::Form::*;
 use world::{Bug, FAULTS, Faults, Fixed, Form, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
-const PLANTED: [(Bug, u64); 28] = [
+const PLANTED: [(Bug, u64); 30] = [
     (Bug::NoGuard, 10),
     (Bug::GuardLate, 20),
     (Bug::SuspendWithoutBoottime, 10),
@@ -41,6 +41,8 @@ const PLANTED: [(Bug, u64); 28] = [
     (Bug::KeepExpires, 40),
     (Bug::KeepsNames, 10),
     (Bug::EndlessDisk, 10),
+    (Bug::OpenGate, 10),
+    (Bug::GraceUnrecorded, 20),
 ];
 
 fn run(seed: u64, fixed: &Fixed) -> Outcomes {
@@ -55,6 +57,11 @@ fn with<const N: usize>(forms: [Form; N]) -> Fixed {
 /// One feature, and each of some others in turn.
 fn in_turn(seed: u64, form: Form, others: &[Form]) -> Fixed {
     with([form, others[seed as usize % others.len()]])
+}
+
+/// The mix that a seed drew before there were busy sites and extended grace periods, which would change its run.
+fn first_mix(seed: u64, forced: impl IntoIterator<Item = Form>) -> Fixed {
+    Fixed::only(world::Mix::draw(seed).forms().filter(|form| ![Busy, Grace].contains(form)).chain(forced))
 }
 
 fn holds(outcome: &Outcomes) {
@@ -220,6 +227,15 @@ fn the_judge_sees_lost_writes_deleted_trees_and_leaked_pins_of_objects() {
     }
 }
 
+/// Busy sites: jobs start through queued allocations, each runs once, and no allocation is left.
+#[test]
+fn queued_allocations_hold_under_every_fault() {
+    let outcomes: Vec<_> =
+        (1..=20).map(|seed| run(seed, &in_turn(seed, Busy, &[Keys, Limited, Checkpoints, Groups]))).collect();
+    outcomes.iter().for_each(holds);
+    assert!(outcomes.iter().filter(|outcome| outcome.used.has(Busy)).count() > 10);
+}
+
 /// Five homes: from the beginning, and raised from three while things go wrong.
 #[test]
 fn five_homes_hold_under_every_fault() {
@@ -304,7 +320,7 @@ fn seeds_that_failed_hold() {
     // A job waited for one that was lost with all of its replicas.
     holds(&run(332, &with([Objects, Dependencies, Recover])));
     let with_short_queue = |seed| {
-        let fixed = Fixed::only(world::Mix::draw(seed).forms());
+        let fixed = first_mix(seed, []);
         Fixed { jobs: Some(Scenario::draw(seed, &fixed).jobs / 4), ..fixed }
     };
     // An array waited for outputs that were lost with their cluster.
@@ -346,7 +362,7 @@ fn mixed_seeds_that_failed_hold() {
         // A replica whose record had no surviving copy could not be cancelled.
         (4_100_009_032, None),
     ] {
-        holds(&run(seed, &Fixed { forced: forced.into_iter().collect(), ..Fixed::default() }));
+        holds(&run(seed, &first_mix(seed, forced)));
     }
 }
 
@@ -354,10 +370,7 @@ fn mixed_seeds_that_failed_hold() {
 fn holders_bring_a_stale_recovered_record_up_to_date() {
     // The record listed a copy of which its holder had not heard, and one that it had deleted.
     for seed in [10_142, 10_205] {
-        holds(&run(
-            seed,
-            &Fixed { forced: [Files, Checkpoints, Recover].into_iter().collect(), ..Fixed::default() },
-        ));
+        holds(&run(seed, &first_mix(seed, [Files, Checkpoints, Recover])));
     }
 }
 
@@ -448,6 +461,14 @@ fn planted_bugs_are_found() {
         assert!(found.is_some(), "{} was not found within {within} seeds", bug.name());
     }
     assert_eq!(PLANTED.map(|(bug, _)| bug), Bug::ALL);
+}
+
+#[test]
+fn extended_grace_periods_hold_under_every_fault() {
+    let outcomes: Vec<_> =
+        (1..=8).map(|seed| run(seed, &in_turn(seed, Grace, &[Limited, Groups, Upgrade, Arrays]))).collect();
+    outcomes.iter().for_each(holds);
+    assert!(outcomes.iter().filter(|outcome| outcome.used.has(Grace)).count() >= 4);
 }
 
 #[test]

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_base::{ContactId, Instant, Span, WallTime};
 use starling_host::processes::ProcessId;
-use starling_host::shared_folder;
+use starling_host::{nfs, shared_folder};
 use starling_model::Outcome;
 use starling_model::options::{JobOptions, OPTIONS_VARIABLE};
 use starling_model::staging::Staging;
@@ -389,6 +389,7 @@ impl AttemptDir {
     }
     fn consume(&self, to: &str) -> io::Result<bool> {
         let folder = self.token_folder()?;
+        nfs::refresh(&folder);
         match fs::rename(folder.join("run-token"), folder.join(to)) {
             // Another user cannot open the parent, which the peer has synced.
             Ok(()) if folder != self.0 => sync(&folder).map(|()| true),
@@ -414,7 +415,9 @@ impl AttemptDir {
     }
     /// The same for whom doubt is a no.
     pub fn try_token_taken(&self) -> io::Result<bool> {
-        Ok(optional(self.token_folder()?.join("run-token.taken").symlink_metadata())?.is_some())
+        let folder = self.token_folder()?;
+        nfs::refresh(&folder);
+        Ok(optional(folder.join("run-token.taken").symlink_metadata())?.is_some())
     }
 
     /// The folder is not there. One that cannot be looked at may be.
@@ -479,7 +482,8 @@ impl AttemptDir {
     }
     /// Reads the peer's wish.
     pub fn stop(&self) -> io::Result<Option<Stop>> {
-        optional(read_json(&self.file("stop")))
+        // A guard looks after each piece of output, too often to ask a file server. The peer's answers tell it sooner.
+        if self.file("stop").try_exists()? { optional(read_json(&self.file("stop"))) } else { Ok(None) }
     }
     /// Writes the peer's wish.
     pub fn write_stop(&self, stop: Stop) -> io::Result<()> {
@@ -567,6 +571,8 @@ impl AttemptDir {
             "guard.log",
             "staging",
             crate::heartbeat::FILE,
+            crate::extension::FILE,
+            crate::extension::USED_FILE,
         ] {
             // Another user may have put a folder under one of these names.
             remove(&self.file(name))
@@ -586,6 +592,8 @@ impl AttemptDir {
     /// The guard's end of the line on which the peer says "look".
     pub fn open_wake(&self) -> io::Result<File> {
         let flags = OFlags::NONBLOCK.bits() as i32;
+        // NFS 4.1 fails to open a FIFO that the client has not looked up.
+        nfs::refresh(&self.file("wake"));
         OpenOptions::new().read(true).write(true).custom_flags(flags).open(self.file("wake"))
     }
     /// Tells the guard to look. It looks by itself too, only later.
@@ -630,12 +638,15 @@ pub fn write_json_unsynced(path: &Path, value: &impl Serialize) -> io::Result<()
         return other_user::replace(path, &serde_json::to_vec(value)?, false).map(drop);
     }
     let aside = path.with_extension("tmp");
-    private_file(&aside)?.write_all(&serde_json::to_vec(value)?)?;
+    let mut file = private_file(&aside)?;
+    file.write_all(&serde_json::to_vec(value)?)?;
+    nfs::flush(&file)?;
     fs::rename(aside, path)
 }
 
-/// Reads a file of ours.
+/// Reads a file of ours, also if another machine has just written it.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+    path.parent().into_iter().for_each(nfs::refresh);
     let file = if shared_folder::holds(path)? { shared_folder::open_file(path)? } else { File::open(path)? };
     let mut text = Vec::new();
     io::Read::read_to_end(&mut io::Read::take(file, FILE_BYTES_MAX), &mut text)?;

@@ -21,7 +21,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::files::{read_json, write_json};
 use crate::group_addresses::AddressSource;
-use crate::guard::remote::{Answer, From, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal};
+use crate::guard::remote::{
+    Answer, From, FullAnswer, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal,
+};
 use crate::job_files::channel::TLS_FIRST_BYTE;
 use crate::replica::tunnel::Tunnels;
 use crate::secrets::{SecretSource, exchange};
@@ -37,6 +39,10 @@ pub trait Hears: Send + Sync + 'static {
     fn secret(&self, key: AttemptKey) -> Option<Vec<u8>>;
     /// A guard spoke, and proved that it is one.
     fn heard(&self, question: Question) -> Answer;
+    /// The extended grace period for a guard that shares no folder with the peer. Blocks.
+    fn extension(&self, _key: AttemptKey) -> Option<starling_base::Span> {
+        None
+    }
     /// The peer's secrets, if it has any to deliver.
     fn secret_source(&self) -> Option<Arc<dyn SecretSource>> {
         None
@@ -158,9 +164,11 @@ async fn converse(
                         What::Tunnel => Answer { nonce: question.nonce, ..Answer::default() },
                         _ => hears.heard(question),
                     };
-                    Some((key, secret, what, answer))
+                    Some((key, secret, what, answer, hears.extension(key)))
                 });
-                let Some((key, secret, what, mut answer)) = heard.await.map_err(io::Error::other)? else {
+                let Some((key, secret, what, mut answer, extended_grace)) =
+                    heard.await.map_err(io::Error::other)?
+                else {
                     return Ok(());
                 };
                 let tunnels = keeper.tunnels().filter(|_| what == What::Tunnel);
@@ -171,6 +179,7 @@ async fn converse(
                     (What::Addresses(node), Some(groups)) => answer.addresses = groups.addresses(key, node).await,
                     _ => {}
                 }
+                let answer = FullAnswer { answer, extended_grace };
                 let Some(answer) = seal(&secret, From::Peer, &answer) else { return Ok(()) };
                 about = Some(key);
                 writer.write_all(&answer).await?;

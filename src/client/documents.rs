@@ -385,7 +385,7 @@ impl JobDocument {
             after: AfterDocument::of(record),
             staging: None,
             files: FilesDocument::of(record),
-            spec: with_spec.then(|| (*record.spec).clone()),
+            spec: with_spec.then(|| starling_model::grace::unmarked((*record.spec).clone())),
         }
     }
 

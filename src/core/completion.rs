@@ -62,6 +62,8 @@ pub enum Purpose {
     Look(JobId),
     /// The executor moves a binding.
     Rebind(AttemptKey, (ContactId, u64)),
+    /// The executor extends a grace period.
+    ExtendGrace(AttemptKey, starling_base::Span),
     /// The executor says that the attempt runs.
     Started(AttemptKey),
     /// The executor says how the attempt ended.
@@ -154,6 +156,9 @@ impl Peer {
             }
             Purpose::Look(job) => self.on_job_read(job, result),
             Purpose::Rebind(key, to) => self.with(|parts, cx| parts.executor.rebound(cx, key, to, result)),
+            Purpose::ExtendGrace(key, grace) => {
+                self.with(|parts, cx| parts.executor.on_grace_extended(cx, key, grace, result))
+            }
             Purpose::Started(key) => self.with(|parts, cx| parts.executor.on_start_recorded(cx, key, result)),
             Purpose::Close(key) => self.with(|parts, cx| parts.executor.on_end_recorded(cx, key, result)),
             Purpose::Upkeep(upkeep) => self.upkeep_done(upkeep, result),

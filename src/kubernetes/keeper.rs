@@ -122,6 +122,8 @@ pub(super) struct Live {
     pub suspicion: Suspicion,
     /// Set while a gang that started in part is stopped: the looks in a row at which no missing rank could run.
     pub partial: Option<u32>,
+    /// It is a queued allocation, which no record names yet.
+    pub is_gated: bool,
 }
 
 /// What the loop must do with Kubernetes.
@@ -151,8 +153,10 @@ pub struct Keeper {
     /// What is to be said and done.
     pub(super) out: Outbox<Act>,
     pub(super) live: Mutex<BTreeMap<AttemptKey, Live>>,
-    forgotten: Mutex<VecDeque<AttemptKey>>,
-    renewals: Renewals,
+    pub(super) forgotten: Mutex<VecDeque<AttemptKey>>,
+    pub(super) renewals: Renewals,
+    /// The core decides when an attempt that lacks room gives up its place.
+    pub(super) keeps_places: std::sync::atomic::AtomicBool,
     pub(super) addresses: std::sync::OnceLock<Arc<dyn AddressSource>>,
     pub(super) secrets: std::sync::OnceLock<Arc<dyn SecretSource>>,
     pub(super) tunnels: Tunnels,
@@ -195,6 +199,7 @@ impl Keeper {
             live: Mutex::default(),
             forgotten: Mutex::default(),
             renewals: Renewals::default(),
+            keeps_places: Default::default(),
             addresses: Default::default(),
             secrets: Default::default(),
             tunnels: Tunnels::default(),
@@ -319,7 +324,7 @@ impl Keeper {
         if live.hold.stop.is_some() || live.hold.fenced.is_some() || index >= live.kept.parts {
             return (Some(false), None);
         }
-        if live.holding {
+        if live.holding || live.is_gated {
             return (None, None);
         }
         let now = clock::now();
@@ -431,6 +436,7 @@ impl Keeper {
         }
         if let Some(live) = open(&self.live).get_mut(&key) {
             live.wanted = true;
+            self.admit_allocation(live, start);
             if live.announced
                 && let Ok(Some(started)) = dir.started()
             {
@@ -455,6 +461,7 @@ impl Keeper {
                 let mut live = Live::new(kept, Binding::to(start.binding));
                 live.busy = true;
                 live.makes = 1;
+                live.is_gated = starling_protocol::allocation::is_queued(start);
                 let release = live.kept.parts == 1 || live.kept.group.is_some();
                 open(&self.live).insert(key, live);
                 self.out.act(Act::Make(key, release));
@@ -685,6 +692,7 @@ impl Keeper {
                 };
                 let mut live = Live::new(kept, dir.binding()?);
                 live.wanted = false;
+                live.is_gated = starling_backend::queued::is_gated(&dir);
                 // The decision counts from when it was written, told or not.
                 live.begun = optional(read_json(&dir.file("begun.json")))?;
                 if live.begun.is_some() && !dir.token_taken() {
@@ -734,7 +742,13 @@ impl Keeper {
 }
 
 impl Hears for Keeper {
+    fn extension(&self, key: AttemptKey) -> Option<starling_base::Span> {
+        self.offer_extension(key)
+    }
     fn secret(&self, key: AttemptKey) -> Option<Vec<u8>> {
+        if let Some(copy) = open(&self.server.prefills.running).get(&key) {
+            return Some(copy.secret.into());
+        }
         let text = self.kept(key)?.secret;
         // Of an attempt without a guard there is none, and an empty one must open nothing.
         HEXLOWER.decode(text.as_bytes()).ok().filter(|s| s.len() == 32)
@@ -794,6 +808,7 @@ impl Live {
             placed: BTreeMap::new(),
             suspicion: Suspicion::default(),
             partial: None,
+            is_gated: false,
         }
     }
 

@@ -13,17 +13,22 @@
 
 mod account;
 mod admission;
+mod allocations;
 pub mod api;
 mod back;
+mod config;
 mod datasets;
+mod downloads;
 mod dra;
 mod ends;
+mod extension;
 mod features;
 pub mod feed;
 mod follow;
 mod gpu_versions;
 mod gpus;
 mod health;
+mod host_paths;
 mod inbox;
 mod job_pod;
 mod keeper;
@@ -38,11 +43,13 @@ pub mod objects;
 mod partial;
 mod pod_files;
 pub mod pods;
+mod prefill;
 mod pull;
 mod racks;
 mod remove;
 mod rewrites;
 mod run;
+mod scope;
 mod secret_name;
 mod snapshots;
 mod ssh;
@@ -52,8 +59,6 @@ mod tenants;
 mod transfers;
 mod waits;
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
@@ -61,182 +66,29 @@ use async_trait::async_trait;
 use starling_backend::checkpoints::{Progress, Snapshots};
 use starling_backend::files::{optional, read_json, write_json};
 use starling_backend::job_files::{SentOutputs, Trees, Workspace};
-use starling_backend::local::LogLimits;
 use starling_backend::{Backend, Discovery, line};
-use starling_base::{Bytes, ContactId, Instant, Leeway, PeerName, Span};
+use starling_base::{ContactId, Instant};
 use starling_data::Hold;
 use starling_host::supervisor::essential;
 use starling_model::NodeCapacity;
 use starling_model::check::{Check, Verdict};
-use starling_model::config::{KubernetesBackendConfig, KubernetesTenant, KubernetesVolume};
 use starling_model::files::DatasetUse;
 use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::report::pod_terms::PodTerms;
 use starling_model::samples::Samples;
+use starling_model::staging::{Part, PartState};
 use starling_protocol::api::AttemptKey;
+use starling_protocol::prefetch::NodeCopies;
 use starling_protocol::{BackendCommand, BackendEvent};
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::api::{Access, Api, ApiError};
+use self::api::{Api, ApiError};
+pub use self::config::KubernetesConfig;
 use self::keeper::Keeper;
-use self::nodes::Rules;
 use self::objects::Node;
 pub use self::template::PodTemplate;
-
-/// What the Kubernetes backend is told.
-#[derive(Debug, Clone)]
-pub struct KubernetesConfig {
-    /// Its folder: attempts, their output, what must outlive the peer.
-    pub folder: PathBuf,
-    /// The cluster's name, STARLING_CLUSTER.
-    pub peer: PeerName,
-    /// The mesh, as a label.
-    pub mesh: String,
-    /// Where the API server is.
-    pub access: Access,
-    /// Image of jobs that name none.
-    pub image: Option<String>,
-    /// Image whose entry point is the `starling` binary; none: no guard stands in pods.
-    pub guard_image: Option<String>,
-    /// Kueue's queue.
-    pub queue: Option<String>,
-    /// Use Volcano's or coscheduling's PodGroups where they are.
-    pub pod_groups: bool,
-    /// Scheduler of the pods.
-    pub scheduler: Option<String>,
-    /// Their priority class.
-    pub priority_class: Option<String>,
-    /// Their runtime class.
-    pub runtime_class: Option<String>,
-    /// Their account; none: no token is put into them.
-    pub service_account: Option<String>,
-    /// Tenants that have a namespace or an account of their own.
-    pub tenants: BTreeMap<String, KubernetesTenant>,
-    /// What is merged into every job's pods.
-    pub pod_template: PodTemplate,
-    /// What is merged in as well if the job has GPUs.
-    pub gpu_pod_template: PodTemplate,
-    /// The volumes that jobs may ask for.
-    pub volumes: BTreeMap<String, KubernetesVolume>,
-    /// What jobs may add to their pods.
-    pub allow: Vec<starling_model::pod::AllowRule>,
-    /// The memory limit of a job that states none, in a namespace that demands one.
-    pub default_memory: Bytes,
-    /// Secrets for their images.
-    pub pull_secrets: Vec<String>,
-    /// The node label that names a rack, within which gangs are kept if possible.
-    pub topology_label: Option<String>,
-    /// Which nodes.
-    pub rules: Rules,
-    /// Between two looks.
-    pub interval: Span,
-    /// An attempt that Kubernetes leaves waiting for longer is given back.
-    pub pending_max: Span,
-    /// An image may take so long.
-    pub pull_max: Span,
-    /// How long a pod that is deleted, or has lost its lease, may take to hand over its checkpoints.
-    pub handover_max: Span,
-    /// A PersistentVolumeClaim from which pods mount datasets, and the real path at which the peer sees its root.
-    pub shared_volume: Option<(String, PathBuf)>,
-    /// A folder on each node that caches datasets, and how much it may hold.
-    pub node_cache: Option<(PathBuf, Bytes)>,
-    /// Where guards are listened to.
-    pub listen: SocketAddr,
-    /// Name or address at which pods reach this peer; none means this pod's address, or the host's name.
-    pub host: Option<String>,
-    /// Time between notice and kill where a stop does not say otherwise.
-    pub notice: Span,
-    /// Added to the grace of a guard that is out of reach, before its attempt counts as ended.
-    pub leeway: Leeway,
-    /// Where the datasets that are declared here lie in pods, by name.
-    pub datasets: BTreeMap<String, PathBuf>,
-    /// Output kept per stream.
-    pub logs: LogLimits,
-    /// Ended and forgotten attempts whose logs are kept.
-    pub attempts_kept: usize,
-    /// The time between two samples of an attempt. None means that attempts are not sampled.
-    pub sample_every: Option<Span>,
-}
-
-impl KubernetesConfig {
-    /// With defaults: the usual kubeconfig or this pod's account, a look every 2 s, an hour in the queue.
-    pub fn new(folder: PathBuf, peer: PeerName, mesh: String) -> Self {
-        Self::from_section(folder, peer, mesh, KubernetesBackendConfig::default())
-    }
-
-    /// With the values of `[kubernetes]`. The caller opens the files that it names.
-    pub fn from_section(
-        folder: PathBuf,
-        peer: PeerName,
-        mesh: String,
-        section: KubernetesBackendConfig,
-    ) -> Self {
-        let allow = section.allow_rules();
-        let KubernetesBackendConfig {
-            kubeconfig,
-            context,
-            namespace,
-            node_selector,
-            tolerations,
-            gpu_names,
-            ..
-        } = section;
-        Self {
-            folder,
-            peer,
-            mesh,
-            allow,
-            access: Access { kubeconfig, context, namespace, page: None },
-            image: section.image,
-            guard_image: section.guard_image,
-            queue: section.queue,
-            pod_groups: section.pod_groups,
-            scheduler: section.scheduler,
-            priority_class: section.priority_class,
-            runtime_class: section.runtime_class,
-            service_account: section.service_account,
-            tenants: section.tenants,
-            pod_template: PodTemplate::default(),
-            gpu_pod_template: PodTemplate::default(),
-            volumes: section.volumes,
-            default_memory: section.default_memory,
-            pull_secrets: section.pull_secrets,
-            topology_label: section.topology_label,
-            rules: Rules { selector: node_selector, tolerations, gpu_names },
-            interval: section.interval,
-            pending_max: section.pending_max,
-            pull_max: section.pull_max,
-            handover_max: section.handover_max,
-            shared_volume: None,
-            node_cache: None,
-            listen: section.guard_listen,
-            host: section.guard_host,
-            notice: Span::secs(30),
-            leeway: Leeway::DEFAULT,
-            datasets: BTreeMap::new(),
-            logs: LogLimits::default(),
-            attempts_kept: 1_000,
-            sample_every: None,
-        }
-    }
-    fn attempts(&self) -> PathBuf {
-        self.folder.join("attempts")
-    }
-    fn line_file(&self) -> PathBuf {
-        self.folder.join("line.json")
-    }
-    fn nodes_file(&self) -> PathBuf {
-        self.folder.join("nodes.json")
-    }
-    fn limits(&self) -> waits::Limits {
-        waits::Limits { pending: self.pending_max, pull: self.pull_max }
-    }
-    /// Selects our objects.
-    fn selector(&self) -> String {
-        api::escape(&format!("{}={},{}={}", names::PEER, self.peer, names::MESH, self.mesh))
-    }
-}
 
 /// What the cluster has for gangs and queues. What it has not is done without.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -334,6 +186,12 @@ impl Backend for KubernetesBackend {
                 self.keeper.set_map(map);
                 groups
             }
+            Err(ApiError::Refused(403, _)) if !config.pod_template.pools.is_empty() => {
+                notes.push("nodes may not be read, so those of [node_pools] are assumed to exist".into());
+                starling_backend::hold::open(&self.keeper.health).nodes_forbidden = true;
+                self.keeper.set_map(self.keeper.map_nodes([], Default::default()));
+                self.keeper.map().groups
+            }
             answer => {
                 let why =
                     answer.map_or_else(|e: ApiError| e.to_string(), |_| "its list of nodes is empty".into());
@@ -354,7 +212,8 @@ impl Backend for KubernetesBackend {
     async fn checks(&self) -> Vec<Check> {
         let Some(watch) = self.watch.get() else { return Vec::new() };
         let mut found = admission::checks(&watch.api, &self.keeper.config, &self.keeper.map()).await;
-        found.extend(watch.devices.forbidden().map(|why| Check {
+        found.extend(watch.scope_check());
+        found.extend(watch.devices.forbidden().filter(|_| !watch.scope.is_narrow()).map(|why| Check {
             verdict: Verdict::Warning,
             about: "devices",
             text: format!("GPUs that DRA drivers publish cannot be seen: {why}"),
@@ -394,6 +253,12 @@ impl Backend for KubernetesBackend {
         }
     }
 
+    async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
+        let keeper = self.keeper.clone();
+        // The core repeats it.
+        let _ = tokio::task::spawn_blocking(move || keeper.extend_grace(key, grace)).await;
+    }
+
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
         self.keeper.renewed(contact, incarnation, sent_at);
     }
@@ -406,6 +271,17 @@ impl Backend for KubernetesBackend {
     ) -> Result<(), String> {
         let api = self.api().await.map_err(|e| format!("{e:#}"))?;
         pull::pull(api, &self.keeper.config, image, every_node).await
+    }
+
+    async fn prefetch_to_nodes(&self, copies: &NodeCopies, progress: watch::Sender<Part>) {
+        match self.watch.get() {
+            Some(watch) => watch.prefill(copies, progress).await,
+            None => progress.send_modify(|part| part.state = PartState::Fails),
+        }
+    }
+
+    fn pod_terms(&self) -> Option<PodTerms> {
+        Some(self.keeper.pod_terms())
     }
 
     async fn shutdown(&self) {
@@ -440,6 +316,15 @@ impl Backend for KubernetesBackend {
 
     fn serve_addresses(&self, source: Arc<dyn starling_backend::group_addresses::AddressSource>) {
         self.keeper.addresses.get_or_init(|| source);
+    }
+
+    fn use_native_queue(&self, enabled: bool) -> Option<starling_base::Span> {
+        self.keeper.keeps_places.store(enabled, std::sync::atomic::Ordering::Relaxed);
+        Some(self.keeper.config.pending_max)
+    }
+
+    fn release_allocation(&self, key: AttemptKey) -> bool {
+        self.keeper.release_allocation(key)
     }
 
     fn guards_fetch_secrets(&self) -> bool {

@@ -35,6 +35,8 @@ pub(super) struct Suspicion {
     down: BTreeMap<String, (String, Instant)>,
     /// Since when each pod has been terminating.
     deleting: BTreeMap<String, Instant>,
+    /// When each rank's kubelet was last known to report.
+    pub(super) reported: BTreeMap<u32, Instant>,
     /// What the core was told last, and when.
     told: Option<(Unreachable, Instant)>,
 }
@@ -49,7 +51,7 @@ impl Suspicion {
     #[cfg(test)]
     pub(super) fn backdate(&mut self, by: Span) {
         let times = self.down.values_mut().map(|(_, since)| since).chain(self.deleting.values_mut());
-        times.for_each(|since| *since = *since - by);
+        times.chain(self.reported.values_mut()).for_each(|since| *since = *since - by);
     }
 }
 
@@ -217,7 +219,9 @@ impl Keeper {
             live,
             Some(Unreachable { why: why.clone(), partly: lost.len() < ranks.len() }),
         );
-        if !live.hold.is_over(live.kept.grace, self.config.leeway, now) {
+        if !live.hold.is_over(live.kept.grace, self.config.leeway, now)
+            || self.may_use_extension(key, live, now)
+        {
             drop(all);
             self.abandon_cancelled(key);
             return;

@@ -139,6 +139,24 @@ impl Rig {
 }
 
 #[test]
+fn an_extended_attempt_ends_one_grace_period_after_its_kubelet_has_fallen_silent() {
+    let rig = Rig::running(true, GRACE, 1);
+    rig.keeper.extend_grace(key(1), Span::FOREVER);
+    assert_eq!(rig.keeper.extension(key(1)), Some(Span::FOREVER));
+    let wait = rig.keeper.config.leeway.outlast(GRACE.expect("a period")).as_millis() / 1_000 + 1;
+    rig.look(&[]);
+    rig.wait(wait.max(31));
+    // The node is not ready, but says so itself, so its pod may still reach the API server.
+    rig.keeper.note_reporting(Some(&["n0".to_owned()].into()));
+    rig.look(&[]);
+    assert_eq!((rig.ended(), rig.keeper.extension(key(1))), (None, None));
+    rig.wait(wait);
+    rig.keeper.note_reporting(Some(&BTreeSet::new()));
+    rig.look(&[]);
+    assert_eq!(rig.ended(), Some(Outcome::Stopped(DOWN.into())));
+}
+
+#[test]
 fn an_attempt_on_a_dead_node_ends_only_after_its_guards_deadline() {
     for (cancelled, outcome) in [(false, Outcome::Stopped(DOWN.into())), (true, Outcome::Cancelled)] {
         let rig = Rig::running(true, GRACE, 1);

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use starling_backend::guard::WARNINGS_VARIABLE;
+use starling_backend::guard::node_probe::NODE_IP_VARIABLE;
 use starling_backend::job_cache;
 use starling_base::Bytes;
 use starling_host::clock::TEST_CLOCK;
@@ -132,6 +133,7 @@ impl Manifest<'_> {
                 { "name": TEST_CLOCK, "value": "" },
                 { "name": "STARLING_LAST_WORD", "value": LAST_WORD },
                 { "name": "STARLING_POD_UID", "valueFrom": { "fieldRef": { "fieldPath": "metadata.uid" } } },
+                { "name": NODE_IP_VARIABLE, "valueFrom": { "fieldRef": { "fieldPath": "status.hostIP" } } },
             ]);
             main["terminationMessagePath"] = LAST_WORD.into();
             main["volumeMounts"] = json!([

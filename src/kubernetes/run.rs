@@ -34,7 +34,7 @@ const PAUSE_MAX: Span = Span::secs(30);
 /// Pods whose output is followed at once; the others' is read when they have ended.
 const FOLLOWED_AT_ONCE: usize = 256;
 
-type PodRow = (Load, Option<PodView>);
+pub(super) type PodRow = (Load, Option<PodView>);
 
 /// What all loops share.
 #[derive(Clone)]
@@ -46,7 +46,8 @@ pub(super) struct Watch {
     wake: broadcast::Sender<AttemptKey>,
     pub(super) devices: Arc<Devices>,
     pub(super) nodes: Arc<Mirror<Node>>,
-    pods: Arc<Mirror<PodRow>>,
+    pub(super) pods: Arc<Mirror<PodRow>>,
+    pub(super) scope: Arc<super::scope::Scope>,
     jobs: Arc<Mirror<Job>>,
     follows: Arc<Semaphore>,
     /// What is being removed, and whether that was asked for again since the last look.
@@ -70,6 +71,7 @@ impl Watch {
             devices: Arc::default(),
             nodes: Arc::default(),
             pods: Arc::default(),
+            scope: Arc::default(),
             jobs: Arc::default(),
             follows: Arc::new(Semaphore::new(FOLLOWED_AT_ONCE)),
             removing: Arc::default(),
@@ -121,7 +123,8 @@ impl Watch {
                 }
             }),
         };
-        self.tasks.spawn(essential("pod watch", pods.run(api.clone(), stop.clone())));
+        self.tasks.spawn(essential("pod watch", self.clone().watch_pods(pods)));
+        self.tasks.spawn(essential("policy watch", self.clone().watch_host_paths()));
         let (keeper, watch) = (self.keeper.clone(), self.clone());
         let events = Feed::<Event, (AttemptKey, String)> {
             folder: events_folder,
@@ -241,6 +244,8 @@ impl Watch {
         }
         let restrictions = starling_backend::hold::open(&self.keeper.health).restrictions.clone();
         super::health::avoid(template, &restrictions.avoided(kept.together));
+        self.keeper.prefer_cached(&kept, &mut template["spec"]);
+        self.drop_forbidden_caches(&kept, &mut template["spec"]).await;
         admission::adapt(&self.api, &self.namespace(key)?, template, self.keeper.config.default_memory).await;
         if let Some(text) = manifest::warnings(&template["spec"]).filter(|_| !kept.guarded) {
             // No guard writes them to the job's log.
@@ -329,7 +334,7 @@ impl Watch {
         let interval = self.keeper.config.interval;
         let (mut failures, mut answered) = (0_u32, clock::now());
         let mut said: Option<ClusterState> = None;
-        let mut nodes: Option<NodesNews> = None;
+        let mut nodes = None;
         let (jobs, selector) = (self.api.place("apis/batch/v1", "jobs"), self.keeper.config.selector());
         loop {
             let pulse = tokio::select! { biased;
@@ -345,8 +350,7 @@ impl Watch {
                     if self.fresh() {
                         answered = clock::now();
                         let (state, news) = self.state();
-                        if nodes.as_ref() != Some(&news) {
-                            nodes = Some(news.clone());
+                        if nodes.replace((news.clone(), self.keeper.pod_terms())) != nodes {
                             self.keeper.out.say(BackendEvent::Nodes(Box::new(news)));
                         }
                         Some(state)
@@ -362,10 +366,21 @@ impl Watch {
             };
             let (keeper, jobs, pods) = (self.keeper.clone(), self.jobs.clone(), self.pods.clone());
             let fresh = failures == 0 && self.fresh();
-            let up = self.nodes_up();
+            let up = self.nodes_unsuspected();
+            let mut reporting = up.clone();
+            reporting.extend(
+                self.nodes
+                    .read()
+                    .values()
+                    .filter(|node| super::extension::reports_trouble(node))
+                    .map(|node| node.metadata.name.clone()),
+            );
             let looked = tokio::task::spawn_blocking(move || {
                 keeper.digest();
                 keeper.start_parked();
+                keeper.review_caches(&up);
+                keeper.forget_silent_downloads();
+                keeper.note_reporting(fresh.then_some(&reporting));
                 keeper.look(&Sight { jobs: &jobs, pods: &pods, up: &up, fresh });
             });
             let _ = looked.await;
@@ -384,7 +399,12 @@ impl Watch {
     }
 
     fn fresh(&self) -> bool {
-        self.nodes.fresh(FRESH) && self.pods.fresh(FRESH) && self.jobs.fresh(FRESH) && self.devices.settled()
+        let nodes = self.nodes.fresh(FRESH) || self.nodes_forbidden();
+        nodes
+            && self.scope.settled()
+            && self.pods.fresh(FRESH)
+            && self.jobs.fresh(FRESH)
+            && self.devices.settled()
     }
 
     /// Whether a pod is known to have ended, to be gone, or to have lost its node.
@@ -396,12 +416,13 @@ impl Watch {
     }
 
     fn why_old(&self) -> String {
-        let refused = [self.nodes.refused(), self.pods.refused(), self.jobs.refused()];
+        let refused = [self.pods.refused(), self.jobs.refused(), self.nodes.refused()];
         let first = refused.into_iter().flatten().next();
         first.unwrap_or_else(|| "its watches are not up".into())
     }
 
     fn state(&self) -> (ClusterState, NodesNews) {
+        starling_backend::hold::open(&self.keeper.health).nodes_forbidden = self.nodes_forbidden();
         let (map, news) = {
             let rules = &self.keeper.config.rules;
             let (devices, nodes) = (self.devices.offers(rules), self.nodes.read());
@@ -421,9 +442,13 @@ impl Watch {
             }
             self.keeper.set_map(map.clone());
         }
-        let pods = self.pods.read();
+        let (quota, pods) = (self.quota(), self.pods.read());
         let ours = |key: AttemptKey, mark: &str| self.keeper.is_ours(key, mark);
-        (map.state(pods.values().map(|(load, _)| load), ours), news)
+        let mut state = map.state_within(pods.values().map(|(load, _)| load), ours, &quota);
+        if state.nodes.is_empty() && self.nodes_forbidden() {
+            state.closed = Some(super::scope::NO_NODES.into());
+        }
+        (state, news)
     }
 
     /// What is said while there is no answer: everything as before, and nothing new is taken.

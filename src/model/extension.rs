@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_base::{JobId, WallTime};
+use starling_base::{Epoch, JobId, Span, WallTime};
 
 use crate::array::ArrayChange;
 use crate::files::{OutputsChange, Salvage};
@@ -34,6 +34,20 @@ pub enum Amendment {
     Retain(Retention),
     /// This new job continues the ended one.
     ResumedAs(JobId),
+    /// A running attempt gets a longer grace period.
+    ExtendGrace {
+        /// Which attempt.
+        epoch: Epoch,
+        /// At least so long. [`Span::FOREVER`] means `never`.
+        grace: Span,
+    },
+    /// A coordinator has waited out an extended grace period.
+    FreeAfter {
+        /// That period.
+        waited: Span,
+        /// The [`Change::Free`].
+        free: Box<Change>,
+    },
     /// A job that this one waits for has ended as it should, and this one takes over the trees that it needs of it.
     Inherit {
         /// Its position in `after`.
@@ -79,6 +93,8 @@ impl JobRecord {
             Amendment::Survivor(attempt) => next.take_survivor(attempt)?,
             Amendment::Retain(wanted) => next.retain_as(*wanted)?,
             Amendment::ResumedAs(job) => next.note_resumed_as(*job),
+            Amendment::ExtendGrace { epoch, grace } => next.extend_grace(*epoch, *grace)?,
+            Amendment::FreeAfter { waited, free } => return self.free_after(*waited, free),
             Amendment::Inherit { which, from } => next.inherit(*which, from)?,
             Amendment::Unmet { which, why, at } => {
                 self.waits_for().find(|(waiting, _)| waiting == which).ok_or(Refused::Stale(self.epoch))?;
@@ -97,6 +113,10 @@ impl JobRecord {
             Amendment::Survivor(attempt) => !self.takes_survivor(attempt.epoch),
             Amendment::Retain(wanted) => self.retention() == *wanted,
             Amendment::ResumedAs(job) => self.resumed_as() == Some(*job),
+            Amendment::ExtendGrace { epoch, grace } => {
+                self.epoch == *epoch && crate::grace::extension(&self.spec) >= Some(*grace)
+            }
+            Amendment::FreeAfter { free, .. } => self.reflects(free),
             Amendment::Inherit { which, .. } => self.waits_for().all(|(waiting, _)| waiting != *which),
             Amendment::Unmet { .. } => false,
         }

@@ -92,6 +92,10 @@ features! {
     DiskShares = "disk-shares", None;
     /// Frees the names of deleted objects.
     NameReclamation = "name-reclamation", None;
+    /// Waits out a grace period that was extended while the attempt ran.
+    Grace = "grace", None;
+    /// Chooses the clusters in whose own queues a job waits.
+    NativeQueues = "native-queues", None;
 }
 
 impl Feature {
@@ -225,6 +229,7 @@ impl JobSpec {
             (Feature::Data, files.as_ref().is_some_and(FilesSpec::needs_wire_data)),
             (Feature::Access, !secrets.is_empty()),
             (Feature::Requirements, !requirements.is_empty()),
+            (Feature::Grace, crate::grace::extension(self).is_some()),
         ];
         let of_options = env.contains_key(OPTIONS_VARIABLE).then(|| self.options().features());
         let needed = needs.into_iter().filter_map(|(feature, needed)| needed.then_some(feature));

@@ -22,6 +22,8 @@ use super::record::{AttemptSummary, JobRecord, JobState, Outcome, Placement, Ref
 use super::recovery::{JUMP, RECOVERED, recoveries};
 use super::spec::JobSpec;
 
+/// How the reason begins for which the groups of a cancelled job are halted.
+pub const JOB_CANCELLED: &str = "its job was cancelled";
 /// Bytes that the placement of one group may take in the record: asked for at submission, so that it can be placed later.
 pub const PLACED_BYTES: usize = 1_200;
 /// The same for the homes of its groups, once.
@@ -312,7 +314,13 @@ impl JobRecord {
                     (std::cmp::Ordering::Less, _) | (std::cmp::Ordering::Equal, None) => {
                         return Err(Refused::Stale(*epoch));
                     }
-                    (std::cmp::Ordering::Equal, Some(_)) => of.halt = Some(*epoch),
+                    (std::cmp::Ordering::Equal, Some(_)) => {
+                        of.halt = Some(*epoch);
+                        if why.starts_with(JOB_CANCELLED) {
+                            // No attempt follows, so nobody need wait out this one.
+                            self.end_extension();
+                        }
+                    }
                     // Its job was recovered, and no longer knows the epoch that runs here.
                     (_, Some(_)) if epoch.0 - self.epoch.0 > u64::from(JUMP / 2) => {
                         of.halt = Some(self.epoch)
@@ -400,10 +408,13 @@ impl JobRecord {
                 let at = self.placement.as_ref().is_some_and(|p| p.cluster == placement.cluster);
                 self.epoch == *epoch && (at || closed(epoch))
             }
-            GroupsChange::Halt { epoch, .. } => {
+            GroupsChange::Halt { epoch, why, .. } => {
                 // A recovered job halts whichever earlier epoch runs.
                 let halt = self.group_of.as_ref().and_then(|of| of.halt);
-                closed(epoch) || halt.is_some_and(|halt| halt <= *epoch)
+                let lingers = *epoch == self.epoch
+                    && why.starts_with(JOB_CANCELLED)
+                    && crate::grace::extension(&self.spec).is_some();
+                closed(epoch) || (halt.is_some_and(|halt| halt <= *epoch) && !lingers)
             }
         }
     }

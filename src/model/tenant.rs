@@ -252,6 +252,11 @@ impl Limits {
                 return Some(format!("may use {limit} {} at most, the job asks for {asked}", PARTS[i]));
             }
         }
+        if crate::grace::is_unsupervised(spec) {
+            let most = crate::charges::extension_max(self);
+            return (most < Span::FOREVER).then(|| format!("takes jobs with a grace of {most} at most, but no supervisor can stop this job; an administrator \
+                     can allow it with `starling tenant set {} --grace never`", spec.tenant));
+        }
         let grace = spec.on_lost_contact.grace.unwrap_or(Span::FOREVER);
         self.grace.filter(|most| grace > *most).map(|most| {
             let grace =

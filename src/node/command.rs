@@ -174,7 +174,9 @@ fn banner(settings: &Settings, running: &Running) {
             say!("           {}", status.advice);
         }
     }
-    say!("To run a job:   {starling} run --wait -- echo hello");
+    let needs_image = settings.backend == BackendKind::Kubernetes && settings.kubernetes.image.is_none();
+    let image = if needs_image { " --image debian:stable-slim" } else { "" };
+    say!("To run a job:   {starling} run{image} --wait -- echo hello");
     say!("To add a peer:  {starling} token create");
 }
 
@@ -223,6 +225,9 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
                 starling_host::read_text(file).map_err(|e| format!("starling: {}: {e}\n", file.display()))?;
             // The check below names the mistakes of these settings too.
             extra = starling_model::config::ExtraConfig::check(&text).unwrap_or_default();
+            if starling_model::config::sets_grace(&text) {
+                extra.jobs.extend_grace.get_or_insert(false);
+            }
             Config::check(&text).map_err(|list| {
                 list.iter().map(|m| format!("{}: {m}\n", file.display())).collect::<String>()
             })?
@@ -253,7 +258,8 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
     };
     settings.listen = args.listen.unwrap_or(settings.listen);
     if args.api.or(args.api_tls).is_some() {
-        (settings.api, settings.api_tls) = (args.api, args.api_tls);
+        [settings.api, settings.api_tls] =
+            [args.api, args.api_tls].map(|flag| flag.filter(|at| *at != starling_cli::API_OFF));
     }
     if args.advertise.len() > Entry::ADDRESSES_MAX {
         return Err(format!("starling: --advertise may be given at most {} times\n", Entry::ADDRESSES_MAX));
@@ -393,6 +399,10 @@ mod tests {
         let args = UpArgs { config: Some(file.clone()), region: Some("us".into()), ..UpArgs::default() };
         let settings = settings(args).expect("settings");
         assert_eq!((settings.region.as_str(), settings.witness), ("us", true));
+        let line = starling_cli::command_line().get_matches_from(["starling", "up", "--api", "off"]);
+        let api = line.subcommand_matches("up").and_then(|up| up.get_one("api")).copied();
+        let off = super::settings(UpArgs { config: Some(file.clone()), api, ..UpArgs::default() });
+        assert_eq!((settings.api.is_some(), off.expect("settings").api), (true, None));
         std::fs::write(&file, "regoin = \"eu\"\n").expect("written");
         let wrong =
             super::settings(UpArgs { config: Some(file), ..UpArgs::default() }).expect_err("a mistake");

@@ -203,7 +203,9 @@ impl DataWork {
             BackendWork::Command(mut command) => {
                 if let BackendCommand::Start(start) = &mut command {
                     start.spec.image = start.spec.image.as_ref().map(|image| self.images.name_here(image));
-                    self.replicas.note(start.key, &start.spec);
+                    if !starling_protocol::allocation::is_queued(start) {
+                        self.replicas.note(start.key, &start.spec);
+                    }
                 } else if let BackendCommand::Forget { key } = command {
                     self.replicas.forget(key);
                 }
@@ -252,6 +254,10 @@ impl DataWork {
             DataCommand::Pin(tree) => self.data.store().pin(tree),
             DataCommand::Unpin(tree) => self.data.store().unpin(tree),
             DataCommand::Discard(tree) => self.data.store().discard(tree),
+            DataCommand::EraseAllocation(key) => self.files.erase_allocation(key),
+            DataCommand::ExtendGrace { key, grace } => {
+                self.spawn(async move { this.backend.extend_grace(key, grace).await })
+            }
             DataCommand::Erase(key) => self.files.erase(key),
             DataCommand::CheckpointProgress { key, listed, durable, fenced, problem } => {
                 self.files.checkpoints().answer(key, listed, durable, fenced, problem);

@@ -80,6 +80,7 @@ pub(super) struct NodeParts {
     pub roster: Arc<Roster>,
     pub started_at: WallTime,
     pub settings: PeerSettings,
+    pub extends_grace: bool,
     pub retain: Span,
     pub monitor: Arc<crate::health::Monitor>,
     pub drain_file: DecisionFile<Drain>,
@@ -357,6 +358,9 @@ impl PeerHandle for Node {
 
     fn spec_defaults(&self) -> SpecDefaults {
         SpecDefaults { grace: Some(self.parts.settings.grace) }
+    }
+    fn extends_grace(&self) -> bool {
+        self.parts.extends_grace
     }
 
     fn isolation(&self) -> Option<starling_model::isolation::Status> {

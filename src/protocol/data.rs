@@ -24,6 +24,16 @@ pub enum DataCommand {
     /// The job is deleted, so all that this attempt has left at the cluster goes too. The backend has forgotten it, or else
     /// nothing is done.
     Erase(AttemptKey),
+    /// For the backend: the job's record and its tenant's quota allow this attempt a longer grace period.
+    ExtendGrace {
+        /// The attempt.
+        key: AttemptKey,
+        /// The whole period. `Span::FOREVER` means `never`.
+        grace: starling_base::Span,
+    },
+    /// Removes all traces of a queued allocation that has ended, so that its key can be used again. It is sent once in each
+    /// run of the peer, and [`DataEvent::AllocationErased`] answers.
+    EraseAllocation(AttemptKey),
     /// Brings something for queued jobs, and keeps it until `Release`. [`DataEvent::Prefetched`] answers.
     Prefetch {
         /// Names the request in this run of the peer.
@@ -122,6 +132,10 @@ pub enum DataEvent {
         /// Why it is not here, if it failed. The core tries again later.
         problem: Option<String>,
     },
+    /// The backend can hold queued allocations.
+    NativeQueue(crate::allocation::NativeQueue),
+    /// Nothing is left of a queued allocation.
+    AllocationErased(AttemptKey),
     /// A verification has ended.
     Verified {
         /// The tree.

@@ -251,6 +251,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn spec_defaults(&self) -> SpecDefaults {
         SpecDefaults::default()
     }
+    /// Whether the default grace period may be extended while a job runs.
+    fn extends_grace(&self) -> bool {
+        false
+    }
     /// The digest of an image's tag, or why its registry gave none. None means that the image is not looked up.
     async fn resolve_image(&self, _image: &str) -> Result<Option<String>, String> {
         Ok(None)

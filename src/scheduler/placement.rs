@@ -55,6 +55,29 @@ pub fn candidates(
     explained(&mut index, spec, now, &[])
 }
 
+/// Whether no cluster but this one could run the job. One that is down, or has not reported its nodes, still might.
+pub fn is_confined(spec: &JobSpec, view: &View, cluster: &PeerName, now: Instant) -> bool {
+    let is_chosen = |name| spec.placement.clusters.is_empty() || spec.placement.clusters.contains(name);
+    let mut others =
+        view.members.iter().filter(|(name, m)| *name != cluster && !m.witness && is_chosen(*name));
+    others.all(|(name, member)| {
+        let capacity = member.report.as_ref().and_then(|report| report.capacity.as_ref());
+        let has_nodes = capacity.is_some_and(|capacity| capacity.nodes.iter().any(|group| group.count > 0));
+        let is_lasting = |reason: &Reason| match reason {
+            Reason::Price { .. } | Reason::NeedsUpgrade | Reason::DataAbsent { .. } => false,
+            Reason::Label { .. }
+            | Reason::Region { .. }
+            | Reason::Zone { .. }
+            | Reason::Compliance { .. }
+            | Reason::TenantNotAllowed { .. } => true,
+            other => has_nodes && !other.passing(),
+        };
+        // One at a time, because in a large mesh the first cluster usually decides.
+        let alone = View { members: [(name.clone(), member.clone())].into(), isolated: false };
+        candidates(spec, &alone, &BTreeMap::new(), now).iter().flat_map(|c| &c.reasons).any(is_lasting)
+    })
+}
+
 /// The same from an index that is kept, knowing when some clusters would start this very job.
 pub fn explained(
     index: &mut Index,

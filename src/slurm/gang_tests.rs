@@ -31,6 +31,29 @@ impl Desk {
     }
 }
 
+#[test]
+fn a_failed_node_ends_an_extension_and_is_waited_for_only_if_it_was_using_it() {
+    use starling_backend::extension::take_up;
+    for is_used in [false, true] {
+        let desk = Desk::new();
+        let nodes = desk.gang(1, Some(Span::secs(120)));
+        desk.keeper.extend_grace(key(1), Span::FOREVER);
+        if is_used {
+            assert_eq!(take_up(&nodes[1]), Some(Span::FOREVER));
+        }
+        desk.lapse(1);
+        desk.list(&[job(1, NativeState::NodeFail)]);
+        desk.keeper.extend_grace(key(1), Span::FOREVER);
+        assert_eq!(take_up(&nodes[1]), None);
+        if is_used {
+            assert_eq!(desk.ended(), None, "it may have read its extension just now");
+            desk.lapse(1);
+            desk.list(&[job(1, NativeState::NodeFail)]);
+        }
+        assert_eq!(desk.ended(), Some(Outcome::Stopped("its node failed".into())));
+    }
+}
+
 /// The launcher sees the others end with the failed node, and ends; nobody ever says that the failed one has ended.
 #[test]
 fn a_gang_that_lost_a_node_ends_when_that_ones_time_is_over() {

@@ -274,8 +274,12 @@ impl Keeper {
     }
 
     pub(super) fn extend_grace(&self, key: AttemptKey, grace: Span) {
-        if open(&self.live).get(&key).is_some_and(|live| live.hold.fenced.is_none()) {
-            starling_backend::extension::grant(&self.dir(key), grace);
+        let parts = open(&self.live).get(&key).filter(|l| l.hold.fenced.is_none()).map(|l| l.kept.parts);
+        if let Some(parts) = parts {
+            starling_backend::extension::grant(
+                self.node_dirs(key, parts).into_iter().chain([self.dir(key)]),
+                grace,
+            );
         }
     }
 

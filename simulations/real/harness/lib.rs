@@ -2,6 +2,7 @@
 //! scenarios that run on every backend. Everything that is started is ended by id.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
+pub mod absence;
 pub mod bench;
 pub mod cluster;
 pub mod cordoned;

@@ -6,15 +6,18 @@
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
 mod absence;
+mod absent_peer;
 mod backend;
 mod checkpoints;
 mod containers;
 mod datasets;
 mod deploy;
+mod disks;
 mod fake;
 mod faults;
 mod files;
 mod ground;
+mod helm;
 mod images;
 mod incluster;
 mod kueue;
@@ -25,6 +28,7 @@ mod mesh;
 mod nodes;
 mod proxy;
 mod pytorch;
+mod queues;
 mod request;
 mod secrets;
 mod services;
@@ -64,9 +68,17 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     absence::ten_minutes_without_a_server_end_nothing_and_start_nothing_twice: Long,
     pytorch::a_run_over_three_backends_ends_with_the_weights_of_an_undisturbed_one: Long,
     pytorch::an_unmodified_trainer_keeps_its_work_over_three_backends: Long,
+    absent_peer::a_confined_job_outlasts_its_peer_and_restarts_when_its_node_is_cut_off: Long,
     lost::jobs_on_a_node_that_is_cut_off_restart_end_or_wait_for_an_operator: Long,
+    helm::three_commands_lead_from_an_image_to_a_users_first_job: Long,
+    helm::the_administrator_of_one_namespace_installs_a_peer_that_keeps_to_its_quota: Long,
+    disks::a_dataset_reaches_the_caches_once_and_before_gpus_are_held: Long,
+    disks::where_the_cache_is_forbidden_pods_copy_and_the_cost_is_shown: Long,
+    disks::a_pod_over_its_own_limit_of_storage_fails: Long,
+    disks::a_declared_pool_takes_the_jobs_that_its_nodes_could_run,
     lost::a_partial_gang_frees_its_gpus_and_a_killed_guard_is_a_failure,
     faults::a_bad_network_loses_nothing_and_starts_nothing_twice,
+    queues::pending_pods_preempt_keep_their_places_and_go_with_their_job,
     backend::it_keeps_the_contract,
     backend::it_runs_programs,
     backend::a_replica_is_reachable,

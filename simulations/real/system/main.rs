@@ -2,6 +2,7 @@
 //! peers are killed. Folders are temporary, ports are free ones, waits are on conditions.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
+mod absent_peer;
 mod addresses;
 mod alerts;
 mod apply;

@@ -19,7 +19,9 @@ use stateright::{Model, Property};
 
 use super::Bug;
 use super::invariants::{I2, I3, I4, I8, i2, i3};
-use super::production::{Contact, ContactStep, Job, JobChange, apply_contact, apply_job, reflects_contact};
+use super::production::{
+    Contact, ContactStep, Job, JobChange, apply_contact, apply_job, frees_extended, reflects_contact,
+};
 
 /// Incarnations are counted from 1; those of a second series from `SECOND`.
 const LABELS: usize = 6;
@@ -49,6 +51,8 @@ pub struct Sizes {
     pub ends: bool,
     /// The machine may stand still for a tick once, and checkpoints are published: S2t is not promised.
     pub suspends: bool,
+    /// The first job's grace period may be extended to that of the second.
+    pub extends: bool,
 }
 
 /// The model.
@@ -116,6 +120,9 @@ struct Side {
     bound: u8,
     age: u8,
     orphan: bool,
+    /// The epoch whose extension is in the record, and the one whose guard was told.
+    extended: u8,
+    guard_extended: u8,
     /// Newest epoch that cluster 1 has durably closed.
     closed: u8,
     /// Incarnations of a newer series to which the cluster has asked to move the binding (bits). Until it
@@ -166,6 +173,9 @@ pub enum Action {
     /// The job's record: placed under an epoch, bound to an incarnation; or freed.
     Place(u8, u8, u8),
     Free(u8, u8, u8),
+    /// The first job's record takes an extension; its guard hears of that.
+    Extend,
+    TellGuard,
     /// The cluster asks to move the binding to a newer series; the swap is made.
     Move(u8, u8),
     Rebind(u8, u8, u8, u8),
@@ -274,7 +284,7 @@ impl Side {
 
     fn close_here(&mut self, epoch: u8, succeeded: bool) {
         (self.runs, self.bound, self.age, self.orphan) = (0, 0, 0, false);
-        self.closed = self.closed.max(epoch);
+        (self.closed, self.guard_extended) = (self.closed.max(epoch), 0);
         self.told |= bit(epoch);
         self.succeeded = succeeded;
     }
@@ -292,6 +302,17 @@ impl Lease {
             Some(Bug::GracesConfused) => self.sizes.wait[0],
             _ => self.sizes.wait[job],
         }
+    }
+
+    fn hold(&self, side: &Side, job: usize) -> u8 {
+        if side.guard_extended == side.runs { self.hold_max() } else { self.sizes.hold[job] }
+    }
+
+    /// A coordinator's copy may lack the extension, so only the record's own condition makes it wait.
+    fn may_free(&self, side: &Side, epoch: u8, waited: u8) -> bool {
+        side.extended != epoch
+            || self.is(Bug::ExtensionUnchecked)
+            || frees_extended(waited >= self.wait_max())
     }
 
     fn hold_max(&self) -> u8 {
@@ -439,7 +460,7 @@ impl Lease {
                     actions.push(Action::Place(j, epoch, bound));
                 }
                 let ended = state.over[usize::from(bound)];
-                if ended != NEVER && ended >= self.wait(i) {
+                if ended != NEVER && ended >= self.wait(i) && self.may_free(side, epoch, ended) {
                     actions.push(Action::Free(j, epoch, bound));
                 }
                 for to in bound + 1..LABELS as u8 {
@@ -449,6 +470,9 @@ impl Lease {
                     }
                 }
             }
+        }
+        if self.sizes.extends && j == 0 && record.at == 1 {
+            actions.push(Action::Extend);
         }
         let here = (side.runs != 0 && !side.orphan) || self.startable(side).next().is_some();
         for to in SECOND..LABELS as u8 {
@@ -484,7 +508,13 @@ impl Lease {
                     actions.push(Action::Rebound(j, to));
                 }
             }
-            if side.hold_over(self.sizes.hold[i]) {
+            if self.sizes.extends
+                && j == 0
+                && (side.extended == side.runs || self.is(Bug::GuardExtendedFirst))
+            {
+                actions.push(Action::TellGuard);
+            }
+            if side.hold_over(self.hold(side, i)) {
                 actions.push(Action::Expire(j));
             }
             if self.sizes.ends {
@@ -765,6 +795,8 @@ impl Lease {
                 // Its first renewal goes out with it, and counts.
                 state.executor.renewed[usize::from(SECOND)] = 0;
             }
+            Action::Extend => state.jobs[0].extended = state.jobs[0].record.epoch,
+            Action::TellGuard => state.jobs[0].guard_extended = state.jobs[0].runs,
             Action::Crash => self.crash(state),
             Action::Tick | Action::TickAsleep => self.tick(state, action == Action::TickAsleep),
             other => self.job_step(state, other)?,
@@ -789,6 +821,8 @@ impl Model for Lease {
             bound: 0,
             age: 0,
             orphan: false,
+            extended: 0,
+            guard_extended: 0,
             closed: 0,
             moving: 0,
             told: 0,
@@ -834,7 +868,7 @@ impl Model for Lease {
             actions.push(Action::Crash);
         }
         // Guards stop in time: no tick passes over a deadline.
-        let due = |j: usize| state.jobs[j].hold_over(self.sizes.hold[j]);
+        let due = |j: usize| state.jobs[j].hold_over(self.hold(&state.jobs[j], j));
         if !due(0) && !due(1) {
             actions.push(Action::Tick);
         }
@@ -888,6 +922,15 @@ impl Model for Lease {
                 "reach: an attempt lives on under a new binding",
                 |_, s| s.jobs.iter().any(|j| j.runs == 1 && j.bound > 2),
             ));
+        }
+        if self.sizes.extends {
+            all.push(Property::<Self>::sometimes(
+                "reach: an attempt outlives its first grace period",
+                |model, s| s.jobs[0].runs == 1 && s.jobs[0].age > model.sizes.hold[0],
+            ));
+            all.push(Property::<Self>::sometimes("reach: an extended job fails over", |_, s| {
+                s.jobs[0].extended == 1 && s.jobs[0].record.lost
+            }));
         }
         if self.sizes.epochs > 2 {
             all.push(Property::<Self>::sometimes("reach: a job comes back to cluster 1", |_, s| {

@@ -6,6 +6,7 @@
 )]
 #![allow(clippy::disallowed_methods, reason = "the seconds of a run are shown to people")]
 
+mod allocations;
 mod check;
 mod command;
 mod copies;
@@ -26,7 +27,7 @@ pub use command::command;
 use copies::Copies;
 use forgetting::Forgetting;
 pub use invariants::{ALL, sentence};
-use invariants::{F1, F2, I1, I2, I4, I5, I5_SHARE, I8, I8_COPY, K1, K2, O1};
+use invariants::{F1, F2, I1, I2, I3, I4, I5, I5_SHARE, I8, I8_COPY, K1, K2, O1};
 use keys::Keys;
 use lease::{Lease, Sizes};
 use moving::Moving;
@@ -63,6 +64,8 @@ pub enum Bug {
     RebindWithoutCondition,
     OldPlacementUnderNewIncarnation,
     GracesConfused,
+    GuardExtendedFirst,
+    ExtensionUnchecked,
     UnchosenTakeoverCounts,
     OldSeriesExtends,
     SpentWithoutShare,
@@ -95,6 +98,8 @@ pub enum Bug {
     VotesUnloaded,
     VotesUnderAnyList,
     LoadsFromOne,
+    GateCheckedOnce,
+    ErasesUsedFolder,
     LoadsUnderOldList,
 }
 
@@ -119,7 +124,7 @@ const fn known(
 
 /// All of them: first those of the basic protocol, then what the models found in production, those of quotas, of disks that
 /// are put back, of keys, of copies of files, and of names. Some are limits that the protocol states.
-pub const BUGS: [Known; 57] = [
+pub const BUGS: [Known; 61] = [
     known(
         Bug::NoBallotCheck,
         "no-ballot-check",
@@ -246,6 +251,20 @@ pub const BUGS: [Known; 57] = [
         "a placement bound to an old incarnation is started under the new one",
     ),
     known(Bug::GracesConfused, "graces-confused", "lease", I2, "a job is freed after another job's grace"),
+    known(
+        Bug::GuardExtendedFirst,
+        "guard-extended-first",
+        "lease-grace",
+        I2,
+        "a guard is told of an extension before the record holds it",
+    ),
+    known(
+        Bug::ExtensionUnchecked,
+        "extension-unchecked",
+        "lease-grace",
+        I2,
+        "a job is freed by a copy that lacks its extension",
+    ),
     known(
         Bug::UnchosenTakeoverCounts,
         "unchosen-takeover-counts",
@@ -453,16 +472,31 @@ pub const BUGS: [Known; 57] = [
         O1,
         "a new disk loads from members that do not know of it",
     ),
+    known(
+        Bug::GateCheckedOnce,
+        "gate-checked-once",
+        "allocations",
+        I3,
+        "a guard ignores the gate once it has the token",
+    ),
+    known(
+        Bug::ErasesUsedFolder,
+        "erases-used-folder",
+        "allocations",
+        I3,
+        "a folder is erased although its token was taken",
+    ),
 ];
 
 /// The models by name: what runs them, small or large, with a bug or without.
-pub const MODELS: [&str; 17] = [
+pub const MODELS: [&str; 19] = [
     "register",
     "lease",
     "lease-register",
     "lease-return",
     "lease-ends",
     "lease-back",
+    "lease-grace",
     "series",
     "suspend",
     "moving",
@@ -474,6 +508,7 @@ pub const MODELS: [&str; 17] = [
     "keys",
     "copies",
     "names",
+    "allocations",
 ];
 
 fn lease(name: &str, large: bool) -> Sizes {
@@ -487,6 +522,7 @@ fn lease(name: &str, large: bool) -> Sizes {
         series: false,
         ends: false,
         suspends: false,
+        extends: false,
     };
     match (name, large) {
         ("lease", false) => base,
@@ -497,6 +533,8 @@ fn lease(name: &str, large: bool) -> Sizes {
         ("lease-ends", true) => Sizes { ends: true, incarnations: 3, nonces: 3, ..base },
         ("lease-back", false) => Sizes { epochs: 3, ..base },
         ("lease-back", true) => Sizes { epochs: 3, incarnations: 3, nonces: 3, ends: true, ..base },
+        ("lease-grace", false) => Sizes { extends: true, incarnations: 3, ..base },
+        ("lease-grace", true) => Sizes { extends: true, incarnations: 3, epochs: 3, nonces: 3, ..base },
         ("series", false) => Sizes { series: true, nonces: 1, pending: 1, ..base },
         ("series", true) => Sizes { series: true, nonces: 2, ..base },
         (_, false) => Sizes { suspends: true, nonces: 1, ..base },
@@ -534,6 +572,7 @@ pub fn run(name: &str, bug: Option<&Known>, large: bool) -> Option<Report> {
         "forgetting" => run.check(Forgetting { ballots: if large { 6 } else { 4 }, bug }),
         "quarantine" => run.check(Quarantine { ballots: if large { 4 } else { 3 }, starts: 3, bug }),
         "copies" => run.check(Copies { numbers: if large { 8 } else { 5 }, bug }),
+        "allocations" => run.check(allocations::Allocations { bug }),
         "names" => run.check(Names { bug }),
         "quota" => run.check(Quota { changes: if large { 4 } else { 2 }, bug }),
         "keys" if large => {

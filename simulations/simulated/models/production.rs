@@ -176,6 +176,21 @@ pub fn job_change(change: JobChange) -> Change {
     }
 }
 
+/// Whether production frees a job with an extended grace period, for a coordinator that has or has not waited it out.
+pub fn frees_extended(has_waited: bool) -> bool {
+    use starling_model::extension::Amendment;
+    static ANSWERS: OnceLock<[bool; 2]> = OnceLock::new();
+    ANSWERS.get_or_init(|| {
+        let (grace, free) =
+            (starling_model::grace::EARNED_MAX, job_change(JobChange::Free { epoch: 1, bound: 1 }));
+        let placed = real_job(Job { epoch: 1, at: 1, bound: 1, ..Job::default() });
+        let record = placed.amend(&Amendment::ExtendGrace { epoch: Epoch(1), grace }).expect("it is placed");
+        let after =
+            |waited| record.amend(&Amendment::FreeAfter { waited, free: Box::new(free.clone()) }).is_ok();
+        [record.apply(&free).is_ok() || after(grace.scale(1, 2)), after(grace)]
+    })[usize::from(has_waited)]
+}
+
 /// A real record that stands where the small value says.
 fn real_job(job: Job) -> JobRecord {
     let mut record = new_job();

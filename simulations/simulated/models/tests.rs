@@ -14,13 +14,14 @@ use models::production::{
 use models::{ALL, BUGS, Known, MODELS, run};
 
 /// States below which a run would have tried too little, for each model in its small size.
-const AT_LEAST: [(&str, usize); 17] = [
+const AT_LEAST: [(&str, usize); 19] = [
     ("register", 9_000),
     ("lease", 21_000),
     ("lease-register", 270_000),
     ("lease-return", 50_000),
     ("lease-ends", 38_000),
     ("lease-back", 49_000),
+    ("lease-grace", 100_000),
     ("series", 500_000),
     ("suspend", 49_000),
     ("moving", 110_000),
@@ -32,6 +33,7 @@ const AT_LEAST: [(&str, usize); 17] = [
     ("keys", 700_000),
     ("copies", 55_000),
     ("names", 240_000),
+    ("allocations", 5_000),
 ];
 
 fn holds(name: &str) {
@@ -48,7 +50,7 @@ fn the_register_holds() {
 
 #[test]
 fn the_lease_holds() {
-    for name in ["lease", "lease-return", "lease-ends", "lease-back"] {
+    for name in ["lease", "lease-return", "lease-ends", "lease-back", "lease-grace"] {
         holds(name);
     }
 }
@@ -108,6 +110,12 @@ fn copies_hold() {
 }
 
 /// A name gets one origin, while members join or lose their disk.
+#[test]
+fn allocations_hold() {
+    holds("allocations");
+    finds(&["allocations"]);
+}
+
 #[test]
 fn names_hold() {
     holds("names");

@@ -1,6 +1,7 @@
 //! Scenarios from the field, told by hand and exactly: what people have seen schedulers do wrong.
 
 pub mod field;
+mod grace;
 mod groups;
 mod loss;
 

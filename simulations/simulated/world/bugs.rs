@@ -61,10 +61,14 @@ pub enum Bug {
     KeepsNames,
     /// A disk reports room however much it holds.
     EndlessDisk,
+    /// A queued allocation runs its program as soon as it has nodes.
+    OpenGate,
+    /// A guard extends its grace period further than the record says.
+    GraceUnrecorded,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 28] = [
+    pub const ALL: [Bug; 30] = [
         Bug::NoGuard,
         Bug::GuardLate,
         Bug::SuspendWithoutBoottime,
@@ -93,6 +97,8 @@ impl Bug {
         Bug::KeepExpires,
         Bug::KeepsNames,
         Bug::EndlessDisk,
+        Bug::OpenGate,
+        Bug::GraceUnrecorded,
     ];
 
     pub fn name(self) -> &'static str {
@@ -103,6 +109,8 @@ impl Bug {
             Bug::KeepExpires => "keep-expires",
             Bug::KeepsNames => "keeps-names",
             Bug::EndlessDisk => "endless-disk",
+            Bug::OpenGate => "open-gate",
+            Bug::GraceUnrecorded => "grace-unrecorded",
             Bug::NoGuard => "no-guard",
             Bug::GuardLate => "guard-late",
             Bug::SuspendWithoutBoottime => "suspend-without-boottime",
@@ -139,6 +147,8 @@ impl Bug {
             Bug::TrustsItsDisk => &[Form::Members, Form::Files],
             Bug::IgnoresCache => &[Form::Recover, Form::Files],
             Bug::KeepsNames | Bug::EndlessDisk => &[Form::Objects],
+            Bug::OpenGate => &[Form::Busy],
+            Bug::GraceUnrecorded => &[Form::Grace],
             Bug::RemovesAtOnce => &[Form::Members],
             Bug::LostKeepRunning => &[Form::Recover],
             _ => &[Form::Keys],

@@ -131,6 +131,8 @@ impl World {
             DataCommand::FinishCheckpoints(key) => return self.finish_checkpoints(i, key),
             // Unpinned trees and forgotten attempts are gone already.
             DataCommand::Discard(_) | DataCommand::Erase(_) => return,
+            DataCommand::EraseAllocation(key) => return self.erase_allocation(i, key),
+            DataCommand::ExtendGrace { key, grace } => return self.extend_grace(i, key, grace),
             DataCommand::DiskUse(_) => return,
             DataCommand::Export(_) => unreachable!("no simulated job exports"),
             DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),

@@ -64,9 +64,20 @@ fn kill_margin(grace: Span) -> Span {
     grace.scale(1, 10).max(Span::millis(100)).min(Span::secs(5))
 }
 
+fn stopped_by(reason: StopReason) -> Outcome {
+    match reason {
+        StopReason::Cancel => Outcome::Cancelled,
+        StopReason::Timeout => Outcome::TimedOut,
+        StopReason::Drain => Outcome::Stopped("drain".into()),
+        StopReason::Superseded => Outcome::Stopped("superseded".into()),
+    }
+}
+
 impl World {
     pub(super) fn command(&mut self, i: usize, command: BackendCommand) {
         match command {
+            BackendCommand::Start(start) if !self.passes_queue(i, &start) => {}
+            BackendCommand::Stop { key, reason, .. } if self.cancel_batch(i, key, stopped_by(reason)) => {}
             BackendCommand::Start(start) => self.start_attempt(i, *start),
             BackendCommand::Stop { key, reason, notice } => self.stop_attempt(i, key, reason, notice),
             BackendCommand::Rebind { key, to, and } => {
@@ -85,12 +96,7 @@ impl World {
         if let Some(running) = self.machines[i].attempts.get_mut(&key).filter(|r| !r.unseen) {
             if !running.ending {
                 running.ending = true;
-                let outcome = match reason {
-                    StopReason::Cancel => Outcome::Cancelled,
-                    StopReason::Timeout => Outcome::TimedOut,
-                    StopReason::Drain => Outcome::Stopped("drain".into()),
-                    StopReason::Superseded => Outcome::Stopped("superseded".into()),
-                };
+                let outcome = stopped_by(reason);
                 // Some programs use all of the notice.
                 let most = if self.rng.chance(0.3) { notice.0 } else { 500_000 };
                 let takes = Span(50_000 + self.rng.below(most));
@@ -108,7 +114,7 @@ impl World {
         }
     }
 
-    fn start_attempt(&mut self, i: usize, start: StartCommand) {
+    pub(super) fn start_attempt(&mut self, i: usize, start: StartCommand) {
         let key = start.key;
         if self.users.turned_away.contains(start.spec.name.as_str()) {
             self.violation(format!("S2: {} was refused, and runs", start.spec.name));
@@ -181,7 +187,8 @@ impl World {
         self.at(Span::millis(100), Event::GuardLooks(i, key));
         let publish = Span(1_000_000 + self.rng.below(6_000_000));
         self.at(publish, Event::PublishDue(i, key));
-        self.at(Span(1), Event::Backend(i, Box::new(BackendEvent::Started { key, at: wall })));
+        let at = Self::reported_start(&start.spec, wall);
+        self.at(Span(1), Event::Backend(i, Box::new(BackendEvent::Started { key, at })));
     }
 
     /// When the guard's attempt must be gone, on the machine's clock, and what the guard's clock shows.

@@ -22,10 +22,12 @@ pub enum Form {
     Recover,
     Upgrade,
     Services,
+    Busy,
+    Grace,
 }
 
 /// The part of the seeds that draws each. The costly ones are rarer.
-const CHANCES: [(Form, f64); 17] = [
+const CHANCES: [(Form, f64); 19] = [
     (Form::Files, 0.2),
     (Form::Checkpoints, 0.2),
     (Form::Datasets, 0.15),
@@ -43,6 +45,8 @@ const CHANCES: [(Form, f64); 17] = [
     (Form::Recover, 0.15),
     (Form::Upgrade, 0.25),
     (Form::Services, 0.15),
+    (Form::Busy, 0.25),
+    (Form::Grace, 0.2),
 ];
 
 impl Form {

@@ -8,11 +8,13 @@
 
 mod batches;
 mod bugs;
+mod busy;
 mod checkpoints;
 mod continuation;
 mod datasets;
 mod files;
 mod gossip;
+mod grace;
 mod greedy;
 mod guards;
 mod judge;
@@ -77,6 +79,7 @@ pub enum Event {
     CrashAtWrite(usize, u64),
     Restart(usize),
     Upgrade(usize),
+    Site(usize),
     RollBack(usize),
     Quarantine(usize, u64),
     DrainOver(usize),
@@ -141,6 +144,7 @@ impl Event {
             Event::Data(i, ..) => (27, *i),
             Event::Membership(_) => (28, 0),
             Event::Upgrade(i) => (29, *i),
+            Event::Site(i) => (30, *i),
         };
         [kind, i as u8, (i >> 8) as u8]
     }
@@ -167,6 +171,7 @@ pub struct World {
     objects: objects::Objects,
     greedy: greedy::GreedyTenant,
     services: services::Services,
+    sites: BTreeMap<usize, busy::Site>,
     preemptions: Vec<preemption::Preemption>,
     /// Every job that a disk has held, whether or not a user was told of it.
     births: BTreeMap<JobId, Birth>,
@@ -245,6 +250,7 @@ impl World {
             objects: objects::Objects::default(),
             greedy: Default::default(),
             services: services::Services::default(),
+            sites: BTreeMap::new(),
             preemptions: Vec::new(),
             births: BTreeMap::new(),
             used: Mix::default(),
@@ -389,6 +395,7 @@ impl World {
                 }
             }
             Event::Upgrade(i) => self.upgrade(i),
+            Event::Site(i) => self.tend_site(i),
             Event::RollBack(i) => self.roll_back(i),
             Event::Quarantine(i, life) => {
                 if self.machines[i].life == life {

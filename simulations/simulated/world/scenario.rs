@@ -290,6 +290,12 @@ impl Scenario {
         }
         let grace = Span::millis(4_000 + rng.below(8_000));
         let chaos_for = Span::secs(25 + rng.below(40));
+        // An attempt earns its first extension after 15 grace periods.
+        let (grace, chaos_for) = if mix.has(Form::Grace) {
+            (Span::secs(4), chaos_for + Span::secs(60))
+        } else {
+            (grace, chaos_for)
+        };
         let big = peers as u64 / 100;
         let cut_for = Span::secs(4 + rng.below(12));
         let drawn = Scenario {
@@ -338,7 +344,7 @@ impl Scenario {
     /// A bug is looked for where it can show: the faults that it needs are on, the rest is as drawn.
     fn with_chance_for(mut self, bug: Bug) -> Self {
         match bug {
-            Bug::NoGuard | Bug::GuardLate => {
+            Bug::NoGuard | Bug::GuardLate | Bug::GraceUnrecorded => {
                 self.grace = Span::secs(4);
                 self.cut_long(Shape::One, Span::secs(14));
             }
@@ -375,7 +381,7 @@ impl Scenario {
             Bug::TrustsItsDisk => (self.faults.lost_disk, self.faults.roll_back) = (Span::ZERO, Span::ZERO),
             Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence => self.faults.partition = Span::secs(5),
             Bug::NeverUnpins | Bug::KeepExpires | Bug::KeepsNames => self.retain = Some(Span::secs(5)),
-            Bug::RemovesAtOnce | Bug::LostKeepRunning | Bug::IgnoresCache => self.jobs *= 2,
+            Bug::RemovesAtOnce | Bug::LostKeepRunning | Bug::IgnoresCache | Bug::OpenGate => self.jobs *= 2,
             Bug::ForgedAccept | Bug::StaleRead => self.faults.partition = Span::secs(8),
         }
         self
@@ -419,6 +425,10 @@ impl Scenario {
             + if self.mix.has(Form::Dependencies) { turn.scale(self.jobs as u64, 1) } else { Span::ZERO }
             // Starts that the faults have failed delay the next ones, and large jobs may have to wait for the service's end.
             + if self.mix.has(Form::Services) { Span::secs(600) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
+            // Other users go on for a while, an allocation of a lost disk keeps its nodes for a minute, and a job pauses between two.
+            + if self.mix.has(Form::Busy) { Span::secs(150) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
+            // Extensions double a takeover, and confined jobs may all wait for the same cluster.
+            + if self.mix.has(Form::Grace) { self.takeover_after().scale(2, 1) + self.work_max.scale(self.jobs as u64, 3) } else { Span::ZERO }
             // An array is several jobs.
             + if self.mix.has(Form::Arrays) { self.work_max.scale(2 * rounds, 1) + turn.scale(turns, 1) } else { Span::ZERO }
             // Members leave one after another, and one cluster may be left to run every job.

@@ -118,7 +118,7 @@ impl World {
         if self.has(Form::Objects) {
             self.at(Span::secs(1), Event::User(Act::UseObjects));
         }
-        if self.scenario.never_of > 0 || self.has(Form::Limited) {
+        if self.scenario.never_of > 0 || self.has(Form::Grace) || self.has(Form::Limited) {
             self.at(Span::secs(5), Event::User(Act::Operate));
         }
         if self.has(Form::Files) {
@@ -222,7 +222,8 @@ impl World {
                 continue;
             }
             let (epoch, placed) = (record.epoch, record.placement.clone());
-            let Some(placed) = placed.filter(|_| record.spec.on_lost_contact.grace.is_none()) else {
+            let Some(placed) = placed.filter(|_| starling_model::grace::in_force(&record.spec).is_none())
+            else {
                 continue;
             };
             let Some(&at) = self.index.get(&placed.cluster) else { continue };
@@ -269,7 +270,7 @@ impl World {
         let told = u64::from(gpus + self.scenario.limit_told_wrong);
         let patch = LimitsPatch {
             gpus: Some(Some(told)),
-            grace: Some(Some(self.scenario.grace)),
+            grace: Some(Some(self.quota_grace())),
             ..LimitsPatch::default()
         };
         self.users.tokens += 1;
@@ -331,6 +332,7 @@ impl World {
         let uploaded = self.upload(i, &mut spec, &mut shape);
         self.read_datasets(&mut spec, &mut shape);
         self.depend(&mut spec, &mut shape);
+        self.unset_grace(&mut spec, &mut shape);
         let spec = job.spec.unwrap_or(spec);
         if !uploaded || !self.can_read(i, &spec) {
             return self.at(Span::secs(1), Event::User(Act::Submit(n)));

@@ -9,13 +9,15 @@ pub struct Deadline {
     grace: Span,
     notice: Span,
     renewed_at: Instant,
+    /// What an extension lets it count from instead.
+    extended_from: Instant,
 }
 
 impl Deadline {
     /// Begins with a renewal that was counted. `notice` is the time that the job should get before it is
     /// killed; it gets a quarter of the grace or `notice`, whichever is more, but at most half of the grace.
     pub fn new(grace: Span, notice: Span, renewed_at: Instant) -> Self {
-        Self { grace, notice, renewed_at }
+        Self { grace, notice, renewed_at, extended_from: renewed_at }
     }
 
     /// A renewal of the binding was counted. One from the future is not of this clock, and ignored.
@@ -25,9 +27,19 @@ impl Deadline {
         }
     }
 
+    /// Whether renewals have been missing for long enough to look for an extension.
+    pub fn is_overdue(&self, now: Instant) -> bool {
+        now.since(self.renewed_at) >= self.grace.scale(1, 5)
+    }
+
+    /// An extended grace period held at this time. That counts as a renewal, as long as the extension lasts.
+    pub fn extend(&mut self, extended: Span, at: Instant) {
+        self.extended_from = self.extended_from.max(at.min(self.renewed_at + (extended - self.grace)));
+    }
+
     /// From here on others may believe that it has stopped.
     pub fn end(&self) -> Instant {
-        self.renewed_at + self.grace
+        self.renewed_at.max(self.extended_from) + self.grace
     }
 
     /// The kill comes so long before the end that it is over by then: a tenth of the grace, 100 ms to 5 s.
@@ -54,6 +66,17 @@ mod tests {
     use super::*;
 
     const T: fn(u64) -> Instant = |s| Instant(s * 1_000_000);
+
+    #[test]
+    fn an_extension_lasts_one_grace_period_beyond_its_evidence_and_never_beyond_itself() {
+        let mut deadline = Deadline::new(Span(120), Span(10), T(1_000));
+        for (extended, at, end) in
+            [(600, 1_100, 1_220), (600, 1_050, 1_220), (600, 1_550, 1_600), (Span::FOREVER.0, 1_560, 1_680)]
+        {
+            deadline.extend(Span(extended), T(at));
+            assert_eq!(deadline.end(), T(end));
+        }
+    }
 
     #[test]
     fn notice_then_kill_then_end() {

@@ -110,6 +110,15 @@ pub struct Answer {
     pub certificate: Option<String>,
 }
 
+/// An answer as it is sent. Older guards ignore the rest.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FullAnswer {
+    #[serde(flatten)]
+    pub answer: Answer,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extended_grace: Option<Span>,
+}
+
 /// Where a peer listens, in a shared file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LineFile {
@@ -205,6 +214,8 @@ pub struct Asker {
     /// The question in the file, and when it was asked.
     filed: Option<(String, Instant)>,
     trouble: String,
+    /// The extended grace period in the last answer, and when that was asked for.
+    pub(super) extension: Option<(Span, Instant)>,
 }
 
 impl Asker {
@@ -223,6 +234,7 @@ impl Asker {
             due: zero,
             filed: None,
             trouble: String::new(),
+            extension: None,
         }
     }
 
@@ -370,7 +382,7 @@ impl Asker {
         stream.set_nonblocking(false)?;
         stream.set_read_timeout(Some(ANSWER_TIME))?;
         stream.set_write_timeout(Some(ANSWER_TIME))?;
-        let mut writer = stream;
+        let (mut writer, asked_at) = (stream, clock::now());
         writer.write_all(&sealed)?;
         let until = clock::now() + Span::secs(2);
         let mut text = Vec::new();
@@ -381,9 +393,10 @@ impl Asker {
                 return Err(other("closed by the peer"));
             }
             // Anything else is a wish to be asked, or the answer to an older question.
-            if let Some(answer) = open::<Answer>(&self.secret, From::Peer, &text)
+            if let Some(FullAnswer { answer, extended_grace }) = open(&self.secret, From::Peer, &text)
                 && answer.nonce == question.nonce
             {
+                self.extension = extended_grace.map(|grace| (grace, asked_at));
                 return Ok(answer);
             }
         }

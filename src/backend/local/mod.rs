@@ -217,6 +217,8 @@ impl Backend for LocalBackend {
     }
 
     async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {
+        // NFS 4.1 fails to open a FIFO that the client has not looked up.
+        starling_host::nfs::refresh(&self.keeper.config.news());
         let news = watch::open_news(&self.keeper.config.news())?;
         let keeper = self.keeper.clone();
         tokio::task::spawn_blocking(move || keeper.adopt()).await??;
@@ -238,6 +240,12 @@ impl Backend for LocalBackend {
         if let Err(error) = done {
             tracing::error!(%error, "a command to the local backend was not carried out");
         }
+    }
+
+    async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
+        let keeper = self.keeper.clone();
+        // The core repeats it.
+        let _ = tokio::task::spawn_blocking(move || crate::extension::grant([keeper.dir(key)], grace)).await;
     }
 
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {

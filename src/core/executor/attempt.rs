@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
-use starling_base::{ContactId, Epoch, Home, Instant, PeerName, TraceId, WallTime};
+use starling_base::{ContactId, Epoch, Home, Instant, PeerName, Span, TraceId, WallTime};
 use starling_model::record::Birth;
 use starling_model::spec::JobSpec;
 use starling_model::staging::Staging;
@@ -43,6 +43,9 @@ pub(super) struct Row {
     /// A rebinding that was proposed, and whose outcome is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) moving_to: Option<NextBinding>,
+    /// The extended grace period that it has or is about to get, and for which its tenant stays charged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) grace: Option<Span>,
     /// Why it was preempted or evicted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) preempted: Option<String>,
@@ -91,6 +94,7 @@ pub(super) struct Attempt {
     pub(super) rebinding: bool,
     pub(super) busy: bool,
     pub(super) survivor: super::survivors::Survivor,
+    pub(super) extension: super::grace::Extension,
     /// When the backend was told to start it, and when its end was last proposed. A restart forgets both.
     pub(super) handed: Option<WallTime>,
     pub(super) telling: WallTime,
@@ -115,6 +119,7 @@ impl Attempt {
             rebinding: false,
             busy: false,
             survivor: Default::default(),
+            extension: Default::default(),
             handed: None,
             telling: now.wall,
             staging: None,

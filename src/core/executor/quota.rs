@@ -17,7 +17,7 @@ use crate::quota::{Room, TenantRoom};
 const HELD_MAX: usize = 32;
 
 /// What a request counts against a quota. GPU time is included only with `hours`.
-fn amount_of(r: &Request, hours: bool) -> Amount {
+pub(super) fn amount_of(r: &Request, hours: bool) -> Amount {
     let (n, need) = (u64::from(r.ranks), &r.need);
     let gpus = r.gpus();
     let run = r.max_runtime.filter(|_| hours).map_or(0, Span::as_millis);

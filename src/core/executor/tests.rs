@@ -42,6 +42,7 @@ fn peer() -> (Peer, AttemptKey, Birth) {
             nodes: None,
         }),
         trail: None,
+        grace: None,
     };
     let key = AttemptKey { job: birth.id(), epoch: Epoch(1) };
     let mut disk = DiskImage::default();

@@ -113,7 +113,8 @@ fn spec_hash(spec: &JobSpec) -> [u8; 32] {
 
 /// The same was asked for. Of a reservation from now on, "now" is another moment at every try.
 fn same_asked(known: &JobRecord, spec: &JobSpec, now: WallTime) -> bool {
-    if *known.spec == *spec || known.spec.as_submitted() == spec.as_submitted() {
+    let asked = |spec: &JobSpec| starling_model::grace::unmarked(spec.as_submitted());
+    if *known.spec == *spec || asked(&known.spec) == asked(spec) {
         return true;
     }
     let (Some(old), Some(new)) = (&known.spec.reserve, &spec.reserve) else { return false };

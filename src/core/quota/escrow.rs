@@ -1,5 +1,7 @@
 //! A cluster's escrow share of a tenant's quota: spending it, and resizing it at the quota record.
 
+use starling_model::charges::{ChargeChange, Charges, uncharged_grace};
+use starling_model::grace::is_unsupervised;
 use starling_model::recovery::recoveries;
 use starling_model::tenant::{BINDINGS_MAX, Binding, Escrow, LedgerRecord};
 use starling_protocol::api::{AttemptKey, CoreConfig};
@@ -23,6 +25,8 @@ pub(crate) trait Usage {
     /// What a tenant's attempts and grants hold, except one. GPU time counts only with `hours`.
     fn used_by(&self, tenant: &str, hours: bool, but: Option<&AttemptKey>) -> Amount;
     fn gpus_free(&self) -> u64;
+    /// A tenant's attempts with extended grace periods.
+    fn lasting(&self, tenant: &str) -> Lasting;
     /// The lease terms that a tenant's attempts are bound to, or may be soon.
     fn bound_by(&self, tenant: &str) -> BTreeSet<(ContactId, u64)>;
     /// Whether a claim of the tenant is in the queue.
@@ -44,14 +48,14 @@ pub(crate) struct Cluster<'a> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Row {
     /// Of which ledger.
-    ledger: LedgerId,
-    escrow: Escrow,
+    pub(super) ledger: LedgerId,
+    pub(super) escrow: Escrow,
     /// What the bindings' ids certifies.
     bindings: Vec<Binding>,
-    /// Longest grace that may spend it; none takes any.
-    grace: Option<Span>,
+    /// Longest grace that may spend it without a charge; none takes any.
+    pub(super) grace: Option<Span>,
     /// For which era of the limits it was stated what ran before.
-    era: u32,
+    pub(super) era: u32,
     /// More may be held than the limits allow: nothing more is spent before the ledger has said otherwise.
     #[serde(default)]
     over: bool,
@@ -65,12 +69,15 @@ struct Sent {
     spent: u64,
     adopts: Option<u32>,
     asks: bool,
+    charged: Lasting,
 }
 
 /// What one tenant may spend here.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Spender {
-    row: Row,
+    pub(super) row: Row,
+    /// The attempts for which the ledger is known to hold charges.
+    pub(super) charged: Lasting,
     /// What the share should be for claims that wait.
     want: Option<Amount>,
     /// For claims that wait for others to go: this much of the share is not idle.
@@ -146,6 +153,13 @@ impl Quota {
         self.why_waits(tenant)
     }
 
+    /// Asks for a share of exactly this size, whatever other claims want.
+    pub(crate) fn want_only(&mut self, tenant: &str, share: Amount) {
+        if let Some(spender) = self.spenders.get_mut(tenant) {
+            spender.want = Some(share);
+        }
+    }
+
     /// Why a claim of this tenant that its limits hold back waits, in words.
     pub(crate) fn why_waits(&self, tenant: &str) -> String {
         match self.spenders.get(tenant).map(|s| (s.why.as_ref(), s.want)) {
@@ -190,7 +204,8 @@ impl Quota {
         let row = row.filter(|row| row.ledger == card.id());
         let Some(row) = row else { return Some(format!("holds no share of tenant {tenant}'s quota")) };
         let grace = spec.on_lost_contact.grace.unwrap_or(Span::FOREVER);
-        if row.grace.is_some_and(|most| grace > most) {
+        let gets_charge = is_unsupervised(spec) && self.extension_max(tenant) == grace;
+        if row.grace.is_some_and(|most| grace > most) && !gets_charge {
             return Some(format!("the job's grace period is longer than tenant {tenant}'s quota allows"));
         }
         let then = usage.used_by(tenant, hours, Some(key)).plus(amount);
@@ -310,6 +325,7 @@ impl Quota {
         if spender.row.ledger != card.id() {
             // Another ledger counts now: what the old one gave is void.
             spender.row = Row { ledger: card.id(), ..Row::default() };
+            spender.charged.clear();
         }
         if spender.row.era != card.era && used.is_zero() {
             // A recovered ledger may list a share that this cluster has given back.
@@ -345,6 +361,8 @@ impl Quota {
         };
         let rebinds = (newest.as_ref().is_some_and(new) || spender.row.bindings.iter().any(outdated))
             && !share.is_zero();
+        let charged = spender.to_charge(&card, usage.lasting(tenant));
+        let differs = rebinds || charged != spender.charged;
         let may_ask = now >= spender.again_at;
         let quiet = now.since(spender.told_at);
         let tells = spender.row.escrow.spent > spender.told && quiet >= TELL_EVERY;
@@ -359,7 +377,7 @@ impl Quota {
             () if spare && (idle || leaves || spender.refusals > 0 || card.removed) => {
                 (share.min(needed), false)
             }
-            () if (rebinds && quiet >= Span::secs(1)) || tells || (spender.unsure && may_ask) => {
+            () if (differs && quiet >= Span::secs(1)) || tells || (spender.unsure && may_ask) => {
                 (share, false)
             }
             () => {
@@ -401,13 +419,14 @@ impl Quota {
         let nonce = leases.nonce(cx.cfg);
         let home = Home { peer: me, store: cx.cfg.store };
         let change = LedgerChange::Share { home, held, spent, bindings: bindings.clone(), adopts, nonce };
+        let change = Box::new(ChargeChange::Share(change, Charges::of(charged.values())));
         if let Some(spender) = self.spenders.get_mut(tenant) {
-            spender.sent = Some(Sent { nonce, held, bindings, spent, adopts, asks });
+            spender.sent = Some(Sent { nonce, held, bindings, spent, adopts, asks, charged });
         }
         // On disk before the change leaves: after a crash it must not be spent again.
         self.save_spender(cx, tenant);
         let purpose = Purpose::Tenant(TenantPurpose::Share(tenant.to_owned(), nonce));
-        cx.propose_on(card.origin(), Task::Ledger(change), purpose);
+        cx.propose_on(card.origin(), Task::Charge(change), purpose);
     }
 
     pub(crate) fn share_moved(
@@ -427,7 +446,9 @@ impl Quota {
                 if ledger.id() == spender.row.ledger =>
             {
                 spender.row.escrow.chosen(sent.held, &ids(&sent.bindings), sent.spent);
-                spender.row.grace = ledger.share(&me).map_or(Some(Span::ZERO), |s| s.grace);
+                spender.row.grace =
+                    ledger.share(&me).map_or(Some(Span::ZERO), |s| uncharged_grace(&ledger, s));
+                spender.charged = sent.charged;
                 spender.row.bindings = sent.bindings;
                 spender.row.era = sent.adopts.unwrap_or(spender.row.era);
                 spender.told = sent.spent;

@@ -10,6 +10,7 @@
 //! ledger. A cluster with a new disk asks before it offers capacity (`bootstrap`).
 
 mod bootstrap;
+mod charges;
 mod escrow;
 #[cfg(test)]
 mod mesh_tests;
@@ -21,6 +22,7 @@ pub(super) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bootstrap::Told;
+pub(super) use charges::Lasting;
 use escrow::Spender;
 pub(super) use escrow::{Cluster, Usage};
 pub(super) use room::{Room, TenantRoom};

@@ -5,6 +5,7 @@
 //! the jobs that spend it, and only if the term was not renewed meanwhile. Then the share is removed, provided that the
 //! cluster has not changed it.
 
+use starling_model::charges::ChargeChange;
 use starling_model::tenant::Share;
 
 use super::*;
@@ -75,6 +76,12 @@ impl Quota {
         cx.event("tenant.reclaimed", None, text);
         let change = LedgerChange::Reclaim { home: share.home.clone(), nonce: share.nonce };
         self.start(cx, ledger, Task::Ledger(change));
+    }
+
+    /// Takes back the part of a share whose attempts have stopped after so long.
+    pub(crate) fn trim(&mut self, cx: &mut Context, ledger: &LedgerRecord, share: &Share, passed: Span) {
+        let change = ChargeChange::Trim { home: share.home.clone(), nonce: share.nonce, passed };
+        self.start(cx, ledger, Task::Charge(Box::new(change)));
     }
 
     fn start(&mut self, cx: &mut Context, ledger: &LedgerRecord, task: Task) {

@@ -23,6 +23,8 @@ pub enum Task {
     Contact(ContactChange),
     /// Change a tenant's ledger.
     Ledger(LedgerChange),
+    /// Change it together with the charges of a share.
+    Charge(Box<starling_model::charges::ChargeChange>),
     /// Change an object.
     Object(ObjectChange),
     /// Read it.
@@ -143,7 +145,10 @@ impl<P> Operation<P> {
     }
     /// Whether it may use the ballot that this proposer holds from its last write.
     pub(crate) fn may_skip_prepare(&self) -> bool {
-        matches!(self.task, Task::Job(_) | Task::Amend(_) | Task::Contact(_) | Task::Ledger(_))
+        matches!(
+            self.task,
+            Task::Job(_) | Task::Amend(_) | Task::Contact(_) | Task::Ledger(_) | Task::Charge(_)
+        )
     }
     pub(crate) fn clear_answers(&mut self) {
         self.promises.clear();
@@ -176,6 +181,9 @@ pub(super) fn apply(task: &Task, value: &Value) -> Option<Result<Value, Refused>
         (Task::Ledger(change), Value::Ledger(record)) => {
             Some(record.apply(change).map(|r| Value::Ledger(Box::new(r))))
         }
+        (Task::Charge(change), Value::Ledger(record)) => {
+            Some(change.apply(record).map(|r| Value::Ledger(Box::new(r))))
+        }
         (Task::Object(change), Value::Object(record)) => {
             Some(record.apply(change).map(|r| Value::Object(Box::new(r))))
         }
@@ -189,6 +197,7 @@ pub(super) fn reflected(task: &Task, value: &Value) -> bool {
         (Task::Amend(change), Value::Job(record)) => record.is_amended(change),
         (Task::Contact(change), Value::Contact(record)) => record.reflects(change),
         (Task::Ledger(change), Value::Ledger(record)) => record.reflects(change),
+        (Task::Charge(change), Value::Ledger(record)) => change.is_in(record),
         (Task::Object(change), Value::Object(record)) => record.reflects(change),
         _ => true,
     }

@@ -13,7 +13,6 @@ use starling_model::files::FilesChange;
 use starling_model::object::ObjectChange;
 use starling_model::record::Change;
 use starling_model::report::MemberView;
-use starling_model::tenant::LedgerChange;
 use starling_protocol::message::{Ballot, Message, Origin, RecordKey, RegisterBody, RegisterRequest};
 use starling_protocol::value::Value;
 
@@ -307,7 +306,7 @@ impl<P: Requester> Handler<'_, P> {
             op.task,
             Task::Create(_, Fresh::Keyed | Fresh::No)
                 | Task::Job(Change::Rebind { .. } | Change::Files(FilesChange::Report { .. }))
-                | Task::Ledger(LedgerChange::Share { .. })
+                | Task::Charge(_)
                 | Task::Object(ObjectChange::Files(FilesChange::Report { .. }))
         ) || op.purpose.role() == Role::Lease { first: true };
         let body = match (op.phase, &op.proposed) {

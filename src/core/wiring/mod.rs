@@ -121,6 +121,10 @@ impl Peer {
         self.tend_reservations();
         self.crowding.outgrowing = self.parts.files.outgrowing();
         self.with_executor(Executor::on_queue_timer);
+        self.with(|parts, cx| parts.executor.extend_graces(cx, &parts.quota));
+        self.with(|parts, cx| {
+            parts.executor.give_up_pending(cx, |cx, spec| parts.coordinator.room_elsewhere(cx, spec))
+        });
     }
 
     /// Stops the attempts that are filling this disk beyond their tenant's share.

@@ -4,18 +4,22 @@ use std::collections::BTreeSet;
 
 use starling_base::{ContactId, PeerName, Span};
 use starling_model::Placement;
+use starling_model::charges::next_trim;
 use starling_model::tenant::{Amount, Binding, LedgerRecord, Share};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::message::{Claim, Terms};
 
 use crate::executor::Executor;
 use crate::peer::Peer;
-use crate::quota::{Cluster, Standing, TenantPurpose, Usage};
+use crate::quota::{Cluster, Lasting, Standing, TenantPurpose, Usage};
 use crate::register::proposer::OpResult;
 
 impl Usage for Executor {
     fn used_by(&self, tenant: &str, hours: bool, but: Option<&AttemptKey>) -> Amount {
         self.used_by(tenant, hours, but)
+    }
+    fn lasting(&self, tenant: &str) -> Lasting {
+        self.lasting(tenant)
     }
     fn gpus_free(&self) -> u64 {
         self.gpus_free()
@@ -74,12 +78,15 @@ impl Peer {
             let lost = self.with(|parts, cx| parts.quota.tend(cx, &parts.register.absences, ledger));
             // A share without a grace period never ends by itself, so an operator must reclaim it.
             let ended = lost.iter().find(|share| {
-                share
-                    .grace
+                next_trim(ledger, share)
+                    .or(share.grace)
                     .is_some_and(|grace| share.bindings.iter().all(|b| self.binding_ended(share, b, grace)))
             });
             if let Some(share) = ended {
-                self.with(|parts, cx| parts.quota.reclaim(cx, ledger, share));
+                self.with(|parts, cx| match next_trim(ledger, share) {
+                    Some(passed) => parts.quota.trim(cx, ledger, share, passed),
+                    None => parts.quota.reclaim(cx, ledger, share),
+                });
             }
         }
     }

@@ -20,6 +20,10 @@ use crate::input::{Fields, Mistakes};
 pub struct ExtraConfig {
     /// The `[jobs]` section.
     pub jobs: JobsConfig,
+    /// The `[node_pools.NAME]` sections.
+    pub node_pools: std::collections::BTreeMap<String, super::NodePool>,
+    /// The `[native_queue]` section.
+    pub native_queue: super::NativeQueueConfig,
 }
 
 /// What the cluster gives every job, whatever its backend.
@@ -32,11 +36,13 @@ pub struct JobsConfig {
     pub cache_path: Option<PathBuf>,
     /// The limit on each tenant's cache. None means a share of the disk, and zero means no cache.
     pub cache_bytes: Option<Bytes>,
+    /// Whether the default grace period of jobs submitted here may be extended. None means unless `timing.grace` is set.
+    pub extend_grace: Option<bool>,
 }
 
 impl Default for JobsConfig {
     fn default() -> Self {
-        Self { stable_paths: true, cache_path: None, cache_bytes: None }
+        Self { stable_paths: true, cache_path: None, cache_bytes: None, extend_grace: None }
     }
 }
 
@@ -48,23 +54,50 @@ impl ExtraConfig {
 
     /// The sections as text, which can be appended to that of a `Config`.
     pub fn to_toml(&self) -> String {
-        format!("\n{}", table([("jobs", self.jobs.written())]))
+        format!(
+            "\n{}",
+            table([
+                ("jobs", self.jobs.written()),
+                ("node_pools", super::write::some(&self.node_pools)),
+                ("native_queue", self.native_queue.written())
+            ])
+        )
     }
 
     pub(super) fn read(&mut self, fields: &mut Fields, m: &mut Mistakes) {
+        set(&mut self.node_pools, fields.take("node_pools", m).map(|f| super::node_pools::read(f, m)));
+        self.native_queue.read(fields, m);
         if let Some(mut t) = fields.take("jobs", m).and_then(|field| Fields::of(field, m)) {
             set(&mut self.jobs.stable_paths, t.take("stable_paths", m).and_then(|f| f.flag(m)));
             self.jobs.cache_path = t.take("cache_path", m).and_then(|f| path(f, m));
             self.jobs.cache_bytes = t.take("cache_bytes", m).and_then(|f| memory(f, m));
+            self.jobs.extend_grace = t.take("extend_grace", m).and_then(|f| f.flag(m));
             t.finish(m, JOBS, &[]);
         }
     }
+}
+
+/// Whether a configuration file sets `timing.grace`, if only to its default.
+pub fn sets_grace(text: &str) -> bool {
+    let found = read_with(text, |found: &mut bool, mut fields, m| {
+        *found =
+            fields.take("timing", m).and_then(|field| Fields::of(field, m)).is_some_and(|t| t.has("grace"));
+    });
+    found == Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::Config;
     use super::*;
+
+    #[test]
+    fn a_grace_period_counts_as_set_even_at_its_default() {
+        assert_eq!(
+            ["", "[timing]\nmargin = '1s'", "[timing]\ngrace = '2m'"].map(sets_grace),
+            [false, false, true]
+        );
+    }
 
     #[test]
     fn both_kinds_of_settings_share_one_file() {

@@ -65,6 +65,8 @@ settings! {
         witness: "true or false | | `false` | makes the peer store records and run no jobs",
         limits: "table | | | limits on jobs, logs and retention",
         jobs(None::<JobsConfig>): "table | | | the paths and the download cache that jobs get",
+        native_queue(None::<NativeQueueConfig>): "table | | | how many jobs wait in Slurm's or Kubernetes' own queue",
+        node_pools(None::<NodePool>): "tables | at most 32 pools, 4096 nodes | none | Kubernetes nodes that an autoscaler can add",
         node_cache: "table | | | where nodes keep datasets on their own disks",
         data: "table | | | how the files of jobs are stored and moved",
         bandwidth: "table | | | quotas on the files that travel between peers",
@@ -169,6 +171,21 @@ settings! {
         stable_paths: "boolean | | true | whether a job with `checkpoint` sees its folders below `/starling`; pods always do",
         cache_path: "absolute path | | `job-cache` in the state folder, or in `slurm.shared`; none on Kubernetes | the folder of the tenants' caches for uv, pip and Hugging Face; use it for nothing else, and for one peer only. Slurm's nodes must share it with the peer. On Kubernetes it is a folder on each node, which pods mount as a `hostPath`",
         cache_bytes: "size | up to 1 PiB | a tenth of that disk, at most 200 GiB | the limit on each tenant's cache, which running jobs can exceed; 0 turns the cache off",
+        extend_grace: "boolean | | true, unless `timing.grace` is set | whether jobs that are submitted here without a grace period get a [longer one](../explanation/guarantees.md#when-a-peer-is-absent) while they run",
+    }
+    NATIVE_QUEUE "native_queue" for c: NativeQueueConfig {
+        allocations: "number | 0 to 1000 | 64 | the most queued allocations of this peer; 0 turns them off",
+        per_tenant: "number | 1 to 1000 | 16 | the most that one tenant has",
+    }
+    NODE_POOLS "node_pools.NAME" for c: NodePool {
+        label(format!("{}={}", c.label.0, c.label.1)): "text | `key=value` | required | the node label that selects the pool",
+        count: "number | 1 to 4096 | required | the most nodes that the pool can have, including those that exist",
+        gpu: "model | | none | the GPU model, including its memory if it is sold in several sizes (`A100-80G`)",
+        gpus(c.gpu.as_ref().map(|_| c.gpus)): "number | 1 to 1024 | none | GPUs per node; required with `gpu`",
+        gpu_resource: "extended resource | | `nvidia.com/gpu` | the resource by which pods ask for these GPUs",
+        cpus(format!("{}m", c.cpus.0)): "cores | 0.001 to 10000 | required | the CPU of each node that is left for jobs",
+        memory: "size | up to 1 PiB | required | the memory of each node that is left for jobs",
+        disk: "size | up to 1 PiB | unknown | the allocatable ephemeral storage of each node",
     }
     NODE_CACHE "node_cache" for c: NodeCacheConfig {
         path: "absolute path | | none | a folder on every node's own disk that the peer's user may write; use it for nothing else",
@@ -321,7 +338,7 @@ settings! {
         gpu_names(some(&c.gpu_names)): "table | at most 64 | none | maps ambiguous GRES types to GPU models, such as `a100 = \"A100-80G\"`",
         interval: "duration | 200 ms to 10 min | 2 s | how often the peer lists Slurm's jobs; it backs off while Slurm does not answer",
         switch_wait(or(c.switch_wait, "off")): "duration or `\"off\"` | 1 s to 1 day | 1 min | how long a gang waits for [nodes under one switch](scheduling.md#keep-a-gang-under-one-switch) before it takes any",
-        pending_max: "duration | 1 s to 30 days | 1 h | an attempt that stays pending in Slurm for longer is withdrawn and placed again",
+        pending_max: "duration | 1 s to 30 days | 1 h | a placed attempt that stays pending in Slurm for longer is withdrawn, once [another cluster has room](native-queues.md#placed-attempts-that-stay-pending)",
         guard_listen: "address:port, TCP | | `0.0.0.0:0` | where supervisors (\"guards\") on compute nodes connect to the peer; port 0 picks a free port and reuses it after a restart",
         guard_host: "[address](#addresses) | | the host name | the name or address at which compute nodes reach the peer",
         notice_signal: "word | `TERM`, `USR1`, `USR2`, `HUP`, `INT`, `CONT` | `TERM` | the signal that asks a job to checkpoint and exit",
@@ -356,7 +373,7 @@ settings! {
         gpu_names(some(&c.gpu_names)): "table | at most 64 | none | maps ambiguous product labels or resource names to GPU models",
         interval: "duration | 200 ms to 10 min | 2 s | how often the peer checks the cluster; it backs off while the API server does not answer",
         topology_label: "label key | at most 63 characters | none | the node label that names a rack or switch; a gang [prefers nodes that share its value](scheduling.md#keep-a-gang-under-one-switch)",
-        pending_max: "duration | 1 s to 30 days | 1 h | an attempt that stays pending for longer is withdrawn and placed again",
+        pending_max: "duration | 1 s to 30 days | 1 h | a placed attempt that stays pending for longer is withdrawn; one that only lacks room stays until [another cluster has some](native-queues.md#placed-attempts-that-stay-pending)",
         pull_max: "duration | 1 s to 30 days | 30 min | an attempt whose image pull takes longer is withdrawn and placed again",
         handover_max: "duration | 1 s to 1 day | 5 min | how long a pod that is being deleted, or that has lost its lease, may take to hand its checkpoints to the peer",
         shared_claim(c.shared_volume.clone().unzip().0): "Kubernetes name | | none | a PersistentVolumeClaim that holds the peer's trees; pods [mount datasets](kubernetes.md#datasets) from it instead of copying them",

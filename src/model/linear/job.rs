@@ -336,7 +336,14 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
             && old.amend(&Amendment::Retain(new.retention())).as_ref() == Ok(new))
         || has_inherited(old, new)
         || old.differs_in_outputs_only(new)
+        || crate::grace::extension(&new.spec).is_some_and(|grace| {
+            old.amend(&Amendment::ExtendGrace { epoch: new.epoch, grace }).as_ref() == Ok(new)
+        })
         || tries.iter().any(|change| old.apply(change).as_ref() == Ok(new))
+        || tries.iter().filter(|change| matches!(change, Change::Free { .. })).any(|free| {
+            crate::grace::in_force(&old.spec)
+                .is_some_and(|waited| old.free_after(waited, free).as_ref() == Ok(new))
+        })
 }
 
 /// Whether the job has taken files over from one that it waited for. Which files, only that job's record could tell.

@@ -55,7 +55,7 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
         Run::Argv(args) => put("run", json!(args)),
         Run::Image => {}
     }
-    let (options, mut env) = (spec.options(), spec.env.clone());
+    let (options, mut env) = (spec.options(), crate::grace::unmarked(spec.clone()).env);
     env.remove(crate::options::OPTIONS_VARIABLE);
     env.extend(options.local_rank.clone().map(|rank| ("LOCAL_RANK".into(), rank)));
     if !env.is_empty() {
@@ -100,7 +100,10 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
         Then::Fail => "fail",
     };
     let grace = spec.on_lost_contact.grace.map_or_else(|| "never".to_owned(), span_text);
-    put("on_lost_contact", json!({"grace": grace, "then": then}));
+    match crate::grace::default_of(spec) {
+        Some(_) => put("on_lost_contact", json!({"then": then})),
+        None => put("on_lost_contact", json!({"grace": grace, "then": then})),
+    }
     if spec.placement != PlacementSpec::default() {
         put("placement", placement(&spec.placement));
     }

@@ -110,8 +110,9 @@ pub(super) async fn read(
     body: &[u8],
     named: &Named,
 ) -> ApiResult<(Box<JobSpec>, Option<String>)> {
-    let submission = input::submission(headers, body, &api.handle.spec_defaults())?;
+    let submission = input::submission(headers, body, &super::grace::UNSET)?;
     let mut spec = Box::new(submission.spec);
+    super::grace::fill_in(api, &mut spec);
     admit(api, &mut spec, submission.names_tenant, submission.names_priority)?;
     Box::pin(job_inputs::resolve(api, named, &mut spec)).await?;
     for (text, on) in submission.after {
@@ -148,6 +149,7 @@ pub(super) async fn settle(api: &Api, spec: &mut JobSpec) -> ApiResult<Vec<Strin
     warnings.extend(spec.credential_warning());
     warnings.extend(super::images::pin(api, spec).await);
     warnings.extend(super::images::settle_entry_point(api, spec).await?);
+    warnings.extend(super::copy_cost::warnings(spec, &api.handle.view()));
     Ok(warnings)
 }
 
@@ -273,7 +275,9 @@ pub async fn get(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobDetai
     let mut document = download::shown(&api, &record).await;
     // A majority has just answered, whatever the view says.
     (document.staging, document.no_majority) = (staging, false);
-    if let Some(text) = super::unreachable::explain(&api, &record).await {
+    if let Some(text) =
+        super::unreachable::explain(&api, &record).await.or_else(|| super::grace::explain(&api, &record))
+    {
         document.reason = format!("{}, but {text}", document.reason);
     }
     Ok(Json(document))

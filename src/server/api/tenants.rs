@@ -160,14 +160,21 @@ pub async fn reclaim(
 ) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
     let ReclaimBody { cluster } = body.json()?;
-    let liveness = api.handle.view().members.get(&cluster).map(|m| m.liveness);
-    if liveness.is_some_and(|l| l != Liveness::Lost) {
+    // As a quorum holds it now, so that the word is about this very share.
+    let starling_protocol::ClientResponse::Tenant(report) =
+        api.call(ClientRequest::TenantGet { tenant: tenant.clone() }).await?
+    else {
+        return Err(ApiError::Internal("tenant"));
+    };
+    let mut homes = report.ledger.iter().flat_map(|ledger| &ledger.shares).map(|share| &share.home);
+    let live_disk =
+        api.handle.view().members.get(&cluster).filter(|m| m.liveness != Liveness::Lost).map(|m| m.store);
+    // The share of an earlier disk does not come back with its peer.
+    if live_disk.is_some_and(|disk| !homes.any(|home| home.peer == cluster && home.store != disk)) {
         return Err(ApiError::Conflict(format!(
             "{cluster} is not lost: what it holds comes back by itself when it is idle there"
         )));
     }
-    // As a quorum holds it now, so that the word is about this very share.
-    asked(&api, ClientRequest::TenantGet { tenant: tenant.clone() }).await?;
     Ok(Json(asked(&api, ClientRequest::TenantReclaim { tenant, cluster }).await?))
 }
 

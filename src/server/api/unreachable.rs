@@ -50,6 +50,16 @@ pub(super) async fn explain(api: &Api, record: &JobRecord) -> Option<String> {
 
 /// Refuses an operator's confirmation of a loss unless the live cluster can reach no rank of the attempt.
 pub(super) async fn allow_confirmation(api: &Api, record: &JobRecord, cluster: &PeerName) -> ApiResult<()> {
+    let report = report_of(api, cluster, Look::default(), CHECKED_WITHIN).await?;
+    let knows_lease =
+        report.contacts.iter().any(|(id, ..)| record.placement.as_ref().is_some_and(|p| p.contact == *id));
+    if !report.contacts.is_empty()
+        && !knows_lease
+        && report.attempts.iter().all(|attempt| attempt.job != record.id())
+    {
+        // The peer is back with a new disk, and will never report this attempt.
+        return Ok(());
+    }
     Err(ApiError::Conflict(match ask(api, record, cluster, CHECKED_WITHIN).await? {
         Some(Unreachable { partly: false, .. }) => return Ok(()),
         Some(Unreachable { why, .. }) => {

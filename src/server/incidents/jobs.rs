@@ -168,28 +168,36 @@ fn told(
             let why = record.held.as_deref().unwrap_or_default();
             (Doing::Held, format!("held: {why}; run `starling job {short} release` to let it run again"))
         }
-        Some(placement) if placement.cluster == *lost => match record.spec.on_lost_contact.grace {
-            None => {
-                let text = format!(
-                    "may still be running at {lost} and never restarts by itself (grace: never); once those machines are off, run `starling job {short} confirm-lost`"
-                );
-                (Doing::Held, text)
+        Some(placement) if placement.cluster == *lost => {
+            match starling_model::grace::awaited(record).or(record.spec.on_lost_contact.grace) {
+                Some(Span::FOREVER) => {
+                    let text = format!(
+                        "may keep running at {lost}, because no other cluster could run it; if those machines are off, run `starling job {short} confirm-lost`"
+                    );
+                    (Doing::Held, text)
+                }
+                None => {
+                    let text = format!(
+                        "may still be running at {lost} and never restarts by itself (grace: never); once those machines are off, run `starling job {short} confirm-lost`"
+                    );
+                    (Doing::Held, text)
+                }
+                Some(grace) => {
+                    let wait = grace.scale(1_000 + 2 * settings.rho_milli, 1_000) + settings.margin;
+                    let until = heard.unwrap_or(now).0.saturating_add(wait.as_millis());
+                    until_ms = Some(until);
+                    let left = Span::millis(until.saturating_sub(now.0).div_ceil(1_000) * 1_000);
+                    let text = if left == Span::ZERO {
+                        format!("its grace period of {grace} is over, and it is being requeued")
+                    } else {
+                        format!(
+                            "may keep running at {lost} for its grace period of {grace}; it is requeued in about {left}"
+                        )
+                    };
+                    (Doing::WaitsGrace, text)
+                }
             }
-            Some(grace) => {
-                let wait = grace.scale(1_000 + 2 * settings.rho_milli, 1_000) + settings.margin;
-                let until = heard.unwrap_or(now).0.saturating_add(wait.as_millis());
-                until_ms = Some(until);
-                let left = Span::millis(until.saturating_sub(now.0).div_ceil(1_000) * 1_000);
-                let text = if left == Span::ZERO {
-                    format!("its grace period of {grace} is over, and it is being requeued")
-                } else {
-                    format!(
-                        "may keep running at {lost} for its grace period of {grace}; it is requeued in about {left}"
-                    )
-                };
-                (Doing::WaitsGrace, text)
-            }
-        },
+        }
         Some(placement) if record.state == JobState::Running => {
             (Doing::RunsAgain, format!("is running again at {} as attempt {epoch}", placement.cluster))
         }

@@ -7,6 +7,7 @@
 
 use starling_base::Leeway;
 use starling_model::ContactRecord;
+use starling_model::extension::Amendment;
 use starling_model::record::Renewal;
 use starling_model::report::Liveness;
 use starling_protocol::api::{Flash, Output};
@@ -110,16 +111,34 @@ impl Coordinator {
             if let Some(at) = self.await_expiry(cx, placement, grace, Some(job)) {
                 return at.max(now + Span::millis(20));
             }
+            let extension = starling_model::grace::awaited(record);
+            if let Some(at) = extension.and_then(|grace| self.await_expiry(cx, placement, grace, Some(job))) {
+                if cx.view.members.get(&placement.cluster).is_some_and(|m| m.liveness == Liveness::Alive) {
+                    // A peer that is back with a new disk may have seen the attempt end, but does not know its record.
+                    cx.prompt(placement.cluster.clone(), record);
+                }
+                return at.min(now + cx.cfg.renew_every.scale(2, 1)).max(now + Span::millis(20));
+            }
             self.jobs.entry(job).and_modify(|awake| awake.freeing = true);
             let Placement { contact, incarnation, .. } = *placement;
             let change = Change::Free { epoch: record.epoch, contact, incarnation, at: cx.now.wall };
-            cx.propose_in_order(&record.birth, Task::Job(change), Purpose::Free(job));
+            let task = match extension {
+                Some(waited) => Task::Amend(Amendment::FreeAfter { waited, free: Box::new(change) }),
+                None => Task::Job(change),
+            };
+            cx.propose_in_order(&record.birth, task, Purpose::Free(job));
         }
         now + Span::secs(1)
     }
 
     pub fn on_freed(&mut self, cx: &mut Context, job: JobId, result: OpResult) {
         self.jobs.entry(job).and_modify(|awake| awake.freeing = false);
+        if let OpResult::Value { value: Value::Job(record), refused: Some(_) } = &result
+            && starling_model::grace::awaited(record).is_some()
+        {
+            // This copy may have missed the extension.
+            repair_copy(cx, record);
+        }
         if let OpResult::Value { value: Value::Job(record), refused: None } = result {
             cx.count("jobs_freed");
             if let Some(lost) = record.attempts.last().map(|a| a.cluster.clone()) {

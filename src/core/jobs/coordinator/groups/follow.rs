@@ -56,11 +56,13 @@ impl Child {
         let (epoch, halt) = (job.epoch, job.groups_halt());
         let stop = || {
             let why = match &job.cancel {
-                Some(cancel) => format!("its job was cancelled by {}", cancel.by),
+                Some(cancel) => format!("{} by {}", starling_model::groups::JOB_CANCELLED, cancel.by),
                 None => "another group of its job has ended".to_owned(),
             };
             Some(GroupsChange::Halt { epoch, why, at })
         };
+        let lingers =
+            |seen: &JobRecord| job.cancel.is_some() && starling_model::grace::extension(&seen.spec).is_some();
         match &self.seen {
             None => Step::Ask(None, ASK_EVERY),
             Some(seen) if seen.epoch < epoch && halt => Step::Ask(stop(), ASK_EVERY),
@@ -71,7 +73,7 @@ impl Child {
                 Step::Ask(Some(GroupsChange::Begin { epoch, placement, clusters }), Span::ZERO)
             }
             Some(seen) if seen.epoch > epoch => Step::Ask(None, ASK_EVERY),
-            Some(seen) if seen.placement.is_some() => match halt && !seen.halted() {
+            Some(seen) if seen.placement.is_some() => match halt && (!seen.halted() || lingers(seen)) {
                 true => Step::Ask(stop(), Span::ZERO),
                 false if halt || seen.state == JobState::Placed => Step::Ask(None, ASK_EVERY.scale(3, 1)),
                 false => Step::Ask(None, ASK_IDLE),

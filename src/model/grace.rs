@@ -1,0 +1,102 @@
+//! Extends the grace period of a running attempt, if nobody has set the job's own.
+//!
+//! Both facts are reserved entries of the spec's `env`, which no job sees. An extension makes the record need
+//! [`Feature::Grace`](crate::feature::Feature::Grace), so that an older peer cannot free the job early. It ends with its
+//! attempt. Here, [`Span::FOREVER`] stands for `never`.
+
+use std::sync::Arc;
+
+use starling_base::{Epoch, Span};
+
+use crate::record::{Change, Refused};
+use crate::spec::Run;
+use crate::{JobRecord, JobSpec};
+
+const DEFAULT_VARIABLE: &str = "STARLING_GUARD_GRACE_DEFAULT";
+const EXTENDED_VARIABLE: &str = "STARLING_GUARD_GRACE_EXTENDED";
+/// The longest grace period that a job earns by running.
+pub const EARNED_MAX: Span = Span::secs(3_600);
+
+fn span_in(spec: &JobSpec, variable: &str) -> Option<Span> {
+    spec.env.get(variable)?.parse().ok().map(Span)
+}
+
+/// Gives a job a grace period that may be extended.
+pub fn set_default(spec: &mut JobSpec, grace: Span) {
+    spec.on_lost_contact.grace = Some(grace);
+    spec.env.insert(DEFAULT_VARIABLE.into(), grace.0.to_string());
+}
+
+/// The job's grace period, if it may be extended.
+pub fn default_of(spec: &JobSpec) -> Option<Span> {
+    span_in(spec, DEFAULT_VARIABLE).filter(|grace| spec.on_lost_contact.grace == Some(*grace))
+}
+
+/// The extended grace period of the job's current attempt.
+pub fn extension(spec: &JobSpec) -> Option<Span> {
+    span_in(spec, EXTENDED_VARIABLE)
+}
+
+/// How long the current attempt may outlive its lease. None is for ever.
+pub fn in_force(spec: &JobSpec) -> Option<Span> {
+    extension(spec).or(spec.on_lost_contact.grace).filter(|grace| *grace < Span::FOREVER)
+}
+
+/// Whether the job has `grace: never` only because no supervisor could stop it.
+pub fn is_unsupervised(spec: &JobSpec) -> bool {
+    spec.on_lost_contact.grace.is_none()
+        && match spec.run {
+            Run::Image => spec.env.contains_key(DEFAULT_VARIABLE),
+            _ => spec.nodes > 1 && crate::sbatch::batch_script(&spec.run).is_some(),
+        }
+}
+
+/// A tenth of the run time, up to an hour. It grows by half the default at a time, because each step is a write.
+pub fn earned(default: Span, ran: Span) -> Span {
+    let (tenth, step) = (ran.0 / 10, (default.0 / 2).max(1));
+    Span(tenth - tenth % step).min(EARNED_MAX).max(default)
+}
+
+/// The spec without the reserved entries.
+pub fn unmarked(mut spec: JobSpec) -> JobSpec {
+    spec.env.retain(|name, _| name != DEFAULT_VARIABLE && name != EXTENDED_VARIABLE);
+    spec
+}
+
+/// The extension that must pass before the job is freed. No attempt follows a cancel, so it waits for none.
+pub fn awaited(record: &JobRecord) -> Option<Span> {
+    extension(&record.spec).filter(|_| record.cancel.is_none())
+}
+
+impl JobRecord {
+    pub(crate) fn extend_grace(&mut self, epoch: Epoch, grace: Span) -> Result<(), Refused> {
+        if self.placement.is_none() || self.epoch != epoch {
+            return Err(Refused::Stale(epoch));
+        }
+        if self.cancel.is_some() || self.halted() {
+            return Err(Refused::Cancelled);
+        }
+        let grace = grace.max(in_force(&self.spec).unwrap_or(Span::FOREVER));
+        Arc::make_mut(&mut self.spec).env.insert(EXTENDED_VARIABLE.into(), grace.0.to_string());
+        Ok(())
+    }
+
+    pub(crate) fn end_extension(&mut self) {
+        if extension(&self.spec).is_some() {
+            Arc::make_mut(&mut self.spec).env.remove(EXTENDED_VARIABLE);
+        }
+    }
+
+    /// Applies a `Change::Free` for a coordinator that has waited so long. Its copy may have missed a later extension.
+    pub(crate) fn free_after(&self, waited: Span, free: &Change) -> Result<Self, Refused> {
+        let mut lapsed = self.clone();
+        if extension(&self.spec) <= Some(waited) {
+            lapsed.end_extension();
+        }
+        lapsed.apply(free)
+    }
+}
+
+#[cfg(test)]
+#[path = "grace_tests.rs"]
+mod tests;
