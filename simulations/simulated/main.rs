@@ -33,6 +33,7 @@ fn main() -> ExitCode {
         Some("seeds") => seeds::seeds(rest),
         Some("contact") => contact::command(rest),
         Some("bugs") => seeds::bugs(rest),
+        Some("busy") => trace::busy::command(rest),
         Some("energy") => trace::energy::command(rest),
         Some("packing") => packing::command(rest),
         Some("trace") => trace::command(rest),
@@ -45,8 +46,15 @@ fn main() -> ExitCode {
 }
 
 fn usage() -> String {
-    let parts =
-        [seeds::USAGE, contact::USAGE, placing::USAGE, trace::USAGE, trace::energy::USAGE, packing::USAGE];
+    let parts = [
+        seeds::USAGE,
+        contact::USAGE,
+        placing::USAGE,
+        trace::USAGE,
+        trace::busy::USAGE,
+        trace::energy::USAGE,
+        packing::USAGE,
+    ];
     format!("usage:\n{}", parts.join("\n"))
 }
 

@@ -169,6 +169,10 @@ impl Peer {
                 self.with(|_, cx| removal::begin(cx, token, &birth, wanted))
             }
             Input::Data(DataEvent::FolderSizes(sizes)) => self.on_folder_sizes(&sizes),
+            Input::Data(DataEvent::NativeQueue(queue)) => self.parts.executor.on_native_queue(queue),
+            Input::Data(DataEvent::AllocationErased(key)) => {
+                self.with(|parts, cx| parts.executor.on_allocation_erased(cx, key))
+            }
             Input::Data(event) => {
                 let running = event.checkpoints_of().and_then(|key| self.parts.executor.reporter(&key));
                 self.with(|parts, cx| parts.files.on_event(cx, event, running));
@@ -330,6 +334,10 @@ impl Peer {
                 ObjectMessage::Named { name, body } if name == QUOTA_TURN => {
                     self.parts.coordinator.turns.on_message(&self.parts.quota, body, self.now.mono);
                 }
+                ObjectMessage::Named { name, body } if name == starling_protocol::allocation::PERMIT => {
+                    let Ok(key) = serde_json::from_value(body) else { return };
+                    self.with(|parts, cx| parts.executor.on_permit(cx, &from, key));
+                }
                 ObjectMessage::Named { name, body } if name == WANTED => {
                     let Ok(wanted) = serde_json::from_value(body) else { return };
                     self.with(|parts, cx| parts.files.on_wanted(cx, wanted));
@@ -372,7 +380,7 @@ impl Peer {
 
     fn on_flash(&mut self, flash: &Flash) {
         if let Flash::Look { job } = flash {
-            if self.parts.executor.runs(job) {
+            if self.parts.executor.runs(job) || self.parts.executor.queues(job) {
                 self.with(|parts, cx| parts.executor.look_again(cx, *job));
             }
             if self.acceptor.job(job).is_some() {

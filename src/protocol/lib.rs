@@ -4,6 +4,7 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod allocation;
 pub mod api;
 pub mod census;
 mod client_api;

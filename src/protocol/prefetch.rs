@@ -61,6 +61,23 @@ pub enum Prefetch {
     },
     /// A container image.
     Image(String),
+    /// Copies of a dataset in the caches of nodes. They are made once the dataset is at the cluster.
+    OnNodes(NodeCopies),
+}
+
+/// A dataset, and the job whose nodes should have it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeCopies {
+    /// The dataset.
+    pub dataset: DatasetUse,
+    /// The job.
+    pub job: starling_base::JobId,
+    /// Its tenant.
+    pub tenant: String,
+    /// Its ranks.
+    pub ranks: u32,
+    /// What each of them needs.
+    pub resources: starling_model::spec::Resources,
 }
 
 /// Where an attempt finds its stored datasets. The core leaves this empty, and staging fills it in.

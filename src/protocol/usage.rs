@@ -28,6 +28,8 @@ pub struct AttemptUsage {
     pub queued_at: Option<WallTime>,
     /// When it was placed here.
     pub placed_at: Option<WallTime>,
+    /// Since when its pods have held their GPUs to fetch its files.
+    pub held_at: Option<WallTime>,
     /// When its program started.
     pub started_at: Option<WallTime>,
     /// How and when it ended.

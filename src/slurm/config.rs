@@ -138,7 +138,7 @@ impl SlurmConfig {
     }
     /// The guard's binary as the nodes see it.
     pub(super) fn guard_path(&self) -> PathBuf {
-        self.bin_folder().join(format!("starling-{}", env!("CARGO_PKG_VERSION")))
+        crate::guard_binary::current(&self.bin_folder())
     }
     pub(super) fn line_file(&self) -> PathBuf {
         self.shared.join("line.json")

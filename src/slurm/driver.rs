@@ -232,6 +232,13 @@ pub trait Driver: Send + Sync + 'static {
     async fn pending(&self) -> Result<Vec<NativeJob>, DriverError> {
         Ok(Vec::new())
     }
+    /// When Slurm expects to start these pending jobs, as far as it has planned them.
+    async fn expected_starts(
+        &self,
+        _ids: &[u64],
+    ) -> Result<Vec<(u64, starling_base::WallTime)>, DriverError> {
+        Ok(Vec::new())
+    }
     /// The site's configuration, with the nodes of this reservation.
     async fn site(&self, _reservation: Option<&str>) -> Result<Site, DriverError> {
         Ok(Site::default())

@@ -317,6 +317,10 @@ impl Driver for Rest {
         }
     }
 
+    async fn expected_starts(&self, ids: &[u64]) -> Result<Vec<(u64, starling_base::WallTime)>, DriverError> {
+        self.commands.expected_starts(ids).await
+    }
+
     async fn job(&self, id: u64) -> Result<Option<NativeJob>, DriverError> {
         let asked = match self.get(&format!("job/{id}")).await {
             Ok(answer) if no_job(&answer) => return Ok(None),

@@ -53,7 +53,7 @@ impl Site {
 }
 
 /// Jobs in the order of their arrival, and where they may run.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Trace {
     pub sites: Vec<Site>,
     pub jobs: Vec<Job>,

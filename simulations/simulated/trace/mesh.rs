@@ -11,13 +11,16 @@ use starling_base::{Instant, PeerName, Rng, Span, WallTime};
 use starling_core::Peer;
 use starling_model::Outcome;
 use starling_model::report::{MemberView, View};
+use starling_protocol::allocation::NativeQueue;
 use starling_protocol::api::{AttemptKey, Pace};
+use starling_protocol::data::{DataCommand, DataEvent};
 use starling_protocol::{
     BackendCommand, BackendEvent, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now,
     Output,
 };
 
 use super::agenda::Agenda;
+use super::busy::{BusySite, ROUND};
 use super::load::Trace;
 use super::result::Times;
 use super::rivals::VIEW_EVERY;
@@ -47,10 +50,17 @@ pub struct Setting {
 
 enum Event {
     Submit(usize),
-    Deliver { to: usize, from: usize, message: Box<Message> },
+    Deliver {
+        to: usize,
+        from: usize,
+        message: Box<Message>,
+    },
     Wake(usize, u64),
     Backend(usize, Box<BackendEvent>),
     Ends(usize, AttemptKey, usize),
+    Data(usize, Box<DataEvent>),
+    /// A round of a busy site's own scheduler.
+    Round(usize),
 }
 
 struct Node {
@@ -65,6 +75,8 @@ struct Node {
 struct Sim<'a> {
     trace: &'a Trace,
     net: &'a Net,
+    /// Empty if Starling has the clusters to itself.
+    busy: &'a mut [BusySite],
     now: Instant,
     agenda: Agenda<Event>,
     nodes: Vec<Node>,
@@ -80,10 +92,21 @@ struct Sim<'a> {
 
 /// Runs all jobs to their ends. Fails where a job was refused, or where nothing happens any more.
 pub fn run(trace: &Trace, net: &Net, setting: Setting) -> Result<(Times, BTreeMap<String, u64>), String> {
+    run_beside(trace, net, setting, &mut [])
+}
+
+/// The same on sites that have schedulers and users of their own.
+pub fn run_beside(
+    trace: &Trace,
+    net: &Net,
+    setting: Setting,
+    busy: &mut [BusySite],
+) -> Result<(Times, BTreeMap<String, u64>), String> {
     let mut rng = Rng::new(setting.seed);
     let mut sim = Sim {
         trace,
         net,
+        busy,
         now: Instant(1_000_000),
         agenda: Agenda::new(),
         nodes: Vec::new(),
@@ -104,6 +127,11 @@ pub fn run(trace: &Trace, net: &Net, setting: Setting) -> Result<(Times, BTreeMa
     }
     for (i, out) in first.into_iter().enumerate() {
         sim.outputs(i, out);
+    }
+    for i in 0..sim.busy.len() {
+        let queue = NativeQueue { limits: Default::default(), pending_max: Span::secs(3_600) };
+        sim.agenda.put(sim.now, Event::Data(i, Box::new(DataEvent::NativeQueue(queue))));
+        sim.agenda.put(sim.now, Event::Round(i));
     }
     for (n, job) in trace.jobs.iter().enumerate() {
         sim.agenda.put(job.at, Event::Submit(n));
@@ -171,6 +199,8 @@ impl Sim<'_> {
             },
             seed,
         };
+        // Queued allocations depend on the periodic work, so it has its real pace.
+        let cfg = if self.busy.is_empty() { cfg } else { CoreConfig { pace: Pace::default(), ..cfg } };
         Peer::recover(cfg, &DiskImage::default(), self.time()).map_err(|e| e.to_string())
     }
 
@@ -198,7 +228,17 @@ impl Sim<'_> {
                 }
             }
             Event::Backend(i, event) => self.input(i, Input::Backend(*event)),
+            Event::Data(i, event) => self.input(i, Input::Data(*event)),
+            Event::Round(i) => {
+                self.busy[i]
+                    .round(self.now)
+                    .into_iter()
+                    .for_each(|event| self.input(i, Input::Backend(event)));
+                self.start_ready(i);
+                self.agenda.put(self.now + ROUND, Event::Round(i));
+            }
             Event::Ends(i, key, n) => {
+                self.busy.get_mut(i).into_iter().for_each(|site| site.end(key));
                 self.times.ended[n] = Some(self.now);
                 self.left -= 1;
                 self.tell_progress();
@@ -273,6 +313,19 @@ impl Sim<'_> {
                 Output::Reply { token, response: ClientResponse::Error(error) } => {
                     self.error = Some(format!("job {token} was refused: {error}"));
                 }
+                Output::Backend(BackendCommand::Start(start)) if !self.busy.is_empty() => {
+                    let event = self.busy[i].submit(*start, WallTime(self.now.0 / 1000));
+                    self.agenda.put(self.now + START, Event::Backend(i, Box::new(event)));
+                    self.start_ready(i);
+                }
+                Output::Backend(BackendCommand::Stop { key, .. }) if !self.busy.is_empty() => {
+                    let event = self.busy[i].cancel(key, self.now);
+                    self.agenda.put(self.now + START, Event::Backend(i, Box::new(event)));
+                }
+                Output::Data(DataCommand::EraseAllocation(key)) => {
+                    self.agenda
+                        .put(self.now + ROUND, Event::Data(i, Box::new(DataEvent::AllocationErased(key))));
+                }
                 Output::Backend(BackendCommand::Start(start)) => {
                     self.starts(i, start.key, &start.spec.name, wrote)
                 }
@@ -310,6 +363,10 @@ impl Sim<'_> {
         if all >= LARGE && left > 0 && left % (all / 10) == 0 {
             eprintln!("  starling: {left} of {all} jobs are left, after {}", self.now.since(Instant(0)));
         }
+    }
+
+    fn start_ready(&mut self, i: usize) {
+        self.busy[i].take_ready().iter().for_each(|start| self.starts(i, start.key, &start.spec.name, SYNC));
     }
 
     fn starts(&mut self, i: usize, key: AttemptKey, name: &str, wrote: Span) {

@@ -2,10 +2,12 @@
 #![allow(dead_code, reason = "shared by the tests and the command, which read different parts of it")]
 
 pub mod agenda;
+pub mod busy;
 pub mod energy;
 mod firm;
 pub mod load;
 pub mod mesh;
+pub mod native;
 mod picture;
 pub mod result;
 pub mod rivals;

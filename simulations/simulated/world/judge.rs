@@ -320,7 +320,7 @@ impl World {
                     self.user(Act::LastRead(n));
                 }
             }
-            Some(_) if files_settled && self.unsettled_objects().is_none() => {
+            Some(_) if files_settled && self.sites_settled() && self.unsettled_objects().is_none() => {
                 self.settled = Some(since);
                 return false;
             }

@@ -222,6 +222,7 @@ impl World {
                 self.note(|w| format!("{} boots, store {}", w.machines[i].name, w.machines[i].store));
                 self.boot_trees(i);
                 self.outputs(i, out);
+                self.boot_site(i);
                 self.adopt(i);
             }
             Err(why) => self.violation(format!("peer {i} cannot read its disk: {why}")),

@@ -14,33 +14,39 @@ impl Executor {
         self.queue_changed(cx, gates);
     }
 
-    /// Rebuilds the allocation table from the current nodes, other users' allocations, and this peer's attempts and offers.
+    /// Follows a new report of the cluster's own scheduler.
     pub(super) fn cluster_changed(&mut self, cx: &mut Context, gates: &mut Gates, state: ClusterState) {
-        let ClusterState { nodes, others, placed, closed, waiting, gpu_sharing, repeats, degraded } = state;
         // Peers reject a report with a longer text or with control characters.
-        let closed = closed.map(|why| words(&why, WORDS_MAX));
+        let closed = state.closed.as_ref().map(|why| words(why, WORDS_MAX));
         self.report_dirty = true;
-        self.waiting_below = waiting;
+        self.waiting_below = state.waiting;
         if self.closed_below != closed {
             let text = closed.clone().unwrap_or_else(|| "its scheduler answers again".into());
             cx.event("cluster.scheduler", None, text);
             self.closed_below = closed;
         }
-        if !nodes.is_empty() {
-            let placed: BTreeMap<AttemptKey, Vec<u32>> = placed.into_iter().collect();
-            self.sched.describe(gpu_sharing, &repeats);
-            self.sched.renew(&nodes, &others, &placed);
-            if !degraded.is_empty() {
-                self.restrict_nodes(cx, &[], &degraded);
-            }
-            for (key, attempt) in self.attempts.iter_mut().filter(|(_, a)| a.phase != Phase::Closed) {
-                if let Some(held) = self.sched.running().get(key) {
-                    attempt.row.shares.clone_from(&held.shares);
-                }
-            }
-            gates.keeping.repin(cx, &mut self.sched);
+        if !state.nodes.is_empty() {
+            self.rebuild_books(cx, gates.keeping, state);
         }
         self.queue_changed(cx, gates);
+    }
+
+    /// Rebuilds the allocation table from the current nodes, other users' allocations, and this peer's attempts and offers.
+    pub(super) fn rebuild_books(&mut self, cx: &mut Context, keeping: &mut Keeping, state: ClusterState) {
+        let placed: BTreeMap<AttemptKey, Vec<u32>> = state.placed.iter().cloned().collect();
+        self.sched.describe(state.gpu_sharing.clone(), &state.repeats);
+        self.sched.renew(&state.nodes, &state.others, &placed);
+        if !state.degraded.is_empty() {
+            self.restrict_nodes(cx, &[], &state.degraded);
+        }
+        for (key, attempt) in self.attempts.iter_mut().filter(|(_, a)| a.phase != Phase::Closed) {
+            if let Some(held) = self.sched.running().get(key) {
+                attempt.row.shares.clone_from(&held.shares);
+            }
+        }
+        keeping.repin(cx, &mut self.sched);
+        self.allocations.contention.observe(&state, self.sched.books(), cx.now.mono);
+        self.allocations.cluster = Some(state);
     }
 
     /// Keeps new attempts off these nodes, including those of gangs that are waiting already.

@@ -7,13 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Instant, JobId, Span, TreeId};
+use starling_model::files::{DatasetUse, StageMode};
 use starling_model::flow::{Class, Flow};
+use starling_model::report::pod_terms::{COSTLY_COPY, DatasetPlaces};
 use starling_model::spec::limits::LIST_MAX;
 use starling_model::staging::{Part, PartKind, PartState, Staging};
 use starling_protocol::api::Output;
 use starling_protocol::data::DataCommand;
-use starling_protocol::message::Terms;
-use starling_protocol::prefetch::Prefetch;
+use starling_protocol::message::{Claim, Terms};
+use starling_protocol::prefetch::{NodeCopies, Prefetch};
+
+use crate::context::Context;
 
 /// A pull delays a job for at most this long. It goes on afterwards.
 const IMAGE_WAIT_MAX: Span = Span::secs(300);
@@ -23,6 +27,8 @@ const PARTS_TOLD_MAX: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     Dataset(String, TreeId),
+    /// Each job needs nodes of its own.
+    OnNodes(TreeId, JobId),
     Image(String),
 }
 
@@ -64,8 +70,10 @@ pub(super) struct Prefetches {
 
 impl Prefetches {
     /// Takes what a request needs, in place of what the job's previous request needed.
-    pub fn want(&mut self, job: JobId, tenant: &str, terms: &Terms, now: Instant, out: &mut Vec<Output>) {
-        let wanted = requests_of(tenant, terms);
+    pub fn want(&mut self, cx: &mut Context, job: JobId, claim: &Claim, terms: &Terms) {
+        let mut wanted = requests_of(&claim.birth.tenant, terms);
+        wanted.extend(node_copies(cx, job, claim, terms).into_iter().flatten());
+        let (now, out) = (cx.now.mono, &mut *cx.out);
         let before = self.jobs.remove(&job).unwrap_or_default();
         for key in before.iter().filter(|key| !wanted.contains_key(key)) {
             self.leave(job, key, out);
@@ -154,7 +162,7 @@ impl Prefetches {
         request.part = Part { name: std::mem::take(&mut request.part.name), ..part };
         let users = request.users.iter().copied().collect();
         let news = match (request.part.state, &key) {
-            (PartState::There, _) | (PartState::Fails, Key::Image(_)) => {
+            (PartState::There, _) | (PartState::Fails, Key::Image(_) | Key::OnNodes(..)) => {
                 request.done = true;
                 News::Done
             }
@@ -206,4 +214,32 @@ fn requests_of(tenant: &str, terms: &Terms) -> BTreeMap<Key, (Prefetch, Part)> {
         requests.insert(Key::Image(image.clone()), (Prefetch::Image(image.clone()), part));
     }
     requests
+}
+
+/// The copies to nodes' caches that would otherwise be made while the job's pods hold their GPUs.
+fn node_copies(
+    cx: &Context,
+    job: JobId,
+    claim: &Claim,
+    terms: &Terms,
+) -> Option<BTreeMap<Key, (Prefetch, Part)>> {
+    let (tenant, ranks, resources) = (&claim.birth.tenant, claim.nodes, &claim.resources);
+    let needs = terms.needs.as_ref().filter(|_| resources.gpus > 0)?;
+    let report = cx.view.members.get(&cx.cfg.name)?.report.as_ref()?.capacity.as_ref()?;
+    let mut is_cached = DatasetPlaces::of(report, tenant)?.cache_filter();
+    let request = |dataset: &DatasetUse| {
+        let key = Key::OnNodes(dataset.tree.id, job);
+        let part = Part::needed(PartKind::Data, &format!("{} on its nodes", dataset.label()));
+        let copies = NodeCopies {
+            job,
+            dataset: dataset.clone(),
+            tenant: tenant.clone(),
+            ranks,
+            resources: resources.clone(),
+        };
+        (key, (Prefetch::OnNodes(copies), part))
+    };
+    let cached =
+        needs.datasets.iter().take(LIST_MAX).filter(|dataset| is_cached(dataset, StageMode::default()));
+    Some(cached.filter(|dataset| dataset.tree.bytes >= COSTLY_COPY).map(request).collect())
 }

@@ -20,7 +20,9 @@ impl Executor {
         self.attempts.iter().filter(|(_, attempt)| test(attempt)).map(|(key, _)| *key).collect()
     }
     pub fn attempts_count(&self) -> u64 {
-        (self.attempts.len() + self.strays.len()) as u64
+        let allocations =
+            self.allocations.all.values().filter(|a| a.stage.is_submitted() || a.stage.is_closing());
+        (self.attempts.len() + self.strays.len() + allocations.count()) as u64
     }
     pub fn requests_count(&self) -> u64 {
         self.requests.len() as u64

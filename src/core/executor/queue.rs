@@ -93,8 +93,8 @@ impl Executor {
         let turned = self.requests.get(&job).is_some_and(|w| w.terms.lean != terms.lean);
         let in_front = self.sched.in_front(&key);
         let primary = !terms.lean;
-        self.prefetches.want(job, &claim.birth.tenant, &terms, now, cx.out);
-        let blocked = !self.offers.contains_key(&job) && self.is_blocked(&job, &terms);
+        self.prefetches.want(cx, job, &claim, &terms);
+        let blocked = !self.offers.contains_key(&job) && !self.queues(&job) && self.is_blocked(&job, &terms);
         let differs =
             |w: &QueuedRequest| w.claim != claim || w.terms.token != terms.token || w.blocked != blocked;
         let changed = self.requests.get(&job).is_none_or(differs);
@@ -137,7 +137,7 @@ impl Executor {
                 offer.until = offer.until.max((now + cx.cfg.grant_for).min(offer.since + most));
                 cx.timers.insert((offer.until, Timer::Offers));
             }
-            return self.send_offer(cx, gates.leases, &job);
+            return self.announce_room(cx, gates, key);
         }
         if blocked {
             self.report_dirty |= changed;
@@ -151,6 +151,7 @@ impl Executor {
         if changed {
             self.report_dirty = true;
             self.decide(cx, gates, Some(key));
+            self.queue_at_once(cx, key);
         }
         if turned && (in_front || primary && self.sched.may_be_kept_for(&key)) {
             // The job for which capacity is kept free may have changed.
@@ -294,6 +295,11 @@ impl Executor {
             prospects.waits = self.buffer_words();
         }
         prospects.staging = self.prefetches.missing(&job);
+        if let Some(news) =
+            self.allocation_news(&key, cx.now.mono).filter(|_| cx.members().has(&to, Feature::NativeQueues))
+        {
+            prospects.staging.push(news);
+        }
         prospects.yields = self.sched.yields(&key);
         prospects.earmarked = self.sched.is_earmarked(&key, cx.now.mono);
         prospects.drain_cost = self.sched.drain_cost(&key, cx.now.mono);
@@ -417,6 +423,9 @@ impl Executor {
         // Every job that starts is withdrawn from the other clusters, so a pass runs only if it held something up.
         let mut matters = self.sched.in_front(&key);
         self.drop_request(&job);
+        if self.queues(&job) {
+            self.look_again(cx, job);
+        }
         if self.offers.get(&job).is_some_and(|g| g.epoch <= epoch) {
             self.release_offer(&job, cx.now.mono);
             matters = true;
@@ -436,6 +445,7 @@ impl Executor {
         self.work_off_requests(cx, gates);
         self.queue_changed(cx, gates);
         self.tell_first(cx, gates.keeping);
+        self.tend_allocations(cx, gates);
     }
 
     /// Tells a request's coordinator that it has become first in line. No nodes are kept free for it until the coordinator
@@ -495,10 +505,13 @@ impl Executor {
 
     /// One scheduling pass. With `one`, only that request is new and nothing was freed.
     fn decide(&mut self, cx: &mut Context, gates: &mut Gates, one: Option<AttemptKey>) {
-        if self.lines.is_paused()
-            || self.closed_for(cx.disk_full, gates.quota).is_some()
+        if self.closed_for(cx.disk_full, gates.quota).is_some()
             || gates.leases.fresh(cx.cfg, cx.now.mono).is_none()
         {
+            return;
+        }
+        self.offer_allocations(cx, gates);
+        if self.lines.is_paused() {
             return;
         }
         let now = cx.now.mono;
@@ -507,7 +520,7 @@ impl Executor {
         gates.keeping.ready_promises(cx, &mut self.sched);
         let limits = self.quota_room(gates.leases, gates.quota);
         let held = RefCell::new(Vec::new());
-        let (sched, requests) = (&mut self.sched, &self.requests);
+        let (sched, requests, allocations) = (&mut self.sched, &self.requests, &self.allocations);
         let (view, me) = (cx.view, &cx.cfg.name);
         // An offer to an unreachable coordinator would only waste capacity.
         let reached = |coordinator: &PeerName| {
@@ -524,8 +537,9 @@ impl Executor {
             !crowded.contains(claim.birth.tenant.as_str()) || !crowding.delays(claim.birth.id(), claim.epoch)
         };
         let may = |key: &AttemptKey| {
-            let Some(waiting) =
-                requests.get(&key.job).filter(|w| reached(&w.coordinator) && has_room(&w.claim))
+            let Some(waiting) = requests
+                .get(&key.job)
+                .filter(|w| reached(&w.coordinator) && has_room(&w.claim) && allocations.may_hold(key, now))
             else {
                 return false;
             };
@@ -572,6 +586,7 @@ impl Executor {
         let mut decisions =
             if limits.0.is_empty() { decisions } else { self.quota_trim(cx, &limits, decisions) };
         self.room = limits;
+        self.request_quota_for_allocations(gates.quota);
         let (revoked, again) = self.trim_bundles(&mut decisions, now);
         revoked.into_iter().for_each(|job| self.tell_place(cx, gates.keeping, job, false));
         if again {
@@ -581,13 +596,13 @@ impl Executor {
         for decision in decisions {
             match decision {
                 Decision::Grant { key, .. } => {
-                    let until = now + cx.cfg.grant_for;
+                    let until = now + self.hold_for_allocation(cx, key).unwrap_or(cx.cfg.grant_for);
                     cx.timers.insert((until, Timer::Offers));
                     self.offers.insert(key.job, HeldOffer { epoch: key.epoch, since: now, until });
                     self.report_dirty = true;
                     // If the offer is not taken, the position is computed again.
                     self.unplace(&key.job);
-                    self.send_offer(cx, gates.leases, &key.job);
+                    self.announce_room(cx, gates, key);
                 }
                 Decision::Preempt { key, victims } => self.preempt(cx, key, victims),
             }
@@ -619,6 +634,14 @@ impl Executor {
             attempt.row.preempted = Some(why.to_owned());
             self.save(cx, victim);
             self.stop_within(cx, victim, StopReason::Drain, self.sched.config().notice);
+        }
+    }
+
+    /// Offers the capacity that is held for a request, unless the cluster's own scheduler must start its allocation first.
+    fn announce_room(&mut self, cx: &mut Context, gates: &mut Gates, key: AttemptKey) {
+        match self.allocations.is_pending(&key) {
+            true => self.tell_place(cx, gates.keeping, key.job, false),
+            false => self.send_offer(cx, gates.leases, &key.job),
         }
     }
 

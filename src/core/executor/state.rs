@@ -10,6 +10,7 @@ use starling_model::spec::JobSpec;
 use starling_protocol::api::{AttemptKey, CoreConfig, Now};
 use starling_scheduler::schedule::{Request, Scheduler};
 
+use super::allocation::Allocations;
 use super::attempt::{Attempt, Done, Row};
 use super::requests::{HeldOffer, QueuedRequest};
 use super::{lines, nodes, prefetch};
@@ -41,6 +42,7 @@ pub(crate) struct Executor {
     /// Blocked requests whose transfer has ended, with the reason if it failed. They are worked off in slices.
     pub(super) fetched: VecDeque<(JobId, Option<Arc<str>>)>,
     pub(super) offers: BTreeMap<JobId, HeldOffer>,
+    pub(super) allocations: Allocations,
     pub(super) prefetches: prefetch::Prefetches,
     /// While the cluster drains: when the replicas of services are stopped too.
     pub(super) handover_until: Option<Instant>,
@@ -103,6 +105,8 @@ impl Executor {
     ) -> Result<Self, ValueError> {
         let sched = Scheduler::new(&cfg.nodes, cfg.schedule.clone());
         let mut exec = Executor { sched, report_dirty: true, usage_at: now, ..Executor::default() };
+        exec.allocations =
+            Allocations::recover(meta, now).map_err(|e| ValueError::Malformed(e.to_string()))?;
         // Usage is only advisory, so an unreadable row is ignored. The wall clock may have jumped back.
         let usage = meta.get(USAGE_KEY).and_then(|row| serde_json::from_slice::<Usage>(row).ok());
         let Usage { at, used } = usage.unwrap_or_default();

@@ -1,11 +1,35 @@
 //! Describes this cluster's attempts for the usage history, which is kept outside the core.
 
-use starling_protocol::api::AttemptKey;
+use starling_base::WallTime;
+use starling_model::staging::{INTO_PODS, Staging};
+use starling_protocol::api::{AttemptKey, Event};
 use starling_protocol::usage::AttemptUsage;
 
-use super::{Attempt, Executor};
+use super::{Attempt, Executor, Phase};
+use crate::context::Context;
+
+fn held_at(attempt: &Attempt) -> Option<WallTime> {
+    let parts = &attempt.staging.as_ref().filter(|_| attempt.row.spec.gpus_total() > 0)?.parts;
+    parts.iter().find(|part| part.name == INTO_PODS)?.from
+}
 
 impl Executor {
+    /// Takes the progress of staging. An attempt's usage begins when its pods hold GPUs for that.
+    pub(super) fn on_staging(&mut self, cx: &mut Context, key: AttemptKey, staging: Staging) {
+        let Some(attempt) = self.attempts.get_mut(&key).filter(|a| a.phase == Phase::Starting) else {
+            return;
+        };
+        let before = held_at(attempt);
+        attempt.staging = Some(staging.bounded());
+        if before.is_none() && held_at(attempt).is_some() {
+            let text = format!("epoch {} holds its GPUs while its pods fetch its files", key.epoch);
+            cx.emit(Event {
+                usage: self.usage(key),
+                ..self.job_event("attempt.fetching", key.job, text, Vec::new())
+            });
+        }
+    }
+
     /// Every attempt that is here, including ended ones whose records do not know that yet.
     pub fn usage_of_all(&self) -> Vec<AttemptUsage> {
         self.attempts.iter().map(|(key, attempt)| self.usage_of(*key, attempt)).collect()
@@ -35,6 +59,7 @@ impl Executor {
             first: leads && ended_before.is_none(),
             queued_at: ended_before.or(trail.and_then(|trail| trail.submitted_at)),
             placed_at: trail.map(|trail| trail.placed_at),
+            held_at: held_at(attempt),
             started_at: closed.and_then(|closed| closed.started_at).or(attempt.started_at),
             end: closed.map(|closed| (closed.outcome.clone(), closed.at)),
         }

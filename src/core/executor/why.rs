@@ -56,13 +56,13 @@ impl Executor {
                 priority: w.claim.priority,
                 gpus: gpus_of(&w.claim),
                 gpu_share: w.claim.gpu_share,
-                granted: self.offers.contains_key(&job),
+                granted: self.offers.contains_key(&job) && !self.allocations.is_pending(&w.key(job)),
                 age: now.since(w.arrived),
                 why: if wanted { self.why_queued(&mut why, &job, w) } else { String::new() },
                 starts_in: w
                     .prospects
                     .starts_in
-                    .filter(|_| self.room.lacks(&w.claim).is_none())
+                    .filter(|_| self.room.lacks(&w.claim).is_none() && !self.queues(&job))
                     .map(|wait| wait - now.since(made)),
                 tenant: Some(w.claim.birth.tenant.clone()),
                 place: None,
@@ -80,6 +80,14 @@ impl Executor {
     fn why_queued(&self, shared: &mut Explanations, job: &JobId, w: &QueuedRequest) -> String {
         let Explanations { mesh, quota, keeping, .. } = *shared;
         let (sched, now) = (&self.sched, mesh.now.mono);
+        if let Some(part) =
+            self.allocation_news(&w.key(*job), now).filter(|_| self.allocations.is_pending(&w.key(*job)))
+        {
+            return match part.note.is_empty() {
+                true => format!("it is about to wait {}", part.name),
+                false => format!("it waits {}: {}", part.name, part.note),
+            };
+        }
         if let Some(offer) = self.offers.get(job) {
             let left = offer.until.since(now);
             return format!(

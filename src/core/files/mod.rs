@@ -258,7 +258,11 @@ impl Files {
         let jobs = match event {
             DataEvent::Fetched { tree, problem } => self.pins.fetched(cx, tree, problem),
             // Other subsystems take these.
-            DataEvent::Prefetched { .. } | DataEvent::Retain { .. } | DataEvent::FolderSizes(_) => return,
+            DataEvent::Prefetched { .. }
+            | DataEvent::Retain { .. }
+            | DataEvent::FolderSizes(_)
+            | DataEvent::NativeQueue(_)
+            | DataEvent::AllocationErased(_) => return,
             DataEvent::Damaged(tree) => self.pins.damaged(tree),
             DataEvent::Repaired(tree) => self.pins.records(&tree),
             DataEvent::Verified { tree, intact } => {

@@ -20,6 +20,7 @@
 //! | `promised` | capacity that is promised to a tenant for a time |
 //! | `outlook` | places and start estimates |
 //! | `elsewhere` | what other clusters keep for whom |
+//! | `native` | which requests may wait in the queue of a scheduler below |
 //! | `stand` | what a request lacks now |
 //!
 //! **Bounds.** One pass examines `depth` requests, and tries each kind of request that does not fit only once. Adding a
@@ -36,6 +37,7 @@ pub mod elsewhere;
 #[cfg(test)]
 mod elsewhere_tests;
 pub mod fair;
+mod native;
 pub mod nodes;
 pub mod order;
 pub mod outlook;

@@ -7,16 +7,18 @@ use std::fs;
 
 use starling_backend::files::{AttemptDir, optional, read_json, write_json_unsynced};
 use starling_backend::hold::open;
-use starling_base::Instant;
+use starling_base::{Instant, Span};
 use starling_host::clock;
 use starling_protocol::api::AttemptKey;
 
 use super::{Act, FRESH, Keeper};
 use crate::driver::NativeJob;
-use crate::prepare::native_name;
+use crate::prepare::{native_name, tag};
 
 /// Batch jobs of attempts that are over which wait to be cancelled once more. What is beyond cannot run anything.
 const LEFT_MAX: usize = 10_000;
+/// A submission whose answer was lost has reached Slurm by then, if ever.
+const LISTED_WITHIN: Span = Span::secs(40);
 
 #[derive(Debug, Default)]
 pub(super) struct Cancels {
@@ -24,13 +26,27 @@ pub(super) struct Cancels {
     under_way: BTreeSet<(AttemptKey, u64)>,
     /// Of attempts that are over, by number: those that failed, and since when that is known.
     left: BTreeMap<u64, (AttemptKey, Instant)>,
+    /// Stopped attempts that may have a batch job of an unknown number: its comment, and until when it is looked for.
+    unnumbered: BTreeMap<AttemptKey, (String, Instant)>,
 }
 
 impl Cancels {
     /// The attempts of all of them.
     pub fn keys(&self) -> BTreeSet<AttemptKey> {
         let left = self.left.values().map(|(key, _)| *key);
-        self.under_way.iter().map(|(key, _)| *key).chain(left).collect()
+        self.under_way
+            .iter()
+            .map(|(key, _)| *key)
+            .chain(left)
+            .chain(self.unnumbered.keys().copied())
+            .collect()
+    }
+
+    /// Whether a cancel of this attempt is open. An old failure is not, because every list since has lacked its job.
+    pub fn needs_folder(&self, key: AttemptKey) -> bool {
+        self.unnumbered.contains_key(&key)
+            || self.under_way.iter().any(|(of, _)| *of == key)
+            || self.left.values().any(|(of, since)| *of == key && clock::now().since(*since) < LISTED_WITHIN)
     }
 }
 
@@ -48,7 +64,22 @@ impl Keeper {
             let _ = write_json_unsynced(&dir.file("native.json"), &id);
         }
         open(&self.cancels).under_way.insert((key, id));
+        open(&self.cancels).unnumbered.remove(&key);
         self.out.act(Act::Cancel(key, id));
+    }
+
+    /// Cancels a stopped attempt's batch job when a list shows its number.
+    pub(super) fn cancel_once_listed(&self, key: AttemptKey, mark: &str) {
+        open(&self.cancels).unnumbered.insert(key, (tag(key, mark), clock::now() + LISTED_WITHIN));
+    }
+
+    fn cancel_listed(&self, jobs: &[NativeJob], asked_at: Instant) {
+        let sought = open(&self.cancels).unnumbered.clone();
+        for (key, (comment, _)) in sought {
+            let found = jobs.iter().filter(|job| job.comment == comment && !job.state.is_over());
+            found.for_each(|job| self.cancel(key, job.id));
+        }
+        open(&self.cancels).unnumbered.retain(|_, (_, until)| asked_at < *until);
     }
 
     /// Slurm took a cancel.
@@ -70,6 +101,7 @@ impl Keeper {
     /// An empty list says nothing; what another one does not name is gone, or no more than a place in a queue, unless
     /// it was made at about the time at which that list was asked for.
     pub(super) fn cancel_left(&self, jobs: &[NativeJob], asked_at: Instant) {
+        self.cancel_listed(jobs, asked_at);
         let (mut again, mut gone) = (Vec::new(), Vec::new());
         {
             let left = &mut open(&self.cancels).left;

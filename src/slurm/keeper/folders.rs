@@ -10,13 +10,14 @@ use starling_backend::hold::open;
 use starling_backend::local::attempts_to_adopt;
 use starling_backend::provisions::Provider;
 use starling_base::text::words;
-use starling_host::{clock, shared_folder};
+use starling_host::{clock, nfs, shared_folder};
 use starling_model::Outcome;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::AttemptKey;
 
 use super::cancels::number_in;
 use super::ends::gang_outcome;
+use super::guesses::recorded_end;
 use super::{Keeper, Live, Phase};
 use crate::nodes::NodeMap;
 use crate::prepare::Kept;
@@ -58,7 +59,7 @@ impl Keeper {
         if open_gang {
             return Ok(None);
         }
-        let ended = self.dir(key).ended()?;
+        let ended = recorded_end(&self.dir(key))?;
         Ok(ended.map(|ended| self.of_all(key, ended, self.kept(key).map_or(0, |kept| kept.parts))))
     }
 
@@ -122,7 +123,7 @@ impl Keeper {
                     self.cancel_failed(key, id);
                 }
                 forgotten.push((when, key));
-            } else if let Some(ended) = dir.ended()? {
+            } else if let Some(ended) = recorded_end(&dir)? {
                 let kept = self.kept(key);
                 let native = number_in(&dir);
                 let by_slurm = ended.outcome == Outcome::Stopped(BY_SCHEDULER.into());
@@ -160,6 +161,7 @@ impl Keeper {
                 };
                 let mut live = Live::new(kept, dir.binding()?);
                 live.wanted = false;
+                live.is_gated = starling_backend::queued::is_gated(&dir);
                 live.native = number_in(&dir);
                 if dir.token_taken() {
                     live.phase = Phase::Submitted;
@@ -168,6 +170,8 @@ impl Keeper {
                 open(&self.live).insert(key, live);
             }
         }
+        let scripts: Vec<String> = open(&self.live).values().map(|live| live.kept.script.clone()).collect();
+        crate::guard_binary::remove_unused(&self.config.bin_folder(), &scripts);
         forgotten.sort();
         *open(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
         self.out.say(BackendEvent::Adopted { running: running.clone() });
@@ -227,7 +231,13 @@ pub(super) fn may_run(node: &AttemptDir) -> bool {
 
 /// Whether the guard of a folder lives, by its lock; none where that cannot be known.
 pub(super) fn lives(dir: &AttemptDir) -> Option<bool> {
-    if dir.file("no-lock").try_exists().ok()? { None } else { dir.locked().ok() }
+    nfs::refresh(dir.path());
+    if dir.file("no-lock").try_exists().ok()? {
+        return None;
+    }
+    // NFS 3 keeps the locks of a dead node until it boots again.
+    let is_doubtful = || nfs::holds(dir.path()) && starling_backend::heartbeat::is_overdue(dir);
+    dir.locked().ok().filter(|is_locked| !(*is_locked && is_doubtful()))
 }
 
 /// The end of what the batch script itself wrote.

@@ -13,6 +13,8 @@ use super::{FRESH, Keeper, Phase};
 
 /// An attempt that Slurm puts off for this long is given back, so that another cluster can take its job.
 const DEFERRED_MAX: Span = Span::secs(60);
+/// A queued allocation is never given back for that. One of them is submitted again this long after the last refusal.
+const ALLOCATION_PAUSE: Span = Span::secs(20);
 
 impl Keeper {
     /// Shows why an attempt waits, if that has changed.
@@ -43,14 +45,20 @@ impl Keeper {
     pub(super) fn retry_deferred(&self) {
         let (now, patience) = (clock::now(), DEFERRED_MAX.min(self.config.pending_max));
         let (mut expired, mut due) = (Vec::new(), Vec::new());
+        let mut gated = Vec::new();
         for (key, live) in open(&self.live).iter_mut().filter(|(_, live)| live.phase == Phase::Deferred) {
-            if live.deferred_since.is_some_and(|since| now.since(since) >= patience) {
+            if live.is_gated {
+                gated.push((live.since, *key));
+            } else if live.deferred_since.is_some_and(|since| now.since(since) >= patience) {
                 // It stays in this phase if an earlier submission has started after all.
                 live.phase = Phase::Submitted;
                 expired.push((*key, live.submit_error.clone().unwrap_or_default()));
             } else if now.since(live.since) >= FRESH {
                 due.push((live.since, *key));
             }
+        }
+        if due.is_empty() && gated.iter().all(|(refused, _)| now.since(*refused) >= ALLOCATION_PAUSE) {
+            due = gated;
         }
         for (key, why) in expired {
             if self.dir(key).revoke_token().unwrap_or(false) {

@@ -12,6 +12,7 @@ pub(crate) mod groups;
 mod lease_expiry;
 mod lines;
 mod offers;
+mod permits;
 mod primary_request;
 mod requests;
 mod state;
@@ -313,6 +314,7 @@ impl Coordinator {
             None => self.choose_clusters(cx, job, record),
         };
         self.send_requests(cx, quota, job, record, epoch, &wanted);
+        self.give_permits(cx, job, record);
         let due = self.requests_due(cx, &job);
         self.drive_at(job, due);
     }

@@ -108,6 +108,17 @@ impl Coordinator {
         if self.jobs.get(&job).is_none_or(|awake| awake.offers.is_empty()) {
             return false;
         }
+        // A started allocation has used up its place in a queue, and its GPUs are idle.
+        let started = self.jobs.get(&job).and_then(|awake| {
+            awake
+                .offers
+                .keys()
+                .find(|cluster| awake.requests.get(*cluster).is_some_and(SentRequest::is_queued))
+        });
+        if let Some(cluster) = started.cloned() {
+            self.take_offer(cx, job, record, cluster);
+            return true;
+        }
         let picks = self.picks(cx, job, record, 256);
         let Some(awake) = self.jobs.get(&job) else { return false };
         let soonest = |c: &PeerName| picks.iter().find(|p| p.cluster == *c).map(|p| p.soonest);
@@ -127,10 +138,10 @@ impl Coordinator {
             wait |= unheard(p);
             decline |= worth(p);
         }
-        // A cluster that is as good offers later only because it brings the job's data or image first.
+        // A cluster that is as good offers later only because it first brings the job's data or image, or asks its own scheduler.
         for p in picks.iter().filter(|p| p.score <= mine && p.cluster != cluster) {
             let pulls = |l: &SentRequest| !l.lean && l.ahead.is_none() && record.spec.image.is_some();
-            let staging = sent(&p).is_some_and(SentRequest::is_staging);
+            let staging = sent(&p).is_some_and(|sent| sent.is_staging() || sent.starts_promptly());
             wait |= !hurry && (staging || sent(&p).is_some_and(pulls));
             decline |= hurry && staging;
         }

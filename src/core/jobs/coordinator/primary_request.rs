@@ -141,6 +141,7 @@ mod tests {
             lean,
             dormant: 0,
             prospects: Default::default(),
+            allocation: None,
         }
     }
 

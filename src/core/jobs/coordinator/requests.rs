@@ -6,7 +6,7 @@
 use starling_base::{Epoch, WallTime};
 use starling_model::feature::Feature;
 use starling_model::spec::{JobSpec, Run};
-use starling_model::staging::PartState;
+use starling_model::staging::{Part, PartKind, PartState};
 use starling_model::{Outcome, gpu};
 use starling_protocol::message::{Claim, Prospects, Terms};
 use starling_protocol::prefetch::Needs;
@@ -63,6 +63,8 @@ pub(super) struct SentRequest {
     pub dormant: usize,
     /// What the cluster said last of the job's chances there.
     pub prospects: Prospects,
+    /// What it said last of the job's allocation in its own queue.
+    pub allocation: Option<Part>,
 }
 
 impl SentRequest {
@@ -221,8 +223,8 @@ impl Coordinator {
         // A request that stands keeps its place in that queue, unless the cluster is far worse by now and fetches nothing.
         let standing = self.requests(&job).into_iter().flatten();
         for (cluster, sent) in standing.filter(|(_, l)| l.refused.is_none() && l.ahead.is_some()) {
-            let worth =
-                picks.iter().any(|p| p.cluster == *cluster && (p.soonest <= most || sent.is_staging()));
+            let worth = sent.is_queued()
+                || picks.iter().any(|p| p.cluster == *cluster && (p.soonest <= most || sent.is_staging()));
             if worth && wanted.len() < REQUESTS_MAX && !wanted.contains(cluster) {
                 wanted.push(cluster.clone());
             }
@@ -286,6 +288,7 @@ impl Coordinator {
                 lean: primary.as_ref() != Some(cluster),
                 dormant,
                 prospects,
+                allocation: answered.and_then(|l| l.allocation.clone()),
             };
             awake.requests.insert(cluster.clone(), sent);
             due.push(cluster.clone());
@@ -354,7 +357,7 @@ impl Coordinator {
         if self.gangs.requests(&state.job) {
             return self.group_waits(cx, from, state);
         }
-        let RequestState { job, epoch, ahead, refused, prospects } = state;
+        let RequestState { job, epoch, ahead, refused, mut prospects } = state;
         let now = cx.now.mono;
         let Some(awake) = self.jobs.get_mut(&job) else { return };
         let Some(sent) = awake.requests.get_mut(from).filter(|l| l.epoch == epoch) else { return };
@@ -364,9 +367,11 @@ impl Coordinator {
         (sent.ahead, sent.tries) = (Some(ahead), 0);
         // It could preempt there. The token is assigned once all clusters have answered.
         let victims = prospects.victims.is_some_and(|n| n > 0);
+        sent.allocation = prospects.staging.pop_if(|part| part.kind == PartKind::Room);
+        let asks = sent.wants_permit();
         let queued = prospects.staging.is_empty();
         sent.prospects = prospects;
-        let waits = !awake.offers.is_empty() || victims || first;
+        let waits = !awake.offers.is_empty() || victims || first || asks;
         match refused {
             Some(why) => {
                 sent.refused = Some((now, why.clone()));

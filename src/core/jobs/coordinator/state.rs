@@ -151,7 +151,12 @@ impl Coordinator {
             return true;
         };
         let awake = self.jobs.get(&job);
-        let starts = before == Some(id) && awake.is_some_and(|d| d.placing.is_some() || !d.offers.is_empty());
+        let is_starting = |job: &AwakeJob| {
+            job.placing.is_some()
+                || !job.offers.is_empty()
+                || job.requests.values().any(|sent| sent.is_queued() || sent.wants_permit())
+        };
+        let starts = before == Some(id) && awake.is_some_and(|job| is_starting(job));
         let head = if acts && self.beside_older { HEAD_BESIDE_OLDER } else { HEAD };
         if !starts {
             self.lines.enter(id, (record.submitted_at, job), head, now.mono);

@@ -161,6 +161,13 @@ impl Coordinator {
                 binding.push(Reason::Reserved { text: reserved.clone() });
             }
             binding.extend(staging.iter().map(|part| Reason::Staging { text: part.words(cx.now.wall) }));
+            binding.extend(
+                sent.allocation_text().filter(|_| behind.is_none()).map(|text| Reason::Staging { text }),
+            );
+            if sent.is_queued() {
+                // Only the cluster's own scheduler knows its queue.
+                (row.fits_now, row.estimate) = (false, None);
+            }
             if binding.is_empty() && row.fits_now && is_queued && sent.ahead != Some(0) {
                 binding.push(Reason::Reserved {
                     text: "there is room, but it is kept for jobs ahead of it".into(),
@@ -168,6 +175,9 @@ impl Coordinator {
             }
             row.fits_now &= binding.is_empty() && !is_queued && behind.is_none();
             row.reasons.splice(..0, binding);
+            if sent.is_queued() && behind.is_none() {
+                continue;
+            }
             row.claim = behind.map_or(sent.ahead, |behind| sent.place_of(&behind));
             row.reasons.push(Reason::ClaimStands { ahead: row.claim });
             row.reasons.extend((*yields && behind.is_none()).then_some(Reason::OlderFirst));

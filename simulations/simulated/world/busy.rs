@@ -1,0 +1,202 @@
+//! Clusters with a scheduler of their own, which other users keep full, and the checks on queued allocations.
+
+use std::collections::BTreeMap;
+
+use starling_base::{Instant, Span, WallTime};
+use starling_model::Outcome;
+use starling_model::config::NativeQueueConfig;
+use starling_model::feature::Feature;
+use starling_protocol::allocation::{NativeQueue, is_queued};
+use starling_protocol::api::{AttemptKey, ClusterState, StartCommand};
+use starling_protocol::data::DataEvent;
+use starling_protocol::{BackendEvent, Input};
+
+use super::{Bug, Event, Form, World, shapes};
+use crate::trace::native::{NativeJob, NativeScheduler};
+
+const LOOK_EVERY: Span = Span::millis(500);
+/// A guard gives up its nodes after this long without an admission.
+const GATE_PATIENCE: Span = Span::secs(60);
+/// Other users go on submitting for this long after the faults.
+const BUSY_AFTER_HEALING: Span = Span::secs(20);
+const ALLOCATIONS_MAX: u32 = 4;
+
+/// A batch job of Starling's whose program has not started.
+struct Batch {
+    start: StartCommand,
+    submitted: WallTime,
+    has_nodes_since: Option<Instant>,
+}
+
+#[derive(Default)]
+pub struct Site {
+    scheduler: NativeScheduler,
+    batches: BTreeMap<AttemptKey, Batch>,
+    /// Batch jobs that ended before their programs started. Their keys cannot be used until they are erased.
+    closed: BTreeMap<AttemptKey, Outcome>,
+    erasing: Vec<AttemptKey>,
+    foreign_jobs: usize,
+    foreign_ends: Vec<(Instant, NativeJob)>,
+    reported: Option<ClusterState>,
+}
+
+impl World {
+    /// Makes two of every three clusters a site, once their peers are new enough.
+    pub(super) fn boot_site(&mut self, i: usize) {
+        if !self.has(Form::Busy) || i % 3 == 2 || !self.supports(i, Feature::NativeQueues) {
+            return;
+        }
+        if !self.sites.contains_key(&i) {
+            self.at(LOOK_EVERY, Event::Site(i));
+        }
+        let site = self.sites.entry(i).or_default();
+        (site.reported, site.erasing) = (None, Vec::new());
+        let mut limits = NativeQueueConfig::default();
+        limits.allocations = ALLOCATIONS_MAX;
+        self.input(
+            i,
+            Input::Data(DataEvent::NativeQueue(NativeQueue { limits, pending_max: Span::secs(30) })),
+        );
+    }
+
+    /// Takes a start command into the site's queue. Returns whether the program may start now.
+    pub(super) fn passes_queue(&mut self, i: usize, start: &StartCommand) -> bool {
+        let (key, wall) = (start.key, WallTime(self.t.0 / 1000));
+        let Some(site) = self.sites.get_mut(&i) else { return true };
+        if let Some(outcome) = site.closed.get(&key).cloned() {
+            self.close_batch(i, key, outcome);
+            return false;
+        }
+        if self.machines[i].ever_started.contains(&key) {
+            self.report_end(i, key);
+            return false;
+        }
+        let batch = site.batches.entry(key).or_insert_with(|| {
+            site.scheduler.queue.push_back((NativeJob::Own(key), start.spec.gpus_milli() as u32));
+            Batch { start: start.clone(), submitted: wall, has_nodes_since: None }
+        });
+        let is_admission = is_queued(&batch.start) && !is_queued(start);
+        if is_admission {
+            batch.start = start.clone();
+        }
+        let gated = site.batches.values().filter(|batch| is_queued(&batch.start)).count();
+        if gated > ALLOCATIONS_MAX as usize && self.has_first_disk(i) {
+            self.violation(format!("N1: peer {i} has {gated} queued allocations"));
+        }
+        self.note_use(Form::Busy, is_admission);
+        self.schedule_site(i);
+        self.tell_batch(i, key);
+        !is_queued(start) && self.sites[&i].batches.get(&key).is_some_and(|b| b.has_nodes_since.is_some())
+    }
+
+    /// A peer with another disk knows nothing of earlier allocations, which then end by themselves.
+    fn has_first_disk(&self, i: usize) -> bool {
+        self.machines[i].replaced_at.is_none() && !self.faults.contains_key("roll-back")
+    }
+
+    fn tell_batch(&mut self, i: usize, key: AttemptKey) {
+        let site = &self.sites[&i];
+        let Some(batch) = site.batches.get(&key) else { return };
+        let news = site.scheduler.news(key, batch.submitted);
+        self.at(Span(1), Event::Backend(i, Box::new(news)));
+    }
+
+    /// Returns whether this ended an attempt whose program had not started.
+    pub(super) fn cancel_batch(&mut self, i: usize, key: AttemptKey, outcome: Outcome) -> bool {
+        let is_unstarted = self.sites.contains_key(&i) && !self.machines[i].ever_started.contains(&key);
+        if is_unstarted {
+            self.close_batch(i, key, outcome);
+        }
+        is_unstarted
+    }
+
+    fn close_batch(&mut self, i: usize, key: AttemptKey, outcome: Outcome) {
+        let Some(site) = self.sites.get_mut(&i) else { return };
+        site.batches.remove(&key);
+        site.scheduler.remove(NativeJob::Own(key));
+        let outcome = site.closed.entry(key).or_insert(outcome).clone();
+        self.note(|w| format!("{} CLOSES the batch job of {key}: {outcome:?}", w.machines[i].name));
+        self.machines[i].ended.insert(key, (outcome, None, WallTime(self.t.0 / 1000)));
+        self.report_end(i, key);
+    }
+
+    pub(super) fn erase_allocation(&mut self, i: usize, key: AttemptKey) {
+        self.sites.entry(i).or_default().erasing.push(key);
+    }
+
+    fn schedule_site(&mut self, i: usize) {
+        let (Some(site), machine) = (self.sites.get_mut(&i), &self.machines[i]) else { return };
+        // Programs that have started are the machine's business.
+        for (key, _) in site.batches.extract_if(.., |key, _| machine.ever_started.contains(key)) {
+            site.scheduler.remove(NativeJob::Own(key));
+        }
+        let used: u32 = machine.attempts.values().map(|running| running.milli).sum();
+        let mut started = Vec::new();
+        for job in site.scheduler.schedule((shapes::GPUS * 1_000).saturating_sub(used)) {
+            match job {
+                NativeJob::Own(key) => started.extend(site.batches.get_mut(&key).map(|batch| {
+                    batch.has_nodes_since = Some(self.t);
+                    batch.start.clone()
+                })),
+                foreign => {
+                    site.foreign_ends.push((self.t + Span::millis(1_000 + self.more.below(6_000)), foreign))
+                }
+            }
+        }
+        for start in started {
+            self.note(|w| format!("{} GIVES NODES to {}", w.machines[i].name, start.key));
+            self.tell_batch(i, start.key);
+            if self.scenario.bug == Some(Bug::OpenGate) {
+                self.start_attempt(i, start);
+            }
+        }
+    }
+
+    /// One round of the site's scheduler, and of the backend that watches it.
+    pub(super) fn tend_site(&mut self, i: usize) {
+        self.at(LOOK_EVERY, Event::Site(i));
+        let (now, calm_for) = (self.t, if self.healed { self.t.since(self.healed_at) } else { Span::ZERO });
+        let Some(site) = self.sites.get_mut(&i) else { return };
+        site.foreign_ends
+            .extract_if(.., |(at, _)| *at <= now)
+            .for_each(|(_, job)| site.scheduler.remove(job));
+        let waiting =
+            site.scheduler.queue.iter().filter(|(job, _)| matches!(job, NativeJob::Foreign(_))).count();
+        if waiting < 2 && calm_for < BUSY_AFTER_HEALING {
+            site.foreign_jobs += 1;
+            site.scheduler
+                .queue
+                .push_back((NativeJob::Foreign(site.foreign_jobs), 2_000 << self.more.below(2)));
+        }
+        self.schedule_site(i);
+        let is_late = |batch: &Batch| batch.has_nodes_since.is_some_and(|at| now.since(at) > GATE_PATIENCE);
+        let late = self.sites[&i].batches.iter().filter(|(_, batch)| is_late(batch));
+        for (key, is_gated) in late.map(|(key, batch)| (*key, is_queued(&batch.start))).collect::<Vec<_>>() {
+            if is_gated && calm_for > GATE_PATIENCE && self.has_first_disk(i) && self.runs(i) {
+                self.violation(format!("N2: peer {i} has left the allocation {key} behind"));
+            }
+            self.close_batch(i, key, Outcome::Refused("its peer did not answer".into()));
+        }
+        if self.runs(i) {
+            self.report_site(i);
+        }
+    }
+
+    fn report_site(&mut self, i: usize) {
+        let Some(site) = self.sites.get_mut(&i) else { return };
+        let erased = std::mem::take(&mut site.erasing);
+        for key in erased.iter().filter(|key| site.closed.remove(key).is_some()) {
+            self.machines[i].ended.remove(key);
+        }
+        let state = site.scheduler.report(shapes::nodes());
+        if site.reported.replace(state.clone()).as_ref() != Some(&state) {
+            self.input(i, Input::Backend(BackendEvent::Cluster(Box::new(state))));
+        }
+        erased.into_iter().for_each(|key| self.input(i, Input::Data(DataEvent::AllocationErased(key))));
+    }
+
+    /// Whether no batch job is left.
+    pub(super) fn sites_settled(&self) -> bool {
+        self.sites.values().all(|site| site.batches.is_empty())
+    }
+}

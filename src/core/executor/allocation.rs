@@ -1,0 +1,170 @@
+//! The table of queued allocations, and its rows on disk. `native_queue` has the decisions.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Epoch, Instant, JobId, Span, WallTime};
+use starling_model::files::CheckpointId;
+use starling_model::record::Birth;
+use starling_model::staging::{Part, PartKind, PartState};
+use starling_protocol::allocation::NativeQueue;
+use starling_protocol::api::{AttemptKey, ClusterState};
+
+use super::contention::Contention;
+
+/// A cluster that seems to have room gets this long to start an allocation. Until then, the room is kept for it.
+pub(super) const PROMPT_START: Span = Span::secs(15);
+/// Room is kept for one allocation at most this often, so that one which never starts holds up no other job.
+const HOLD_EVERY: Span = Span::secs(120);
+const ROW_PREFIX: &str = "allocation/";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// The coordinator is asked for a permit.
+    Asking,
+    /// The job's record is being read, for its spec.
+    Permitted,
+    /// The backend has it.
+    Queued,
+    /// It has its nodes, which are offered to the coordinator.
+    Started,
+    /// The backend was told to stop it.
+    Withdrawing,
+    /// It has ended, and its key is not free yet.
+    Erasing,
+    /// Nothing is left of it, and the job does not queue here again at once.
+    Resting,
+}
+
+impl Stage {
+    /// Whether it counts against the limits.
+    pub fn is_open(self) -> bool {
+        matches!(self, Self::Asking | Self::Permitted) || self.is_submitted()
+    }
+    pub fn is_submitted(self) -> bool {
+        matches!(self, Self::Queued | Self::Started)
+    }
+    pub fn is_closing(self) -> bool {
+        matches!(self, Self::Withdrawing | Self::Erasing)
+    }
+}
+
+/// It is on disk from before the backend hears of the allocation until the allocation is admitted or erased.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct AllocationRow {
+    pub birth: Birth,
+    pub epoch: Epoch,
+    /// The checkpoint that was staged for it.
+    pub checkpoint: Option<CheckpointId>,
+}
+
+pub(super) fn row_key(key: AttemptKey) -> Vec<u8> {
+    format!("{ROW_PREFIX}{key}").into_bytes()
+}
+
+#[derive(Debug)]
+pub(super) struct Allocation {
+    pub row: AllocationRow,
+    pub stage: Stage,
+    pub since: Instant,
+    /// When the job last had a placement request here.
+    pub requested_at: Instant,
+    /// When the record is next read.
+    pub read_at: Instant,
+    /// When room was last kept for it.
+    pub held_at: Option<Instant>,
+    /// What the backend last said of its wait, or of its failure.
+    pub wait: Part,
+    /// What the coordinator was last told.
+    pub told: Option<Part>,
+}
+
+impl Allocation {
+    pub fn new(row: AllocationRow, stage: Stage, now: Instant) -> Self {
+        let wait = Part::needed(PartKind::Room, "in the cluster's own queue");
+        Self { row, stage, since: now, requested_at: now, read_at: now, held_at: None, wait, told: None }
+    }
+
+    pub fn enter(&mut self, stage: Stage, now: Instant) {
+        (self.stage, self.since) = (stage, now);
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.wait.state == PartState::Fails
+    }
+
+    /// What its coordinator hears. A part without `from` asks for a permit, and one that `Comes` should start at once.
+    pub fn news(&self, has_room: bool, now: Instant) -> Option<Part> {
+        if !self.stage.is_open() {
+            return self.has_failed().then(|| self.wait.clone());
+        }
+        let is_prompt = has_room && now.since(self.since) < PROMPT_START;
+        let state = if is_prompt { PartState::Comes } else { PartState::Waits };
+        let from = (self.stage != Stage::Asking).then(|| self.wait.from.unwrap_or(WallTime(0)));
+        Some(Part { state, from, ..self.wait.clone() })
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Allocations {
+    /// None until a backend has said that it has a queue.
+    pub queue: Option<NativeQueue>,
+    pub all: BTreeMap<AttemptKey, Allocation>,
+    pub contention: Contention,
+    /// The backend's last report, which says where started allocations are.
+    pub cluster: Option<ClusterState>,
+}
+
+impl Allocations {
+    pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>, now: Instant) -> serde_json::Result<Self> {
+        let mut all = BTreeMap::new();
+        let prefix = ROW_PREFIX.as_bytes();
+        for (_, bytes) in meta.range(prefix.to_vec()..).take_while(|(key, _)| key.starts_with(prefix)) {
+            let row: AllocationRow = serde_json::from_slice(bytes)?;
+            let key = AttemptKey { job: row.birth.id(), epoch: row.epoch };
+            all.insert(key, Allocation::new(row, Stage::Queued, now));
+        }
+        Ok(Self { all, ..Self::default() })
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.queue.is_some_and(|queue| queue.limits.allocations > 0)
+    }
+
+    pub fn stage(&self, key: &AttemptKey) -> Option<Stage> {
+        self.all.get(key).map(|allocation| allocation.stage)
+    }
+
+    pub fn open(&self) -> impl Iterator<Item = (&AttemptKey, &Allocation)> {
+        self.all.iter().filter(|(_, allocation)| allocation.stage.is_open())
+    }
+
+    pub fn open_of(&self, job: JobId) -> impl Iterator<Item = (&AttemptKey, &Allocation)> {
+        let [low, high] = [0, u64::MAX].map(|epoch| AttemptKey { job, epoch: Epoch(epoch) });
+        self.all.range(low..=high).filter(|(_, allocation)| allocation.stage.is_open())
+    }
+
+    /// Whether the limits allow this tenant one more.
+    pub fn has_slot(&self, tenant: &str) -> bool {
+        let own = self.open().filter(|(_, allocation)| allocation.row.birth.tenant == tenant);
+        self.queue.is_some_and(|NativeQueue { limits, .. }| {
+            self.open().count() < limits.allocations as usize && own.count() < limits.per_tenant as usize
+        })
+    }
+
+    /// Whether a scheduling pass may set capacity aside for this request.
+    pub fn may_hold(&self, key: &AttemptKey, now: Instant) -> bool {
+        self.all.get(key).is_none_or(|allocation| match allocation.stage {
+            Stage::Asking | Stage::Resting => true,
+            Stage::Permitted | Stage::Queued => {
+                allocation.held_at.is_none_or(|at| now.since(at) >= HOLD_EVERY)
+            }
+            Stage::Started | Stage::Withdrawing | Stage::Erasing => false,
+        })
+    }
+
+    /// Whether capacity must not be offered for this request before its allocation has started.
+    pub fn is_pending(&self, key: &AttemptKey) -> bool {
+        self.stage(key).is_some_and(|stage| stage.is_open() && stage != Stage::Started)
+    }
+}

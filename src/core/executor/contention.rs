@@ -1,0 +1,77 @@
+//! Judges how much other users compete for a cluster.
+//!
+//! Where they do, free GPUs prove nothing: the cluster's own scheduler may be keeping them for a job that this peer cannot see.
+
+use std::collections::BTreeMap;
+
+use starling_base::{Instant, Span};
+use starling_protocol::api::ClusterState;
+use starling_scheduler::books::{Books, Need, WHOLE};
+
+/// A cluster still counts as busy for this long, because Starling's own jobs may fill it for a while.
+const BUSY_FOR: Span = Span::secs(600);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Level {
+    /// Starling alone decides what runs next.
+    Exclusive,
+    /// Others hold less than half of the capacity, and none of their jobs is known to wait.
+    Shared,
+    /// Others hold more, or their jobs wait.
+    Busy,
+}
+
+/// The GPUs of one pool, or with `None` the CPUs.
+type Resource = Option<u16>;
+
+#[derive(Debug, Default)]
+pub(super) struct Contention {
+    current: BTreeMap<Resource, Level>,
+    busy_until: BTreeMap<Resource, Instant>,
+}
+
+impl Contention {
+    /// Reads a report from which the books have been rebuilt.
+    pub fn observe(&mut self, state: &ClusterState, books: &Books, now: Instant) {
+        let was_busy = std::mem::take(&mut self.current).into_iter().filter(|(_, l)| *l == Level::Busy);
+        self.busy_until.extend(was_busy.map(|(resource, _)| (resource, now + BUSY_FOR)));
+        let mut held: BTreeMap<Resource, u64> = BTreeMap::new();
+        for other in &state.others {
+            let Some(node) = books.nodes().get(other.node as usize) else { continue };
+            let gpus = u64::from(other.gpus) * u64::from(WHOLE) + u64::from(other.shares.1);
+            for (resource, amount) in [(Some(node.pool), gpus), (None, other.cpus.0)] {
+                let sum = held.entry(resource).or_default();
+                *sum = sum.saturating_add(amount);
+            }
+        }
+        let pools =
+            (0..).zip(books.uses()).map(|(pool, used)| (Some(pool), used.total, state.waiting.gpus > 0));
+        for (resource, total, has_queue) in pools.chain([(None, books.totals().cpus, state.waiting.jobs > 0)])
+        {
+            let level = match held.get(&resource).copied().unwrap_or(0) {
+                _ if has_queue => Level::Busy,
+                0 => Level::Exclusive,
+                held if held >= total.div_ceil(2) => Level::Busy,
+                _ => Level::Shared,
+            };
+            self.current.insert(resource, level);
+        }
+    }
+
+    /// Notes that the cluster does not start a job for which it seemed to have room.
+    pub fn stalled(&mut self, need: &Need, now: Instant) {
+        self.busy_until.extend(resources(need).map(|resource| (resource, now + BUSY_FOR)));
+    }
+
+    pub fn level(&self, need: &Need, now: Instant) -> Level {
+        let level = |resource| match self.busy_until.get(&resource) {
+            Some(until) if *until > now => Some(Level::Busy),
+            _ => self.current.get(&resource).copied(),
+        };
+        resources(need).filter_map(level).max().unwrap_or(Level::Exclusive)
+    }
+}
+
+fn resources(need: &Need) -> impl Iterator<Item = Resource> {
+    need.pools.iter().map(|pool| Some(*pool)).chain((need.gpus == 0).then_some(None))
+}

@@ -1,0 +1,443 @@
+//! Lets placement requests wait in the queue of the cluster's own scheduler, and offers their allocations once they start.
+//!
+//! Only the usual admission lets an allocation run. An allocation outlasts its request, so that a new coordinator or a restart
+//! does not cost the job its place. The job's record says when it is no longer needed.
+
+use starling_base::PeerName;
+use starling_model::feature::Feature;
+use starling_model::staging::{Part, PartKind};
+use starling_model::tenant::{Amount, shortfall};
+use starling_protocol::allocation::{ANY_NODE, NativeQueue, set_queued};
+use starling_protocol::api::NodeShare;
+use starling_protocol::data::{DataCommand, Restore};
+use starling_scheduler::schedule::Request;
+
+use super::allocation::{self, Allocation, AllocationRow, PROMPT_START, Stage};
+use super::contention::Level;
+use super::requests::HeldOffer;
+use super::*;
+
+/// How long a slot waits for a permit. The coordinator may first give another cluster its `PROMPT_START`.
+const PERMIT_WAIT: Span = Span::secs(20);
+/// How long started nodes stay idle while the quota or the coordinator does not answer.
+const STARTED_WAIT: Span = Span::secs(40);
+/// How long an allocation keeps its place without a request. A coordinator may avoid a restarted cluster for five minutes.
+const UNREQUESTED_WAIT: Span = Span::secs(600);
+/// The time before a job queues here again.
+const REST: Span = Span::secs(30);
+/// The record of an allocation is read at least this often.
+const READ_EVERY: Span = Span::secs(60);
+/// Only this many requests at the front of the queue are considered.
+const CANDIDATES_MAX: usize = 1_024;
+
+impl Executor {
+    pub fn on_native_queue(&mut self, queue: NativeQueue) {
+        self.allocations.queue = Some(queue);
+    }
+
+    /// Whether the job has an allocation here that is still wanted.
+    pub fn queues(&self, job: &JobId) -> bool {
+        self.allocations.open_of(*job).next().is_some()
+    }
+
+    // Joining the queue.
+
+    /// Asks for a permit for this request, if it may queue.
+    fn begin_allocation(&mut self, cx: &Context, key: AttemptKey) {
+        let Some(waiting) = self.requests.get(&key.job) else { return };
+        let (birth, now) = (&waiting.claim.birth, cx.now.mono);
+        // The groups of a job must start together, which separate queues cannot arrange.
+        if !waiting.terms.gathers
+            && self.allocations.has_slot(&birth.tenant)
+            && cx.members().has(&waiting.coordinator, Feature::NativeQueues)
+            && self.sched.may_delegate(&key, now)
+        {
+            let row = AllocationRow { birth: birth.clone(), epoch: key.epoch, checkpoint: None };
+            self.allocations.all.insert(key, Allocation::new(row, Stage::Asking, now));
+        }
+    }
+
+    /// A pass has found room for this request. Returns how long to keep it, if the cluster must first start an allocation.
+    pub(super) fn hold_for_allocation(&mut self, cx: &Context, key: AttemptKey) -> Option<Span> {
+        let now = cx.now.mono;
+        let is_free =
+            self.allocations.all.get(&key).is_none_or(|a| a.stage == Stage::Resting && !a.has_failed());
+        if is_free && self.allocations.contention.level(&self.sched.request(&key)?.need, now) == Level::Busy {
+            self.begin_allocation(cx, key);
+        }
+        self.allocations.all.get_mut(&key).filter(|a| a.stage.is_open())?.held_at = Some(now);
+        Some(PROMPT_START)
+    }
+
+    /// Spares a new request the wait for `fill_slots`, if no other request could get its slot.
+    pub(super) fn queue_at_once(&mut self, cx: &Context, key: AttemptKey) {
+        let is_busy =
+            |request: &Request| self.allocations.contention.level(&request.need, cx.now.mono) == Level::Busy;
+        if self.sched.waiting_count() <= self.allocations.open().count() + 1
+            && self.sched.waits_for(&key)
+            && self.sched.request(&key).is_some_and(is_busy)
+            && self.allocations.stage(&key).is_none()
+            && self.quota_covers_another(&key)
+        {
+            self.begin_allocation(cx, key);
+        }
+    }
+
+    /// Gives the free slots to the first requests that other users keep waiting.
+    fn fill_slots(&mut self, cx: &Context) {
+        let now = cx.now.mono;
+        let order: Vec<AttemptKey> = self.sched.in_order(now).take(CANDIDATES_MAX).collect();
+        let mut firsts: Vec<Request> = Vec::new();
+        for key in order {
+            let Some(request) = self.sched.request(&key) else { continue };
+            let level = self.allocations.contention.level(&request.need, now);
+            let is_new = !self.allocations.all.contains_key(&key);
+            if level == Level::Exclusive || is_new && !self.quota_covers_another(&key) {
+                continue;
+            }
+            // Where others use little, a longer queue below would only undo Starling's own order.
+            let is_first = !firsts.iter().any(|first| first.competes_with(request));
+            firsts.extend(is_first.then(|| request.clone()));
+            if is_new && (is_first || level == Level::Busy) {
+                self.begin_allocation(cx, key);
+            }
+        }
+    }
+
+    /// Whether the tenant's quota would let this request run beside all of the tenant's allocations here.
+    fn quota_covers_another(&self, key: &AttemptKey) -> bool {
+        let Some(claim) = self.requests.get(&key.job).map(|waiting| &waiting.claim) else { return false };
+        let Some(room) = self.room.0.get(&claim.birth.tenant) else { return true };
+        let queued = (self.allocations.open())
+            .filter(|(key, a)| {
+                a.row.birth.tenant == claim.birth.tenant && !self.offers.contains_key(&key.job)
+            })
+            .filter_map(|(key, _)| Some(room.amount(&self.requests.get(&key.job)?.claim)));
+        let used = queued.fold(room.used.plus(room.elsewhere), Amount::plus);
+        shortfall(room.ceiling, used, room.amount(claim)).is_none()
+    }
+
+    pub fn on_permit(&mut self, cx: &mut Context, from: &PeerName, key: AttemptKey) {
+        if self.requests.get(&key.job).is_some_and(|waiting| waiting.coordinator == *from)
+            && let Some(allocation) = self.allocations.all.get_mut(&key).filter(|a| a.stage == Stage::Asking)
+        {
+            allocation.enter(Stage::Permitted, cx.now.mono);
+            self.look_again(cx, key.job);
+        }
+    }
+
+    /// Submits, keeps or withdraws the job's allocations, as its chosen record says.
+    pub(super) fn follow_allocations(&mut self, cx: &mut Context, leases: &Leases, record: &JobRecord) {
+        let keys: Vec<AttemptKey> = self.allocations.open_of(record.id()).map(|(key, _)| *key).collect();
+        for key in keys {
+            let has_won = record.epoch == key.epoch
+                && record.placement.as_ref().is_some_and(|placement| placement.cluster == cx.cfg.name);
+            let may_win = record.epoch.next() == key.epoch
+                && record.placement.is_none()
+                && !record.state.is_final()
+                && record.held.is_none();
+            let checkpoint = record.checkpoint_to_restore().map(|(id, _)| id);
+            let is_outdated = |a: &Allocation| a.stage.is_submitted() && a.row.checkpoint != checkpoint;
+            if !(has_won || may_win) || self.allocations.all.get(&key).is_some_and(is_outdated) {
+                self.withdraw_allocation(cx, key);
+            } else if may_win && self.allocations.is_enabled() {
+                self.submit_allocation(cx, leases, key, record);
+            }
+        }
+    }
+
+    /// Hands a permitted allocation to the backend. Staging needs this to be repeated.
+    fn submit_allocation(&mut self, cx: &mut Context, leases: &Leases, key: AttemptKey, record: &JobRecord) {
+        let lease = leases.newest().and_then(|lease| Some(((lease.id, lease.incarnation), lease.renewed?)));
+        let is_due = |a: &&mut Allocation| matches!(a.stage, Stage::Permitted | Stage::Queued);
+        let (Some(lease), Some(allocation)) = (lease, self.allocations.all.get_mut(&key).filter(is_due))
+        else {
+            return;
+        };
+        let anywhere = || vec![NodeShare { node: ANY_NODE, gpus: Vec::new() }; record.spec.nodes as usize];
+        let shares = self.sched.running().get(&key).map_or_else(anywhere, |held| held.shares.clone());
+        let placed = JobRecord { epoch: key.epoch, ..record.clone() };
+        let start = start_command(cx, &placed, (*record.spec).clone(), shares, lease);
+        let Some(mut start) = start.filter(|start| !matches!(start.restore, Restore::Lost(_))) else {
+            return;
+        };
+        if allocation.stage == Stage::Permitted {
+            allocation.enter(Stage::Queued, cx.now.mono);
+            allocation.row.checkpoint = record.checkpoint_to_restore().map(|(id, _)| id);
+            let row = serde_json::to_vec(&allocation.row).expect("a row has only plain fields");
+            cx.write_meta(allocation::row_key(key), Some(row));
+            cx.count("allocations_queued");
+        }
+        set_queued(&mut start, true);
+        cx.backend(BackendCommand::Start(start));
+    }
+
+    // Starting.
+
+    /// Takes a backend's event if it is about an allocation.
+    pub(super) fn on_allocation_event(
+        &mut self,
+        cx: &mut Context,
+        gates: &mut Gates,
+        event: &BackendEvent,
+    ) -> bool {
+        let (BackendEvent::Staging { key, .. } | BackendEvent::Ended { key, .. }) = event else {
+            return false;
+        };
+        let (Some(allocation), now) = (self.allocations.all.get_mut(key), cx.now.mono) else { return false };
+        match event {
+            BackendEvent::Staging { staging, .. } if allocation.stage == Stage::Queued => {
+                let parts = staging.clone().bounded().parts;
+                match parts.iter().find(|part| part.kind == PartKind::Room) {
+                    Some(room) if room.state == PartState::There => {
+                        allocation.enter(Stage::Started, now);
+                        allocation.wait.note = "its allocation has started".into();
+                        allocation.read_at = now + Span::secs(1);
+                        self.offer_held_room(cx, gates.leases, *key);
+                        self.queue_changed(cx, gates);
+                    }
+                    Some(room) => allocation.wait = room.clone(),
+                    None => {
+                        let coming = parts.iter().find(|part| part.state != PartState::There);
+                        allocation.wait.note = coming.map(|part| part.words(cx.now.wall)).unwrap_or_default();
+                    }
+                }
+            }
+            // It was admitted after all, and this disk is an older copy.
+            BackendEvent::Ended { started_at: Some(_), .. } => {
+                self.forget_allocation(cx, *key);
+                return false;
+            }
+            BackendEvent::Ended { outcome, .. }
+                if allocation.stage.is_submitted() || allocation.stage == Stage::Withdrawing =>
+            {
+                if allocation.stage.is_submitted() {
+                    let why = match outcome {
+                        Outcome::NotStarted(why) | Outcome::Refused(why) | Outcome::Stopped(why) => why,
+                        _ => "it was cancelled there",
+                    };
+                    (allocation.wait.state, allocation.wait.note) = (PartState::Fails, words(why, WORDS_MAX));
+                }
+                allocation.enter(Stage::Erasing, now);
+                cx.out.push(Output::Data(DataCommand::EraseAllocation(*key)));
+                self.release_held_room(cx, *key);
+            }
+            _ => {}
+        }
+        true
+    }
+
+    /// Offers the room that was kept for an allocation, which has started.
+    fn offer_held_room(&mut self, cx: &mut Context, leases: &mut Leases, key: AttemptKey) {
+        let Some(offer) = self.offers.get_mut(&key.job).filter(|offer| offer.epoch == key.epoch) else {
+            return;
+        };
+        offer.until = cx.now.mono + cx.cfg.grant_for;
+        cx.timers.insert((offer.until, Timer::Offers));
+        self.send_offer(cx, leases, &key.job);
+    }
+
+    /// The started allocations that have a request and no offer.
+    fn unoffered(&self) -> Vec<AttemptKey> {
+        let started = self.allocations.all.iter().filter(|(_, a)| a.stage == Stage::Started);
+        started.map(|(key, _)| *key).filter(|key| self.sched.waits_for(key)).collect()
+    }
+
+    /// Offers started allocations, as far as their tenants' shares of the quotas reach.
+    pub(super) fn offer_allocations(&mut self, cx: &mut Context, gates: &mut Gates) {
+        let now = cx.now.mono;
+        for key in self.unoffered() {
+            let room = self.quota_room(gates.leases, gates.quota);
+            let is_allowed = self.requests.get(&key.job).is_some_and(|waiting| room.lets(&waiting.claim));
+            if !self.sched.may_delegate(&key, now) {
+                self.withdraw_allocation(cx, key);
+            } else if let Some(request) = self.sched.request(&key).filter(|_| is_allowed).cloned() {
+                self.book_allocation(cx, gates.keeping, key, request);
+                self.offer_held_room(cx, gates.leases, key);
+            }
+        }
+    }
+
+    /// Asks for the quota that started allocations lack. Their GPUs are idle, so they come before other requests.
+    pub(super) fn request_quota_for_allocations(&self, quota: &mut Quota) {
+        for waiting in self.unoffered().iter().filter_map(|key| self.requests.get(&key.job)) {
+            let tenant = &waiting.claim.birth.tenant;
+            if let Some(room) = self.room.0.get(tenant) {
+                quota.want_only(
+                    tenant,
+                    self.used_by(tenant, room.hours, None).plus(room.amount(&waiting.claim)),
+                );
+            }
+        }
+    }
+
+    /// Books an allocation like an offer, whatever seems to be free. The backend's report corrects its nodes.
+    pub(super) fn book_allocation(
+        &mut self,
+        cx: &mut Context,
+        keeping: &mut Keeping,
+        key: AttemptKey,
+        request: Request,
+    ) {
+        let (now, nodes) = (cx.now.mono, (0..).zip(self.sched.books().nodes()));
+        let suitable = nodes.filter(|(_, node)| request.need.takes(node.pool)).map(|(at, _)| at);
+        let shares = suitable
+            .cycle()
+            .chain(std::iter::repeat(ANY_NODE))
+            .map(|node| NodeShare { node, gpus: Vec::new() });
+        let shares = shares.take(request.ranks as usize).collect();
+        self.release_offer(&key.job, now);
+        self.sched.start(key, request, shares, now);
+        self.offers.insert(key.job, HeldOffer { epoch: key.epoch, since: now, until: now });
+        if let Some(state) = self.allocations.cluster.take() {
+            self.rebuild_books(cx, keeping, state);
+        }
+        self.report_dirty = true;
+    }
+
+    // Leaving the queue.
+
+    /// Withdraws the job's allocations.
+    pub(super) fn withdraw_allocations(&mut self, cx: &mut Context, job: JobId) {
+        let keys: Vec<AttemptKey> = self.allocations.open_of(job).map(|(key, _)| *key).collect();
+        keys.into_iter().for_each(|key| self.withdraw_allocation(cx, key));
+    }
+
+    fn withdraw_allocation(&mut self, cx: &mut Context, key: AttemptKey) {
+        let Some(allocation) = self.allocations.all.get_mut(&key) else { return };
+        if allocation.stage.is_submitted() {
+            cx.count(if allocation.stage == Stage::Started {
+                "allocations_wasted"
+            } else {
+                "allocations_withdrawn"
+            });
+            allocation.enter(Stage::Withdrawing, cx.now.mono);
+            cx.backend(BackendCommand::Stop { key, notice: Span::ZERO, reason: StopReason::Superseded });
+        } else {
+            allocation.enter(Stage::Resting, cx.now.mono);
+        }
+        self.release_held_room(cx, key);
+    }
+
+    fn release_held_room(&mut self, cx: &mut Context, key: AttemptKey) {
+        if self.offers.get(&key.job).is_some_and(|offer| offer.epoch == key.epoch) {
+            self.release_offer(&key.job, cx.now.mono);
+            self.released = true;
+            cx.timer_in(Span::ZERO, Timer::Offers);
+        }
+    }
+
+    pub fn on_allocation_erased(&mut self, cx: &mut Context, key: AttemptKey) {
+        if let Some(allocation) = self.allocations.all.get_mut(&key).filter(|a| a.stage == Stage::Erasing) {
+            allocation.enter(Stage::Resting, cx.now.mono);
+            cx.write_meta(allocation::row_key(key), None);
+        }
+    }
+
+    /// The key belongs to an attempt from now on. Returns whether the backend has it.
+    pub(super) fn forget_allocation(&mut self, cx: &mut Context, key: AttemptKey) -> bool {
+        let Some(allocation) = self.allocations.all.remove(&key) else { return false };
+        cx.write_meta(allocation::row_key(key), None);
+        allocation.stage.is_submitted()
+    }
+
+    // Upkeep.
+
+    /// The periodic work, after a scheduling pass.
+    pub(super) fn tend_allocations(&mut self, cx: &mut Context, gates: &mut Gates) {
+        let now = cx.now.mono;
+        self.allocations.all.retain(|_, a| a.stage != Stage::Resting || now.since(a.since) < REST);
+        for key in self.allocations.open().map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.tend_allocation(cx, key);
+        }
+        for key in self.pending_attempts(PROMPT_START, cx.now.wall) {
+            self.sched
+                .request(&key)
+                .inspect(|request| self.allocations.contention.stalled(&request.need, now));
+        }
+        if self.allocations.is_enabled() && self.closed_for(cx.disk_full, gates.quota).is_none() {
+            self.fill_slots(cx);
+        }
+        // The oldest job hears first, so that it is also submitted first.
+        let mut keys: Vec<AttemptKey> = self.allocations.all.keys().copied().collect();
+        keys.sort_by_key(|key| self.sched.request(key).map(|r| (std::cmp::Reverse(r.priority), r.since)));
+        for key in keys {
+            let news = self.allocation_news(&key, now);
+            let Some(allocation) = self.allocations.all.get_mut(&key) else { continue };
+            if news != allocation.told || allocation.stage == Stage::Asking {
+                allocation.told = news;
+                self.tell_place(cx, gates.keeping, key.job, false);
+            }
+        }
+    }
+
+    fn tend_allocation(&mut self, cx: &mut Context, key: AttemptKey) {
+        let now = cx.now.mono;
+        let is_off = self.is_draining() || self.allocations.queue.is_some() && !self.allocations.is_enabled();
+        let is_requested =
+            self.requests.get(&key.job).is_some_and(|waiting| waiting.claim.epoch == key.epoch);
+        let Some(allocation) = self.allocations.all.get_mut(&key) else { return };
+        if is_requested {
+            allocation.requested_at = now;
+        }
+        let (age, unrequested) = (now.since(allocation.since), now.since(allocation.requested_at));
+        let is_over = match allocation.stage {
+            Stage::Queued => unrequested >= UNREQUESTED_WAIT,
+            Stage::Started => age >= STARTED_WAIT,
+            _ => age >= PERMIT_WAIT || !is_requested,
+        };
+        if is_off || is_over {
+            return self.withdraw_allocation(cx, key);
+        }
+        // Without a request, the job has most likely just been placed or cancelled.
+        let quiet = if is_requested { age } else { age.min(unrequested) };
+        let next = now + quiet.scale(1, 2).min(READ_EVERY);
+        if allocation.stage != Stage::Asking && allocation.read_at <= now {
+            allocation.read_at = next;
+            self.look_again(cx, key.job);
+        } else {
+            allocation.read_at = allocation.read_at.min(next);
+        }
+    }
+
+    pub(super) fn allocation_news(&self, key: &AttemptKey, now: Instant) -> Option<Part> {
+        self.allocations.all.get(key)?.news(self.offers.contains_key(&key.job), now)
+    }
+
+    /// The admitted attempts that have waited so long in the cluster's own queue.
+    fn pending_attempts(&self, least: Span, now: WallTime) -> Vec<AttemptKey> {
+        if !self.allocations.is_enabled() {
+            return Vec::new();
+        }
+        let is_late = |part: &Part| {
+            (part.kind, part.state) == (PartKind::Room, PartState::Waits)
+                && part.from.is_some_and(|from| Span::millis(now.0.saturating_sub(from.0)) >= least)
+        };
+        self.attempts_where(|a| {
+            a.phase == Phase::Starting && a.staging.iter().flat_map(|s| &s.parts).any(is_late)
+        })
+    }
+
+    /// Stops the attempts that have been pending for longer than `pending_max`, if another cluster has room for them.
+    pub fn give_up_pending(
+        &mut self,
+        cx: &mut Context,
+        mut room_at: impl FnMut(&Context, &JobSpec) -> Option<PeerName>,
+    ) {
+        let Some(NativeQueue { pending_max, .. }) = self.allocations.queue else { return };
+        for key in self.pending_attempts(pending_max, cx.now.wall) {
+            let Some(spec) = self.attempts.get(&key).map(|attempt| &attempt.row.spec) else { continue };
+            let because = match spec.env.contains_key("STARLING_GROUPS") {
+                true => Some("the job's other groups wait for it".to_owned()),
+                false => room_at(cx, spec).map(|cluster| format!("{cluster} has room")),
+            };
+            if let Some(because) = because {
+                self.evict(
+                    cx,
+                    key,
+                    &format!("the cluster did not start it within {pending_max}, and {because}"),
+                );
+            }
+        }
+    }
+}

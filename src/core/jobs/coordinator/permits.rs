@@ -1,0 +1,90 @@
+//! Chooses the few clusters in whose own queues a job waits.
+//!
+//! A cluster that other users compete for asks for a permit in its answer to the placement request. It offers capacity
+//! only once its own scheduler has started the job's allocation.
+
+use starling_model::JobSpec;
+use starling_model::staging::{Part, PartState};
+use starling_protocol::allocation::PERMIT;
+use starling_protocol::api::AttemptKey;
+use starling_protocol::objects::ObjectMessage;
+use starling_scheduler::placement::Ask;
+
+use super::offers::PATIENCE_FOR_BETTER;
+use super::requests::SentRequest;
+use super::*;
+
+/// A job waits in this many queues. A further cluster gets a permit only when it seems to have room.
+const QUEUES_MAX: usize = 3;
+
+impl SentRequest {
+    fn open_allocation(&self) -> Option<&Part> {
+        self.allocation.as_ref().filter(|part| self.refused.is_none() && part.state != PartState::Fails)
+    }
+
+    pub fn wants_permit(&self) -> bool {
+        self.open_allocation().is_some_and(|part| part.from.is_none())
+    }
+
+    /// Whether the job has a place in the cluster's own queue.
+    pub fn is_queued(&self) -> bool {
+        self.open_allocation().is_some_and(|part| part.from.is_some())
+    }
+
+    /// Whether the cluster seems to have room, so that its allocation should start within seconds.
+    pub fn starts_promptly(&self) -> bool {
+        self.open_allocation().is_some_and(|part| part.state == PartState::Comes)
+    }
+
+    /// What `why` says of the allocation.
+    pub fn allocation_text(&self) -> Option<String> {
+        let Part { name, state, note, .. } = self.allocation.as_ref().filter(|_| !self.wants_permit())?;
+        Some(match state {
+            PartState::Fails => format!("it could not wait {name}: {note}"),
+            _ if note.is_empty() => format!("it is about to wait {name}"),
+            _ => format!("it waits {name}: {note}"),
+        })
+    }
+}
+
+impl Coordinator {
+    /// Answers the clusters that ask for a permit, the best first.
+    pub(super) fn give_permits(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
+        if !self.requests(&job).is_some_and(|requests| requests.values().any(SentRequest::wants_permit)) {
+            return;
+        }
+        let now = cx.now.mono;
+        for pick in self.picks(cx, job, record, 256) {
+            let Some(AwakeJob { requests, .. }) = self.jobs.get_mut(&job).map(|awake| &mut **awake) else {
+                return;
+            };
+            // Two clusters with room would both start the job, and one of them in vain.
+            if requests.values().any(|sent| sent.is_queued() && sent.starts_promptly()) {
+                return;
+            }
+            let has_enough = requests.values().filter(|sent| sent.is_queued()).count() >= QUEUES_MAX;
+            let Some(sent) = requests.get_mut(&pick.cluster).filter(|sent| sent.refused.is_none()) else {
+                continue;
+            };
+            let answer_due = sent.sent_at + PATIENCE_FOR_BETTER;
+            if sent.ahead.is_none() && now < answer_due {
+                return self.drive_at(job, answer_due);
+            }
+            if sent.wants_permit() && (sent.starts_promptly() || !has_enough) {
+                sent.allocation.iter_mut().for_each(|part| part.from = Some(cx.now.wall));
+                let body = serde_json::json!(AttemptKey { job, epoch: sent.epoch });
+                crate::objects::send(cx, &pick.cluster, ObjectMessage::Named { name: PERMIT.into(), body });
+                // The cluster may have slots for the dormant jobs behind this one.
+                self.offered(&job, now);
+            }
+        }
+    }
+
+    /// Another cluster that reports room for this job.
+    pub fn room_elsewhere(&mut self, cx: &Context, spec: &JobSpec) -> Option<PeerName> {
+        self.placer.update(cx.view);
+        let ask = Ask { now: cx.now.mono, most: 16, salt: 1, waited: Span::ZERO, told: &[] };
+        let free = self.placer.best(spec, &ask).into_iter().filter(|pick| pick.fits_now);
+        free.map(|pick| pick.cluster).find(|cluster| *cluster != cx.cfg.name)
+    }
+}

@@ -1,0 +1,39 @@
+//! Queued allocations: attempts that wait in Slurm's or Kubernetes' own queue before any record names them.
+//!
+//! A backend gets one as a `Start` that [`is_queued`], and runs nothing of the user's until a second `Start` without that
+//! mark. It reports the wait as a staging part of the kind `Room`, which is `There` once the allocation has its nodes.
+//! See docs/decisions/27-queued-allocations.md.
+
+use starling_base::Span;
+use starling_model::config::NativeQueueConfig;
+
+use crate::api::StartCommand;
+
+/// The name of the message with which a coordinator lets a cluster queue an attempt. Its body is the attempt's key.
+pub const PERMIT: &str = "queue-permit";
+/// The node of a share that the cluster's own scheduler is free to choose.
+pub const ANY_NODE: u32 = u32::MAX;
+/// The released `StartCommand` cannot gain a field, so the mark is an entry of its spec's `env`.
+const QUEUED_VARIABLE: &str = "STARLING_GUARD_QUEUED";
+
+/// What the core needs to know of a backend that has a queue of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NativeQueue {
+    /// How many allocations may wait in it.
+    pub limits: NativeQueueConfig,
+    /// A placed attempt that has waited this long gives up its place if another cluster has room.
+    pub pending_max: Span,
+}
+
+/// Whether the attempt must not run yet.
+pub fn is_queued(start: &StartCommand) -> bool {
+    start.spec.env.contains_key(QUEUED_VARIABLE)
+}
+
+/// Sets or clears that mark.
+pub fn set_queued(start: &mut StartCommand, queued: bool) {
+    match queued {
+        true => start.spec.env.insert(QUEUED_VARIABLE.into(), "1".into()),
+        false => start.spec.env.remove(QUEUED_VARIABLE),
+    };
+}

@@ -1,0 +1,38 @@
+//! What the queueing policy says about requests whose order a scheduler below decides.
+
+use starling_base::Instant;
+
+use super::{Request, Scheduler};
+
+impl<K: Copy + Ord> Scheduler<K> {
+    /// A request that waits or holds capacity.
+    #[doc(hidden)]
+    pub fn request(&self, key: &K) -> Option<&Request> {
+        self.waiting.get(key).map(|w| &w.request).or_else(|| Some(&self.running.get(key)?.request))
+    }
+
+    /// Whether a scheduler below may start this request whenever it likes. That scheduler knows nothing of reservations, of
+    /// the buffer, or of the job for which others are being preempted.
+    #[doc(hidden)]
+    pub fn may_delegate(&self, key: &K, now: Instant) -> bool {
+        let Some(request) = self.request(key) else { return false };
+        let is_displaced_by = |other: &Request| {
+            other.competes_with(request)
+                && (other.priority > request.priority || other.tenant != request.tenant)
+        };
+        let may_use_buffer = self.running.contains_key(key) || self.uses_buffer(key, request);
+        self.conflicts(request, now) == 0
+            && (self.buffer().0 == 0 || may_use_buffer)
+            && (self.pinned().any(|pinned| pinned == key)
+                || !self.pinned().filter_map(|pinned| self.request(pinned)).any(is_displaced_by))
+    }
+}
+
+impl Request {
+    /// Whether both accept the same GPUs, or both need none.
+    #[doc(hidden)]
+    pub fn competes_with(&self, other: &Request) -> bool {
+        let (mine, theirs) = (&self.need, &other.need);
+        mine.gpus.max(theirs.gpus) == 0 || mine.pools.iter().any(|pool| theirs.pools.contains(pool))
+    }
+}

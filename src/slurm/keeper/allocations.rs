@@ -1,0 +1,63 @@
+//! The keeper's extra work for queued allocations, which are batch jobs whose guards wait at a gate.
+
+use std::collections::BTreeMap;
+
+use starling_backend::files::Binding;
+use starling_backend::hold::open;
+use starling_backend::queued;
+use starling_base::WallTime;
+use starling_host::clock;
+use starling_model::staging::{Part, PartKind, PartState, Staging};
+use starling_protocol::BackendEvent;
+use starling_protocol::allocation::is_queued;
+use starling_protocol::api::{AttemptKey, StartCommand};
+
+use super::{Keeper, Live};
+
+impl Keeper {
+    /// Opens the gate if this command admits a queued allocation. After a failure, the core repeats the command.
+    pub(super) fn admit_allocation(&self, live: &mut Live, start: &StartCommand) {
+        if !live.is_gated || is_queued(start) {
+            return;
+        }
+        self.renewals.first(start.binding, start.renewed_at);
+        live.hold.binding = Binding::to(start.binding);
+        match queued::open_gate(&self.dir(start.key), start) {
+            Ok(()) => live.is_gated = false,
+            Err(error) => tracing::warn!(key = %start.key, %error, "cannot admit a queued allocation"),
+        }
+    }
+
+    /// Tells the core, once, that the guard of a queued allocation is at its gate.
+    pub(super) fn allocation_started(&self, key: AttemptKey, live: &mut Live) {
+        if live.is_gated && live.wait.as_ref().is_none_or(|part| part.state != PartState::There) {
+            let part = live.wait.insert(Part::needed(PartKind::Room, "in Slurm").there(None));
+            let staging = Box::new(Staging { parts: vec![part.clone()], at: clock::wall() });
+            self.out.say(BackendEvent::Staging { key, staging });
+        }
+    }
+
+    /// Gives up a forgotten allocation's folder, unless its batch job must still be cancelled.
+    pub(crate) fn release_allocation(&self, key: AttemptKey) -> bool {
+        if open(&self.live).contains_key(&key) || open(&self.cancels).needs_folder(key) {
+            return false;
+        }
+        open(&self.forgotten).retain(|other| *other != key);
+        true
+    }
+
+    /// The numbers of this peer's pending batch jobs.
+    pub(crate) fn pending_numbers(&self) -> Vec<u64> {
+        open(&self.live)
+            .values()
+            .filter(|live| live.pending_since.is_some())
+            .filter_map(Live::number)
+            .collect()
+    }
+
+    pub(crate) fn set_expected_starts(&self, starts: &BTreeMap<u64, WallTime>) {
+        for live in open(&self.live).values_mut() {
+            live.expected_start = live.number().and_then(|id| starts.get(&id).copied());
+        }
+    }
+}
