@@ -69,7 +69,8 @@ fn the_users_lines_stay_as_they_are() {
             "time=10",
             "constraint=ib&fast",
             "exclusive",
-            "signal=B:USR1@30"
+            "signal=B:USR1@30",
+            "requeue"
         ]
     );
 }
@@ -80,7 +81,7 @@ fn a_converted_script_gets_its_granted_nodes_and_no_added_cpus() {
     let mut spec =
         conformance::spec(Run::Argv(sbatch::Script::read(text).expect("a script").command("name")));
     spec.nodes = 2;
-    assert_eq!(told(&spec), ["nodes=2", "exclusive", "mail-type=END,FAIL"]);
+    assert_eq!(told(&spec), ["nodes=2", "exclusive", "mail-type=END,FAIL", "requeue"]);
 }
 
 /// It comes before the limit: Slurm is told, and so is the guard; the notice after a limit stays what it was.
@@ -170,8 +171,8 @@ fn no_script_chooses_the_account_or_qos_once_tenants_are_mapped() {
         let all = options(&spec, &config, &map(), &directives);
         all.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>()
     };
-    assert_eq!(told("vision"), ["account=cv", "qos=normal", "nodes=1", "cpus-per-task=1"]);
-    assert_eq!(told("unlisted"), ["qos=normal", "nodes=1", "cpus-per-task=1"]);
+    assert_eq!(told("vision"), ["account=cv", "qos=normal", "nodes=1", "cpus-per-task=1", "requeue="]);
+    assert_eq!(told("unlisted"), ["qos=normal", "nodes=1", "cpus-per-task=1", "requeue="]);
     let note = access::override_note("vision", &directives, &config).expect("the user is told");
     assert!(note.starts_with("--account was ignored"), "{note}");
 }
