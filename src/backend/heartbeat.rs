@@ -6,13 +6,15 @@ use std::fs::File;
 use std::time::{Duration, UNIX_EPOCH};
 
 use starling_base::{Instant, Span, WallTime};
-use starling_host::clock;
+use starling_host::{clock, nfs};
 
 use crate::files::{AttemptDir, private_file};
 
 pub(crate) const FILE: &str = "alive";
 /// The least time between two signs. A guard wakes at least every 10 s.
 const EVERY: Span = Span::secs(5);
+/// This leaves room for clocks that differ.
+const OVERDUE_AFTER: Span = Span::secs(120);
 
 /// The guard's side.
 pub(crate) struct Heartbeat {
@@ -52,13 +54,23 @@ pub fn last_sign<'a>(
     dirs: impl IntoIterator<Item = &'a AttemptDir>,
     started_at: Option<WallTime>,
 ) -> WallTime {
-    let sign = |dir: &AttemptDir| {
-        let since =
-            dir.file(FILE).symlink_metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
-        u64::try_from(since.as_millis()).ok().map(WallTime)
-    };
     let now = clock::wall();
-    dirs.into_iter().filter_map(sign).max().map_or(now, |at| at.max(started_at.unwrap_or(at)).min(now))
+    dirs.into_iter()
+        .filter_map(|dir| modified(dir, FILE))
+        .max()
+        .map_or(now, |at| at.max(started_at.unwrap_or(at)).min(now))
+}
+
+/// Whether a guard has given no sign for so long that its machine may be down.
+pub fn is_overdue(dir: &AttemptDir) -> bool {
+    let last = modified(dir, FILE).or_else(|| modified(dir, "spec.json"));
+    last.is_some_and(|last| clock::wall().0.saturating_sub(last.0) > OVERDUE_AFTER.as_millis())
+}
+
+fn modified(dir: &AttemptDir, name: &str) -> Option<WallTime> {
+    nfs::refresh_below(dir.path(), name.as_ref());
+    let since = dir.file(name).symlink_metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
+    u64::try_from(since.as_millis()).ok().map(WallTime)
 }
 
 #[cfg(test)]

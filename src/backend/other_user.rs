@@ -66,6 +66,8 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], durably: bool) -> io::Result<Fi
         file.write_all(bytes)?;
         if durably {
             file.sync_all()?;
+        } else {
+            starling_host::nfs::flush(&file)?;
         }
         match fs::rename(&aside, path) {
             Err(error) if error.kind() == io::ErrorKind::IsADirectory => {

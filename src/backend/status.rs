@@ -52,6 +52,7 @@ impl Status {
 
     fn read(folder: &Path) -> Option<Self> {
         let file = folder.join(FILE);
+        starling_host::nfs::refresh(folder);
         file.symlink_metadata().ok().filter(|meta| meta.is_file() && meta.len() <= LINE_BYTES_MAX as u64)?;
         read_json(&file).ok().map(Self::bounded)
     }

@@ -184,6 +184,11 @@ impl Assembly {
                 if self.durable && ends_interval(chunk.offset, bytes) {
                     file.sync_data()?;
                 }
+                let is_last =
+                    || place as usize + 1 == self.have.len() || manifest.chunk(place + 1).offset == 0;
+                if !self.durable && is_last() {
+                    starling_host::nfs::flush(&file)?;
+                }
                 *open = Some((chunk.entry, file));
                 io::Result::Ok(())
             };

@@ -8,6 +8,7 @@ pub mod jumps;
 pub mod lobby;
 pub mod log_files;
 pub mod network;
+pub mod nfs;
 pub mod private;
 pub mod processes;
 pub mod shared_folder;

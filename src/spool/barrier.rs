@@ -16,6 +16,8 @@ use crate::dir::{self, Dir};
 use crate::{SPOOL, Spool, not_taken};
 
 const POLL: Duration = Duration::from_millis(20);
+/// While it waits for another machine, a rank calls [`Dir::touch`] once in so many looks.
+pub(crate) const TOUCH_EVERY: u64 = 50;
 /// How many late ranks a message names.
 const RANKS_NAMED: usize = 8;
 
@@ -111,8 +113,13 @@ impl<'a> Round<'a> {
 
     /// The other ranks wait for the result.
     pub fn follow(&self) -> Outcome {
+        let mut looks = 0;
         loop {
             let values = self.spool.open(SPOOL).map_err(not_taken)?;
+            looks += 1;
+            if looks % TOUCH_EVERY == 0 {
+                values.touch();
+            }
             if let Some(Err(error)) = values.get::<Outcome>(&self.result_name()) {
                 return Err(error);
             }

@@ -9,7 +9,7 @@ use starling_base::Span;
 use starling_data::{Error, ErrorKind, Limits};
 use starling_host::clock;
 
-use crate::barrier::Round;
+use crate::barrier::{Round, TOUCH_EVERY};
 use crate::copy::{self, Method, PARTIAL};
 use crate::dir::{self, Dir};
 use crate::source::Source;
@@ -113,6 +113,7 @@ impl Spool {
     /// The real path of the folder that the job named, unless that is the checkpoint folder.
     fn other_folder(&self, spool: &Dir, named: Option<&Path>) -> io::Result<Option<PathBuf>> {
         let Some(named) = named else { return Ok(None) };
+        starling_host::nfs::refresh_below(Path::new("."), named);
         let real = named.canonicalize().ok().filter(|real| real.is_dir());
         let real = real.ok_or_else(|| invalid(format!("there is no folder {}", named.display())))?;
         match self.source_in_job(spool) {
@@ -155,8 +156,12 @@ impl Spool {
     /// Waits until this snapshot, or a later commit, is durable. Returns false if the time runs out first.
     pub fn wait(&self, sequence: u64, limit: Option<Span>) -> Result<bool, Error> {
         let until = limit.map(|limit| clock::now() + limit);
-        let mut asked = false;
+        let (mut asked, mut looks) = (false, 0);
         loop {
+            looks += 1;
+            if looks % TOUCH_EVERY == 0 {
+                self.open(SPOOL).iter().for_each(Dir::touch);
+            }
             // On a full disk this may work only later.
             asked = asked || self.open(SPOOL).and_then(|spool| spool.set(AWAITED, &sequence)).is_ok();
             let unreadable = |error| Error::new(ErrorKind::Io, format!("cannot read the spool: {error}"));

@@ -7,6 +7,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 
+use starling_host::nfs;
 use starling_host::shared_folder::Pinned;
 
 use crate::dir::{self, Dir};
@@ -82,7 +83,7 @@ fn fill(source: &Source, survey: &Survey, spool: &Dir, cache: &Dir, method: Meth
     };
     for (path, item) in &survey.0 {
         add(path, item).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::ResourceBusy => {
+            io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle | io::ErrorKind::ResourceBusy => {
                 io::Error::new(io::ErrorKind::ResourceBusy, format!("{path:?} changed while it was copied"))
             }
             kind => io::Error::new(kind, format!("{path:?}: {error}")),
@@ -122,6 +123,8 @@ fn copy_file(from: &Dir, name: &OsStr, item: &Item, to: &Dir) -> io::Result<()> 
     } else {
         target.set_len(item.meta.len())?;
     }
+    nfs::flush(&target)?;
+    nfs::refresh(&from.at(name));
     if is_same(&source)? { Ok(()) } else { Err(dir::changed()) }
 }
 

@@ -7,9 +7,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_host::{FileLock, nfs};
 
 /// A walk holds a descriptor for each level.
 const DEPTH_MAX: usize = 100;
@@ -78,16 +79,25 @@ impl Dir {
     }
 
     /// Waits for an exclusive lock. A file system without locks grants it.
-    pub fn lock(&self) -> io::Result<File> {
+    pub fn lock(&self) -> io::Result<FileLock> {
         let _ = self.create("lock", 0o666);
         let file = File::from(rustix::fs::open(self.at("lock"), SAFELY | OFlags::RDWR, Mode::empty())?);
-        let lock = || rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive);
-        let _ = rustix::io::retry_on_intr(lock);
-        Ok(file)
+        let lock = FileLock::wait(file);
+        nfs::refresh(&self.at("."));
+        Ok(lock)
+    }
+
+    /// Makes other machines look at its names again. NFS 3 knows a change by its time stamp, so a client that looked
+    /// between two changes in one tick of the server's clock would never see the second.
+    pub fn touch(&self) {
+        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+        // Whoever waits calls this again.
+        let _ = rustix::fs::futimens(&self.0, &Timestamps { last_access: now, last_modification: now });
     }
 
     /// The names of its entries, sorted.
     pub fn names(&self) -> io::Result<Vec<OsString>> {
+        nfs::refresh(&self.at("."));
         let entries = fs::read_dir(self.at("."))?.take(NAMES_MAX + 1);
         let mut names = entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
         if names.len() > NAMES_MAX {
@@ -116,14 +126,16 @@ impl Dir {
         }
         for name in self.names()? {
             let path = here.join(&name);
-            if !counts(&path) {
+            if !counts(&path) || nfs::is_deleted(&name) {
                 continue;
             }
             let named = |error: io::Error| match error.kind() {
-                io::ErrorKind::NotFound => changed(),
+                io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle => changed(),
                 io::ErrorKind::FileTooLarge | io::ErrorKind::ResourceBusy => error,
                 kind => io::Error::new(kind, format!("{path:?}: {error}")),
             };
+            // Another node may have overwritten it, and its old version would pass for unchanged.
+            nfs::refresh(&self.at(&name));
             let meta = self.at(&name).symlink_metadata().map_err(named)?;
             if meta.is_file() || meta.is_dir() || meta.is_symlink() {
                 visit(&Entry { parent: self, name: &name, path: &path, meta: &meta }).map_err(named)?;
@@ -138,6 +150,7 @@ impl Dir {
     /// Reads a small value. It is the JSON target of a symbolic link: that is written atomically, also on NFS, is
     /// bounded, cannot block its reader, and mostly needs no disk block.
     pub fn get<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        nfs::refresh(&self.at(name));
         serde_json::from_str(fs::read_link(self.at(name)).ok()?.to_str()?).ok()
     }
 
@@ -156,7 +169,8 @@ impl Dir {
     pub fn store(&self, name: &str, value: &impl Serialize) -> io::Result<File> {
         let (aside, bytes) = (format!("{name}.{:08x}", rand::random::<u32>()), serde_json::to_vec(value)?);
         let mut file = self.create(&aside, 0o644)?;
-        let stored = file.write_all(&bytes).and_then(|()| fs::rename(self.at(&aside), self.at(name)));
+        let stored = file.write_all(&bytes).and_then(|()| nfs::flush(&file));
+        let stored = stored.and_then(|()| fs::rename(self.at(&aside), self.at(name)));
         stored.map(|()| file).inspect_err(|_| drop(fs::remove_file(self.at(&aside))))
     }
 

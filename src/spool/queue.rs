@@ -38,6 +38,10 @@ impl Spooled {
         if !self.path.symlink_metadata().is_ok_and(|meta| meta.is_dir()) {
             return Err(Error::new(ErrorKind::Invalid, "the snapshot is not a folder"));
         }
+        if starling_host::nfs::holds(&self.path) {
+            // This machine may have seen the files while they grew. A walk refreshes them, and the scan reports errors.
+            let _ = Dir::open(&self.path).and_then(|folder| folder.walk(&mut |_| Ok(())));
+        }
         // The list of modification times comes on top.
         let limits = Limits { files: limits.files.saturating_add(1), ..limits };
         let scan = scan_folder(&self.path, limits, |_| {}).map_err(|error| match error.kind {

@@ -28,7 +28,6 @@ use std::thread::JoinHandle;
 pub use error::StoreError;
 pub use log::LogImage;
 pub use metrics::StoreMetrics;
-use rustix::fs::{FlockOperation, flock};
 use starling_base::{Bytes, StoreId};
 use starling_host::{FileLock, private};
 use starling_protocol::{DiskImage, Write};
@@ -327,16 +326,18 @@ fn close_to_others(dir: &Path) -> Result<(), StoreError> {
 /// Locks the state folder. The store's thread holds the lock until it ends.
 fn lock(dir: &Path) -> Result<FileLock, StoreError> {
     let path = dir.join("lock");
-    let mut file =
+    let file =
         private::options().create(true).truncate(false).read(true).write(true).open(&path).map_err(|e| {
             match StoreError::io("opening the lock file", &e) {
                 full @ StoreError::NoSpace { .. } => full,
                 _ => StoreError::Folder { dir: dir.to_owned(), text: format!("its lock file: {e}").into() },
             }
         })?;
-    if let Err(error) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        if error != rustix::io::Errno::WOULDBLOCK {
-            return Err(StoreError::io("locking the state folder", &error.into()));
+    let lock = FileLock(file);
+    let mut file = &lock.0;
+    if let Err(error) = lock.try_lock() {
+        if error.kind() != std::io::ErrorKind::WouldBlock {
+            return Err(StoreError::io("locking the state folder", &error));
         }
         let mut pid = String::new();
         let by = match file.take(20).read_to_string(&mut pid) {
@@ -348,7 +349,7 @@ fn lock(dir: &Path) -> Result<FileLock, StoreError> {
     // The pid is for people only: a disk that is too full for it is not refused here.
     let _ =
         file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "{}", std::process::id()));
-    Ok(FileLock(file))
+    Ok(lock)
 }
 
 /// The format number lies in a file of its own, since opening a database may already write to it.

@@ -9,13 +9,17 @@ use std::sync::Arc;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
+use starling_base::{Instant, Span};
 use starling_host::log_files::{self, Position, part};
+use starling_host::{clock, nfs};
 
 use super::mask::{Masker, Patterns};
 use super::sampler::Listener;
 
 /// Read at once; other streams get their turn in between.
 const CHUNK: usize = 64 << 10;
+/// How long output may stay in an NFS client's cache, where the peer does not see it.
+const FLUSH_AFTER: Span = Span::secs(1);
 
 /// How long the end of an attempt waits for a reader of its echo who takes nothing.
 pub const READER_SECS: i64 = 5;
@@ -148,12 +152,14 @@ impl RotatingFile {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
+        // Closing it sends the rest to a file server, before readers take it for complete.
+        self.file = None;
         let _ = Position { rotating: true, ..self.position }.write(&self.path);
         let renamed = self.rename_files();
         if renamed.is_ok() {
             self.position.start += self.size;
         }
-        (self.file, self.size) = (None, 0);
+        self.size = 0;
         self.publish();
         renamed
     }
@@ -198,6 +204,8 @@ pub struct Stream {
     listener: Option<Listener>,
     /// The job has written since this was last asked.
     was_active: bool,
+    /// When [`Self::copy`] is to be called, even without new output.
+    pub(super) flush_at: Option<Instant>,
 }
 
 impl Stream {
@@ -213,6 +221,7 @@ impl Stream {
             copy: None,
             listener: None,
             was_active: false,
+            flush_at: None,
         })
     }
 
@@ -250,6 +259,9 @@ impl Stream {
 
     /// Copies what is there, at most one chunk. Where the reader of an echo stalls, the job waits, never the guard.
     pub fn copy(&mut self) {
+        if self.flush_at.take_if(|at| *at <= clock::now()).is_some() {
+            self.flush();
+        }
         let most = self.piece();
         for _ in 0..CHUNK / most {
             if !(self.file.echo.is_none_or(|to| has_room(to, 0)) && self.copy_piece()) {
@@ -264,12 +276,18 @@ impl Stream {
             if !self.copy_piece() && !self.release_held() {
                 // The last line may lack its end.
                 self.listener.iter_mut().for_each(|listener| listener.hear(b"\n"));
-                return;
+                return self.flush();
             }
         }
         self.file.lost += std::mem::take(&mut self.ready).len() as u64;
         self.file.lost +=
             self.pipe.take().and_then(|pipe| rustix::io::ioctl_fionread(pipe).ok()).unwrap_or(0);
+    }
+
+    fn flush(&self) {
+        for error in self.file.file.iter().chain(&self.copy).filter_map(|file| nfs::flush(file).err()) {
+            note(&format!("the file server has refused some of the job's output: {error}"));
+        }
     }
 
     /// Whether the job has written since the last call.
@@ -281,6 +299,7 @@ impl Stream {
     pub(super) fn warn(&mut self, text: &str) {
         if self.file.echo.is_none_or(|to| has_room(to, 0)) {
             self.file.write(format!("starling: warning: {text}\n").as_bytes());
+            self.flush();
         }
     }
 
@@ -325,6 +344,7 @@ impl Stream {
 
     fn write(&mut self, bytes: &[u8]) {
         self.was_active = true;
+        self.flush_at.get_or_insert_with(|| clock::now() + FLUSH_AFTER);
         self.listener.iter_mut().for_each(|listener| listener.hear(bytes));
         if let Some(Err(error)) = self.copy.as_mut().map(|copy| copy.write_all(bytes)) {
             // A file that ends early is better than one with a gap.

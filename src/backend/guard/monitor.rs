@@ -55,7 +55,7 @@ pub(super) struct Monitor {
 }
 
 impl Monitor {
-    /// None if there is nothing to follow. A byte written to `wake` makes the guard look.
+    /// None if there is nothing to follow. A write to `wake` makes the guard look.
     pub fn start(spec: &GuardSpec, dir: &AttemptDir, wake: &File, since: u64) -> io::Result<Option<Self>> {
         let (share, stall_timeout) = (share(spec), spec.options().stall_timeout);
         let memory = spec.variable(MEMORY_VARIABLE).and_then(|bytes| bytes.parse::<u64>().ok());
@@ -180,7 +180,7 @@ impl Thread {
             let is_between_saves = state.saving.is_some_and(|(saving, _)| saving != Saving::Yes);
             if is_urgent && is_between_saves || state.has_stalled || !state.unlogged.is_empty() {
                 // It does not block, and a full pipe wakes the guard too.
-                let _ = self.wake.write(b"!");
+                let _ = self.wake.write(&1_u64.to_ne_bytes());
             }
             drop(state);
             let _ = nudged.recv_timeout(if is_urgent { PAUSE_URGENT } else { pause }.to_std());

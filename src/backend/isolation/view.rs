@@ -13,9 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, bail, ensure};
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
-use starling_host::say;
+use starling_host::{FileLock, nfs, say};
 use starling_model::JobSpec;
 use starling_model::mounts::{Base, Mount, PRIVATE_FOLDER};
 
@@ -206,7 +205,7 @@ impl View {
         let folder =
             mount.folder.as_ref().map(|folder| self.workdir.join(folder).components().collect::<PathBuf>());
         if let Some(folder) = &folder {
-            self.once(&format!("folder-{index}"), || {
+            self.once(&format!("folder-{index}"), folder, || {
                 make_folders(folder)?;
                 let Some(dataset) = dataset else { return Ok(()) };
                 if !plan.kept.iter().any(|kept| folder.starts_with(self.workdir.join(kept))) {
@@ -233,18 +232,23 @@ impl View {
                 }
             }
         };
-        if base == Base::Workdir { self.once(&format!("mount-{index}"), put) } else { put() }
+        if base == Base::Workdir { self.once(&format!("mount-{index}"), target, put) } else { put() }
     }
 
     /// Changes the working folder once, however many nodes share it. The others wait for the change.
-    fn once(&self, name: &str, change: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    fn once(
+        &self,
+        name: &str,
+        changed: &Path,
+        change: impl FnOnce() -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let path = self.workdir.join(PRIVATE_FOLDER).join(name);
-        let mut marker = OpenOptions::new().create(true).append(true).open(path)?;
         // Without locks, as on some parallel file systems, several nodes may make the same change.
-        let _ = flock(&marker, FlockOperation::LockExclusive);
-        if marker.metadata()?.len() == 0 {
+        let mut marker = FileLock::wait(OpenOptions::new().create(true).append(true).open(path)?);
+        nfs::refresh_below(&self.workdir, changed);
+        if marker.0.metadata()?.len() == 0 {
             change()?;
-            marker.write_all(b"done")?;
+            marker.0.write_all(b"done")?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use serde_json::json;
 use starling_base::Span;
 use starling_client::client::ClientFailure;
 use starling_client::documents::ErrorBody;
-use starling_host::{clock, say};
+use starling_host::{clock, nfs, say};
 use starling_model::files::{STREAM_FAILED_SUFFIX, STREAMING_SUFFIX};
 
 use crate::output::plain;
@@ -78,8 +78,10 @@ fn has_arrived(root: &Path, path: &Path) -> Result<bool, Failure> {
         PathBuf::from(name)
     };
     // The markers are read first, because the stream may end between the two looks.
+    root.parent().into_iter().for_each(nfs::refresh);
     let streaming = marker(STREAMING_SUFFIX).exists();
     let failed = std::fs::read_to_string(marker(STREAM_FAILED_SUFFIX)).ok();
+    nfs::refresh_below(root, path.strip_prefix(root).unwrap_or(path));
     match (path.symlink_metadata(), failed) {
         (Ok(found), _) if !found.is_dir() => Ok(true),
         (_, Some(why)) => {

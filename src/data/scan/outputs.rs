@@ -264,6 +264,7 @@ fn resolve(root: &Path, named: &Path) -> std::result::Result<PathBuf, SkipReason
     if !named.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
         return Err(SkipReason::Outside);
     }
+    starling_host::nfs::refresh_below(root, named);
     let real = root.join(named).canonicalize().map_err(|error| reason(&error))?;
     let inside = real.strip_prefix(root).map_err(|_| SkipReason::Outside)?;
     if inside.ancestors().any(|above| is_state_folder(&root.join(above))) {

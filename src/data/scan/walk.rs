@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FileType, Stat};
 use rustix::io::Errno;
+use starling_host::nfs;
 
 use super::report::{Report, SkipReason};
 use super::rules::is_state_folder;
@@ -41,6 +42,7 @@ pub(super) struct Walk {
     /// The walk stopped early, far beyond the limits.
     pub truncated: bool,
     found_max: usize,
+    on_nfs: bool,
 }
 
 impl Walk {
@@ -48,7 +50,8 @@ impl Walk {
     pub fn new(root: Folder, limits: Limits) -> Self {
         let found_max = limits.files.saturating_add(limits.folders()).saturating_add(300_000).min(4_000_000);
         let (found, report) = (Vec::new(), Report::default());
-        Self { root, found, report, truncated: false, found_max: found_max as usize }
+        let on_nfs = nfs::holds(root.path());
+        Self { root, found, report, truncated: false, found_max: found_max as usize, on_nfs }
     }
 
     /// Adds one path, but not its content, and says whether it is a folder to descend into.
@@ -84,6 +87,11 @@ impl Walk {
         let mut queue = VecDeque::from([start.to_owned()]);
         while let Some(folder) = queue.pop_front() {
             let room = self.found_max.saturating_sub(self.found.len());
+            let absolute = self.root.path().join(&folder);
+            if self.on_nfs {
+                let names = self.root.names(&folder, room).unwrap_or_default();
+                names.iter().for_each(|name| nfs::refresh(&absolute.join(name)));
+            }
             let mut names = match self.root.list(&folder, room + 1) {
                 Ok(names) => names,
                 Err(error) => {
@@ -96,11 +104,11 @@ impl Walk {
                 self.truncated = true;
                 self.report.add(&folder, SkipReason::OverLimit);
             }
-            let absolute = self.root.path().join(&folder);
             filter.enter(&absolute)?;
             for (name, stat) in names {
                 let path = folder.join(&name);
-                let skip = if name.as_bytes().starts_with(STAGING_PREFIX.as_bytes()) {
+                let skip = if name.as_bytes().starts_with(STAGING_PREFIX.as_bytes()) || nfs::is_deleted(&name)
+                {
                     Some(SkipReason::Generated)
                 } else {
                     filter.skip(&absolute, &name, file_type(&stat) == FileType::Directory)

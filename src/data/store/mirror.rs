@@ -209,6 +209,7 @@ impl Mirror {
             reader.read(&chunk, bytes)?;
             file.write_all(bytes).map_err(failed)?;
         }
+        starling_host::nfs::flush(&file).map_err(failed)?;
         rustix::fs::fchmod(&file, read_only(entry.kind.is_executable())).map_err(|e| failed(e.into()))
     }
 

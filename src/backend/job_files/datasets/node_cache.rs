@@ -157,6 +157,11 @@ pub fn take_plan(rank: &mut RankSpec) -> Option<String> {
 /// A dataset that cannot be copied is read from the cluster's copy, and the job's log says so.
 pub fn carry_out(plan: &str, rank: &mut RankSpec) -> Vec<File> {
     let Ok(plan) = serde_json::from_str::<Plan>(plan) else { return Vec::new() };
+    if starling_host::nfs::holds(&plan.folder) {
+        // The lock on a folder stays within a node, so another node would evict what this job reads.
+        say!("starling: node_cache.path is on NFS, so it is not used. Name a folder on the node's own disk");
+        return Vec::new();
+    }
     let (cache, mut locks) = (NodeCache::new(plan.folder.clone(), plan.bytes.0), Vec::new());
     for Planned { tree, path } in &plan.datasets {
         let found =

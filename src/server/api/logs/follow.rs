@@ -139,7 +139,11 @@ impl Stream {
     fn read_current(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
         let Some(part) = &self.current else { return Ok(None) };
         let (offset, mut data) = (self.offset, vec![0; DATA_BYTES_MAX]);
-        let count = part.file.read_at(&mut data, offset - part.range.start)?;
+        let count = match part.file.read_at(&mut data, offset - part.range.start) {
+            // On NFS, a file that another machine's rotation has deleted is gone at once.
+            Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => 0,
+            count => count?,
+        };
         data.truncate(count);
         self.offset += count as u64;
         Ok((count > 0).then_some((offset, data)))
@@ -182,6 +186,7 @@ impl Stream {
 /// The files of a stream with their ages, oldest first. Each range starts at 0.
 fn open_parts(newest: &Path) -> io::Result<Vec<(u32, Part)>> {
     let (mut parts, mut absent) = (Vec::new(), 0);
+    newest.parent().into_iter().for_each(starling_host::nfs::refresh);
     for age in 0.. {
         match starling_host::shared_folder::open_file(&log_files::part(newest, age)) {
             Ok(file) => {

@@ -1,0 +1,63 @@
+//! The copies of the peer's binary that the nodes run as guards.
+//!
+//! NFS does not keep a replaced file for other machines, so a guard would die at its next page fault. Each build therefore
+//! has a name of its own, and stays for as long as an attempt needs it.
+
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+use std::{fs, io};
+
+use starling_backend::files::sync;
+
+/// A link to the copy that new attempts get. Only the peer reads it, because a node could remember an older target.
+const CURRENT: &str = "current";
+const PREFIX: &str = "starling-";
+
+pub(crate) fn current(folder: &Path) -> PathBuf {
+    folder.join(fs::read_link(folder.join(CURRENT)).unwrap_or_else(|_| CURRENT.into()))
+}
+
+/// Makes a copy of this binary the current one.
+pub(crate) fn place(binary: &Path, folder: &Path) -> io::Result<()> {
+    // Running attempts wait for their lease while a peer restarts, and reading both files can take seconds. So the copy
+    // is stamped with the time at which the binary was installed, which no package can preset.
+    let (source, before) = (fs::metadata(binary)?, current(folder));
+    let installed = UNIX_EPOCH + Duration::new(source.ctime().unsigned_abs(), source.ctime_nsec() as u32);
+    if let Ok(copy) = fs::metadata(&before)
+        && copy.len() == source.len()
+        && (copy.modified()? == installed || fs::read(binary)? == fs::read(before)?)
+    {
+        return Ok(());
+    }
+    let name = format!("{PREFIX}{}-{:08x}", env!("CARGO_PKG_VERSION"), rand::random::<u32>());
+    let (path, link) = (folder.join(&name), folder.join(format!("{name}.link")));
+    let make = || {
+        let mut copy = fs::File::create_new(&path)?;
+        copy.set_permissions(fs::Permissions::from_mode(0o700))?;
+        io::copy(&mut fs::File::open(binary)?, &mut copy)?;
+        // Without the stamp, the next start compares the bytes.
+        let _ = copy.set_modified(installed);
+        copy.sync_all()?;
+        symlink(&name, &link)
+    };
+    make().inspect_err(|_| drop(fs::remove_file(&path)))?;
+    fs::rename(link, folder.join(CURRENT))?;
+    sync(folder)
+}
+
+/// Removes the older copies that none of these batch scripts names.
+pub(crate) fn remove_unused(folder: &Path, scripts: &[String]) {
+    let current = current(folder);
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let path = entry.path();
+        let word = starling_base::text::shell_quoted(&path.display().to_string()) + " ";
+        if entry.file_name().as_encoded_bytes().starts_with(PREFIX.as_bytes())
+            && path != current
+            && !scripts.iter().any(|script| script.contains(&word))
+        {
+            // The next start tries again.
+            let _ = fs::remove_file(path);
+        }
+    }
+}

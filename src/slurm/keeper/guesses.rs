@@ -1,0 +1,60 @@
+//! Ends attempts whose guards seem to have left no result, without ever replacing one that they did leave.
+
+use std::{fs, io};
+
+use starling_backend::files::{AttemptDir, Ended, read_json, sync, write_json};
+use starling_backend::hold::open;
+use starling_model::Outcome;
+use starling_protocol::api::AttemptKey;
+
+use super::Keeper;
+use super::folders::may_run;
+
+/// How a gang ended that lost a node. The other guards' results stay beside it, but only show what followed from the loss.
+const LOST_NODE: &str = "lost-node.json";
+
+impl Keeper {
+    /// Ends an attempt as the peer supposes it to have ended, unless its guards have reported after all.
+    pub(super) fn guess_end(&self, key: AttemptKey, mut guess: Ended) {
+        let Some(parts) = open(&self.live).get(&key).map(|live| live.kept.parts) else { return };
+        let (dir, nodes) = (self.dir(key), self.node_dirs(key, parts));
+        let succeeded =
+            |node: &AttemptDir| matches!(node.ended(), Ok(Some(end)) if end.outcome == Outcome::Exited(0));
+        if parts > 0 && nodes.iter().all(succeeded) {
+            guess.outcome = Outcome::Exited(0);
+        }
+        let stands = write_unless_ended(&dir, &guess).and_then(|is_written| {
+            if is_written || !nodes.iter().any(may_run) {
+                return Ok(is_written);
+            }
+            write_json(&dir.file(LOST_NODE), &guess).and_then(|()| sync(dir.path())).map(|()| true)
+        });
+        match stands {
+            Ok(true) if guess.outcome != Outcome::Exited(0) => self.close(key, guess),
+            Ok(_) => self.check(key),
+            // It is tried again at the next look.
+            Err(error) => {
+                tracing::error!(%key, trace = dir.trace(), %error, "cannot record how an attempt ended")
+            }
+        }
+    }
+}
+
+/// The end of a whole attempt, as its first guard or the peer has recorded it.
+pub(super) fn recorded_end(dir: &AttemptDir) -> io::Result<Option<Ended>> {
+    Ok(dir.ended()?.map(|ended| read_json(&dir.file(LOST_NODE)).unwrap_or(ended)))
+}
+
+/// Returns false if the folder has a result already. A file server refuses the link then, whatever its client has cached.
+pub(super) fn write_unless_ended(dir: &AttemptDir, guess: &Ended) -> io::Result<bool> {
+    let aside = dir.file(&format!("guess-{:08x}", rand::random::<u32>()));
+    let linked = write_json(&aside, guess).and_then(|()| fs::hard_link(&aside, dir.file("ended")));
+    // What cannot be removed goes with the folder.
+    let _ = fs::remove_file(&aside).or_else(|_| fs::remove_file(aside.with_extension("tmp")));
+    match linked {
+        Ok(()) => sync(dir.path()).map(|()| true),
+        Err(_) if dir.ended()?.is_some() => Ok(false),
+        // The disk is full or has no hard links, or the job's user has put something else under the name.
+        Err(_) => dir.write_ended(guess).map(|()| true),
+    }
+}
