@@ -51,6 +51,7 @@ fn attempt(number: u64, started_ms: u64, rng: &mut Rng) -> AttemptUsage {
         first: true,
         queued_at: Some(WallTime(started_ms - rng.below(600_000))),
         placed_at: Some(WallTime(started_ms)),
+        held_at: None,
         started_at: Some(WallTime(started_ms)),
         end: Some((Outcome::Exited((rng.below(10) == 0).into()), WallTime(started_ms + ran_ms))),
     }

@@ -36,10 +36,12 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
+        # Otherwise each new pod would make the keys readable, and stored files writable, for that group.
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: peer
-        image: starling
+        image: localhost/starling
         args: [up, --config, /etc/starling/starling.toml, --state, /var/lib/starling]
         env:
         - name: STARLING_POD_IP

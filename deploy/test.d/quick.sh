@@ -47,7 +47,7 @@ plan_quick() {
         asked+=(slurm)
     fi
     if is_touched target kubernetes || is_touched edited starling-kubernetes || is_touched edited starling-backend ||
-        grep -q '^deploy/kubernetes/' <<<"$files"; then
+        grep -qE '^deploy/(kubernetes|helm)/' <<<"$files"; then
         asked+=(kubernetes)
     fi
     echo "Changed files: $(grep -c . <<<"$files"). Affected crates: $(sed -n 's/^affected //p' <<<"$touched" | xargs)"

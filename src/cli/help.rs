@@ -112,6 +112,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ]),
         ("user", &[
             "starling user add ada --role member --tenant vision",
+            "starling user invite ada --tenant vision",
             "starling user set ada --tenant vision --tenant speech --priority-max 70",
             "starling user list",
             "starling user show ada",

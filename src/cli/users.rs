@@ -19,6 +19,8 @@ use super::{Asking, CommandResult, Failure, Reply};
 pub enum UserCommand {
     /// Add a user
     Add(UserArgs),
+    /// Add a user if need be, and print an invitation for `starling login --token -` that is valid for 30 days
+    Invite(UserArgs),
     /// Change a user's role, tenants or priority ceiling
     Set(UserArgs),
     /// List the users
@@ -81,6 +83,14 @@ pub struct UserArgs {
 }
 
 impl UserArgs {
+    /// Whether every flag that was given agrees with this user.
+    fn describe(&self, user: &UserDocument) -> bool {
+        let [given, has] = [&self.tenants, &user.tenants].map(std::collections::BTreeSet::from_iter);
+        (given.is_empty() || given == has)
+            && self.role.is_none_or(|role| role == user.role)
+            && self.priority_max.is_none_or(|most| most == user.priority_max)
+    }
+
     fn body(&self) -> Value {
         let tenants = Some(&self.tenants).filter(|tenants| !tenants.is_empty());
         json!({ "role": self.role, "tenants": tenants, "priority_max": self.priority_max })
@@ -105,16 +115,11 @@ fn path(name: &str, rest: &str) -> String {
 pub async fn user(asking: &Asking, command: UserCommand) -> CommandResult {
     match command {
         UserCommand::Add(args) => {
-            if args.tenants.is_empty() && args.role != Some(Role::Admin) {
-                let hint = "name one with --tenant, or all with --tenant '*'";
-                return Err(Failure::usage("a viewer or a member needs a tenant", hint));
-            }
-            let mut body = args.body();
-            body["name"] = args.name.into();
-            let user: UserDocument = send(asking, Method::POST, "/v1/users", body).await?;
+            let user = add(asking, &args).await?;
             let next = format!("Create a token with `starling user token {}`.\n", plain(&user.name));
             Ok(Reply::new(&user, users_text(asking, std::slice::from_ref(&user)) + &next))
         }
+        UserCommand::Invite(args) => invite(asking, &args).await,
         UserCommand::Set(args) => {
             if args.tenants.is_empty() && args.role.is_none() && args.priority_max.is_none() {
                 return Err(Failure::usage("nothing to change", "give --role, --tenant or --priority-max"));
@@ -177,6 +182,36 @@ pub async fn user(asking: &Asking, command: UserCommand) -> CommandResult {
             Ok(Reply::new(&list, text))
         }
     }
+}
+
+async fn add(asking: &Asking, args: &UserArgs) -> Result<UserDocument, Failure> {
+    if args.tenants.is_empty() && args.role != Some(Role::Admin) {
+        let hint = "name one with --tenant, or all with --tenant '*'";
+        return Err(Failure::usage("a viewer or a member needs a tenant", hint));
+    }
+    let mut body = args.body();
+    body["name"] = args.name.as_str().into();
+    send(asking, Method::POST, "/v1/users", body).await
+}
+
+/// An invitation is a token together with the fingerprint of the root that its user should trust.
+async fn invite(asking: &Asking, args: &UserArgs) -> CommandResult {
+    let trust: TrustDocument = asking.client.get("/v1/trust").await?;
+    let known: UserList = asking.client.get("/v1/users").await?;
+    match known.users.iter().find(|user| user.name == args.name) {
+        None => drop(add(asking, args).await?),
+        Some(user) if args.describe(user) => {}
+        Some(_) => {
+            let hint = "leave out the flags, or change the user with `starling user set`";
+            return Err(Failure::usage("a user of that name exists, and has other rights", hint));
+        }
+    }
+    let issued: IssuedTokenDocument =
+        send(asking, Method::POST, &path(&args.name, "/tokens"), json!({ "ttl": "30d" })).await?;
+    let invitation = plain(&format!("{}#{}", issued.token, trust.fingerprint));
+    let mut document = json!(issued);
+    document["invitation"] = invitation.as_str().into();
+    Ok(Reply::new(&document, invitation + "\n"))
 }
 
 /// The new token takes the old one's place in the saved contexts. If it is in none, it is printed.

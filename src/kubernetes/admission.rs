@@ -126,7 +126,7 @@ fn run_as_non_root(pod: &mut Value) {
 
 /// Sends a pod template as a dry run until it is accepted or nothing more can be added. Returns what was added, and the
 /// last answer. With `strict`, unknown fields are errors.
-async fn negotiate(
+pub(super) async fn negotiate(
     api: &Api,
     namespace: &str,
     template: &mut Value,
@@ -204,6 +204,12 @@ pub(super) async fn checks(api: &Api, config: &KubernetesConfig, map: &NodeMap) 
         });
     }
     let mut found = futures::future::join_all(trials).await;
+    found.extend(config.image.is_none().then(|| Check {
+        verdict: Verdict::Warning,
+        about: "image",
+        text: "jobs that name no image cannot run at this cluster".into(),
+        advice: "Set kubernetes.image, and restart the peer.".into(),
+    }));
     if places.len() > NAMESPACES_MAX {
         let text = format!("{} more namespaces were not checked", places.len() - NAMESPACES_MAX);
         found.push(Check { verdict: Verdict::Passed, about: "pods", text, advice: String::new() });

@@ -175,6 +175,7 @@ fn dra_devices_are_counted_and_requested_by_product() {
             [&node("n", json!({}), has)],
             &rules,
             offers(slices.iter(), claims.iter(), &rules),
+            &Pools::new(),
         )
     };
     let map = with(json!({}));
@@ -189,4 +190,39 @@ fn dra_devices_are_counted_and_requested_by_product() {
     let selector = r#"device.attributes["gpu.nvidia.com"].productName == "NVIDIA H100 80GB HBM3""#;
     assert_eq!(exactly["selectors"][0]["cel"]["expression"], selector);
     assert_eq!(models(&with(json!({ "nvidia.com/gpu": "4" }))), [("gpu", 4)], "they are not counted twice");
+}
+
+#[test]
+fn what_a_pool_lacks_is_full_and_selected_by_its_label() {
+    use starling_model::config::ExtraConfig;
+    let text =
+        "[node_pools.big]\nlabel = 'pool=big'\ncount = 3\ngpu = 'L4'\ngpus = 2\ncpus = 8\nmemory = '32GiB'";
+    let extra = ExtraConfig::check(text).expect("valid");
+    assert_eq!(ExtraConfig::check(&extra.to_toml()).as_ref(), Ok(&extra));
+    for (good, bad) in [("pool=big", "pool"), ("count = 3", ""), ("gpus = 2", ""), ("count = 3", "count = 0")]
+    {
+        assert!(ExtraConfig::check(&text.replace(good, bad)).is_err(), "{good}");
+    }
+    let nodes = [
+        node("booting", json!({ "pool": "big" }), json!({})),
+        node("ready", json!({ "pool": "big" }), json!({ "nvidia.com/gpu": "2" })),
+    ];
+    let mut map = NodeMap::with_devices(&nodes, &Rules::default(), Offers::new(), &extra.node_pools);
+    map.declare(&extra.node_pools, false);
+    assert_eq!(models(&map), [("", 0), ("L4", 2), ("L4", 2)]);
+    assert_eq!(held(&map, &[]), [(2, 2, 8_000), (3, 2, 8_000)]);
+    assert_eq!(asked(&map, 2, &["L4"], &[]), ("nvidia.com/gpu", true));
+    assert_eq!([3, 4].map(|pods| map.fits([], pods, 2, MilliCpu(1), Bytes(0))), [true, false]);
+}
+
+#[test]
+fn a_quota_leaves_whole_nodes_free_and_disks_limit_the_ranks() {
+    let has = json!({ "nvidia.com/gpu": "4", "ephemeral-storage": "10Gi" });
+    let map = map(&["a", "b", "c"].map(|name| node(name, json!({ PRODUCT: H100 }), has.clone())));
+    let mut ours = load(json!({ "nodeName": "a" }), json!({ "nvidia.com/gpu": "1" }), json!({}));
+    ours.ours = Some((key(1), "mark".into(), 0));
+    let state = map.state_within([&ours], |_, _| true, &[("nvidia.com/gpu".into(), 6)].into());
+    assert_eq!(Vec::from_iter(state.others.iter().map(|held| (held.node, held.gpus))), [(0, 3), (2, 3)]);
+    let lacks = |(pods, gib)| map.lacks_disk(&[], (1, MilliCpu(1), Bytes(0)), pods, Bytes::gib(gib));
+    assert_eq!([(1, 11), (3, 6), (4, 6), (6, 5)].map(lacks), [true, false, true, false]);
 }

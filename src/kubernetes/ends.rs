@@ -181,6 +181,9 @@ impl Keeper {
             };
             live.note = Some(format!("killed for memory: OOMKilled{limit}"));
         }
+        if let Some(why) = pod.trouble.as_ref().filter(|why| mine && why.is_over_disk_limit()) {
+            live.note = Some(format!("killed for disk space: {}", why.to_string().trim_end()));
+        }
         let killed = mine && guarded && pod.was_killed() && pod.last_word().is_none();
         if killed && pod.over {
             live.note = Some("its supervisor was killed, most likely for memory".into());
@@ -226,9 +229,12 @@ impl Keeper {
             Outcome::Cancelled
         } else if taken_back {
             Outcome::Stopped(TAKEN_BACK.into())
+        } else if there && !pod.over && pod.trouble.is_none() {
+            return self.guard_ended(key, pod.index, word);
         } else {
             pod.trouble.as_ref().map_or(word.outcome.clone(), |why| match why {
                 Trouble::Deadline => Outcome::TimedOut,
+                why if why.is_over_disk_limit() => Outcome::Signaled(9),
                 why => Outcome::Stopped(why.to_string()),
             })
         };
@@ -474,6 +480,11 @@ impl Keeper {
             }
             return;
         }
+        if self.keeps_places.load(std::sync::atomic::Ordering::Relaxed)
+            && super::waits::no_room(live).is_some()
+        {
+            live.pending_since = Some(now);
+        }
         let age = now.since(live.since);
         let stopped = live.hold.stop.map(|(stop, _)| stopped_by(stop.reason));
         let late = || {
@@ -521,6 +532,7 @@ impl Keeper {
             let single = live.kept.parts == 1;
             let left = unseen && !live.pods.is_empty();
             let fits = (single
+                || live.queues_without_room(age)
                 || sight.fresh && self.fits(&live.kept, sight.pods.read().values().map(|(load, _)| load)))
                 && !left;
             live.doing =

@@ -131,11 +131,12 @@ impl<T: Object, V: Clone + Send + 'static> Feed<T, V> {
     pub async fn run(self, api: Arc<Api>, stop: CancellationToken) {
         tokio::select! { biased;
             () = stop.cancelled() => {}
-            () = self.follow(&api) => {}
+            () = self.follow(&api, false) => {}
         }
     }
 
-    async fn follow(self, api: &Api) {
+    /// Returns only with `until_forbidden`, when the server says that this account may not.
+    pub(super) async fn follow(&self, api: &Api, until_forbidden: bool) {
         let mut pause = PAUSE_MIN;
         let mut version: Option<String> = None;
         loop {
@@ -148,6 +149,9 @@ impl<T: Object, V: Clone + Send + 'static> Feed<T, V> {
                 }
                 Err(error) => {
                     self.mirror.fails(&error);
+                    if until_forbidden && matches!(error, ApiError::Refused(403, _)) {
+                        return;
+                    }
                     tracing::info!(folder = %self.folder, %error, "a watch broke");
                     tokio::time::sleep(jittered(pause)).await;
                     pause = pause.scale(2, 1).min(PAUSE_MAX);

@@ -15,7 +15,7 @@ use starling_backend::local::LogLimits;
 use starling_base::Span;
 use starling_host::clock;
 
-use super::api::{Api, ApiError, escape};
+use super::api::{Api, ApiError, escape, unknown};
 use super::pods::PodView;
 use super::stream::Lines;
 
@@ -28,6 +28,8 @@ const SILENCE_NOTED: Span = Span::secs(3_600);
 /// Written when Kubernetes no longer has the last line that was read.
 const ROTATED: &[u8] =
     b"[starling: an unknown number of bytes may be missing: the kubelet rotated the pod's log before it was read]\n";
+/// Begins an error that came in place of a container's output.
+const KUBELET_SAYS: &str = "the kubelet says: ";
 /// Tries after the container has ended.
 const TRIES: u32 = 5;
 
@@ -140,7 +142,8 @@ impl Follower {
                 Ok(()) => (failures, reached_end) = (0, true),
                 Err(ApiError::Absent | ApiError::Refused(404, _)) => break,
                 Err(error) => {
-                    reached_end &= was_over;
+                    // An evicted pod loses its container before its status says that it has ended.
+                    reached_end &= was_over || error.to_string().starts_with(KUBELET_SAYS);
                     failures += u32::from(was_over);
                     tracing::info!(pod = %self.pod, trace = self.trace, %error, "the output of a pod cannot be read");
                     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -206,6 +209,11 @@ async fn copy(
             None => {
                 let Some(space) = piece.iter().position(|b| *b == b' ') else { continue };
                 let at = String::from_utf8_lossy(&piece[..space]).into_owned();
+                if !at.starts_with(|c: char| c.is_ascii_digit()) {
+                    // A kubelet that fails after it has sent its status line writes the error into the stream.
+                    note(place);
+                    return Err(unknown(format!("{KUBELET_SAYS}{:.300}", String::from_utf8_lossy(&piece))));
+                }
                 same += u64::from(at == until);
                 let is_old = !until.is_empty() && (before(&at, &until) || (at == until && same <= seen));
                 (at, !is_old, &piece[space + 1..])
@@ -280,6 +288,12 @@ mod tests {
         assert_eq!(read(&mut place, &lines).await, "a\nhalf\n\r1%\r2%\n");
         let text = read(&mut place, &[(9, "late\n")]).await;
         assert!(text.contains("2%\n[starling: an unknown number") && text.ends_with("]\nlate\n"), "{text}");
+
+        let error =
+            kube::client::Body::from(b"unable to retrieve container logs for containerd://1".to_vec());
+        let mut file = RotatingFile::new(path.clone(), 1_000, 2);
+        assert!(copy(Lines::new(error, SILENCE), &mut place, &mut file, &|_| {}).await.is_err());
+        assert_eq!(fs::read_to_string(&path).expect("reads"), text);
     }
 
     #[test]

@@ -29,6 +29,8 @@ const SAMPLES: &str = "samples";
 #[derive(Debug, Default)]
 pub(super) struct Health {
     pub restrictions: Restrictions,
+    /// The account may not read nodes, so the declared ones are assumed to exist.
+    pub nodes_forbidden: bool,
     /// The nodes as of the last map.
     statuses: Vec<NodeStatus>,
 }
@@ -72,7 +74,9 @@ impl Keeper {
             nodes.iter().copied().filter(|node| cordon(node).is_none()),
             rules,
             devices,
+            &self.config.pod_template.pools,
         );
+        map.declare(&self.config.pod_template.pools, open(&self.health).nodes_forbidden);
         let cordoned = nodes
             .iter()
             .filter_map(|node| Some((node.metadata.name.clone(), format!("cordoned: {}", cordon(node)?))));

@@ -75,6 +75,9 @@ pub struct Kept {
     /// The files that its guards move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfers: Option<Transfers>,
+    /// Its tenant.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub tenant: String,
     /// Its tenant's own namespace. None means the peer's default one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
@@ -120,6 +123,9 @@ pub fn prepare(
     };
     let argv = program(spec);
     let guarded = config.guard_image.is_some() && line.is_some() && argv.is_some();
+    if starling_protocol::allocation::is_queued(command) {
+        super::allocations::check(spec, guarded)?;
+    }
     let has_files = spec.files.is_some() || has_mounts;
     let is_replica = spec.requirements.replica.is_some();
     if !guarded
@@ -204,6 +210,7 @@ pub fn prepare(
         files,
         group: whole.group(),
         transfers: transfers.clone(),
+        tenant: spec.tenant.clone(),
         namespace: config.namespace_of(&spec.tenant).cloned(),
         models: whole.needs.models.clone(),
         together: spec.is_sync_gang(),
@@ -211,7 +218,16 @@ pub fn prepare(
         named: !request.hosts.is_empty(),
         success: request.success,
     };
-    let more = |aside: &Path| starling_backend::files::write_json(&aside.join("kubernetes.json"), &kept);
+    let disk = pod_files::requested(&kept.job["spec"]["template"]["spec"]);
+    if map.lacks_disk(&kept.models, (kept.gpus, kept.cpus, kept.memory), kept.parts, disk) {
+        return Err(format!(
+            "each of its pods needs {disk} of ephemeral storage for code, checkpoints and datasets, which the nodes here lack"
+        ));
+    }
+    let more = |aside: &Path| {
+        starling_backend::queued::close_gate(aside, command)?;
+        starling_backend::files::write_json(&aside.join("kubernetes.json"), &kept)
+    };
     match dir.prepare_with(&guard, binding, &more) {
         Ok(true) => Ok(Some(kept)),
         Ok(false) => Ok(None),

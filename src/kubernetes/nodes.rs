@@ -4,6 +4,9 @@
 //! A node of the core has one GPU model. So a Kubernetes node has one slot for each kind of GPU. Each slot has all of the
 //! node's CPU and memory, and what a pod takes of those is missing in all of its node's slots.
 
+mod limits;
+mod pools;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Bytes, MilliCpu};
@@ -13,6 +16,8 @@ use starling_model::report::{Item, NodesOut};
 use starling_model::{JobSpec, NodeCapacity, gpu};
 use starling_protocol::api::{AttemptKey, ClusterState, Held};
 
+use self::limits::PodNeeds;
+pub(super) use self::pools::Pools;
 use super::dra::{Holder, Offer, Offers};
 use super::gpus::{self, Kind, is_gpu};
 pub use super::load::Load;
@@ -57,6 +62,7 @@ pub struct NodeMap {
 /// A node as the core sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Slot {
+    /// Empty if the node is only declared.
     node: String,
     kind: Option<Kind>,
     total: Free,
@@ -64,6 +70,9 @@ struct Slot {
     pods: u64,
     /// Its devices that DRA has allocated.
     claimed: Vec<Holder>,
+    /// Its node's allocatable ephemeral storage.
+    disk: Option<Bytes>,
+    pool: Option<String>,
 }
 
 impl Slot {
@@ -140,7 +149,7 @@ impl NodeMap {
 
     /// Of the nodes that our pods may go to.
     pub fn new<'a>(nodes: impl IntoIterator<Item = &'a Node>, rules: &Rules) -> Self {
-        Self::with_devices(nodes, rules, Offers::new())
+        Self::with_devices(nodes, rules, Offers::new(), &Pools::new())
     }
 
     /// The same, with the GPUs that DRA drivers offer. A node's device plugins come first, because a driver beside them
@@ -149,6 +158,7 @@ impl NodeMap {
         nodes: impl IntoIterator<Item = &'a Node>,
         rules: &Rules,
         mut devices: Offers,
+        pools: &Pools,
     ) -> Self {
         let mut map = Self::default();
         let mut alike: BTreeMap<(Option<String>, u64, u64, u64), Vec<Slot>> = BTreeMap::new();
@@ -162,7 +172,8 @@ impl NodeMap {
                 continue;
             }
             map.gpu_taints.extend(node.spec.taints.iter().map(|t| &t.key).filter(|key| is_gpu(key)).cloned());
-            for slot in slots_of(node, rules, devices.remove(name).unwrap_or_default()) {
+            for mut slot in slots_of(node, rules, devices.remove(name).unwrap_or_default()) {
+                slot.join(node, pools);
                 let Free { gpus, cpus, memory } = slot.total;
                 let model = slot.kind.as_ref().map(|kind| kind.model.clone());
                 alike.entry((model, gpus, cpus, memory)).or_default().push(slot);
@@ -274,6 +285,16 @@ impl NodeMap {
         pods: impl IntoIterator<Item = &'a Load>,
         ours: impl Fn(AttemptKey, &str) -> bool,
     ) -> ClusterState {
+        self.state_within(pods, ours, &BTreeMap::new())
+    }
+
+    /// The same under a quota of GPUs.
+    pub(super) fn state_within<'a>(
+        &self,
+        pods: impl IntoIterator<Item = &'a Load>,
+        ours: impl Fn(AttemptKey, &str) -> bool,
+        quota: &BTreeMap<String, u64>,
+    ) -> ClusterState {
         let mut usage = self.unused(&ours);
         let mut placed: BTreeMap<AttemptKey, BTreeMap<u32, u32>> = BTreeMap::new();
         let mut imminent = Vec::new();
@@ -306,6 +327,7 @@ impl NodeMap {
                 self.count(&mut usage, &slot.node, pod, None);
             }
         }
+        self.apply_quota(&mut usage, quota);
         // A node that takes no more pods has nothing free.
         let held = usage.iter().map(|u| if u.pods_left == 0 { u.held.plus(u.free) } else { u.held });
         let others = held.enumerate().filter(|(_, h)| *h != Free::default()).map(|(node, h)| Held {
@@ -352,7 +374,8 @@ impl NodeMap {
         count: u32,
         needs: (u32, MilliCpu, Bytes),
     ) -> bool {
-        self.room(models, pods, count, needs).into_values().map(u64::from).sum::<u64>() >= u64::from(count)
+        let now: u64 = self.room(models, pods, count, needs).into_values().map(u64::from).sum();
+        now.saturating_add(self.declared_room(models, needs)) >= u64::from(count)
     }
 
     /// How many such pods each node could take now, up to `count` for each of its slots.
@@ -369,7 +392,7 @@ impl NodeMap {
         }
         let one = Free { gpus: u64::from(gpus), cpus: cpus.0, memory: memory.0 };
         let mut room: BTreeMap<&str, u32> = BTreeMap::new();
-        for (at, slot) in self.slots.iter().enumerate() {
+        for (at, slot) in self.slots.iter().enumerate().filter(|(_, slot)| !slot.node.is_empty()) {
             let mut left = count;
             let suits =
                 models.is_empty() || slot.kind.as_ref().is_some_and(|kind| models.contains(&kind.model));
@@ -423,6 +446,8 @@ fn slots_of(node: &Node, rules: &Rules, devices: Vec<Offer>) -> Vec<Slot> {
         total: Free { gpus: u64::from(gpus), cpus, memory },
         pods: node.status.allocatable.get("pods").map_or(u64::MAX, |pods| units(pods)),
         claimed,
+        disk: node.status.allocatable.get("ephemeral-storage").map(|size| Bytes(units(size))),
+        pool: None,
     };
     let plugins = gpus::offered(node, rules);
     match (plugins.is_empty(), devices.is_empty()) {

@@ -13,7 +13,8 @@ use starling_backend::job_files::Trees;
 use starling_backend::job_files::channel::{CheckpointTransfers, DatasetTransfer, Mount, Transfers};
 use starling_base::{Bytes, TreeId};
 use starling_host::clock::TEST_CLOCK;
-use starling_model::files::{DatasetUse, StageMode, Tree};
+use starling_model::files::{DatasetUse, Tree};
+use starling_model::report::pod_terms::{DatasetPlaces, copies_on_disk};
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
 use starling_spool::{RANKS_VARIABLE, Settings, Spool};
@@ -25,7 +26,7 @@ use super::manifest::push;
 /// Where the job's container mounts datasets.
 const MOUNTS: &str = "/starling-data";
 /// Where the init container mounts the node's cache.
-const CACHE: &str = "/starling-cache";
+pub(super) const CACHE: &str = "/starling-cache";
 /// Less room than this is not requested, so that small jobs meet no quota on ephemeral storage.
 const REQUEST_MIN: Bytes = Bytes::gib(1);
 
@@ -49,10 +50,11 @@ pub(super) fn plan(
         kept: start.spec.options().checkpoint_paths,
         job_commits: matches!(start.restore, Restore::From { job_commits: true, .. }),
     });
+    let node_cache = config.node_cache.as_ref().map(|(_, bytes)| *bytes);
+    let mut is_cached = DatasetPlaces { node_cache, shared: false }.cache_filter();
     let dataset = |(index, used): (usize, &DatasetUse)| {
         let (stage, tree) = (files.stage_of(used), used.tree);
         let mount = |kind: &str, from| Mount { from, at: Path::new(MOUNTS).join(format!("{kind}/{index}")) };
-        let fits = config.node_cache.as_ref().is_some_and(|(_, room)| tree.bytes <= *room);
         let shared = config.shared_volume.as_ref().zip(views.get(&tree.id));
         DatasetTransfer {
             name: used.name.clone(),
@@ -61,8 +63,7 @@ pub(super) fn plan(
             bytes: tree.bytes,
             stage,
             root: Path::new(FOLDER).join(format!("data/{index}/{}", used.name)),
-            // A streaming job must not wait for the init container.
-            cached: (fits && stage != StageMode::Stream).then(|| mount("cached", tree.id.to_string().into())),
+            cached: is_cached(used, stage).then(|| mount("cached", tree.id.to_string().into())),
             shared: shared
                 .and_then(|((_, root), view)| Some(mount("shared", view.strip_prefix(root).ok()?.into()))),
         }
@@ -119,11 +120,7 @@ pub(super) fn extend(pod: &mut Value, start: &StartCommand, config: &KubernetesC
     {
         pod["terminationGracePeriodSeconds"] = (seconds + checkpoints.handover.0.div_ceil(1_000_000)).into();
     }
-    let needed = room(start, files);
-    if needed >= REQUEST_MIN {
-        // It is no limit, because nobody knows how much the job will write.
-        pod["containers"][0]["resources"]["requests"]["ephemeral-storage"] = needed.0.to_string().into();
-    }
+    request(pod, room(start, files));
     for dataset in &files.datasets {
         for (volume, mount) in [("starling-cache", &dataset.cached), ("starling-shared", &dataset.shared)] {
             let Some(Mount { from, at }) = mount else { continue };
@@ -137,26 +134,51 @@ pub(super) fn extend(pod: &mut Value, start: &StartCommand, config: &KubernetesC
         let claim = json!({ "claimName": claim, "readOnly": true });
         push(&mut pod["volumes"], json!({ "name": "starling-shared", "persistentVolumeClaim": claim }));
     }
-    if let (Some((on_node, _)), Some((at, _))) = (&config.node_cache, &files.node_cache) {
+    if let (Some((on_node, _)), Some(_)) = (&config.node_cache, &files.node_cache) {
         let folder = json!({ "path": on_node, "type": "DirectoryOrCreate" });
         push(&mut pod["volumes"], json!({ "name": "starling-cache", "hostPath": folder }));
-        let filler = json!({
-            "name": "cache", "image": config.guard_image, "args": ["guard", SECRET],
-            "env": [
-                { "name": TEST_CLOCK, "value": "" },
-                { "name": TRANSFER_STEP_VARIABLE, "value": TransferStep::Cache.name() },
-            ],
-            "volumeMounts": [
-                { "name": "starling-cache", "mountPath": at },
-                { "name": "starling-secret", "mountPath": SECRET, "readOnly": true },
-            ],
-            // The kubelet makes the folder for root.
-            "securityContext": {
-                "runAsUser": 0, "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] },
-            },
-        });
-        push(&mut pod["initContainers"], filler);
+        push(&mut pod["initContainers"], filler(config, TransferStep::Cache.name()));
     }
+}
+
+/// The container that writes the node's cache.
+pub(super) fn filler(config: &KubernetesConfig, step: &str) -> Value {
+    json!({
+        "name": "cache", "image": config.guard_image, "args": ["guard", SECRET],
+        "env": [
+            { "name": TEST_CLOCK, "value": "" },
+            { "name": TRANSFER_STEP_VARIABLE, "value": step },
+            { "name": "STARLING_POD_UID", "valueFrom": { "fieldRef": { "fieldPath": "metadata.uid" } } },
+        ],
+        "volumeMounts": [
+            { "name": "starling-cache", "mountPath": CACHE },
+            { "name": "starling-secret", "mountPath": SECRET, "readOnly": true },
+        ],
+        // The kubelet makes the folder for root.
+        "securityContext": {
+            "runAsUser": 0, "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] },
+        },
+    })
+}
+
+fn request(pod: &mut Value, needed: Bytes) {
+    if needed >= REQUEST_MIN {
+        // It is no limit, because nobody knows how much the job will write.
+        pod["containers"][0]["resources"]["requests"]["ephemeral-storage"] = needed.0.to_string().into();
+    }
+}
+
+/// The ephemeral storage that a pod requests.
+pub(super) fn requested(pod: &Value) -> Bytes {
+    let request = &pod["containers"][0]["resources"]["requests"]["ephemeral-storage"];
+    Bytes(request.as_str().map_or(0, super::objects::units))
+}
+
+/// Also requests room for the datasets that the node's cache was to hold.
+pub(super) fn request_without_cache(pod: &mut Value, files: &Transfers) {
+    let copied = files.datasets.iter().filter(|dataset| dataset.cached.is_some() && dataset.shared.is_none());
+    let uncounted = copied.filter(|dataset| copies_on_disk(dataset.stage, true) == 0);
+    request(pod, Bytes(uncounted.map(|dataset| dataset.bytes.0).fold(requested(pod).0, u64::saturating_add)));
 }
 
 /// What is known to go into the pod's `emptyDir`.
@@ -168,10 +190,7 @@ fn room(start: &StartCommand, files: &Transfers) -> Bytes {
         _ => 0,
     };
     let datasets = files.datasets.iter().map(|dataset| {
-        let copies = match dataset.stage {
-            StageMode::Follow => 2,
-            _ => u64::from(dataset.cached.is_none() && dataset.shared.is_none()),
-        };
+        let copies = copies_on_disk(dataset.stage, dataset.cached.is_some() || dataset.shared.is_some());
         dataset.bytes.0.saturating_mul(copies)
     });
     Bytes(

@@ -40,6 +40,18 @@ pub enum Trouble {
     Deleted(String),
 }
 
+impl Trouble {
+    /// Whether the pod was evicted for its own limit on storage, as it would be on any node. Only the message says so.
+    pub(super) fn is_over_disk_limit(&self) -> bool {
+        let causes = [
+            "exceeded its local ephemeral storage limit",
+            "ephemeral local storage usage exceeds",
+            "Usage of EmptyDir volume",
+        ];
+        matches!(self, Self::Evicted(why) if causes.iter().any(|words| why.contains(words)))
+    }
+}
+
 impl std::fmt::Display for Trouble {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -143,6 +155,7 @@ impl PodView {
         let ended = self.ended.as_ref()?;
         Some(match (&self.trouble, ended.exit_code) {
             (Some(Trouble::OutOfMemory), _) => Outcome::Signaled(9),
+            (Some(why), _) if why.is_over_disk_limit() => Outcome::Signaled(9),
             (Some(Trouble::Deadline), _) => Outcome::TimedOut,
             (
                 Some(
@@ -291,6 +304,20 @@ mod tests {
         assert_eq!(view(pulling).trouble, Some(Trouble::Pulling));
         let gated = json!({ "phase": "Pending", "conditions": [{ "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/3 nodes" }] });
         assert_eq!(view(gated).trouble, Some(Trouble::Unschedulable("0/3 nodes".into())));
+    }
+
+    #[test]
+    fn an_eviction_is_a_failure_only_for_the_pods_own_limit() {
+        for (message, fails) in [
+            ("Pod ephemeral local storage usage exceeds the total limit of containers 1Gi. ", true),
+            ("Container main exceeded its local ephemeral storage limit \"1Gi\". ", true),
+            ("Usage of EmptyDir volume \"tmp\" exceeds the limit \"1Gi\". ", true),
+            ("The node was low on resource: ephemeral-storage. ", false),
+        ] {
+            let ended = main(json!({ "terminated": { "exitCode": 143 } }));
+            let pod = view(json!({ "reason": "Evicted", "message": message, "containerStatuses": ended }));
+            assert_eq!(pod.outcome(true) == Some(Outcome::Signaled(9)), fails, "{message}");
+        }
     }
 
     #[test]

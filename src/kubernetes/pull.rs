@@ -13,16 +13,16 @@ use starling_host::clock;
 use starling_model::image::ImageName;
 
 use super::KubernetesConfig;
-use super::api::{Api, escape};
+use super::api::{Api, ApiError, escape};
 use super::nodes::NodeMap;
 use super::objects::{Meta, Node, Pod};
 
 /// Marks these Jobs and their pods, which have none of an attempt's labels.
 const LABEL: &str = "starling/pull";
 const NODES_AT_ONCE: usize = 16;
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Admission control or a queue may hold the pod back for good, and a job must not wait for that.
-const POD_WITHIN: Duration = Duration::from_secs(20);
+pub(super) const POD_WITHIN: Duration = Duration::from_secs(20);
 
 /// Pulls the image to every usable node, or else makes sure that one of them has it.
 pub async fn pull(
@@ -60,31 +60,46 @@ pub async fn pull(
 }
 
 /// Deletes the Job when its pull has ended or is no longer wanted. After a crash, its own deadline does that.
-struct Created(Arc<Api>, Meta);
+pub(super) struct Created(Arc<Api>, pub Meta);
+
+impl Created {
+    pub async fn new(api: &Arc<Api>, namespace: &str, job: &Value) -> Result<Self, ApiError> {
+        Ok(Self(api.clone(), api.create(&jobs_in(namespace), job).await?))
+    }
+
+    pub async fn pod(&self) -> Result<Option<Pod>, ApiError> {
+        let selector = format!(
+            "labelSelector={}",
+            escape(&format!("batch.kubernetes.io/controller-uid={}", self.1.uid))
+        );
+        let (pods, _) =
+            self.0.list(&format!("/api/v1/namespaces/{}/pods", self.1.namespace), &selector).await?;
+        Ok(pods.into_iter().next())
+    }
+}
+
+fn jobs_in(namespace: &str) -> String {
+    format!("/apis/batch/v1/namespaces/{namespace}/jobs")
+}
 
 impl Drop for Created {
     fn drop(&mut self) {
         let (api, job) = (self.0.clone(), self.1.clone());
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move {
-                api.delete(&api.place("apis/batch/v1", "jobs"), &job.name, &job.uid).await
-            });
+            runtime.spawn(async move { api.delete(&jobs_in(&job.namespace), &job.name, &job.uid).await });
         }
     }
 }
 
 async fn pull_to(api: &Arc<Api>, config: &KubernetesConfig, image: &str, node: String) -> Result<(), String> {
     let failed = |why: &str| format!("node {node}: {}", words(why, 1_000));
-    let job = api.create(&api.place("apis/batch/v1", "jobs"), &job(config, image, &node)).await;
-    let job =
-        Created(api.clone(), job.map_err(|e| failed(&format!("no Job for the pull can be created: {e}")))?);
-    let selector =
-        format!("labelSelector={}", escape(&format!("batch.kubernetes.io/controller-uid={}", job.1.uid)));
-    let (begun, pods) = (clock::now(), api.place("api/v1", "pods"));
+    let job = Created::new(api, &api.namespace, &job(config, image, &node)).await;
+    let job = job.map_err(|e| failed(&format!("no Job for the pull can be created: {e}")))?;
+    let begun = clock::now();
     loop {
         let waited = clock::now().since(begun);
         // A list that fails is tried again, until the time is over.
-        match api.list::<Pod>(&pods, &selector).await.map(|(pods, _)| pods.first().map(pulled)) {
+        match job.pod().await.map(|pod| pod.as_ref().map(pulled)) {
             Ok(Some(Some(result))) => return result.map_err(|why| failed(&why)),
             Ok(None) if waited.to_std() > POD_WITHIN => {
                 return Err(failed("Kubernetes created no pod for the pull; see the namespace's events"));
@@ -98,7 +113,7 @@ async fn pull_to(api: &Arc<Api>, config: &KubernetesConfig, image: &str, node: S
 }
 
 /// How the pod's pull ended, if it has. Whatever goes wrong with the container itself happens after the pull.
-fn pulled(pod: &Pod) -> Option<Result<(), String>> {
+pub(super) fn pulled(pod: &Pod) -> Option<Result<(), String>> {
     if !pod.status.reason.is_empty() && pod.status.phase == "Failed" {
         return Some(Err(format!("{}: {}", pod.status.reason, pod.status.message)));
     }
@@ -122,7 +137,7 @@ fn pulled(pod: &Pod) -> Option<Result<(), String>> {
     }
 }
 
-fn job(config: &KubernetesConfig, image: &str, node: &str) -> Value {
+pub(super) fn job(config: &KubernetesConfig, image: &str, node: &str) -> Value {
     let labels = json!({ LABEL: config.peer });
     // Namespaces with a quota admit only pods that state their needs.
     let needs = json!({ "cpu": "10m", "memory": "32Mi" });

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use super::objects::Node;
 
-const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+pub(super) const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 /// The highest weight that Kubernetes allows.
-const WEIGHT: u32 = 100;
+pub(super) const WEIGHT: u32 = 100;
 
 /// Of the racks with room for `count` pods, the one with the least, so that larger gaps stay whole. `room` has how many
 /// pods each node could take.

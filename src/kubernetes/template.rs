@@ -39,6 +39,8 @@ pub struct PodTemplate {
     template: Value,
     /// The settings for the download cache that pods mount.
     pub(super) jobs: JobsConfig,
+    /// The declared nodes that pods may select.
+    pub(super) pools: super::nodes::Pools,
 }
 
 impl PodTemplate {
@@ -59,7 +61,7 @@ impl PodTemplate {
 
     /// Makes a cluster's `pod_template` also add what these settings give every pod.
     pub fn with_extra(self, extra: &ExtraConfig) -> Self {
-        Self { jobs: extra.jobs.clone(), ..self }
+        Self { jobs: extra.jobs.clone(), pools: extra.node_pools.clone(), ..self }
     }
 
     /// Adds this template to a pod's `metadata` and `spec`.

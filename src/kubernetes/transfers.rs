@@ -4,7 +4,7 @@
 //! the trees that its ranks have announced on the line: one snapshot at a time, and the outputs. It is void once the attempt
 //! is superseded or forgotten.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -47,13 +47,18 @@ type Reported = (OutputsReport, [Option<Hold>; 2]);
 /// The peer's end of the channel.
 pub(super) struct Server {
     pub trees: OnceLock<Arc<dyn Trees>>,
-    certificate: String,
+    pub certificate: String,
     acceptor: TlsAcceptor,
     connections: Arc<Semaphore>,
     /// By attempt and rank. A report is also on disk, unless the disk was full.
     reports: Mutex<BTreeMap<(AttemptKey, u32), Reported>>,
     pub snapshots: Mutex<BTreeMap<AttemptKey, Arc<Mutex<Received>>>>,
     pub datasets: Mutex<BTreeMap<AttemptKey, Served>>,
+    pub prefills: super::prefill::Prefills,
+    /// By the identity of the pod.
+    pub downloads: Mutex<BTreeMap<String, super::downloads::Download>>,
+    /// The namespaces whose pods cannot use a node's caches. None stands for the default one.
+    pub forbid_host_paths: Mutex<BTreeSet<Option<String>>>,
 }
 
 impl Server {
@@ -67,6 +72,9 @@ impl Server {
             reports: Mutex::default(),
             snapshots: Mutex::default(),
             datasets: Mutex::default(),
+            prefills: Default::default(),
+            downloads: Mutex::default(),
+            forbid_host_paths: Mutex::default(),
         })
     }
 
@@ -148,6 +156,9 @@ impl Keeper {
     /// The limits within which the token allows the request, if it does.
     fn allows(&self, token: &str, tree: TreeId, writes: bool) -> Option<Limits> {
         let key = channel::verify(token, |key| self.secret(key)).filter(|key| !self.is_superseded(*key))?;
+        if let Some(copy) = open(&self.server.prefills.running).get(&key) {
+            return (copy.tree == tree && !writes).then_some(Limits::NONE);
+        }
         let kept = self.kept(key)?;
         let files = kept.transfers?;
         if !writes {
@@ -174,6 +185,13 @@ impl Keeper {
         pod: (u32, &str),
         report: &TransferReport,
     ) -> TransferNews {
+        if let Some(copy) = open(&self.server.prefills.running).get_mut(&key) {
+            copy.done = report.fetching.map_or(copy.done, |(done, _)| done);
+            return TransferNews::default();
+        }
+        if let Some(live) = open(&self.live).get(&key) {
+            self.list_download(key, live, pod.1, report.fetching);
+        }
         let (staging, versions) = match open(&self.live).get_mut(&key) {
             Some(live) => (
                 report.fetching.and_then(|progress| waits::fetching(live, progress)),

@@ -34,7 +34,9 @@ pub(super) fn overdue(live: &Live, limits: &Limits, now: Instant) -> Option<Outc
     if !live.wanted && now.since(live.since) > WANTED_WITHIN {
         return Some(Outcome::Refused("it was not requested again after the peer restarted".into()));
     }
+    // A queued allocation waits for a full ResourceQuota as any Job does.
     if live.event.as_ref().is_some_and(|(_, at)| now.since(*at) > EVENT_PATIENCE)
+        && !(live.is_gated && created(live) == 0)
         && let Some(why) = not_created(live)
     {
         return Some(Outcome::Refused(why));
@@ -109,6 +111,7 @@ pub(super) fn waits(live: &mut Live, pod: &PodView, there: bool) -> Option<Outco
     }
     match &pod.trouble {
         Some(Trouble::Impossible(why)) => return Some(Outcome::NotStarted(why.clone())),
+        Some(why) if why.is_over_disk_limit() => return Some(Outcome::NotStarted(why.to_string())),
         Some(why @ (Trouble::Evicted(_) | Trouble::Preempted | Trouble::NodeLost)) if pod.over => {
             return Some(Outcome::Refused(why.to_string()));
         }
@@ -144,8 +147,14 @@ pub(super) fn fetching(live: &mut Live, (done, total): (u64, u64)) -> Option<Sta
     let from = live.fetched.as_ref().and_then(|part| part.from).or(Some(at));
     let (state, to) = if done < total { (PartState::Comes, None) } else { (PartState::There, Some(at)) };
     let (done, total) = (Some(Bytes(done)), Some(Bytes(total)));
-    live.fetched =
-        Some(Part { state, done, total, from, to, ..Part::needed(PartKind::Data, "into its pods") });
+    live.fetched = Some(Part {
+        state,
+        done,
+        total,
+        from,
+        to,
+        ..Part::needed(PartKind::Data, starling_model::staging::INTO_PODS)
+    });
     Some(staging(live, at))
 }
 
@@ -161,7 +170,7 @@ pub(super) fn unknown_features() -> Staging {
 }
 
 /// Why it has no room yet.
-fn no_room(live: &Live) -> Option<String> {
+pub(super) fn no_room(live: &Live) -> Option<String> {
     if live.back.is_some() {
         return Some(live.doing.clone()).filter(|d| !d.is_empty());
     }
@@ -180,8 +189,12 @@ fn no_room(live: &Live) -> Option<String> {
 
 fn room(live: &mut Live, now: WallTime) -> bool {
     let part = match (no_room(live), &live.room) {
+        _ if live.is_gated && live.has_nodes() => Part::needed(PartKind::Room, ROOM).there(None),
+        (None, _) if live.is_gated => return false,
         (None, None) => return false,
         (Some(note), old) => {
+            let name = live.kept.job["metadata"]["name"].as_str().filter(|_| live.is_gated);
+            let note = name.map_or(note.clone(), |name| format!("Job {name}: {note}"));
             // Waiting again, it begins anew.
             let from =
                 old.as_ref().filter(|p| p.state == PartState::Waits).and_then(|p| p.from).unwrap_or(now);

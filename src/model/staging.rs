@@ -8,6 +8,8 @@ use starling_base::{Bytes, Span, WallTime, secrets};
 
 /// Parts that are told of one attempt.
 pub const PARTS_MAX: usize = 64;
+/// The name of the part for the files that pods fetch while they hold their GPUs.
+pub const INTO_PODS: &str = "into its pods";
 /// Characters of a part's name, and of its note.
 const TEXT_MAX: usize = 200;
 

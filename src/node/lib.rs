@@ -25,6 +25,7 @@ mod inventory;
 mod joining;
 mod node;
 mod open;
+mod outlet;
 mod quarantine;
 mod replicas;
 mod running;
@@ -134,6 +135,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let router = starling_web::router_with(node.clone(), seeing.watched.clone());
     start.answer_peers(&network, &node, &backend, router.clone(), incoming);
 
+    backends::announce_native_queue(&settings, &*backend, node.core()).await;
     // Adoption ends before users are served: what ran before is accounted for first.
     backend.adopt(events).await.map_err(|e| UpError::Backend(settings.backend.as_str(), e))?;
     if !settings.witness {

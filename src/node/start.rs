@@ -211,7 +211,8 @@ impl Startup<'_> {
         }
         let (backend_work, work) = mpsc::channel(4_096);
         let history = history::History::open(settings, core.0.attempts_usage())?;
-        let outlet = Arc::new(tasks::MeshOutlet::new(net.clone(), mesh.clone(), history.usage.clone()));
+        let outlet =
+            Arc::new(super::outlet::MeshOutlet::new(net.clone(), mesh.clone(), history.usage.clone()));
         let parts = DriverParts {
             core,
             name: name.clone(),

@@ -1,27 +1,24 @@
 //! The small background tasks that connect the parts of a running peer.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::Router;
 use futures::StreamExt;
 use starling_backend::Backend;
-use starling_base::{Bytes, Instant, PeerName, Span};
-use starling_driver::{BackendWork, CoreHandle, Outlet};
+use starling_base::{Bytes, Span};
+use starling_driver::{BackendWork, CoreHandle};
 use starling_ingress::Ingress;
 use starling_model::drivers::{self, Drivers, Versions};
 use starling_model::energy::EnergyReport;
-use starling_model::report::{
-    CapacityReport, ContactReport, HealthReport, Inventory, Item, NodeTotals, QueueReport, View,
-};
-use starling_protocol::api::{Event, Flash, NodesNews};
-use starling_protocol::{BackendCommand, BackendEvent, Input, Message, codec};
+use starling_model::report::{CapacityReport, HealthReport, Inventory, Item, NodeTotals, View};
+use starling_protocol::api::{Event, NodesNews};
+use starling_protocol::{BackendCommand, BackendEvent, Input, codec};
 use starling_runtime::data::DataService;
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::Facet;
 use starling_runtime::handle::ProxyRequest;
 use starling_runtime::keyring::{self, Keyring};
 use starling_runtime::mesh::Mesh;
-use starling_runtime::usage::UsageLog;
 use starling_server::api::serve_proxy_from;
 use starling_store::Store;
 use starling_transport::{Arrivals, Incoming, Net, SERVICES_HEAD, SendStream};
@@ -32,62 +29,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::node::{PROXY_HEAD_BYTES_MAX, ProxyHead};
-
-/// The core's way out: the transport, gossip and the usage log.
-pub struct MeshOutlet {
-    net: Net,
-    mesh: Mesh,
-    usage: UsageLog,
-    /// The contact as last published, and when.
-    contact: Mutex<Option<(ContactReport, Instant)>>,
-}
-
-/// How often a cluster at which nothing runs says that it has renewed its contact. Its report is that old at most.
-const IDLE_CONTACT_EVERY: Span = Span::secs(20);
-
-impl MeshOutlet {
-    pub fn new(net: Net, mesh: Mesh, usage: UsageLog) -> Self {
-        Self { net, mesh, usage, contact: Mutex::default() }
-    }
-
-    /// A renewal changes the nonce every few seconds, and everybody checks a signature for it. It is told while
-    /// something is bound to the contact; else nobody waits for it, and whoever times an old nonce hears that it
-    /// is old when it reads the record.
-    fn tells(&self, queue: &QueueReport, contact: &ContactReport) -> bool {
-        let now = super::now().mono;
-        let mut last = self.contact.lock().unwrap_or_else(PoisonError::into_inner);
-        let same = |old: &ContactReport| ContactReport { nonce: contact.nonce, ..old.clone() } == *contact;
-        let idle = queue.running == 0 && queue.queued == 0;
-        // In a large mesh a report stays current without being repeated.
-        let recent = |at: Instant| self.mesh.is_sparse() || now.since(at) < IDLE_CONTACT_EVERY;
-        if idle && last.as_ref().is_some_and(|(old, at)| same(old) && recent(*at)) {
-            return false;
-        }
-        *last = Some((contact.clone(), now));
-        true
-    }
-}
-
-impl Outlet for MeshOutlet {
-    fn send(&self, to: &PeerName, messages: Vec<Message>) {
-        // Shed or unreachable: the core sends again.
-        let _ = self.net.send_core(to, messages);
-    }
-    fn flash(&self, flash: Flash) {
-        self.net.flash(flash);
-    }
-    fn usage(&self, attempt: starling_protocol::usage::AttemptUsage) {
-        self.usage.note(attempt);
-    }
-    fn report(&self, queue: QueueReport, contact: Option<ContactReport>) {
-        let contact = contact.filter(|contact| self.tells(&queue, contact));
-        for facet in [Some(Facet::Queue(queue)), contact.map(Facet::Contact)].into_iter().flatten() {
-            if let Err(error) = self.mesh.publish(facet) {
-                tracing::error!("cannot publish this cluster's status: {error}");
-            }
-        }
-    }
-}
 
 /// Carries out what the core wants of the backend, in order, until the core is gone. A start or a stop waits for `adopted`,
 /// and all behind it: before that the backend does not know what of an attempt still runs.

@@ -12,6 +12,7 @@ mod filter;
 pub mod groups;
 mod index;
 mod reason;
+mod reason_text;
 mod requirements;
 #[cfg(test)]
 mod requirements_tests;
@@ -31,7 +32,8 @@ pub use estimate::Estimate;
 pub use filter::REPORT_AGE_MAX;
 pub use index::deferral::{Deferrable, Deferral, Deferrals, START_MARGIN};
 pub use index::{Ask, Explained, Index, Pick};
-pub use reason::{Reason, reserved_words};
+pub use reason::Reason;
+pub use reason_text::reserved_words;
 pub use requirements::Unmet;
 use serde::{Deserialize, Serialize};
 use starling_base::{Instant, PeerName, Span};

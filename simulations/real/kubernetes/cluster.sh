@@ -6,7 +6,7 @@
 #   cluster.sh check                 says what this machine lacks, if anything
 #   cluster.sh fetch                 downloads the programs, once (`up` does this too)
 #   cluster.sh up DIR BINARY         starts a cluster whose images hold this starling binary
-#   cluster.sh run DIR COMMAND...    runs a command in the cluster's network, with kubectl and KUBECONFIG set
+#   cluster.sh run DIR COMMAND...    runs a command in the cluster's network, with kubectl, helm and KUBECONFIG set
 #   cluster.sh ctr DIR NODE ARG...   runs ctr on a node's containerd
 #   cluster.sh stop|start DIR PART   PART is etcd, apiserver, controllers, scheduler, dns, node1, ...; stop is kill -9
 #   cluster.sh down DIR              ends the cluster and keeps DIR/logs
@@ -32,7 +32,7 @@ dir=$(realpath -m "${2:-.}")
 shift $(($# < 2 ? $# : 2))
 state=$dir/state pki=$dir/state/pki
 export KUBECONFIG=$state/admin.conf KUBECACHEDIR=$state/cache
-export PATH=$state/tools/conda/bin:$state/tools/debian/usr/bin:$state/tools/debian/usr/sbin:$PATH
+export PATH=$state/tools/conda/bin:$state/tools/helm/bin:$state/tools/debian/usr/bin:$state/tools/debian/usr/sbin:$PATH
 
 # The id of a part's process, if it still is the one that was started.
 pid_of() {
@@ -71,7 +71,7 @@ check() {
         command -v $program >/dev/null || die "a real Kubernetes cluster needs $program: run deploy/test packages"
     done
     unshare --net --mount --pid --fork true 2>/dev/null || die "a real Kubernetes cluster needs the right to make namespaces"
-    [ -e "$tools/complete" ] || command -v micromamba >/dev/null ||
+    [[ -e $tools/complete && -x $tools/helm/bin/helm ]] || command -v micromamba >/dev/null ||
         die "Kubernetes is installed from conda-forge with micromamba, which is missing. To get it, see" \
             "https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
 }
@@ -83,6 +83,7 @@ fetch() (
     mkdir -p "$tools"
     exec 9>"$tools/lock"
     flock 9
+    [ -x "$tools/helm/bin/helm" ] || micromamba create -q -y -p "$tools/helm" --override-channels -c conda-forge kubernetes-helm=4
     [ ! -e "$tools/complete" ] || exit 0
     rm -rf "$tools/conda" "$tools/debian" "$tools/debs"
     mkdir "$tools/debs"
@@ -210,6 +211,8 @@ oomScoreAdj: 0
 maxOpenFiles: $(ulimit -Hn)
 # A pull that one scenario leaves hanging must not hold up the next one.
 serializeImagePulls: false
+# A pod that exceeds its limit on storage is found within seconds, not minutes.
+volumeStatsAggPeriod: 10s
 # Images cannot be pulled again, and the disk is not the node's alone.
 imageGCHighThresholdPercent: 100
 evictionHard: {memory.available: 100Mi}

@@ -13,7 +13,7 @@ use super::harness::{cli, submit, succeeded, until};
 use super::peers::Peer;
 
 /// Stores the next version of a dataset at this peer alone.
-fn put(ground: &Ground, peer: &Peer, name: &str, files: &[(&str, &[u8])]) {
+pub fn put(ground: &Ground, peer: &Peer, name: &str, files: &[(&str, &[u8])]) {
     let folder = ground.folder(&format!("datasets/{name}"));
     for (file, content) in files {
         fs::write(folder.join(file), content).expect("written");

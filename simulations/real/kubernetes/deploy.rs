@@ -72,12 +72,32 @@ fn words(value: &Value) -> Vec<String> {
     value.as_array().into_iter().flatten().filter_map(|w| w.as_str().map(str::to_owned)).collect()
 }
 
+fn objects_in(text: &str) -> Vec<Value> {
+    text.split("\n---\n")
+        .map(|one| serde_saphyr::from_str(one).unwrap_or_else(|e| panic!("{e}:\n{one}")))
+        .collect()
+}
+
+fn rights_in(objects: &[Value]) -> BTreeSet<Right> {
+    let mut granted: BTreeSet<Right> = BTreeSet::new();
+    for role in objects.iter().filter(|o| o["kind"] == "Role" || o["kind"] == "ClusterRole") {
+        for rule in role["rules"].as_array().expect("rules") {
+            for (verb, group) in words(&rule["verbs"])
+                .iter()
+                .flat_map(|v| words(&rule["apiGroups"]).into_iter().map(move |g| (v, g)))
+            {
+                for resource in words(&rule["resources"]) {
+                    granted.insert((verb.clone(), group.clone(), resource));
+                }
+            }
+        }
+    }
+    granted
+}
+
 pub fn the_account_may_what_the_backend_does_and_no_more() {
     let text = kubectl(&["kustomize", MANIFESTS]).expect("the manifests are rendered");
-    let objects: Vec<Value> = text
-        .split("\n---\n")
-        .map(|one| serde_saphyr::from_str(one).unwrap_or_else(|e| panic!("{e}:\n{one}")))
-        .collect();
+    let objects = objects_in(&text);
     let of = |kind: &str| objects.iter().filter(|o| o["kind"] == kind).collect::<Vec<_>>();
     for kind in [
         "Namespace",
@@ -92,19 +112,9 @@ pub fn the_account_may_what_the_backend_does_and_no_more() {
     ] {
         assert_eq!(of(kind).len(), 1, "{kind} in\n{text}");
     }
-    let mut granted: BTreeSet<Right> = BTreeSet::new();
-    for role in of("Role").into_iter().chain(of("ClusterRole")) {
-        for rule in role["rules"].as_array().expect("rules") {
-            for (verb, group) in words(&rule["verbs"])
-                .iter()
-                .flat_map(|v| words(&rule["apiGroups"]).into_iter().map(move |g| (v, g)))
-            {
-                for resource in words(&rule["resources"]) {
-                    granted.insert((verb.clone(), group.clone(), resource));
-                }
-            }
-        }
-    }
+    let granted = rights_in(&objects);
+    let chart = super::helm::helm("template starling CHART --set image=any").expect("the chart is rendered");
+    assert_eq!(rights_in(&objects_in(&chart)), granted, "the chart grants the same");
     let used = block_on(used());
     let missing: Vec<&Right> = used.difference(&granted).collect();
     assert!(missing.is_empty(), "used and not granted: {missing:?}");
@@ -116,7 +126,7 @@ pub fn the_account_may_what_the_backend_does_and_no_more() {
 
     let set = &of("StatefulSet")[0]["spec"];
     let pod = &set["template"]["spec"];
-    assert_eq!((&set["replicas"], &pod["containers"][0]["image"]), (&1.into(), &"starling".into()));
+    assert_eq!((&set["replicas"], &pod["containers"][0]["image"]), (&1.into(), &"localhost/starling".into()));
     assert_eq!(set["serviceName"], of("Service")[0]["metadata"]["name"]);
     assert_eq!(pod["serviceAccountName"], of("ServiceAccount")[0]["metadata"]["name"]);
     assert!(set["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"].is_string());
@@ -142,10 +152,8 @@ pub fn the_image_drives_the_cluster_it_runs_in() {
     let (manifests, state) = (ground.folder("manifests"), ground.folder("state"));
     for file in fs::read_dir(MANIFESTS).expect("the manifests") {
         let file = file.expect("a manifest");
-        let text = fs::read_to_string(file.path())
-            .expect("a manifest")
-            .replace("image: starling", &format!("image: {GUARD_IMAGE}"))
-            .replace("guard_image = \"starling\"", &format!("guard_image = \"{GUARD_IMAGE}\""));
+        let text =
+            fs::read_to_string(file.path()).expect("a manifest").replace("localhost/starling", GUARD_IMAGE);
         fs::write(manifests.join(file.file_name()), text).expect("written");
     }
     // The cluster has no storage class, and a kubelet does not change the owner of a host's folder.

@@ -27,7 +27,7 @@ spec:
     volumeMounts: [{name: site, mountPath: /etc/site}]
 ";
 
-fn run(command: &str) {
+pub fn run(command: &str) {
     kubectl(&command.split(' ').collect::<Vec<_>>()).unwrap_or_else(|why| panic!("kubectl {command}: {why}"));
 }
 

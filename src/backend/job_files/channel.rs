@@ -132,7 +132,7 @@ pub struct SnapshotPart {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TransferReport {
-    /// Before the program starts: the bytes fetched so far, and the bytes to fetch.
+    /// Of its latest download: the bytes fetched so far, and the bytes to fetch.
     pub fetching: Option<(u64, u64)>,
     /// The number of this rank's last commit.
     pub last_commit: u64,

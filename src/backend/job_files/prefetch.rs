@@ -8,7 +8,7 @@ use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
 use starling_model::staging::{Part, PartKind, PartState, PullWords};
 use starling_protocol::data::DataEvent;
-use starling_protocol::prefetch::Prefetch;
+use starling_protocol::prefetch::{NodeCopies, Prefetch};
 
 use super::JobFiles;
 use crate::hold::open;
@@ -24,6 +24,7 @@ impl JobFiles {
         self.spawn(&task, async move {
             match what {
                 Prefetch::Image(image) => this.prefetch_image(ticket, &image).await,
+                Prefetch::OnNodes(copies) => this.prefetch_to_nodes(ticket, &copies).await,
                 Prefetch::Dataset { dataset, flow, fetch } => {
                     this.prefetch_dataset(ticket, &dataset, &flow, fetch).await;
                 }
@@ -94,6 +95,26 @@ impl JobFiles {
                     .await;
             }
         }
+    }
+
+    async fn prefetch_to_nodes(&self, ticket: u64, copies: &NodeCopies) {
+        let mut told = Part::needed(PartKind::Data, &copies.dataset.label());
+        let absent = || self.trees.store().hold(copies.dataset.tree.id).is_none();
+        if absent() {
+            self.tell_prefetched(ticket, told.clone()).await;
+        }
+        while absent() {
+            tokio::time::sleep(TICK).await;
+        }
+        (told.state, told.from) = (PartState::Comes, Some(clock::wall()));
+        let (progress, mut seen) = tokio::sync::watch::channel(told);
+        let tell = async {
+            while seen.changed().await.is_ok() {
+                let part = seen.borrow_and_update().clone();
+                self.tell_prefetched(ticket, part).await;
+            }
+        };
+        tokio::join!(self.backend.prefetch_to_nodes(copies, progress), tell);
     }
 
     async fn tell_prefetched(&self, ticket: u64, part: Part) {

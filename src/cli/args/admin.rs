@@ -37,11 +37,11 @@ pub struct UpArgs {
     #[arg(long)]
     pub zone: Option<String>,
     /// Also serve the HTTP API and the web UI on this address: plain HTTP on loopback, TLS elsewhere. The port
-    /// defaults to 7421
-    #[arg(long, value_name = "HOST[:PORT]", value_parser = |text: &str| listen(text, API_PORT))]
+    /// defaults to 7421, and `off` serves only the Unix socket
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = api_address)]
     pub api: Option<std::net::SocketAddr>,
     /// Also serve the HTTP API and the web UI on this address, always over TLS. The port defaults to 7421
-    #[arg(long, value_name = "HOST[:PORT]", value_parser = |text: &str| listen(text, API_PORT))]
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = api_address)]
     pub api_tls: Option<std::net::SocketAddr>,
     /// Offer GPUs that do not exist, such as H100:8, to try GPU jobs on a machine without any
     #[arg(long, value_name = "MODEL:COUNT")]
@@ -66,6 +66,14 @@ pub struct UpArgs {
 fn listen(text: &str, default_port: u16) -> Result<std::net::SocketAddr, String> {
     let address = starling_base::address::Address::parse_listen(text).map_err(|e| e.to_string())?;
     starling_host::network::listen_address(&address.or_port(default_port))
+}
+
+/// What `--api off` is parsed as, because [`UpArgs`] can hold only an address. Nothing could connect to this one.
+pub const API_OFF: std::net::SocketAddr =
+    std::net::SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::BROADCAST), 0);
+
+fn api_address(text: &str) -> Result<std::net::SocketAddr, String> {
+    if text == "off" { Ok(API_OFF) } else { listen(text, API_PORT) }
 }
 
 fn backend(text: &str) -> Result<BackendKind, String> {

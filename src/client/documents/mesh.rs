@@ -141,7 +141,11 @@ impl ClusterDocument {
             backend: capacity.map(|c| c.backend.clone()).unwrap_or_default(),
             region: capacity.map(|c| c.region.clone()).unwrap_or_default(),
             zone: capacity.map(|c| c.zone.clone()).unwrap_or_default(),
-            labels: capacity.map(|c| c.labels.clone()).unwrap_or_default(),
+            labels: capacity
+                .into_iter()
+                .flat_map(|c| c.labels.clone())
+                .filter(|(key, _)| !key.starts_with(starling_model::report::pod_terms::PREFIX))
+                .collect(),
             allowed_tenants: capacity.and_then(|c| c.terms.tenants.0.clone()).map(Vec::from_iter),
             price_usd: capacity.map_or(0.0, |c| c.price_milli as f64 / 1e3),
             pue: capacity.map_or(0.0, |c| f64::from(c.pue_milli) / 1e3),

@@ -17,7 +17,7 @@ use starling_protocol::data::DataCommand;
 use starling_protocol::message::{Claim, Terms};
 use starling_protocol::prefetch::{NodeCopies, Prefetch};
 
-use crate::context::Context;
+use super::Context;
 
 /// A pull delays a job for at most this long. It goes on afterwards.
 const IMAGE_WAIT_MAX: Span = Span::secs(300);

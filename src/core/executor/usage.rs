@@ -5,8 +5,8 @@ use starling_model::staging::{INTO_PODS, Staging};
 use starling_protocol::api::{AttemptKey, Event};
 use starling_protocol::usage::AttemptUsage;
 
+use super::Context;
 use super::{Attempt, Executor, Phase};
-use crate::context::Context;
 
 fn held_at(attempt: &Attempt) -> Option<WallTime> {
     let parts = &attempt.staging.as_ref().filter(|_| attempt.row.spec.gpus_total() > 0)?.parts;

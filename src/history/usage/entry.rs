@@ -52,6 +52,9 @@ pub(super) struct Run {
     pub gpu_joules: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<Start>,
+    /// The attempt holds its GPUs, and its program has not started.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub before_start: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end: Option<Ending>,
 }

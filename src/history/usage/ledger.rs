@@ -63,7 +63,8 @@ pub struct Ledger {
 
 fn gpus_of(site: &CapacityReport) -> BTreeMap<String, u64> {
     let mut gpus = BTreeMap::new();
-    for node in &site.nodes {
+    // On Kubernetes, declared nodes are those that an autoscaler has not added.
+    for node in site.nodes.iter().filter(|node| !node.declared || site.backend != "kubernetes") {
         if let Some(model) = &node.gpu_model {
             *gpus.entry(model.clone()).or_default() += u64::from(node.count) * u64::from(node.gpus);
         }
@@ -194,9 +195,15 @@ impl Ledger {
             return;
         }
         let last = match (self.open.remove(&key), attempt.started_at) {
+            (Some(open), Some(started_at)) if open.last.before_start => {
+                let held = self.book(&open.last, started_at.0.min(now_ms), None);
+                self.start(&attempt, WallTime(held.at_ms))
+            }
             (Some(open), _) => open.last,
-            (None, Some(started_at)) => self.start(&attempt, started_at),
-            (None, None) => return,
+            (None, started_at) => match started_at.or(attempt.held_at) {
+                Some(at) => self.start(&attempt, at),
+                None => return,
+            },
         };
         match &attempt.end {
             Some((outcome, at)) => {
@@ -230,7 +237,10 @@ impl Ledger {
             measured: false,
             ran_ms: 0,
             gpu_joules: 0,
-            start: Some(Start { waited_ms: at_ms.saturating_sub(queued_ms), first: attempt.first }),
+            start: attempt
+                .started_at
+                .map(|_| Start { waited_ms: at_ms.saturating_sub(queued_ms), first: attempt.first }),
+            before_start: attempt.started_at.is_none(),
             end: None,
         };
         self.write(&Entry::Run(run.clone()));
@@ -249,7 +259,9 @@ impl Ledger {
             last.at_ms = to_ms;
         }
         let key = AttemptKey { job: last.job, epoch: last.epoch };
-        let metered = (last.gpus_milli > 0 && to_ms > last.at_ms).then(|| (self.meter)(key)).flatten();
+        let metered = (last.gpus_milli > 0 && !last.before_start && to_ms > last.at_ms)
+            .then(|| (self.meter)(key))
+            .flatten();
         let mut runs = stretches(&self.site, &last, to_ms, metered);
         if let Some(newest) = runs.last_mut() {
             newest.end = end;

@@ -46,6 +46,7 @@ fn started(job: u8, gpus: u64, minute: u64) -> AttemptUsage {
         first: true,
         queued_at: Some(WallTime(at(minute).wall.0 - MINUTE)),
         placed_at: Some(at(minute).wall),
+        held_at: None,
         started_at: Some(at(minute).wall),
         end: None,
     }
@@ -116,6 +117,21 @@ fn time_energy_and_egress_are_priced_and_running_attempts_count_up_to_now() {
     assert!(total.runs.percentile(0.5).abs_diff(120 * MINUTE) < 11 * MINUTE);
     let part = cluster.tally(at(45).wall.0..at(75).wall.0).total.totals;
     assert_eq!([part[Figure::GpuMs], part[Figure::Jobs]], [60 * MINUTE, 0]);
+}
+
+#[test]
+fn gpus_count_while_pods_fetch_files_and_the_job_counts_when_it_starts() {
+    let mut cluster = Cluster::new();
+    let held = |job| AttemptUsage { held_at: Some(at(10).wall), started_at: None, ..started(job, 8, 10) };
+    cluster.ledger.note(held(1), at(10));
+    cluster.ledger.note(held(2), at(10));
+    cluster.ledger.note(ended(&held(2), at(12)), at(12));
+    assert_eq!(cluster.counted(), (0, 32, vec![]));
+    cluster.restart(&[held(1)], at(13));
+    let running = AttemptUsage { held_at: None, started_at: Some(at(14).wall), ..held(1) };
+    cluster.ledger.note(running.clone(), at(14));
+    cluster.ledger.note(ended(&running, at(15)), at(15));
+    assert_eq!(cluster.counted(), (1, 56, vec![]));
 }
 
 #[test]

@@ -158,7 +158,8 @@ fn economy(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     if config.backend == BackendKind::Kubernetes {
         field.wrong(
             m,
-            "the nodes are read from Kubernetes; remove the nodes, or choose some with kubernetes.node_selector",
+            "the nodes are read from Kubernetes; remove the nodes, or choose some with kubernetes.node_selector; \
+             declare those that an autoscaler adds in node_pools",
         );
         return;
     }
@@ -220,7 +221,7 @@ fn node(item: Field, m: &mut Mistakes) -> Option<(NodeCapacity, GpuSets)> {
 }
 
 /// A report must be exact, so a model that is sold with several memories must say which.
-fn node_gpu(field: Field, size: Bytes, m: &mut Mistakes) -> Option<String> {
+pub(super) fn node_gpu(field: Field, size: Bytes, m: &mut Mistakes) -> Option<String> {
     let exact = |t: &str| gpu::canonical_measured(t, size).ok();
     if let Value::Text(text) = &field.node.value
         && let Some(name) = exact(text)

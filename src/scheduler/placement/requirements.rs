@@ -66,7 +66,7 @@ impl fmt::Display for Unmet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Volume { wanted, have } => {
-                let have = super::reason::some(have);
+                let have = super::reason_text::some(have);
                 write!(f, "does not offer the volume {wanted} to this tenant; it offers {have}")
             }
             Self::GpuShare { wanted, have } if have.is_empty() => {

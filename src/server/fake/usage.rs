@@ -31,6 +31,7 @@ fn cluster(name: &str, folder: &Path, now_ms: u64, attempts: &[(&str, u64, u64)]
             first: true,
             queued_at: Some(WallTime(end_ms - HOUR_MS - 5_000)),
             placed_at: None,
+            held_at: None,
             started_at: Some(WallTime(end_ms - HOUR_MS)),
             end: Some((Outcome::Exited(0), WallTime(end_ms))),
         });

@@ -103,7 +103,7 @@ impl Courier {
             dataset.root.parent().map_or(Ok(()), fs::create_dir_all)?;
             let copy = |folder: &Path| {
                 let copied =
-                    patiently(FETCH_PATIENCE, |moved| self.copy(&store, dataset.tree, folder, moved, true));
+                    patiently(FETCH_PATIENCE, |moved| self.copy(&store, dataset.tree, folder, moved));
                 copied.map(drop).map_err(|error| anyhow::anyhow!("dataset {}: {error}", dataset.name))
             };
             match (dataset.stage, mounted(dataset)) {
@@ -130,17 +130,15 @@ impl Courier {
         tree: TreeId,
         folder: &Path,
         moved: &Moved,
-        awaited: bool,
     ) -> Result<Hold, Error> {
-        let (peer, shown, noted) = (self.connect()?, self.shown(moved), moved.watch());
-        let progress = move |progress| if awaited { shown(progress) } else { noted(progress) };
+        let (peer, progress) = (self.connect()?, self.shown(moved));
         let both = async {
             tokio::try_join!(
                 peer.fetch(tree, store, Limits::NONE, progress),
                 store.mirror(tree, folder, |_| {})
             )
         };
-        Ok(self.runtime.block_on(both)?.1)
+        Ok(self.runtime.block_on(both).inspect_err(|_| open(&self.state).fetching = None)?.1)
     }
 
     /// Beside the program: starts a thread for each dataset that is streamed or followed.
@@ -170,8 +168,7 @@ impl Courier {
         // The peer fetches its own copy again if it finds it corrupt or missing.
         let passing =
             |error: Error| if error.is_lost() { Error { kind: ErrorKind::Busy, ..error } } else { error };
-        let copy =
-            |moved: &Moved| self.copy(store, dataset.tree, &dataset.root, moved, false).map_err(passing);
+        let copy = |moved: &Moved| self.copy(store, dataset.tree, &dataset.root, moved).map_err(passing);
         let markers = StreamMarkers::of(&dataset.root);
         let marked = match patiently(STREAM_PATIENCE, copy) {
             Ok(_) => markers.finish(),
@@ -203,7 +200,7 @@ impl Courier {
                 for old in all.filter(|path| version_of(path).is_some_and(|v| v != linked && v != version)) {
                     fs::remove_dir_all(old)?;
                 }
-                let hold = patiently(FETCH_PATIENCE, |moved| self.copy(store, tree, &folder, moved, false))?;
+                let hold = patiently(FETCH_PATIENCE, |moved| self.copy(store, tree, &folder, moved))?;
                 swap_link(&dataset.root, &folder)?;
                 drop(current.replace(hold));
                 store.set_pinned(Default::default());

@@ -4,6 +4,7 @@
 //! killed at any time.
 
 mod datasets;
+mod prefill;
 mod snapshots;
 
 use std::path::{Path, PathBuf};
@@ -21,6 +22,7 @@ use starling_model::files::NOTE_BYTES_MAX;
 use starling_spool::Spool;
 
 pub(super) use self::datasets::choose_mounts;
+pub use self::prefill::Prefill;
 use super::remote::{Asker, LineFile, What};
 use super::{logs, pod};
 use crate::files::{AttemptDir, GuardSpec, read_json, write_json_unsynced};
@@ -78,6 +80,9 @@ impl Step {
 
 /// The child process.
 pub(super) fn main(dir: &Path, step: &str) -> ExitCode {
+    if step == Prefill::NAME {
+        return prefill::main(dir);
+    }
     let dir = AttemptDir::new(dir.to_owned());
     let step = Step::ALL.into_iter().find(|known| known.name() == step);
     let work = || -> anyhow::Result<()> {
@@ -216,7 +221,7 @@ impl Courier {
         Ok(patiently(FETCH_PATIENCE, download)?.0)
     }
 
-    /// Passes on the progress of a transfer that the program waits for.
+    /// Passes on the progress of a transfer.
     fn shown(self: &Arc<Self>, moved: &Moved) -> impl Fn(Progress) + Send + Sync + 'static {
         let (this, note) = (self.clone(), moved.watch());
         move |progress| {

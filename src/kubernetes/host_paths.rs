@@ -1,0 +1,102 @@
+//! Finds out which namespaces forbid the caches on nodes, which are `hostPath` volumes, and lets pods do without them there.
+
+use serde_json::Value;
+use starling_backend::hold::open;
+use starling_backend::job_cache;
+use starling_base::Span;
+use starling_model::report::pod_terms::{DatasetPlaces, PodTerms};
+
+use super::api::ApiError;
+use super::keeper::Keeper;
+use super::make::Kept;
+use super::run::Watch;
+use super::template::items;
+use super::{admission, manifest, pod_files, prefill};
+
+const ASK_EVERY: Span = Span::secs(300);
+const CACHES: [&str; 2] = ["starling-cache", "starling-job-cache"];
+
+impl Keeper {
+    pub(super) fn pod_terms(&self) -> PodTerms {
+        let (config, disks) = (&self.config, self.map().disks());
+        let forbidding = open(&self.server.forbid_host_paths);
+        let places = |own: &Option<String>| DatasetPlaces {
+            node_cache: config
+                .node_cache
+                .as_ref()
+                .filter(|_| !forbidding.contains(own))
+                .map(|(_, size)| *size),
+            shared: config.shared_volume.is_some() && own.is_none(),
+        };
+        let tenants = config.tenants.iter().map(|(name, tenant)| (name.clone(), places(&tenant.namespace)));
+        PodTerms {
+            needs_image: config.image.is_none(),
+            disks,
+            places: places(&None),
+            tenants: tenants.collect(),
+        }
+    }
+}
+
+impl Watch {
+    /// Keeps the cluster's report true for namespaces in which no job has run lately.
+    pub(super) async fn watch_host_paths(self) {
+        let config = &self.keeper.config;
+        let own = config.tenants.values().map(|tenant| &tenant.namespace);
+        let all: std::collections::BTreeSet<_> = own.chain([&None]).collect();
+        loop {
+            for namespace in all.iter().filter(|_| config.node_cache.is_some()) {
+                self.stop.run_until_cancelled(self.forbids_host_paths(namespace)).await;
+            }
+            if self.pause(ASK_EVERY).await {
+                return;
+            }
+        }
+    }
+
+    /// Asks with a dry run, and remembers the answer. None stands for the default namespace.
+    async fn forbids_host_paths(&self, own: &Option<String>) -> bool {
+        let (config, namespace) = (&self.keeper.config, own.as_ref().unwrap_or(&self.api.namespace));
+        let mut pod = prefill::job(config, "", "starling-dry-run")["spec"]["template"].take();
+        let (_, answer) =
+            admission::negotiate(&self.api, namespace, &mut pod, config.default_memory, false).await;
+        let mut known = open(&self.keeper.server.forbid_host_paths);
+        match answer {
+            Ok(_) => known.remove(own),
+            Err(ApiError::Refused(_, why)) if is_about_host_paths(&why) => known.insert(own.clone()),
+            // It says nothing about them.
+            Err(_) => false,
+        };
+        known.contains(own)
+    }
+
+    /// Takes the caches out of a pod that its namespace would refuse for them. The guard then copies its datasets.
+    pub(super) async fn drop_forbidden_caches(&self, kept: &Kept, pod: &mut Value) {
+        let has_cache =
+            items(&pod["volumes"]).any(|volume| CACHES.iter().any(|name| volume["name"] == *name));
+        if !has_cache || !self.forbids_host_paths(&kept.namespace).await {
+            return;
+        }
+        for (list, names) in [
+            ("/volumes", &CACHES[..]),
+            ("/containers/0/volumeMounts", &CACHES),
+            ("/containers/0/env", &[job_cache::node::POD_VARIABLE]),
+            ("/initContainers", &["cache"]),
+        ] {
+            if let Some(list) = pod.pointer_mut(list).and_then(Value::as_array_mut) {
+                list.retain(|item| names.iter().all(|name| item["name"] != *name));
+            }
+        }
+        if let Some(files) = &kept.transfers {
+            pod_files::request_without_cache(pod, files);
+        }
+        manifest::add_warning(
+            pod,
+            "this namespace forbids hostPath volumes, so the job runs without the node's caches",
+        );
+    }
+}
+
+fn is_about_host_paths(refusal: &str) -> bool {
+    refusal.to_lowercase().replace([' ', '-'], "").contains("hostpath")
+}
