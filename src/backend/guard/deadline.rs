@@ -69,11 +69,11 @@ mod tests {
 
     #[test]
     fn an_extension_lasts_one_grace_period_beyond_its_evidence_and_never_beyond_itself() {
-        let mut deadline = Deadline::new(Span(120), Span(10), T(1_000));
+        let mut deadline = Deadline::new(Span::secs(120), Span::secs(10), T(1_000));
         for (extended, at, end) in
             [(600, 1_100, 1_220), (600, 1_050, 1_220), (600, 1_550, 1_600), (Span::FOREVER.0, 1_560, 1_680)]
         {
-            deadline.extend(Span(extended), T(at));
+            deadline.extend(Span::secs(extended), T(at));
             assert_eq!(deadline.end(), T(end));
         }
     }
