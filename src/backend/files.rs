@@ -11,8 +11,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock, mkfifoat};
-use rustix::process::{Flock, FlockOffsetType, FlockType, fcntl_getlk};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_base::{ContactId, Instant, Span, WallTime};
@@ -447,14 +448,11 @@ impl AttemptDir {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(e) => return Err(e),
         };
-        let probe = Flock {
-            start: 0,
-            length: 0,
-            pid: None,
-            typ: FlockType::WriteLock,
-            offset_type: FlockOffsetType::Set,
-        };
-        Ok(fcntl_getlk(&file, &probe)?.is_some())
+        // A holder on another machine has a negative process id, which rustix does not accept.
+        let mut probe =
+            libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+        fcntl(&file, FcntlArg::F_GETLK(&mut probe))?;
+        Ok(i32::from(probe.l_type) != libc::F_UNLCK)
     }
 
     /// Reads what the guard is told.
@@ -681,6 +679,16 @@ pub fn sync(dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lock_counts_although_its_holder_has_no_process_id_here() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let dir = AttemptDir::new(folder.path().into());
+        let lock = starling_host::FileLock::wait(File::create(dir.file("lock")).expect("a file"));
+        assert!(dir.locked().expect("asks"));
+        drop(lock);
+        assert!(!dir.locked().expect("asks"));
+    }
 
     #[test]
     fn a_spec_with_options_has_version_5() {

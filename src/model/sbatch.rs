@@ -12,7 +12,7 @@ use starling_base::Span;
 pub use self::options::Treatment;
 use self::options::{Argument, Definition, EXCLUSIVE};
 pub use self::output_files::{OutputFiles, UPLOADED_FOLDER_VARIABLE, file_name};
-pub use self::resources::{Request, Share, task_count};
+pub use self::resources::{Request, Share, may_take_unstated_gpus, task_count};
 pub use self::script::{SCRIPT_FOLDER_VARIABLE, Script};
 pub use self::variables::{SHIMS_MARKER, SHIMS_VARIABLE, is_provided, variables};
 use super::spec::{Run, WarnSignal};

@@ -252,6 +252,10 @@ impl Limits {
                 return Some(format!("may use {limit} {} at most, the job asks for {asked}", PARTS[i]));
             }
         }
+        if self.ceiling()[0].or(self.gpu_ms).is_some() && crate::sbatch::may_take_unstated_gpus(spec) {
+            return Some("has a limit on GPUs, and the #SBATCH lines in the job's `run` may take more than its `resources`; \
+                         submit the script itself, so that they are counted".into());
+        }
         if crate::grace::is_unsupervised(spec) {
             let most = crate::charges::extension_max(self);
             return (most < Span::FOREVER).then(|| format!("takes jobs with a grace of {most} at most, but no supervisor can stop this job; an administrator \

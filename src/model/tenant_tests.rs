@@ -130,6 +130,12 @@ fn limits_say_what_is_wrong_with_them_and_what_never_fits() {
     let big = job("{run: x, nodes: 2, resources: {gpus: 4}}");
     assert_eq!(limits.never_fits(&big).expect("never"), "may use 4 GPUs at most, the job asks for 8");
     assert_eq!(limits.never_fits(&job("{run: x, resources: {gpus: 4}}")), None);
+    for (line, is_refused) in
+        [("--gres=gpu:2", false), ("--gres=gpu:3", true), ("-N1-2", true), ("--exclusive", true)]
+    {
+        let script = job(&format!(r##"{{run: "#SBATCH {line}\nx", resources: {{gpus: 2}}}}"##));
+        assert_eq!(limits.never_fits(&script).is_some(), is_refused, "{line}");
+    }
     let never = job("{run: x, on_lost_contact: {grace: never}}");
     assert!(limits.never_fits(&never).expect("never").contains("grace is never"));
     let hours = Limits { gpu_ms: Some(3_600_000), ..Limits::default() };

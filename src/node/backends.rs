@@ -158,3 +158,16 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
 pub(crate) fn gpu_sharing(kind: &str, nodes: &[starling_model::NodeCapacity]) -> SharingByModel {
     gpu_share::local(if matches!(kind, "slurm" | "kubernetes") { &[] } else { nodes })
 }
+
+/// Tells the core whether jobs can wait in the backend's own queue.
+pub(crate) async fn announce_native_queue(
+    settings: &Settings,
+    backend: &dyn Backend,
+    core: &starling_driver::CoreHandle,
+) {
+    use starling_protocol::{Input, allocation::NativeQueue, data::DataEvent};
+    let limits = settings.extra().native_queue;
+    if let Some(pending_max) = backend.use_native_queue(limits.allocations > 0) {
+        core.input(Input::Data(DataEvent::NativeQueue(NativeQueue { limits, pending_max }))).await;
+    }
+}

@@ -349,8 +349,11 @@ impl<'a> Grant<'a> {
             // If no partition allows enough time, the one that allows most is used or named in the refusal.
             if self.has_time(pool) { u64::MAX } else { max_time },
             // A single rank that was granted no node takes the first of as many as possible.
-            (self.nodes.is_empty() && self.spec.nodes == 1)
-                .then_some((!partition.preemptible, pool.slots.len())),
+            (self.nodes.is_empty() && self.spec.nodes == 1).then_some((
+                partition.is_default,
+                !partition.preemptible,
+                pool.slots.len(),
+            )),
             (class.model.is_some(), !class.kind.is_empty()),
             (partition.is_default, !partition.preemptible, max_time),
             Reverse(*name),

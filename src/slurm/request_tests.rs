@@ -43,13 +43,16 @@ fn job(gpus: u32, models: &[&str], lines: &str) -> JobSpec {
     spec
 }
 
-/// The options other than those for nodes, tasks and CPUs. A grant is `NODE` or `NODE:TYPE`.
+/// The options other than those for nodes, tasks and CPUs. A grant is `NODE`, `NODE:TYPE` or `any`.
 fn asked(map: &NodeMap, spec: JobSpec, granted: &[&str]) -> Result<String, String> {
     let spec = JobSpec { nodes: granted.len() as u32, ..spec };
     let mut command = conformance::start(conformance::key(1), spec);
     for (share, name) in command.shares.iter_mut().zip(granted) {
         let is_it = |s: &Slot| s.node.name == *name || format!("{}:{}", s.node.name, s.kind()) == *name;
-        share.node = map.slots.iter().position(is_it).expect("a node") as u32;
+        share.node = match *name {
+            "any" => starling_protocol::allocation::ANY_NODE,
+            _ => map.slots.iter().position(is_it).expect("a node") as u32,
+        };
     }
     let folder = tempfile::tempdir().expect("a folder");
     let peer = starling_base::PeerName::new("here").expect("a name");
@@ -118,6 +121,15 @@ fn slurm_is_asked_for_the_granted_partition_and_model() {
     for (spec, granted, expected) in cases {
         assert_eq!(asked(&map(), spec, granted).as_deref(), Ok(expected), "{granted:?}");
     }
+}
+
+#[test]
+fn a_queued_allocation_waits_for_every_suitable_node_and_prefers_the_default_partition() {
+    let any = |map: &NodeMap, models: &[&str]| asked(map, job(4, models, ""), &["any"]).expect("accepted");
+    assert_eq!(any(&map(), &["H100"]), "gres=gpu:4 partition=gpu");
+    let partitions =
+        "PartitionName=long Default=YES PreemptMode=CANCEL State=UP\nPartitionName=gpu State=UP\n";
+    assert_eq!(any(&map_of(Site::of_scontrol(partitions, "", "")), &["H100"]), "gres=gpu:h100_sxm:4");
 }
 
 #[test]

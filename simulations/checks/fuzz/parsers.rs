@@ -47,7 +47,11 @@ fn frame(bytes: &[u8]) -> bool {
 }
 
 fn envelope(bytes: &[u8]) -> bool {
-    Envelope::read(bytes).map(|read| assert_eq!(Envelope::read(&read.write()), Ok(read))).is_ok()
+    let Ok(mut read) = Envelope::read(bytes) else { return false };
+    // Deletions are read only so that they can be refused, and are never written.
+    read.parts().1.into_iter().flatten().for_each(|node| node.bare_version = false);
+    assert_eq!(Envelope::read(&read.write()), Ok(read));
+    true
 }
 
 /// A gossip key and its value, on two lines.

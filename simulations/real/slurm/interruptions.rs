@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::ground::Ground;
 use super::harness::{cli, ended, of_attempts, submit, succeeded, try_submit, until};
+use super::queues::ForeignLoad;
 use super::shared_site::SharedSite;
 
 /// Works until SIGTERM, saves and exits with 0. With a save, it finishes. It notes each event in the file `NAME.RANK`.
@@ -27,10 +28,10 @@ time.sleep(1 + 6 * rank)
 with open(save, "w") as file: file.write("1")
 note("saved")
 "#;
-const STEP: &str = "#!/bin/sh\n#SBATCH --requeue\nsrun python3 train.py \"$1\"\n";
+const STEP: &str = "#!/bin/sh\n#SBATCH --requeue --gres=gpu:1\nsrun python3 train.py \"$1\"\n";
 const RESUMED: &str = "started term saved finished";
 const REQUEUES: &str = r#"#!/bin/bash
-#SBATCH --time=1 --signal=B:USR1@55
+#SBATCH --time=1 --gres=gpu:1 --signal=B:USR1@55
 trap 'scontrol requeue $SLURM_JOB_ID || echo refused >>$1; exit 0' USR1
 trap '' TERM
 echo "run${SLURM_RESTART_COUNT:-0}" >>$1
@@ -48,7 +49,9 @@ fn site(ground: &Ground, name: &'static str, settings: &str) -> SharedSite {
 /// Submits the training program as a job file with these keys.
 fn train(site: &SharedSite, name: &str, keys: &str) -> String {
     let run = json!(["python3", site.folder.join("train.py"), name]);
-    submit(&site.peer.state, &format!("{{run: {run}, resources: {{gpus: 1}}, {keys}}}"))
+    // Four jobs with GPUs fit together, whichever nodes Slurm chooses.
+    let gpus = u32::from(name != "unstored");
+    submit(&site.peer.state, &format!("{{run: {run}, resources: {{gpus: {gpus}}}, {keys}}}"))
 }
 
 /// Waits until a job has succeeded in its second attempt, and returns why the first one was stopped.
@@ -60,6 +63,7 @@ fn first_stop(site: &SharedSite, id: &str) -> Value {
 
 pub fn a_preempted_job_is_signalled_once_and_runs_again(ground: &mut Ground) {
     let site = site(ground, "preempting", "");
+    let _load = ForeignLoad::start(&site);
     let plain = site.plain(&["step", "plain"]);
     let jobs = [
         site.starling(&["step", "script"]),
@@ -88,6 +92,7 @@ pub fn a_preempted_job_is_signalled_once_and_runs_again(ground: &mut Ground) {
 
 pub fn a_job_with_checkpoints_passes_through_a_time_limit(ground: &mut Ground) {
     let site = site(ground, "limited", "partition = \"short\"\n");
+    let _load = ForeignLoad::start(&site);
     let state = &site.peer.state;
     let (_, refusal) =
         try_submit(state, "{run: 'true', max_runtime: 10m}", None).expect_err("it is too long");
@@ -116,6 +121,7 @@ pub fn a_job_with_checkpoints_passes_through_a_time_limit(ground: &mut Ground) {
 
 pub fn a_script_requeues_itself(ground: &mut Ground) {
     let site = site(ground, "requeuing", "");
+    let _load = ForeignLoad::start(&site);
     let cases = [("--requeue", "run0 run1"), ("--nice=0", "run0 run1"), ("--no-requeue", "run0 refused")];
     let jobs = cases.map(|(option, _)| {
         let plain = site.plain(&[option, "requeues", &format!("plain{option}")]);

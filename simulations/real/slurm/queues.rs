@@ -5,7 +5,7 @@ use std::process::{Child, Command};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::ground::Ground;
-use super::harness::{cli, of_attempts, submit, succeeded, until};
+use super::harness::{cli, job, of_attempts, submit, succeeded, until};
 use super::shared_site::SharedSite;
 
 /// Keeps three short jobs waiting, for at most a quarter of an hour.
@@ -108,6 +108,11 @@ pub fn allocations_keep_to_their_limit_and_can_preempt(ground: &mut Ground) {
     });
     own_jobs(&site, 2);
     jobs.iter().for_each(|id| drop(cli(state, &["cancel", id]).ok()));
+    let refused = site.starling(&["--gres=gpu:1", "--licenses=absent", "--wrap", "true"]);
+    until("an attempt fails with Slurm's message", || {
+        let outcomes = format!("{:?}", of_attempts(&job(state, &refused)?, "outcome"));
+        if outcomes.contains("Invalid license") { Ok(()) } else { Err(outcomes) }
+    });
     site.cluster.text("scontrol", &["update", "PartitionName=main", "GraceTime=0"]);
     succeeded(state, &site.starling(&["-p", "owner", "--gres=gpu:4", "--wrap", "true"]));
     own_jobs(&site, 0);

@@ -102,7 +102,7 @@ impl BusySite {
             NativeJob::Own(_) => true,
         });
         let mut events = Vec::new();
-        for job in self.scheduler.schedule(self.site.gpus * 1_000) {
+        for job in self.scheduler.schedule(self.site.gpus * 1_000, u32::MAX) {
             match job {
                 NativeJob::Foreign(n) => self.foreign_starts[n] = Some(now),
                 NativeJob::Own(key) => {

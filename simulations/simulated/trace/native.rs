@@ -23,13 +23,15 @@ pub struct NativeScheduler {
 }
 
 impl NativeScheduler {
-    /// Starts what fits, in order, and returns it.
-    pub fn schedule(&mut self, capacity: u32) -> Vec<NativeJob> {
+    /// Starts what fits, in order, and returns it. Like Slurm's backfill, it keeps nothing free for a job that is larger than
+    /// what will ever be free.
+    pub fn schedule(&mut self, capacity: u32, ever_free: u32) -> Vec<NativeJob> {
         let mut started = Vec::new();
-        while let Some(&(job, size)) = self.queue.front()
+        while let Some((at, &(job, size))) =
+            self.queue.iter().enumerate().find(|(_, (_, size))| *size <= ever_free)
             && self.running.values().sum::<u32>() + size <= capacity
         {
-            self.queue.pop_front();
+            self.queue.remove(at);
             self.running.insert(job, size);
             started.push(job);
         }

@@ -38,6 +38,7 @@ pub struct Site {
     foreign_jobs: usize,
     foreign_ends: Vec<(Instant, NativeJob)>,
     reported: Option<ClusterState>,
+    booted_at: Instant,
 }
 
 impl World {
@@ -50,7 +51,8 @@ impl World {
             self.at(LOOK_EVERY, Event::Site(i));
         }
         let site = self.sites.entry(i).or_default();
-        (site.reported, site.erasing) = (None, Vec::new());
+        (site.reported, site.erasing, site.booted_at) = (None, Vec::new(), self.t);
+        site.batches.keys().copied().collect::<Vec<_>>().into_iter().for_each(|key| self.tell_batch(i, key));
         let mut limits = NativeQueueConfig::default();
         limits.allocations = ALLOCATIONS_MAX;
         self.input(
@@ -69,6 +71,10 @@ impl World {
         }
         if self.machines[i].ever_started.contains(&key) {
             self.report_end(i, key);
+            return false;
+        }
+        if is_queued(start) && !self.healed && !site.batches.contains_key(&key) && self.more.chance(0.05) {
+            self.close_batch(i, key, Outcome::NotStarted("the site refuses it".into()));
             return false;
         }
         let batch = site.batches.entry(key).or_insert_with(|| {
@@ -131,8 +137,11 @@ impl World {
             site.scheduler.remove(NativeJob::Own(key));
         }
         let used: u32 = machine.attempts.values().map(|running| running.milli).sum();
+        let endless =
+            machine.attempts.values().filter(|running| running.replica.is_some()).map(|r| r.milli).sum();
+        let [capacity, ever_free] = [used, endless].map(|held| (shapes::GPUS * 1_000).saturating_sub(held));
         let mut started = Vec::new();
-        for job in site.scheduler.schedule((shapes::GPUS * 1_000).saturating_sub(used)) {
+        for job in site.scheduler.schedule(capacity, ever_free) {
             match job {
                 NativeJob::Own(key) => started.extend(site.batches.get_mut(&key).map(|batch| {
                     batch.has_nodes_since = Some(self.t);
@@ -172,7 +181,8 @@ impl World {
         let is_late = |batch: &Batch| batch.has_nodes_since.is_some_and(|at| now.since(at) > GATE_PATIENCE);
         let late = self.sites[&i].batches.iter().filter(|(_, batch)| is_late(batch));
         for (key, is_gated) in late.map(|(key, batch)| (*key, is_queued(&batch.start))).collect::<Vec<_>>() {
-            if is_gated && calm_for > GATE_PATIENCE && self.has_first_disk(i) && self.runs(i) {
+            let undisturbed = calm_for.min(now.since(self.sites[&i].booted_at));
+            if is_gated && undisturbed > GATE_PATIENCE && self.has_first_disk(i) && self.runs(i) {
                 self.violation(format!("N2: peer {i} has left the allocation {key} behind"));
             }
             self.close_batch(i, key, Outcome::Refused("its peer did not answer".into()));

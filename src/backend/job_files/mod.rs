@@ -4,6 +4,7 @@
 //! says where working folders belong ([`Workspace`]). If its nodes share no disk with the peer, its guards move the
 //! files themselves over a [`channel`].
 
+mod allocations;
 pub mod channel;
 mod collect;
 pub mod datasets;

@@ -43,7 +43,8 @@ impl JobFiles {
             let pulled = self.backend.prefetch_image(image, false, &listed).await;
             pulled.map_err(|why| NotStaged::Impossible(format!("{image} cannot be pulled: {why}")))?;
         }
-        if start.spec.secrets.is_empty() {
+        // Only a cluster that the record names may read them. A queued allocation's guards fetch them after its admission.
+        if start.spec.secrets.is_empty() || starling_protocol::allocation::is_queued(start) {
             return Ok(SecretValues::default());
         }
         let none = || NotStaged::Impossible("this peer keeps no secrets".into());

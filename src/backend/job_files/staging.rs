@@ -185,8 +185,9 @@ impl JobFiles {
             start.checkpoint = workspace.shared.then(|| workspace.spool(key).folder().display().to_string());
         }
         open(&self.stages).insert(key, Stage { state: State::Ready(Box::new(staged)), task: None });
+        let is_admitted = !starling_protocol::allocation::is_queued(&start);
         self.backend.command(BackendCommand::Start(start)).await;
-        if has_checkpoints {
+        if has_checkpoints && is_admitted {
             self.checkpoints.follow(key, false);
         }
     }

@@ -75,6 +75,10 @@ pub(super) struct Allocation {
     pub held_at: Option<Instant>,
     /// What the backend last said of its wait, or of its failure.
     pub wait: Part,
+    /// No other cluster could run its job.
+    pub is_confined: bool,
+    /// The cluster would not take it.
+    pub was_refused: bool,
     /// What the coordinator was last told.
     pub told: Option<Part>,
 }
@@ -82,7 +86,18 @@ pub(super) struct Allocation {
 impl Allocation {
     pub fn new(row: AllocationRow, stage: Stage, now: Instant) -> Self {
         let wait = Part::needed(PartKind::Room, "in the cluster's own queue");
-        Self { row, stage, since: now, requested_at: now, read_at: now, held_at: None, wait, told: None }
+        Self {
+            row,
+            stage,
+            since: now,
+            requested_at: now,
+            read_at: now,
+            held_at: None,
+            is_confined: false,
+            was_refused: false,
+            wait,
+            told: None,
+        }
     }
 
     pub fn enter(&mut self, stage: Stage, now: Instant) {

@@ -10,6 +10,7 @@ use starling_model::tenant::{Amount, shortfall};
 use starling_protocol::allocation::{ANY_NODE, NativeQueue, set_queued};
 use starling_protocol::api::NodeShare;
 use starling_protocol::data::{DataCommand, Restore};
+use starling_scheduler::placement::is_confined;
 use starling_scheduler::schedule::Request;
 
 use super::allocation::{self, Allocation, AllocationRow, PROMPT_START, Stage};
@@ -163,6 +164,7 @@ impl Executor {
         };
         if allocation.stage == Stage::Permitted {
             allocation.enter(Stage::Queued, cx.now.mono);
+            allocation.is_confined = is_confined(&record.spec, cx.view, &cx.cfg.name, cx.now.mono);
             allocation.row.checkpoint = record.checkpoint_to_restore().map(|(id, _)| id);
             let row = serde_json::to_vec(&allocation.row).expect("a row has only plain fields");
             cx.write_meta(allocation::row_key(key), Some(row));
@@ -212,6 +214,7 @@ impl Executor {
                 if allocation.stage.is_submitted() || allocation.stage == Stage::Withdrawing =>
             {
                 if allocation.stage.is_submitted() {
+                    allocation.was_refused = matches!(outcome, Outcome::NotStarted(_));
                     let why = match outcome {
                         Outcome::NotStarted(why) | Outcome::Refused(why) | Outcome::Stopped(why) => why,
                         _ => "it was cancelled there",
@@ -237,10 +240,25 @@ impl Executor {
         self.send_offer(cx, leases, &key.job);
     }
 
-    /// The started allocations that have a request and no offer.
+    /// The requests without an offer whose allocations have started.
+    ///
+    /// A job that only this cluster can run is also offered if its allocation was refused. It has no other place to lose, and
+    /// its attempt either waits in the queue or fails with the cluster's message.
     fn unoffered(&self) -> Vec<AttemptKey> {
         let started = self.allocations.all.iter().filter(|(_, a)| a.stage == Stage::Started);
-        started.map(|(key, _)| *key).filter(|key| self.sched.waits_for(key)).collect()
+        let has_slot = || {
+            let unstarted = self.attempts_where(|a| a.phase == Phase::Starting).len() + self.offers.len();
+            self.allocations.queue.is_some_and(|queue| {
+                unstarted < queue.limits.per_tenant.min(queue.limits.allocations) as usize
+            })
+        };
+        let waits = |(key, _): &(&AttemptKey, &Allocation)| self.sched.waits_for(key);
+        let mut refused = self
+            .allocations
+            .all
+            .iter()
+            .filter(|(_, a)| a.stage == Stage::Resting && a.was_refused && a.is_confined);
+        started.filter(waits).chain(refused.find(waits).filter(|_| has_slot())).map(|(key, _)| *key).collect()
     }
 
     /// Offers started allocations, as far as their tenants' shares of the quotas reach.
@@ -313,7 +331,7 @@ impl Executor {
             });
             allocation.enter(Stage::Withdrawing, cx.now.mono);
             cx.backend(BackendCommand::Stop { key, notice: Span::ZERO, reason: StopReason::Superseded });
-        } else {
+        } else if allocation.stage.is_open() {
             allocation.enter(Stage::Resting, cx.now.mono);
         }
         self.release_held_room(cx, key);

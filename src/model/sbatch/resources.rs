@@ -262,6 +262,22 @@ pub fn task_count(all: &[Directive], nodes: u32) -> Option<u64> {
     Request::read(all, &mut Vec::new()).tasks(nodes.into())
 }
 
+/// Whether `#SBATCH` lines in a job file's `run` could get more GPUs from Slurm than the job states.
+pub fn may_take_unstated_gpus(spec: &crate::JobSpec) -> bool {
+    // A submitted script's resources were counted from its lines.
+    let Some(script) = super::batch_script(&spec.run).filter(|_| super::Script::of(&spec.run).is_none())
+    else {
+        return false;
+    };
+    let all = super::directives(script).0;
+    let request = Request::read(&all, &mut Vec::new());
+    let nodes = last(&all, "nodes")
+        .and_then(|d| node_range(&d.value).ok())
+        .map_or(spec.nodes.into(), |(_, most)| most);
+    request.exclusive
+        || request.share(nodes).gpus.max(spec.resources.gpus.into()).saturating_mul(nodes) > spec.gpus_total()
+}
+
 fn count(text: &str) -> Result<u64, String> {
     let number = text.trim().parse().ok().filter(|number| (1..=COUNT_MAX).contains(number));
     number.ok_or_else(|| format!("give a whole number from 1 to {COUNT_MAX}"))

@@ -98,7 +98,9 @@ impl Monitor {
     /// Follows what the core asks of the backend.
     pub fn see(&self, work: &BackendWork) {
         match work {
-            BackendWork::Command(BackendCommand::Start(start)) => {
+            BackendWork::Command(BackendCommand::Start(start))
+                if !starling_protocol::allocation::is_queued(start) =>
+            {
                 self.note(start.key, &start.spec, &start.shares)
             }
             BackendWork::Command(BackendCommand::Forget { key }) => {
