@@ -37,6 +37,21 @@ stage_deb() {
     demo_outside "$root/usr/bin/starling"
 }
 
+# Runs a peer and two Slurm nodes on NFS, in a virtual machine. STARLING_SCENARIOS may name some of the scenarios.
+stage_nfs() {
+    [[ $(id -u) == 0 && $(uname -m) == x86_64 ]] || { skip "the virtual machine needs root on x86-64"; return; }
+    PATH=$PATH:/usr/sbin hash debootstrap mkfs.ext4 2>/dev/null || install_packages debootstrap e2fsprogs
+    [[ -n ${STARLING_BINARY:-} || -e $logs/programs ]] || stage_compile
+    local folder=$logs/guest code=0
+    cp -r simulations/real/nfs "$folder"
+    cp deploy/starling-slurm.service "$folder"
+    install --strip "${STARLING_BINARY:-$target/debug/starling}" "$folder/starling"
+    tr ' ' '|' <<<"${STARLING_SCENARIOS:-}" >"$folder/selected"
+    deploy/virtual-machine "$folder" nfs-kernel-server slurmctld slurmd slurm-client munge jq sudo || code=$?
+    tally nfs <"$logs/$stage.log"
+    return "$code"
+}
+
 # python_tools NAME: installs the packages of NAME-requirements.txt in a virtual environment, and prints its folder.
 python_tools() {
     local tools
