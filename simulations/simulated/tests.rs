@@ -233,6 +233,8 @@ fn queued_allocations_hold_under_every_fault() {
     let outcomes: Vec<_> =
         (1..=20).map(|seed| run(seed, &in_turn(seed, Busy, &[Keys, Limited, Checkpoints, Groups]))).collect();
     outcomes.iter().for_each(holds);
+    // An allocation was offered although its dataset was gone.
+    holds(&run(4_200_000_999, &Fixed::default()));
     assert!(outcomes.iter().filter(|outcome| outcome.used.has(Busy)).count() > 10);
 }
 

@@ -166,7 +166,10 @@ async fn a_job_from_submit_to_its_end() {
     fake.place(job, "a");
     fake.close(job, 0);
     let shown = peer.does(&["job", &job.to_string()]).await.expect("job").text;
-    assert!(shown.contains("contact lost (no checkpoint: its work is lost)"), "{shown}");
+    assert!(
+        shown.contains("contact lost (no checkpoint: its work is lost, unless the job saved it itself)"),
+        "{shown}"
+    );
     assert_eq!(code(peer.does(&["run", "--key", "r", "--wait", "--", "true"]).await), exit::OK);
     peer.end().await;
 }

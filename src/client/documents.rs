@@ -430,7 +430,8 @@ impl AttemptDocument {
 
     /// What follows the words for its outcome, in brackets; empty where there is nothing to say.
     pub fn remarks(&self) -> String {
-        let lost = self.work_lost.then_some("no checkpoint: its work is lost");
+        let lost =
+            self.work_lost.then_some("no checkpoint: its work is lost, unless the job saved it itself");
         let all: Vec<&str> = self.note.as_deref().into_iter().chain(lost).collect();
         if all.is_empty() { String::new() } else { format!(" ({})", all.join("; ")) }
     }

@@ -83,10 +83,10 @@ impl BusySite {
 
     /// Takes the admitted batch jobs that have their nodes.
     pub fn take_ready(&mut self) -> Vec<StartCommand> {
-        let is_ready = |key: &AttemptKey, (start, _): &mut (StartCommand, WallTime)| {
-            !is_queued(start) && self.scheduler.running.contains_key(&NativeJob::Own(*key))
-        };
-        self.batches.extract_if(.., is_ready).map(|(_, (start, _))| start).collect()
+        let admitted = self.batches.iter().filter(|(_, (start, _))| !is_queued(start)).map(|(key, _)| *key);
+        let ready: Vec<_> =
+            admitted.filter(|key| self.scheduler.running.contains_key(&NativeJob::Own(*key))).collect();
+        ready.iter().filter_map(|key| Some(self.batches.remove(key)?.0)).collect()
     }
 
     /// One round of the scheduler. Returns what the backend reports.

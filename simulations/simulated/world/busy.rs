@@ -133,9 +133,10 @@ impl World {
     fn schedule_site(&mut self, i: usize) {
         let (Some(site), machine) = (self.sites.get_mut(&i), &self.machines[i]) else { return };
         // Programs that have started are the machine's business.
-        for (key, _) in site.batches.extract_if(.., |key, _| machine.ever_started.contains(key)) {
-            site.scheduler.remove(NativeJob::Own(key));
+        for key in site.batches.keys().filter(|key| machine.ever_started.contains(key)) {
+            site.scheduler.remove(NativeJob::Own(*key));
         }
+        site.batches.retain(|key, _| !machine.ever_started.contains(key));
         let used: u32 = machine.attempts.values().map(|running| running.milli).sum();
         let endless =
             machine.attempts.values().filter(|running| running.replica.is_some()).map(|r| r.milli).sum();

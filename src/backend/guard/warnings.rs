@@ -47,8 +47,8 @@ impl Guard {
             return share.spool.began_empty().then(|| (note.into(), advice));
         }
         let Some(path) = self.spec.variable("CHECKPOINT_PATH") else {
-            let note = "the job has no `checkpoint`, so this attempt starts from the beginning";
-            return Some((note.into(), ", unless it resumes from storage of its own."));
+            let note = "the job has no `checkpoint`, so this attempt starts from the beginning, unless it resumes from storage of its own";
+            return Some((note.into(), "."));
         };
         let is_empty = match fs::read_dir(self.spec.workdir.join(path)) {
             Ok(mut entries) => entries.next().is_none(),

@@ -94,7 +94,7 @@ impl Executor {
         let in_front = self.sched.in_front(&key);
         let primary = !terms.lean;
         self.prefetches.want(cx, job, &claim, &terms);
-        let blocked = !self.offers.contains_key(&job) && !self.queues(&job) && self.is_blocked(&job, &terms);
+        let blocked = !self.offers.contains_key(&job) && self.is_blocked(&job, &terms);
         let differs =
             |w: &QueuedRequest| w.claim != claim || w.terms.token != terms.token || w.blocked != blocked;
         let changed = self.requests.get(&job).is_none_or(differs);
@@ -536,10 +536,16 @@ impl Executor {
         let has_room = |claim: &Claim| {
             !crowded.contains(claim.birth.tenant.as_str()) || !crowding.delays(claim.birth.id(), claim.epoch)
         };
+        // Room that is kept for a pending allocation would also take quota, which a started one may need at another cluster.
+        let may_hold = |key: &AttemptKey, waiting: &QueuedRequest| {
+            let takes_quota = limits.0.contains_key(&waiting.claim.birth.tenant) && !waiting.terms.token;
+            allocations.may_hold(key, now)
+                && !(takes_quota && allocations.stage(key).is_some_and(|stage| stage.is_submitted()))
+        };
         let may = |key: &AttemptKey| {
             let Some(waiting) = requests
                 .get(&key.job)
-                .filter(|w| reached(&w.coordinator) && has_room(&w.claim) && allocations.may_hold(key, now))
+                .filter(|w| reached(&w.coordinator) && has_room(&w.claim) && may_hold(key, w))
             else {
                 return false;
             };

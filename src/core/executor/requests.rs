@@ -2,6 +2,7 @@
 
 use starling_base::{Epoch, Instant, JobId, PeerName, work};
 use starling_model::gpu_share;
+use starling_model::staging::{Part, PartKind};
 use starling_protocol::api::{AttemptKey, Output};
 use starling_protocol::message::{Claim, Prospects, Terms};
 
@@ -44,7 +45,12 @@ pub(super) struct HeldOffer {
 impl Executor {
     /// Whether a request must not be offered capacity yet, because of what it or the rest of its job needs.
     pub(super) fn is_blocked(&self, job: &JobId, terms: &Terms) -> bool {
-        terms.needs.as_ref().is_some_and(|needs| needs.only || !self.prefetches.missing(job).is_empty())
+        // A queued allocation pulls its image itself, and must not lose its turn to a pull that began later.
+        let blocks = |part: &Part| part.kind != PartKind::Image || !self.queues(job);
+        terms
+            .needs
+            .as_ref()
+            .is_some_and(|needs| needs.only || self.prefetches.missing(job).iter().any(blocks))
     }
 
     /// Enters a request in the tables that find requests without a scan.

@@ -153,10 +153,11 @@ impl Quota {
         self.why_waits(tenant)
     }
 
-    /// Asks for a share of exactly this size, whatever other claims want.
+    /// Asks for a share of exactly this size, whatever other claims want, and without a long back-off.
     pub(crate) fn want_only(&mut self, tenant: &str, share: Amount) {
         if let Some(spender) = self.spenders.get_mut(tenant) {
             spender.want = Some(share);
+            spender.again_at = spender.again_at.min(spender.told_at + Span::secs(1));
         }
     }
 

@@ -19,6 +19,7 @@ use starling_protocol::{Input, Message};
 use crate::Peer;
 use crate::testing::{config, name, spec};
 
+mod allocations;
 mod arrays;
 mod deferral;
 mod dormant;
@@ -41,6 +42,10 @@ struct Site {
     told: (Option<QueueReport>, Option<ContactReport>),
     /// What runs here; with a time: when it will have ended.
     runs: BTreeMap<AttemptKey, (WallTime, Option<(Instant, Outcome)>)>,
+    /// Queued allocations, which start only when a test says so.
+    queued: BTreeSet<AttemptKey>,
+    /// Admitted attempts stay queued too.
+    stalls: bool,
     draining: bool,
     /// The most GPUs that ever ran at once.
     peak: u64,
@@ -131,6 +136,8 @@ impl Mesh {
                 nodes: nodes(*gpus),
                 told: (None, None),
                 runs: BTreeMap::new(),
+                queued: BTreeSet::new(),
+                stalls: false,
                 draining: false,
                 peak: 0,
             };
@@ -226,7 +233,13 @@ impl Mesh {
                 Output::Reply { token, response } => drop(self.replies.insert(token, response)),
                 Output::Data(command) => self.data.push((peer.clone(), command)),
                 Output::Report { queue, contact } => site.told = (Some(queue), contact),
+                Output::Backend(BackendCommand::Start(start))
+                    if site.stalls || starling_protocol::allocation::is_queued(&start) =>
+                {
+                    site.queued.insert(start.key);
+                }
                 Output::Backend(BackendCommand::Start(start)) if !self.gpus.contains_key(&start.key) => {
+                    site.queued.remove(&start.key);
                     site.runs.insert(start.key, (wall, None));
                     self.gpus.insert(start.key, start.spec.gpus_total());
                     let held: u64 = site.runs.keys().filter_map(|k| self.gpus.get(k)).sum();
@@ -236,6 +249,14 @@ impl Mesh {
                 Output::Backend(BackendCommand::Stop { key, notice, .. }) => {
                     self.notices.insert(key.job, notice);
                     self.stops.insert(key);
+                    if site.queued.remove(&key) {
+                        events.push(BackendEvent::Ended {
+                            key,
+                            outcome: Outcome::Stopped("drain".into()),
+                            started_at: None,
+                            at: wall,
+                        });
+                    }
                     if let Some((_, end @ None)) = site.runs.get_mut(&key) {
                         *end = Some((self.now + self.exit, Outcome::Stopped("drain".into())));
                     }

@@ -51,7 +51,8 @@ const LOOK_EVERY: Span = Span::secs(1);
 /// The coordinator checks its copy of a record this often.
 const READ_EVERY: Span = Span::secs(30);
 const READ_EVERY_PLACED: Span = Span::secs(5);
-/// A job that is being moved waits this long for its target cluster, and may then run anywhere.
+/// A job that is being moved waits this long for its target cluster, and may then run anywhere, unless it is in that
+/// cluster's own queue.
 const MOVE_WAITS: Span = Span::secs(60);
 
 impl Coordinator {
@@ -288,7 +289,10 @@ impl Coordinator {
             self.withdraw_all(cx, job, None);
             return self.drive_at(job, now + cx.cfg.pace.idle(now.since(from)));
         }
-        if let Some(intent) = record.moving.as_ref().filter(|_| now.since(from) >= MOVE_WAITS) {
+        let is_queued_at = |cluster| awake.requests.get(cluster).is_some_and(|sent| sent.is_queued());
+        if let Some(intent) =
+            record.moving.as_ref().filter(|m| now.since(from) >= MOVE_WAITS && !is_queued_at(&m.to))
+        {
             let change = Change::MoveOver { intent: intent.clone() };
             cx.propose_in_order(&record.birth, Task::Job(change), Purpose::CheckCopy);
             return self.drive_at(job, now + REQUEST_EVERY);

@@ -90,7 +90,10 @@ impl Coordinator {
                 let why = match obstacle.or(deferred) {
                     Some(why) => why,
                     None if record.groups.is_some() => self.gathering(record),
-                    None => over_quota.or(fetching).unwrap_or_else(|| summarize(&clusters)),
+                    None => over_quota
+                        .or(fetching)
+                        .or_else(|| moving(record, &clusters))
+                        .unwrap_or_else(|| summarize(&clusters)),
                 };
                 let why = match self.lines.behind(&record.id()).filter(|_| for_capacity) {
                     Some(behind) => {
@@ -226,6 +229,13 @@ pub(crate) fn no_room(
         );
     }
     found
+}
+
+/// A job that is being moved waits for its target alone.
+fn moving(record: &JobRecord, clusters: &[Candidate]) -> Option<String> {
+    let to = &record.moving.as_ref()?.to;
+    let row = clusters.iter().find(|row| row.cluster == *to)?;
+    Some(format!("it is being moved to {to}: {}", row.words()))
 }
 
 /// What keeps a waiting job from starting at any cluster, however much is free.

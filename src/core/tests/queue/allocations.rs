@@ -1,0 +1,134 @@
+//! Tests how jobs wait in the queues of clusters that other users keep full.
+
+use starling_model::config::NativeQueueConfig;
+use starling_model::staging::{Part, PartKind, Staging};
+use starling_model::tenant::LimitsPatch;
+use starling_protocol::allocation::NativeQueue;
+use starling_protocol::data::DataEvent;
+use starling_scheduler::books::Held;
+
+use super::*;
+
+impl Mesh {
+    /// Gives a cluster a queue of its own, and other users so many of its eight GPUs.
+    fn share(&mut self, peer: &str, gpus: u32, limits: NativeQueueConfig) {
+        let queue = NativeQueue { limits, pending_max: Span::secs(20) };
+        self.input(&name(peer), Input::Data(DataEvent::NativeQueue(queue)));
+        let others = vec![Held { node: 0, gpus, cpus: MilliCpu(0), memory: Bytes(0), shares: (0, 0) }];
+        let state = ClusterState { nodes: nodes(8), others, ..ClusterState::default() };
+        self.input(&name(peer), Input::Backend(BackendEvent::Cluster(Box::new(state))));
+    }
+
+    fn busy(peers: &[&str]) -> Self {
+        let mut mesh = Mesh::new(&peers.iter().map(|peer| (*peer, 8)).collect::<Vec<_>>());
+        peers.iter().for_each(|peer| mesh.share(peer, 8, NativeQueueConfig::default()));
+        mesh.run(Span::secs(2));
+        mesh
+    }
+
+    fn queued(&self) -> Vec<usize> {
+        self.sites.values().map(|site| site.queued.len()).collect()
+    }
+
+    /// The cluster's scheduler gives nodes to all of its allocations.
+    fn start_allocations(&mut self, peer: &str) {
+        for key in self.sites[&name(peer)].queued.clone() {
+            let staging = Box::new(Staging {
+                parts: vec![Part::needed(PartKind::Room, "here").there(None)],
+                at: WallTime(0),
+            });
+            self.input(&name(peer), Input::Backend(BackendEvent::Staging { key, staging }));
+        }
+    }
+}
+
+fn only_at(cluster: &str, gpus: u32) -> JobSpec {
+    let mut spec = job(gpus, 50);
+    spec.placement.clusters = vec![name(cluster)];
+    spec
+}
+
+#[test]
+fn a_job_waits_in_three_queues_and_runs_once_although_all_start_it() {
+    let peers = ["a", "b", "c", "d", "e"];
+    let mut mesh = Mesh::busy(&peers);
+    let job = mesh.submit("a", job(2, 50));
+    mesh.run(Span::secs(90));
+    assert_eq!((mesh.queued().iter().sum::<usize>(), mesh.stops.len()), (3, 0));
+    peers.iter().for_each(|peer| mesh.start_allocations(peer));
+    mesh.run(Span::secs(2));
+    assert_eq!((mesh.queued(), peers.map(|peer| mesh.running(peer)).iter().sum()), (vec![0; 5], 1_usize));
+    assert_eq!(mesh.get("a", job).attempts.len(), 1);
+}
+
+#[test]
+fn the_limits_bound_allocations_and_zero_withdraws_them() {
+    let mut mesh = Mesh::busy(&["a"]);
+    for _ in 0..20 {
+        mesh.submit("a", job(1, 50));
+    }
+    mesh.run(Span::secs(10));
+    assert_eq!(mesh.queued(), [16]);
+    let mut off = NativeQueueConfig::default();
+    off.allocations = 0;
+    mesh.share("a", 8, off);
+    mesh.run(Span::secs(2));
+    assert_eq!(mesh.queued(), [0]);
+}
+
+#[test]
+fn a_moved_job_keeps_its_place_at_a_full_target() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 8)]);
+    mesh.share("b", 8, NativeQueueConfig::default());
+    mesh.run(Span::secs(2));
+    let job = mesh.submit("a", job(2, 50));
+    mesh.run(Span::secs(2));
+    mesh.ask("a", ClientRequest::Move { job, to: name("b"), by: "ada".into() });
+    mesh.run(Span::secs(120));
+    mesh.start_allocations("b");
+    mesh.run(Span::secs(2));
+    assert_eq!(["a", "b", "c"].map(|peer| mesh.running(peer)), [0, 1, 0]);
+}
+
+#[test]
+fn a_pending_allocation_leaves_the_quota_to_one_that_has_started() {
+    let mut mesh = Mesh::busy(&["a", "b", "c"]);
+    let patch = LimitsPatch { gpus: Some(Some(2)), grace: Some(None), ..LimitsPatch::default() };
+    mesh.ask("a", ClientRequest::TenantSet { tenant: spec().tenant, patch: Some(Box::new(patch)) });
+    mesh.run(Span::secs(2));
+    for spec in [only_at("b", 2), only_at("a", 1), only_at("a", 1), only_at("a", 1)] {
+        mesh.submit("a", spec);
+    }
+    mesh.run(Span::secs(5));
+    assert_eq!(mesh.queued(), [2, 1, 0], "no more than the quota at each cluster");
+    // These free GPUs are promised to somebody else.
+    mesh.share("b", 6, NativeQueueConfig::default());
+    mesh.run(Span::secs(2));
+    mesh.start_allocations("a");
+    mesh.run(Span::secs(3));
+    mesh.start_allocations("b");
+    mesh.run(Span::secs(3));
+    assert_eq!(["a", "b"].map(|peer| mesh.running(peer)), [2, 0]);
+}
+
+#[test]
+fn a_pending_attempt_gives_up_its_place_only_for_room_elsewhere() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 0)]);
+    mesh.share("a", 0, NativeQueueConfig::default());
+    mesh.sites.get_mut(&name("a")).expect("a site").stalls = true;
+    let other = mesh.submit("a", only_at("b", 8));
+    mesh.run(Span::secs(2));
+    let key = AttemptKey { job: mesh.submit("a", job(8, 50)), epoch: starling_base::Epoch(1) };
+    mesh.run(Span::secs(2));
+    let at = mesh.time().wall;
+    let staging = Box::new(Staging {
+        parts: vec![Part { from: Some(at), ..Part::needed(PartKind::Room, "here") }],
+        at,
+    });
+    mesh.input(&name("a"), Input::Backend(BackendEvent::Staging { key, staging }));
+    mesh.run(Span::secs(60));
+    assert_eq!((mesh.queued(), mesh.stops.len()), (vec![1, 0, 0], 0));
+    mesh.finish(other);
+    mesh.run(Span::secs(40));
+    assert_eq!(mesh.get("a", key.job).placement.map(|placement| placement.cluster), Some(name("b")));
+}
