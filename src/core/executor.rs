@@ -419,6 +419,7 @@ impl Executor {
         let nodes = attempt.nodes.clone();
         attempt.row.closed = Some(Closed { outcome, started_at, at, note, nodes });
         self.sched.end(&key, cx.now.mono);
+        self.allocations.contention.active_at = Some(cx.now.mono);
         self.prefetches.mark_unused(key.job);
         if let Some(began) = started_at.filter(|_| by_itself) {
             self.sched.ran(Span::millis(at.0.saturating_sub(began.0)));

@@ -45,6 +45,9 @@ impl Executor {
             }
         }
         keeping.repin(cx, &mut self.sched);
+        if !self.sched.running().is_empty() {
+            self.allocations.contention.active_at = Some(cx.now.mono);
+        }
         self.allocations.contention.observe(&state, self.sched.books(), cx.now.mono);
         self.allocations.cluster = Some(state);
     }

@@ -10,6 +10,8 @@ use starling_scheduler::books::{Books, Need, WHOLE};
 
 /// A cluster still counts as busy for this long, because Starling's own jobs may fill it for a while.
 const BUSY_FOR: Span = Span::secs(600);
+/// A backend counts what an ended attempt still holds as other users'. That passes within this time.
+const CLEAN_UP: Span = Span::secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
@@ -26,15 +28,21 @@ type Resource = Option<u16>;
 
 #[derive(Debug, Default)]
 pub(super) struct Contention {
-    current: BTreeMap<Resource, Level>,
+    /// The levels that each resource has reached, and from when each is believed.
+    reached: BTreeMap<(Resource, Level), Instant>,
+    /// When this peer last had something running here.
+    pub active_at: Option<Instant>,
     busy_until: BTreeMap<Resource, Instant>,
 }
 
 impl Contention {
     /// Reads a report from which the books have been rebuilt.
     pub fn observe(&mut self, state: &ClusterState, books: &Books, now: Instant) {
-        let was_busy = std::mem::take(&mut self.current).into_iter().filter(|(_, l)| *l == Level::Busy);
-        self.busy_until.extend(was_busy.map(|(resource, _)| (resource, now + BUSY_FOR)));
+        let before = std::mem::take(&mut self.reached);
+        let was_busy = before.iter().filter(|((_, level), from)| *level == Level::Busy && **from <= now);
+        self.busy_until.extend(was_busy.map(|((resource, _), _)| (*resource, now + BUSY_FOR)));
+        let may_be_own = self.active_at.is_some_and(|at| now.since(at) < CLEAN_UP);
+        let believed_from = if may_be_own { now + CLEAN_UP } else { now };
         let mut held: BTreeMap<Resource, u64> = BTreeMap::new();
         for other in &state.others {
             let Some(node) = books.nodes().get(other.node as usize) else { continue };
@@ -54,7 +62,10 @@ impl Contention {
                 held if held >= total.div_ceil(2) => Level::Busy,
                 _ => Level::Shared,
             };
-            self.current.insert(resource, level);
+            for key in [Level::Shared, Level::Busy].into_iter().filter(|l| *l <= level).map(|l| (resource, l))
+            {
+                self.reached.insert(key, before.get(&key).copied().unwrap_or(believed_from));
+            }
         }
     }
 
@@ -66,7 +77,9 @@ impl Contention {
     pub fn level(&self, need: &Need, now: Instant) -> Level {
         let level = |resource| match self.busy_until.get(&resource) {
             Some(until) if *until > now => Some(Level::Busy),
-            _ => self.current.get(&resource).copied(),
+            _ => [Level::Busy, Level::Shared]
+                .into_iter()
+                .find(|level| self.reached.get(&(resource, *level)).is_some_and(|from| *from <= now)),
         };
         resources(need).filter_map(level).max().unwrap_or(Level::Exclusive)
     }

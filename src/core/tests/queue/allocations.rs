@@ -132,3 +132,18 @@ fn a_pending_attempt_gives_up_its_place_only_for_room_elsewhere() {
     mesh.run(Span::secs(40));
     assert_eq!(mesh.get("a", key.job).placement.map(|placement| placement.cluster), Some(name("b")));
 }
+
+#[test]
+fn what_an_ended_attempt_still_holds_does_not_make_a_cluster_busy() {
+    for (held_for, queued) in [(5, 0), (35, 1)] {
+        let mut mesh = Mesh::new(&[("a", 8)]);
+        let [first, _] = [(); 2].map(|()| mesh.submit("a", job(8, 50)));
+        mesh.run(Span::secs(2));
+        mesh.share("a", 8, NativeQueueConfig::default());
+        mesh.finish(first);
+        mesh.run(Span::secs(held_for));
+        mesh.share("a", 0, NativeQueueConfig::default());
+        mesh.run(Span::secs(2));
+        assert_eq!((mesh.queued(), mesh.running("a")), (vec![queued], 1 - queued), "after {held_for} s");
+    }
+}
