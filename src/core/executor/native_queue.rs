@@ -324,11 +324,10 @@ impl Executor {
     fn withdraw_allocation(&mut self, cx: &mut Context, key: AttemptKey) {
         let Some(allocation) = self.allocations.all.get_mut(&key) else { return };
         if allocation.stage.is_submitted() {
-            cx.count(if allocation.stage == Stage::Started {
-                "allocations_wasted"
-            } else {
-                "allocations_withdrawn"
-            });
+            match allocation.stage {
+                Stage::Started => cx.count("allocations_wasted"),
+                _ => cx.count("allocations_withdrawn"),
+            }
             allocation.enter(Stage::Withdrawing, cx.now.mono);
             cx.backend(BackendCommand::Stop { key, notice: Span::ZERO, reason: StopReason::Superseded });
         } else if allocation.stage.is_open() {
