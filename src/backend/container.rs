@@ -1,20 +1,26 @@
 //! Runs attempts from container images with podman or docker, whichever is installed.
 
+pub mod client;
+pub mod probe;
+pub mod removal;
+
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use starling_base::Bytes;
-use starling_host::say;
+use starling_base::{Bytes, Span};
 
+use crate::files::{AttemptDir, GuardSpec};
 use crate::isolation::ContainerMounts;
 use crate::local::discovery::machine_memory;
 
-/// Looks for podman, then docker, in these folders.
-pub fn find(path: &std::ffi::OsStr) -> Option<PathBuf> {
-    let folders: Vec<PathBuf> = std::env::split_paths(path).filter(|p| p.is_absolute()).collect();
-    let candidates = ["podman", "docker"].into_iter().flat_map(|n| folders.iter().map(move |f| f.join(n)));
-    candidates.into_iter().find(|p| p.is_file())
+/// A cheap call that needs the runtime's daemon or storage.
+pub const LIST_NOTHING: [&str; 4] = ["ps", "-q", "--filter", "name=^starling-probe$"];
+/// How long a container may take to make its files accessible to the peer.
+pub const RECLAIM_TIME_MAX: Span = Span::secs(600);
+
+/// What a runtime is called in reports and messages.
+pub fn name(runtime: &Path) -> String {
+    runtime.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 /// These decide which daemon or which storage the runtime's client turns to. It must be the one that the guard asks whether the
@@ -82,6 +88,33 @@ pub fn memory_options(runtime: &Path, shm_size: Option<Bytes>) -> Vec<String> {
     options
 }
 
+/// The options that let a container use what any program may use on the machine with this root folder.
+fn host_options(root: &Path) -> Vec<String> {
+    let mut options = Vec::new();
+    // Labelling the mounts instead would change the operator's datasets and the host's libraries, and give no GPU.
+    if std::fs::read(root.join("sys/fs/selinux/enforce")).is_ok_and(|mode| mode.starts_with(b"1")) {
+        options.extend(["--security-opt".into(), "label=disable".into()]);
+    }
+    // The other devices there manage the fabric.
+    let is_for_jobs = |file: &PathBuf| {
+        (name(file).starts_with("uverbs") || name(file) == "rdma_cm")
+            && file.metadata().is_ok_and(|meta| meta.mode() & 0o006 == 0o006)
+    };
+    let devices = std::fs::read_dir(root.join("dev/infiniband")).into_iter().flatten().flatten();
+    let devices: std::collections::BTreeSet<_> =
+        devices.map(|entry| entry.path()).filter(is_for_jobs).collect();
+    options.extend(devices.iter().flat_map(|file| ["--device".into(), file.display().to_string()]));
+    options
+}
+
+/// Whether the runtime's daemon may be on another machine, where this one's files cannot be mounted.
+pub fn is_remote() -> bool {
+    ["DOCKER_HOST", "CONTAINER_HOST"]
+        .into_iter()
+        .flat_map(std::env::var)
+        .any(|host| host.starts_with("tcp:") || host.starts_with("ssh:"))
+}
+
 fn uses_system_daemon(runtime: &Path) -> bool {
     let rootless = std::env::var_os("XDG_RUNTIME_DIR").map(|folder| Path::new(&folder).join("docker.sock"));
     !is_podman(runtime)
@@ -96,6 +129,9 @@ fn uses_system_daemon(runtime: &Path) -> bool {
 pub fn command(runtime: &Path, run: &ContainerRun<'_>) -> Vec<String> {
     let mut argv: Vec<String> = vec![runtime.display().to_string(), "run".into(), "--rm".into()];
     argv.extend(["--name".into(), run.name.into(), "--network".into(), "host".into()]);
+    // The guard has pulled the image. A second try would have no time limit, and would start credential helpers as the
+    // peer, with the job's variables, such as PYTHONPATH.
+    argv.extend(["--pull".into(), "never".into()]);
     for (key, value) in run.env {
         let open = steers_the_client(key);
         argv.extend(["-e".into(), if open { format!("{key}={value}") } else { key.clone() }]);
@@ -126,48 +162,30 @@ pub fn reclaim_arguments(image: &str, folder: &Path) -> Vec<String> {
     let volume = format!("{}:/starling-work", folder.display());
     let run =
         ["run", "--rm", "--pull=never", "--network=none", "--user=0", "-v", &volume, "--entrypoint=chmod"];
-    run.into_iter().chain([image, "-R", "a+rwX", "/starling-work"]).map(str::to_owned).collect()
+    let chmod = [image, "-R", "a+rwX", "/starling-work"].map(str::to_owned);
+    run.into_iter().map(str::to_owned).chain(host_options(Path::new("/"))).chain(chmod).collect()
+}
+
+/// Makes what an ended attempt has written as another user into its `run` folder removable by the peer. Blocks.
+pub fn reclaim_run_folder(spec: &GuardSpec, dir: &AttemptDir) -> Result<(), String> {
+    let Some((runtime, image)) = spec.containers.as_ref().zip(spec.image.as_ref()) else { return Ok(()) };
+    let (own, mut is_locked) = (rustix::process::geteuid(), false);
+    if !own.is_root() {
+        starling_host::shared_folder::walk(&dir.run(), &mut |_, meta| {
+            is_locked |= meta.is_dir() && meta.uid() != own.as_raw()
+        });
+    }
+    if is_locked {
+        let arguments = reclaim_arguments(image, &dir.run());
+        client::call(runtime, &arguments.iter().map(String::as_str).collect::<Vec<_>>(), RECLAIM_TIME_MAX)?;
+    }
+    Ok(())
 }
 
 /// The id of a running container's first process.
 pub fn pid(runtime: &Path, name: &str) -> Option<i32> {
-    let said =
-        quiet(runtime, &["inspect", "--format", "{{.State.Pid}}", name]).stdout(Stdio::piped()).output();
-    String::from_utf8(said.ok()?.stdout).ok()?.trim().parse().ok().filter(|pid| *pid > 0)
-}
-
-/// Ends these containers and comes back when the runtime says that none of them is left.
-pub fn remove(runtime: &Path, names: &[&str]) {
-    let mut said = false;
-    let mut left: Vec<&str> = names.to_vec();
-    loop {
-        left.retain(|name| !gone(runtime, name));
-        if left.is_empty() {
-            return;
-        }
-        if !std::mem::replace(&mut said, true) {
-            say!(
-                "starling guard: waiting for {} to remove the containers {}",
-                runtime.display(),
-                left.join(", ")
-            );
-        }
-        std::thread::sleep(Duration::from_millis(500));
-    }
-}
-
-fn gone(runtime: &Path, name: &str) -> bool {
-    // An error may mean that there is no such container; the list below is what counts.
-    let _ = quiet(runtime, &["rm", "-f", name]).status();
-    let filter = format!("name=^{name}$");
-    let list = quiet(runtime, &["ps", "-a", "-q", "--filter", &filter]).stdout(Stdio::piped()).output();
-    list.is_ok_and(|out| out.status.success() && out.stdout.trim_ascii().is_empty())
-}
-
-fn quiet(runtime: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(runtime);
-    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command
+    let said = client::call(runtime, &["inspect", "--format", "{{.State.Pid}}", name], Span::secs(10));
+    said.ok()?.trim().parse().ok().filter(|pid| *pid > 0)
 }
 
 #[cfg(test)]
@@ -193,7 +211,7 @@ mod tests {
         let docker = command(Path::new("/usr/bin/docker"), &run).join(" ");
         assert_eq!(
             docker,
-            "/usr/bin/docker run --rm --name starling-a-1-0 --network host -e TOKEN -e PATH=/x -v /w:/w -v /c:/c -v /sets/a:/sets/a:ro -w /w \
+            "/usr/bin/docker run --rm --name starling-a-1-0 --network host --pull never -e TOKEN -e PATH=/x -v /w:/w -v /c:/c -v /sets/a:/sets/a:ro -w /w \
              --shm-size 9 --entrypoint train img:1 --fast"
         );
         let own = command(Path::new("/usr/bin/podman"), &ContainerRun { argv: &[], ..run }).join(" ");
@@ -201,12 +219,26 @@ mod tests {
     }
 
     #[test]
-    fn podman_comes_before_docker() {
-        let dir = tempfile::tempdir().expect("temp folder");
-        assert_eq!(find(dir.path().as_os_str()), None);
-        std::fs::write(dir.path().join("docker"), "").expect("writes");
-        assert_eq!(find(dir.path().as_os_str()), Some(dir.path().join("docker")));
-        std::fs::write(dir.path().join("podman"), "").expect("writes");
-        assert_eq!(find(dir.path().as_os_str()), Some(dir.path().join("podman")));
+    fn a_container_gets_the_rdma_devices_of_ordinary_users_and_no_selinux_label() {
+        use std::fs;
+        use std::os::unix::fs::PermissionsExt;
+        let root = tempfile::tempdir().expect("temp folder");
+        assert!(host_options(root.path()).is_empty());
+        for (file, mode) in [
+            ("dev/infiniband/uverbs0", 0o666),
+            ("dev/infiniband/uverbs1", 0o600),
+            ("dev/infiniband/umad0", 0o666),
+            ("dev/infiniband/rdma_cm", 0o666),
+            ("sys/fs/selinux/enforce", 0o644),
+        ] {
+            let file = root.path().join(file);
+            fs::create_dir_all(file.parent().expect("a folder")).expect("created");
+            fs::write(&file, "1").expect("written");
+            fs::set_permissions(file, fs::Permissions::from_mode(mode)).expect("set");
+        }
+        assert_eq!(
+            host_options(root.path()).join(" ").replace(&root.path().display().to_string(), ""),
+            "--security-opt label=disable --device /dev/infiniband/rdma_cm --device /dev/infiniband/uverbs0"
+        );
     }
 }

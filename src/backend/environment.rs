@@ -24,13 +24,9 @@ pub(crate) const INHERITED: [&str; 7] = ["PATH", "HOME", "LANG", "USER", "TMPDIR
 /// What runs a script.
 pub const SHELL: &str = "/bin/sh";
 
-/// What the client of a container runtime needs beside them.
-pub(crate) const CLIENT: [&str; 4] =
-    ["XDG_RUNTIME_DIR", "DOCKER_HOST", "CONTAINER_HOST", "DBUS_SESSION_BUS_ADDRESS"];
-
 /// The guard's own environment. A test clock is the peer's and its guards', and not the jobs'.
 pub fn guard_env() -> Env {
-    inherit(Env::new(), INHERITED.iter().chain(&CLIENT).chain(&[starling_host::clock::TEST_CLOCK]))
+    inherit(Env::new(), INHERITED.iter().chain(&[starling_host::clock::TEST_CLOCK]))
 }
 
 /// How its programs are told to save their progress: by what the job file says, or its `#SBATCH --signal`.

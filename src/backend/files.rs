@@ -8,7 +8,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{FcntlArg, fcntl};
@@ -344,6 +344,10 @@ impl AttemptDir {
         let fill = || -> io::Result<()> {
             private.create(aside.logs())?;
             private.create(aside.run())?;
+            if spec.containers.is_some() {
+                // An image may run as any user. The folder above keeps the host's users out.
+                fs::set_permissions(aside.run(), fs::Permissions::from_mode(0o777))?;
+            }
             write_json(&aside.file("spec.json"), &spec.versioned()?)?;
             write_json(&aside.file("binding"), &binding)?;
             private_file(&aside.file("ended.tmp"))?.write_all(&[b' '; ENDED_BYTES])?;

@@ -23,6 +23,7 @@ pub mod isolation;
 pub mod job_cache;
 pub mod job_files;
 pub mod lease;
+mod limits;
 pub mod line;
 pub mod local;
 pub mod other_user;
@@ -60,7 +61,7 @@ use self::job_files::{SentOutputs, Trees, Workspace};
 pub struct Discovery {
     /// Node groups, found or declared.
     pub nodes: Vec<NodeCapacity>,
-    /// `podman` or `docker`, where one is installed.
+    /// `podman` or `docker`, where one works.
     pub container_runtime: Option<String>,
     /// Images that every node has.
     pub images: Vec<Item>,
@@ -87,6 +88,12 @@ pub trait Backend: Send + Sync + 'static {
     /// The driver and CUDA versions that all its GPUs have, where discovery found them. Asked after `discover`.
     fn versions(&self) -> starling_model::drivers::Versions {
         Default::default()
+    }
+
+    /// Follows [`Discovery::container_runtime`], if that can change while the peer runs.
+    #[doc(hidden)]
+    fn container_runtime(&self) -> Option<tokio::sync::watch::Receiver<Option<String>>> {
+        None
     }
 
     /// The names of the volumes that jobs may ask for.

@@ -23,6 +23,8 @@ pub struct Provisions<'a> {
     pub no_stable_paths: Option<&'static str>,
     /// Its tenant's cache.
     pub cache: CacheShare<'a>,
+    /// What podman or Docker gets for every container on this machine.
+    pub container_options: Vec<String>,
 }
 
 impl Provider {
@@ -57,6 +59,7 @@ impl Provider {
     ) -> Provisions<'_> {
         Provisions {
             has_users,
+            container_options: Vec::new(),
             no_stable_paths: self.obstacle(isolation, spec.image.is_some()),
             cache: self.cache().map(|cache| cache.share(&spec.tenant)).unwrap_or_default(),
         }

@@ -13,8 +13,9 @@ use starling_model::staging::PullWords;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
+use tokio::time::timeout;
 
-use crate::guard::bring::{Lines, command};
+use crate::guard::bring::{ASK_TIME_MAX, Lines, PULL_TIME_MAX, command};
 use crate::secrets::{SecretSource, memory_file};
 
 /// Is told how far a pull has come, whenever the runtime prints something.
@@ -82,7 +83,9 @@ pub(crate) async fn pull(
     let failed = |e: std::io::Error| format!("{} cannot be run: {e}", runtime.display());
     let mut inspect = Command::new(runtime);
     inspect.args(["image", "inspect", "--", image]).stdin(Stdio::null()).kill_on_drop(true);
-    if inspect.output().await.map_err(failed)?.status.success() {
+    let late = |limit| format!("{} did not finish within {limit}", runtime.display());
+    let inspected = timeout(ASK_TIME_MAX.to_std(), inspect.output()).await.map_err(|_| late(ASK_TIME_MAX))?;
+    if inspected.map_err(failed)?.status.success() {
         return Ok(());
     }
     let (pipe, mut pull) = command(runtime, &["pull", "--", image]).map_err(failed)?;
@@ -96,11 +99,15 @@ pub(crate) async fn pull(
     let mut running = Running(Command::from(pull).spawn().map_err(failed)?);
     let mut pipe = Receiver::from_file(pipe).map_err(failed)?;
     let (mut lines, mut said, mut buffer) = (Lines::default(), PullWords::default(), [0; 4_096]);
-    while let read @ 1.. = pipe.read(&mut buffer).await.map_err(failed)? {
-        lines.take(&buffer[..read], &mut |line| said.line(line.unwrap_or_default()));
-        progress(&said);
-    }
-    lines.rest(&mut |_| {});
-    let status = running.0.wait().await.map_err(failed)?;
+    let follow = async {
+        while let read @ 1.. = pipe.read(&mut buffer).await? {
+            lines.take(&buffer[..read], &mut |line| said.line(line.unwrap_or_default()));
+            progress(&said);
+        }
+        lines.rest(&mut |_| {});
+        running.0.wait().await
+    };
+    let status =
+        timeout(PULL_TIME_MAX.to_std(), follow).await.map_err(|_| late(PULL_TIME_MAX))?.map_err(failed)?;
     status.success().then_some(()).ok_or_else(|| words(&(trouble + &lines.last), 300))
 }

@@ -50,7 +50,7 @@ impl Status {
         serde_json::from_str(text.strip_prefix(PREFIX)?).ok().map(Self::bounded)
     }
 
-    fn read(folder: &Path) -> Option<Self> {
+    pub(crate) fn read(folder: &Path) -> Option<Self> {
         let file = folder.join(FILE);
         starling_host::nfs::refresh(folder);
         file.symlink_metadata().ok().filter(|meta| meta.is_file() && meta.len() <= LINE_BYTES_MAX as u64)?;

@@ -13,6 +13,7 @@ use starling_driver::{BackendWork, CoreHandle, DriverParts};
 use starling_host::clock;
 use starling_host::supervisor::essential;
 use starling_ingress::Ingress;
+use starling_model::architecture;
 use starling_model::drivers;
 use starling_model::energy::EnergyReport;
 use starling_model::report::{BuildReport, CapacityReport, Inventory, Item, NodesOut, Terms};
@@ -189,7 +190,8 @@ impl Startup<'_> {
             retain_jobs: settings.retain_jobs,
             nodes: found.nodes.clone(),
             schedule,
-            runs_images: found.container_runtime.is_some(),
+            // Where a runtime can come and go, the cluster's report keeps jobs away while there is none.
+            runs_images: found.container_runtime.is_some() || backend.container_runtime().is_some(),
             allowed_tenants: settings.terms.tenants.clone(),
             policies: settings.policies.clone(),
             pace: Pace::default(),
@@ -236,10 +238,14 @@ impl Startup<'_> {
     ) -> (CapacityReport, mpsc::Sender<BackendEvent>) {
         let (settings, cancel, nodes) = (self.settings, self.cancel, found.nodes.clone());
         let (events, backend_events) = mpsc::channel(4_096);
-        self.spawn("mesh view", tasks::views(core.clone(), mesh.view(), cancel.clone()));
+        self.spawn_until_shutdown("mesh view", core.follow_view(mesh.view()));
         let mut labels = settings.labels.clone();
         // What a job may ask for without anybody's having said it here.
         labels.entry("scheduler".into()).or_insert_with(|| backend.kind().into());
+        // Slurm's nodes run this binary too. Kubernetes names the architecture of each node.
+        if backend.kind() != "kubernetes" {
+            labels.entry(architecture::LABEL.into()).or_insert_with(|| architecture::own().into());
+        }
         // The machine's own driver says nothing of declared nodes.
         let own = nodes.iter().filter(|node| !node.declared).filter_map(|node| node.gpu_model.as_deref());
         let versions =
@@ -457,10 +463,11 @@ impl Startup<'_> {
         node: &Arc<Node>,
         tcp: api_listeners::Tcp,
         router: axum::Router,
+        sso: Option<Arc<starling_server::sso::Sso>>,
     ) -> Result<(TaskTracker, CancellationToken), UpError> {
         let Self { settings, reactor, tracker, cancel, .. } = *self;
         let (api_tasks, api_cancel) = (TaskTracker::new(), CancellationToken::new());
-        let (authenticator, router) = tcp.authenticator(settings, node, router, (tracker, cancel))?;
+        let authenticator = tcp.authenticator(settings, node, sso, (tracker, cancel))?;
         for mut listeners in tcp.with_socket(settings, node.net().identity())? {
             listeners.reactor = Some(reactor.handle().clone());
             api_tasks.spawn(essential(

@@ -71,9 +71,17 @@ impl BackendEvents {
         mut energy: watch::Receiver<EnergyReport>,
         cancel: CancellationToken,
     ) {
+        let fixed = || watch::channel(self.capacity.container_runtime.clone()).1;
+        let mut runtime = self.backend.container_runtime().unwrap_or_else(fixed);
         loop {
+            let offered = runtime.borrow_and_update().clone();
+            if offered != self.capacity.container_runtime {
+                self.capacity.container_runtime = offered;
+                self.report_capacity();
+            }
             let event = tokio::select! { biased;
                 () = cancel.cancelled() => return,
+                Ok(()) = runtime.changed() => continue,
                 Ok(()) = energy.changed() => {
                     self.capacity.terms.energy = energy.borrow_and_update().clone();
                     self.report_capacity();
@@ -82,6 +90,13 @@ impl BackendEvents {
                 event = events.recv() => event,
             };
             let Some(mut event) = event else { return };
+            // A machine that offers nothing, such as a witness, does not offer the GPUs that it finds later either.
+            if matches!(event, BackendEvent::Cluster(_))
+                && self.backend.kind() == "local"
+                && self.capacity.nodes.is_empty()
+            {
+                continue;
+            }
             self.replicas.hear(&event);
             self.monitor.hear(&mut event).await;
             if let BackendEvent::Nodes(news) = event {
@@ -141,18 +156,14 @@ impl BackendEvents {
     }
 }
 
-/// Brings the soft view to the core as it changes.
-pub async fn views(core: CoreHandle, mut view: watch::Receiver<Arc<View>>, cancel: CancellationToken) {
-    loop {
-        let now = view.borrow_and_update().clone();
-        if !core.input(Input::View(now)).await {
-            return;
-        }
-        tokio::select! { biased;
-            () = cancel.cancelled() => return,
-            changed = view.changed() => if changed.is_err() { return },
-        }
-    }
+/// Waits until the view has this peer's own report. A job that came earlier would not be checked against it.
+pub async fn await_own_report(mesh: &Mesh, name: &starling_base::PeerName) {
+    let has_report = |view: &Arc<View>| {
+        let report = view.members.get(name).and_then(|member| member.report.as_ref());
+        report.is_some_and(|report| report.capacity.is_some() && report.build.is_some())
+    };
+    // A report that cannot be published has been logged, and must not keep the API down.
+    let _ = tokio::time::timeout(std::time::Duration::from_secs(5), mesh.view().wait_for(has_report)).await;
 }
 
 /// Writes the core's events down. A commit shall not have to wake this task: those of a moment are taken together, unless

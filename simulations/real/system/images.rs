@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde_json::json;
 
+use super::container_runtime::says;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 use super::podman::{IMAGE, OWN, Podman};
@@ -100,6 +101,32 @@ fn images_run_under_podman() {
     let job = ended(&state, &id);
     assert_eq!(of_attempts(&job, "outcome"), [exited(3)], "{job:#}");
     assert_eq!((lines(&count), podman.containers()), (vec!["run".to_owned()], vec![]));
+}
+
+#[test]
+fn a_plain_job_has_its_folder_its_threads_and_its_notice_in_a_container() {
+    let podman = match Podman::make() {
+        Ok(podman) => podman,
+        Err(why) => return eprintln!("not tried: images under podman: {why}"),
+    };
+    let mut alpha = peer(&podman);
+    alpha.tables += "[jobs]\ncontainer_options = ['--user=1234']\n";
+    let mesh = Mesh::start([alpha]);
+    let state = mesh.state("alpha");
+    let train = "trap 'echo saved; exit' TERM; echo began; while :; do sleep 0.1; done";
+    let script = format!(
+        "touch x && echo wrote as $(busybox id -u); cd /sys/fs/cgroup; cat pids.max pids/pids.max; sh -c \"{train}\"; exit"
+    );
+    for job in
+        [json!({ "image": IMAGE, "run": script }), json!({ "image": IMAGE, "run": ["sh", "-c", script] })]
+    {
+        let id = submit(state, &job.to_string());
+        let log = says(state, &["logs", &id], "began");
+        assert!(log.contains("wrote as 1234") && !log.contains(" 2048 "), "{log}");
+        cli(state, &["cancel", &id]).ok();
+        assert_eq!(ended(state, &id)["state"], "cancelled");
+        says(state, &["logs", &id], "saved");
+    }
 }
 
 /// The peer dies and does not come back: the guard ends the container at its deadline.

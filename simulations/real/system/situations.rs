@@ -406,7 +406,7 @@ const BUSY: &str = "0 of 4 GPUs wanted";
 const RESERVED: &str = "4 GPUs are reserved for tenant vision";
 const KEPT: &str = "kept for jobs ahead of it";
 /// The doctor's checks of the size of the mesh and of the machine that runs the test.
-const OF_THE_MACHINE: [&str; 4] = ["size", "isolation", "disk", "paths"];
+const OF_THE_MACHINE: [&str; 5] = ["size", "isolation", "disk", "paths", "containers"];
 
 fn put_and_submit_again(scene: &mut Scene) {
     let said = scene.answer("job $JOB") + &scene.answer("why $JOB");

@@ -19,11 +19,12 @@ use starling_model::staging::{Part, PartKind, PartState, PullWords, Staging};
 
 use super::super::files::AttemptDir;
 use super::Guard;
+use crate::{container, environment};
 
 /// A pull that takes longer is given up.
-const PULL_TIME_MAX: Span = Span::secs(3_600);
+pub(crate) const PULL_TIME_MAX: Span = Span::secs(3_600);
 /// Whether an image is there is asked for so long.
-const ASK_TIME_MAX: Span = Span::secs(60);
+pub(crate) const ASK_TIME_MAX: Span = Span::secs(60);
 /// How far it has come is told this often.
 const TOLD_EVERY: Span = Span::secs(1);
 /// The peer and the deadline are looked at this often meanwhile.
@@ -39,8 +40,8 @@ struct Done {
 }
 
 impl Guard {
-    /// Sees to it that the image is there. Where the runtime cannot pull it, its own `run` says so: into the job's log,
-    /// as its other troubles. The error is why the attempt does not begin.
+    /// Sees to it that the image is there. If the pull fails, the job's log says why, and the runtime's `run` fails.
+    /// The error is why the attempt does not begin.
     pub(super) fn bring(&mut self) -> Result<(), String> {
         let (Some(runtime), Some(image)) = (self.spec.containers.clone(), self.spec.image.clone()) else {
             return Ok(());
@@ -62,6 +63,11 @@ impl Guard {
         if there.well {
             tell(&part.there(bytes(&there)));
             return Ok(());
+        }
+        // Once `run` has been called, only a runtime that answers can end the attempt.
+        let listed = self.attend(&runtime, &container::LIST_NOTHING, ASK_TIME_MAX, &mut |_| {})?;
+        if !listed.well {
+            return Err(format!("the container runtime does not work: {:.300}", listed.said));
         }
         (part.state, part.from) = (PartState::Comes, Some(clock::wall()));
         tell(&part);
@@ -86,6 +92,12 @@ impl Guard {
             part.done = part.total.or(part.done).or(size);
             part.total = part.done;
         } else {
+            if let Some(rank) = self.spec.ranks.first_mut() {
+                environment::add_warning(
+                    &mut rank.env,
+                    &format!("the image could not be pulled: {:.600}", pulled.said),
+                );
+            }
             (part.state, part.note) = (PartState::Fails, pulled.said);
         }
         tell(&part);

@@ -13,7 +13,6 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal};
 use rustix::time::Timespec;
 use starling_host::{processes, say};
-use starling_model::JobSpec;
 use starling_model::options::{JobOptions, OPTIONS_VARIABLE};
 
 use super::notice::NOTIFY_ALL_VARIABLE;
@@ -30,11 +29,10 @@ const COMMAND_BYTES_MAX: usize = 127 << 10;
 const NOT_STARTED: u8 = 127;
 const FOLLOW_UP_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
-/// Puts this process in front of the command of a job that can use a notice. The binary must be mounted.
-pub(crate) fn wrap(spec: &JobSpec, argv: &mut Vec<String>, env: &mut Env) {
-    let wants_notice = spec.checkpoint.is_some() || spec.warn.is_some() || spec.options().warn_all;
+/// Puts this process in front of a job's command. The binary must be mounted.
+pub(crate) fn wrap(argv: &mut Vec<String>, env: &mut Env) {
     let command = serde_json::json!(argv).to_string();
-    if wants_notice && !argv.is_empty() && command.len() <= COMMAND_BYTES_MAX {
+    if !argv.is_empty() && command.len() <= COMMAND_BYTES_MAX {
         environment::set(env, COMMAND_VARIABLE, command);
         *argv = vec![binary::IN_CONTAINER.into(), "guard".into(), "/".into()];
     }

@@ -15,6 +15,7 @@ mod group_addresses;
 pub(crate) mod init;
 pub mod logs;
 mod mask;
+mod memory;
 mod monitor;
 pub mod node_probe;
 pub(crate) mod notice;
@@ -68,6 +69,7 @@ use super::isolation::sandbox::Sandbox;
 use super::isolation::{self, Confinement};
 use super::job_files::channel::Transfers;
 use super::lease::Lease;
+use super::limits::{Limits, MemoryAlarm};
 
 /// Words of an attempt that was stopped by its own guard. The peer's core and people know it by them.
 pub const LOST_CONTACT: &str = "lost contact";
@@ -161,6 +163,9 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
         guard.send_files(&ended);
     }
     guard.sandbox.clean_up();
+    if let Err(why) = crate::container::reclaim_run_folder(&guard.spec, &guard.dir) {
+        logs::note(&format!("cannot make the files that a container wrote accessible: {why}"));
+    }
     if let Some(until) = guard.others_save_until {
         guard.wait_for_other_nodes(until);
     }
@@ -197,8 +202,12 @@ struct Guard {
     evidence_due: Instant,
     watchdog: Option<Watchdog>,
     cgroup: Option<Cgroup>,
+    memory_alarm: Option<MemoryAlarm>,
+    is_out_of_memory: bool,
     sandbox: Sandbox,
     ranks: Vec<Rank>,
+    /// A rank was forked, so a container may exist.
+    has_forked: bool,
     /// The process that takes periodic snapshots, until it is reaped.
     watcher: Option<Pid>,
     running_since: Option<(Instant, WallTime)>,
@@ -240,8 +249,8 @@ impl Guard {
         let deadline = here.map(|grace| Deadline::new(grace, notice_of(&spec), spec.renewed_at));
         let asker = spec.remote.as_ref().map(|r| Asker::new(spec.key, r.clone(), dir.clone()));
         let signals = spec.remote.as_ref().map(|_| Signals::new()).transpose()?;
-        let name = format!("starling-{}-{}", spec.key, spec.cookie.get(..8).unwrap_or_default());
-        let cgroup = spec.cgroup.then(|| Cgroup::create(&name)).flatten();
+        let name = crate::cgroup::name_of(&spec);
+        let cgroup = Limits::cgroup(&spec).or_else(|| spec.cgroup.then(|| Cgroup::create(&name)).flatten());
         let transfers = optional(read_json(&dir.file(courier::TRANSFERS)))?;
         let guard = Self {
             dir,
@@ -252,8 +261,11 @@ impl Guard {
             evidence_due: Instant(0),
             watchdog: None,
             cgroup,
+            memory_alarm: None,
+            is_out_of_memory: false,
             sandbox: Sandbox::default(),
             ranks: Vec::new(),
+            has_forked: false,
             watcher: None,
             running_since: None,
             heartbeat: None,
@@ -295,7 +307,12 @@ impl Guard {
                 self.keep_courier(clock::now());
                 self.keep_forwarder(clock::now());
                 self.wait();
+                self.kill_for_memory_if(MemoryAlarm::has_rung);
                 self.reap();
+            }
+            // Ranks that still run must be killed without delay.
+            if self.ranks.iter().all(Rank::has_ended) {
+                self.kill_for_memory_if(MemoryAlarm::has_rung_at_last);
             }
             self.find_site_stop();
         }
@@ -312,6 +329,7 @@ impl Guard {
         let after_notice = matches!(ending, Ending::Stopped | Ending::Interrupted);
         self.others_save_until = self.stopping.as_ref().filter(|_| after_notice).map(|s| s.kill_at);
         self.end_tree();
+        Limits::remove(&self.spec);
         self.log_notices();
         self.note_exit(ending);
         crate::other_user::hand_back(&self.dir);
@@ -364,6 +382,7 @@ impl Guard {
             .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"))?;
         self.bring()?;
         self.pick_ports()?;
+        self.memory_alarm = Limits::set_up(&self.spec)?;
         let warnings = self.opening_warnings();
         self.sandbox = Sandbox::prepare(Confinement::read(self.dir.path())?.as_ref())?;
         if let Some(deadline) = self.deadline {
@@ -386,6 +405,7 @@ impl Guard {
         for index in 0..self.spec.ranks.len() {
             let rank = rank::start(&self.dir, &index.to_string(), self.spec.inherit, &self.secrets)
                 .map_err(|e| format!("rank {index} could not be forked: {e}"))?;
+            self.has_forked = true;
             starting.push(rank);
         }
         for (index, rank) in starting.into_iter().enumerate() {
@@ -643,6 +663,7 @@ impl Guard {
         let own = [self.timer.as_fd(), self.wake.as_fd()].into_iter().chain(pidfds.iter().map(AsFd::as_fd));
         let own = own.chain(self.signals.iter().flat_map(Signals::fds));
         let own = own.chain(self.asker.iter().filter_map(Asker::fd));
+        let own = own.chain(self.memory_alarm.iter().filter_map(MemoryAlarm::fd));
         let mut fds: Vec<PollFd<'_>> =
             own.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).chain(streams).collect();
         // Looks by itself now and then, should a wake-up be lost; orphans are reaped then.
@@ -708,9 +729,9 @@ impl Guard {
 
     /// Kills whatever is left, until nothing is; what cannot be killed keeps the attempt open.
     fn end_tree(&mut self) {
-        if self.spec.containers.is_some() {
+        if self.spec.containers.is_some() && self.has_forked {
             self.watchdog = None;
-            self.tree().kill();
+            self.tree().end(&self.dir);
         }
         let own = rustix::process::getpid().as_raw_nonzero().get();
         let mut pause = Span::millis(1);

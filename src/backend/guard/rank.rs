@@ -110,7 +110,10 @@ fn replace_with_warning(spec: &mut GuardSpec, pid: &str) -> Result<(), String> {
     let (text, rank) =
         spec.warn_command.as_ref().zip(spec.ranks.first_mut()).ok_or("there is no warning command")?;
     rank.argv = match spec.containers.as_ref().zip(rank.container.as_ref()) {
-        Some((runtime, name)) => vec![runtime.display().to_string(), "exec".into(), name.clone()],
+        // The container's first process is the job, or passes signals on to it.
+        Some((runtime, name)) => {
+            [&*runtime.to_string_lossy(), "exec", "-e", "STARLING_PID=1", name].map(String::from).into()
+        }
         None => Vec::new(),
     };
     rank.argv.extend([environment::SHELL.into(), "-c".into(), text.clone()]);
@@ -191,6 +194,7 @@ fn try_become(
         // Where it fails, the tree of processes is what is killed.
         let _ = Cgroup::at(path).join();
     }
+    crate::limits::Limits::join(&spec)?;
     // Short of memory, the kernel shall take the job and not the guard that must report it.
     let _ = std::fs::write("/proc/self/oom_score_adj", "500");
     let mut datasets = spec.ranks.get_mut(index).filter(|_| !creates_files).and_then(|rank| {

@@ -4,9 +4,9 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use rustix::process::{Pid, WaitOptions, getpid, waitpid};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
@@ -14,8 +14,8 @@ use starling_base::{Instant, Span};
 use starling_host::{clock, processes};
 
 use super::super::cgroup::Cgroup;
-use super::super::container;
-use crate::files::GuardSpec;
+use crate::container::removal::Containers;
+use crate::files::{AttemptDir, GuardSpec};
 use crate::hold::open;
 
 /// The loop has this long to kill by itself, or, after a stop of the whole process, to read the renewals that came meanwhile.
@@ -28,30 +28,40 @@ const AGAIN: Span = Span::millis(200);
 pub struct Tree {
     /// Its cgroup, where there is one.
     pub cgroup: Option<Cgroup>,
-    /// The runtime and the names of its containers, which may be a daemon's children.
-    pub containers: Option<(PathBuf, Vec<String>)>,
+    containers: Option<Containers>,
 }
 
 impl Tree {
     /// The processes and containers of the attempt that `spec` describes.
     pub fn of(spec: &GuardSpec, cgroup: Option<Cgroup>) -> Self {
-        let names = spec.ranks.iter().filter_map(|r| r.container.clone()).collect();
-        Self { cgroup, containers: spec.containers.clone().map(|runtime| (runtime, names)) }
+        Self { cgroup, containers: Containers::of(spec) }
     }
 
-    /// Kills what is there now, and waits until its containers are gone.
-    pub fn kill(&self) {
+    /// Kills what is there now, and waits until its containers are gone. It may discard the status of any child.
+    pub fn end(&self, dir: &AttemptDir) {
+        self.kill_processes();
+        self.containers.iter().for_each(|containers| containers.remove(dir, reap_all_but));
+    }
+
+    fn kill_processes(&self) {
         if let Some(cgroup) = &self.cgroup {
             cgroup.kill();
         }
-        processes::kill_all(&processes::descendants(rustix::process::getpid().as_raw_nonzero().get()));
-        if let Some((runtime, names)) = &self.containers {
-            container::remove(runtime, &names.iter().map(String::as_str).collect::<Vec<_>>());
-        }
+        processes::kill_all(&processes::descendants(getpid().as_raw_nonzero().get()));
     }
 }
 
-/// Locked throughout a kill, so that it is over before the loop starts commands of the runtime itself.
+/// A killed podman container becomes a zombie of this process, and podman takes it for running until it is reaped.
+fn reap_all_but(spared: Pid) {
+    let own = getpid().as_raw_nonzero().get();
+    let children = processes::all().into_iter().filter(|process| process.parent == own);
+    for pid in children.filter_map(|child| Pid::from_raw(child.id.pid)).filter(|pid| *pid != spared) {
+        // One that still runs is tried again.
+        let _ = waitpid(Some(pid), WaitOptions::NOHANG);
+    }
+}
+
+/// Locked while processes are killed, so that this is over before the loop starts commands of the runtime itself.
 struct State {
     /// None once the loop ends the tree itself.
     kill_at: Option<Instant>,
@@ -102,8 +112,9 @@ fn watch(state: &Mutex<State>, timer: &OwnedFd, tree: &Tree) {
         let mut state = open(state);
         if state.kill_at.is_some_and(|at| clock::now() >= at) {
             state.fired = true;
-            tree.kill();
+            tree.kill_processes();
             drop(state);
+            tree.containers.iter().for_each(Containers::kill);
             std::thread::sleep(AGAIN.to_std());
         }
     }

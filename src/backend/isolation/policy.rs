@@ -108,7 +108,8 @@ impl Isolation {
             let uid = self.config.first_uid;
             let user = has_separate_users.then(|| User { uid, gid: uid, groups: Vec::new() });
             let scratch = self.state.join("isolation-trial");
-            let tenancy = has_users.then(|| Tenancy { scratch, user, owned: Vec::new() });
+            let tenancy =
+                has_users.then(|| Tenancy { scratch, user, owned: Vec::new(), entries: Vec::new() });
             let trial = Confinement {
                 method,
                 tenancy,
@@ -191,6 +192,15 @@ impl Isolation {
             let state = self.state.display();
             advice.push_str(&format!(
                 " Until then, jobs cannot create files directly in the folders above {state} or above a credential file."
+            ));
+        }
+        let is_in_the_way =
+            |path: &PathBuf| is_landlock && path.starts_with("/etc") && !ruleset::is_public_config(path);
+        if let Some(path) = self.paths.view(None).hidden.into_iter().find(is_in_the_way) {
+            advice.push_str(&format!(
+                " While {} is hidden, running jobs cannot read files that are replaced in /etc. Keep credentials and \
+                 a configuration that names any in the state folder.",
+                path.display()
             ));
         }
         Status { summary, gaps, advice }
@@ -283,7 +293,8 @@ impl Isolation {
         if account.home.starts_with(self.state.join(users::HOMES)) {
             confinement.writable.push(account.home.clone());
         }
-        let tenancy = Tenancy { scratch: folder.join("scratch"), user: account.user, owned };
+        let tenancy =
+            Tenancy { scratch: folder.join("scratch"), user: account.user, owned, entries: account.entries };
         let tmp = if method == Method::Namespaces { "/tmp".into() } else { tenancy.tmp() };
         let paths = [("HOME", account.home), ("TMPDIR", tmp), ("STARLING_BIN", binary)];
         let names = account.name.iter().flat_map(|name| [("USER", name.clone()), ("LOGNAME", name.clone())]);
@@ -333,9 +344,6 @@ impl Isolation {
             // A device node would outlive the container, and raw sockets would show the tokens on the host's loopback.
             let options = ["--cap-drop=MKNOD", "--cap-drop=NET_RAW", "--security-opt=no-new-privileges"];
             mounts.options.extend(options.map(String::from));
-            // The guard has pulled the image. A second try would start credential helpers as the peer, with the job's
-            // variables, such as PYTHONPATH.
-            mounts.options.push("--pull=never".into());
         }
         for path in wanted.writable {
             match owned.contains(&path) {

@@ -18,7 +18,6 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
-use std::time::Duration;
 
 use starling_data::{Error, ErrorKind, Hold, Kind, Limits, Manifest};
 use starling_host::shared_folder::{self, ENTER};
@@ -28,7 +27,8 @@ use starling_spool::{Settings, Spool};
 
 use super::blocking;
 use super::earlier::Restored;
-use crate::container;
+use crate::container::probe::ContainerRuntime;
+use crate::container::{self, RECLAIM_TIME_MAX};
 use crate::files::{AttemptDir, optional, read_json, write_json};
 use crate::isolation::{Isolation, OutputPermit, real};
 use crate::local::parse_key_of;
@@ -39,8 +39,6 @@ const RESTORED: &str = "restored.json";
 const IMAGE: &str = "image";
 const DISPOSABLE: &str = "disposable";
 const KEEP: &str = "keep";
-/// How long a container may take to make its files accessible to the peer.
-const RECLAIM_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Where a backend's attempts have their working folders.
 #[derive(Debug, Clone)]
@@ -49,7 +47,7 @@ pub struct Workspace {
     root: PathBuf,
     /// Whether the nodes see these folders.
     pub(crate) shared: bool,
-    container_runtime: Option<PathBuf>,
+    pub(crate) container_runtime: Option<Arc<ContainerRuntime>>,
     /// The other Unix user to whom new folders are opened.
     pub(super) user: Option<u32>,
     /// Whether jobs see only the folders that were there, and named to them, at their start.
@@ -67,7 +65,7 @@ impl Workspace {
             root: attempts.with_file_name("work"),
             attempts,
             shared: true,
-            container_runtime,
+            container_runtime: container_runtime.map(|path| ContainerRuntime::new(Some(path), Vec::new())),
             user: None,
             confined: false,
             isolation: None,
@@ -279,15 +277,15 @@ impl Workspace {
     }
 
     async fn reclaim_in(&self, key: AttemptKey, home: PathBuf, files: PathBuf) {
-        let Some(runtime) = self.container_runtime.as_ref().filter(|_| !rustix::process::geteuid().is_root())
-        else {
+        let runtime = self.container_runtime.as_ref().filter(|_| !rustix::process::geteuid().is_root());
+        let Some(runtime) = runtime.and_then(|runtime| runtime.program()) else {
             return;
         };
         let foreign = move || Ok(fs::read_to_string(home.join(IMAGE)).ok().filter(|_| unlock(&home)));
         let Ok(Some(image)) = blocking(foreign).await else { return };
         let mut command = tokio::process::Command::new(runtime);
         command.args(container::reclaim_arguments(&image, &files)).stdin(Stdio::null()).kill_on_drop(true);
-        let problem = match tokio::time::timeout(RECLAIM_TIME_MAX, command.output()).await {
+        let problem = match tokio::time::timeout(RECLAIM_TIME_MAX.to_std(), command.output()).await {
             Ok(Ok(output)) if output.status.success() => return,
             Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Ok(Err(error)) => error.to_string(),

@@ -2,9 +2,11 @@
 //! pure, except that they inspect paths and create what a container mounts.
 
 use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use starling_host::clock;
+use starling_model::JobSpec;
 use starling_model::gpu::Vendor;
 use starling_model::spec::Run;
 use starling_model::staging::{Part, PartKind, Staging};
@@ -14,7 +16,7 @@ use super::LocalConfig;
 use crate::checkpoints::binary;
 use crate::common_spec::common_spec;
 use crate::container::{self, ContainerRun};
-use crate::environment::{CLIENT, Env, INHERITED, SHELL, common_env, inherit, set, spool_of};
+use crate::environment::{Env, INHERITED, SHELL, common_env, inherit, set, spool_of};
 use crate::files::{GuardSpec, RankSpec};
 use crate::gpus::Device;
 use crate::gpus::access::Assignment;
@@ -30,6 +32,7 @@ struct Common<'a> {
     env: Env,
     paths: StablePaths,
     cache: &'a [PathBuf],
+    container_options: &'a [String],
 }
 
 /// What this machine adds to a command.
@@ -82,7 +85,12 @@ pub(crate) fn isolated_guard_spec(
     if spec.image.is_none() && !provisions.has_users {
         job_cache::inherit_locations(&mut common);
     }
-    let common = Common { env: common, paths, cache: &provisions.cache.folders };
+    let common = Common {
+        env: common,
+        paths,
+        cache: &provisions.cache.folders,
+        container_options: &provisions.container_options,
+    };
     let ranks = (0..command.shares.len())
         .map(|rank| rank_spec(command, host, devices, isolation, &common, rank, &workdir))
         .collect::<Result<Vec<_>, String>>()?;
@@ -205,13 +213,11 @@ fn rank_spec(
         job_cache::offer(&mut env, common.cache);
         mounts.writable.extend_from_slice(common.cache);
     }
-    if !binary.is_empty() {
-        crate::guard::init::wrap(spec, &mut argv, &mut env);
-        call_loader(&mut argv, &binary);
-    }
+    add_init(spec, &binary, &mut argv, &mut env);
     for (folder, seen) in common.paths.mounts() {
         options.extend(["-v".into(), format!("{}:{}", folder.display(), seen.display())]);
     }
+    options.extend_from_slice(common.container_options);
     let stable = common.paths.translate(workdir);
     let run = ContainerRun {
         name: &name,
@@ -230,7 +236,26 @@ fn rank_spec(
         argv.insert(2, "--log-driver=none".into());
     }
     env.retain(|(name, _)| !container::steers_the_client(name));
-    Ok(RankSpec { argv, env: inherit(env, INHERITED.iter().chain(&CLIENT)), container: Some(name) })
+    env.extend(container::client::settings());
+    Ok(RankSpec { argv, env: inherit(env, &INHERITED), container: Some(name) })
+}
+
+/// Makes Starling the container's first process. A job that has not asked for a notice must run even where that fails.
+fn add_init(spec: &JobSpec, binary: &[binary::Mount], argv: &mut Vec<String>, env: &mut Env) {
+    let wants_notice = spec.checkpoint.is_some() || spec.warn.is_some() || spec.options().warn_all;
+    let is_public = |(file, _): &binary::Mount| file.metadata().is_ok_and(|meta| meta.mode() & 0o004 != 0);
+    if binary.is_empty() || !wants_notice && (container::is_remote() || !binary.iter().all(is_public)) {
+        return;
+    }
+    let own = argv.clone();
+    crate::guard::init::wrap(argv, env);
+    call_loader(argv, binary);
+    if *argv != own && own.first().is_some_and(|program| program == SHELL) {
+        // A daemon that does not see one of the peer's files mounts an empty folder in its place.
+        let tests: Vec<_> = binary.iter().map(|(_, seen)| format!("[ -f '{}' ]", seen.display())).collect();
+        let script = format!("{} && exec {}; exec \"$@\"", tests.join(" && "), argv.join(" "));
+        *argv = [SHELL.into(), "-c".into(), script, SHELL.into()].into_iter().chain(own).collect();
+    }
 }
 
 /// Makes a command that starts a dynamically linked `starling` skip its script, because the image may have no shell.

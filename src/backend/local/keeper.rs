@@ -20,14 +20,15 @@ use tokio::sync::Notify;
 use super::guard_spec::isolated_guard_spec;
 use super::health::Slots;
 use super::nodes::Nodes;
-use super::{LocalConfig, attempts_to_adopt, discovery, orphan};
+use super::{LocalConfig, attempts_to_adopt, orphan};
+use crate::container::probe::ContainerRuntime;
 use crate::environment::{self, Host};
 use crate::files::{self, AttemptDir, Binding, Ended, Stop};
 use crate::hold::open;
 use crate::isolation::Isolation;
 use crate::lease::Lease;
 use crate::provisions::Provider;
-use crate::{Discovery, container, guard, secrets};
+use crate::{container, guard, limits, secrets};
 
 /// Commands and checks of one attempt come one after another; attempts share this many locks.
 const LOCKS: usize = 64;
@@ -48,6 +49,7 @@ pub struct Keeper {
     pub(super) config: LocalConfig,
     pub(super) isolation: Arc<Isolation>,
     pub(super) provider: Provider,
+    pub(super) enforces_requests: bool,
     /// Wakes the watcher: there are events.
     pub(super) changed: Notify,
     live: Mutex<BTreeMap<AttemptKey, Live>>,
@@ -57,11 +59,14 @@ pub struct Keeper {
     ended: Mutex<Vec<Child>>,
     /// Renewals that this run has written, until those of earlier runs were dropped.
     leases: Mutex<Option<BTreeSet<PathBuf>>>,
-    runtime: OnceLock<Option<PathBuf>>,
+    pub(super) runtime: Arc<ContainerRuntime>,
+    removals: orphan::Removals,
     /// Unset if the GPUs are only declared.
     pub(super) slots: OnceLock<Slots>,
+    /// Why GPUs of this machine are not offered.
+    pub(super) unused_gpus: Mutex<Vec<String>>,
     pub(super) nodes: Nodes,
-    topologies: OnceLock<BTreeMap<String, Topology>>,
+    pub(super) topologies: OnceLock<BTreeMap<String, Topology>>,
 }
 
 impl Keeper {
@@ -81,6 +86,8 @@ impl Keeper {
         Ok(Self {
             isolation: Arc::new(Isolation::new(&config.isolation, &config.state_dir, &config.self_exe)),
             provider: Provider::new(jobs, &config.attempts()),
+            enforces_requests: jobs.enforce_requests,
+            runtime: ContainerRuntime::new(config.container_runtime.clone(), jobs.container_options.clone()),
             config,
             changed: Notify::new(),
             live: Mutex::default(),
@@ -89,8 +96,9 @@ impl Keeper {
             forgotten: Mutex::default(),
             ended: Mutex::default(),
             leases: Mutex::new(Some(BTreeSet::new())),
-            runtime: OnceLock::new(),
+            removals: Default::default(),
             slots: OnceLock::new(),
+            unused_gpus: Mutex::default(),
             nodes: Nodes::default(),
             topologies: OnceLock::new(),
         })
@@ -115,53 +123,6 @@ impl Keeper {
     }
     pub(super) fn live(&self) -> Vec<AttemptKey> {
         open(&self.live).keys().copied().collect()
-    }
-
-    pub(super) fn runtime(&self) -> Option<PathBuf> {
-        let find = || std::env::var_os("PATH").and_then(|path| container::find(&path));
-        self.runtime.get_or_init(|| self.config.container_runtime.clone().or_else(find)).clone()
-    }
-
-    pub(super) fn topologies(&self) -> BTreeMap<String, Topology> {
-        self.topologies.get().cloned().unwrap_or_default()
-    }
-
-    pub(super) fn discover(&self) -> Discovery {
-        let mut found = discovery::Found::default();
-        let mut devices = discovery::behind_declared(&self.config.declared, self.config.canonical_gpu);
-        let mut nodes: Vec<_> = if self.config.declared.is_empty() {
-            let here = discovery::look_with_devices(self.config.peer.as_str(), self.config.canonical_gpu);
-            (found, devices) = (here.0, Some(here.1));
-            found.node.clone().into_iter().collect()
-        } else {
-            let declare = |mut node: starling_model::NodeCapacity| {
-                node.declared = true;
-                node
-            };
-            self.config.declared.iter().cloned().map(declare).collect()
-        };
-        if let Some(devices) = devices {
-            let model = found.node.as_ref().and_then(|node| node.gpu_model.clone());
-            self.slots.get_or_init(|| Slots::new(model, devices));
-        }
-        if let Some(node) = &found.node {
-            self.topologies.get_or_init(|| [(node.name.clone(), found.topology.clone())].into());
-        }
-        let runtime = self.runtime();
-        if runtime.is_none() {
-            found.notes.push("no podman or docker: jobs with an image cannot run here".into());
-        }
-        let shell = std::path::Path::new(environment::SHELL).exists();
-        if self.config.declared.is_empty()
-            && let Some(why) = discovery::runs_nothing(shell, runtime.is_some())
-        {
-            nodes.clear();
-            found.warnings.push(why);
-        }
-        self.nodes.discovered(&nodes);
-        let name = runtime.and_then(|r| Some(r.file_name()?.to_string_lossy().into_owned()));
-        let (notes, warnings) = (found.notes, found.warnings);
-        Discovery { nodes, container_runtime: name, images: Vec::new(), notes, warnings }
     }
 
     /// Reads what an earlier run of the peer left, and says it.
@@ -296,14 +257,18 @@ impl Keeper {
             }
             return Ok(false);
         }
-        let runtime = start.spec.image.as_ref().and_then(|_| self.runtime());
+        let runtime = start.spec.image.as_ref().and_then(|_| self.runtime.program());
         let devices = self.slots.get().map(Slots::devices);
         let host = Host { config: &self.config, dir: dir.path(), runtime: runtime.as_deref(), gpus: None };
-        let given =
+        let mut given =
             self.provider.provide(&start.spec, &self.config.isolation.config, self.isolation.has_users());
+        given.container_options.extend(runtime.iter().flat_map(|_| self.runtime.options()));
         let mut spec = isolated_guard_spec(start, &host, devices.as_deref(), Some(&self.isolation), &given)?;
         if let Some(slots) = self.slots.get() {
             slots.assign(start);
+        }
+        if self.enforces_requests {
+            limits::plan(&mut spec, &start.spec.resources);
         }
         let confinement = self.isolation.confine(start, &self.config.datasets, &mut spec, dir.path())?;
         let confinement = confinement.map(|confinement| confinement.with_cache(&given.cache));
@@ -325,7 +290,13 @@ impl Keeper {
             .arg("guard")
             .arg(dir.path())
             .env_clear()
-            .envs(environment::guard_env())
+            .envs(
+                start
+                    .spec
+                    .image
+                    .as_ref()
+                    .map_or_else(environment::guard_env, |_| container::client::environment()),
+            )
             .current_dir("/")
             .stdin(values)
             .stdout(Stdio::null())
@@ -425,7 +396,7 @@ impl Keeper {
                     let why = "the disk was full when it was to start".to_owned();
                     return self.close_unstarted(key, Outcome::NotStarted(why));
                 }
-                dir.ended().and_then(|e| e.map_or_else(|| orphan::close(&dir).map(Some), |e| Ok(Some(e))))
+                dir.ended().and_then(|e| e.map_or_else(|| orphan::close(&dir, &self.removals), Ok)).map(Some)
             }
             Err(error) => Err(error),
         };
@@ -482,6 +453,13 @@ impl Keeper {
 
     fn say_ended(&self, key: AttemptKey, ended: Ended) {
         let Ended { outcome, started_at, at, .. } = ended;
+        if let Some(text) = self.dir(key).note().filter(|note| note.starts_with(limits::KILLED)) {
+            self.say(BackendEvent::Note { key, text });
+        }
+        // Podman and Docker report their own failures as 125.
+        if matches!(outcome, Outcome::NotStarted(_) | Outcome::Exited(125)) {
+            self.runtime.probe_soon();
+        }
         self.say(BackendEvent::Ended { key, outcome, started_at, at });
     }
 }

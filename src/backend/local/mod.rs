@@ -8,8 +8,10 @@ pub mod discovery;
 pub(crate) mod guard_spec;
 mod health;
 mod keeper;
+mod late_gpus;
 mod nodes;
 mod orphan;
+mod survey;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -168,9 +170,14 @@ impl Backend for LocalBackend {
     }
 
     async fn discover(&self) -> anyhow::Result<Discovery> {
+        self.keeper.runtime.checks().await;
         let keeper = self.keeper.clone();
         let discover = move || keeper.isolation.check_required().map(|()| keeper.discover());
         tokio::task::spawn_blocking(discover).await?.map_err(anyhow::Error::msg)
+    }
+
+    fn container_runtime(&self) -> Option<tokio::sync::watch::Receiver<Option<String>>> {
+        Some(self.keeper.runtime.offered())
     }
 
     fn set_multi_user(&self, has_users: bool) {
@@ -185,9 +192,15 @@ impl Backend for LocalBackend {
         let keeper = self.keeper.clone();
         let check = move || {
             let config = &keeper.config;
-            keeper.provider.checks(&config.isolation.config, &config.self_exe, &config.attempts(), "")
+            let mut checks =
+                keeper.provider.checks(&config.isolation.config, &config.self_exe, &config.attempts(), "");
+            checks.extend(keeper.check_limits());
+            checks.extend(keeper.check_removals());
+            checks
         };
-        tokio::task::spawn_blocking(check).await.unwrap_or_default()
+        let (checks, runtime) =
+            tokio::join!(tokio::task::spawn_blocking(check), self.keeper.runtime.checks());
+        [checks.unwrap_or_default(), runtime, health::checks(&self.keeper)].concat()
     }
 
     async fn prefetch_image(
@@ -197,7 +210,7 @@ impl Backend for LocalBackend {
         progress: crate::pull::PullProgress<'_>,
     ) -> Result<(), String> {
         let runtime =
-            self.keeper.runtime().ok_or("neither podman nor docker is installed at this cluster")?;
+            self.keeper.runtime.program().ok_or("neither podman nor docker is installed at this cluster")?;
         let login = self.secrets.get().filter(|source| source.has_registry_login());
         let login = login.map(|source| (&**source, self.keeper.config.state_dir.as_path()));
         crate::pull::pull(&runtime, image, login, progress).await
@@ -224,6 +237,7 @@ impl Backend for LocalBackend {
         tokio::task::spawn_blocking(move || keeper.adopt()).await??;
         let task = watch::watch(self.keeper.clone(), news, events, self.stop.clone());
         self.tasks.spawn(essential("local attempts", task));
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(self.keeper.runtime.clone().retry()));
         self.tasks.spawn(essential(
             "GPU health",
             self.stop.clone().run_until_cancelled_owned(health::monitor(self.keeper.clone())),
@@ -267,6 +281,7 @@ impl Backend for LocalBackend {
     fn nodes(&self) -> Vec<NodeStatus> {
         let mut nodes = self.keeper.nodes.statuses();
         if let Some((node, slots)) = nodes.first_mut().zip(self.keeper.slots.get()) {
+            node.gpus = slots.devices().len() as u32;
             node.failed_gpus = slots.failed();
         }
         nodes
@@ -312,7 +327,8 @@ impl Backend for LocalBackend {
     }
 
     fn workspace(&self) -> Option<Workspace> {
-        let workspace = Workspace::shared(self.keeper.config.attempts(), self.keeper.runtime());
+        let mut workspace = Workspace::shared(self.keeper.config.attempts(), None);
+        workspace.container_runtime = Some(self.keeper.runtime.clone());
         Some(workspace.with_isolation(self.keeper.isolation.clone()))
     }
 }

@@ -1,15 +1,21 @@
 //! Cleans up attempts whose guard died. Their remaining processes are killed before their end is reported.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use starling_host::{clock, processes};
 use starling_model::Outcome;
 
 use crate::cgroup::Cgroup;
+use crate::container::removal::Containers;
 use crate::files::{AttemptDir, Ended, GuardSpec, Guarded};
 use crate::guard::reaper;
-use crate::{container, heartbeat};
+use crate::heartbeat;
+use crate::hold::open;
 
 /// Scans of all processes that must find nothing, one after another: a scan is no snapshot, and a process
 /// that forks and exits meanwhile may be missed by one.
@@ -17,8 +23,26 @@ const EMPTY_SCANS: u32 = 2;
 /// Scans before the caller is told to come back later.
 const SCANS_MAX: u32 = 200;
 
+/// The threads that remove containers, by attempt. A runtime that hangs must hold up neither other attempts nor a start.
+#[derive(Default)]
+pub struct Removals(Mutex<BTreeMap<PathBuf, JoinHandle<()>>>);
+
+impl Removals {
+    /// Whether the containers are gone. It starts their removal if none is under way.
+    fn poll(&self, dir: &AttemptDir, containers: Containers) -> io::Result<bool> {
+        let (mut threads, own) = (open(&self.0), dir.clone());
+        let thread = match threads.remove(dir.path()) {
+            Some(thread) if thread.is_finished() => return Ok(thread.join().is_ok()),
+            Some(thread) => thread,
+            None => std::thread::Builder::new().spawn(move || containers.remove(&own, |_| {}))?,
+        };
+        threads.insert(dir.path().into(), thread);
+        Ok(false)
+    }
+}
+
 /// Closes an attempt that has no guard and no end. An error means that it is still open: try again later.
-pub fn close(dir: &AttemptDir) -> io::Result<Ended> {
+pub fn close(dir: &AttemptDir, removals: &Removals) -> io::Result<Ended> {
     if dir.revoke_token()? {
         return write(dir, Outcome::NotStarted("the supervisor died before the job started".into()), false);
     }
@@ -40,7 +64,7 @@ pub fn close(dir: &AttemptDir) -> io::Result<Ended> {
             false,
         );
     };
-    let ran_until_now = end_tree(&spec, &guarded)?;
+    let ran_until_now = end_tree(dir, &spec, &guarded, removals)?;
     if reaper::is_running(dir)? {
         return Err(io::Error::other("some of the job's processes have not exited yet"));
     }
@@ -48,7 +72,7 @@ pub fn close(dir: &AttemptDir) -> io::Result<Ended> {
 }
 
 /// Returns whether the job may have outlived its guard.
-fn end_tree(spec: &GuardSpec, guarded: &Guarded) -> io::Result<bool> {
+fn end_tree(dir: &AttemptDir, spec: &GuardSpec, guarded: &Guarded, removals: &Removals) -> io::Result<bool> {
     let cgroup = guarded.cgroup.clone().map(Cgroup::at);
     // A container daemon's processes cannot be seen from here.
     let mut outlived = spec.containers.is_some() || cgroup.as_ref().is_some_and(|cgroup| !cgroup.empty());
@@ -69,13 +93,15 @@ fn end_tree(spec: &GuardSpec, guarded: &Guarded) -> io::Result<bool> {
     if empty < EMPTY_SCANS {
         return Err(io::Error::other("some of the job's processes cannot be killed"));
     }
-    if let Some(runtime) = &spec.containers {
-        let names: Vec<&str> = spec.ranks.iter().filter_map(|r| r.container.as_deref()).collect();
-        container::remove(runtime, &names);
+    if let Some(containers) = Containers::of(spec)
+        && !removals.poll(dir, containers)?
+    {
+        return Err(io::Error::other("its containers have not been removed yet"));
     }
     if let Some(cgroup) = &cgroup {
         cgroup.remove();
     }
+    crate::limits::Limits::remove(spec);
     Ok(outlived)
 }
 

@@ -12,7 +12,7 @@ use super::keys::JOBS;
 use super::read::{path, read_with, set};
 use super::write::{Setting, table};
 use crate::input::fill::memory;
-use crate::input::{Fields, Mistakes};
+use crate::input::{Field, Fields, Mistakes};
 
 /// Further settings of a peer. Start from the default, and assign to the fields.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -38,11 +38,22 @@ pub struct JobsConfig {
     pub cache_bytes: Option<Bytes>,
     /// Whether the default grace period of jobs submitted here may be extended. None means unless `timing.grace` is set.
     pub extend_grace: Option<bool>,
+    /// Whether the local backend holds jobs to the CPUs and memory that they ask for.
+    pub enforce_requests: bool,
+    /// Further options for `podman run` or `docker run` on the local backend.
+    pub container_options: Vec<String>,
 }
 
 impl Default for JobsConfig {
     fn default() -> Self {
-        Self { stable_paths: true, cache_path: None, cache_bytes: None, extend_grace: None }
+        Self {
+            stable_paths: true,
+            cache_path: None,
+            cache_bytes: None,
+            extend_grace: None,
+            enforce_requests: false,
+            container_options: Vec::new(),
+        }
     }
 }
 
@@ -72,9 +83,25 @@ impl ExtraConfig {
             self.jobs.cache_path = t.take("cache_path", m).and_then(|f| path(f, m));
             self.jobs.cache_bytes = t.take("cache_bytes", m).and_then(|f| memory(f, m));
             self.jobs.extend_grace = t.take("extend_grace", m).and_then(|f| f.flag(m));
+            set(&mut self.jobs.enforce_requests, t.take("enforce_requests", m).and_then(|f| f.flag(m)));
+            let options = t.take("container_options", m).map(|f| f.one_or_many(m, 64)).unwrap_or_default();
+            self.jobs.container_options =
+                options.into_iter().filter_map(|f| container_option(f, m)).collect();
             t.finish(m, JOBS, &[]);
         }
     }
+}
+
+fn container_option(field: Field, m: &mut Mistakes) -> Option<String> {
+    /// With one of these, the guard could not find, signal or end the container.
+    const RESERVED: &str = "--name, --detach, --rm, --restart, --entrypoint, --sig-proxy, --tty, --root, --runroot, \
+                            --remote, --url, --connection";
+    let want = format!("must be a long option in one word, such as --ipc=host, and none of {RESERVED}");
+    field.read(m, want, |text| {
+        let name = text.split('=').next().filter(|name| name.len() > 2 && name.starts_with("--"))?;
+        let is_plain = text.len() <= 4_096 && !name.contains(' ') && !text.contains(char::is_control);
+        (is_plain && RESERVED.split(", ").all(|reserved| reserved != name)).then(|| text.to_owned())
+    })
 }
 
 /// Whether a configuration file sets `timing.grace`, if only to its default.
@@ -97,6 +124,17 @@ mod tests {
             ["", "[timing]\nmargin = '1s'", "[timing]\ngrace = '2m'"].map(sets_grace),
             [false, false, true]
         );
+    }
+
+    #[test]
+    fn container_options_cannot_take_a_container_away_from_its_guard() {
+        let read = |option| ExtraConfig::check(&format!("[jobs]\ncontainer_options = ['{option}']"));
+        let extra = read("--env=A=b c").expect("valid");
+        assert_eq!(extra.jobs.container_options, ["--env=A=b c"]);
+        assert_eq!(ExtraConfig::check(&extra.to_toml()), Ok(extra));
+        for wrong in ["-d", "--", "host", "--ipc host", "--name=x", "--detach", "--remote"] {
+            assert!(read(wrong).is_err(), "{wrong}");
+        }
     }
 
     #[test]

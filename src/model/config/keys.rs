@@ -172,6 +172,8 @@ settings! {
         cache_path: "absolute path | | `job-cache` in the state folder, or in `slurm.shared`; none on Kubernetes | the folder of the tenants' caches for uv, pip and Hugging Face; use it for nothing else, and for one peer only. Slurm's nodes must share it with the peer. On Kubernetes it is a folder on each node, which pods mount as a `hostPath`",
         cache_bytes: "size | up to 1 PiB | a tenth of that disk, at most 200 GiB | the limit on each tenant's cache, which running jobs can exceed; 0 turns the cache off",
         extend_grace: "boolean | | true, unless `timing.grace` is set | whether jobs that are submitted here without a grace period get a [longer one](../explanation/guarantees.md#when-a-peer-is-absent) while they run",
+        enforce_requests: "true or false | | `false` | on the local backend, holds jobs to the [CPUs and memory](machines.md#cpu-and-memory-limits) that they ask for",
+        container_options: "text or list | at most 64 | none | on the local backend, [further options](containers.md#add-options) for `podman run` or `docker run`, such as `--ipc=host`",
     }
     NATIVE_QUEUE "native_queue" for c: NativeQueueConfig {
         allocations: "number | 0 to 1000 | 64 | the most queued allocations of this peer; 0 turns them off",

@@ -8,12 +8,18 @@ use starling_model::partition_limits::LABEL_PREFIX;
 use starling_model::report::pod_terms;
 use starling_model::stop_cause::RESERVED_FOR_TENANT;
 use starling_model::timestamp::to_rfc3339;
+use starling_model::{architecture, gpu};
 
 use super::Reason;
 
 /// Models in words: `A100-80G or H100`, `GPU` where any will do.
 fn models(list: &[String]) -> String {
-    if list.is_empty() { "GPU".into() } else { list.join(" or ") }
+    // A maker's name stands for its models.
+    let is_implied = |model: &str| {
+        !gpu::is_maker(model) && list.iter().any(|name| gpu::is_maker(name) && gpu::matches(name, model))
+    };
+    let shown: Vec<&str> = list.iter().map(String::as_str).filter(|model| !is_implied(model)).collect();
+    if shown.is_empty() { "GPU".into() } else { shown.join(" or ") }
 }
 
 fn or_none(list: &[String]) -> String {
@@ -57,6 +63,9 @@ impl fmt::Display for Reason {
                 f,
                 "its pods would need {wanted} of ephemeral storage for datasets, but a node has at most {have}; see node_cache and kubernetes.shared_claim"
             ),
+            Self::Label { key, wanted, have: Some(have) } if key == architecture::VARIABLE => {
+                write!(f, "has {have} CPUs for this job, but the image is built only for {wanted}")
+            }
             Self::Label { key, wanted, have: Some(have) } => match key.strip_prefix(LABEL_PREFIX) {
                 Some(name) => write!(f, "wants {wanted}, but the Slurm partition {name} allows {have}"),
                 None => write!(f, "wants label {key}={wanted}, has {have}"),
@@ -77,7 +86,9 @@ impl fmt::Display for Reason {
                 "runs a version that cannot provide the job's files, secrets, volumes, shm_size or minimum driver: upgrade it",
             ),
             Self::Requirement(unmet) => write!(f, "{unmet}"),
-            Self::NoImages => f.write_str("runs no images: neither podman nor docker is installed"),
+            Self::NoImages => f.write_str(
+                "runs no images: neither podman nor docker is installed and usable (see `starling doctor` there)",
+            ),
             Self::GpuModel { wanted, have } => {
                 let have = if have.is_empty() { "no GPU".to_owned() } else { have.join(", ") };
                 write!(f, "wants {}, has {have}", models(wanted))

@@ -1,0 +1,99 @@
+//! Ends an attempt's containers.
+//!
+//! The job may run elsewhere as soon as its attempt has ended, so no time limit can replace the runtime's word that a
+//! container has stopped. Each call has a limit instead, and the job shows what it is waiting for.
+
+use std::path::PathBuf;
+
+use rustix::process::Pid;
+use starling_base::Span;
+use starling_host::say;
+
+use super::client::{call, call_while};
+use crate::files::{AttemptDir, GuardSpec};
+use crate::status::Status;
+
+const WAITING: &str = "the attempt cannot end until its container is known to have stopped";
+/// The limit on a call grows by this with each round, because a busy runtime may only be slow.
+const CALL_TIME: Span = Span::secs(15);
+const PAUSE: Span = Span::millis(500);
+/// The limit and the pause grow for this many rounds.
+const GROWTH_MAX: u64 = 10;
+/// After this many rounds, a container that has stopped need not be removed.
+const REMOVALS: u64 = 3;
+
+/// The containers of one attempt, which may be a daemon's children.
+pub struct Containers {
+    runtime: PathBuf,
+    names: Vec<String>,
+}
+
+impl Containers {
+    /// None if the attempt has no image.
+    pub fn of(spec: &GuardSpec) -> Option<Self> {
+        let names = spec.ranks.iter().filter_map(|rank| rank.container.clone()).collect();
+        Some(Self { runtime: spec.containers.clone()?, names })
+    }
+
+    /// Tells the runtime once to end them, whatever it answers.
+    pub fn kill(&self) {
+        for name in &self.names {
+            let _ = call(&self.runtime, &["rm", "-f", name], CALL_TIME);
+        }
+    }
+
+    /// Returns when the runtime says that none of them runs. `meanwhile` is that of [`call_while`].
+    pub fn remove(&self, dir: &AttemptDir, meanwhile: fn(Pid)) {
+        let (mut left, before) = (self.names.clone(), Status::read(dir.path()).unwrap_or_default());
+        let others: Vec<_> =
+            before.notices.iter().filter(|text| !text.starts_with(WAITING)).cloned().collect();
+        let show = |notice: Option<String>| {
+            let notices = notice.into_iter().chain(others.clone()).collect();
+            // A full disk must not stop the removal.
+            let _ = Status { notices, ..before.clone() }.write(dir.path());
+        };
+        for round in 1.. {
+            let mut trouble = None;
+            left.retain(|name| {
+                self.remove_one(name, round, meanwhile).map_err(|why| trouble = Some(why)).is_err()
+            });
+            let Some(why) = trouble else { break };
+            let notice = format!(
+                "{WAITING}. Repair {} at its cluster, or restart that machine. {why}",
+                super::name(&self.runtime)
+            );
+            if round == 1 {
+                say!("starling: {}: {notice}", left.join(", "));
+            }
+            show(Some(notice));
+            std::thread::sleep(PAUSE.scale(round.min(GROWTH_MAX), 1).to_std());
+        }
+        if obstacle(dir).is_some() {
+            show(None);
+        }
+    }
+
+    fn remove_one(&self, name: &str, round: u64, meanwhile: fn(Pid)) -> Result<(), String> {
+        let limit = CALL_TIME.scale(round.min(GROWTH_MAX), 1);
+        let call = |arguments: &[&str]| call_while(&self.runtime, arguments, limit, meanwhile);
+        // An error may mean that there is no such container, so the list decides.
+        let removed = call(&["rm", "-f", name]);
+        if call(&["ps", "-a", "-q", "--filter", &format!("name=^{name}$")])?.trim().is_empty() {
+            return Ok(());
+        }
+        let why = removed.err().unwrap_or_else(|| format!("It still lists {name}"));
+        let has_stopped = |state: String| matches!(state.trim(), "exited" | "stopped" | "dead");
+        if round >= REMOVALS
+            && call(&["inspect", "--format", "{{.State.Status}}", name]).is_ok_and(has_stopped)
+        {
+            say!("starling: the container {name} has stopped, and is left behind: {why}");
+            return Ok(());
+        }
+        Err(why)
+    }
+}
+
+/// The notice of an attempt that is waiting for its runtime.
+pub fn obstacle(dir: &AttemptDir) -> Option<String> {
+    Status::read(dir.path())?.notices.into_iter().find(|text| text.starts_with(WAITING))
+}
