@@ -401,6 +401,11 @@ fn fifty_peers_hold() {
 }
 
 #[test]
+fn a_member_may_leave_with_the_outputs_of_an_expired_job() {
+    holds(&run(4_300_000_953, &Fixed::default()));
+}
+
+#[test]
 fn one_seed_is_one_trace() {
     for seed in [11, 12, 13] {
         let (a, b) = (run(seed, &Fixed::default()), run(seed, &Fixed::default()));

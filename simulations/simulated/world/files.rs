@@ -29,6 +29,8 @@ pub struct Trees {
     pub rotten: BTreeSet<TreeId>,
     /// Those of them that a verification has found.
     pub found_rotten: BTreeSet<TreeId>,
+    /// Their jobs have expired or were deleted, so a copy in the cache need not be saved.
+    pub discarded: BTreeSet<TreeId>,
     pub spools: BTreeMap<AttemptKey, Spool>,
 }
 
@@ -130,7 +132,8 @@ impl World {
             }
             DataCommand::FinishCheckpoints(key) => return self.finish_checkpoints(i, key),
             // Unpinned trees and forgotten attempts are gone already.
-            DataCommand::Discard(_) | DataCommand::Erase(_) => return,
+            DataCommand::Discard(tree) => return self.machines[i].trees.discarded.extend([tree]),
+            DataCommand::Erase(_) => return,
             DataCommand::EraseAllocation(key) => return self.erase_allocation(i, key),
             DataCommand::ExtendGrace { key, grace } => return self.extend_grace(i, key, grace),
             DataCommand::DiskUse(_) => return,

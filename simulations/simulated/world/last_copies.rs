@@ -75,8 +75,10 @@ impl World {
         let others =
             || self.machines.iter().enumerate().filter(|(i, _)| *i != leaving).map(|(_, m)| &m.trees);
         let mut rotten = others().flat_map(|trees| &trees.rotten);
-        let is_last =
-            |tree: &&TreeId| self.machines[leaving].trees.has(tree) && !others().any(|trees| trees.has(tree));
+        let own = &self.machines[leaving].trees;
+        let is_last = |tree: &&TreeId| {
+            own.has(tree) && !own.discarded.contains(tree) && !others().any(|trees| trees.has(tree))
+        };
         if let Some(tree) = rotten.find(is_last).copied() {
             self.violation(format!("M4: peer {leaving} is removed with the last intact copy of {tree}"));
         }
