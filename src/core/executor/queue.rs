@@ -47,6 +47,8 @@ const PROGRESS_TOLD_MAX: usize = 16;
 /// A step drops or unblocks at most this many requests. The next slice follows after `SLICE_EVERY`.
 const SLICE: usize = 256;
 const SLICE_EVERY: Span = Span::millis(1);
+/// Two reports of a request's waiting time that differ by less than this mean the same.
+const JITTER: Span = Span::secs(1);
 /// A request's reported waiting time is capped at this.
 const WAITED_MAX: Span = Span::secs(30 * 86_400);
 
@@ -240,8 +242,10 @@ impl Executor {
     }
 
     pub(super) fn queue_entry(&self, cx: &Context, claim: &Claim, terms: &Terms) -> Request {
-        // Rounded to seconds, so that repeating a request does not change its position.
-        let since = lines::since(cx.now.mono, terms.waited.min(WAITED_MAX)).div_euclid(1_000_000) * 1_000_000;
+        let since = lines::since(cx.now.mono, terms.waited.min(WAITED_MAX));
+        // A repeated request keeps its position, although its delay on the way differs.
+        let known = self.sched.request(&AttemptKey { job: claim.birth.id(), epoch: claim.epoch });
+        let since = known.map(|r| r.since).filter(|known| known.abs_diff(since) < JITTER.0).unwrap_or(since);
         Request {
             // The job's id certifies this tenant.
             tenant: claim.birth.tenant.clone(),

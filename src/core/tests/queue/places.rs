@@ -164,3 +164,19 @@ fn a_retry_goes_to_a_node_that_has_not_failed_it_for_as_long_as_there_is_one() {
     }
     assert_eq!((used, mesh.get("a", id).state), (vec![0, 1, 2, 0], JobState::Failed));
 }
+
+#[test]
+fn jobs_of_the_same_second_start_in_the_order_of_their_submits() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    let mut running = mesh.place("a", job(8, 50));
+    let submit = |n: u64| {
+        mesh.run(Span::millis(50));
+        mesh.submit("a", JobSpec { max_runtime: Some(Span::secs(3_600 + n)), ..job(8, 50) })
+    };
+    for next in (0..8).map(submit).collect::<Vec<_>>() {
+        mesh.finish(running);
+        mesh.run(Span::secs(3));
+        assert_eq!(mesh.get("a", next).state, JobState::Running);
+        running = next;
+    }
+}
