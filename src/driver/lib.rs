@@ -11,20 +11,20 @@ mod group_commit;
 pub mod load;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use dashmap::DashMap;
 use starling_base::{ContactId, Instant, PeerName, Span};
 use starling_core::Peer;
-use starling_model::report::{ContactReport, QueueReport};
+use starling_model::report::{ContactReport, QueueReport, View};
 use starling_protocol::api::{Event, Flash};
 use starling_protocol::data::DataCommand;
 use starling_protocol::{BackendCommand, ClientRequest, ClientResponse, Input, Message, Now, Output, Write};
 use starling_runtime::handle::CallError;
 use starling_runtime::reactor::Reactor;
 use starling_store::{Batch, Store, StoreError};
-use tokio::sync::{broadcast, mpsc, oneshot};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -73,9 +73,29 @@ pub struct CoreHandle {
     events: broadcast::Sender<Arc<Event>>,
     journal: broadcast::Sender<Arc<Event>>,
     name: PeerName,
+    /// The view of the mesh. What this receiver has seen is on its way to the core.
+    view: Arc<Mutex<Option<watch::Receiver<Arc<View>>>>>,
 }
 
 impl CoreHandle {
+    /// Brings the view to the core as it changes, until either ends.
+    pub fn follow_view(&self, mut view: watch::Receiver<Arc<View>>) -> impl Future<Output = ()> + use<> {
+        view.mark_changed();
+        *self.view.lock().unwrap_or_else(PoisonError::into_inner) = Some(view.clone());
+        let core = self.clone();
+        async move { while view.changed().await.is_ok() && core.pass_view().await {} }
+    }
+
+    /// Hands over the view if the core lacks it. False when the peer is stopping.
+    async fn pass_view(&self) -> bool {
+        let Ok(place) = self.inputs.reserve().await else { return false };
+        let mut view = self.view.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(view) = view.as_mut().filter(|view| view.has_changed().unwrap_or(false)) {
+            place.send(Input::View(view.borrow_and_update().clone()));
+        }
+        true
+    }
+
     /// Hands an input over; waits while the core has too many. False when the peer is stopping.
     pub async fn input(&self, input: Input) -> bool {
         self.inputs.send(input).await.is_ok()
@@ -91,7 +111,8 @@ impl CoreHandle {
         let token = self.tokens.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
         self.waiting.insert(token, sender);
-        if !self.input(input(token)).await {
+        // The core must not judge a request by an older view than the caller has been shown.
+        if !(self.pass_view().await && self.input(input(token)).await) {
             self.waiting.remove(&token);
             return Err(CallError::Stopping);
         }
@@ -177,6 +198,7 @@ pub fn start(
         events: broadcast::channel(1024).0,
         journal: broadcast::channel(4096).0,
         name: parts.name.clone(),
+        view: Arc::default(),
     };
     let (peer, first) = parts.core;
     let driver = Driver {
@@ -416,61 +438,4 @@ fn steps(peer: &mut Peer, clock: &dyn Fn() -> Now, inputs: Vec<Input>) -> Vec<Ou
 }
 
 #[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use futures::FutureExt;
-    use starling_base::{JobId, StoreId, WallTime};
-    use starling_protocol::api::DiskImage;
-
-    use super::*;
-
-    /// Whether another task of the reactor ran in the middle of this turn, which begins so long after the core's last one.
-    async fn makes_way(input: Input, after: Span) -> bool {
-        let at = |mono| Now { mono, wall: WallTime(1) };
-        let config = starling_core::testing::config("a", StoreId([1; 16]));
-        let (mut peer, _) = Peer::recover(config, &DiskImage::default(), at(Instant(1))).expect("empty");
-        peer.step(at(Instant(1)), Input::Tick);
-        let reactor = Reactor::start().expect("starts");
-        let turn = reactor.handle().spawn(async move {
-            let ((tell, told), begun, ran) =
-                (std::sync::mpsc::sync_channel(1), Cell::new(false), Cell::new(false));
-            tokio::spawn(async move { tell.send(()) });
-            // Read again, it is read inside the turn.
-            let clock = || {
-                ran.set(begun.replace(true) && told.recv_timeout(Span::secs(60).to_std()).is_ok());
-                at(Instant(1) + after)
-            };
-            steps(&mut peer, &clock, vec![input]);
-            ran.get()
-        });
-        turn.await.expect("no panic")
-    }
-
-    #[tokio::test]
-    async fn a_turn_that_may_be_long_leaves_the_reactor_to_the_links() {
-        let get = || Input::Client { token: 1, request: ClientRequest::Get { job: JobId([1; 20]) } };
-        assert!(!makes_way(get(), Span::ZERO).await, "brief, so all at one moment");
-        assert!(makes_way(get(), Span::secs(60)).await, "timers are due");
-        assert!(makes_way(Input::View(Arc::default()), Span::ZERO).await);
-    }
-
-    /// The first was told that nothing had changed; the second was never answered.
-    #[tokio::test]
-    async fn a_stop_leaves_a_call_under_way_unknown_and_refuses_the_next() {
-        let ((inputs, mut received), (events, _)) = (mpsc::channel(1), broadcast::channel(1));
-        let (name, journal) = (PeerName::new("a").expect("a name"), events.clone());
-        let core =
-            CoreHandle { inputs, waiting: Arc::default(), tokens: Arc::default(), events, journal, name };
-        let stop = async {
-            received.recv().await.expect("taken");
-            received.close();
-            core.waiting.clear();
-        };
-        let (under_way, ()) = tokio::join!(core.call(ClientRequest::Tenants), stop);
-        assert!(matches!(under_way, Err(CallError::Interrupted)), "{under_way:?}");
-        let next = core.call(ClientRequest::Tenants).now_or_never();
-        assert!(matches!(next, Some(Err(CallError::Stopping))), "{next:?}");
-        assert!(core.waiting.is_empty());
-    }
-}
+mod tests;

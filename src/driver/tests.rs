@@ -1,0 +1,70 @@
+//! Tests the order in which the driver takes inputs.
+
+use std::cell::Cell;
+
+use futures::FutureExt;
+use starling_base::{JobId, StoreId, WallTime};
+use starling_protocol::api::DiskImage;
+
+use super::*;
+
+/// Whether another task of the reactor ran in the middle of this turn, which begins so long after the core's last one.
+async fn makes_way(input: Input, after: Span) -> bool {
+    let at = |mono| Now { mono, wall: WallTime(1) };
+    let config = starling_core::testing::config("a", StoreId([1; 16]));
+    let (mut peer, _) = Peer::recover(config, &DiskImage::default(), at(Instant(1))).expect("empty");
+    peer.step(at(Instant(1)), Input::Tick);
+    let reactor = Reactor::start().expect("starts");
+    let turn = reactor.handle().spawn(async move {
+        let ((tell, told), begun, ran) =
+            (std::sync::mpsc::sync_channel(1), Cell::new(false), Cell::new(false));
+        tokio::spawn(async move { tell.send(()) });
+        // Read again, it is read inside the turn.
+        let clock = || {
+            ran.set(begun.replace(true) && told.recv_timeout(Span::secs(60).to_std()).is_ok());
+            at(Instant(1) + after)
+        };
+        steps(&mut peer, &clock, vec![input]);
+        ran.get()
+    });
+    turn.await.expect("no panic")
+}
+
+#[tokio::test]
+async fn a_turn_that_may_be_long_leaves_the_reactor_to_the_links() {
+    let get = || Input::Client { token: 1, request: ClientRequest::Get { job: JobId([1; 20]) } };
+    assert!(!makes_way(get(), Span::ZERO).await, "brief, so all at one moment");
+    assert!(makes_way(get(), Span::secs(60)).await, "timers are due");
+    assert!(makes_way(Input::View(Arc::default()), Span::ZERO).await);
+}
+
+fn handle() -> (CoreHandle, mpsc::Receiver<Input>) {
+    let ((inputs, received), (events, _)) = (mpsc::channel(1), broadcast::channel(1));
+    let (name, journal) = (PeerName::new("a").expect("a name"), events.clone());
+    let (waiting, tokens, view) = Default::default();
+    (CoreHandle { inputs, waiting, tokens, events, journal, name, view }, received)
+}
+
+#[tokio::test]
+async fn a_request_does_not_overtake_a_view_whose_task_is_late() {
+    let ((core, mut received), (_mesh, view)) = (handle(), watch::channel(Arc::default()));
+    let _never_polled = core.follow_view(view);
+    assert!(core.call(ClientRequest::Tenants).now_or_never().is_none());
+    assert!(matches!(received.try_recv(), Ok(Input::View(_))));
+}
+
+/// The first was told that nothing had changed; the second was never answered.
+#[tokio::test]
+async fn a_stop_leaves_a_call_under_way_unknown_and_refuses_the_next() {
+    let (core, mut received) = handle();
+    let stop = async {
+        received.recv().await.expect("taken");
+        received.close();
+        core.waiting.clear();
+    };
+    let (under_way, ()) = tokio::join!(core.call(ClientRequest::Tenants), stop);
+    assert!(matches!(under_way, Err(CallError::Interrupted)), "{under_way:?}");
+    let next = core.call(ClientRequest::Tenants).now_or_never();
+    assert!(matches!(next, Some(Err(CallError::Stopping))), "{next:?}");
+    assert!(core.waiting.is_empty());
+}
