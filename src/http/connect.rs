@@ -110,7 +110,19 @@ async fn secure(
 ) -> Result<Box<dyn Stream>, Error> {
     let name = ServerName::try_from(host.to_owned()).map_err(|e| Error::Setup(format!("{host:?}: {e}")))?;
     let secured = tokio_rustls::TlsConnector::from(config).connect(name, stream).await;
-    Ok(Box::new(secured.map_err(|e| Error::Untrusted(e.to_string()))?))
+    Ok(Box::new(secured.map_err(handshake_failure)?))
+}
+
+/// A connection that breaks, or a server that is in trouble, says nothing about trust. The next try may work.
+fn handshake_failure(error: io::Error) -> Error {
+    use rustls::AlertDescription::{CloseNotify, InternalError, UserCanceled};
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        None | Some(rustls::Error::AlertReceived(CloseNotify | InternalError | UserCanceled)) => {
+            Error::NotSent(format!("the TLS handshake broke off: {error}"))
+        }
+        Some(rustls::Error::General(why)) => Error::Untrusted(why.clone()),
+        Some(_) => Error::Untrusted(error.to_string()),
+    }
 }
 
 /// Connects to a proxy, and asks it for a tunnel if a server is given.

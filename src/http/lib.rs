@@ -28,7 +28,7 @@ pub enum Error {
     /// There was no connection, so the request was not sent.
     #[error("{0}")]
     NotSent(String),
-    /// The TLS handshake with the server failed, so the request was not sent.
+    /// The server's certificate is not trusted, or it speaks no acceptable TLS, so the request was not sent.
     #[error("{0}")]
     Untrusted(String),
     /// The connection broke or timed out after the request was sent. The server may have acted on it.

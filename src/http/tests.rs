@@ -192,6 +192,14 @@ async fn a_certificate_for_another_name_is_refused() {
 }
 
 #[tokio::test]
+async fn a_handshake_that_breaks_off_is_no_reason_for_distrust() {
+    let ((server, port), (_, ca)) = (listen().await, certified("localhost"));
+    let client = for_url(&format!("https://localhost:{port}"), Some(ca.path()), &[]);
+    let (failed, ()) = tokio::join!(ask(&client, "POST"), async { drop(accept(&server).await) });
+    assert!(matches!(failed, Err(Error::NotSent(_))), "{failed:?}");
+}
+
+#[tokio::test]
 async fn only_safe_requests_reuse_a_connection_or_are_repeated() {
     let (server, port) = listen().await;
     let client = direct(port);

@@ -62,13 +62,21 @@ fn places(settings: &Settings) -> std::collections::BTreeMap<String, PathBuf> {
 
 /// The files that the configuration names and that no job may open. The configuration itself may hold keys too.
 fn credentials(settings: &Settings) -> Vec<PathBuf> {
-    let stores = settings.s3.iter().filter_map(|store| match &store.credentials {
-        S3Credentials::File { path, .. } => Some(path),
-        _ => None,
+    let stores = settings.s3.iter().flat_map(|store| match &store.credentials {
+        S3Credentials::File { path, profile } => {
+            [Some(path.clone()), starling_s3::web_identity_token_file(path, profile)]
+        }
+        _ => [None, None],
     });
     let named =
         [&settings.config_file, &settings.unix, &settings.data.key_file, &settings.registries.auth_file];
-    named.into_iter().flatten().chain(stores).filter_map(|path| std::path::absolute(path).ok()).collect()
+    named
+        .into_iter()
+        .cloned()
+        .chain(stores)
+        .flatten()
+        .filter_map(|path| std::path::absolute(path).ok())
+        .collect()
 }
 
 fn local(

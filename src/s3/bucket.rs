@@ -16,6 +16,7 @@ use starling_model::config::{S3Config, S3Credentials};
 
 use crate::connector::{Connector, Failure};
 use crate::credentials::{ConfigSecrets, CredentialsFile, CredentialsSecret};
+use crate::web_identity::WebIdentity;
 
 /// With pauses that grow at random up to 40 times the first, a request is given up after about half a minute.
 const RETRIES: usize = 12;
@@ -31,6 +32,7 @@ pub(crate) struct Bucket {
     pub client: AmazonS3,
     pub endpoint: String,
     name: String,
+    region: String,
 }
 
 impl Bucket {
@@ -57,7 +59,7 @@ impl Bucket {
             true => config.endpoint.clone(),
             false => config.endpoint.replacen("://", &format!("://{name}."), 1),
         };
-        let mut servers = vec![server(&endpoint, proxies)?];
+        let mut servers = vec![server(&endpoint, proxies.clone())?];
         let backoff = BackoffConfig { init_backoff: first_pause, max_backoff: first_pause * 40, base: 4.0 };
         let mut builder = AmazonS3Builder::new()
             .with_endpoint(&endpoint)
@@ -78,8 +80,20 @@ impl Bucket {
         let builder = match &config.credentials {
             S3Credentials::Anonymous => builder.with_credentials(fixed("", "")).with_skip_signature(true),
             S3Credentials::Keys { id, secret } => builder.with_credentials(fixed(id, secret)),
-            S3Credentials::File { path, profile } => builder
-                .with_credentials(Arc::new(CredentialsFile { path: path.clone(), profile: profile.clone() })),
+            S3Credentials::File { path, profile } => {
+                let token_service =
+                    |url: &str| match endpoint.starts_with("https:") && !url.starts_with("https:") {
+                        true => Err(unusable("its sts_endpoint must use https, as the store does".into())),
+                        false => server(url, proxies),
+                    };
+                match WebIdentity::of_profile(path, profile, &builder, token_service)? {
+                    Some(identity) => builder.with_credentials(Arc::new(identity)),
+                    None => builder.with_credentials(Arc::new(CredentialsFile {
+                        path: path.clone(),
+                        profile: profile.clone(),
+                    })),
+                }
+            }
             S3Credentials::Secret { secret, profile } => {
                 let (secret, profile) = (secret.clone(), profile.clone());
                 builder.with_credentials(Arc::new(CredentialsSecret { secret, profile, source }))
@@ -91,7 +105,12 @@ impl Bucket {
             }
         };
         let client = builder.with_http_connector(Connector(servers)).build();
-        Ok(Self { client: client.map_err(|e| unusable(e.to_string()))?, endpoint, name })
+        Ok(Self {
+            client: client.map_err(|e| unusable(e.to_string()))?,
+            endpoint,
+            name,
+            region: config.region.clone(),
+        })
     }
 
     /// The pages of a listing. With `folders`, it ends at the next slash and names the prefixes there.
@@ -135,8 +154,13 @@ impl Bucket {
         let first: &(dyn std::error::Error + 'static) = error;
         let causes = || std::iter::successors(Some(first), |cause| cause.source());
         let (kind, why) = if let Some(failure) = causes().find_map(|cause| cause.downcast_ref::<Failure>()) {
-            let (kind, next) = advice(failure);
-            (kind, format!("{failure}{next}"))
+            let (kind, next) = advice(failure, verb == "write");
+            match failure {
+                Failure::Status { region, .. } if !region.is_empty() && *region != self.region => {
+                    (kind, format!("{failure}. The bucket is in the region {region}{next}"))
+                }
+                _ => (kind, format!("{failure}{next}")),
+            }
         } else if let Some(ours) = causes().find_map(|cause| cause.downcast_ref::<Error>()) {
             (ours.kind, ours.message.clone())
         } else if let object_store::Error::InvalidPath { source } = error {
@@ -152,9 +176,9 @@ impl Bucket {
 }
 
 /// The kind of a failure, and what to do about it.
-fn advice(failure: &Failure) -> (ErrorKind, &'static str) {
+fn advice(failure: &Failure, writing: bool) -> (ErrorKind, &'static str) {
     let (status, code) = match failure {
-        Failure::Status { status, code } => (status.as_u16(), code.as_str()),
+        Failure::Status { status, code, .. } => (status.as_u16(), code.as_str()),
         Failure::Http(starling_http::Error::Untrusted(_)) => {
             return (ErrorKind::Network, ". Check the peer's s3.endpoint and s3.ca");
         }
@@ -166,7 +190,14 @@ fn advice(failure: &Failure) -> (ErrorKind, &'static str) {
     match (status, code) {
         (_, "NoSuchUpload") => (ErrorKind::Busy, ""),
         (_, "NoSuchBucket") => (ErrorKind::Refused, ". Check the bucket's name, or create it"),
-        (301 | 307, _) | (_, "AuthorizationHeaderMalformed") => {
+        (_, "SecondLevelDomainForbidden" | "PathStyleDomainForbidden") => {
+            (ErrorKind::Invalid, ". Set path_style = false in the peer's [[s3]] section")
+        }
+        (501, _) | (400, "NotImplemented" | "InvalidArgument" | "InvalidRequest") if writing => (
+            ErrorKind::Invalid,
+            ". If the store lacks SHA-256 checksums, set checksums = false in the peer's [[s3]] section",
+        ),
+        (301 | 307, _) | (_, "AuthorizationHeaderMalformed" | "IllegalLocationConstraintException") => {
             (ErrorKind::Invalid, ". Check the peer's s3.endpoint and s3.region")
         }
         (_, "RequestTimeTooSkewed") => (ErrorKind::Busy, ". Check the peer's clock"),

@@ -1,8 +1,8 @@
 //! Sends `object_store`'s requests through our HTTP client, and only to the configured hosts.
 //!
 //! A response is read whole, under limits on time and size, so one that breaks off is retried like any failed request.
-//! No response is large, because objects are read in ranges. Of an error response only the code is passed on, because
-//! S3 echoes the access key and the session token in some of them.
+//! No response is large, because objects are read in ranges. Of an error response only the code and region are passed on,
+//! because S3 echoes the access key and the session token in some of them.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,12 +10,15 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use hyper::header::{ACCEPT_ENCODING, HeaderValue, RANGE};
 use hyper::{Request, StatusCode};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use starling_http::{Client, Response, Url};
+
+use crate::dialects;
 
 /// A server that is silent for this long is given up.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -36,7 +39,12 @@ const PASSING_CODES: [&str; 5] = [
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error("the server answered {status}{}{code}", if .code.is_empty() { "" } else { ", " })]
-    Status { status: StatusCode, code: String },
+    Status {
+        status: StatusCode,
+        code: String,
+        /// The bucket's region, or empty if the server names none.
+        region: String,
+    },
     #[error("{0}")]
     Http(#[from] starling_http::Error),
     #[error("{0}")]
@@ -47,7 +55,7 @@ impl Failure {
     /// Whether the same request may work later.
     pub fn may_pass(&self) -> bool {
         match self {
-            Self::Status { status, code } => {
+            Self::Status { status, code, .. } => {
                 matches!(status.as_u16(), 408 | 429 | 500 | 502..=504)
                     || PASSING_CODES.contains(&code.as_str())
             }
@@ -101,14 +109,32 @@ impl Connector {
         let lists = head.uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "list-type=2"));
         let body = body.collect().await.map_err(|_| invalid())?.to_bytes();
         let within = allowance(body.len());
-        let response = client.send(Request::from_parts(head, body), within).await?;
-        let (status, headers) = (response.status(), response.headers().clone());
-        let body = read(response).await?;
+        let mut request = Request::from_parts(head, body);
+        let is_range = request.headers().contains_key(RANGE);
+        let mut response = client.send(request.clone(), within).await?;
+        if dialects::may_be_unpacked(&request, response.status(), response.headers()) {
+            // It is not always sent, because other stores then compress. It is not signed, because Google rewrites it.
+            request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+            response = client.send(request, within).await?;
+        }
+        let (mut status, mut headers) = (response.status(), response.headers().clone());
+        let mut body = read(response).await?;
         if !status.is_success() {
-            return Err(Failure::Status { status, code: error_code(&body) });
+            let text = String::from_utf8_lossy(&body);
+            let after = |tag: &str| text.split_once(tag).map(|(_, rest)| rest);
+            let region = headers.get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
+            return Err(Failure::Status {
+                status,
+                code: first_word(after("<Code>")),
+                region: first_word(region.or(after("<Region>"))),
+            });
         }
         if lists {
-            check_page(&String::from_utf8_lossy(&body))?;
+            let page = String::from_utf8_lossy(&body);
+            check_page(&page)?;
+            body = dialects::with_empty_markers(&page).into();
+        } else if is_range {
+            dialects::whole_as_range(&mut status, &mut headers, body.len());
         }
         let mut response = HttpResponse::new(body.into());
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
@@ -137,10 +163,8 @@ async fn read(mut response: Response) -> Result<Bytes, starling_http::Error> {
     tokio::time::timeout(allowance(RESPONSE_BYTES_MAX), whole).await.map_err(stalled)?
 }
 
-fn error_code(body: &[u8]) -> String {
-    let text = String::from_utf8_lossy(body);
-    let code = text.split_once("<Code>").map_or("", |(_, rest)| rest);
-    code.chars().take_while(char::is_ascii_alphanumeric).take(64).collect()
+fn first_word(text: Option<&str>) -> String {
+    text.unwrap_or_default().chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '-').take(64).collect()
 }
 
 /// `object_store` takes any XML without a continuation token for the last page, which would silently lose objects.

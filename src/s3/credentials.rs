@@ -80,7 +80,7 @@ impl CredentialProvider for CredentialsSecret {
 }
 
 /// A value of one profile, if it could stand in a header. Lines before the first heading belong to `default`.
-fn setting<'t>(text: &'t str, profile: &str, name: &str) -> Option<&'t str> {
+pub(crate) fn setting<'t>(text: &'t str, profile: &str, name: &str) -> Option<&'t str> {
     let mut section = "default";
     for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
         if let Some((heading, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {

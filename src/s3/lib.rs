@@ -8,6 +8,7 @@
 mod bucket;
 mod connector;
 mod credentials;
+mod dialects;
 mod export;
 mod import;
 mod listing;
@@ -15,6 +16,7 @@ mod prune;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod web_identity;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,6 +34,7 @@ use self::bucket::Bucket;
 pub use self::credentials::ConfigSecrets;
 pub use self::export::MARKER;
 pub use self::listing::list_page;
+pub use self::web_identity::web_identity_token_file;
 
 /// The name of the folder for imports inside the state folder.
 pub const FOLDER: &str = "s3-imports";

@@ -123,6 +123,8 @@ fn a_peer_is_asked_over_tls_with_a_token_or_a_members_certificate() {
         use std::io::Write;
         let (mut stream, _) = open.accept().expect("a caller");
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").expect("said");
+        // Closing first could reset the connection before the client has read that.
+        let _ = std::io::copy(&mut stream, &mut std::io::sink());
     });
     let reverse = elsewhere(folder, &set, &["--peer", &format!("https://127.0.0.1:{silent}"), "clusters"]);
     says(&reverse, 4, &["--ca"]);

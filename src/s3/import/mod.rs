@@ -160,12 +160,12 @@ async fn is_folder(bucket: &Bucket, key: &str) -> Result<bool> {
     Ok(page.is_some_and(|page| !page.objects.is_empty() || !page.common_prefixes.is_empty()))
 }
 
-/// Checks an entry of a listing. None is the marker of the prefix itself.
+/// Checks an entry of a listing. None is the marker of the prefix itself, or one that Hadoop has put beside a folder.
 fn listed(bucket: &Bucket, prefix: &str, meta: ObjectMeta) -> Result<Option<Listed>> {
     let key = meta.location.as_ref();
     let refused =
         |why: &str| Error::new(ErrorKind::Invalid, format!("cannot import {}: {why}", bucket.show(key)));
-    if key == prefix.trim_end_matches('/') {
+    if key == prefix.trim_end_matches('/') || (meta.size == 0 && key.ends_with("_$folder$")) {
         return Ok(None);
     }
     let path = key.strip_prefix(prefix).ok_or_else(|| refused("the server listed it outside the prefix"))?;
@@ -274,7 +274,7 @@ impl Import<'_> {
         match error.kind {
             ErrorKind::Changed => self.changed(key, "changed during the import"),
             ErrorKind::NotFound => {
-                self.changed(key, "was deleted during the import, or its key starts or ends with a slash")
+                self.changed(key, "was deleted during the import, or its key starts with a slash")
             }
             _ => error,
         }

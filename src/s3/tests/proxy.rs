@@ -37,6 +37,8 @@ pub enum Action {
     Flip,
     /// Answers with this status and body.
     Reply(u16, String),
+    /// The same, with a header.
+    ReplyWith(u16, (&'static str, &'static str), &'static str),
     /// Answers with the whole of an object, as a range.
     Object {
         etag: &'static str,
@@ -115,6 +117,9 @@ async fn answer(
     match action {
         Action::Reply(status, text) => {
             return Ok(Response::builder().status(status).body(text.into()).unwrap());
+        }
+        Action::ReplyWith(status, (name, value), text) => {
+            return Ok(Response::builder().status(status).header(name, value).body(text.into()).unwrap());
         }
         Action::Object { etag, content } => {
             let range = format!("bytes 0-{}/{}", content.len().saturating_sub(1), content.len());

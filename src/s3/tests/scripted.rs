@@ -46,10 +46,13 @@ async fn folder_markers_become_folders_and_unsafe_keys_are_refused() {
         ("p/d", ""),
         ("p/d/", ""),
         ("p/d/x", "x"),
+        ("p/d_$folder$", ""),
         ("p/e", ""),
+        ("p/full/", "placeholder"),
+        ("p/full/y", "y"),
     ]));
     let tree = content(&peer.import("s3://bucket/p/").await.unwrap()).await;
-    assert_eq!(tree.keys().collect::<Vec<_>>(), ["bare/", "d/", "d/x", "e"]);
+    assert_eq!(tree.keys().collect::<Vec<_>>(), ["bare/", "d/", "d/x", "e", "full/", "full/y"]);
     let long: &str = format!("p/{}", "n".repeat(256)).leak();
     for (keys, part) in [
         (["p/a", "p/../b"], "not a safe path"),
@@ -144,4 +147,86 @@ async fn requests_are_unsigned_if_anonymous_and_signed_by_the_role_if_that_is_as
     peer.import("s3://bucket").await.unwrap();
     let read = &server.seen("GET /bucket/a")[0];
     assert!(read.header("authorization").contains("=ROLE/") && read.header("x-amz-security-token") == "t");
+}
+
+#[tokio::test]
+async fn an_object_arrives_as_it_is_stored_although_the_store_would_unpack_it_or_ignores_the_range() {
+    let server = Proxy::start(None).await;
+    server.rule(|seen| match seen.line.split_once(" /bucket/") {
+        None => page(&[("packed", "gz"), ("whole", "all")], ""),
+        Some((_, "whole")) => Action::ReplyWith(200, ("etag", "\"1\""), "all"),
+        _ if seen.header("accept-encoding") == "gzip" => Action::Object { etag: "\"1\"", content: "gz" },
+        _ => Action::ReplyWith(200, ("etag", "W/\"1\""), "unpacked"),
+    });
+    let peer = Peer::new(&section(&server.endpoint));
+    let tree = content(&peer.import("s3://bucket").await.unwrap()).await;
+    assert_eq!([&tree["packed"][..], &tree["whole"]], [&b"gz"[..], b"all"]);
+    assert_eq!(content(&peer.import("s3://bucket/packed").await.unwrap()).await["packed"], b"gz");
+    assert!(server.seen("").iter().all(|seen| !seen.header("authorization").contains("accept-encoding")));
+}
+
+#[tokio::test]
+async fn a_refusal_names_the_setting_that_cures_it() {
+    let server = Proxy::start(None).await;
+    let peer = Peer::new(&section(&server.endpoint));
+    let refusals: [(Answer, &str); 4] = [
+        (|| error(403, "SecondLevelDomainForbidden"), "path_style = false"),
+        (|| error(501, "NotImplemented"), "checksums = false"),
+        (|| Action::ReplyWith(301, ("x-amz-bucket-region", "eu-west-3"), ""), "region eu-west-3. Check"),
+        (|| Action::Reply(400, "<Error><Region>eu-west-2</Region></Error>".into()), "region eu-west-2"),
+    ];
+    for (refusal, part) in refusals {
+        server.rule(move |_| refusal());
+        let said = peer.export(&peer.tree(&[("a", b"a")]).await, "s3://bucket/x").await.unwrap_err().message;
+        assert!(said.contains(part), "{said}");
+    }
+}
+
+#[tokio::test]
+async fn a_web_identity_is_exchanged_for_keys_only_at_the_named_service() {
+    let (server, sts, folder) =
+        (Proxy::start(None).await, Proxy::start(None).await, tempfile::tempdir().unwrap());
+    let (file, token) = (folder.path().join("credentials"), folder.path().join("token"));
+    let peer = Peer::new(&format!(
+        "[s3]\nendpoint = '{}'\nbuckets = 'bucket'\ncredentials_file = {file:?}",
+        server.endpoint
+    ));
+    let fails = async |part: &str| {
+        let error = peer.import("s3://bucket").await.unwrap_err();
+        assert!(
+            error.kind == ErrorKind::Denied
+                && error.message.contains(part)
+                && !error.message.contains("hush"),
+            "{error}"
+        );
+    };
+    let profile = format!("role_arn = reader\nweb_identity_token_file = {}\n", token.display());
+    std::fs::write(&file, &profile).unwrap();
+    fails("needs sts_endpoint").await;
+    std::fs::write(&file, format!("{profile}sts_endpoint = {}", sts.endpoint)).unwrap();
+    fails("No such file").await;
+    assert_eq!(crate::web_identity_token_file(&file, "default").as_ref(), Some(&token));
+
+    let mut busy = true;
+    sts.rule(move |seen| {
+        let keys = "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>\
+            <AccessKeyId>WEB</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>\
+            <Expiration>2999-01-01T00:00:00Z</Expiration>\
+            </Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>";
+        match seen.line.contains("RoleArn=reader&") && seen.line.ends_with("WebIdentityToken=hush2") {
+            true if std::mem::take(&mut busy) => error(503, "ServiceUnavailable"),
+            true => Action::Reply(200, keys.into()),
+            false => error(400, "ExpiredTokenException"),
+        }
+    });
+    std::fs::write(&token, "hush1").unwrap();
+    fails("ExpiredTokenException. Check the token file").await;
+    assert!(server.seen("").is_empty());
+
+    std::fs::write(&token, "hush2").unwrap();
+    server.rule(bucket(&[("a", "a"), ("b", "b")]));
+    peer.import("s3://bucket").await.unwrap();
+    let read = &server.seen("GET /bucket/a")[0];
+    assert!(read.header("authorization").contains("=WEB/") && read.header("x-amz-security-token") == "t");
+    assert_eq!(sts.seen("POST").len(), 3, "one exchange serves the whole import");
 }
