@@ -5,11 +5,13 @@
 use std::time::Duration;
 
 use starling_client::client::{Client, ClientFailure, Target};
-use starling_client::documents::{EndpointList, wall_now};
+use starling_client::documents::{EndpointDetails, wall_now};
+use starling_client::expected::WRONG_PEER;
 
 use crate::args::{Action, TokenCommand};
 use crate::data::DataCommand;
 use crate::login::contexts::{self, Context};
+use crate::login::known_peers::{KnownPeers, target_and_key};
 use crate::login::provider;
 use crate::nodes::NodeCommand;
 use crate::trust::TrustCommand;
@@ -34,12 +36,13 @@ pub async fn run(global: &Global, command: Action) -> CommandResult {
         secret: own_token(global),
         tenant: tenant.clone(),
     };
-    let Some((name, context)) = saved else {
+    let Some((name, mut context)) = saved else {
         let (client, token) = client(global)?;
         check_one_peer(&client, &command)?;
         return perform(&asking(client, token), command).await;
     };
     let targets = global.peer.as_deref().map_or_else(|| Ok(context.targets()), targets)?;
+    context.known.insist(global.peer.as_deref());
     let logged_out = || Failure::usage(format!("you are logged out of {name}"), "run `starling login`");
     let token = global.token.as_ref().or(context.token.as_ref()).ok_or_else(logged_out)?;
     let mut client = context.client(targets, Some(token))?;
@@ -61,7 +64,7 @@ pub async fn run(global: &Global, command: Action) -> CommandResult {
         perform(&asking(client.clone(), token), command).await
     };
     result.await.map_err(|failure| match failure {
-        Failure::Client(ClientFailure::Untrusted(..)) => {
+        Failure::Client(ClientFailure::Untrusted(_, ref why)) if !why.starts_with(WRONG_PEER) => {
             let mut error = failure.document().error;
             error.hint =
                 "the mesh's trust root may have been rotated: run `starling login` with the new --ca or \
@@ -83,13 +86,13 @@ async fn keep_track(name: &str, context: &Context, client: &Client) {
     let due = context.learned_at_ms.is_some_and(|at| moved || now.abs_diff(at) > LEARN_EVERY_MS);
     let mut list = None;
     if due {
-        let asked = tokio::time::timeout(LEARN_WITHIN, client.get::<EndpointList>("/v1/endpoints")).await;
+        let asked = tokio::time::timeout(LEARN_WITHIN, client.get::<EndpointDetails>("/v1/endpoints")).await;
         list = asked.ok().and_then(Result::ok);
     }
     if moved || list.is_some() {
         let _ = contexts::amend(name, context, |saved| {
             saved.last = last;
-            list.into_iter().for_each(|list| saved.learn(list, now));
+            list.into_iter().for_each(|list| saved.learn(client.target(), list, now));
         });
     }
 }
@@ -127,8 +130,7 @@ pub fn targets(list: &str) -> Result<Vec<Target>, Failure> {
     }
     let mut targets = Vec::new();
     for text in list.split(',') {
-        let target =
-            text.trim().parse().map_err(|e: String| Failure::usage(e, "see `starling --help` for --peer"))?;
+        let (target, _) = target_and_key(text)?;
         if !targets.contains(&target) {
             targets.push(target);
         }
@@ -169,7 +171,8 @@ pub fn client(global: &Global) -> Result<(Client, Option<String>), Failure> {
     // The certificate of this machine's own peer is for its own mesh.
     let shown = own.as_ref().filter(|_| global.ca.is_none()).map(|_| identity.as_path());
     let ca = global.ca.clone().or(own);
-    let mut clients = Vec::new();
+    let (mut clients, mut known) = (Vec::new(), KnownPeers::default());
+    known.insist(global.peer.as_deref());
     for target in &targets {
         // A socket asks for none.
         let sent = if matches!(target, Target::Plain(..)) {
@@ -177,7 +180,7 @@ pub fn client(global: &Global) -> Result<(Client, Option<String>), Failure> {
         } else {
             global.token.clone()
         };
-        clients.push(Client::with_identity(target.clone(), sent, ca.as_deref(), shown)?);
+        clients.push(known.expected_at(target).with_identity(target.clone(), sent, ca.as_deref(), shown)?);
     }
     let token = if let [only] = &targets[..] { token_for(global, only) } else { global.token.clone() };
     Ok((Client::any_of(clients)?, token))

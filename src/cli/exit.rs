@@ -2,6 +2,7 @@
 
 use starling_client::client::{ClientFailure, Target};
 use starling_client::documents::{ErrorBody, ErrorDocument};
+use starling_client::expected::WRONG_PEER;
 
 /// The codes with their meaning, as docs/reference/cli.md lists them.
 pub const EXIT_CODES: &[(u8, &str)] = &[
@@ -139,6 +140,13 @@ impl Failure {
                 "check the address (it is that peer's api.listen; `starling peer` there shows it) and the firewall, or choose another peer with --peer or STARLING_PEER"
                     .to_owned(),
             ),
+            Self::Client(ClientFailure::Untrusted(target, why)) if why.starts_with(WRONG_PEER) => {
+                let hint = format!(
+                    "no token was sent. If the peer was replaced, ask an administrator for its key (`starling trust show`), and run `starling login {target}#KEY`"
+                );
+                let (code, message) = ("untrusted".into(), format!("at {target}, {why}"));
+                return ErrorDocument { error: ErrorBody { code, message, hint, details: Vec::new() } };
+            }
             Self::Client(ClientFailure::Untrusted(..)) => (
                 "untrusted",
                 "check the address, and pass a copy of identity/ca.pem from a peer of that mesh with --ca FILE (or STARLING_CA)"

@@ -129,6 +129,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling sso show",
             "starling sso suspend ada@example.org",
             "starling sso resume ada@example.org",
+            "starling sso release ada@example.org",
             "starling sso rm",
         ]),
         ("join", &["starling join 10.0.0.1:7420"]),

@@ -1,14 +1,16 @@
 //! `starling sso`: sets up single sign-on for the whole mesh, and suspends the provider's users.
 
+use std::path::{Path, PathBuf};
+
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use starling_client::client::escape;
-use starling_client::documents::{SsoDocument, SsoMapping, SsoSettings, wall_now};
+use starling_client::documents::{SsoDetails, SsoMapping, SsoName, SsoSettings, SsoSetup, wall_now};
 use starling_model::access::{MEMBER_PRIORITY_MAX, Role};
 
 use super::output::count;
-use super::{Asking, CommandResult, Reply, Table, brief, plain};
+use super::{Asking, CommandResult, Failure, Reply, Table, brief, plain};
 
 const SETTINGS: &str = "/v1/sso/settings";
 
@@ -31,6 +33,11 @@ pub enum SsoCommand {
         /// The name under which the user was suspended
         name: String,
     },
+    /// Let another account of the provider take a user's name
+    Release {
+        /// The user's name, with or without `sso:`
+        name: String,
+    },
 }
 
 /// `starling sso set`.
@@ -42,6 +49,15 @@ pub struct SetArgs {
     /// Id of the public client that is registered for Starling
     #[arg(long, value_name = "ID")]
     client_id: String,
+    /// Secret of that client, for Google; anybody who reaches a peer can read it
+    #[arg(long, value_name = "TEXT")]
+    public_client_secret: Option<String>,
+    /// Id of a separate client for the web UI
+    #[arg(long, value_name = "ID")]
+    web_client_id: Option<String>,
+    /// File with the secret of the web UI's client
+    #[arg(long, value_name = "FILE", requires = "web_client_id")]
+    web_client_secret_file: Option<PathBuf>,
     /// Rights of a group, such as ml=member:vision,speech or ops=admin (repeatable)
     #[arg(long, value_name = "GROUP=ROLE[:TENANTS]", value_parser = mapping)]
     group: Vec<SsoMapping>,
@@ -66,6 +82,9 @@ pub struct SetArgs {
     /// Value of the acr claim that also counts as multi-factor (repeatable)
     #[arg(long, value_name = "VALUE", requires = "require_mfa")]
     acr: Vec<String>,
+    /// Another claim that counts as multi-factor, such as acrs=c1 (repeatable)
+    #[arg(long, value_name = "CLAIM=VALUE", requires = "require_mfa")]
+    mfa_claim: Vec<String>,
     /// Highest priority of members' jobs
     #[arg(long, value_name = "N", default_value_t = MEMBER_PRIORITY_MAX)]
     priority_max: u8,
@@ -79,13 +98,20 @@ fn mapping(text: &str) -> Result<SsoMapping, String> {
     Ok(SsoMapping { name: name.into(), role: role.parse()?, tenants })
 }
 
+fn read_secret(file: &Path) -> Result<String, Failure> {
+    let text = starling_host::read_text(file).map_err(|error| {
+        Failure::usage(format!("{}: {error}", file.display()), "give a file that holds only the secret")
+    })?;
+    Ok(text.trim().to_owned())
+}
+
 /// `starling sso`
 pub async fn sso(asking: &Asking, command: SsoCommand) -> CommandResult {
     let suspension = |name: &str| format!("/v1/sso/suspended/{}", escape(name));
     let (method, path, body) = match command {
         SsoCommand::Set(args) => {
             let args = *args;
-            let settings = SsoSettings {
+            let common = SsoSettings {
                 issuer: args.issuer,
                 client_id: args.client_id,
                 audience: args.audience,
@@ -98,22 +124,36 @@ pub async fn sso(asking: &Asking, command: SsoCommand) -> CommandResult {
                 acr: args.acr,
                 priority_max: args.priority_max,
             };
+            let settings = SsoSetup {
+                common,
+                public_client_secret: args.public_client_secret,
+                web_client_id: args.web_client_id,
+                web_client_secret: args.web_client_secret_file.as_deref().map(read_secret).transpose()?,
+                mfa_claims: args.mfa_claim,
+            };
             (
                 Method::PUT,
                 SETTINGS.into(),
                 Some(("application/json", json!(settings).to_string().into_bytes())),
             )
         }
+        SsoCommand::Release { name } => {
+            let path = format!("/v1/sso/names/{}", escape(&name));
+            let released: SsoName = asking.client.send(Method::DELETE, &path, None).await?;
+            let text =
+                format!("the next account that signs in as {} gets that name\n", plain(&released.name));
+            return Ok(Reply::new(&released, text));
+        }
         SsoCommand::Show => (Method::GET, SETTINGS.into(), None),
         SsoCommand::Rm => (Method::DELETE, SETTINGS.into(), None),
         SsoCommand::Suspend { name } => (Method::PUT, suspension(&name), None),
         SsoCommand::Resume { name } => (Method::DELETE, suspension(&name), None),
     };
-    let document: SsoDocument = asking.client.send(method, &path, body).await?;
+    let document: SsoDetails = asking.client.send(method, &path, body).await?;
     Ok(Reply::new(&document, text(asking, &document)))
 }
 
-fn text(asking: &Asking, document: &SsoDocument) -> String {
+fn text(asking: &Asking, document: &SsoDetails) -> String {
     let Some(settings) = &document.settings else { return "single sign-on is off\n".into() };
     let listed = |words: &[String]| (!words.is_empty()).then(|| words.join(", "));
     let age = document
@@ -122,12 +162,14 @@ fn text(asking: &Asking, document: &SsoDocument) -> String {
     let facts = [
         ("issuer", Some(settings.issuer.clone())),
         ("client id", Some(settings.client_id.clone())),
+        ("web client id", settings.web_client_id.clone()),
         ("audience", settings.audience.clone()),
         ("more scopes", listed(&settings.scopes)),
         ("name claim", Some(settings.name_claim.clone())),
         ("groups claim", Some(settings.groups_claim.clone())),
         ("multi-factor", Some(if settings.require_mfa { "required" } else { "not required" }.to_owned())),
         ("acr", listed(&settings.acr)),
+        ("mfa claims", listed(&settings.mfa_claims)),
         ("priority", Some(format!("up to {}", settings.priority_max))),
         ("suspended", listed(&document.suspended)),
         ("this peer has", Some(count(document.keys, "signing key") + &age.unwrap_or_default())),

@@ -15,6 +15,7 @@ use starling_http::{Method, Proxies, Request, Server, header};
 use starling_model::config::API_PORT;
 
 use super::documents::{CaDocument, ErrorBody, ErrorDocument};
+use super::expected::ExpectedPeer;
 use super::failover::{Endpoint, Peers, watched};
 use super::tls;
 
@@ -24,7 +25,6 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(40);
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// The most peers that one client has.
 pub const PEERS_MAX: usize = 32;
-const NEEDS_ROOT: &str = "TLS needs the mesh's certificate: copy identity/ca.pem from a peer's state folder and give --ca FILE, or run `starling login`";
 
 /// Where a peer's API is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,21 +179,12 @@ impl Client {
         ca: Option<&std::path::Path>,
         identity: Option<&std::path::Path>,
     ) -> Result<Self, ClientFailure> {
-        let shown = identity.filter(|_| token.is_none()).and_then(tls::certificate);
-        Self::connecting(target, token, || {
-            let path = ca.ok_or(NEEDS_ROOT)?;
-            let pem = std::fs::read(path).map(starling_base::decode::normalize);
-            let config = pem.map_err(|e| e.to_string()).and_then(|pem| tls::config(&pem, shown));
-            config.map_err(|why| format!("{}: {why}", path.display()))
-        })
+        ExpectedPeer::default().with_identity(target, token, ca, identity)
     }
 
     /// A client of this target that trusts the mesh's certificate, given as PEM text.
     pub fn trusting(target: Target, token: Option<String>, ca: Option<&str>) -> Result<Self, ClientFailure> {
-        Self::connecting(target, token, || {
-            tls::config(ca.ok_or(NEEDS_ROOT)?.as_bytes(), None)
-                .map_err(|why| format!("the mesh's certificate: {why}"))
-        })
+        ExpectedPeer::default().trusting(target, token, ca)
     }
 
     /// Like [`Self::trusting`], but over TLS it talks only to a peer that proves to hold the CA key. Any other peer could
@@ -203,12 +194,10 @@ impl Client {
         token: Option<String>,
         ca: &str,
     ) -> Result<Self, ClientFailure> {
-        Self::connecting(target, token, || {
-            tls::key_holders(ca.as_bytes()).map_err(|why| format!("the mesh's certificate: {why}"))
-        })
+        ExpectedPeer { only_key_holder: true, ..ExpectedPeer::default() }.trusting(target, token, Some(ca))
     }
 
-    fn connecting(
+    pub(crate) fn connecting(
         target: Target,
         token: Option<String>,
         tls: impl FnOnce() -> Result<rustls::ClientConfig, String>,

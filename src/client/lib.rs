@@ -5,6 +5,7 @@
 pub mod backup_key;
 pub mod client;
 pub mod documents;
+pub mod expected;
 mod failover;
 pub mod limits;
 pub mod logs;

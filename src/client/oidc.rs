@@ -18,7 +18,8 @@ const URL_BYTES_MAX: usize = 1_024;
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 /// The fields of a form that hold a credential.
-const SECRET_FIELDS: [&str; 5] = ["code", "code_verifier", "device_code", "refresh_token", "token"];
+const SECRET_FIELDS: [&str; 6] =
+    ["client_secret", "code", "code_verifier", "device_code", "refresh_token", "token"];
 
 /// Why the provider gave no useful answer. The texts contain no token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,6 +47,8 @@ pub struct Endpoints {
     pub device_authorization_endpoint: Option<String>,
     /// Where a refresh token is given back.
     pub revocation_endpoint: Option<String>,
+    /// The scopes that it knows, if it lists them.
+    pub scopes_supported: Option<Vec<String>>,
 }
 
 /// What Starling uses of the token endpoint's answer.
@@ -116,15 +119,37 @@ pub async fn post<T: DeserializeOwned>(url: &str, fields: &[(&str, &str)]) -> Re
     parse(url, &exchange(url, Some(fields)).await?)
 }
 
-/// Exchanges a refresh token for new tokens.
-pub async fn refresh(url: &str, client_id: &str, token: &str) -> Result<Tokens, ProviderError> {
-    post(url, &[("grant_type", "refresh_token"), ("client_id", client_id), ("refresh_token", token)]).await
+/// A client that is registered at the provider.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct OauthClient {
+    /// Its id.
+    pub client_id: String,
+    /// Its secret, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_secret: Option<String>,
 }
 
-/// Tells the provider that a refresh token is no longer needed.
-pub async fn revoke(url: &str, client_id: &str, token: &str) -> Result<(), ProviderError> {
-    let fields = [("token", token), ("token_type_hint", "refresh_token"), ("client_id", client_id)];
-    exchange(url, Some(&fields)).await.map(drop)
+impl OauthClient {
+    async fn send(&self, url: &str, fields: &[(&str, &str)]) -> Result<Vec<u8>, ProviderError> {
+        let mut fields = [fields, &[("client_id", &self.client_id)]].concat();
+        fields.extend(self.client_secret.as_deref().map(|secret| ("client_secret", secret)));
+        exchange(url, Some(&fields)).await
+    }
+
+    /// Exchanges a grant for tokens.
+    pub async fn redeem(&self, url: &str, grant: &[(&str, &str)]) -> Result<Tokens, ProviderError> {
+        parse(url, &self.send(url, grant).await?)
+    }
+
+    /// Exchanges a refresh token for new tokens.
+    pub async fn refresh(&self, url: &str, token: &str) -> Result<Tokens, ProviderError> {
+        self.redeem(url, &[("grant_type", "refresh_token"), ("refresh_token", token)]).await
+    }
+
+    /// Tells the provider that a refresh token is no longer needed.
+    pub async fn revoke(&self, url: &str, token: &str) -> Result<(), ProviderError> {
+        self.send(url, &[("token", token), ("token_type_hint", "refresh_token")]).await.map(drop)
+    }
 }
 
 fn parse<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, ProviderError> {

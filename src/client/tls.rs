@@ -9,14 +9,15 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use starling_model::access::KEY_HOLDER_NAME;
 
+use crate::expected::ExpectedPeer;
+
 /// A server counts as a peer when the mesh's root signed its certificate, whatever address it is
 /// reached at: peers move, and the root signs nothing but members.
 #[derive(Debug)]
 struct MeshVerifier {
     /// None accepts any server.
     roots: Option<RootCertStore>,
-    /// Whether the server must also prove that it holds the CA key.
-    key_holder: bool,
+    expected: ExpectedPeer,
     provider: Arc<CryptoProvider>,
 }
 
@@ -35,13 +36,12 @@ pub fn certificate(identity: &std::path::Path) -> Option<Shown> {
 }
 
 /// Trusts the roots in `pem`.
-pub fn config(pem: &[u8], shown: Option<Shown>) -> Result<rustls::ClientConfig, String> {
-    build(Some(roots(pem)?), false, shown)
-}
-
-/// Trusts only the peers that hold the key of a root in `pem`.
-pub fn key_holders(pem: &[u8]) -> Result<rustls::ClientConfig, String> {
-    build(Some(roots(pem)?), true, None)
+pub fn config(
+    pem: &[u8],
+    expected: ExpectedPeer,
+    shown: Option<Shown>,
+) -> Result<rustls::ClientConfig, String> {
+    build(Some(roots(pem)?), expected, shown)
 }
 
 fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
@@ -57,16 +57,16 @@ fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
 
 /// Accepts any server. It is only for asking a server which root it claims.
 pub fn unverified() -> Result<rustls::ClientConfig, String> {
-    build(None, false, None)
+    build(None, ExpectedPeer::default(), None)
 }
 
 fn build(
     roots: Option<RootCertStore>,
-    key_holder: bool,
+    expected: ExpectedPeer,
     shown: Option<Shown>,
 ) -> Result<rustls::ClientConfig, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = MeshVerifier { roots, key_holder, provider: provider.clone() };
+    let verifier = MeshVerifier { roots, expected, provider: provider.clone() };
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|e| e.to_string())?
@@ -97,14 +97,12 @@ impl ServerCertVerifier for MeshVerifier {
             now,
             algorithms,
         )?;
-        if self.key_holder {
-            let name = ServerName::try_from(KEY_HOLDER_NAME).expect("a constant DNS name");
-            rustls::client::verify_server_name(&parsed, &name).map_err(|_| {
-                rustls::Error::General(
-                    "this peer does not hold the CA key, so it is not sent an administrator's token".into(),
-                )
-            })?;
-        }
+        let holders = ServerName::try_from(KEY_HOLDER_NAME).expect("a constant DNS name");
+        let holds_ca_key = rustls::client::verify_server_name(&parsed, &holders).is_ok();
+        let (_, read) = x509_parser::parse_x509_certificate(end_entity)
+            .map_err(|_| rustls::CertificateError::BadEncoding)?;
+        let key = data_encoding::HEXLOWER.encode(&read.public_key().subject_public_key.data);
+        self.expected.check(&key, holds_ca_key).map_err(rustls::Error::General)?;
         Ok(ServerCertVerified::assertion())
     }
     fn verify_tls12_signature(

@@ -37,14 +37,14 @@ impl Tcp {
     }
 
     /// Knows the tokens that all of the peer's sockets accept. A peer without a TCP socket needs no `api.token`.
-    /// The router that it returns can sign users in. The identity provider's keys are kept fresh until `cancel`.
+    /// The identity provider's keys are kept fresh until `cancel`.
     pub fn authenticator(
         &self,
         settings: &Settings,
         node: &Arc<Node>,
-        mut router: axum::Router,
+        sso: Option<Arc<Sso>>,
         (tracker, cancel): (&TaskTracker, &CancellationToken),
-    ) -> Result<(Arc<Authenticator>, axum::Router), UpError> {
+    ) -> Result<Arc<Authenticator>, UpError> {
         let path = settings.state.join("api.token");
         let token = self.addresses().0.map(|_| serve::load_or_create_token(&path)).transpose();
         let token = token.map_err(|e| UpError::Api(path.display().to_string(), e))?;
@@ -52,16 +52,14 @@ impl Tcp {
         if let Some(trust) = node.trust() {
             authenticator = authenticator.with_members(trust);
         }
-        if let Some(directory) = node.directory() {
-            let sso = Arc::new(Sso::new(directory.clone(), &settings.state));
+        if let Some((directory, sso)) = node.directory().zip(sso) {
             tracker.spawn(essential(
                 "sign-on keys",
                 cancel.clone().run_until_cancelled_owned(sso.clone().keep_keys_fresh()),
             ));
-            authenticator = authenticator.with_users(directory).with_provider(sso.clone());
-            router = router.layer(axum::Extension(sso));
+            authenticator = authenticator.with_users(directory).with_provider(sso);
         }
-        Ok((Arc::new(authenticator), router))
+        Ok(Arc::new(authenticator))
     }
 
     /// Adds the Unix socket. A set of listeners has room for one with TLS, so a second one gets its own set.
@@ -95,6 +93,18 @@ impl Tcp {
             }
         }
         Ok(sets)
+    }
+}
+
+/// Makes the verifier of single sign-on, and gives it to the router.
+pub(super) fn with_sign_on(
+    router: axum::Router,
+    node: Arc<dyn PeerHandle>,
+    settings: &Settings,
+) -> (axum::Router, Option<Arc<Sso>>) {
+    match starling_server::sso::of_peer(&node, &settings.state) {
+        Some(sso) => (router.layer(axum::Extension(sso.clone())), Some(sso)),
+        None => (router, None),
     }
 }
 

@@ -133,6 +133,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         tokio::spawn(essential("energy", cancel.clone().run_until_cancelled_owned(task)));
     }
     let router = starling_web::router_with(node.clone(), seeing.watched.clone());
+    let (router, sso) = api_listeners::with_sign_on(router, node.clone(), &settings);
     start.answer_peers(&network, &node, &backend, router.clone(), incoming);
 
     backends::announce_native_queue(&settings, &*backend, node.core()).await;
@@ -153,7 +154,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     // Nobody waits where the core has ended already.
     let _ = adopted.send(());
     data_work.adopted();
-    let (api_tasks, api_cancel) = start.serve_api(&node, tcp, router)?;
+    tasks::await_own_report(&network.mesh, start.opened.identity.name()).await;
+    let (api_tasks, api_cancel) = start.serve_api(&node, tcp, router, sso)?;
     if let Some(address) = joining::address(&settings)? {
         let reconnecting = reconnect_at_start(network.net.clone(), start.opened.roster.clone(), address);
         start.spawn_until_shutdown("reconnection", reconnecting);

@@ -71,6 +71,11 @@ impl Provider {
         self.ask(&format!("redirect {uri}"));
     }
 
+    /// Makes it speak as Google does, to the clients `device` and `web`. This also replaces the signing key.
+    pub fn imitate_google(&mut self) {
+        self.ask("google");
+    }
+
     /// Sets how long new ID tokens are valid.
     pub fn set_lifetime(&mut self, seconds: u32) {
         self.ask(&format!("lifetime {seconds}"));

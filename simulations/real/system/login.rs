@@ -4,9 +4,9 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex};
 
 use serde_json::json;
 
@@ -201,4 +201,66 @@ fn join_tokens_and_an_administrators_token_go_only_to_key_holders() {
     login(&format!("{keyless},{holder}"), &[]).ok();
     assert_eq!(laptop.run(&["--json", "whoami"]).ok().json()["peer"], "alpha");
     fails(&laptop.run(&["whoami", "--peer", &keyless]), 4, "does not hold the CA key");
+}
+
+/// An address that leads to whichever TLS address is in `behind`.
+fn leading_to(behind: Arc<Mutex<String>>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = listener.local_addr().expect("an address");
+    std::thread::spawn(move || {
+        for near in listener.incoming().map_while(Result::ok) {
+            let far = behind.lock().expect("unpoisoned").replace("https://", "");
+            let far = TcpStream::connect(far).expect("the peer listens");
+            let back = (far.try_clone().expect("a socket"), near.try_clone().expect("a socket"));
+            for (mut from, mut to) in [(near, far), back] {
+                std::thread::spawn(move || (std::io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
+            }
+        }
+    });
+    format!("https://{address}")
+}
+
+#[test]
+fn another_member_at_a_peers_address_gets_no_token() {
+    let mesh = Mesh::start([plan("alpha")]);
+    let (alpha, laptop) = (mesh.peer("alpha"), Laptop::new(mesh.folder.path(), "laptop"));
+    let ada = add_user(alpha, "ada", "member", &["vision"]);
+    let made = cli(&alpha.state, &["--json", "token", "create", "--no-admit"]).ok().json();
+    let beta = PeerProcess::start(mesh.folder.path(), plan("beta"), made["join"].as_str());
+    ada.wait_known(&beta);
+    let behind = Arc::new(Mutex::new(tls_address(alpha)));
+    let (address, root) = (leading_to(behind.clone()), fingerprint(alpha));
+    let login = |peer: &str| laptop.run(&["login", peer, "--token", &ada.token, "--fingerprint", &root]);
+    login(&address).ok();
+
+    // A context of the last release has no keys, and learns them with the addresses.
+    let mut old = laptop.context();
+    old.as_object_mut().expect("an object").remove("known").expect("the login saved keys");
+    (old["learned_at_ms"], old["learned"]) = (json!(0), json!([]));
+    let file = json!({ "version": 1, "current": "alpha", "contexts": { "alpha": old } });
+    fs::write(laptop.file(), file.to_string()).expect("written");
+    until("the keys are learned", || {
+        laptop.run(&["whoami"]).ok();
+        laptop.context().get("known").map(drop).ok_or("not yet".into())
+    });
+
+    *behind.lock().expect("unpoisoned") = tls_address(&beta);
+    fails(&laptop.run(&["whoami", "--peer", &address]), 4, "another peer than expected");
+    fails(&login(&address), 4, "#KEY");
+    laptop.run(&["whoami"]).ok();
+    assert_ne!(laptop.context()["last"], address.as_str(), "it fails over");
+
+    let keys = alpha.get("/v1/endpoints")["keys"]["members"].take();
+    let with_key = |name: &str| format!("{address}#{:.16}", keys[name].as_str().expect("a key"));
+    let ca = alpha.state.join("identity/ca.pem").display().to_string();
+    let without_context =
+        |name| laptop.run(&["whoami", "--peer", &with_key(name), "--token", &ada.token, "--ca", &ca]);
+    fails(&without_context("alpha"), 4, "another peer than expected");
+    without_context("beta").ok();
+    login(&with_key("beta")).ok();
+    assert_eq!(laptop.run(&["--json", "whoami", "--peer", &address]).ok().json()["peer"], "beta");
+
+    cli(&alpha.state, &["member", "remove", "--force", "beta"]).ok();
+    login(&tls_address(alpha)).ok();
+    assert_eq!(laptop.context()["known"]["removed"], json!([keys["beta"]]));
 }

@@ -117,6 +117,36 @@ fn call(peer: &PeerProcess, method: Method, path: &str, body: Value) -> Result<V
     result.map_err(|(_, error)| error.message)
 }
 
+fn address_of(peer: &PeerProcess) -> String {
+    peer.get("/v1/peer")["api"].as_str().expect("an address").to_owned()
+}
+
+/// The browser's part needs no credentials, and names the peer in its Host header.
+fn as_browser(peer: &PeerProcess, path: &str, body: Value) -> Value {
+    use std::io::{Read, Write};
+    let (address, document) = (address_of(peer), peer.get("/v1/openapi.json"));
+    let (mut stream, body) = (std::net::TcpStream::connect(&address).expect("connected"), body.to_string());
+    let head = format!("host: {address}\r\nconnection: close\r\ncontent-length: {}", body.len());
+    stream.write_all(format!("POST {path} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes()).expect("sent");
+    let mut text = String::new();
+    stream.read_to_string(&mut text).expect("an answer");
+    let answer: Value = serde_json::from_str(text.split_once("\r\n\r\n").expect("a body").1).expect("JSON");
+    conforms::answer(&document, "POST", path, text[9..12].parse().expect("a status"), &answer)
+        .expect("as documented");
+    answer
+}
+
+/// Signs in at the provider, and returns the request for a token.
+fn code_for(peer: &PeerProcess, provider: &mut Provider, account: &str) -> Value {
+    let back = format!("http://{}/", address_of(peer));
+    let start = as_browser(peer, "/v1/sso/start", json!({ "redirect_uri": back }));
+    let last = provider.visit(start["url"].as_str().expect("a URL"), account);
+    let field =
+        |name: &str| last.split(['?', '&']).find_map(|pair| pair.strip_prefix(name)).expect(name).to_owned();
+    assert_eq!(start["state"], field("state="));
+    json!({ "code": field("code="), "verifier": start["verifier"], "nonce": start["nonce"], "redirect_uri": back })
+}
+
 #[test]
 fn a_code_works_only_for_the_sign_in_that_asked_for_it() {
     let Some(mut provider) = Provider::start() else { return };
@@ -137,38 +167,11 @@ fn a_code_works_only_for_the_sign_in_that_asked_for_it() {
         call(alpha, Method::PUT, "/v1/sso/settings", settings).expect_err("misspelt").contains("no setting")
     );
 
-    // The browser's part needs no credentials, and names the peer in its Host header.
-    let (address, document) = (
-        alpha.get("/v1/peer")["api"].as_str().expect("an address").to_owned(),
-        alpha.get("/v1/openapi.json"),
-    );
-    let post = |path: &str, body: Value| {
-        use std::io::{Read, Write};
-        let (mut stream, body) =
-            (std::net::TcpStream::connect(&address).expect("connected"), body.to_string());
-        let head = format!("host: {address}\r\nconnection: close\r\ncontent-length: {}", body.len());
-        stream.write_all(format!("POST {path} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes()).expect("sent");
-        let mut text = String::new();
-        stream.read_to_string(&mut text).expect("an answer");
-        let answer: Value =
-            serde_json::from_str(text.split_once("\r\n\r\n").expect("a body").1).expect("JSON");
-        conforms::answer(&document, "POST", path, text[9..12].parse().expect("a status"), &answer)
-            .expect("as documented");
-        answer
-    };
+    let post = |path: &str, body: Value| as_browser(alpha, path, body);
     let refused =
         |answer: Value, text: &str| assert!(answer["error"].to_string().contains(text), "{text}: {answer}");
     refused(post("/v1/sso/start", json!({ "redirect_uri": "http://127.0.0.1:1/" })), "of this peer");
-    let back = format!("http://{address}/");
-    let mut sign_in = || {
-        let start = post("/v1/sso/start", json!({ "redirect_uri": back }));
-        let last = provider.visit(start["url"].as_str().expect("a URL"), "root");
-        let field = |name: &str| {
-            last.split(['?', '&']).find_map(|pair| pair.strip_prefix(name)).expect(name).to_owned()
-        };
-        assert_eq!(start["state"], field("state="));
-        json!({ "code": field("code="), "verifier": start["verifier"], "nonce": start["nonce"], "redirect_uri": back })
-    };
+    let mut sign_in = || code_for(alpha, &mut provider, "root");
     for (field, reason) in [("verifier", "invalid_grant"), ("nonce", "another sign-in")] {
         let mut request = sign_in();
         request[field] = json!("x".repeat(43));
@@ -185,4 +188,63 @@ fn a_code_works_only_for_the_sign_in_that_asked_for_it() {
     wait_refused(&root, alpha, "suspended");
     call(alpha, Method::DELETE, "/v1/sso/suspended/root", Value::Null).expect("lifted");
     call(alpha, Method::DELETE, "/v1/sso/settings", Value::Null).expect("removed");
+}
+
+#[test]
+fn a_provider_like_google_signs_users_in_and_a_name_stays_with_its_account() {
+    let Some(mut provider) = Provider::start() else { return };
+    provider.imitate_google();
+    let mesh = Mesh::start([plan("alpha")]);
+    let (alpha, laptop) = (mesh.peer("alpha"), Laptop::new(mesh.folder.path(), "laptop"));
+    let secret = mesh.folder.path().join("secret");
+    std::fs::write(&secret, "web-secret\n").expect("written");
+    let set = format!(
+        "--json sso set --issuer {} --client-id device --public-client-secret device-secret --web-client-id web \
+         --name-claim email --group vision=member:vision",
+        provider.issuer()
+    );
+    // The second command keeps the secret of the first.
+    for line in [
+        &format!("{set} --web-client-secret-file {}", secret.display()),
+        &set,
+        "--json audit --action sso.set",
+    ] {
+        let said = cli(&alpha.state, &Vec::from_iter(line.split_whitespace())).ok().out;
+        assert!(said.contains(provider.issuer()) && !said.contains("web-secret"), "{said}");
+    }
+    assert!(!alpha.get("/v1/sso").to_string().contains("web-secret"));
+    let made = cli(&alpha.state, &["--json", "token", "create", "--no-admit"]).ok().json();
+    let beta = PeerProcess::start(mesh.folder.path(), plan("beta"), made["join"].as_str());
+    until("beta knows the provider's scopes", || match beta.get("/v1/sso") {
+        offer if offer["scopes"] == json!(["openid", "profile", "email"]) => Ok(()),
+        offer => Err(offer.to_string()),
+    });
+
+    // Ada uses only the peer without the CA key, and the other one knows her name all the same.
+    let mut login = laptop.start(&["--json", "login", &address_of(&beta)], "");
+    provider.visit(&login.line_with("user_code="), "ada");
+    assert_eq!(login.end().ok().json()["name"], "sso:ada@example.org");
+    let mut namesake = |peer| as_browser(peer, "/v1/sso/token", code_for(peer, &mut provider, "namesake"));
+    for peer in [alpha, &beta] {
+        let refusal = namesake(peer)["error"].to_string();
+        assert!(refusal.contains("another account") && !refusal.contains("sign in again"), "{refusal}");
+    }
+
+    let mut expired = laptop.context();
+    (expired["token"], expired["renewal"]["due_at_ms"]) = (json!("expired"), json!(0));
+    let file = json!({ "version": 1, "current": "beta", "contexts": { "beta": expired } });
+    std::fs::write(laptop.file(), file.to_string()).expect("written");
+    laptop.run(&["whoami"]).ok();
+
+    cli(&alpha.state, &["sso", "release", "ada@example.org"]).ok();
+    let session =
+        as_browser(alpha, "/v1/sso/token", json!({ "refresh_token": namesake(alpha)["refresh_token"] }));
+    call(alpha, Method::POST, "/v1/sso/names", json!({ "token": session["token"] }))
+        .expect("it has the name");
+    wait_refused(
+        &User { token: laptop.context()["token"].as_str().expect("a token").into() },
+        &beta,
+        "another account",
+    );
+    call(alpha, Method::DELETE, "/v1/sso/names/ada@example.org", Value::Null).expect("released");
 }

@@ -4,7 +4,7 @@ use axum::http::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_client::client::escape;
-use starling_client::documents::{BackupItem, BackupKind, Omission, SsoDocument, SsoSettings};
+use starling_client::documents::{BackupItem, BackupKind, Omission, SsoDetails, SsoSetup};
 
 use crate::apply::{self, Lock};
 use crate::{Asking, Failure};
@@ -21,7 +21,11 @@ pub async fn save(asking: &Asking) -> Result<(Vec<BackupItem>, Vec<Omission>), F
         let objects = apply::of_kind(asking, exported).await?.objects;
         items.extend(objects.into_iter().map(|(name, yaml)| BackupItem::new(kind, name, yaml.into())));
     }
-    let SsoDocument { settings, suspended, .. } = asking.client.get("/v1/sso/settings").await?;
+    let SsoDetails { settings, suspended, .. } = asking.client.get("/v1/sso/settings").await?;
+    if settings.as_ref().is_some_and(|settings| settings.web_client_id.is_some()) {
+        let why = "a web client's secret is never shown, so give it again with `starling sso set`";
+        left_out.push(Omission::by_rule(BackupKind::Sso, "web client", why));
+    }
     if settings.is_some() {
         let body = json!({ "settings": settings, "suspended": suspended });
         items.push(BackupItem::new(BackupKind::Sso, "settings".into(), body));
@@ -44,14 +48,14 @@ pub async fn restore(asking: &Asking, lock: &Lock<'_>, item: &BackupItem) -> Res
 
 #[derive(Deserialize)]
 struct SavedSso {
-    settings: SsoSettings,
+    settings: SsoSetup,
     suspended: Vec<String>,
 }
 
 async fn sso(asking: &Asking, body: &Value) -> Result<bool, Failure> {
     let saved = SavedSso::deserialize(body)
         .map_err(|cause| Failure::usage(format!("it cannot be read: {cause}"), ""))?;
-    let current: SsoDocument = asking.client.get("/v1/sso/settings").await?;
+    let current: SsoDetails = asking.client.get("/v1/sso/settings").await?;
     let put = async |path: &str, body: Value| {
         asking
             .client

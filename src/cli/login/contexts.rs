@@ -7,9 +7,12 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use starling_client::client::{Client, PEERS_MAX, Target};
-use starling_client::documents::{Endpoint, EndpointList};
+use starling_client::documents::{Endpoint, EndpointDetails};
+use starling_client::expected::ExpectedPeer;
+use starling_client::oidc::OauthClient;
 use starling_host::private;
 
+use super::known_peers::KnownPeers;
 use crate::Failure;
 
 const VERSION: u32 = 1;
@@ -45,12 +48,15 @@ pub struct Context {
     /// The tenant of jobs that name none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
+    #[serde(default, skip_serializing_if = "KnownPeers::is_empty")]
+    pub known: KnownPeers,
 }
 
 /// How to get the next token from the identity provider.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Renewal {
-    pub client_id: String,
+    #[serde(flatten)]
+    pub client: OauthClient,
     pub token_endpoint: String,
     pub revocation_endpoint: Option<String>,
     pub refresh_token: String,
@@ -76,19 +82,22 @@ impl Context {
 
     /// A client of these peers that trusts this context's mesh.
     pub fn client(&self, targets: Vec<Target>, token: Option<&str>) -> Result<Client, Failure> {
-        let one = |target| match self.admin {
-            true => Client::trusting_key_holders(target, token.map(str::to_owned), &self.ca),
-            false => Client::trusting(target, token.map(str::to_owned), Some(&self.ca)),
+        let one = |target| {
+            let expected = ExpectedPeer { only_key_holder: self.admin, ..self.known.expected_at(&target) };
+            expected.trusting(target, token.map(str::to_owned), Some(&self.ca))
         };
         Ok(Client::any_of(targets.into_iter().map(one).collect::<Result<Vec<_>, _>>()?)?)
     }
 
     /// Takes the mesh's list. A member that is down keeps its address, and one that was removed loses it.
-    pub fn learn(&mut self, list: EndpointList, now_ms: u64) {
+    pub fn learn(&mut self, asked: &Target, EndpointDetails { list, keys }: EndpointDetails, now_ms: u64) {
         self.learned.retain(|known| list.unanswered.contains(&known.peer));
         self.learned.splice(..0, list.endpoints);
         self.learned.truncate(PEERS_MAX);
         self.learned_at_ms = Some(now_ms);
+        if let Some(keys) = keys {
+            self.known.learn(asked, keys, &self.peers, &self.learned);
+        }
     }
 }
 
@@ -202,7 +211,7 @@ mod tests {
         let endpoints =
             ["https://d:1", "http://127.0.0.1:1", "unix:/x"].map(|url| json!({ "peer": "d", "url": url }));
         let list = json!({ "endpoints": endpoints, "unanswered": ["b"] });
-        context.learn(serde_json::from_value(list).expect("a list"), 6);
+        context.learn(&Target::Tls("a".into(), 1), serde_json::from_value(list).expect("a list"), 6);
         assert_eq!(targets(&context), ["https://a:1", "https://d:1", "https://b:1"]);
     }
 }

@@ -1,14 +1,15 @@
 //! `starling login`, `logout`, `whoami` and `context`: signs in to a mesh, and keeps what later commands need for it.
 
 pub(crate) mod contexts;
+pub(crate) mod known_peers;
 pub(crate) mod provider;
 mod trust;
 
 use clap::{Args, Subcommand};
 use contexts::Context;
 use serde_json::{Value, json};
-use starling_client::documents::{SsoOffer, WhoAmI, wall_now};
-use starling_client::oidc::{self, TOKEN_BYTES_MAX};
+use starling_client::documents::{EndpointDetails, SsoOfferDetails, WhoAmI, wall_now};
+use starling_client::oidc::TOKEN_BYTES_MAX;
 use starling_host::say;
 use starling_model::access::Role;
 use starling_model::input::words;
@@ -19,7 +20,7 @@ use crate::{Asking, CommandResult, Failure, Global, Reply, Style, Table, brief, 
 /// `starling login`.
 #[derive(Debug, Clone, Args)]
 pub struct LoginArgs {
-    /// API addresses of one or more peers, as HOST or HOST:PORT (default: those of the context)
+    /// API addresses of one or more peers, as HOST[:PORT], with #KEY to insist on one peer (default: those of the context)
     #[arg(value_name = "PEER")]
     peers: Vec<String>,
     /// SHA-256 fingerprint of the mesh's root certificate, as `starling trust show` prints it
@@ -72,9 +73,9 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
         ));
     }
     let given = if args.peers.is_empty() { global.peer.clone() } else { Some(args.peers.join(",")) };
-    let (mut context, targets) = match given {
+    let (mut context, targets) = match &given {
         Some(list) => {
-            let targets = connect::targets(&list)?;
+            let targets = connect::targets(list)?;
             (
                 Context { peers: targets.iter().map(ToString::to_string).collect(), ..Context::default() },
                 targets,
@@ -102,12 +103,16 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
     let root = trust::root(&targets, global.ca.as_deref(), fingerprint.as_deref(), &saved).await?;
     context.ca = root.certificate;
     context.admin |= args.admin;
+    let own = name.as_ref().or(saved.current.as_ref()).and_then(|name| saved.contexts.get(name));
+    let earlier = own.into_iter().chain(saved.contexts.values()).find(|old| old.ca == context.ca);
+    context.known = earlier.map(|old| old.known.clone()).unwrap_or_default();
+    context.known.insist(given.as_deref());
     let token = match token.as_deref() {
         Some("-") => split_invitation(&read_token()?).0,
         Some(token) => split_invitation(token).0,
         None => {
-            let offer: SsoOffer = context.client(targets.clone(), None)?.get("/v1/sso").await?;
-            if !offer.enabled {
+            let offer: SsoOfferDetails = context.client(targets.clone(), None)?.get("/v1/sso").await?;
+            if !offer.offer.enabled {
                 let hint =
                     "ask an administrator for a token (`starling user token NAME`), and give it with --token";
                 return Err(Failure::usage("this mesh has no single sign-on", hint));
@@ -119,9 +124,12 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
     };
     let client = context.client(targets, Some(&token))?;
     let who: WhoAmI = client.get("/v1/whoami").await?;
+    let endpoints: EndpointDetails = client.get("/v1/endpoints").await?;
     if matches!(&*who.method, "user_token" | "sso") {
         context.admin = who.role == Role::Admin;
-        context.learn(client.get("/v1/endpoints").await?, wall_now().0);
+        context.learn(client.target(), endpoints, wall_now().0);
+    } else if let Some(keys) = endpoints.keys {
+        context.known.learn(client.target(), keys, &context.peers, &endpoints.list.endpoints);
     }
     let is_own = |tenant: &String| who.role == Role::Admin || who.tenants.contains(tenant);
     if let Some(tenant) = args.tenant.as_ref().filter(|tenant| !is_own(tenant)) {
@@ -222,7 +230,7 @@ pub async fn logout(name: Option<&str>) -> CommandResult {
     })?;
     if let Some(renewal) = &old.renewal
         && let Some(url) = &renewal.revocation_endpoint
-        && let Err(error) = oidc::revoke(url, &renewal.client_id, &renewal.refresh_token).await
+        && let Err(error) = renewal.client.revoke(url, &renewal.refresh_token).await
     {
         say!(
             "starling: warning: the refresh token was deleted here, but not revoked: {}",

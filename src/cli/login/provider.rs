@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use starling_client::client::{ClientFailure, TokenSource};
-use starling_client::documents::{ErrorBody, SsoOffer, wall_now};
-use starling_client::oidc::{self, ProviderError, Tokens};
+use starling_client::documents::{ErrorBody, SsoOfferDetails, wall_now};
+use starling_client::oidc::{self, OauthClient, ProviderError, Tokens};
 use starling_host::say;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -25,7 +25,9 @@ const RETRY_AFTER_MS: u64 = 15_000;
 struct DeviceCode {
     device_code: String,
     user_code: String,
-    verification_uri: String,
+    verification_uri: Option<String>,
+    /// Google's name for it. Some providers send both.
+    verification_url: Option<String>,
     verification_uri_complete: Option<String>,
     expires_in: u64,
     interval: Option<u64>,
@@ -33,6 +35,18 @@ struct DeviceCode {
 
 fn failure(error: &ProviderError) -> ClientFailure {
     let (status, code, hint) = match error {
+        ProviderError::Refused(code, _)
+            if matches!(
+                &**code,
+                "invalid_client" | "unauthorized_client" | "invalid_scope" | "invalid_request"
+            ) =>
+        {
+            (
+                401,
+                "unauthorized",
+                "ask an administrator to compare `starling sso show` with the client at the provider",
+            )
+        }
         ProviderError::Refused(..) => (401, "unauthorized", "sign in again with `starling login`"),
         ProviderError::Unavailable(_) => (
             503,
@@ -55,11 +69,16 @@ fn due_at_ms(token: &str) -> u64 {
 }
 
 /// Has the user sign in with a browser, which may be on another machine.
-pub async fn sign_in(offer: &SsoOffer) -> Result<(String, Option<Renewal>), Failure> {
+pub async fn sign_in(offer: &SsoOfferDetails) -> Result<(String, Option<Renewal>), Failure> {
     device_flow(offer).await.map_err(|error| failure(&error).into())
 }
 
-async fn device_flow(offer: &SsoOffer) -> Result<(String, Option<Renewal>), ProviderError> {
+async fn device_flow(details: &SsoOfferDetails) -> Result<(String, Option<Renewal>), ProviderError> {
+    let offer = &details.offer;
+    let client = OauthClient {
+        client_id: offer.client_id.clone(),
+        client_secret: details.public_client_secret.clone(),
+    };
     let endpoints = oidc::discover(&offer.issuer).await?;
     let (Some(start), Some(token_endpoint)) =
         (endpoints.device_authorization_endpoint, endpoints.token_endpoint)
@@ -71,32 +90,29 @@ async fn device_flow(offer: &SsoOffer) -> Result<(String, Option<Renewal>), Prov
     let verifier = oidc::random_text();
     let verifier = verifier.ok_or_else(|| ProviderError::Unavailable("no random numbers".into()))?;
     let challenge = oidc::challenge(&verifier);
-    let mut fields = vec![
-        ("client_id", client_id),
-        ("scope", scope.as_str()),
-        ("code_challenge", challenge.as_str()),
-        ("code_challenge_method", "S256"),
-    ];
+    let mut fields = vec![("client_id", client_id), ("scope", scope.as_str())];
+    // Google, whose public clients have a secret, documents no PKCE for this flow.
+    let pkce = client.client_secret.is_none();
+    if pkce {
+        fields.extend([("code_challenge", challenge.as_str()), ("code_challenge_method", "S256")]);
+    }
     fields.extend((!acr.is_empty()).then_some(("acr_values", acr.as_str())));
     let device: DeviceCode = oidc::post(&start, &fields).await?;
-    let link = device.verification_uri_complete.as_ref().unwrap_or(&device.verification_uri);
+    let link = device.verification_uri_complete.or(device.verification_uri).or(device.verification_url);
+    let link = link.ok_or_else(|| ProviderError::Unavailable("it names no page for the sign-in".into()))?;
     say!(
         "To sign in, open this page and enter or confirm the code {}:\n  {}",
         plain(&device.user_code),
-        plain(link)
+        plain(&link)
     );
     let deadline = Instant::now() + Duration::from_secs(device.expires_in.min(WAIT_SECS_MAX));
     let mut interval = device.interval.unwrap_or(5).clamp(1, 60);
     let grant = "urn:ietf:params:oauth:grant-type:device_code";
-    let fields = [
-        ("grant_type", grant),
-        ("client_id", client_id),
-        ("device_code", device.device_code.as_str()),
-        ("code_verifier", verifier.as_str()),
-    ];
+    let mut fields = vec![("grant_type", grant), ("device_code", device.device_code.as_str())];
+    fields.extend(pkce.then_some(("code_verifier", verifier.as_str())));
     let tokens: Tokens = loop {
         tokio::time::sleep(Duration::from_secs(interval)).await;
-        match oidc::post(&token_endpoint, &fields).await {
+        match client.redeem(&token_endpoint, &fields).await {
             Ok(tokens) => break tokens,
             Err(ProviderError::Refused(code, _)) if code == "authorization_pending" => {}
             Err(ProviderError::Refused(code, _)) if code == "slow_down" => interval += 5,
@@ -115,7 +131,7 @@ async fn device_flow(offer: &SsoOffer) -> Result<(String, Option<Renewal>), Prov
         }
     };
     let renewal = tokens.refresh_token.map(|refresh_token| Renewal {
-        client_id: client_id.to_owned(),
+        client,
         token_endpoint,
         revocation_endpoint: endpoints.revocation_endpoint,
         refresh_token,
@@ -162,7 +178,7 @@ async fn renew(name: &str, context: &mut Context, refused: &Option<String>) -> R
     }
     let due = is_due(context, refused);
     let Some(renewal) = context.renewal.as_mut().filter(|_| due) else { return Ok(()) };
-    match oidc::refresh(&renewal.token_endpoint, &renewal.client_id, &renewal.refresh_token).await {
+    match renewal.client.refresh(&renewal.token_endpoint, &renewal.refresh_token).await {
         Ok(Tokens { id_token, refresh_token }) => {
             renewal.due_at_ms = due_at_ms(&id_token);
             if let Some(next) = refresh_token {

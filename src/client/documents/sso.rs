@@ -1,6 +1,6 @@
 //! The documents with which a client signs in: single sign-on, the mesh's certificate, and the peers' addresses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -60,6 +60,40 @@ fn default_priority_max() -> u8 {
     MEMBER_PRIORITY_MAX
 }
 
+/// All settings of single sign-on.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SsoSetup {
+    /// The settings that every provider needs.
+    #[serde(flatten)]
+    pub common: SsoSettings,
+    /// The secret of `client_id`, for a provider that gives public clients one. Anybody can read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_client_secret: Option<String>,
+    /// The client for browsers, if it is not `client_id`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub web_client_id: Option<String>,
+    /// That client's secret. It is never shown. If it is left out, the same client keeps the one that it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub web_client_secret: Option<String>,
+    /// Further proofs of a multi-factor sign-in, each as `CLAIM=VALUE`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mfa_claims: Vec<String>,
+}
+
+impl SsoSetup {
+    /// The fields that are written only if they are set, because older peers refuse them.
+    pub const OPTIONAL: [&str; 4] =
+        ["public_client_secret", "web_client_id", "web_client_secret", "mfa_claims"];
+}
+
+impl std::ops::Deref for SsoSetup {
+    type Target = SsoSettings;
+
+    fn deref(&self) -> &SsoSettings {
+        &self.common
+    }
+}
+
 /// The rights of one group or machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SsoMapping {
@@ -85,6 +119,46 @@ pub struct SsoDocument {
     pub keys_fetched_at_ms: Option<u64>,
     /// Why its last attempt to fetch them failed.
     pub problem: Option<String>,
+}
+
+/// Everything about single sign-on, with all of its settings.
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct SsoDetails {
+    /// The settings, if single sign-on is set up.
+    pub settings: Option<SsoSetup>,
+    /// The users whose tokens are refused.
+    pub suspended: Vec<String>,
+    /// The number of the provider's signing keys that this peer has.
+    pub keys: usize,
+    /// When this peer last fetched them.
+    pub keys_fetched_at_ms: Option<u64>,
+    /// Why its last attempt to fetch them failed.
+    pub problem: Option<String>,
+}
+
+/// Asks a peer that holds the CA key to bind a user's name to its account.
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct SsoNameRequest {
+    /// The user's token.
+    pub token: String,
+}
+
+/// A name that was bound or released.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct SsoName {
+    /// The name, with its prefix.
+    pub name: String,
+}
+
+/// All that a command line needs in order to sign in.
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct SsoOfferDetails {
+    /// The provider, the client and the scopes.
+    #[serde(flatten)]
+    pub offer: SsoOffer,
+    /// The client's secret, for a provider that gives public clients one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_client_secret: Option<String>,
 }
 
 /// What anybody may know in order to sign in.
@@ -189,6 +263,28 @@ pub struct EndpointList {
     pub endpoints: Vec<Endpoint>,
     /// The members that may also be used, but whose addresses are not known now.
     pub unanswered: Vec<PeerName>,
+}
+
+/// The peers to which a client can fail over, and how it recognises them.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct EndpointDetails {
+    /// Their addresses.
+    #[serde(flatten)]
+    pub list: EndpointList,
+    /// Their keys. An older peer sends none.
+    pub keys: Option<MemberKeys>,
+}
+
+/// The public keys in peers' certificates, in hexadecimal.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct MemberKeys {
+    /// The key of the peer that answers.
+    pub own: String,
+    /// Each member's key.
+    #[schemars(with = "BTreeMap<String, String>")]
+    pub members: BTreeMap<PeerName, String>,
+    /// The keys of removed members.
+    pub removed: Vec<String>,
 }
 
 /// An address at which a peer serves the API over TLS.

@@ -2,6 +2,7 @@
 //!
 //! The addresses come from each peer's `GET /v1/peer`, which every released version answers.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -9,7 +10,9 @@ use axum::Json;
 use axum::extract::State;
 use futures::future::join_all;
 use starling_base::address::Address;
-use starling_client::documents::{CaDocument, Endpoint, EndpointList, PeerDocument};
+use starling_client::documents::{
+    CaDocument, Endpoint, EndpointDetails, EndpointList, MemberKeys, PeerDocument,
+};
 use starling_model::access::Role;
 use starling_model::report::Liveness;
 use starling_runtime::MemberInfo;
@@ -28,7 +31,7 @@ pub async fn ca(State(api): State<Api>) -> ApiResult<Json<CaDocument>> {
 }
 
 /// `GET /v1/endpoints`
-pub async fn list(State(api): State<Api>) -> Json<EndpointList> {
+pub async fn list(State(api): State<Api>) -> Json<EndpointDetails> {
     let (view, mut members) = (api.handle.view(), api.handle.members());
     // A peer sees the tokens that are sent to it, and one without the CA key must not obtain an administrator's.
     let administrator = api.principal().role == Role::Admin;
@@ -43,7 +46,19 @@ pub async fn list(State(api): State<Api>) -> Json<EndpointList> {
     let endpoints: Vec<Endpoint> = answers.into_iter().flatten().flatten().collect();
     let names = members.into_iter().map(|member| member.name);
     let unanswered = names.filter(|name| endpoints.iter().all(|endpoint| endpoint.peer != *name)).collect();
-    Json(EndpointList { endpoints, unanswered })
+    Json(EndpointDetails { list: EndpointList { endpoints, unanswered }, keys: keys(&api) })
+}
+
+/// They come from the signed member list, and not from what each peer says of itself.
+fn keys(api: &Api) -> Option<MemberKeys> {
+    let (trust, hex) = (api.handle.trust()?, |key: [u8; 32]| data_encoding::HEXLOWER.encode(&key));
+    let list = trust.members();
+    let members: BTreeMap<_, _> =
+        list.members().map(|entry| (entry.name.clone(), hex(entry.public_key.0))).collect();
+    let removed = list.entries().filter(|entry| entry.removed).map(|entry| hex(entry.public_key.0));
+    // A machine may have joined again under another name.
+    let removed = removed.filter(|key| members.values().all(|current| current != key)).collect();
+    Some(MemberKeys { own: hex(trust.identity().public().0), members, removed })
 }
 
 async fn ask(api: &Api, member: &MemberInfo) -> Option<Vec<Endpoint>> {

@@ -134,6 +134,9 @@ impl From<Refusal> for ApiError {
             Refusal::Invalid => {
                 "send a user's token of this mesh, or the text of this peer's api.token. A new token reaches a cut-off peer only when that reconnects"
             }
+            Refusal::Other(ref why) if why.contains(crate::sso::REMEDY) => {
+                "show this message to an administrator of the mesh"
+            }
             _ => "sign in again with `starling login`, or ask an administrator for a new token",
         };
         let (code, message) = ("unauthorized".into(), refusal.to_string());

@@ -1,27 +1,30 @@
-//! Single sign-on: verifies the JSON Web Tokens of the mesh's OpenID Connect provider, without asking anybody.
+//! Single sign-on: verifies the JSON Web Tokens of the mesh's OpenID Connect provider, without asking the provider.
 //!
 //! The settings and the suspended users are entries of the signed directory. `api/sso.rs` has the routes.
 
 mod jwt;
 mod keys;
+mod names;
 mod policy;
 #[cfg(test)]
 mod tests;
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use async_trait::async_trait;
 use jwt::Unverified;
 use keys::KeyCache;
 pub(crate) use keys::Provider;
+pub(crate) use names::{NAMES, VERIFIED_EMAIL};
 pub(crate) use policy::{is_name, validate};
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use starling_base::WallTime;
-use starling_client::documents::{SSO_PREFIX, SsoSettings};
+use starling_client::documents::{SSO_PREFIX, SsoSetup};
 use starling_host::clock;
+use starling_runtime::PeerHandle;
 use starling_runtime::directory::{Directory, Lines};
 use tokio::sync::Semaphore;
 
@@ -31,13 +34,17 @@ use crate::auth::{Refusal, Session, TokenVerifier};
 pub(crate) const SETTINGS: (&str, &str) = ("sso", "provider");
 /// The kind of a suspension, whose name is the user's in lower case.
 pub(crate) const SUSPENDED: &str = "sso-suspended";
+/// Begins the advice in a refusal that another sign-in would not cure.
+pub(crate) const REMEDY: &str = "An administrator can";
+/// The issuer of Google's tokens.
+pub(crate) const GOOGLE: &str = "https://accounts.google.com";
 /// Verified tokens that are remembered.
 const SESSIONS_MAX: usize = 4_096;
 /// Requests to the provider that callers without credentials can cause at once.
 const EXCHANGES_MAX: usize = 16;
 
 /// The settings, if single sign-on is set up.
-pub(crate) fn settings(lines: &Lines) -> Option<SsoSettings> {
+pub(crate) fn settings(lines: &Lines) -> Option<SsoSetup> {
     lines.get(SETTINGS.0, SETTINGS.1)
 }
 
@@ -47,22 +54,35 @@ type Basis = (u64, Option<WallTime>);
 /// Verifies the provider's tokens at one peer.
 pub struct Sso {
     directory: Arc<Directory>,
+    /// The way to the peers that hold the CA key.
+    peer: Option<Weak<dyn PeerHandle>>,
     keys: KeyCache,
     /// Sessions by the hash of their token. They hold only as long as their basis does.
     sessions: RwLock<(Basis, HashMap<Vec<u8>, Session>)>,
     pub(crate) exchanges: Semaphore,
 }
 
+/// The verifier of a running peer, if that has a directory.
+pub fn of_peer(peer: &Arc<dyn PeerHandle>, state: &Path) -> Option<Arc<Sso>> {
+    Some(Arc::new(Sso { peer: Some(Arc::downgrade(peer)), ..Sso::new(peer.directory()?, state) }))
+}
+
 impl Sso {
     /// A verifier that keeps the provider's keys in this state folder.
     pub fn new(directory: Arc<Directory>, state: &Path) -> Self {
         let keys = KeyCache::load(state.join("sso-keys.json"));
-        Self { directory, keys, sessions: RwLock::default(), exchanges: Semaphore::new(EXCHANGES_MAX) }
+        Self {
+            directory,
+            peer: None,
+            keys,
+            sessions: RwLock::default(),
+            exchanges: Semaphore::new(EXCHANGES_MAX),
+        }
     }
 
     /// Fetches the provider's keys ahead of need. It runs until it is dropped.
     pub async fn keep_keys_fresh(self: Arc<Self>) {
-        let issuer = || settings(&self.directory.read()).map(|settings| settings.issuer);
+        let issuer = || settings(&self.directory.read()).map(|settings| settings.common.issuer);
         self.keys.keep_fresh(issuer, self.directory.watch()).await;
     }
 
@@ -98,12 +118,12 @@ impl Sso {
         (self.directory.version(), self.keys.latest().map(|provider| provider.fetched_at))
     }
 
-    async fn verify_at(&self, token: &str, now: WallTime) -> Result<Session, Refusal> {
-        let hash = digest(&SHA256, token.as_bytes());
+    async fn verify_at(&self, text: &str, now: WallTime) -> Result<Session, Refusal> {
+        let hash = digest(&SHA256, text.as_bytes());
         if let Some(session) = self.remembered(hash.as_ref()) {
             return if now.0 < session.expires.0 { Ok(session) } else { Err(Refusal::Expired) };
         }
-        let token = Unverified::parse(token)?;
+        let token = Unverified::parse(text)?;
         let mut basis = self.basis();
         let mut session = self.judge(&token, now)?;
         if session.is_none() {
@@ -119,6 +139,7 @@ impl Sso {
                 down.unwrap_or_default()
             ))
         })?;
+        self.check_name(&session.principal.name, text, &token.claims, now).await?;
         let mut sessions = self.sessions.write().unwrap_or_else(PoisonError::into_inner);
         if sessions.0 != basis || sessions.1.len() >= SESSIONS_MAX {
             *sessions = (basis, HashMap::new());

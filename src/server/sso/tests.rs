@@ -50,7 +50,7 @@ fn token(claims: Value) -> String {
     signed(1, json!({}), claims)
 }
 
-fn some_settings(changes: Value) -> SsoSettings {
+fn some_settings(changes: Value) -> SsoSetup {
     let groups = json!([
         { "name": "vision", "role": "member", "tenants": ["vision"] },
         { "name": "staff", "role": "viewer", "tenants": ["*"] },
@@ -102,6 +102,12 @@ async fn bad_tokens_are_refused_for_the_right_reason() {
         (token(json!({ "aud": null })), "another audience"),
         (token(json!({ "iss": "https://id.example/" })), "not from this mesh"),
         (token(json!({ "groups": ["Vision"] })), "in no group"),
+        (token(json!({ "groups": null })), "lacks the claim groups. An administrator"),
+        (token(json!({ "groups": null, "_claim_names": { "groups": "src1" } })), "too many groups"),
+        (token(json!({ "aud": ["wiki", "starling"], "azp": "wiki" })), "another client"),
+        (token(json!({ "cid": "wiki" })), "another client"),
+        (token(json!({ "iss": "accounts.google.com" })), "not from this mesh"),
+        (token(json!({ "sub": null })), "subject"),
         (token(json!({ "sub": "ada\nroot" })), "visible ASCII"),
         (token(json!({ "events": {} })), "neither"),
         (token(json!({ "padding": "x".repeat(16 << 10) })), "well-formed"),
@@ -151,13 +157,20 @@ async fn rights_follow_the_settings() {
     assert_eq!(rights(json!({ "groups": ["staff", "vision"] })), member, "a viewer's tenants are not added");
     assert_eq!(rights(json!({ "groups": "ops" })), Some((Role::Admin, String::new())));
 
+    let proofs = ["acrs=c1", "https://example.org/mfa=true"];
     let machines = json!([{ "name": "ci", "role": "member", "tenants": ["vision"] }]);
-    configure(&sso, json!({ "require_mfa": true, "acr": ["gold"], "machines": machines }));
+    configure(
+        &sso,
+        json!({ "require_mfa": true, "acr": ["gold"], "machines": machines, "mfa_claims": proofs }),
+    );
     for (claims, allowed) in [
         (json!({ "amr": ["pwd"], "acr": "silver" }), false),
         (json!({ "amr": ["pwd", "mfa"] }), true),
         (json!({ "acr": "gold" }), true),
-        (json!({ "sub": "ci", "groups": ["ops"] }), true),
+        (json!({ "acrs": ["c2", "c1"] }), true),
+        (json!({ "https://example.org/mfa": true }), true),
+        (json!({ "https://example.org/mfa": false, "acrs": ["c2"] }), false),
+        (json!({ "sub": "ci", "azp": "ci", "groups": ["ops"] }), true),
     ] {
         assert_eq!(rights(claims.clone()), member.clone().filter(|_| allowed), "{claims}");
     }
@@ -169,10 +182,43 @@ async fn rights_follow_the_settings() {
     assert_eq!(rights(with(nested, json!({ "email": null }))), None);
 }
 
+#[tokio::test]
+async fn a_name_belongs_to_the_account_that_first_used_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let sso = verifier(folder.path());
+    configure(&sso, json!({ "name_claim": "email", "machines": [{ "name": "ci", "role": "admin" }] }));
+    let check = async |claims: Value, wanted: &str| match sso.verify_at(&token(claims), NOW).await {
+        Ok(session) => assert_eq!(session.principal.name, wanted),
+        Err(why) => assert!(!wanted.starts_with("sso:") && why.to_string().contains(wanted), "{why}"),
+    };
+    // These settings are as the last release stored them, so an address without a statement still counts.
+    check(json!({ "sub": "1", "email": "a@x" }), "sso:a@x").await;
+    check(json!({ "sub": "2", "email": "a@x", "email_verified": true }), "another account").await;
+    check(json!({ "sub": "2", "email": "b@x", "xms_edov": false }), "has not verified").await;
+    check(json!({ "sub": "2", "email": "ci" }), "belongs to a machine").await;
+    let stored = json!({ "issuer": ISSUER, "client_id": "starling", "subject": "1" });
+    assert_eq!(sso.directory.read().list("sso-name", ""), [("sso:a@x".to_owned(), stored)]);
+
+    sso.directory.change(NOW, |edit| edit.put("sso", "verified-email", &true)).expect("stored");
+    check(json!({ "sub": "1", "email": "a@x" }), "sso:a@x").await;
+    check(json!({ "sub": "2", "email": "b@x" }), "does not say").await;
+    for n in 0..names::NAMES_OF_ACCOUNT_MAX {
+        check(json!({ "sub": "2", "email": format!("{n}@x"), "xms_edov": true }), &format!("sso:{n}@x"))
+            .await;
+    }
+    check(json!({ "sub": "2", "email": "b@x", "xms_edov": true }), "too many names").await;
+
+    configure(&sso, json!({ "name_claim": "email", "client_id": "new" }));
+    check(json!({ "sub": "3", "aud": "new", "email": "a@x", "xms_edov": true }), "sso:a@x").await;
+    configure(&sso, json!({ "groups_claim": "email" }));
+    check(json!({ "email": "ops" }), "does not say").await;
+    check(json!({ "email": "ops", "email_verified": true }), "sso:ada").await;
+}
+
 #[test]
 fn the_stored_settings_keep_their_format() {
     let stored = r#"{"issuer":"https://id.example","client_id":"starling","audience":"api","scopes":["groups"],"name_claim":"email","groups_claim":"roles","groups":[{"name":"ml","role":"member","tenants":["vision"]}],"machines":[{"name":"ci","role":"admin","tenants":[]}],"require_mfa":true,"acr":["gold"],"priority_max":40}"#;
-    let settings: SsoSettings = serde_json::from_str(stored).expect("it reads");
+    let settings: SsoSetup = serde_json::from_str(stored).expect("it reads");
     assert_eq!(serde_json::to_string(&settings).expect("JSON"), stored);
     assert_eq!((SETTINGS, SUSPENDED), (("sso", "provider"), "sso-suspended"));
 }
@@ -188,6 +234,9 @@ fn settings_with_mistakes_are_refused() {
         (json!({ "groups": [{ "name": "g", "role": "member" }] }), "g: a member"),
         (json!({ "groups": [{ "name": "g", "role": "admin", "tenants": ["a"] }] }), "g: an administrator"),
         (json!({ "acr": ["gold"] }), "acr"),
+        (json!({ "mfa_claims": ["acrs=c1"] }), "mfa_claims"),
+        (json!({ "mfa_claims": ["acrs"], "require_mfa": true }), "mfa_claims"),
+        (json!({ "web_client_secret": "s" }), "web_client_secret"),
     ] {
         assert!(validate(&some_settings(changes)).expect_err(field).starts_with(field), "{field}");
     }

@@ -13,11 +13,13 @@ const accounts = {
   ada: { groups: ['vision'], amr: ['pwd', 'otp', 'mfa'] },
   bob: { groups: ['speech'], amr: ['pwd'] },
   root: { groups: ['admins'], amr: ['pwd', 'otp', 'mfa'] },
+  namesake: { groups: ['vision'], amr: ['pwd'], email: 'ada@example.org' },
   eve: { groups: [], amr: ['pwd'] },
 };
 const redirects = ['http://127.0.0.1/', 'http://localhost/'];
 let lifetime = 3600;
 let down = false;
+let google = false;
 let provider, handle;
 
 const server = createServer((request, response) => {
@@ -77,6 +79,27 @@ async function devicePkce(context, next) {
   }
 }
 
+// Google knows no scope offline_access, says verification_url, and wants a device's secret only for tokens.
+async function likeGoogle(context, next) {
+  if (context.path === '/device/auth') {
+    const sent = Object.fromEntries(new URLSearchParams(await text(context.req)));
+    if (sent.scope.includes('offline_access')) return Object.assign(context, { status: 400, body: { error: 'invalid_scope' } });
+    context.req.body = { ...sent, client_secret: 'device-secret' };
+  }
+  await next();
+  const { scopes_supported, verification_uri_complete, device_code, user_code, expires_in } = context.body ?? {};
+  if (scopes_supported) context.body.scopes_supported = ['openid', 'email', 'profile'];
+  if (device_code) context.body = { device_code, user_code, expires_in, interval: 1, verification_url: verification_uri_complete };
+}
+
+const withSecret = (id, grant) => ({
+  client_id: id,
+  client_secret: `${id}-secret`,
+  application_type: 'native',
+  token_endpoint_auth_method: 'client_secret_post',
+  grant_types: [grant, 'refresh_token'],
+});
+
 // Replaces the signing key.
 function useKey(alg) {
   const [type, options] = { ES256: ['ec', { namedCurve: 'P-256' }], EdDSA: ['ed25519'] }[alg] ?? ['rsa', { modulusLength: 2048 }];
@@ -96,6 +119,8 @@ function useKey(alg) {
         grant_types: ['authorization_code', 'refresh_token', 'urn:ietf:params:oauth:grant-type:device_code'],
         redirect_uris: [...redirects],
       },
+      { ...withSecret('device', 'urn:ietf:params:oauth:grant-type:device_code'), response_types: [] },
+      { ...withSecret('web', 'authorization_code'), redirect_uris: [...redirects] },
       { client_id: 'ci', client_secret: 'test-only', grant_types: ['client_credentials'], response_types: [] },
     ],
     claims: { openid: ['sub', 'amr'], profile: ['groups'], email: ['email', 'email_verified'] },
@@ -104,7 +129,7 @@ function useKey(alg) {
     issueRefreshToken: () => true,
     findAccount: (_, sub) => ({
       accountId: sub,
-      claims: () => ({ sub, email: `${sub}@example.org`, email_verified: true, groups: accounts[sub].groups }),
+      claims: () => ({ sub, email: accounts[sub].email ?? `${sub}@example.org`, email_verified: true, groups: accounts[sub].groups }),
     }),
     ttl: {
       IdToken: () => lifetime,
@@ -123,7 +148,7 @@ function useKey(alg) {
       },
     },
   });
-  provider.use(devicePkce);
+  provider.use(google ? likeGoogle : devicePkce);
   handle = provider.callback();
 }
 
@@ -149,6 +174,7 @@ const commands = {
   visit,
   key: useKey,
   redirect: (uri) => { redirects.push(uri); useKey('RS256'); },
+  google: () => { google = true; useKey('RS256'); },
   lifetime: (seconds) => { lifetime = Number(seconds); },
   down: () => { down = true; },
   up: () => { down = false; },
