@@ -4,6 +4,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::files::GuardSpec;
+use crate::limits::hierarchy::own_group;
+
 /// A cgroup that was made for one attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cgroup(PathBuf);
@@ -13,7 +16,7 @@ impl Cgroup {
     pub fn create(name: &str) -> Option<Self> {
         let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
         let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-        let path = own_group(&mounts, &groups)?.join(name);
+        let path = own_group(&mounts, &groups, "")?.path().join(name);
         fs::create_dir(&path).ok()?;
         let group = Self(path);
         // Without cgroup.kill (Linux before 5.14) it would be of no use.
@@ -53,37 +56,17 @@ impl Cgroup {
         }
     }
 
-    /// Removes it; it must be empty.
+    /// Removes it and the cgroups below it, which must all be empty.
     pub fn remove(&self) {
-        let _ = fs::remove_dir(&self.0);
+        if fs::remove_dir(&self.0).is_err() {
+            let entries = fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path());
+            entries.filter(|path| path.is_dir()).for_each(|path| Self(path).remove());
+            let _ = fs::remove_dir(&self.0);
+        }
     }
 }
 
-fn own_group(mounts: &str, groups: &str) -> Option<PathBuf> {
-    let own = groups.lines().find_map(|l| l.strip_prefix("0::"))?;
-    if own.split('/').any(|part| part == "..") {
-        return None;
-    }
-    let point = mounts.lines().find_map(|line| {
-        let (left, right) = line.split_once(" - ")?;
-        right.starts_with("cgroup2 ").then(|| left.split(' ').nth(4))?
-    })?;
-    Some(Path::new(point).join(own.trim_start_matches('/')))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_own_group_is_found_beside_version_1() {
-        let mounts = "34 25 0:29 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
-                      42 25 0:30 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw\n";
-        let groups = "1:cpu:/\n0::/system.slice/starling.service\n";
-        let found = own_group(mounts, groups).expect("found");
-        assert_eq!(found, Path::new("/sys/fs/cgroup/unified/system.slice/starling.service"));
-        assert_eq!(own_group(mounts, "1:cpu:/\n"), None);
-        assert_eq!(own_group("", groups), None);
-        assert_eq!(own_group(mounts, "0::/../../x\n"), None);
-    }
+/// The name of an attempt's cgroups.
+pub(crate) fn name_of(spec: &GuardSpec) -> String {
+    format!("starling-{}-{}", spec.key, spec.cookie.get(..8).unwrap_or_default())
 }

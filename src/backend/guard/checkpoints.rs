@@ -98,6 +98,7 @@ impl Guard {
         if self.running_since.is_none()
             || !outcomes.clone().all(is_orderly)
             || self.is_saving()
+            || self.is_out_of_memory
             || self.watchdog.as_ref().is_some_and(Watchdog::fired)
         {
             Ending::Killed

@@ -60,6 +60,7 @@ impl Monitor {
         let (share, stall_timeout) = (share(spec), spec.options().stall_timeout);
         let memory = spec.variable(MEMORY_VARIABLE).and_then(|bytes| bytes.parse::<u64>().ok());
         let memory = memory.map(|bytes| Bytes(bytes.saturating_mul(spec.ranks.len() as u64)));
+        let memory = memory.filter(|_| crate::limits::Limits::of(spec).is_none());
         if spec.is_launcher() || share.is_none() && stall_timeout.is_none() && memory.is_none() {
             return Ok(None);
         }

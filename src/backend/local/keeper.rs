@@ -83,6 +83,10 @@ impl Keeper {
             }
             Err(e) => return Err(e.into()),
         }
+        if jobs.enforce_requests {
+            // The peer may have to divide its cgroup, before podman leaves a process there.
+            limits::check(config.cgroups);
+        }
         Ok(Self {
             isolation: Arc::new(Isolation::new(&config.isolation, &config.state_dir, &config.self_exe)),
             provider: Provider::new(jobs, &config.attempts()),

@@ -25,15 +25,21 @@ pub struct Usage {
 impl Usage {
     /// What would count against a limit: no mapped files, and the pages that forked workers share only once.
     pub fn unreclaimable_memory(&self) -> Bytes {
-        let kibibytes = |pid: &i32| {
-            let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
-            let field = |name| {
-                text.lines()
-                    .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<u64>().ok())
-            };
-            Some(field("Pss:")?.saturating_sub(field("Pss_File:").unwrap_or(0)))
+        let field = |text: &str, name| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<u64>().ok())
         };
-        Bytes(self.processes.iter().filter_map(kibibytes).sum::<u64>() * 1_024)
+        let (mut own, mut foreign) = (0, 0);
+        for pid in &self.processes {
+            if let Ok(text) = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")) {
+                own +=
+                    field(&text, "Pss:").unwrap_or(0).saturating_sub(field(&text, "Pss_File:").unwrap_or(0));
+            } else if let Ok(text) = fs::read_to_string(format!("/proc/{pid}/status")) {
+                // What another user's processes share is not shown, so only the largest of them counts.
+                foreign = foreign.max(field(&text, "RssAnon:").unwrap_or(0));
+            }
+        }
+        Bytes((own + foreign) * 1_024)
     }
 }
 
