@@ -321,6 +321,10 @@ fn namespaces_keep_jobs_out(user: Option<u32>, tenants: &str) {
         let id = site.submit("c", "id -un", json!({}));
         succeeded(&site.peer.state, &id);
         assert_eq!(site.log(&id), "nobody\n");
+        let script = "id -un; id -gn; id -un 0; [ $(getent passwd $(id -u) | cut -d: -f6) = $HOME ] && [ ! -w /etc/passwd ]";
+        let id = site.submit("a", script, json!({ "checkpoint": "auto" }));
+        succeeded(&site.peer.state, &id);
+        assert_eq!(site.log(&id), "a\na\nroot\n");
     }
     site.a_gang_shares_its_sandbox_and_ends_with_its_guard();
 }

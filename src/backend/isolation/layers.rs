@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
-use super::{Confinement, Method};
+use super::{Confinement, Method, ruleset};
 use crate::files::optional;
 
 /// Through these, user id 0 can make the kernel run a program or reveal memory, even without capabilities.
@@ -29,7 +29,7 @@ pub enum Access {
 pub struct Layer {
     pub path: PathBuf,
     pub access: Access,
-    /// A private folder that appears in place of `path`.
+    /// A private file or folder that appears in place of `path`.
     pub replacement: Option<PathBuf>,
 }
 
@@ -71,6 +71,13 @@ impl Layers {
             layers.add_real("/proc", Access::Writable, None);
             if has_mounts {
                 layers.add_real("/dev/shm", Access::Writable, Some(tenancy.shm()));
+                for (name, _) in &tenancy.entries {
+                    layers.add_real(
+                        Path::new("/etc").join(name),
+                        Access::ReadOnly,
+                        Some(tenancy.scratch.join(name)),
+                    );
+                }
             } else {
                 layers.add(tenancy.tmp(), Access::Writable, None);
                 layers.add_real("/dev", Access::Writable, None);
@@ -79,7 +86,22 @@ impl Layers {
         if confinement.stays_root() {
             layers.protect_kernel(has_mounts);
         }
+        if !has_mounts {
+            layers.reveal_public_config();
+        }
         Ok(layers)
+    }
+
+    /// Landlock can hide a file only by tying the rights to its neighbours, up to all of /etc, to their present inodes.
+    /// A job would then lose `ld.so.cache` at the next `ldconfig`, which a file without secrets is not worth.
+    fn reveal_public_config(&mut self) {
+        for at in 0..self.list.len() {
+            let Layer { path, access, .. } = &self.list[at];
+            let is_alone = path.parent().is_some_and(|parent| self.access(parent) != Access::Hidden);
+            if *access == Access::Hidden && is_alone && ruleset::is_public_config(path) {
+                self.list[at].access = Access::ReadOnly;
+            }
+        }
     }
 
     fn protect_kernel(&mut self, has_mounts: bool) {

@@ -82,6 +82,9 @@ pub struct Tenancy {
     pub user: Option<User>,
     /// The folders that the guard gives to that user before the job starts.
     pub owned: Vec<PathBuf>,
+    /// For a user without an account: files in /etc, and the line that the job's copy of each one gains.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub entries: Vec<(String, String)>,
 }
 
 /// The identity of a tenant's processes.

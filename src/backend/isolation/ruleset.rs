@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::Context;
@@ -14,6 +14,7 @@ use landlock::{
     RulesetCreated, RulesetCreatedAttr, RulesetStatus, Scope,
 };
 use rustix::fs::OFlags;
+use starling_model::config::Config;
 
 use super::Confinement;
 use super::layers::{Access, Layers};
@@ -22,6 +23,26 @@ use super::mounts::open_real;
 /// Before this version, a job could truncate any file.
 const OLDEST: ABI = ABI::V3;
 const NEWEST: ABI = ABI::V9;
+
+/// A configuration with any of these, even in a comment, may hold a credential.
+const SECRET_SIGNS: [&str; 9] =
+    ["key", "secret", "token", "passw", "auth", "://", "alerts", "command", "options"];
+const CONFIG_BYTES_MAX: u64 = 1 << 20;
+
+/// Whether this is a peer's configuration that every user of the machine may read, and that shows no sign of a secret.
+pub fn is_public_config(path: &Path) -> bool {
+    let is_open =
+        |meta: fs::Metadata| meta.is_file() && meta.mode() & 0o004 != 0 && meta.len() <= CONFIG_BYTES_MAX;
+    let is_harmless = |text: String| {
+        let lower = text.to_lowercase();
+        !SECRET_SIGNS.iter().any(|sign| lower.contains(sign))
+            && Config::check(&text)
+                .is_ok_and(|config| config.isolation.hide.iter().all(|hidden| super::real(hidden) != path))
+    };
+    path.extension().is_some_and(|kind| kind == "toml")
+        && path.metadata().is_ok_and(is_open)
+        && fs::read_to_string(path).is_ok_and(is_harmless)
+}
 
 fn strict() -> Ruleset {
     Ruleset::default().set_compatibility(CompatLevel::HardRequirement)
@@ -112,5 +133,36 @@ impl Rules<'_> {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::super::{Method, real};
+    use super::*;
+
+    #[test]
+    fn only_a_configuration_without_secrets_is_left_readable() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = real(folder.path()).join("starling.toml");
+        let access = |method, text: &str, mode| {
+            fs::write(&path, text).expect("written");
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("changed");
+            let confinement =
+                Confinement { method, ..Confinement::hiding(vec![path.clone()], vec![], vec![]) };
+            Layers::of(&confinement).expect("layers").access(&path)
+        };
+        let packaged = include_str!("../../../deploy/debian/starling.toml");
+        assert_eq!(access(Method::Landlock, packaged, 0o644), Access::ReadOnly);
+        assert_eq!(access(Method::Landlock, packaged, 0o640), Access::Hidden);
+        assert_eq!(access(Method::Namespaces, packaged, 0o644), Access::Hidden);
+        let itself = format!("[isolation]\nhide = '{}'", path.display());
+        for text in
+            ["# secret_access_key = 'x'", "[[alerts.webhooks]]\nurl = 'https://h/x'", "pin = 1", &itself]
+        {
+            assert_eq!(access(Method::Landlock, text, 0o644), Access::Hidden, "{text}");
+        }
     }
 }

@@ -40,6 +40,12 @@ impl Tenancy {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
             fs::set_permissions(&folder, fs::Permissions::from_mode(0o1777))?;
         }
+        for (name, line) in &self.entries {
+            let hosts = optional(fs::read(Path::new("/etc").join(name)))?.unwrap_or_default();
+            let copy = self.scratch.join(name);
+            fs::write(&copy, [hosts.trim_ascii_end(), line.as_bytes()].join(&b'\n'))?;
+            fs::set_permissions(&copy, fs::Permissions::from_mode(0o644))?;
+        }
         Ok(())
     }
 }

@@ -24,6 +24,8 @@ pub struct Account {
     /// The value of `USER`, if it is not the peer's.
     pub name: Option<String>,
     pub home: PathBuf,
+    /// See [`super::Tenancy::entries`].
+    pub entries: Vec<(String, String)>,
 }
 
 /// The folder below the state folder that holds the tenants' home folders.
@@ -47,7 +49,20 @@ pub fn account(
     };
     let uid = make().map_err(|e| format!("the home folder of tenant {tenant} cannot be made: {e}"))?;
     let user = uid.map(|uid| User { uid, gid: uid, groups: Vec::new() });
-    Ok(Account { user, name: separate.then(|| tenant.to_owned()), home })
+    let entries = uid.map(|uid| entries(tenant, uid, &home)).unwrap_or_default();
+    Ok(Account { user, name: separate.then(|| tenant.to_owned()), home, entries })
+}
+
+/// Programs such as ssh refuse to run for a user that they cannot look up.
+fn entries(tenant: &str, uid: u32, home: &Path) -> Vec<(String, String)> {
+    let is_taken = matches!(unistd::User::from_name(tenant), Ok(Some(_)))
+        || matches!(unistd::Group::from_name(tenant), Ok(Some(_)));
+    let name = if is_taken { format!("starling-{tenant}") } else { tenant.to_owned() };
+    let home = home.to_str().filter(|home| !home.contains([':', '\n'])).unwrap_or("/");
+    vec![
+        ("passwd".into(), format!("{name}:x:{uid}:{uid}::{home}:/bin/sh\n")),
+        ("group".into(), format!("{name}:x:{uid}:\n")),
+    ]
 }
 
 fn configured(name: &str) -> Result<Account, String> {
@@ -62,7 +77,7 @@ fn configured(name: &str) -> Result<Account, String> {
         getgrouplist(&text, found.gid).map_err(|e| format!("its groups cannot be looked up: {e}"))?;
     let groups = groups.into_iter().map(|group| group.as_raw()).collect();
     let user = User { uid: found.uid.as_raw(), gid: found.gid.as_raw(), groups };
-    Ok(Account { user: Some(user), name: Some(found.name), home: found.dir })
+    Ok(Account { user: Some(user), name: Some(found.name), home: found.dir, entries: Vec::new() })
 }
 
 fn allocate(config: &IsolationConfig, homes: &Path, tenant: &str) -> io::Result<u32> {
