@@ -34,7 +34,7 @@ files: {}
 
 # The peer's own pod.
 resources:
-  requests: {cpu: 100m, memory: 128Mi}
+  requests: {cpu: 100m, memory: 512Mi}
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []

@@ -14,6 +14,14 @@ spec:
   - {name: files, port: 7420, protocol: TCP}
   - {name: guards, port: 7425, protocol: TCP}
 ---
+# Running jobs depend on the peer, so a node under pressure should evict other pods first.
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: starling-peer
+value: 1000000
+preemptionPolicy: Never
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -30,6 +38,7 @@ spec:
         app: starling
     spec:
       serviceAccountName: starling
+      priorityClassName: starling-peer
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -63,7 +72,7 @@ spec:
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
         resources:
-          requests: {cpu: 100m, memory: 128Mi}
+          requests: {cpu: 100m, memory: 512Mi}
         volumeMounts:
         - {name: state, mountPath: /var/lib/starling}
         - {name: config, mountPath: /etc/starling}

@@ -170,7 +170,7 @@ fn the_container_file_copies_what_is_there_and_runs_as_nobody() {
     assert_eq!(env, format!("PATH={} STARLING_STATE={}", bin.display(), volume.display()));
     let Command::Up(up) = cli.command else { panic!("{line:?} starts no peer") };
     let port = up.listen.expect("it listens").port();
-    assert_eq!(last("EXPOSE"), Some(format!("{port}/udp {port}/tcp").as_str()));
+    assert_eq!(last("EXPOSE"), Some(format!("7420/udp 7420/tcp {port}/udp {port}/tcp").as_str()));
     // It is built with the compiler that the manifest asks for.
     let manifest = read("Cargo.toml");
     let rust =
@@ -251,6 +251,12 @@ fn the_kubernetes_peer_is_the_image_s() {
             rights[id]
         );
     }
+    assert_eq!(
+        rights["fsGroupChangePolicy"], "OnRootMismatch",
+        "or every mount opens the keys to that group"
+    );
+    let class = objects.iter().find(|o| o["kind"] == "PriorityClass").expect("there");
+    assert_eq!(pod["priorityClassName"], class["metadata"]["name"]);
     assert_eq!(rights["runAsNonRoot"], true);
     assert_eq!(peer["securityContext"]["readOnlyRootFilesystem"], true);
     assert_eq!(peer["securityContext"]["allowPrivilegeEscalation"], false);
