@@ -94,6 +94,10 @@ pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
                 count(done.node.attempts, "running job")
             )
         }
+        NodeHealth::Ready if !done.node.failed_gpus.is_empty() => format!(
+            "takes jobs again, but its failed GPUs only once their driver reports no fault ({})",
+            plain(&done.node.failed_gpus.join("; "))
+        ),
         NodeHealth::Ready => "takes jobs again".into(),
         NodeHealth::Degraded => format!("takes all jobs but sync gangs: {reason}"),
         NodeHealth::Suspect => format!("is uncordoned, but may soon be cordoned again: {reason}"),

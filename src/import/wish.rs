@@ -437,7 +437,7 @@ fn accelerator(word: &str, field: &Field, said: &mut Said) -> Option<(String, u6
     let why = match (gpu::canonical(model), milli) {
         _ if lower.starts_with("tpu") => "TPUs are not scheduled".to_owned(),
         (Ok(name), Some(milli)) if !is_size && !model.contains(':') => {
-            if gpu::vendor(&name).is_none() {
+            if gpu::maker(&name).is_none() {
                 said.tell(field, "is no model that is known here: it is compared as it is written");
             }
             if GpuShare::from_milli(milli).is_some() {

@@ -18,7 +18,7 @@ const CACHES: [&str; 2] = ["starling-cache", "starling-job-cache"];
 
 impl Keeper {
     pub(super) fn pod_terms(&self) -> PodTerms {
-        let (config, disks) = (&self.config, self.map().disks());
+        let (config, map) = (&self.config, self.map());
         let forbidding = open(&self.server.forbid_host_paths);
         let places = |own: &Option<String>| DatasetPlaces {
             node_cache: config
@@ -31,7 +31,8 @@ impl Keeper {
         let tenants = config.tenants.iter().map(|(name, tenant)| (name.clone(), places(&tenant.namespace)));
         PodTerms {
             needs_image: config.image.is_none(),
-            disks,
+            disks: map.disks(),
+            architectures: map.architectures(),
             places: places(&None),
             tenants: tenants.collect(),
         }

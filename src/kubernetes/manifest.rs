@@ -17,6 +17,7 @@ use super::gpus::Kind;
 use super::make::{FOLDER, KILL_WAIT, SECRET};
 use super::nodes::{NodeMap, toleration};
 use super::pods::MAIN;
+use super::racks::{PREFERRED, WEIGHT};
 use super::template::{GUARD_BINARY, OWN_INIT, items};
 use super::{KubernetesConfig, dra, names};
 
@@ -34,6 +35,9 @@ pub(super) struct Needs {
     resources: BTreeMap<String, String>,
     /// Terms of a node affinity, of which one must hold.
     terms: Vec<Value>,
+    /// The terms for the CPU architecture that its image requires, and that its guard prefers.
+    image_term: Option<Value>,
+    guard_term: Option<Value>,
     /// The keys of the GPU taints that it tolerates.
     taints: BTreeSet<String>,
     /// The GPU models that it may get.
@@ -47,6 +51,7 @@ impl Needs {
     pub fn of(spec: &JobSpec, granted: &[u32], map: &NodeMap) -> Result<Self, String> {
         let wish = &spec.resources;
         let mut needs = Self { taints: map.gpu_taints.clone(), ..Self::default() };
+        (needs.image_term, needs.guard_term) = (map.image_term(spec), map.guard_term());
         needs.resources.insert("cpu".to_owned(), format!("{}m", wish.cpus.0));
         if wish.memory.0 > 0 {
             needs.resources.insert("memory".to_owned(), wish.memory.0.to_string());
@@ -210,6 +215,15 @@ impl Manifest<'_> {
             pod["affinity"] = json!({ "nodeAffinity": {
                 "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": terms },
             } });
+        }
+        if let Some(term) = &self.needs.image_term {
+            super::job_pod::require_nodes(pod, &json!([term]));
+        }
+        if let Some(term) = self.needs.guard_term.as_ref().filter(|_| self.guarded) {
+            push(
+                &mut pod["affinity"]["nodeAffinity"][PREFERRED],
+                json!({ "weight": WEIGHT, "preference": term }),
+            );
         }
         for (key, value) in [
             ("schedulerName", config.scheduler.as_deref().or(self.scheduler)),

@@ -73,6 +73,33 @@ fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
 }
 
 #[test]
+fn a_pod_keeps_to_the_architectures_of_its_images() {
+    use starling_model::architecture::{VARIABLE, own};
+    let nodes = [("A10", own()), ("L4", "s390x")].map(|(gpu, cpu)| {
+        let labels = json!({ "nvidia.com/gpu.product": gpu, "kubernetes.io/arch": cpu });
+        let status = json!({ "allocatable": { "nvidia.com/gpu": "8" }, "conditions": [{ "type": "Ready", "status": "True" }] });
+        let node = json!({ "metadata": { "name": gpu, "labels": labels }, "status": status });
+        serde_json::from_value::<Node>(node).expect("a node")
+    });
+    let (map, mut spec) = (NodeMap::new(&nodes, &Rules::default()), script("true"));
+    assert_eq!(map.architectures()["L4"].as_deref(), Some("s390x"));
+    assert!(map.guard_check().is_some_and(|check| check.advice.contains("built for s390x")));
+    spec.resources.gpus = 1;
+    spec.env.insert(VARIABLE.into(), "s390x".into());
+    let (spec, config, needs) = (&spec, &config(), &Needs::of(&spec, &[0], &map).expect("it can run"));
+    assert_eq!(needs.models, ["L4"], "although the other was granted");
+    let pod =
+        Manifest { key: key(1), spec, config, image: "i", guarded: true, needs, scheduler: None }.pod(None);
+    let term = |cpu| json!({ "matchExpressions": [{ "key": "kubernetes.io/arch", "operator": "In", "values": [cpu] }] });
+    let affinity = &pod["affinity"]["nodeAffinity"];
+    assert_eq!(
+        affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"],
+        json!([term("s390x")])
+    );
+    assert_eq!(affinity[PREFERRED][0]["preference"], term(own()));
+}
+
+#[test]
 fn a_job_without_gpus_may_use_gpu_nodes_but_not_their_gpus() {
     let pod = &made(|_, _| {})["spec"];
     assert_eq!(pod["tolerations"], json!([{ "key": "nvidia.com/gpu", "operator": "Exists" }]));

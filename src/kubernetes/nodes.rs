@@ -4,6 +4,7 @@
 //! A node of the core has one GPU model. So a Kubernetes node has one slot for each kind of GPU. Each slot has all of the
 //! node's CPU and memory, and what a pod takes of those is missing in all of its node's slots.
 
+mod architectures;
 mod limits;
 mod pools;
 
@@ -73,6 +74,7 @@ struct Slot {
     /// Its node's allocatable ephemeral storage.
     disk: Option<Bytes>,
     pool: Option<String>,
+    architecture: Option<&'static str>,
 }
 
 impl Slot {
@@ -216,7 +218,8 @@ impl NodeMap {
             Some(offer) => offer.models.contains(&kind.model.as_str()),
             None => wish.gpu.is_empty() || wish.gpu.iter().any(|w| gpu::matches(w, &kind.model)),
         };
-        let all: BTreeSet<&Kind> = self.slots.iter().filter_map(|slot| slot.kind.as_ref()).collect();
+        let usable = || self.slots.iter().filter(|slot| slot.may_run(spec));
+        let all: BTreeSet<&Kind> = usable().filter_map(|slot| slot.kind.as_ref()).collect();
         let mut others: Vec<&Kind> = all.iter().copied().collect();
         others.sort_by_key(|kind| (wish.gpu.iter().position(|w| gpu::matches(w, &kind.model)), kind.partial));
         let granted = granted.iter().filter_map(|slot| self.slots.get(*slot as usize)?.kind.as_ref());
@@ -228,12 +231,11 @@ impl NodeMap {
             all.iter().copied().filter(|kind| like(kind) && suits(kind)).collect()
         };
         let holds_all_ranks = |kinds: &Vec<&Kind>| {
-            let slots =
-                self.slots.iter().filter(|slot| slot.kind.as_ref().is_some_and(|k| kinds.contains(&k)));
+            let slots = usable().filter(|slot| slot.kind.as_ref().is_some_and(|k| kinds.contains(&k)));
             let ranks: u64 = slots.map(|slot| slot.total.gpus / u64::from(wish.gpus.max(1))).sum();
             ranks >= u64::from(spec.nodes)
         };
-        let mut firsts: Vec<&Kind> = granted.chain(others).filter(|kind| suits(kind)).collect();
+        let mut firsts: Vec<&Kind> = granted.chain(others).filter(|k| suits(k) && all.contains(k)).collect();
         firsts.dedup();
         let fallback = family(firsts.first()?);
         let kinds = firsts.into_iter().map(family).find(holds_all_ranks).unwrap_or(fallback);
@@ -448,6 +450,7 @@ fn slots_of(node: &Node, rules: &Rules, devices: Vec<Offer>) -> Vec<Slot> {
         claimed,
         disk: node.status.allocatable.get("ephemeral-storage").map(|size| Bytes(units(size))),
         pool: None,
+        architecture: architectures::of_node(node),
     };
     let plugins = gpus::offered(node, rules);
     match (plugins.is_empty(), devices.is_empty()) {

@@ -1,8 +1,8 @@
 //! The accelerator catalogue: one canonical name per model *and* memory, and who makes it.
 //!
 //! Job files, configurations and drivers spell one device in many ways; placement compares canonical
-//! names only. A name that is not in the catalogue is kept as it is, so any accelerator can be
-//! scheduled by its name. Form factors (SXM, PCIe) are not part of a name; where one matters, use a label.
+//! names only. A name that is not in the catalogue is kept as it is, and is compared by the words
+//! that name its model. Form factors (SXM, PCIe) are not part of a name; where one matters, use a label.
 
 use starling_base::Bytes;
 
@@ -131,17 +131,46 @@ const ALIASES: &[(&str, &str)] = &[
     ("GAUDI-3", "Gaudi3"),
 ];
 
-/// Parts of a product string that say nothing about the model: maker, line, board and memory kind.
-const NOISE: &[&str] = &[
-    "NVIDIA", "TESLA", "GEFORCE", "QUADRO", "AMD", "INSTINCT", "HUAWEI", "INTEL", "HABANA", "SXM", "SXM2",
-    "SXM3", "SXM4", "SXM5", "SXM6", "PCIE", "OAM", "HBM2", "HBM2E", "HBM3", "HBM3E", "DGXS", "FHHL",
+/// The names of makers and of their product lines. Each maker's own comes first.
+const BRANDS: &[(Vendor, &[&str])] = &[
+    (Nvidia, &["NVIDIA", "TESLA", "GEFORCE", "QUADRO"]),
+    (Amd, &["AMD", "INSTINCT", "RADEON"]),
+    (Huawei, &["HUAWEI"]),
+    (Intel, &["INTEL", "HABANA"]),
 ];
+
+/// The letters before a model's number, for names without a brand, such as Slurm's GRES types.
+const SERIES: &[(Vendor, &[&str])] = &[
+    (Nvidia, &["A", "B", "GB", "GH", "GTX", "H", "L", "RTX", "RTXA", "RTXPRO", "V"]),
+    (Amd, &["MI", "RX"]),
+    (Huawei, &["ASCEND"]),
+    (Intel, &["GAUDI"]),
+];
+
+/// After a model's number, these words name another device, and not an edition of the same one.
+const VARIANTS: &[&str] =
+    &["ADA", "EMBEDDED", "GRE", "LAPTOP", "MOBILE", "NVL", "SUPER", "TI", "ULTRA", "XT", "XTX"];
+
+/// Whether a word names a board, its cooling or a kind of memory.
+fn is_packaging(word: &str) -> bool {
+    word.starts_with("SXM")
+        || word.starts_with("HBM")
+        || ["PCIE", "OAM", "DGXS", "FHHL", "AC"].contains(&word)
+}
+
+fn listed(table: &[(Vendor, &[&str])], word: &str) -> Option<Vendor> {
+    table.iter().find(|(_, words)| words.contains(&word)).map(|(vendor, _)| *vendor)
+}
 
 /// A name taken apart.
 struct Parsed {
     known: Option<&'static Model>,
     gb: Option<u32>,
     kept: String,
+    /// The maker that it names.
+    brand: Option<Vendor>,
+    /// The words that name the model, in upper case, with hyphens between them.
+    words: String,
 }
 
 fn parse(text: &str) -> Result<Parsed, GpuNameError> {
@@ -155,7 +184,7 @@ fn parse(text: &str) -> Result<Parsed, GpuNameError> {
     let upper = kept.to_ascii_uppercase();
     let tokens: Vec<&str> = upper.split([' ', '-', '_', '/', '(', ')']).filter(|t| !t.is_empty()).collect();
     let mut head: Vec<&str> = Vec::new();
-    let mut gb = None;
+    let (mut gb, mut brand) = (None, None);
     for token in tokens {
         let memory = token
             .strip_suffix("GIB")
@@ -164,18 +193,21 @@ fn parse(text: &str) -> Result<Parsed, GpuNameError> {
         match memory.and_then(|n| n.parse::<u32>().ok()) {
             // A second memory makes the name unclear: it is then kept as it is.
             Some(n) if gb.is_none() && !head.is_empty() => gb = Some(n),
-            _ if NOISE.contains(&token) => {}
-            _ => head.push(token),
+            _ if is_packaging(token) => {}
+            _ => match listed(BRANDS, token) {
+                Some(vendor) => brand = Some(vendor),
+                None => head.push(token),
+            },
         }
     }
-    let head = head.join("-");
-    let head = ALIASES.iter().find(|(alias, _)| *alias == head).map_or(head.as_str(), |(_, name)| *name);
+    let words = head.join("-");
+    let head = ALIASES.iter().find(|(alias, _)| *alias == words).map_or(words.as_str(), |(_, name)| *name);
     let known = CATALOGUE.iter().find(|m| m.head.eq_ignore_ascii_case(head));
     // The figure in this product's name is the CPU's memory.
     if matches!(gb, Some(120 | 240 | 480)) && known.is_some_and(|m| m.head == "GH200") {
         gb = None;
     }
-    Ok(Parsed { known, gb, kept: kept.to_owned() })
+    Ok(Parsed { known, gb, kept: kept.to_owned(), brand, words })
 }
 
 impl Parsed {
@@ -186,6 +218,37 @@ impl Parsed {
             (None, Some(Model { gb: [only], .. })) => Some(*only),
             _ => None,
         }
+    }
+
+    fn maker(&self) -> Option<Vendor> {
+        self.known.map(|model| model.vendor).or(self.brand).or_else(|| {
+            let letters = &self.words[..self.words.find(|c: char| c.is_ascii_digit())?];
+            listed(SERIES, &letters.replace('-', ""))
+        })
+    }
+
+    /// Whether it is a MIG instance or a time slice.
+    fn is_part(&self) -> bool {
+        self.words.split('-').any(|word| word == "MIG" || word == "SHARED")
+    }
+
+    /// Whether it is the wanted model. A maker's own product string may go on with an edition, such as `Blackwell Server`.
+    fn is_model(&self, wanted: &Self) -> bool {
+        let joined = |words: &str| words.replace('-', "").replacen("RTXA", "A", 1);
+        let is_edition = |word: &str| {
+            word != "D" && word.bytes().all(|b| b.is_ascii_alphabetic()) && !VARIANTS.contains(&word)
+        };
+        let (model, mut words) = (joined(&wanted.words), self.words.as_str());
+        while joined(words) != model {
+            match words.rsplit_once('-') {
+                Some((rest, last)) if self.brand.is_some() && !self.is_part() && is_edition(last) => {
+                    words = rest
+                }
+                _ => return false,
+            }
+        }
+        let makers = wanted.brand.or(wanted.known.map(|model| model.vendor)).zip(self.brand);
+        !model.is_empty() && makers.is_none_or(|(wanted, have)| wanted == have)
     }
 
     fn canonical(self) -> String {
@@ -221,18 +284,32 @@ pub fn canonical_measured(text: &str, memory: Bytes) -> Result<String, GpuNameEr
 
 /// Will a device of model `have` do for a job that asks for `wanted`? Equal models do; a plain
 /// family (`A100`) takes every memory; a stated memory takes only that one, never an unknown one.
+/// A maker's name (`NVIDIA`) takes each of its whole devices.
 pub fn matches(wanted: &str, have: &str) -> bool {
     let (Ok(wanted), Ok(have)) = (parse(wanted), parse(have)) else { return false };
     match (wanted.known, have.known) {
-        (Some(w), Some(h)) if w.head == h.head => {
-            wanted.exact_gb().is_none_or(|gb| have.exact_gb() == Some(gb))
+        (Some(w), Some(h)) => {
+            // The plain name stands for the first GH200 in a report, and for the later one too in a request.
+            let gb = if w.head == "GH200" { wanted.gb } else { wanted.exact_gb() };
+            w.head == h.head && gb.is_none_or(|gb| have.exact_gb() == Some(gb))
         }
-        (None, None) => {
+        _ if is_maker(&wanted.kept) => have.maker() == wanted.brand && !have.is_part(),
+        _ => {
             let names = [Some(have.kept.as_str()), mig_profile(&have.kept)];
             names.into_iter().flatten().any(|name| name.eq_ignore_ascii_case(&wanted.kept))
+                || have.is_model(&wanted) && wanted.gb.is_none_or(|gb| have.exact_gb() == Some(gb))
         }
-        _ => false,
     }
+}
+
+/// Whether this is a maker's name alone.
+pub fn is_maker(name: &str) -> bool {
+    BRANDS.iter().any(|(_, words)| words[0].eq_ignore_ascii_case(name))
+}
+
+/// Who makes it, by the catalogue or else by its name.
+pub fn maker(name: &str) -> Option<Vendor> {
+    parse(name).ok()?.maker()
 }
 
 /// The `1g.10gb` in `NVIDIA A100-SXM4-80GB MIG 1g.10gb`. A job may ask for a MIG instance by that alone.
@@ -282,135 +359,11 @@ pub fn watts(name: &str) -> u32 {
     WATTS.iter().find(|(known, _)| Some(*known) == head).map_or(350, |(_, watts)| *watts)
 }
 
-/// Who makes it, where it is known.
+/// Who makes it, if it is in the catalogue.
 pub fn vendor(name: &str) -> Option<Vendor> {
     parse(name).ok()?.known.map(|m| m.vendor)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn spellings_meet_in_one_name() {
-        for (text, name) in [
-            ("NVIDIA A100-SXM4-80GB", "A100-80G"),
-            ("NVIDIA A100 80GB PCIe", "A100-80G"),
-            ("NVIDIA-A100-PCIE-40GB", "A100-40G"),
-            ("A100-SXM4-40GB", "A100-40G"),
-            ("a100-80gb", "A100-80G"),
-            ("A100", "A100"),
-            ("A800-40G", "A800-40G"),
-            ("NVIDIA H200", "H200"),
-            ("NVIDIA H100 80GB HBM3", "H100"),
-            ("H100-80G", "H100"),
-            ("NVIDIA H100 PCIe", "H100"),
-            ("NVIDIA H100 NVL", "H100-NVL"),
-            ("H100-96G", "H100-96G"),
-            ("Tesla P100-PCIE-16GB", "P100"),
-            ("Tesla P100-PCIE-12GB", "P100-12G"),
-            ("Tesla V100-SXM2-16GB", "V100-16G"),
-            ("Tesla V100-DGXS-32GB", "V100-32G"),
-            ("Tesla T4", "T4"),
-            ("NVIDIA L4", "L4"),
-            ("NVIDIA L40", "L40"),
-            ("NVIDIA L40S", "L40S"),
-            ("NVIDIA A10", "A10"),
-            ("NVIDIA A10G", "A10G"),
-            ("NVIDIA GeForce RTX 4090", "RTX-4090"),
-            ("RTX 4090", "RTX-4090"),
-            ("rtx4090", "RTX-4090"),
-            ("NVIDIA RTX 6000 Ada Generation", "RTX-6000-Ada"),
-            ("NVIDIA GH200 480GB", "GH200"),
-            ("NVIDIA GH200 120GB", "GH200"),
-            ("NVIDIA GH200 144G HBM3e", "GH200-144G"),
-            ("AMD Instinct MI250X", "MI250X"),
-            ("AMD Instinct MI250X/MI250", "MI250X"),
-            ("AMD Instinct MI300X OAM", "MI300X"),
-            ("Ascend910B", "Ascend-910B"),
-            ("Ascend 910B", "Ascend-910B"),
-            // Different devices that only look alike stay apart.
-            ("NVIDIA GeForce RTX 4090 Laptop GPU", "NVIDIA GeForce RTX 4090 Laptop GPU"),
-            ("NVIDIA A100-SXM4-80GB MIG 1g.10gb", "NVIDIA A100-SXM4-80GB MIG 1g.10gb"),
-            ("TPU-v5e", "TPU-v5e"),
-            ("Ascend-910B2", "Ascend-910B2"),
-            ("80G", "80G"),
-        ] {
-            assert_eq!(canonical(text).as_deref(), Ok(name), "{text}");
-        }
-    }
-
-    #[test]
-    fn every_canonical_name_is_its_own() {
-        for m in CATALOGUE {
-            for gb in m.gb {
-                let name = canonical(&format!("{} {gb}GB", m.head)).expect("good");
-                assert_eq!(canonical(&name).as_deref(), Ok(name.as_str()));
-                assert_eq!(memory(&name), Some(Bytes::gib((*gb).into())), "{name}");
-                assert_eq!(vendor(&name), Some(m.vendor));
-                for other in CATALOGUE.iter().filter(|o| o.head != m.head) {
-                    assert!(
-                        !matches(&name, other.head) && !matches(other.head, &name),
-                        "{name} {}",
-                        other.head
-                    );
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn a_job_gets_what_it_asked_for() {
-        for (wanted, have) in [
-            ("A100", "A100-40G"),
-            ("A100", "A100-80G"),
-            ("A100", "A100"),
-            ("A100", "A100-64G"),
-            ("A100-80G", "NVIDIA A100-SXM4-80GB"),
-            ("V100", "V100-32G"),
-            ("H100", "NVIDIA H100 80GB HBM3"),
-            ("tpu-v5e", "TPU-v5e"),
-            ("1g.10gb", "NVIDIA A100-SXM4-80GB MIG 1g.10gb"),
-        ] {
-            assert!(matches(wanted, have), "{wanted} by {have}");
-        }
-        for (wanted, have) in [
-            ("A100-80G", "A100-40G"),
-            ("A100-40G", "A100-80G"),
-            ("A100-80G", "A100"),
-            ("L4", "L40"),
-            ("L40", "L4"),
-            ("L40", "L40S"),
-            ("A10", "A100-80G"),
-            ("A100", "A800-80G"),
-            ("H100", "H100-NVL"),
-            ("H100", "H100-96G"),
-            ("P100", "P100-12G"),
-            ("TPU-v5e", "TPU-v5p"),
-            ("A100", "A100-SXM4-80GB MIG 1g.10gb"),
-            ("", ""),
-        ] {
-            assert!(!matches(wanted, have), "{wanted} by {have}");
-        }
-    }
-
-    #[test]
-    fn measured_memory_makes_a_name_exact() {
-        let exact = |name, mib| canonical_measured(name, Bytes::mib(mib)).expect("good");
-        assert_eq!(exact("NVIDIA A100", 81_920), "A100-80G");
-        assert_eq!(exact("NVIDIA A100", 40_536), "A100-40G");
-        assert_eq!(exact("Tesla V100", 16_160), "V100-16G");
-        assert_eq!(exact("NVIDIA A100-SXM4-80GB", 40_536), "A100-80G", "the name has the word");
-        assert_eq!(exact("A100", 10_000), "A100", "a part of one is not one");
-        assert_eq!(exact("NVIDIA H200", 143_771), "H200");
-        assert_eq!(exact("A100", 0), "A100");
-    }
-
-    #[test]
-    fn names_are_bounded() {
-        for bad in ["", " ", "-A100", "A100\nx", "A100;rm", "A\u{7}", &"A".repeat(64), "Ä100"] {
-            assert!(canonical(bad).is_err(), "{bad:?}");
-            assert!(!matches(bad, bad), "{bad:?}");
-        }
-    }
-}
+#[path = "gpu_tests.rs"]
+mod tests;

@@ -4,6 +4,7 @@
 
 pub mod access;
 pub mod alert;
+pub mod architecture;
 pub mod array;
 pub mod array_homes;
 pub mod charges;

@@ -200,6 +200,12 @@ impl PeerHandle for Node {
         resolved.await.map_err(|_| CallError::Stopping.to_string())?
     }
 
+    async fn image_architectures(&self, image: &str) -> Result<Option<String>, String> {
+        let (images, image) = (self.parts.images.clone(), image.to_owned());
+        let found = self.parts.data.runtime().spawn(async move { images.architectures(&image).await });
+        found.await.map_err(|_| CallError::Stopping.to_string())?
+    }
+
     async fn image_command(&self, image: &str) -> Result<starling_model::image::ImageCommand, String> {
         let (images, image) = (self.parts.images.clone(), image.to_owned());
         let found = self.parts.data.runtime().spawn(async move { images.command(&image).await });

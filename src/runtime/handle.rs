@@ -259,6 +259,11 @@ pub trait PeerHandle: Send + Sync + 'static {
     async fn resolve_image(&self, _image: &str) -> Result<Option<String>, String> {
         Ok(None)
     }
+    /// The CPU architectures of an image that is named with its digest, separated by commas.
+    #[doc(hidden)]
+    async fn image_architectures(&self, _image: &str) -> Result<Option<String>, String> {
+        Ok(None)
+    }
     /// What an image runs by itself, or why its registry does not say.
     async fn image_command(&self, _image: &str) -> Result<starling_model::image::ImageCommand, String> {
         Err("this peer asks no registries".into())

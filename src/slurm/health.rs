@@ -2,14 +2,26 @@
 //!
 //! The peer has the rights of an ordinary user, so it cannot drain a node. It keeps its own jobs off it.
 
-use starling_model::JobSpec;
+use std::collections::BTreeSet;
+
 use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::{JobSpec, architecture};
 
 use super::driver::NativeNode;
 use super::nodes::NodeMap;
 
 /// The states of a node that does not work, whatever its administrators want.
 const DOWN: [&str; 4] = ["DOWN", "NO_RESPOND", "NOT_RESPONDING", "INVALID_REG"];
+
+/// Begins the reason of a node that cannot run the guard, which is a copy of this binary.
+const FOREIGN: &str = "needs a peer on a login node of its own CPU architecture";
+
+/// Why a node is unusable for which Slurm names this architecture.
+pub(super) fn foreign_architecture(machine: &str) -> Option<String> {
+    architecture::of_machine(machine)
+        .filter(|name| *name != architecture::own())
+        .map(|name| format!("{FOREIGN}, {name}"))
+}
 
 /// The nodes as they would be if Slurm itself had taken the cordoned ones out.
 pub(super) fn cordoned(nodes: &[NativeNode], restrictions: &Restrictions) -> Vec<NativeNode> {
@@ -67,6 +79,15 @@ impl NodeMap {
         let mut avoided = self.restrictions.avoided(spec.is_sync_gang());
         // Slurm refuses a name that it does not know.
         avoided.retain(|name| self.statuses.iter().any(|node| node.name == *name));
+        // Slurm could choose such a node only in a partition that also has others, and a site may have thousands.
+        let (foreign, others): (Vec<_>, Vec<_>) =
+            self.slots.iter().map(|slot| &slot.node).partition(|node| node.state.contains(FOREIGN));
+        if !foreign.is_empty() {
+            let used: BTreeSet<&String> = others.iter().flat_map(|node| &node.partitions).collect();
+            let mixed =
+                foreign.into_iter().filter(|node| node.partitions.iter().any(|name| used.contains(name)));
+            avoided.extend(mixed.map(|node| node.name.as_str()));
+        }
         // A value with a slash names a file, to which nothing can be added.
         let is_possible = !avoided.is_empty() && !own.is_some_and(|own| own.contains('/'));
         is_possible.then(|| own.into_iter().chain(avoided).collect::<Vec<_>>().join(","))
@@ -79,6 +100,19 @@ mod tests {
     use starling_backend::conformance::script;
 
     use super::*;
+
+    #[test]
+    fn nodes_of_another_architecture_are_left_out_and_excluded() {
+        let nodes =
+            [("a", std::env::consts::ARCH, "p"), ("b", "", "p"), ("c", "s390x", "p"), ("d", "s390x", "q")];
+        let nodes = nodes.map(|(name, cpu, partition)| {
+            let node = json!({"name": name, "state": "idle", "architecture": cpu, "partitions": [partition]});
+            crate::parse::node(&node).expect("a node")
+        });
+        let map = NodeMap::new(&nodes, &[], &Default::default());
+        assert_eq!((map.groups[0].count, map.excluded(&script("true"), None).as_deref()), (2, Some("c")));
+        assert!(map.left_out[1].1.contains("architecture, s390x"), "{:?}", map.left_out);
+    }
 
     #[test]
     fn cordoned_nodes_are_left_out_and_gangs_also_exclude_degraded_ones() {

@@ -334,7 +334,11 @@ pub fn node(value: &Value) -> Option<NativeNode> {
     let is_off =
         states.iter().any(|w| matches!(w.as_str(), "POWERED_DOWN" | "POWERING_UP" | "POWERING_DOWN"));
     let is_bad = |w: &String| bad.contains(&w.trim_end_matches('*')) && !(is_off && w.contains("RESPOND"));
-    let works = sane && states.iter().any(|w| good.contains(&w.as_str())) && !states.iter().any(is_bad);
+    let foreign = super::health::foreign_architecture(&text(value, "architecture"));
+    let works = sane
+        && foreign.is_none()
+        && states.iter().any(|w| good.contains(&w.as_str()))
+        && !states.iter().any(is_bad);
     let reserved = works && states.iter().any(|w| w == "RESERVED");
     let usable = works && !reserved;
     let detail = NodeDetail {
@@ -344,6 +348,7 @@ pub fn node(value: &Value) -> Option<NativeNode> {
         reserved,
     };
     let reason = if sane { text(value, "reason") } else { "no node has that much".into() };
+    let reason = foreign.unwrap_or(reason);
     let state = states.join("+") + &if reason.is_empty() { String::new() } else { format!(" ({reason})") };
     Some(NativeNode {
         usable,

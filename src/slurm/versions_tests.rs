@@ -113,7 +113,7 @@ const VERSIONS: [Version; 8] = [
 fn old_node(name: &str, states: &[&str]) -> Value {
     let state = states.first().copied().unwrap_or_default().to_ascii_lowercase();
     json!({
-        "architecture": "x86_64", "boot_time": 1_700_000_000, "cpus": 8, "real_memory": 8_000, "cpu_load": 12,
+        "architecture": std::env::consts::ARCH, "boot_time": 1_700_000_000, "cpus": 8, "real_memory": 8_000, "cpu_load": 12,
         "free_memory": 4_294_967_294_u64, "name": name, "hostname": name, "state": state,
         "state_flags": states.get(1..).unwrap_or_default(), "next_state_after_reboot": "invalid",
         "features": "ib,a100-80g", "active_features": "ib,a100-80g", "gres": "gpu:h100:4(S:0-1)", "gres_used":
@@ -124,7 +124,7 @@ fn old_node(name: &str, states: &[&str]) -> Value {
 /// 23.02 to 24.11.
 fn new_node(name: &str, states: &[&str]) -> Value {
     json!({
-        "architecture": "x86_64", "boot_time": set(1_700_000_000), "cpu_load": 12, "free_mem": set(469),
+        "architecture": std::env::consts::ARCH, "boot_time": set(1_700_000_000), "cpu_load": 12, "free_mem": set(469),
         "cpus": 8, "effective_cpus": 8, "real_memory": 8_000, "name": name, "hostname": name, "state": states,
         "next_state_after_reboot": ["INVALID"], "features": ["ib", "a100-80g"], "active_features": ["ib", "a100-80g"],
         "gres": "gpu:h100:4(S:0-1)", "gres_drained": "N/A", "gres_used": "gpu:h100:0(IDX:N/A)",

@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::alerts::receiver;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
+use super::registry::Registry;
 
 /// Prints the GPUs that a container would get, and what it would be told.
 const DOCKER: &str = r#"#!/bin/sh
@@ -168,6 +169,85 @@ fn a_gpu_in_mig_mode_offers_its_instances() {
     let mesh = peer(folder.path(), ".M..", "1", "");
     let state = mesh.state("alpha");
     assert_eq!(output(state, &start(state, "resources: {gpus: 2, gpu: 3g.40gb}")), "MIG-11,MIG-13");
+}
+
+#[test]
+fn gpus_that_appear_late_are_offered_and_a_running_job_keeps_its_own() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut mesh = peer(folder.path(), "B.--", "0,1,2,3", "");
+    let state = &mesh.state("alpha").to_owned();
+    unavailable(state, &[("GPU 0", "another program")]);
+    let held = submit(state, "resources: {gpus: 1, cpus: 10m}\nrun: exec sleep 600");
+    in_state(state, &held, &["running"]);
+    mesh.peer_mut("alpha").kill();
+    set_gpus(folder.path(), "----");
+    mesh.peer_mut("alpha").restart();
+    for (letters, free, expected) in [("..--", 1, "0"), ("....", 3, "0,2,3")] {
+        set_gpus(folder.path(), letters);
+        until("they are offered", || {
+            let cluster = get(state, "/v1/clusters/alpha")?;
+            let is_there =
+                cluster["gpus"]["A100-80G"]["free"] == free && cluster["drivers"]["A100-80G"].is_object();
+            if is_there { Ok(()) } else { Err(cluster.to_string()) }
+        });
+        assert_eq!(
+            output(state, &start(state, &format!("resources: {{gpus: {free}, gpu: NVIDIA}}"))),
+            expected
+        );
+    }
+    cli(state, &["cancel", &held]).ok();
+}
+
+#[test]
+fn a_peer_starts_although_a_gpu_hangs_and_still_checks_the_others() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mesh = peer(folder.path(), "H.L.", "0,1,2,3", "");
+    let state = mesh.state("alpha");
+    unavailable(state, &[("GPU 0", "does not answer"), ("GPU 2", "fell off the bus")]);
+    set_gpus(folder.path(), "....");
+    unavailable(state, &[]);
+}
+
+#[test]
+fn the_driver_decides_which_gpus_need_repair_and_a_cordon_lets_go_of_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mesh = peer(folder.path(), "PCFZ", "0,1,2,3", "");
+    let state = mesh.state("alpha");
+    unavailable(state, &[("GPU 2", "must be replaced"), ("GPU 3", "asks for a reset")]);
+    let doctor = cli(state, &["doctor"]).out;
+    assert!(doctor.contains("GPU 3 gets no new jobs") && doctor.contains("node uncordon"), "{doctor}");
+    let closed = folder.path().join("state.closed");
+    assert!(!closed.exists());
+    cli(state, &["node", "cordon", "alpha", "--reason", "reset"]).ok();
+    until("the library is closed", || fs::metadata(&closed).map_err(|e| e.to_string()));
+    set_gpus(folder.path(), "PCF.");
+    cli(state, &["node", "uncordon", "alpha"]).ok();
+    unavailable(state, &[("GPU 2", "must be replaced")]);
+}
+
+#[test]
+fn an_image_is_refused_where_the_cpus_cannot_run_it() {
+    if let Err(why) = Registry::check() {
+        return eprintln!("not tried: an image's architecture: {why}");
+    }
+    let (folder, registry) = (tempfile::tempdir().expect("a folder"), Registry::start("127.0.0.1", None));
+    registry.push("train:1", "one");
+    let label = "cpu-arch = 's390x'";
+    let tables = format!("[registries]\nplain_http = ['{}']\n[labels]\n{label}\n", registry.address);
+    let mut mesh = peer(folder.path(), "....", "0", &tables);
+    let state = &mesh.state("alpha").to_owned();
+    let spec = format!("image: {}/train:1\nrun: 'true'", registry.address);
+    let file = folder.path().join("job.yaml");
+    fs::write(&file, &spec).expect("written");
+    for more in [&["--dry-run"][..], &[]] {
+        let said = format!("{:?}", cli(state, &[&["submit", file.to_str().expect("text")], more].concat()));
+        assert!(said.contains("has s390x CPUs for this job, but the image is built only for"), "{said}");
+    }
+    mesh.peer_mut("alpha").kill();
+    mesh.peer_mut("alpha").replan(|plan| plan.tables = plan.tables.replace(label, ""));
+    mesh.peer_mut("alpha").restart();
+    succeeded(state, &submit(state, &spec));
+    assert!(cli(state, &["clusters", "alpha"]).ok().out.contains("cpu-arch="));
 }
 
 struct Alertmanager {

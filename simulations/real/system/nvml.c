@@ -3,16 +3,20 @@
      . healthy    L fallen off the bus    E uncorrected memory errors    B filled by another program
      U no memory query    M in MIG mode, with two instances
      I idle    X has reported Xid 79    A has reported Xid 13, a program's own fault
+     H hangs    P the page cache fills it    C a contained memory error    F a failed row remapping    Z needs a reset
+     - is not there yet, nor are those after it. As the first letter, it means that the driver is not loaded.
    A supervisor does not inherit the variable, so it reads the file that the macro STATE_FILE names. */
+#include <fcntl.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <unistd.h>
 
 #ifndef STATE_FILE
-#define STATE_FILE "/dev/null"
+#define STATE_FILE "/dev/null/none"
 #endif
 
-enum { OK = 0, NOT_SUPPORTED = 3, NOT_FOUND = 6, TIMEOUT = 10, LOST = 15 };
+enum { OK = 0, NOT_SUPPORTED = 3, NOT_FOUND = 6, NOT_LOADED = 9, TIMEOUT = 10, LOST = 15 };
 
 /* A handle is 1 + the GPU's index + 16 * (1 + the instance's index). */
 static int gpu(void *handle) { return (uintptr_t)handle % 16 - 1; }
@@ -28,14 +32,19 @@ static char state(void *handle) {
     return letters[gpu(handle)];
 }
 
-int nvmlInit_v2(void) { return OK; }
-int nvmlShutdown(void) { return OK; }
+int nvmlInit_v2(void) { return state((void *)1) == '-' ? NOT_LOADED : OK; }
+int nvmlShutdown(void) { close(creat(STATE_FILE ".closed", 0600)); return OK; }
 int nvmlSystemGetDriverVersion(char *text, unsigned size) { snprintf(text, size, "550.54.15"); return OK; }
 int nvmlSystemGetCudaDriverVersion_v2(int *version) { *version = 12040; return OK; }
-int nvmlDeviceGetCount_v2(unsigned *count) { *count = 4; return OK; }
+
+int nvmlDeviceGetCount_v2(unsigned *count) {
+    for (*count = 0; *count < 4 && state((void *)(uintptr_t)(*count + 1)) != '-';) ++*count;
+    return OK;
+}
 
 int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **handle) {
     *handle = (void *)(uintptr_t)(index + 1);
+    while (state(*handle) == 'H') usleep(50000);
     return state(*handle) == 'L' ? LOST : OK;
 }
 
@@ -53,12 +62,27 @@ struct memory { unsigned version; unsigned long long total, reserved, free, used
 
 int nvmlDeviceGetMemoryInfo_v2(void *handle, struct memory *memory) {
     memory->total = (instance(handle) ? 40ULL : 80ULL) << 30;
-    memory->used = state(handle) == 'B' ? memory->total : 0;
+    memory->used = state(handle) == 'B' || state(handle) == 'P' ? memory->total : 0;
     return state(handle) == 'U' ? NOT_SUPPORTED : OK;
 }
 
 int nvmlDeviceGetTotalEccErrors(void *handle, int type, int counter, unsigned long long *count) {
-    *count = type == 1 && counter == 0 && state(handle) == 'E';
+    *count = type == 1 && counter == 0 && (state(handle) == 'E' || state(handle) == 'C');
+    return OK;
+}
+
+int nvmlDeviceGetNumaNodeId(void *handle, unsigned *node) { *node = 1; return state(handle) == 'P' ? OK : NOT_SUPPORTED; }
+int nvmlDeviceGetComputeRunningProcesses_v3(void *handle, unsigned *count, void *list) { (void)handle, (void)list; *count = 0; return OK; }
+
+struct field { unsigned id, scope; long long at, latency; int type, result; unsigned long long value; };
+
+/* The letter E is an older GPU, which has neither field. */
+int nvmlDeviceGetFieldValues(void *handle, int count, struct field *field) {
+    for (char now = state(handle); count--; field++) {
+        field->type = 1;
+        field->result = now == 'E' ? NOT_SUPPORTED : OK;
+        field->value = (field->id == 145 && now == 'F') || (field->id == 230 && now == 'Z');
+    }
     return OK;
 }
 

@@ -38,7 +38,7 @@ impl Assignment {
             let mut nodes =
                 declared.iter().flat_map(|group| std::iter::repeat_n(group, group.count as usize));
             let model = nodes.nth(share.node as usize).and_then(|group| group.gpu_model.as_deref());
-            let vendor = model.and_then(gpu::vendor).unwrap_or(Vendor::Nvidia);
+            let vendor = model.and_then(gpu::maker).unwrap_or(Vendor::Nvidia);
             let devices = share.gpus.iter().map(|index| Device::numbered(vendor, *index)).collect();
             return Ok(Self { vendor, devices, exist: false });
         };
@@ -66,6 +66,10 @@ impl Assignment {
         let list = if in_container && self.exist { from_zero.clone() } else { self.selectors() };
         let mut variables = vec![("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned())];
         match self.vendor {
+            // A container has no devices to hide, and verl refuses ROCr's variable beside the others.
+            Vendor::Amd if in_container && self.exist => {
+                variables.extend([("HIP_VISIBLE_DEVICES", list), ("CUDA_VISIBLE_DEVICES", from_zero)]);
+            }
             // HIP reads CUDA's variable as well as its own, and counts within what ROCr lets through.
             Vendor::Amd => variables.extend([
                 ("ROCR_VISIBLE_DEVICES", list),
@@ -149,7 +153,7 @@ mod tests {
 
         let amd = assigned(Vendor::Amd, "/dev/dri/renderD90", &[1, 3]);
         assert_eq!(variables(&amd, false), "ROCR=3,5 HIP=0,1 CUDA=0,1");
-        assert_eq!(variables(&amd, true), "ROCR=0,1 HIP=0,1 CUDA=0,1");
+        assert_eq!(variables(&amd, true), "HIP=0,1 CUDA=0,1");
         let options = amd.container_options(false).join(" ");
         let devices = "--device /dev/kfd --device /dev/dri/renderD903 --device /dev/dri/renderD905";
         assert!(options.starts_with(devices), "{options}");

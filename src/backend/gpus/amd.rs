@@ -72,7 +72,10 @@ pub(super) fn list(root: &Path) -> Result<Vec<Device>, String> {
 }
 
 fn fault(pci: &Path) -> Option<String> {
-    let errors = property(&text(&pci.join("ras/umc_err_count")), "ue:")?;
+    // An MI300 may have only the second file.
+    let errors = ["ras/umc_err_count", "ras/aca_umc"]
+        .iter()
+        .find_map(|file| property(&text(&pci.join(file)), "ue:"))?;
     (errors > 0).then(|| "it has had uncorrected memory errors".to_owned())
 }
 
@@ -132,7 +135,10 @@ fn name(root: &Path, pci: &Path, id: u64, memory: Bytes) -> String {
             let listed = PRODUCT_LISTS.iter().find_map(|list| {
                 text(&root.join(list)).lines().find_map(|line| Some(line.strip_prefix(&start)?.to_owned()))
             });
-            listed.unwrap_or_else(|| format!("AMD-{id:04x}"))
+            // The board's own name, for a product that is newer than those lists.
+            let own = || starling_model::gpu::canonical(&text(&pci.join("product_name"))).ok();
+            let is_named = |name: &String| starling_model::gpu::maker(name) == Some(Vendor::Amd);
+            listed.or_else(|| own().filter(is_named)).unwrap_or_else(|| format!("AMD-{id:04x}"))
         }
     }
 }
@@ -152,6 +158,10 @@ mod tests {
         let device = Device { file: Some("/dev/dri/renderD128".into()), ..Device::numbered(Vendor::Amd, 0) };
         let expected = Reading { utilization: Some(0.5), watts: Some(450.0), ..Reading::default() };
         assert_eq!(read(root.path(), &device), expected);
+        write(pci.join("ras/aca_umc"), "ue: 1\nce: 0\nde: 0\n");
+        assert!(read(root.path(), &device).fault.is_some());
+        write(pci.join("product_name"), "AMD Instinct MI350X\n");
+        assert_eq!(name(root.path(), &pci, 1, Bytes(0)), "AMD Instinct MI350X");
     }
 
     fn write(path: PathBuf, text: &str) {

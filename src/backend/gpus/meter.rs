@@ -9,6 +9,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use starling_base::Span;
 use starling_model::gpu::Vendor;
 
+use super::deadline::{Subject, ask};
 use super::{Device, ERRORS_IN_A_ROW, amd, nvidia};
 use crate::sampling::Sampling;
 
@@ -43,6 +44,8 @@ impl Reading {
 pub enum Meter {
     /// NVML, or sysfs for AMD. Each device comes with the number of its errors in a row.
     Driver(Vec<(Device, u32)>),
+    /// The driver has not listed the GPUs yet.
+    Unopened,
     /// A running `nvidia-smi`.
     Program(Smi),
 }
@@ -50,23 +53,37 @@ pub enum Meter {
 impl Meter {
     /// Finds the attempt's GPUs. Blocks.
     pub fn open(sampling: &Sampling) -> Self {
-        let own =
-            |vendor| Some(choose(vendor, super::list(vendor).ok()?, sampling)).filter(|own| !own.is_empty());
-        let vendors = [Vendor::Nvidia, Vendor::Amd].into_iter().filter(|_| sampling.gpus > 0);
-        Self::Driver(vendors.filter_map(own).next().into_iter().flatten().map(|device| (device, 0)).collect())
+        let mut none = Self::Driver(Vec::new());
+        for vendor in [Vendor::Nvidia, Vendor::Amd].into_iter().filter(|_| sampling.gpus > 0) {
+            match super::list(vendor).map(|all| choose(vendor, all, sampling)) {
+                Ok(own) if own.is_empty() => {}
+                Ok(own) => return Self::Driver(own.into_iter().map(|device| (device, 0)).collect()),
+                Err(_) => none = Self::Unopened,
+            }
+        }
+        none
     }
 
     /// One reading for each GPU. Blocks.
     pub fn read(&mut self, sampling: &Sampling) -> Vec<Reading> {
         let read = |(device, errors): &mut (Device, u32)| {
             let answer = match device.vendor {
-                Vendor::Amd => Ok(amd::read(Path::new("/"), device)),
+                Vendor::Amd => {
+                    let device = device.clone();
+                    Ok(ask(Subject::Amd, move || amd::read(Path::new("/"), &device))
+                        .wait()
+                        .unwrap_or_default())
+                }
                 _ => nvidia::read(device),
             };
             let reading = Reading::of(answer, errors);
             Reading { fault: reading.fault.map(|why| format!("{}: {why}", device.label())), ..reading }
         };
+        if matches!(self, Self::Unopened) {
+            *self = Self::open(sampling);
+        }
         match self {
+            Self::Unopened => Vec::new(),
             Self::Driver(devices) => devices.iter_mut().map(read).collect(),
             Self::Program(smi) => smi.read(sampling),
         }

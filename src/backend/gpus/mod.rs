@@ -3,6 +3,7 @@
 pub mod access;
 mod amd;
 mod ascend;
+mod deadline;
 pub mod meter;
 pub mod nvidia;
 pub mod power;
@@ -39,6 +40,8 @@ pub struct Device {
     pub is_mig: bool,
     /// Why no job may get it.
     pub fault: Option<String>,
+    /// It needs a reset, but its jobs may finish first.
+    pub must_drain: bool,
 }
 
 impl Device {
@@ -55,6 +58,7 @@ impl Device {
             file: None,
             is_mig: false,
             fault: None,
+            must_drain: false,
         }
     }
 
@@ -72,11 +76,12 @@ impl Device {
     }
 }
 
-/// Lists one vendor's devices, or says why its driver cannot be asked. A machine without that driver has none. Blocks.
+/// Lists one vendor's devices, or says why its driver cannot be asked. A machine without that driver has none.
+/// Blocks until a deadline at most.
 pub fn list(vendor: Vendor) -> Result<Vec<Device>, String> {
     match vendor {
         Vendor::Nvidia => nvidia::list(),
-        Vendor::Amd => amd::list(Path::new("/")),
+        Vendor::Amd => deadline::ask(deadline::Subject::Amd, || amd::list(Path::new("/"))).wait()?,
         Vendor::Huawei => ascend::list(),
         Vendor::Intel => Ok(Vec::new()),
     }

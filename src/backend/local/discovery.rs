@@ -53,7 +53,7 @@ pub(super) fn look_with_devices(name: &str, canonical: CanonicalGpu) -> (Found, 
     };
     found.gpus = devices.iter().map(|device| device.index).collect();
     if devices.first().is_some_and(|device| device.vendor == Vendor::Nvidia && !device.is_mig) {
-        found.topology = nvidia::topology(&found.gpus);
+        found.topology = nvidia::topology(&devices);
     }
     let memory = machine_memory();
     if memory.is_none() {

@@ -1,12 +1,13 @@
 //! Keeps checking this machine's GPUs, and withholds those that have failed or that another program has filled.
 //!
-//! The core knows a GPU by its position in the list that discovery made (its "slot"). Slots never change while the peer
+//! The core knows a GPU by its position in the list that discovery made (its "slot"). Slots are only added while the peer
 //! runs, so a failed GPU stays in the list and gets jobs again once it has recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use starling_model::check::{Check, Verdict};
 use starling_model::drivers;
 use starling_model::gpu::Vendor;
 use starling_model::report::NodesOut;
@@ -14,17 +15,21 @@ use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, NodeShare, NodesNews, StartCommand};
 
 use super::keeper::Keeper;
-use crate::gpus::{self, Device};
+use super::late_gpus;
+use crate::gpus::{self, Device, nvidia};
 use crate::hold::open;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// `npu-smi` is a slow program, while the other vendors' checks are a few calls.
 const CHECK_ASCEND_EVERY: Duration = Duration::from_secs(20);
+/// The time between looks for GPUs on a machine that has shown none.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+const FILLED: &str = "another program uses more than half of its memory";
 
 /// The real GPUs that this cluster offers.
 pub struct Slots {
     /// Their model, unless it is declared.
-    model: Option<String>,
+    model: Mutex<Option<String>>,
     devices: Mutex<Vec<Device>>,
     /// The slots of each attempt that this process has started. An entry outlives its attempt by one check.
     assigned: Mutex<BTreeMap<AttemptKey, Vec<u32>>>,
@@ -34,7 +39,25 @@ pub struct Slots {
 
 impl Slots {
     pub fn new(model: Option<String>, devices: Vec<Device>) -> Self {
-        Self { model, devices: Mutex::new(devices), assigned: Mutex::default(), failed: Mutex::default() }
+        Self {
+            model: Mutex::new(model),
+            devices: Mutex::new(devices),
+            assigned: Mutex::default(),
+            failed: Mutex::default(),
+        }
+    }
+
+    /// Takes a longer list, unless a GPU would have another slot in it.
+    pub fn grow(&self, model: Option<String>, found: Vec<Device>) -> bool {
+        let mut devices = open(&self.devices);
+        let known = devices.len();
+        let grows = found.len() > known
+            && devices.iter().zip(&found).all(|(old, new)| old.identity() == new.identity());
+        if grows {
+            devices.extend(found.into_iter().skip(known));
+            *open(&self.model) = model;
+        }
+        grows
     }
 
     /// The devices as of the last check.
@@ -78,9 +101,14 @@ impl Slots {
                 let earlier = open(&self.failed).get(&slot).map_or(0, |(checks, _)| *checks);
                 failed.insert(slot, (earlier.saturating_add(1), format!("{}: {why}", device.label())));
             }
+            if device.must_drain {
+                device
+                    .fault
+                    .get_or_insert_with(|| "its driver asks for a reset once its jobs have ended".into());
+            }
             let is_filled = device.memory.0 > 0 && device.memory_used.0 > device.memory.0 / 2;
             if is_filled && all_known && !ours.contains(&slot) && device.fault.is_none() {
-                device.fault = Some("another program uses more than half of its memory".into());
+                device.fault = Some(FILLED.into());
             }
         }
         *open(&self.failed) = failed;
@@ -106,32 +134,91 @@ fn find(device: &Device, slots: &[Device], listed: &[Device]) -> Result<Device, 
     })
 }
 
-/// Tells the core and the cluster's report about every change. Returns at once if there are no real GPUs.
-pub async fn monitor(keeper: Arc<Keeper>) {
-    let Some(slots) = keeper.slots.get() else { return };
-    let Some(vendor) = slots.devices().first().map(|device| device.vendor) else { return };
-    let versions = gpus::versions(vendor);
-    let mut reported: Vec<(u32, String, String)> = Vec::new();
-    loop {
-        let mut live = keeper.live();
-        let Ok(listed) = tokio::task::spawn_blocking(move || gpus::list(vendor)).await else { return };
-        live.extend(keeper.live());
-        slots.update(&listed, &live);
-        let fault = |(slot, device): (u32, Device)| Some((slot, device.label(), device.fault?));
-        let faults: Vec<(u32, String, String)> = (0..).zip(slots.devices()).filter_map(fault).collect();
-        if faults != reported {
-            for (_, label, why) in faults.iter().filter(|fault| !reported.contains(*fault)) {
-                tracing::warn!("{label} gets no new jobs: {why}");
-            }
-            let gpus = faults.iter().map(|(slot, ..)| *slot).collect();
-            keeper.say(BackendEvent::GpusWithheld(vec![NodeShare { node: 0, gpus }]));
-            let out = NodesOut::of(faults.iter().map(|(_, label, why)| (label.as_str(), why.as_str())));
-            let drivers = drivers::by_model(slots.model.as_deref().map(|model| (model, versions.clone())));
-            keeper.say(BackendEvent::Nodes(Box::new(NodesNews { out, drivers, ..NodesNews::default() })));
-            reported = faults;
-        }
-        tokio::time::sleep(if vendor == Vendor::Huawei { CHECK_ASCEND_EVERY } else { CHECK_EVERY }).await;
+/// What `starling doctor` says of GPUs that get no jobs.
+pub fn checks(keeper: &Keeper) -> Vec<Check> {
+    let check =
+        |text, advice: &str| Check { verdict: Verdict::Warning, about: "gpus", text, advice: advice.into() };
+    let devices = keeper.slots.get().map(Slots::devices).unwrap_or_default();
+    if devices.is_empty() {
+        let advice =
+            "Make nvidia-smi, amd-smi or npu-smi work for the peer's user. The peer keeps looking for GPUs.";
+        return open(&keeper.unused_gpus).iter().map(|why| check(why.clone(), advice)).collect();
     }
+    let of = |device: &Device| {
+        let why = device.fault.as_deref()?;
+        let advice = match why {
+            FILLED => "End that program, or hide the GPU with the peer's own CUDA_VISIBLE_DEVICES.",
+            _ => {
+                "Run `starling node cordon`, reset or repair the GPU or reboot, and run `starling node uncordon`."
+            }
+        };
+        Some(check(format!("{} gets no new jobs: {why}", device.label()), advice))
+    };
+    devices.iter().filter_map(of).collect()
+}
+
+/// What the core and the cluster's report were last told.
+#[derive(Default)]
+struct Reported {
+    faults: Vec<(u32, String, String)>,
+    drivers: drivers::Drivers,
+    /// The number of devices in the driver's list.
+    listed: usize,
+}
+
+/// Tells the core and the cluster's report about every change. Returns at once if there can be no real GPUs.
+pub async fn monitor(keeper: Arc<Keeper>) {
+    if keeper.config.declared.len() > 1
+        || keeper.config.declared.iter().any(|node| node.count > 1 || node.gpus == 0)
+    {
+        return;
+    }
+    let mut reported = Reported::default();
+    loop {
+        let keeper = keeper.clone();
+        let check = move || (check(&keeper, &mut reported), reported);
+        let Ok((pause, now)) = tokio::task::spawn_blocking(check).await else { return };
+        reported = now;
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Returns the time until the next check. Blocks.
+fn check(keeper: &Keeper, reported: &mut Reported) -> Duration {
+    let mut live = keeper.live();
+    let is_in_repair = keeper.nodes.has_cordon() && live.is_empty();
+    nvidia::set_released(is_in_repair);
+    if is_in_repair {
+        return CHECK_EVERY;
+    }
+    let offered = || keeper.slots.get().and_then(|slots| Some((slots, slots.devices().first()?.vendor)));
+    let mut has_grown = offered().is_none() && late_gpus::look(keeper);
+    let Some((slots, vendor)) = offered() else { return LOOK_EVERY };
+    let listed = gpus::list(vendor);
+    live.extend(keeper.live());
+    slots.update(&listed, &live);
+    let mut drivers = reported.drivers.clone();
+    if let Ok(all) = &listed {
+        // A driver may start its GPUs one after another.
+        let is_longer =
+            all.len() > std::mem::replace(&mut reported.listed, all.len()).max(slots.devices().len());
+        has_grown |= is_longer && late_gpus::look(keeper);
+        let model = open(&slots.model).clone();
+        drivers.extend(drivers::by_model(model.as_deref().map(|model| (model, gpus::versions(vendor)))));
+    }
+    let fault = |(slot, device): (u32, Device)| Some((slot, device.label(), device.fault?));
+    let faults: Vec<(u32, String, String)> = (0..).zip(slots.devices()).filter_map(fault).collect();
+    if has_grown || faults != reported.faults || drivers != reported.drivers {
+        for (_, label, why) in faults.iter().filter(|fault| !reported.faults.contains(*fault)) {
+            tracing::warn!("{label} gets no new jobs: {why}");
+        }
+        let gpus = faults.iter().map(|(slot, ..)| *slot).collect();
+        keeper.say(BackendEvent::GpusWithheld(vec![NodeShare { node: 0, gpus }]));
+        let out = NodesOut::of(faults.iter().map(|(_, label, why)| (label.as_str(), why.as_str())));
+        (reported.faults, reported.drivers) = (faults, drivers.clone());
+        keeper.say(BackendEvent::Nodes(Box::new(NodesNews { out, drivers, ..NodesNews::default() })));
+    }
+    if vendor == Vendor::Huawei { CHECK_ASCEND_EVERY } else { CHECK_EVERY }
 }
 
 #[cfg(test)]
@@ -168,6 +255,17 @@ mod tests {
         slots.update(&Err("no answer".into()), &[]);
         assert!(slots.devices().iter().all(|device| device.fault.as_deref() == Some("no answer")));
         assert!(slots.failed().is_empty(), "no job is moved for that");
+    }
+
+    #[test]
+    fn a_gpu_that_must_drain_keeps_its_job_and_a_new_one_takes_no_others_slot() {
+        let slots = Slots::new(None, vec![gpu(0, "a")]);
+        for _ in 0..gpus::ERRORS_IN_A_ROW {
+            assert_eq!(check(&slots, &[Device { must_drain: true, ..gpu(0, "a") }], &[]), ["-"]);
+        }
+        assert!(slots.failed().is_empty());
+        assert!(!slots.grow(None, vec![gpu(0, "b"), gpu(1, "a")]));
+        assert!(slots.grow(None, vec![gpu(0, "a"), gpu(1, "b")]));
     }
 
     #[test]

@@ -64,6 +64,10 @@ impl Nodes {
             .map(|(name, _)| format!("node {name} is cordoned"))
     }
 
+    pub fn has_cordon(&self) -> bool {
+        self.statuses().iter().any(|node| node.is_cordoned)
+    }
+
     pub fn statuses(&self) -> Vec<NodeStatus> {
         let restrictions = open(&self.restrictions);
         let status = |(position, (name, gpus)): (u32, &(String, u32))| NodeStatus {

@@ -91,6 +91,9 @@ impl JobDetails {
         // The record keeps them in `env`, where they would look like one of the user's variables.
         let options =
             job.spec.as_mut().and_then(|spec| JobOptions::decode(&spec.env.remove(OPTIONS_VARIABLE)?));
+        if let Some(spec) = &mut job.spec {
+            spec.env.remove(starling_model::architecture::VARIABLE);
+        }
         let (resumed_as, kept) =
             (record.resumed_as(), (record.retention() == Retention::Kept).then_some(true));
         let secrets = record.spec.secrets.clone();

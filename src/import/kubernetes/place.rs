@@ -243,7 +243,7 @@ fn product(key: &str, field: Field, found: &mut Vec<String>, said: &mut Said) {
         }
         (_, value) => match gpu::canonical(value) {
             Ok(model) => {
-                if gpu::vendor(&model).is_none() {
+                if gpu::maker(&model).is_none() {
                     said.tell(&shown, "is no model that is known here: it is compared as it is written");
                 }
                 vec![model]

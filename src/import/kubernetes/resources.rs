@@ -31,13 +31,14 @@ pub(super) struct Resources {
 
 /// The models that an extended resource may be, if it is a GPU.
 fn models(key: &str) -> Option<Vec<&'static str>> {
-    let of = |vendor: Vendor| gpu::CATALOGUE.iter().filter(|m| m.vendor == vendor).map(|m| m.head).collect();
+    let of = |vendor: Vendor| gpu::CATALOGUE.iter().filter(move |m| m.vendor == vendor).map(|m| m.head);
+    // The maker's name takes all of its models. The catalogue's are listed for older peers, which do not know that.
     match key {
-        "nvidia.com/gpu" => Some(of(Vendor::Nvidia)),
-        "amd.com/gpu" => Some(of(Vendor::Amd)),
+        "nvidia.com/gpu" => Some(of(Vendor::Nvidia).chain(["NVIDIA"]).collect()),
+        "amd.com/gpu" => Some(of(Vendor::Amd).chain(["AMD"]).collect()),
         "huawei.com/Ascend910" => Some(ASCEND_910.to_vec()),
         "huawei.com/Ascend310P" => Some(vec!["Ascend-310P"]),
-        "habana.ai/gaudi" => Some(of(Vendor::Intel)),
+        "habana.ai/gaudi" => Some(of(Vendor::Intel).collect()),
         _ => None,
     }
 }
@@ -143,10 +144,7 @@ impl Resources {
             said.refuse(shown, &format!("{model} is of another maker"));
         }
         if place.models.is_empty() {
-            said.tell(
-                shown,
-                format!("no product is named: any of {} models that are known as {key} will do", all.len()),
-            );
+            said.tell(shown, format!("no product is named: any model that counts as {key} will do"));
         }
         out["gpus"] = self.gpus.into();
         out["gpu"] = if place.models.is_empty() { json!(all) } else { json!(place.models) };

@@ -62,6 +62,7 @@ impl NodeMap {
                 claimed: Vec::new(),
                 disk: pool.disk,
                 pool: Some(name.clone()),
+                architecture: None,
             };
             if let Some(kind) = &slot.kind {
                 self.models.entry(kind.model.clone()).or_default().push(kind.wanted.clone());

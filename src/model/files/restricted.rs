@@ -47,6 +47,7 @@ impl JobSpec {
     /// The spec without what the accepting peer has filled in, which may differ when the same job file is sent again.
     pub fn as_submitted(&self) -> Self {
         let mut spec = Self { image_digest: None, submitted_by: None, ..self.clone() };
+        spec.env.remove(crate::architecture::VARIABLE);
         if let Some(checkpoint) = spec.checkpoint.as_mut().filter(|_| self.requirements.checkpoint_auto) {
             checkpoint.every = None;
         }

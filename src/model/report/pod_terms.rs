@@ -1,6 +1,6 @@
 //! What a Kubernetes cluster reports about its pods: whether they need an image, their disks, and how datasets reach them.
 //!
-//! A capacity report cannot gain fields, so these travel as its labels. Each is a small JSON value.
+//! A capacity report cannot gain fields, so these travel as its labels. Most are small JSON values.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ use serde_json::json;
 use starling_base::Bytes;
 
 use super::CapacityReport;
-use crate::JobSpec;
 use crate::files::{DatasetUse, StageMode};
+use crate::{JobSpec, architecture};
 
 /// All of these labels begin so.
 pub const PREFIX: &str = "starling/pod.";
@@ -19,6 +19,8 @@ pub const PREFIX: &str = "starling/pod.";
 pub const NEEDS_IMAGE: &str = "starling/pod.needs-image";
 /// Followed by a GPU model, or by nothing for nodes without GPUs.
 pub const DISK: &str = "starling/pod.disk.";
+/// Followed by the same. Its value lists the CPU architectures of those nodes.
+pub const ARCH: &str = "starling/pod.arch.";
 /// Followed by a tenant, or by nothing for all others.
 const PLACES: &str = "starling/pod.datasets.";
 /// The most models, and the most tenants, that have a label.
@@ -96,6 +98,8 @@ pub struct PodTerms {
     pub needs_image: bool,
     /// See [`disk`].
     pub disks: BTreeMap<String, Bytes>,
+    /// See [`ARCH`]. None means that the architecture of some such node is unknown.
+    pub architectures: BTreeMap<String, Option<String>>,
     /// The places in the default namespace.
     pub places: DatasetPlaces,
     /// Those of the tenants that have their own namespace.
@@ -110,6 +114,17 @@ impl PodTerms {
         labels.extend(self.needs_image.then(|| (NEEDS_IMAGE.into(), "true".into())));
         for (model, bytes) in self.disks.iter().take(ENTRIES_MAX) {
             labels.insert(format!("{DISK}{model}"), json!(bytes).to_string());
+        }
+        let all: Option<Vec<&str>> = self.architectures.values().map(Option::as_deref).collect();
+        if let Some(all) = all.filter(|all| !all.is_empty()) {
+            let all = architecture::list(all.iter().flat_map(|list| list.split(',')));
+            labels.insert(architecture::LABEL.into(), all);
+        } else if report.labels.keys().any(|key| key.starts_with(ARCH)) {
+            // It was derived from nodes that are no longer all.
+            labels.remove(architecture::LABEL);
+        }
+        for (model, list) in self.architectures.iter().take(ENTRIES_MAX) {
+            labels.extend(list.clone().map(|list| (format!("{ARCH}{model}"), list)));
         }
         let mut others = self.tenants.iter().filter(|(_, places)| **places != self.places);
         for (tenant, places) in others.by_ref().take(ENTRIES_MAX) {

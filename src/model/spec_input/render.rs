@@ -57,6 +57,7 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
     }
     let (options, mut env) = (spec.options(), crate::grace::unmarked(spec.clone()).env);
     env.remove(crate::options::OPTIONS_VARIABLE);
+    env.remove(crate::architecture::VARIABLE);
     env.extend(options.local_rank.clone().map(|rank| ("LOCAL_RANK".into(), rank)));
     if !env.is_empty() {
         put("env", json!(env));

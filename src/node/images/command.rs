@@ -1,22 +1,18 @@
-//! Reads an image's entry point from its configuration in the registry.
+//! Reads an image's entry point and CPU architectures from its registry.
 
 use std::time::Duration;
 
-use data_encoding::HEXLOWER;
-use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use starling_http::Method;
-use starling_http::header::LOCATION;
+use starling_model::architecture;
 use starling_model::config::RegistriesConfig;
 use starling_model::image::{ImageCommand, ImageName, is_digest};
 use starling_s3::ConfigSecrets;
 
-use super::registry::{RESOLVE_WITHIN, Unresolved, parse, request, send};
+use super::registry::{DOCUMENT_BYTES_MAX, RESOLVE_WITHIN, Unresolved, digest_of, request};
 
 /// The time for all requests. A submit waits for them.
 const WITHIN: Duration = Duration::from_secs(6);
-const DOCUMENT_BYTES_MAX: usize = 1 << 20;
-const REDIRECTS_MAX: usize = 3;
 
 /// What the image with this name's digest runs by itself.
 pub async fn fetch(
@@ -27,6 +23,17 @@ pub async fn fetch(
     let slow = Unresolved::Unreachable(format!("{} did not answer within {WITHIN:?}", name.registry));
     let mut reader = Reader { config, secrets, name, authorization: None };
     tokio::time::timeout(WITHIN, reader.command()).await.unwrap_or(Err(slow))
+}
+
+/// The architectures on which the image with this name's digest runs, separated by commas.
+pub async fn architectures(
+    config: &RegistriesConfig,
+    secrets: &dyn ConfigSecrets,
+    name: &ImageName,
+) -> Result<String, Unresolved> {
+    let slow = Unresolved::Unreachable(format!("{} did not answer within {RESOLVE_WITHIN:?}", name.registry));
+    let mut reader = Reader { config, secrets, name, authorization: None };
+    tokio::time::timeout(RESOLVE_WITHIN, reader.architectures()).await.unwrap_or(Err(slow))
 }
 
 struct Reader<'a> {
@@ -52,6 +59,23 @@ impl Reader<'_> {
         serde_json::from_value(command).map_err(|_| self.refused("sent no image configuration"))
     }
 
+    async fn architectures(&mut self) -> Result<String, Unresolved> {
+        let name = self.name;
+        let manifest = self.document("manifests", name.digest.as_deref()).await?;
+        let platforms = match manifest["manifests"].as_array() {
+            Some(all) => all.iter().map(|image| image["platform"].clone()).collect(),
+            None => vec![self.document("blobs", manifest["config"]["digest"].as_str()).await?],
+        };
+        let linux = platforms.iter().filter(|platform| platform["os"] == "linux");
+        let all = architecture::list(linux.filter_map(|platform| match platform["architecture"].as_str()? {
+            "386" => Some("amd64"),
+            name => architecture::of_machine(name),
+        }));
+        // An index's entry without a platform is for all of them.
+        let is_known = !all.is_empty() && !platforms.contains(&Value::Null);
+        is_known.then_some(all).ok_or_else(|| self.refused("names no known architecture"))
+    }
+
     fn refused(&self, why: &str) -> Unresolved {
         Unresolved::Refused(format!("{} {why}", self.name.registry))
     }
@@ -62,27 +86,9 @@ impl Reader<'_> {
             .filter(|text| is_digest(text))
             .ok_or_else(|| self.refused("has no such image for Linux"))?;
         let path = format!("{kind}/{wanted}");
-        let mut response =
+        let response =
             request(self.config, self.secrets, self.name, Method::GET, &path, &mut self.authorization)
                 .await?;
-        // Large registries keep their blobs in object storage, which must not see the registry's credentials.
-        for _ in 0..REDIRECTS_MAX {
-            let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-            let Some(location) = location.filter(|_| response.status().is_redirection()) else { break };
-            let plain = self.config.plain_http.contains(&self.name.registry);
-            let url = match location.starts_with('/') {
-                true => parse(&format!(
-                    "{}://{}{location}",
-                    if plain { "http" } else { "https" },
-                    self.name.registry
-                ))?,
-                false => parse(location)?,
-            };
-            if !url.tls && !plain {
-                return Err(self.refused("redirects to an address without TLS"));
-            }
-            response = send(self.config, Method::GET, &url, None).await?;
-        }
         if !response.status().is_success() {
             return Err(self.refused(&format!("answered {}", response.status())));
         }
@@ -94,10 +100,6 @@ impl Reader<'_> {
             .filter(|_| genuine)
             .ok_or_else(|| self.refused("sent a damaged document"))
     }
-}
-
-fn digest_of(bytes: &[u8]) -> String {
-    format!("sha256:{}", HEXLOWER.encode(digest(&SHA256, bytes).as_ref()))
 }
 
 #[cfg(test)]
@@ -119,7 +121,9 @@ mod tests {
             documents.insert(digest.clone(), document.to_string());
             digest
         };
-        let blob = add(json!({ "config": { "Entrypoint": ["train"], "Cmd": null } }));
+        let blob = add(
+            json!({ "os": "linux", "architecture": "amd64", "config": { "Entrypoint": ["train"], "Cmd": null } }),
+        );
         let image = add(json!({ "config": { "digest": blob } }));
         let index = add(json!({ "manifests": [
             { "digest": blob, "platform": { "os": "unknown" } },
@@ -144,6 +148,9 @@ mod tests {
         let name = |digest: &str| ImageName::parse(&format!("{host}/a@{digest}")).unwrap();
         let expected = ImageCommand { entrypoint: Some(vec!["train".into()]), cmd: None };
         assert_eq!(fetch(&config, &*secrets, &name(&index)).await, Ok(expected));
+        for (digest, expected) in [(&index, "arm64"), (&image, "amd64")] {
+            assert_eq!(architectures(&config, &*secrets, &name(digest)).await.as_deref(), Ok(expected));
+        }
         let damaged = fetch(&config, &*secrets, &name(&forged)).await;
         assert!(matches!(damaged, Err(Unresolved::Refused(why)) if why.contains("damaged")));
     }

@@ -25,6 +25,8 @@ use crate::secrets::Secrets;
 
 /// A digest is reused for this long, which covers a batch of jobs but not a push between two submits.
 const DIGEST_LASTS: Duration = Duration::from_millis(500);
+/// What a digest names never changes, and Docker Hub counts each question as a pull.
+const ARCHITECTURES_LAST: Duration = Duration::from_secs(6 * 3_600);
 /// A registry that did not answer is not asked for this long, so that it does not slow every submit.
 const SILENCE_LASTS: Duration = Duration::from_secs(60);
 /// The most images that are being resolved at once, and the most that users have pulled at once.
@@ -42,7 +44,8 @@ pub struct Images {
     declared: Vec<Item>,
     backend: Arc<dyn Backend>,
     data: DataService,
-    answers: Mutex<BTreeMap<String, Answer>>,
+    digests: Mutex<BTreeMap<String, Answer>>,
+    architectures: Mutex<BTreeMap<String, Answer>>,
     /// The pulls that users asked for, with their results and when those came.
     pulls: Mutex<BTreeMap<String, Option<(ImagePull, Instant)>>>,
     pulling: Pool,
@@ -65,7 +68,8 @@ impl Images {
             declared,
             backend,
             data,
-            answers: Mutex::default(),
+            digests: Mutex::default(),
+            architectures: Mutex::default(),
             pulls: Mutex::default(),
             pulling: Pool::new(IMAGES_MAX as u64),
             cancel,
@@ -79,9 +83,20 @@ impl Images {
 
     /// The digest of an image's tag. None means that the image needs none, or is not to be looked up.
     pub async fn resolve(&self, image: &str) -> Result<Option<String>, String> {
+        self.look_up(image, false).await
+    }
+
+    /// The architectures of an image that is named with its digest. None means that it is not to be looked up.
+    pub async fn architectures(&self, image: &str) -> Result<Option<String>, String> {
+        self.look_up(image, true).await
+    }
+
+    async fn look_up(&self, image: &str, has_digest: bool) -> Result<Option<String>, String> {
         let wanted = self.config.resolve && self.declared.iter().all(|item| item.name != image);
-        let Some(name) =
-            self.config.name_of(image).filter(|name| wanted && name.digest.is_none() && !name.is_local())
+        let Some(name) = self
+            .config
+            .name_of(image)
+            .filter(|name| wanted && name.digest.is_some() == has_digest && !name.is_local())
         else {
             return Ok(None);
         };
@@ -106,13 +121,18 @@ impl Images {
         answer.map_err(|(Unresolved::Unreachable(why) | Unresolved::Refused(why))| why)
     }
 
-    /// Asks a registry once, however many jobs of a batch name the image.
+    /// Asks for a tag's digest or a digest's architectures. It asks once, however many jobs of a batch name the image.
     async fn ask(&self, name: &ImageName) -> Result<String, Unresolved> {
         let answer = {
-            let mut answers = open(&self.answers);
+            let mut answers = open(if name.digest.is_some() { &self.architectures } else { &self.digests });
             answers.retain(|_, answer| {
                 answer.get().map_or(Arc::strong_count(answer) > 1, |(_, until)| *until > Instant::now())
             });
+            if answers.len() >= IMAGES_MAX {
+                answers.retain(|key, answer| {
+                    !matches!(answer.get(), Some((Ok(_), _))) || *key == name.to_string()
+                });
+            }
             let room = answers.len() < IMAGES_MAX;
             match answers.entry(name.to_string()) {
                 entry if room => entry.or_default().clone(),
@@ -121,10 +141,17 @@ impl Images {
             }
         };
         let ask = || async {
-            let digest = registry::digest(&self.config, &*self.secrets, name).await;
-            let lasts =
-                if matches!(digest, Err(Unresolved::Unreachable(_))) { SILENCE_LASTS } else { DIGEST_LASTS };
-            (digest, Instant::now() + lasts)
+            let (config, secrets) = (&self.config, &*self.secrets);
+            let (answer, lasts) = match name.digest {
+                None => (registry::digest(config, secrets, name).await, DIGEST_LASTS),
+                Some(_) => (command::architectures(config, secrets, name).await, ARCHITECTURES_LAST),
+            };
+            let lasts = match answer {
+                Ok(_) => lasts,
+                Err(Unresolved::Refused(_)) => DIGEST_LASTS,
+                Err(Unresolved::Unreachable(_)) => SILENCE_LASTS,
+            };
+            (answer, Instant::now() + lasts)
         };
         answer.get_or_init(ask).await.0.clone()
     }

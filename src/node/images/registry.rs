@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use starling_base::text::words;
-use starling_http::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
+use starling_http::header::{ACCEPT, AUTHORIZATION, LOCATION, WWW_AUTHENTICATE};
 use starling_http::{Client, Method, Proxies, Request, Response, StatusCode, Url};
 use starling_model::config::RegistriesConfig;
 use starling_model::image::{DOCKER_HUB, ImageName, is_digest};
@@ -19,6 +20,8 @@ const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vn
 /// The time for all requests to one registry. A submit waits for them.
 pub const RESOLVE_WITHIN: Duration = Duration::from_secs(3);
 const TOKEN_BYTES_MAX: usize = 64 << 10;
+pub(super) const DOCUMENT_BYTES_MAX: usize = 1 << 20;
+const REDIRECTS_MAX: usize = 3;
 
 /// Why a tag has no digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,11 +68,24 @@ async fn ask(
     let registry = &name.registry;
     // Docker Hub does not count HEAD against its limit on pulls.
     let path = format!("manifests/{}", name.tag);
-    let response = request(config, secrets, name, Method::HEAD, &path, &mut None).await?;
-    let digest = response.headers().get("docker-content-digest").and_then(|value| value.to_str().ok());
-    let why = match (response.status(), digest.filter(|digest| is_digest(digest))) {
-        (StatusCode::OK, Some(digest)) => return Ok(digest.to_owned()),
-        (StatusCode::OK, None) => "sent no SHA-256 digest".to_owned(),
+    let stated = |response: &Response| {
+        let digest = response.headers().get("docker-content-digest")?.to_str().ok()?;
+        is_digest(digest).then(|| digest.to_owned())
+    };
+    let authorization = &mut None;
+    let mut response = request(config, secrets, name, Method::HEAD, &path, authorization).await?;
+    if matches!(response.status(), StatusCode::OK | StatusCode::METHOD_NOT_ALLOWED)
+        && stated(&response).is_none()
+    {
+        response = request(config, secrets, name, Method::GET, &path, authorization).await?;
+    }
+    let why = match (response.status(), stated(&response)) {
+        (StatusCode::OK, Some(digest)) => return Ok(digest),
+        (StatusCode::OK, None) => match response.bytes(DOCUMENT_BYTES_MAX, RESOLVE_WITHIN).await {
+            Ok(body) if is_manifest(&body) => return Ok(digest_of(&body)),
+            Ok(_) => "sent neither a digest nor a manifest".to_owned(),
+            Err(error) => format!("failed: {error}"),
+        },
         (StatusCode::NOT_FOUND, _) => "has no such image".to_owned(),
         (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => {
             "has no such image, or wants credentials (registries.auth_file or auth_secret)".to_owned()
@@ -77,6 +93,15 @@ async fn ask(
         (status, _) => format!("answered {status}"),
     };
     Err(Unresolved::Refused(format!("{registry} {why}")))
+}
+
+/// A proxy's sign-in page also comes with status 200.
+fn is_manifest(body: &[u8]) -> bool {
+    serde_json::from_slice(body).is_ok_and(|document: serde_json::Value| document["schemaVersion"] == 2)
+}
+
+pub(super) fn digest_of(bytes: &[u8]) -> String {
+    format!("sha256:{}", HEXLOWER.encode(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref()))
 }
 
 /// Asks for a path below the image's repository. `authorization` keeps the answer to a challenge for later requests.
@@ -91,14 +116,30 @@ pub(super) async fn request(
     let registry = &name.registry;
     let scheme = if config.plain_http.contains(registry) { "http" } else { "https" };
     let host = if registry == DOCKER_HUB { "registry-1.docker.io" } else { registry };
-    let url = parse(&format!("{scheme}://{host}/v2/{}/{path}", name.repository))?;
-    let response = send(config, method.clone(), &url, authorization.clone()).await?;
-    if response.status() != StatusCode::UNAUTHORIZED {
-        return Ok(response);
+    let mut url = parse(&format!("{scheme}://{host}/v2/{}/{path}", name.repository))?;
+    let origin = |url: &Url| (url.tls, url.host.clone(), url.port);
+    let (own, tls) = (origin(&url), url.tls);
+    for _ in 0..=REDIRECTS_MAX {
+        // Another server, such as the object storage behind a registry, must not see the registry's credentials.
+        let is_own = origin(&url) == own;
+        let mut response =
+            send(config, method.clone(), &url, authorization.clone().filter(|_| is_own)).await?;
+        if is_own && response.status() == StatusCode::UNAUTHORIZED {
+            let challenge = response.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
+            *authorization = authorize(config, secrets, name, tls, challenge.unwrap_or_default()).await?;
+            response = send(config, method.clone(), &url, authorization.clone()).await?;
+        }
+        let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+        match location.filter(|_| response.status().is_redirection()) {
+            None => return Ok(response),
+            Some(path) if path.starts_with('/') => path.clone_into(&mut url.path),
+            Some(location) => url = parse(location)?,
+        }
+        if tls && !url.tls {
+            return Err(Unresolved::Refused(format!("{registry} redirects to an address without TLS")));
+        }
     }
-    let challenge = response.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
-    *authorization = authorize(config, secrets, name, url.tls, challenge.unwrap_or_default()).await?;
-    send(config, method, &url, authorization.clone()).await
+    Err(Unresolved::Refused(format!("{registry} redirects more than {REDIRECTS_MAX} times")))
 }
 
 /// The `Authorization` header that answers a registry's challenge.
@@ -109,7 +150,7 @@ async fn authorize(
     tls: bool,
     challenge: &str,
 ) -> Result<Option<String>, Unresolved> {
-    let basic = login(config, secrets, &name.registry).await?.map(|auth| format!("Basic {auth}"));
+    let basic = login(config, secrets, name).await?.map(|auth| format!("Basic {auth}"));
     let Some((_, parameters)) =
         challenge.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
     else {
@@ -148,11 +189,11 @@ fn parameter<'c>(parameters: &'c str, name: &str) -> Option<&'c str> {
     parts.chunks_exact(2).find(named).map(|pair| pair[1])
 }
 
-/// The stored credentials for a registry. The file is read each time, because short-lived ones are renewed in place.
+/// The stored credentials for an image. The file is read each time, because short-lived ones are renewed in place.
 async fn login(
     config: &RegistriesConfig,
     secrets: &dyn ConfigSecrets,
-    registry: &str,
+    name: &ImageName,
 ) -> Result<Option<String>, Unresolved> {
     let (key, text) = match (&config.auth_file, &config.auth_secret) {
         (Some(path), _) => ("auth_file", tokio::fs::read(path).await.map_err(|e| e.to_string())),
@@ -164,11 +205,18 @@ async fn login(
     // The parser's message could quote a password.
     let file: AuthFile = serde_json::from_slice(&text)
         .map_err(|e| unusable(format!("line {} is not as `docker login` writes it", e.line())))?;
-    let is_ours = |key: &str| {
-        let host = key.trim_start_matches("https://").trim_start_matches("http://").split('/').next();
-        host == Some(registry) || (registry == DOCKER_HUB && host == Some("index.docker.io"))
-    };
-    Ok(file.auths.into_iter().find_map(|(key, login)| login.auth.filter(|_| is_ours(&key))))
+    let logins =
+        file.auths.into_iter().filter_map(|(key, login)| Some((closeness(&key, name)?, login.auth?)));
+    Ok(logins.max_by_key(|(closeness, _)| *closeness).map(|(_, auth)| auth))
+}
+
+/// The length of the namespace in a login's key, if that login is for this image. The path of a URL is no namespace.
+fn closeness(key: &str, name: &ImageName) -> Option<usize> {
+    let bare = key.trim_start_matches("https://").trim_start_matches("http://");
+    let (host, path) = bare.split_once('/').unwrap_or((bare, ""));
+    let path = if bare != key || matches!(path, "v1/" | "v2/") { "" } else { path.trim_end_matches('/') };
+    let is_host = host == name.registry || (name.registry == DOCKER_HUB && host == "index.docker.io");
+    (is_host && std::path::Path::new(&name.repository).starts_with(path)).then_some(path.len())
 }
 
 /// Clouds serve a machine's credentials at such addresses, and it is a job's author who names the registry.
@@ -219,6 +267,48 @@ mod tests {
     fn link_local_addresses_are_recognised() {
         let hosts = ["169.254.0.1", "::ffff:169.254.0.1", "fe80::1", "10.0.0.1", "registry.example.com"];
         assert_eq!(hosts.map(is_link_local), [true, true, true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn a_tag_is_resolved_through_redirects_with_its_namespaces_login_and_without_a_digest_header() {
+        use axum::response::Redirect;
+        const MANIFEST: &str = r#"{"schemaVersion": 2}"#;
+        let serve = async |router: axum::Router| {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let host = listener.local_addr().unwrap().to_string();
+            tokio::spawn(axum::serve(listener, router).into_future());
+            host
+        };
+        let anonymous =
+            async |headers: HeaderMap| if headers.contains_key(AUTHORIZATION) { "" } else { MANIFEST };
+        let store =
+            axum::Router::new().route("/a", get(Redirect::temporary("/b"))).route("/b", get(anonymous));
+        let store = serve(store).await;
+        let private = async move |headers: HeaderMap| {
+            let login = headers.get(AUTHORIZATION).filter(|value| *value == "Basic right");
+            login.map(|_| Redirect::temporary(&format!("http://{store}/a"))).ok_or(StatusCode::UNAUTHORIZED)
+        };
+        let router = axum::Router::new()
+            .route("/v2/vision/xy/manifests/1", get(private))
+            .route("/v2/page/manifests/1", get("<html>"))
+            .route("/v2/loop/manifests/1", get(Redirect::temporary("/v2/loop/manifests/1")));
+        let (host, file) = (serve(router).await, tempfile::NamedTempFile::new().unwrap());
+        let logins = [("", "a"), ("/speech", "b"), ("/vision", "right"), ("/vision/x", "c")]
+            .map(|(path, auth)| format!(r#""{host}{path}": {{"auth": "{auth}"}}"#));
+        std::fs::write(&file, format!(r#"{{"auths": {{{}}}}}"#, logins.join(","))).unwrap();
+        let (plain_http, auth_file) = (vec![host.clone()], Some(file.path().into()));
+        let config = RegistriesConfig { plain_http, auth_file, ..RegistriesConfig::default() };
+        let secrets = crate::secrets::Secrets::new(None);
+        let refused = |why| Err(Unresolved::Refused(format!("{host} {why}")));
+        for (path, expected) in [
+            ("vision/xy", Ok(digest_of(MANIFEST.as_bytes()))),
+            ("page", refused("sent neither a digest nor a manifest")),
+            ("loop", refused("redirects more than 3 times")),
+        ] {
+            let name = ImageName::parse(&format!("{host}/{path}:1")).unwrap();
+            assert_eq!(digest(&config, &*secrets, &name).await, expected);
+        }
+        assert_eq!(closeness("https://index.docker.io/v1/", &ImageName::parse("python").unwrap()), Some(0));
     }
 
     /// Debian's registry, which the system tests use, has no token service of its own.

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use starling_base::{Instant, Span, WallTime};
+use starling_model::architecture;
 use starling_model::gpu_share::{self, Sharing, WHOLE};
 use starling_model::partition_limits::{self, LABEL_PREFIX, PartitionRefusal};
 use starling_model::partitions::{Needs, NodeSet};
@@ -116,6 +117,7 @@ pub(super) fn needs_capacity(spec: &JobSpec) -> bool {
     let wish = &spec.placement;
     let any = !(wish.regions.is_empty() && wish.zones.is_empty() && wish.labels.is_empty());
     let needs_version = spec.files.is_some() || !spec.secrets.is_empty() || !spec.requirements.is_empty();
+    let any = any || architecture::of_image(spec).is_some();
     any || !wish.compliance.is_empty() || wish.price_max_milli.is_some() || needs_version
 }
 
@@ -180,6 +182,10 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
         partition_limits::refusal(spec, &capacity.labels, accepts)
     {
         no(Reason::Label { key: format!("{LABEL_PREFIX}{partition}"), wanted, have: Some(allowed) })?;
+    }
+    if let have @ Some(_) = architecture::mismatch(spec, capacity, accepts) {
+        let wanted = architecture::of_image(spec).unwrap_or_default().into();
+        no(Reason::Label { key: architecture::VARIABLE.into(), wanted, have })?;
     }
     let mut lacks_share = false;
     for unmet in super::requirements::unmet(spec, capacity, accepts) {

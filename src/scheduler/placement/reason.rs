@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, MilliCpu, PeerName, Span};
+use starling_model::architecture;
 use starling_model::partition_limits::LABEL_PREFIX;
 use starling_model::report::pod_terms;
 
@@ -269,6 +270,7 @@ impl Reason {
             Self::Label { key, .. } if key.starts_with(LABEL_PREFIX) => "partition",
             Self::Label { key, .. } if key == pod_terms::NEEDS_IMAGE => "needs-image",
             Self::Label { key, .. } if key == pod_terms::DISK => "ephemeral-storage",
+            Self::Label { key, .. } if key == architecture::VARIABLE => "architecture",
             Self::Label { .. } => "label",
             Self::Partition { .. } => "partition",
             Self::Feature { .. } => "feature",

@@ -1,7 +1,9 @@
 //! Tests where jobs with volumes or minimum driver versions may run.
 
 use starling_model::access::AllowedTenants;
+use starling_model::architecture;
 use starling_model::drivers::{Version, Versions};
+use starling_model::report::pod_terms::PodTerms;
 use starling_model::report::{BuildReport, MemberView};
 use starling_model::requirements::WIRE_REQUIREMENTS;
 
@@ -41,6 +43,34 @@ fn every_model_that_a_job_could_get_must_meet_its_minimum() {
     assert_eq!(
         against("resources: {gpu: T4}\nmin_driver: 470"),
         "driver: reports no driver version for its T4 nodes, but the job needs 470 or newer"
+    );
+}
+
+#[test]
+fn an_image_must_be_built_for_some_node_that_the_job_could_get() {
+    let mut site = site();
+    let known = [("H100", Some("arm64")), ("L4", Some("amd64")), ("T4", None)];
+    let architectures = known.map(|(model, list)| (model.into(), list.map(Into::into))).into();
+    capacity(&mut site, |c| assert!(PodTerms { architectures, ..PodTerms::default() }.write(c)));
+    for (gpu, image, fits) in [
+        ("H100", "amd64", false),
+        ("H100", "amd64,arm64", true),
+        ("[H100, L4]", "amd64", true),
+        ("T4", "s390x", true),
+    ] {
+        let mut spec = job(&format!("resources: {{gpu: {gpu}}}"));
+        spec.env.insert(architecture::VARIABLE.into(), image.into());
+        let expected: &[&str] = if fits { &[] } else { &["architecture"] };
+        assert_eq!(codes(&rows(&spec, vec![site.clone()])[0]), expected, "{gpu} {image}");
+    }
+}
+
+#[test]
+fn a_maker_stands_for_its_models() {
+    assert_eq!(against("resources: {gpu: NVIDIA}"), "");
+    assert_eq!(
+        against("resources: {gpu: [MI210, AMD, B300]}"),
+        "gpu-model: wants AMD or B300, has H100, L4, T4"
     );
 }
 

@@ -6,9 +6,9 @@ use axum::Json;
 use axum::extract::State;
 use starling_base::PeerName;
 use starling_client::documents::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
-use starling_model::JobSpec;
 use starling_model::image::ImageName;
 use starling_model::input::words;
+use starling_model::{JobSpec, architecture};
 use starling_runtime::ImagePull;
 
 use super::input::Bounded;
@@ -20,11 +20,41 @@ pub(super) async fn pin(api: &Api, spec: &mut JobSpec) -> Option<String> {
     match api.handle.resolve_image(image).await {
         Ok(digest) => {
             spec.image_digest = digest;
-            None
+            note_architectures(api, spec).await
         }
         Err(why) => Some(format!(
             "{image} has no known digest, so each attempt runs what that tag names at its cluster: {why}"
         )),
+    }
+}
+
+fn mesh_architectures(api: &Api) -> String {
+    let view = api.handle.view();
+    let reports = view.members.values().filter_map(|member| member.report.as_ref()?.capacity.as_ref());
+    let labels = reports.filter_map(|report| report.labels.get(architecture::LABEL));
+    architecture::list(labels.flat_map(|label| label.split(',')))
+}
+
+/// Nearly every image runs on amd64, so a dry run waits for the registry only if the mesh has other CPUs.
+pub(super) async fn pin_for_dry_run(api: &Api, spec: &mut JobSpec) {
+    if spec.image.is_some() && !matches!(mesh_architectures(api).as_str(), "" | "amd64") {
+        Box::pin(pin(api, spec)).await;
+    }
+}
+
+/// Keeps the job off CPUs for which its image is not built. If those are unknown in a mixed mesh, it returns a warning.
+async fn note_architectures(api: &Api, spec: &mut JobSpec) -> Option<String> {
+    match api.handle.image_architectures(&spec.pinned_image()?).await {
+        Ok(all) => {
+            spec.env.extend(all.map(|all| (architecture::VARIABLE.into(), all)));
+            None
+        }
+        Err(why) => {
+            let all = mesh_architectures(api);
+            all.contains(',').then(|| {
+                format!("the image's CPU architecture is unknown, so the job may get any of {all}: {why}")
+            })
+        }
     }
 }
 

@@ -51,8 +51,9 @@ pub async fn submit(
 ) -> ApiResult<Response> {
     let received = wall_now();
     let named = Named::default();
-    let (spec, key) = read(&api, &headers, &body.0, &named).await?;
+    let (mut spec, key) = read(&api, &headers, &body.0, &named).await?;
     if query.dry_run {
+        super::images::pin_for_dry_run(&api, &mut spec).await;
         return Ok(Json(Box::pin(super::why::of_spec(&api, &spec)).await?).into_response());
     }
     let code = spec.code().copied();

@@ -6,7 +6,7 @@ use starling_base::{Epoch, Home, PeerName, WallTime};
 use starling_model::feature::Feature;
 use starling_model::partition_limits::placement_script;
 use starling_model::spec::{JobSpec, Resources, Run};
-use starling_model::{JobRecord, JobState};
+use starling_model::{JobRecord, JobState, architecture};
 use starling_scheduler::placement::{Deferral, START_MARGIN};
 
 /// What the jobs of one line have in common.
@@ -101,7 +101,7 @@ fn request(spec: &JobSpec) -> impl Serialize + '_ {
         groups,
         files,
         requirements,
-        // These two count only through `features`.
+        // These two count only through `features` and the image's architectures.
         secrets: _,
         env: _,
         // These two count only through `may_be_preempted`.
@@ -120,7 +120,8 @@ fn request(spec: &JobSpec) -> impl Serialize + '_ {
     let program = (*run == Run::Image, placement_script(run), image, image_digest);
     let files = files.as_ref().map(|f| (&f.datasets, &f.stage, &f.restricted));
     let size = (resources, nodes, groups, communication, max_runtime, spec.outlasts_site_limits());
-    let features: Vec<&str> = spec.features().map(Feature::name).collect();
+    let mut features: Vec<&str> = spec.features().map(Feature::name).collect();
+    features.extend(architecture::of_image(spec));
     let inputs = (data, data_sizes, files, features, requirements);
     (tenant, priority, spec.may_be_preempted(), on_lost_contact.grace, placement, size, program, inputs)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use starling_model::architecture;
 use starling_model::files::FilesSpec;
 use starling_model::options::OPTIONS_VARIABLE;
 use starling_model::partition_limits::placement_script;
@@ -91,12 +92,14 @@ impl Index {
 
 /// The parts of a spec that decide where it may run and what that takes; the rest is as in every key.
 fn key_of(spec: &JobSpec) -> JobSpec {
-    let options = spec.env.get_key_value(OPTIONS_VARIABLE);
+    let kept = [OPTIONS_VARIABLE, architecture::VARIABLE]
+        .into_iter()
+        .filter_map(|name| spec.env.get_key_value(name));
     JobSpec {
         name: String::new(),
         priority: 0,
         run: run_of(&spec.run),
-        env: BTreeMap::from_iter(options.map(|(name, value)| (name.clone(), value.clone()))),
+        env: BTreeMap::from_iter(kept.map(|(name, value)| (name.clone(), value.clone()))),
         workdir: None,
         checkpoint: None,
         warn: None,
@@ -127,6 +130,7 @@ fn alike(key: &JobSpec, spec: &JobSpec) -> bool {
         && key.tenant == spec.tenant
         && key.run == run_of(&spec.run)
         && key.image == spec.image
+        && architecture::of_image(key) == architecture::of_image(spec)
         && key.data == spec.data
         && key.data_sizes == spec.data_sizes
         && key.communication == spec.communication
