@@ -336,6 +336,15 @@ impl Driver for Commands {
         }
     }
 
+    async fn reassign(&self, id: u64, job: &Submission) -> Result<(), DriverError> {
+        let place = [format!("WorkDir={}", job.folder.display()), format!("StdOut={}", job.output.display())];
+        // Slurm would also rename a job that has started in its old folder, so the name comes last.
+        for [one, other] in [place, [format!("Comment={}", job.comment), format!("JobName={}", job.name)]] {
+            self.text("scontrol", &["update", &format!("JobId={id}"), &one, &other]).await?;
+        }
+        Ok(())
+    }
+
     async fn cancel(&self, id: u64, name: &str) -> Result<(), DriverError> {
         self.scancel(id, name, None).await
     }

@@ -254,6 +254,10 @@ pub trait Driver: Send + Sync + 'static {
     }
     /// Makes a batch job.
     async fn submit(&self, job: &Submission) -> Result<u64, SubmitError>;
+    /// Gives a pending job the name, comment and folder of this submission.
+    async fn reassign(&self, _id: u64, _job: &Submission) -> Result<(), DriverError> {
+        Err(DriverError("only Slurm's commands can change a job".into()))
+    }
     /// Ends a job, if it has this number *and* this name.
     async fn cancel(&self, id: u64, name: &str) -> Result<(), DriverError>;
     /// The same for a job that was submitted as this user.

@@ -14,6 +14,7 @@ mod folders;
 mod guesses;
 mod health;
 mod real_users;
+mod requeues;
 mod waits;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -466,11 +467,10 @@ impl Keeper {
     /// Says an end once, whoever told of it first.
     fn drop_live(&self, key: AttemptKey, ended: Ended) {
         let Some(live) = open(&self.live).remove(&key) else { return };
-        // Slurm's requeued copy could run nothing.
         let is_requeued =
             |job: &&NativeJob| job.restarts > 0 && job.state == NativeState::Pending && !live.cancelled;
         if let Some(job) = live.seen.as_ref().filter(is_requeued) {
-            self.cancel(key, job.id);
+            self.keep_requeued(key, job.id);
         }
         if live.announced { self.say_end(key, ended) } else { self.say_ended(key, ended) }
     }
@@ -582,6 +582,7 @@ impl Keeper {
     }
 
     fn seen_one(&self, key: AttemptKey, job: NativeJob, asked_at: Instant) {
+        let job = NativeJob { restarts: self.own_restarts(key, &job), ..job };
         {
             let mut all = open(&self.live);
             let Some(live) = all.get_mut(&key) else { return };

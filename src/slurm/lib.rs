@@ -373,13 +373,35 @@ impl Watch {
         }
     }
 
+    /// Gives an attempt the requeued batch job of the attempt before it, if there is one.
+    async fn reuse_requeued(&self, key: AttemptKey, submission: &driver::Submission) -> Option<u64> {
+        let (before, id) = self.keeper.take_requeued(key, &submission.options)?;
+        let reuse = async {
+            let job =
+                self.driver.job(id).await.ok()?.filter(|job| job.name == prepare::native_name(before))?;
+            let keeper = self.keeper.clone();
+            tokio::task::spawn_blocking(move || keeper.inherit(key, &job)).await.ok()?.ok()?;
+            let result = self.driver.reassign(id, submission).await;
+            result.inspect_err(|error| tracing::info!(%key, id, %error, "cannot reuse a requeued job")).ok()
+        };
+        if reuse.await.is_some() {
+            return Some(id);
+        }
+        let keeper = self.keeper.clone();
+        let _ = tokio::task::spawn_blocking(move || keeper.cancel(before, id)).await;
+        None
+    }
+
     /// Not cut short by a stop: what was begun at Slurm is noted.
     async fn carry_out(self, act: Act) {
         let Ok(_permit) = self.calls.acquire().await else { return };
         let keeper = self.keeper.clone();
         match act {
             Act::Submit(key, submission) => {
-                let result = self.driver.submit(&submission).await;
+                let result = match self.reuse_requeued(key, &submission).await {
+                    Some(id) => Ok(id),
+                    None => self.driver.submit(&submission).await,
+                };
                 let _ = tokio::task::spawn_blocking(move || keeper.submitted(key, result)).await;
             }
             Act::Ask(key, id) => match self.driver.job(id).await {

@@ -314,6 +314,12 @@ fn launcher(config: &SlurmConfig, dir: &Path, parts: u32) -> Vec<String> {
     vec!["/bin/sh".into(), "-c".into(), text]
 }
 
+/// The line by which a requeued batch job finds its present attempt, whose folder Slurm starts it in.
+pub(super) fn after_requeue(config: &SlurmConfig) -> String {
+    let (guard, attempts) = (quoted(&config.guard_path()), quoted(&config.attempts()));
+    format!("[ -z \"$SLURM_RESTART_COUNT\" ] || exec {guard} guard {attempts}/\"${{PWD##*/}}\"")
+}
+
 fn script(key: AttemptKey, config: &SlurmConfig, dir: &Path, user: Option<&UnixUser>) -> String {
     // Some ways of authenticating to slurmrestd ignore the user that a request names.
     let check = user.map_or_else(String::new, |UnixUser { name, uid, .. }| {
@@ -328,7 +334,9 @@ fn script(key: AttemptKey, config: &SlurmConfig, dir: &Path, user: Option<&UnixU
          export MASTER_ADDR MASTER_PORT STARLING_NATIVE_JOB_ID=\"$SLURM_JOB_ID\"\n\
          # The job does not inherit the peer's umask, or the locale in which the peer runs sbatch.\n\
          umask 022; unset LC_ALL\n\
+         {requeued}\n\
          exec {guard} guard {dir}\n",
+        requeued = after_requeue(config),
         peer = config.peer,
         guard = quoted(&config.guard_path()),
         dir = quoted(dir)

@@ -6,8 +6,12 @@ use starling_model::spec_input::parse_spec;
 use super::*;
 
 fn running(keys: &str) -> Desk {
+    running_as(&format!("{{run: x, {keys}}}"))
+}
+
+fn running_as(file: &str) -> Desk {
     let desk = Desk::new();
-    let spec = parse_spec(format!("{{run: x, {keys}}}").as_bytes()).expect("a job").spec;
+    let spec = parse_spec(file.as_bytes()).expect("a job").spec;
     desk.keeper.command(BackendCommand::Start(Box::new(start(key(1), spec))));
     desk.keeper.out.take_acts();
     open(&desk.keeper.live).get_mut(&key(1)).expect("it is known").kept.mark = "mark".into();
@@ -71,4 +75,33 @@ fn a_requeue_without_the_guards_report_waits_for_the_lease_like_a_failed_node() 
         assert_eq!(desk.ended(), Some(Outcome::Stopped(REQUEUED.into())));
         assert_eq!(desk.keeper.out.take_acts().contains(&Act::Cancel(key(1), 101)), !state.is_over());
     }
+}
+
+#[test]
+fn a_requeued_script_waits_for_the_next_attempt_and_is_cancelled_if_none_comes() {
+    let next = AttemptKey { epoch: key(1).epoch.next(), ..key(1) };
+    let requeued = [NativeJob { restarts: 1, ..job(1, NativeState::Pending) }];
+    for is_taken in [true, false] {
+        let desk = running_as("{run: \"#!/bin/sh\\n#SBATCH --requeue\\nx\"}");
+        desk.keeper.dir(key(1)).write_ended(&ended(Outcome::Stopped(REQUEUED.into()))).expect("writes");
+        desk.keeper.check(key(1));
+        desk.keeper.seen(&requeued, clock::now() + Span::secs(1));
+        assert_eq!(desk.ended(), Some(Outcome::Stopped(REQUEUED.into())));
+        assert_eq!(desk.keeper.out.take_acts(), []);
+        if is_taken {
+            assert_eq!(desk.keeper.take_requeued(next, &[("exclude".into(), "n1".into())]), None);
+            assert_eq!(desk.keeper.take_requeued(next, &[]), Some((key(1), 101)));
+        }
+        desk.keeper.seen(&requeued, clock::now() + Span::secs(100));
+        assert_eq!(desk.keeper.out.take_acts().contains(&Act::Cancel(key(1), 101)), !is_taken);
+    }
+}
+
+#[test]
+fn an_earlier_attempts_requeue_does_not_hide_how_this_one_ended() {
+    let desk = running("");
+    let cancelled = NativeJob { restarts: 1, ..job(1, NativeState::Cancelled) };
+    desk.keeper.inherit(key(1), &cancelled).expect("writes");
+    desk.list(&[cancelled]);
+    assert_eq!(desk.ended(), Some(Outcome::Cancelled));
 }

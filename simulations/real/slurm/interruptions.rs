@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::ground::Ground;
-use super::harness::{cli, ended, of_attempts, submit, succeeded, try_submit, until};
+use super::harness::{cli, ended, of_attempts, submit, succeeded, try_submit};
 use super::queues::ForeignLoad;
 use super::shared_site::SharedSite;
 
@@ -35,7 +35,9 @@ const REQUEUES: &str = r#"#!/bin/bash
 trap 'scontrol requeue $SLURM_JOB_ID || echo refused >>$1; exit 0' USR1
 trap '' TERM
 echo "run${SLURM_RESTART_COUNT:-0}" >>$1
-[ -n "$SLURM_RESTART_COUNT" ] || { sleep 100 & wait; }
+[ -e "saved-$SLURM_JOB_ID" ] && exec srun true
+touch "saved-$SLURM_JOB_ID"
+sleep 100 & wait
 "#;
 
 fn site(ground: &Ground, name: &'static str, settings: &str) -> SharedSite {
@@ -104,6 +106,8 @@ pub fn a_job_with_checkpoints_passes_through_a_time_limit(ground: &mut Ground) {
         train(&site, "single", "checkpoint: auto"),
         train(&site, "gang", "checkpoint: auto, nodes: 2, max_runtime: 7d"),
     ];
+    // It finishes after the time of the others' stop, and has nothing to save.
+    let just_fits = submit(state, "{run: sleep 48, checkpoint: auto}");
     let limit = "time limit of 1m in the Slurm partition short";
     for id in &jobs {
         assert_eq!(first_stop(&site, id), limit);
@@ -111,6 +115,7 @@ pub fn a_job_with_checkpoints_passes_through_a_time_limit(ground: &mut Ground) {
     for file in ["single.0", "gang.0", "gang.1"] {
         assert_eq!(site.wrote(file, "finished"), RESUMED, "{file}");
     }
+    assert_eq!(of_attempts(&succeeded(state, &just_fits), "outcome").len(), 1);
     // Without stored checkpoints, the limit ends the job both ways.
     assert_eq!(site.plain_end(&plain), "TIMEOUT");
     let job = ended(state, &script);
@@ -135,10 +140,5 @@ pub fn a_script_requeues_itself(ground: &mut Ground) {
         }
     }
     assert_eq!(first_stop(&site, &jobs[0].1), "requeued by Slurm");
-    until("Slurm's requeued copies are cancelled", || {
-        match site.cluster.text("squeue", &["-h", "-t", "CA"]) {
-            list if list.lines().count() == 2 => Ok(()),
-            list => Err(list),
-        }
-    });
+    assert_eq!(site.cluster.text("squeue", &["-h", "-t", "CA"]), "", "the requeued jobs were used");
 }

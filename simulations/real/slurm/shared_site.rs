@@ -31,6 +31,8 @@ impl SharedSite {
             let is_kept =
                 |line: &&str| !line.starts_with("PartitionName=") && !line.starts_with("PreemptMode=");
             let conf: String = usual.split_inclusive('\n').filter(is_kept).collect();
+            // A requeued job waits this long. Slurm's default is two minutes.
+            let conf = conf.replace("cred_expire=5", "cred_expire=30");
             fs::write(dir.join("slurm.conf"), conf + PARTITIONS).expect("written");
         };
         let cluster = Cluster::start_edited(&ground.folder("sites"), &ground.munge, name, 2, "", configure);

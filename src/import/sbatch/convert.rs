@@ -163,7 +163,7 @@ impl Conversion<'_> {
                 }
             }
             "requeue" => self.notes.push(d.says(
-                ": each run on Slurm has a new SLURM_JOB_ID, so name what the next one reads after STARLING_JOB_ID",
+                ": SLURM_JOB_ID changes if the job has to be submitted again, as at another cluster. STARLING_JOB_ID never changes",
             )),
             "tenant" => self.job["tenant"] = json!(value),
             "no-requeue" if starling_model::sbatch::allows_requeue(self.all) == Some(false) => {

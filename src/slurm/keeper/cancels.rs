@@ -28,6 +28,8 @@ pub(super) struct Cancels {
     left: BTreeMap<u64, (AttemptKey, Instant)>,
     /// Stopped attempts that may have a batch job of an unknown number: its comment, and until when it is looked for.
     unnumbered: BTreeMap<AttemptKey, (String, Instant)>,
+    /// Requeued batch jobs that the next attempt may take over.
+    pub requeued: BTreeMap<AttemptKey, super::requeues::Requeued>,
 }
 
 impl Cancels {
@@ -38,7 +40,7 @@ impl Cancels {
             .iter()
             .map(|(key, _)| *key)
             .chain(left)
-            .chain(self.unnumbered.keys().copied())
+            .chain(self.unnumbered.keys().chain(self.requeued.keys()).copied())
             .collect()
     }
 
@@ -56,13 +58,18 @@ pub(super) fn number_in(dir: &AttemptDir) -> Option<u64> {
 }
 
 impl Keeper {
-    /// Asks for a cancel. The number may be known from a list only.
-    pub(super) fn cancel(&self, key: AttemptKey, id: u64) {
+    /// The number may be known from a list only.
+    pub(super) fn save_number(&self, key: AttemptKey, id: u64) {
         let dir = self.dir(key);
         if number_in(&dir) != Some(id) {
             // Of a folder that is gone nothing can be kept.
             let _ = write_json_unsynced(&dir.file("native.json"), &id);
         }
+    }
+
+    /// Asks for a cancel.
+    pub(crate) fn cancel(&self, key: AttemptKey, id: u64) {
+        self.save_number(key, id);
         open(&self.cancels).under_way.insert((key, id));
         open(&self.cancels).unnumbered.remove(&key);
         self.out.act(Act::Cancel(key, id));
@@ -102,6 +109,7 @@ impl Keeper {
     /// it was made at about the time at which that list was asked for.
     pub(super) fn cancel_left(&self, jobs: &[NativeJob], asked_at: Instant) {
         self.cancel_listed(jobs, asked_at);
+        self.expire_requeued(asked_at);
         let (mut again, mut gone) = (Vec::new(), Vec::new());
         {
             let left = &mut open(&self.cancels).left;

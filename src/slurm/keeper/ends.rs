@@ -109,14 +109,17 @@ impl Keeper {
         // Whatever Slurm means to do with it under this number: its right to run is spent.
         let left =
             live.number().filter(|_| !native.as_ref().is_some_and(|n| n.state.is_over()) && !live.cancelled);
+        let is_requeued = native.as_ref().is_some_and(|n| n.state == NativeState::Pending);
         let why = native.and_then(|n| why_ended(&n, tidied)).or(late.then_some(None));
         if why.is_some() && left.is_some() {
             live.cancel();
         }
         drop(all);
         let Some(why) = why else { return };
-        if let Some(id) = left {
-            self.cancel(key, id);
+        match left {
+            Some(id) if is_requeued => self.keep_requeued(key, id),
+            Some(id) => self.cancel(key, id),
+            None => {}
         }
         let is_known = ended.outcome != Outcome::Stopped(BY_SCHEDULER.into());
         let outcome = match why.filter(|why| !is_known || *why == Outcome::Cancelled) {
