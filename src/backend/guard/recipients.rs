@@ -146,6 +146,15 @@ fn is_alive(id: &ProcessId) -> bool {
     processes::read(id.pid).is_some_and(|process| process.id == *id && !process.zombie)
 }
 
+/// Whether a process in this group has a handler for the signal, or one below such a process.
+pub(super) fn is_handled(leader: i32, signal: Signal) -> bool {
+    fn below(node: &Node, signal: Signal) -> bool {
+        node.handles(signal) && !node.is_launcher() || node.children.iter().any(|child| below(child, signal))
+    }
+    let all = processes::all();
+    all.iter().filter(|p| p.group == leader).any(|p| below(&Node::read(p.id, &all, 0), signal))
+}
+
 impl Delivery {
     /// Sends the notice to the rank whose process group has this leader, which must not be reaped yet.
     pub fn send(leader: i32, signal: Signal, is_final: bool) -> Self {

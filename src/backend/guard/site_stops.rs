@@ -13,6 +13,7 @@ use starling_model::Outcome;
 use starling_model::sbatch::REQUEUE_VARIABLE;
 
 use super::notice::Allowance;
+use super::recipients::is_handled;
 use super::{BY_SCHEDULER, Guard};
 use crate::allocation::{
     AllocationRules, AllocationState, PREEMPTED, PREEMPTION_NOTICE, REQUEUED, limit_words,
@@ -88,12 +89,26 @@ impl Guard {
             // An administrator may have raised the limit.
             self.plan_limit_stop();
             if let Some(stop) = self.site.limit.as_ref().filter(|stop| clock::now() + SKEW >= stop.at) {
-                self.interrupt(stop.outcome.clone(), Allowance::within(stop.margin), now);
+                match self.has_nothing_to_save() {
+                    true => self.site.limit = None,
+                    false => self.interrupt(stop.outcome.clone(), Allowance::within(stop.margin), now),
+                }
             }
         }
         if self.stopping.is_none() && self.asked_for_requeue() {
             self.interrupt(Outcome::Stopped(SELF_REQUEUED.into()), Allowance::at_once(self.spec.notice), now);
         }
+    }
+
+    /// The job has saved nothing, and a notice would only kill it. It may yet finish before the limit.
+    fn has_nothing_to_save(&self) -> bool {
+        let files =
+            super::checkpoints::share(&self.spec).and_then(|share| share.spool.folder().read_dir().ok());
+        let listens = |rank: &super::Rank| is_handled(rank.pid.as_raw_nonzero().get(), self.notice_signal());
+        self.spec.guards() == 1
+            && self.spec.warn_command.is_none()
+            && files.is_some_and(|mut files| files.next().is_none())
+            && !self.ranks.iter().any(listens)
     }
 
     fn asked_for_requeue(&self) -> bool {
