@@ -42,8 +42,8 @@ fn is_ready(server: SocketAddr) -> io::Result<bool> {
     stream.write_all(b"GET /readyz HTTP/1.1\r\nHost: kubernetes\r\nConnection: close\r\n\r\n")?;
     let mut status = [0; 12];
     stream.read_exact(&mut status)?;
-    // Some clusters refuse every anonymous request.
-    Ok(matches!(&status, b"HTTP/1.1 200" | b"HTTP/1.1 401" | b"HTTP/1.1 403"))
+    // A server that refuses anonymous requests does so on the wrong side of a partition too.
+    Ok(&status == b"HTTP/1.1 200")
 }
 
 /// A pod without a service account token does not have the cluster's CA either.
