@@ -3,24 +3,33 @@
 //! As on QUIC, the server shows strangers only its nameless certificate. After the handshake the
 //! client sends its store id. If the server admits it, the server sends its own store id, its named
 //! certificate and a signature over this TLS session, so the client knows which member it reached.
+//!
+//! Both ends add padding that fills a packet. A path that silently drops large packets then fails the handshake, and the
+//! caller takes QUIC, which finds the path's packet size by itself.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use rustls::ConnectionCommon;
+use rustls::{CommonState, ConnectionCommon};
 use rustls_pki_types::{CertificateDer, ServerName};
 use starling_base::{PeerName, StoreId};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::{Net, certs, tls};
 
-const ALPN: &[u8] = b"starling-data/1";
+/// A protocol's name with padding, and its name without, which is all that older peers know.
+type Protocol = [&'static [u8]; 2];
+
+const DATA: Protocol = [b"starling-data/2", b"starling-data/1"];
 /// Marks a connection that carries requests for inference services.
-const SERVICES_ALPN: &[u8] = b"starling-services/1";
+const SERVICES: Protocol = [b"starling-services/2", b"starling-services/1"];
+/// It fills a jumbo frame, and fits into TCP's first window, so it costs no round trip.
+const PADDING: &[u8] = &[0; 9_216];
+const STALLS: &str = "it connects and then stalls, so the path may drop large packets: check its MTU";
 /// Keeps this signature from being valid anywhere else.
 const CONTEXT: &str = "data";
 const SIGNATURE_BYTES: usize = 64;
@@ -34,9 +43,22 @@ fn refused(why: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why.to_string())
 }
 
+fn speaks(session: &CommonState, names: &[&[u8]]) -> bool {
+    session.alpn_protocol().is_some_and(|name| names.contains(&name))
+}
+
+fn padding(session: &CommonState) -> &'static [u8] {
+    if speaks(session, &[DATA[0], SERVICES[0]]) { PADDING } else { &[] }
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
 /// A value that both ends of one TLS session, and nobody else, can compute.
 fn binding<D>(session: &ConnectionCommon<D>) -> io::Result<[u8; 32]> {
-    if !matches!(session.alpn_protocol(), Some(ALPN | SERVICES_ALPN)) {
+    if !speaks(session, &DATA) && !speaks(session, &SERVICES) {
         return Err(refused("the other side is not a peer's data service"));
     }
     session.export_keying_material([0; 32], b"EXPORTER-starling-data", None).map_err(refused)
@@ -44,7 +66,7 @@ fn binding<D>(session: &ConnectionCommon<D>) -> io::Result<[u8; 32]> {
 
 /// Whether the other end made this connection with [`Net::connect_tcp_for_services`].
 pub fn carries_services(stream: &MemberStream) -> bool {
-    stream.get_ref().1.alpn_protocol() == Some(SERVICES_ALPN)
+    speaks(stream.get_ref().1, &SERVICES)
 }
 
 impl Net {
@@ -63,12 +85,12 @@ impl Net {
         self.in_time(async {
             let identity = self.identity();
             let mut config = tls::server_for_members(identity).map_err(refused)?;
-            config.alpn_protocols = vec![ALPN.to_vec(), SERVICES_ALPN.to_vec()];
+            config.alpn_protocols = DATA.into_iter().chain(SERVICES).map(Vec::from).collect();
             stream.set_nodelay(true)?;
             let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
             let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
             let session = stream.get_ref().1;
-            let binding = binding(session)?;
+            let (binding, padding) = (binding(session)?, padding(session));
             let certificate = session.peer_certificates().and_then(<[_]>::first);
             let proven =
                 identity.prove(certificate.ok_or_else(|| refused("no certificate"))?).map_err(refused)?;
@@ -78,10 +100,10 @@ impl Net {
             let named = identity.issued().named;
             let length = u16::try_from(named.len()).map_err(refused)?.to_be_bytes();
             let signature = identity.sign_bytes(CONTEXT, &binding);
-            stream
-                .write_all(&[&self.shared.config.store.0[..], &signature, &length, &named].concat())
+            send(&mut stream, &[&self.shared.config.store.0[..], &signature, &length, &named].concat())
                 .await?;
-            stream.flush().await?;
+            stream.read_exact(&mut vec![0; padding.len()]).await?;
+            send(&mut stream, padding).await?;
             Ok((proven.name, stream.into()))
         })
         .await
@@ -90,19 +112,28 @@ impl Net {
     /// Connects to a member. All of its addresses are tried at once, because a firewall that drops
     /// packets gives no answer to wait for.
     pub async fn connect_tcp(&self, peer: &PeerName) -> io::Result<MemberStream> {
-        self.connect_tcp_with(peer, ALPN).await
+        self.connect_tcp_with(peer, DATA).await
     }
 
     /// Like [`Self::connect_tcp`], but the connection goes to the member's ingress and not to its data service.
     pub async fn connect_tcp_for_services(&self, peer: &PeerName) -> io::Result<MemberStream> {
-        self.connect_tcp_with(peer, SERVICES_ALPN).await
+        self.connect_tcp_with(peer, SERVICES).await
     }
 
-    async fn connect_tcp_with(&self, peer: &PeerName, alpn: &'static [u8]) -> io::Result<MemberStream> {
+    async fn connect_tcp_with(&self, peer: &PeerName, protocol: Protocol) -> io::Result<MemberStream> {
         let mut tries = JoinSet::new();
         for address in self.addresses(peer).into_iter().filter(|_| !self.shared.pool.blocked(peer)) {
             let (net, peer) = (self.clone(), peer.clone());
-            tries.spawn(async move { net.in_time(net.connect_at(&peer, address, alpn)).await });
+            tries.spawn(async move {
+                let mut secured = false;
+                let connected = net.in_time(net.connect_at(&peer, address, protocol, &mut secured)).await;
+                connected.map_err(|error| match error.kind() {
+                    io::ErrorKind::TimedOut | io::ErrorKind::UnexpectedEof if secured => {
+                        io::Error::new(io::ErrorKind::TimedOut, STALLS)
+                    }
+                    _ => error,
+                })
+            });
         }
         let mut failure = io::Error::other("no address is known");
         while let Some(tried) = tries.join_next().await {
@@ -118,20 +149,25 @@ impl Net {
         &self,
         peer: &PeerName,
         address: SocketAddr,
-        alpn: &[u8],
+        protocol: Protocol,
+        secured: &mut bool,
     ) -> io::Result<MemberStream> {
         let mut config = tls::client_for_members(self.identity()).map_err(refused)?;
-        config.alpn_protocols = vec![alpn.to_vec()];
+        config.alpn_protocols = protocol.map(Vec::from).into();
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let host = ServerName::try_from(certs::DNS_NAME).map_err(refused)?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(host, stream).await?;
-        let binding = binding(stream.get_ref().1)?;
-        stream.write_all(&self.shared.config.store.0).await?;
-        stream.flush().await?;
+        *secured = true;
+        let (binding, padding) = (binding(stream.get_ref().1)?, padding(stream.get_ref().1));
         let (mut store, mut signature) = (StoreId::default(), [0; SIGNATURE_BYTES]);
-        stream.read_exact(&mut store.0).await.map_err(|_| refused("it does not admit this peer"))?;
+        let admitted = async {
+            send(&mut stream, &self.shared.config.store.0).await?;
+            send(&mut stream, padding).await?;
+            stream.read_exact(&mut store.0).await
+        };
+        admitted.await.map_err(|_| refused("it does not admit this peer"))?;
         stream.read_exact(&mut signature).await?;
         let mut named = vec![0; stream.read_u16().await?.into()];
         stream.read_exact(&mut named).await?;
@@ -140,6 +176,7 @@ impl Net {
             return Err(refused(format!("another peer answers at {address}")));
         }
         self.admit(&proven, &store)?;
+        stream.read_exact(&mut vec![0; padding.len()]).await?;
         Ok(stream.into())
     }
 

@@ -23,6 +23,9 @@ use super::{DataParts, MayRelay, Serves, lock};
 
 /// While a member is reached by tunnel, TCP is tried again in the background at most this often.
 const RETRY_TCP_AFTER: Duration = Duration::from_secs(60);
+/// A fetch replaces its first TCP connection after this much silence. The new one tests the path, in time for a submit
+/// that waits a minute. It has the usual patience, because the holder may only be slow.
+const FIRST_STALL: Duration = Duration::from_secs(20);
 
 type Stream = Either<MemberStream, DuplexStream>;
 
@@ -32,6 +35,8 @@ pub(super) struct Routes {
     pub bandwidth: Arc<Bandwidth>,
     pub transfers: Arc<Transfers>,
     pub may_relay: MayRelay,
+    /// [`FIRST_STALL`], which a test shortens.
+    pub first_stall: Mutex<Duration>,
     tcp: bool,
     serves: Serves,
     runtime: Handle,
@@ -72,6 +77,7 @@ impl Routes {
             net,
             transfers,
             may_relay: parts.may_relay.clone(),
+            first_stall: FIRST_STALL.into(),
             tcp: parts.config.tcp,
             serves: parts.serves.clone(),
             runtime,
@@ -97,22 +103,28 @@ impl Routes {
     /// A member's store as a source for the fetch of a tree.
     pub fn source(self: &Arc<Self>, tree: TreeId, peer: &PeerName) -> Remote {
         // This flow is used only if the last caller has just left, and the fetch is about to stop.
-        self.remote_of(self.transfers.fetch(tree, &Flow::new(Class::Prefetch, "default", "files")), peer)
+        let transfer = self.transfers.fetch(tree, &Flow::new(Class::Prefetch, "default", "files"));
+        self.remote_of(transfer, peer, Some(*lock(&self.first_stall)))
     }
 
     /// A member's store, for a transfer of its own.
     pub fn remote(self: &Arc<Self>, peer: &PeerName, flow: &Flow) -> Remote {
-        self.remote_of(self.transfers.begin(Kind::Passing, flow), peer)
+        self.remote_of(self.transfers.begin(Kind::Passing, flow), peer, None)
     }
 
     pub async fn check_tcp(&self, peer: &PeerName) -> Result<(), String> {
         self.connect_tcp(peer).await.map(drop)
     }
 
-    fn remote_of(self: &Arc<Self>, transfer: Arc<Transfer>, peer: &PeerName) -> Remote {
-        let (routes, peer) = (self.clone(), peer.clone());
+    fn remote_of(
+        self: &Arc<Self>,
+        transfer: Arc<Transfer>,
+        peer: &PeerName,
+        first_stall: Option<Duration>,
+    ) -> Remote {
+        let (routes, peer, stall) = (self.clone(), peer.clone(), Mutex::new(first_stall));
         Remote::new(move || {
-            let connect = routes.clone().connect_for(transfer.clone(), peer.clone());
+            let connect = routes.clone().connect_for(transfer.clone(), peer.clone(), lock(&stall).take());
             let connecting = AbortOnDropHandle::new(routes.runtime.spawn(connect));
             async { connecting.await? }
         })
@@ -139,10 +151,14 @@ impl Routes {
         self: Arc<Self>,
         transfer: Arc<Transfer>,
         peer: PeerName,
+        stall: Option<Duration>,
     ) -> io::Result<Paced<Stream>> {
         let (stream, path) = self.connect(&transfer, peer.clone()).await?;
         let flow = lock(&transfer.state).leading.clone();
         let mut paced = self.bandwidth.connected(stream, &peer, path, &flow).await?;
+        if let Some(limit) = stall.filter(|_| paced.connection.path == Path::Tcp) {
+            paced.fail_after_stall(limit);
+        }
         paced.owner = Some(transfer.clone());
         let mut state = lock(&transfer.state);
         state.connections.push(paced.connection.clone());

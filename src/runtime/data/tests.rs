@@ -247,6 +247,47 @@ async fn without_tcp_the_quic_link_carries_the_tree_until_the_port_opens() {
 }
 
 #[tokio::test]
+async fn a_path_that_passes_only_the_small_packets_of_a_handshake_is_left_for_quic() {
+    use tokio::io::{AsyncReadExt, copy};
+    // So many bytes pass in each direction. If the path fails `midway`, its first connection gets further.
+    let stalling = async |up: u64, down: u64, midway: bool| {
+        let [a, b] = listening(["a", "b"]);
+        let (scan, behind, from) = (a.add(1).await, a.net.local_addr(), [&a]);
+        linked(&a, &b).await;
+        let path = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("binds");
+        lock(&b.book.0).insert(a.name.clone(), path.local_addr().expect("is bound"));
+        *lock(&b.data.0.routes.first_stall) = Duration::from_millis(200);
+        let mut first = midway.then_some(20_000);
+        tokio::spawn(async move {
+            while let Ok((near, _)) = path.accept().await {
+                let far = tokio::net::TcpStream::connect(behind).await.expect("connects");
+                let down = first.take().unwrap_or(down);
+                let (near, far) = (near.into_split(), far.into_split());
+                for (mut from, mut to) in [(near.0.take(up), far.1), (far.0.take(down), near.1)] {
+                    tokio::spawn(async move {
+                        let _ = copy(&mut from, &mut to).await;
+                        std::future::pending::<()>().await;
+                    });
+                }
+            }
+        });
+        let check = async {
+            until(|| !midway || b.connections().0 == 1).await;
+            b.data.check_tcp(&a.name).await
+        };
+        let (checked, fetched) = tokio::join!(check, b.fetch(&scan, &from));
+        assert!(checked.as_ref().is_err_and(|why| why.contains("MTU")), "{checked:?}");
+        fetched.expect("fetches");
+        assert_eq!(b.connections(), (midway.into(), 1));
+    };
+    tokio::join!(
+        stalling(4_000, u64::MAX, false),
+        stalling(u64::MAX, 4_000, false),
+        stalling(u64::MAX, 4_000, true)
+    );
+}
+
+#[tokio::test]
 async fn a_relay_carries_trees_both_ways() {
     let [a, b, _relay] = listening(["a", "b", "relay"]);
     a.net.block(&b.name);

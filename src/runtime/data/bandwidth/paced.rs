@@ -11,7 +11,7 @@ use starling_base::PeerName;
 use starling_model::flow::Class;
 use starling_model::transfer::Bottleneck;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::shaper::{Direction, GRANT_MIN};
 use super::wire::Quotas;
@@ -91,12 +91,34 @@ pub struct Paced<S> {
     may_receive: u64,
     /// Some grant has replaced the starting allowance, which was never charged.
     charged: [bool; 2],
+    /// How long nothing may move before a read fails, and when that is next.
+    stall: Option<(Duration, Pin<Box<Sleep>>)>,
 }
 
 impl<S> Paced<S> {
     pub(super) fn new(stream: S, bandwidth: Arc<Bandwidth>, connection: Arc<Connection>) -> Self {
         let (may_send, may_receive) = (GRANT_MIN, GRANT_MIN);
-        Self { stream, bandwidth, connection, owner: None, may_send, may_receive, charged: [false; 2] }
+        Self {
+            stream,
+            bandwidth,
+            connection,
+            owner: None,
+            may_send,
+            may_receive,
+            charged: [false; 2],
+            stall: None,
+        }
+    }
+
+    /// Makes a read fail once nothing has been sent or received for this long.
+    pub fn fail_after_stall(&mut self, limit: Duration) {
+        self.stall = Some((limit, Box::pin(sleep(limit))));
+    }
+
+    fn moved(&mut self) {
+        if let Some((limit, deadline)) = &mut self.stall {
+            deadline.as_mut().reset(Instant::now() + *limit);
+        }
     }
 
     fn poll_allowance(&mut self, cx: &Context<'_>, direction: Direction) -> Poll<io::Result<usize>> {
@@ -139,6 +161,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Paced<S> {
             buffer.advance(read);
             poll
         };
+        if poll.is_ready() {
+            this.moved();
+        } else if let Some((limit, deadline)) = &mut this.stall
+            && deadline.as_mut().poll(cx).is_ready()
+        {
+            let why = format!("nothing was sent or received for {limit:?}");
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, why)));
+        }
         let read = (buffer.filled().len() - before) as u64;
         this.may_receive = this.may_receive.saturating_sub(read);
         let mut status = lock(&this.connection.status);
@@ -170,6 +200,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Paced<S> {
         let allowed: Vec<IoSlice<'_>> = allowed.filter(|part| !part.is_empty()).collect();
         let written = ready!(Pin::new(&mut this.stream).poll_write_vectored(cx, &allowed))?;
         this.may_send -= written as u64;
+        this.moved();
         let mut status = lock(&this.connection.status);
         status.sent += written as u64;
         this.bandwidth.metrics.sent(status.class).inc_by(written as u64);

@@ -62,7 +62,7 @@ pub(super) fn check(probe: Option<Probe>, network: &Network) -> Vec<Finding> {
         // Another peer's `[data] tcp = false` looks the same from here as a firewall, and is no fault.
         let text =
             format!("files travel over UDP, which is slower, because TCP does not reach {}", few(failed));
-        let todo = "Unless those peers set `[data] tcp = false`, allow these TCP ports in the firewalls between the peers.";
+        let todo = "Unless those peers set `[data] tcp = false`, allow these TCP ports in the firewalls between the peers. Where a connection stalls, lower the MTU or let ICMP pass.";
         found.push(finding(Weight::Note, ABOUT, text, todo));
     }
     if found.is_empty() {
