@@ -17,7 +17,7 @@ pub fn of_machine(machine: &str) -> Option<&'static str> {
     Some(match machine {
         "x86_64" | "amd64" => "amd64",
         "aarch64" | "arm64" => "arm64",
-        "ppc64le" | "powerpc64" => "ppc64le",
+        "ppc64le" => "ppc64le",
         "loongarch64" | "loong64" => "loong64",
         "riscv64" => "riscv64",
         "s390x" => "s390x",
@@ -27,7 +27,15 @@ pub fn of_machine(machine: &str) -> Option<&'static str> {
 
 /// That of this binary.
 pub fn own() -> &'static str {
-    of_machine(std::env::consts::ARCH).unwrap_or(std::env::consts::ARCH)
+    let targets = [
+        ("amd64", cfg!(target_arch = "x86_64")),
+        ("arm64", cfg!(target_arch = "aarch64")),
+        ("ppc64le", cfg!(target_arch = "powerpc64")),
+        ("loong64", cfg!(target_arch = "loongarch64")),
+        ("riscv64", cfg!(target_arch = "riscv64")),
+        ("s390x", cfg!(target_arch = "s390x")),
+    ];
+    targets.into_iter().find_map(|(name, is_it)| is_it.then_some(name)).unwrap_or("other")
 }
 
 /// Those of the job's image, if its registry has named them.
