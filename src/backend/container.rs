@@ -115,6 +115,14 @@ pub fn is_remote() -> bool {
         .any(|host| host.starts_with("tcp:") || host.starts_with("ssh:"))
 }
 
+/// Whether the runtime's daemon may see other files than the peer, because one of them runs in a container or a snap.
+pub fn has_other_root(runtime: &Path) -> bool {
+    let is_contained = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+        || ["/.dockerenv", "/run/.containerenv"].iter().any(|mark| Path::new(mark).exists());
+    let has_daemon = !is_podman(runtime) || std::env::var_os("CONTAINER_HOST").is_some();
+    has_daemon && (is_contained || runtime.starts_with("/snap"))
+}
+
 fn uses_system_daemon(runtime: &Path) -> bool {
     let rootless = std::env::var_os("XDG_RUNTIME_DIR").map(|folder| Path::new(&folder).join("docker.sock"));
     !is_podman(runtime)

@@ -213,7 +213,7 @@ fn rank_spec(
         job_cache::offer(&mut env, common.cache);
         mounts.writable.extend_from_slice(common.cache);
     }
-    add_init(spec, &binary, &mut argv, &mut env);
+    add_init(spec, runtime, &binary, &mut argv, &mut env);
     for (folder, seen) in common.paths.mounts() {
         options.extend(["-v".into(), format!("{}:{}", folder.display(), seen.display())]);
     }
@@ -241,16 +241,19 @@ fn rank_spec(
 }
 
 /// Makes Starling the container's first process. A job that has not asked for a notice must run even where that fails.
-fn add_init(spec: &JobSpec, binary: &[binary::Mount], argv: &mut Vec<String>, env: &mut Env) {
+fn add_init(spec: &JobSpec, runtime: &Path, binary: &[binary::Mount], argv: &mut Vec<String>, env: &mut Env) {
     let wants_notice = spec.checkpoint.is_some() || spec.warn.is_some() || spec.options().warn_all;
     let is_public = |(file, _): &binary::Mount| file.metadata().is_ok_and(|meta| meta.mode() & 0o004 != 0);
-    if binary.is_empty() || !wants_notice && (container::is_remote() || !binary.iter().all(is_public)) {
+    // Only a shell can check inside the container that the binary is there.
+    let has_shell = argv.first().is_some_and(|program| program == SHELL);
+    let may_be_missing = container::is_remote() || !has_shell && container::has_other_root(runtime);
+    if binary.is_empty() || !wants_notice && (may_be_missing || !binary.iter().all(is_public)) {
         return;
     }
     let own = argv.clone();
     crate::guard::init::wrap(argv, env);
     call_loader(argv, binary);
-    if *argv != own && own.first().is_some_and(|program| program == SHELL) {
+    if *argv != own && has_shell {
         // A daemon that does not see one of the peer's files mounts an empty folder in its place.
         let tests: Vec<_> = binary.iter().map(|(_, seen)| format!("[ -f '{}' ]", seen.display())).collect();
         let script = format!("{} && exec {}; exec \"$@\"", tests.join(" && "), argv.join(" "));
