@@ -33,23 +33,47 @@ stage_deb() {
         grep -q '^ExecStart=/usr/bin/starling ' "$root/usr/lib/systemd/system/$file.service" ||
             fail "$file.service does not start the packaged binary"
     done
-    "$root/usr/bin/starling" config check "$root/etc/starling/starling.toml"
+    "$root/usr/bin/starling" config check "$root/usr/share/starling/starling.toml"
     demo_outside "$root/usr/bin/starling"
 }
 
-# Runs a peer and two Slurm nodes on NFS, in a virtual machine. STARLING_SCENARIOS may name some of the scenarios.
-stage_nfs() {
+# in_guest FILL PACKAGE...: runs the stage's folder of simulations/real in a virtual machine, after `FILL FOLDER BINARY`
+# has added to it. STARLING_SCENARIOS may name some of the scenarios.
+in_guest() {
     [[ $(id -u) == 0 && $(uname -m) == x86_64 ]] || { skip "the virtual machine needs root on x86-64"; return; }
-    PATH=$PATH:/usr/sbin hash debootstrap mkfs.ext4 2>/dev/null || install_packages debootstrap e2fsprogs
+    PATH=$PATH:/usr/sbin hash debootstrap mkfs.ext4 dpkg-shlibdeps 2>/dev/null || install_packages debootstrap e2fsprogs dpkg-dev
     [[ -n ${STARLING_BINARY:-} || -e $logs/programs ]] || stage_compile
-    local folder=$logs/guest code=0
-    cp -r simulations/real/nfs "$folder"
-    cp deploy/starling-slurm.service "$folder"
-    install --strip "${STARLING_BINARY:-$target/debug/starling}" "$folder/starling"
+    local folder=$logs/guest-$stage code=0
+    cp -r "simulations/real/$stage" "$folder"
+    cp simulations/real/guest.sh "$folder"
     tr ' ' '|' <<<"${STARLING_SCENARIOS:-}" >"$folder/selected"
-    deploy/virtual-machine "$folder" nfs-kernel-server slurmctld slurmd slurm-client munge jq sudo || code=$?
-    tally nfs <"$logs/$stage.log"
+    "$1" "$folder" "${STARLING_BINARY:-$target/debug/starling}"
+    deploy/virtual-machine "$folder" "${@:2}" || code=$?
+    tally "$stage" <"$logs/$stage.log"
     return "$code"
+}
+
+add_slurm_peer() {
+    cp deploy/starling-slurm.service "$1"
+    install --strip "$2" "$1/starling"
+}
+
+# The release is packaged by its own scripts.
+add_packages() {
+    local released
+    released=$(deploy/build-baseline)
+    git archive --prefix=release/ "$(<deploy/baseline)" deploy LICENSE | tar -x -C "$logs"
+    CARGO_TARGET_DIR=$1/old "$logs/release/deploy/build-deb" "$released"
+    CARGO_TARGET_DIR=$1/new deploy/build-deb "$2"
+}
+
+# Runs a peer and two Slurm nodes on NFS.
+stage_nfs() { in_guest add_slurm_peer nfs-kernel-server slurmctld slurmd slurm-client munge jq sudo; }
+
+# Installs and upgrades the Debian package, and runs jobs on the host, under podman and under Docker.
+stage_host() {
+    in_guest add_packages podman crun uidmap docker.io docker-cli docker-registry apparmor busybox-static jq sudo \
+        ca-certificates openssh-client
 }
 
 # python_tools NAME: installs the packages of NAME-requirements.txt in a virtual environment, and prints its folder.

@@ -15,22 +15,6 @@ scenarios=(
     a_second_login_node_cannot_use_the_state_folder
 )
 
-# submit [KEY: VALUE]... <SCRIPT
-submit() {
-    { printf '%s\n' "name: $job" "$@" 'run: |' '  set -e'; sed 's/^/  /'; } >job.yaml
-    starling submit job.yaml
-}
-
-same() { [[ $1 == "$2" ]] || { echo "expected '$2', but got '$1'"; return 1; }; }
-fails() { ! "$@"; }
-has_logged() { starling logs "$job" | grep "$1"; }
-
-# ends STATE ATTEMPTS
-ends() {
-    timeout 240 starling wait "$job" || [[ $1 != succeeded ]]
-    same "$(starling job "$job" --json | jq -r '"\(.state) \(.attempts | length)"')" "$*"
-}
-
 # Otherwise the other scenarios would prove nothing.
 the_mounts_share_locks_but_no_caches() {
     ls /on/n2

@@ -1,17 +1,7 @@
 # shellcheck shell=bash
 # A Slurm site in one guest. The login node and the nodes n1 and n2 each see /shared through an NFS mount of their own.
 
-export NO_COLOR=1 STARLING_STATE=/var/lib/starling
 machines=(login n1 n2)
-
-# eventually COMMAND...: gives up long before the mounts' caches expire.
-eventually() {
-    local limit=$((SECONDS + 180))
-    until "$@"; do
-        ((SECONDS < limit)) || { echo "this never succeeded: $*"; return 1; }
-        sleep 2
-    done
-}
 
 set_up() {
     local at

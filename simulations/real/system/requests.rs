@@ -26,7 +26,7 @@ fn only_the_greedy_job_fails(local: &str, mut spec: Value) {
     if finding["weight"] == "warn" {
         return println!("not tried: enforced requests: {}", finding["text"]);
     }
-    spec["resources"] = json!({ "cpus": 0.5, "memory": "32Mi" });
+    spec["resources"] = json!({ "cpus": 0.5, "memory": "64Mi" });
     let mut run = |script: &str| {
         spec["run"] = json!(script);
         submit(&peer.state, &spec.to_string())
@@ -50,7 +50,7 @@ fn only_the_greedy_job_fails(local: &str, mut spec: Value) {
         let job = ended(&peer.state, &run(&format!("{HOG}; {rest}")));
         assert_eq!(of_attempts(&job, "outcome")[0], json!({ "kind": "signaled", "value": 9 }), "{job:#}");
         let reason = job["reason"].to_string();
-        assert!(job["state"] == "failed" && reason.contains("killed for memory: it may take 32"), "{job:#}");
+        assert!(job["state"] == "failed" && reason.contains("killed for memory: it may take 64"), "{job:#}");
     }
     let killed = ended(&peer.state, &run("sh -c 'kill -9 $$'; exit $?"));
     assert!(killed["state"] == "failed" && !killed["reason"].to_string().contains("memory"), "{killed:#}");
@@ -80,7 +80,7 @@ fn without_cgroups_the_job_runs_and_both_it_and_the_operator_are_told() {
     let folder = tempfile::tempdir().expect("a folder");
     let (peer, finding) = start(folder.path(), "cgroups = false");
     assert_eq!(finding["weight"], "warn");
-    let id = submit(&peer.state, &json!({ "run": HOG, "resources": { "memory": "32Mi" } }).to_string());
+    let id = submit(&peer.state, &json!({ "run": HOG, "resources": { "memory": "64Mi" } }).to_string());
     succeeded(&peer.state, &id);
     let job = ended(&peer.state, &id).to_string();
     assert!(job.contains("cannot enforce CPU and memory requests: local.cgroups is false"), "{job}");
