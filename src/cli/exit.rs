@@ -198,7 +198,7 @@ impl From<starling_data::Error> for Failure {
 
 fn api_code(status: u16, code: &str) -> u8 {
     match (status, code) {
-        (_, "unreachable" | "stopping" | "untrusted") => UNREACHABLE,
+        (_, "unreachable" | "stopping" | "shut_out" | "untrusted") => UNREACHABLE,
         (_, INCOMPLETE_RESULT) => PARTIAL,
         (400 | 413 | 422, _) => USAGE,
         (404, _) => NOT_FOUND,

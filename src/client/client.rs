@@ -327,6 +327,7 @@ impl Client {
                 }
                 Unreachable(..) | Untrusted(..) => true,
                 Broken(..) => request.method().is_safe(),
+                Api(503, ref body) if body.code == "shut_out" => true,
                 Api(503, ref body) => request.method().is_safe() && body.code == "stopping",
                 _ => false,
             };

@@ -31,17 +31,24 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Any answer counts, because a busy peer is still there.
+    /// Any answer of a member counts, because a busy peer is still there.
     async fn probe(&self) -> Result<(), ClientFailure> {
         let request = Request::get("/healthz").header(header::HOST, "starling").body(Bytes::new());
         let request = request.map_err(|e| ClientFailure::Setup(e.to_string()))?;
-        let answered =
-            async { self.http.send(request, PROBE_WITHIN).await?.bytes(PROBE_BYTES_MAX, PROBE_WITHIN).await };
-        answered.await.map(drop).map_err(|error| match failure(&self.target, error) {
+        let answered = async {
+            let response = self.http.send(request, PROBE_WITHIN).await?;
+            let is_shut_out = response.headers().contains_key(crate::limits::SHUT_OUT_HEADER);
+            response.bytes(PROBE_BYTES_MAX, PROBE_WITHIN).await.map(|_| is_shut_out)
+        };
+        let is_shut_out = answered.await.map_err(|error| match failure(&self.target, error) {
             // The caller's own request has not been sent.
             ClientFailure::Broken(target, why) => ClientFailure::Unreachable(target, why),
             other => other,
-        })
+        })?;
+        match is_shut_out {
+            true => Err(ClientFailure::Unreachable(self.target.clone(), "its mesh refuses it".into())),
+            false => Ok(()),
+        }
     }
 }
 

@@ -261,6 +261,11 @@ fn another_member_at_a_peers_address_gets_no_token() {
     assert_eq!(laptop.run(&["--json", "whoami", "--peer", &address]).ok().json()["peer"], "beta");
 
     cli(&alpha.state, &["member", "remove", "--force", "beta"]).ok();
+    until("the removed peer turns users away", || {
+        let out = without_context("beta");
+        if out.code == 4 && out.err.contains("was removed") { Ok(()) } else { Err(format!("{out:?}")) }
+    });
+    assert_eq!(laptop.run(&["--json", "whoami"]).ok().json()["peer"], "alpha");
     login(&tls_address(alpha)).ok();
     assert_eq!(laptop.context()["known"]["removed"], json!([keys["beta"]]));
 }

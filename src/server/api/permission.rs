@@ -6,12 +6,14 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::handler::Handler;
-use axum::http::{Method, StatusCode};
+use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use starling_base::PeerName;
 use starling_client::documents::ErrorDocument;
+use starling_client::limits::SHUT_OUT_HEADER;
+use starling_model::report::Liveness;
 
 use super::access::Access;
 use super::limits::{self, Caller};
@@ -145,7 +147,25 @@ async fn identify(State(gate): State<Gate>, mut request: Request, next: Next) ->
     }
     let api = gate.api.with_access(Access::of_request(&gate.api, request.extensions()));
     request.extensions_mut().insert(api.clone());
-    limits::guard(State(api), request, next).await
+    let Some((peer, why)) = shut_out_by(&api) else { return limits::guard(State(api), request, next).await };
+    // It hears of no revoked token any more, and could only mislead a user.
+    let is_user = matches!(request.extensions().get(), Some(Caller::User(_)));
+    let mut response = if is_user && !["/healthz", "/metrics", "/v1/doctor"].contains(&request.uri().path()) {
+        let message = format!("{} reaches no other member, and {peer} refuses it: {why}", api.name);
+        let hint = "nothing was changed; ask another peer";
+        super::files::error(StatusCode::SERVICE_UNAVAILABLE, "shut_out", message, hint).into_response()
+    } else {
+        limits::guard(State(api), request, next).await
+    };
+    response.headers_mut().insert(SHUT_OUT_HEADER, HeaderValue::from_static("true"));
+    response
+}
+
+/// A member that refuses this peer, and its reason, if no member accepts it. A removed peer learns no more than that.
+fn shut_out_by(api: &Api) -> Option<(PeerName, String)> {
+    let view = api.handle.view();
+    let is_alone = view.members.values().all(|m| m.peer == api.name || m.liveness != Liveness::Alive);
+    is_alone.then(|| api.handle.refusals())?.into_iter().find(|(peer, _)| view.members.contains_key(peer))
 }
 
 async fn enforce(State(gate): State<Gate>, request: Request, next: Next) -> Response {
