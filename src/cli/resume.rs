@@ -58,6 +58,7 @@ async fn place(
     loop {
         let mut changes = ResumeRequest::default();
         (changes.max_runtime, changes.retries) = (args.max_runtime.clone(), args.retries);
+        changes.memory.clone_from(&args.memory);
         changes.code = upload.as_ref().map(Uploaded::code);
         let code = changes.code.or_else(|| job.spec.as_ref()?.code().copied());
         let (path, body) = (format!("/v1/jobs/{target}/resume"), json!(changes).to_string());
@@ -123,6 +124,7 @@ pub fn hint(job: &JobDetails) -> String {
         Some(Outcome::TimedOut) => {
             "--max-runtime gives it more time; a job that is run with --on-time-limit continue goes on by itself"
         }
+        Some(Outcome::Signaled(9)) => "--memory gives it more memory; --workdir . brings changed code",
         _ => "--workdir . brings changed code",
     };
     format!("continue from its checkpoint with: starling resume {} ({more})", job.id.short())

@@ -178,6 +178,9 @@ pub struct ResumeArgs {
     /// New time limit for each attempt, such as 2h
     #[arg(long, value_name = "TIME")]
     pub max_runtime: Option<String>,
+    /// New memory on each node, such as 64Gi
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<String>,
     /// How often to retry the job if it fails (default: as before)
     #[arg(long, value_name = "N")]
     pub retries: Option<u32>,

@@ -267,6 +267,9 @@ pub struct ResumeRequest {
     /// How often to retry the job if it fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retries: Option<u32>,
+    /// The memory on each node, such as `64Gi`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<String>,
 }
 
 #[cfg(test)]

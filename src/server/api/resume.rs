@@ -13,7 +13,7 @@ use starling_base::JobId;
 use starling_client::documents::{ResumeRequest, SubmitDocument, wall_now};
 use starling_model::files::{Role, StoredTree};
 use starling_model::report::Liveness;
-use starling_model::sbatch::batch_script;
+use starling_model::sbatch::{self, batch_script};
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::api::ClientError;
 use tokio::time::Instant;
@@ -144,6 +144,9 @@ fn apply(api: &Api, changes: &ResumeRequest, spec: &mut JobSpec) -> ApiResult<()
     if let Some(limit) = &changes.max_runtime {
         file["max_runtime"] = json!(limit);
     }
+    if let Some(memory) = &changes.memory {
+        file["resources"] = json!({ "memory": memory });
+    }
     let read =
         input::submission(&HeaderMap::new(), file.to_string().as_bytes(), &api.handle.spec_defaults())?.spec;
     let invalid = |mistake: String| Err(ApiError::InvalidSpec(vec![mistake]));
@@ -152,6 +155,13 @@ fn apply(api: &Api, changes: &ResumeRequest, spec: &mut JobSpec) -> ApiResult<()
         return invalid(format!("max_runtime: must be longer than the job's warn.before, which is {before}"));
     }
     (spec.retries, spec.max_runtime) = (read.retries, read.max_runtime.or(spec.max_runtime));
+    if changes.memory.is_some() {
+        let (lines, _) = sbatch::directives(batch_script(&spec.run).unwrap_or_default());
+        if !spec.groups.list.is_empty() || !lines.is_empty() {
+            return invalid("memory: the job's groups or #SBATCH lines decide it; resume without it".into());
+        }
+        spec.resources.memory = read.resources.memory;
+    }
     let Some(code) = changes.code else { return Ok(()) };
     if spec.requirements.mounts.iter().any(|mount| mount.upload.is_some()) {
         return invalid(
