@@ -133,7 +133,12 @@ impl Spool {
         times.apply(&source)?;
         let spool = self.open(SPOOL)?;
         spool.set(RESUMED, &(resumed || spool.get(RESUMED) == Some(true)))?;
-        source.survey(Limits::NONE)?.note_as_saved(&spool)
+        self.note_as_restored()
+    }
+
+    /// Takes the files as they are now for the restored ones, so that a change of their owner is no new checkpoint.
+    pub fn note_as_restored(&self) -> io::Result<()> {
+        self.source()?.survey(Limits::NONE)?.note_as_saved(&self.open(SPOOL)?)
     }
 
     /// Creates the kept folders, before [`Self::restored`]. This is only for a job without code: a script may take the

@@ -129,6 +129,26 @@ fn a_plain_job_has_its_folder_its_threads_and_its_notice_in_a_container() {
     }
 }
 
+#[test]
+fn restored_files_belong_to_the_containers_user_also_after_a_resume_with_more_memory() {
+    let podman = match Podman::make() {
+        Ok(podman) => podman,
+        Err(why) => return eprintln!("not tried: images under podman: {why}"),
+    };
+    let mut alpha = peer(&podman);
+    alpha.tables += "[jobs]\ncontainer_options = ['--user=1234']\n";
+    let mesh = Mesh::start([alpha]);
+    let state = mesh.state("alpha");
+    let script = "cd $CHECKPOINT_PATH; [ -e last ] && exec busybox chmod 644 last; \
+                  echo 1 >last; $STARLING_BIN checkpoint commit; exit 3";
+    let first = submit(state, &image(&format!("checkpoint: auto\nretries: 0\nrun: {}", json!(script))));
+    assert_eq!(ended(state, &first)["attempts"][0]["outcome"], exited(3));
+    assert_eq!(cli(state, &["resume", &first, "--memory", "lots"]).code, 2);
+    let next = cli(state, &["--json", "resume", &first, "--memory", "200Mi"]).ok().json();
+    let job = succeeded(state, next["id"].as_str().expect("an id"));
+    assert_eq!(job["spec"]["resources"]["memory"], 200 << 20, "{job:#}");
+}
+
 /// The peer dies and does not come back: the guard ends the container at its deadline.
 #[test]
 fn a_container_does_not_outlive_its_lease() {

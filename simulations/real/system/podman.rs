@@ -91,7 +91,7 @@ impl Podman {
         let root = this.folder.path().join("image/bin");
         fs::create_dir_all(&root).expect("a folder");
         fs::copy(&busybox, root.join("busybox")).expect("copied");
-        for tool in ["sh", "echo", "sleep", "cat", "touch"] {
+        for tool in ["sh", "echo", "sleep", "cat", "touch", "chown"] {
             std::os::unix::fs::symlink("busybox", root.join(tool)).expect("a link");
         }
         let archive = this.folder.path().join("image.tar");

@@ -11,6 +11,7 @@ use starling_protocol::data::Restore;
 use super::selection::{Baseline, declared, kept};
 use super::workspace::{failed, open_to_any_user};
 use super::{Workspace, blocking};
+use crate::container::ownership::give_to_image_user;
 use crate::isolation::real;
 
 /// A working folder that the peer may write to.
@@ -66,15 +67,27 @@ impl Workspace {
         Ok(Folder::User(folder))
     }
 
-    /// Moves the checked-out checkpoint to where the job expects it. All else must be in the folder by now.
-    pub(super) async fn finish_spool(
+    /// Moves any checked-out checkpoint to where the job expects it, and gives the folders to the job's user. All else
+    /// must be in them by now.
+    pub(super) async fn finish_folders(
         &self,
         start: &StartCommand,
         folder: Option<Folder>,
     ) -> Result<(), Error> {
         let (spool, spec) = (self.spool(start.key), start.spec.clone());
         let commits = matches!(start.restore, Restore::From { job_commits: true, .. });
+        let runtime = self.container_runtime.clone();
         blocking(move || {
+            let own = if let Some(Folder::Own(folder)) = &folder { Some(folder.clone()) } else { None };
+            let change_owner = |checkpoint: Option<PathBuf>| {
+                let folders: Vec<PathBuf> = own.clone().into_iter().chain(checkpoint).collect();
+                (runtime.as_ref().zip(spec.image.as_ref()))
+                    .is_some_and(|(runtime, image)| give_to_image_user(runtime, image, &folders))
+            };
+            if spec.checkpointing().is_none() {
+                change_owner(None);
+                return Ok(());
+            }
             let finish = || {
                 let paths = spec.options().checkpoint_paths;
                 if let Some(Folder::User(folder)) = &folder
@@ -93,11 +106,13 @@ impl Workspace {
                     spool.expect_commits()?;
                 }
                 spool.restored()?;
+                if change_owner(Some(spool.folder())) {
+                    spool.note_as_restored()?;
+                }
                 if !spec.files.as_ref().is_some_and(|files| files.has_outputs()) {
                     return Ok(());
                 }
-                let own = if let Some(Folder::Own(folder)) = folder { Some(folder) } else { None };
-                Baseline::record(&spool, own, declared(&spec), kept(&spec))
+                Baseline::record(&spool, own.clone(), declared(&spec), kept(&spec))
             };
             finish().map_err(|e| failed("restore the checkpoint from", spool.root(), &e))
         })

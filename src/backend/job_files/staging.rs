@@ -302,8 +302,8 @@ impl JobFiles {
         // The checkpoint comes first, so that the files which it shares with the outputs are here already.
         let checkpoint = self.restore(workspace, start, parts).await?;
         let outputs = self.restore_outputs(workspace, start, folder.as_ref(), parts).await?;
-        if workspace.shared && start.spec.checkpointing().is_some() {
-            workspace.finish_spool(start, folder).await.map_err(NotStaged::Failed)?;
+        if workspace.shared && (start.spec.checkpointing().is_some() || start.spec.image.is_some()) {
+            workspace.finish_folders(start, folder).await.map_err(NotStaged::Failed)?;
         }
         let data = self.datasets.stage(start, parts).await.map_err(NotStaged::Failed)?;
         let addresses = self.stage_addresses(start).await?;
