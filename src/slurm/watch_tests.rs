@@ -198,7 +198,8 @@ async fn what_is_asked_seldom_is_asked_no_more_often_while_it_fails() {
     desk.backend.keeper.seldom.age();
     let then = desk.report().await;
     assert!(then.nodes.is_empty() && then.closed.is_some_and(|why| why.contains("hidden")), "all are hidden");
-    assert_eq!(desk.backend.keeper.seldom.kill_wait(), Some(Span::secs(7)));
+    // The answers may have aged in the middle of a look, after its turn for this question.
+    wait_until("KillWait is known", || desk.backend.keeper.seldom.kill_wait() == Some(Span::secs(7))).await;
     // Of what it said once, an answer that does not tell it takes nothing back.
     *open(&desk.slurm.says_shown) = Ok(None);
     desk.backend.keeper.seldom.age();
