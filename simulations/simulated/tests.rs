@@ -403,6 +403,7 @@ fn fifty_peers_hold() {
 #[test]
 fn a_member_may_leave_with_the_outputs_of_an_expired_job() {
     holds(&run(4_300_000_953, &Fixed::default()));
+    holds(&run(4_300_011_377, &Fixed::default()));
 }
 
 #[test]

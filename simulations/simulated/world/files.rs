@@ -270,7 +270,12 @@ impl World {
         let lacks = |peer: &PeerName| {
             self.machines[self.index[peer]].core.as_ref().is_none_or(|core| core.hint(&record.id()).is_none())
         };
-        let expired_here = record.state.is_final() && record.homes().iter().any(|home| lacks(&home.peer));
+        // The record may have moved away from the one replica that has its tombstone.
+        let was_discarded = record.files.copies().any(|(stored, copy)| {
+            self.machines[self.index[&copy.holder.peer]].trees.discarded.contains(&stored.tree.id)
+        });
+        let expired_here =
+            record.state.is_final() && (was_discarded || record.homes().iter().any(|home| lacks(&home.peer)));
         let expired_after_moving = record.sealed.is_some() && self.users.buried.contains(&record.id());
         self.scenario.retain.is_some() && (expired_here || expired_after_moving || record.is_removed())
     }
