@@ -401,9 +401,11 @@ fn fifty_peers_hold() {
 }
 
 #[test]
-fn a_member_may_leave_with_the_outputs_of_an_expired_job() {
-    holds(&run(4_300_000_953, &Fixed::default()));
-    holds(&run(4_300_011_377, &Fixed::default()));
+fn members_leave_despite_expired_jobs_and_rebuilt_records() {
+    // In the last two, a mere promise refused a rebuilt record, and a stale copy waited for the dead member.
+    for seed in [4_300_000_953, 4_300_011_377, 4_300_015_119, 4_300_015_657] {
+        holds(&run(seed, &Fixed::default()));
+    }
 }
 
 #[test]

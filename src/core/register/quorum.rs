@@ -146,7 +146,10 @@ impl<P: Requester> Handler<'_, P> {
         };
         // A tombstone says that it has ended, whatever is held here. With lost disks or removed members no majority will ever say so.
         let lacks = |home: &&Home| {
-            op.forgotten.contains(&home.peer) || op.gone.contains(&home.peer) || self.members.disk_gone(home)
+            op.forgotten.contains(&home.peer)
+                || op.gone.contains(&home.peer)
+                || self.members.disk_gone(home)
+                || !op.forgotten.is_empty() && self.holds_up_removal(&op.key, home)
         };
         let buried = !op.sent_origin
             && op.purpose.role() != Role::Client
@@ -200,6 +203,16 @@ impl<P: Requester> Handler<'_, P> {
                 self.proposer.active.insert(op.id, op);
             }
         }
+    }
+
+    /// Whether a dead member's removal waits for an unfinished copy here, which in turn waits for that member.
+    fn holds_up_removal(&self, key: &RecordKey, home: &Home) -> bool {
+        let RecordKey::Job(job) = key else { return false };
+        let is_leaving = self.members.view.members.contains_key(&home.peer)
+            && !self.members.staying.members.contains_key(&home.peer);
+        is_leaving
+            && !self.members.home_alive(home)
+            && self.cx.acceptor.job(job).is_some_and(|record| !record.state.is_final())
     }
 
     fn is_home(&self, op: &Op<P>) -> bool {

@@ -274,10 +274,10 @@ impl Slot {
     }
 
     /// A member that is no home of a record must not end its generation by a word: either this disk has
-    /// accepted the seal, or one of the present homes says so. A forward pointer has no value to protect, and the record
-    /// may have moved many times since.
+    /// accepted the seal, or one of the present homes says so. A forward pointer or a mere promise has no value to
+    /// protect, and the record may have moved or been rebuilt since.
     fn hands_over_to(&self, from: &PeerName, next: &[Home]) -> bool {
         let sealed = self.value.as_ref().and_then(Value::sealed) == Some(next);
-        sealed || self.pointer.is_some() || self.homes().iter().any(|h| h.peer == *from)
+        sealed || self.value.is_none() || self.homes().iter().any(|h| h.peer == *from)
     }
 }
