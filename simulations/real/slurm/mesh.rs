@@ -511,8 +511,9 @@ pub fn the_peer_is_killed_in_the_middle(ground: &mut Ground) {
     let loc = mesh.loc.state.clone();
     let (starts, go) = (folder.join("starts"), folder.join("go"));
     let wait = format!("while [ ! -f {} ]; do sleep 0.1; done", go.display());
-    let ids: Vec<String> = (0..3).map(|_| submit(&loc, &noted(&starts, "alpha", "", &wait))).collect();
-    let gang = submit(&loc, &noted(&starts, "alpha", "nodes: 2\n", &wait));
+    // A slow restart must not use up the grace period.
+    let run = |more| submit(&loc, &noted(&starts, "alpha", more, &wait).replace("grace: 20s", "grace: 5m"));
+    let (ids, gang) = ([""; 3].map(run), run("nodes: 2\n"));
     until(
         "all run",
         || if lines(&starts).len() == 5 { Ok(()) } else { Err(format!("{:?}", lines(&starts))) },
