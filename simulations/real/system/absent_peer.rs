@@ -7,7 +7,7 @@ use starling_harness::{cli, ended, in_state, job, submit, succeeded, until};
 const PINNED: &str = "placement: {clusters: [gamma]}";
 
 fn mesh() -> Mesh {
-    let tables = "grace = \"5s\"\n[jobs]\nextend_grace = true\n";
+    let tables = "grace = \"15s\"\n[jobs]\nextend_grace = true\n";
     let mesh =
         Mesh::start(["alpha", "beta", "gamma"].map(|name| Plan { tables: tables.into(), ..Plan::new(name) }));
     cli(mesh.state("gamma"), &["tenant", "set", "default", "--cpus", "4"]).ok();
@@ -19,7 +19,7 @@ fn a_confined_job_outlasts_its_peer_unless_it_sets_a_grace_period() {
     let (folder, mut mesh) = (tempfile::tempdir().expect("a folder"), mesh());
     let (alpha, file) = (mesh.state("alpha").to_owned(), |name| folder.path().join(name));
     let [stays, cancelled] = ["stays", "cancelled"].map(|name| submit(&alpha, &beating(&file(name), PINNED)));
-    let set = submit(&alpha, &beating(&file("set"), &format!("{PINNED}\non_lost_contact: {{grace: 5s}}")));
+    let set = submit(&alpha, &beating(&file("set"), &format!("{PINNED}\non_lost_contact: {{grace: 15s}}")));
     in_state(&alpha, &set, &["running"]);
     extended(mesh.state("gamma"), 2);
 
