@@ -3,6 +3,7 @@
 mod claims;
 mod contact;
 mod linear_tests;
+mod regressions;
 mod scenarios;
 mod trace;
 mod world;
@@ -398,14 +399,6 @@ fn fifty_peers_hold() {
     }
     assert!(submitted.iter().all(|n| *n >= 20), "{submitted:?}");
     assert!(submitted.iter().sum::<usize>() >= 3 * 30, "{submitted:?}");
-}
-
-#[test]
-fn members_leave_despite_expired_jobs_and_rebuilt_records() {
-    // In the last two, a mere promise refused a rebuilt record, and a stale copy waited for the dead member.
-    for seed in [4_300_000_953, 4_300_011_377, 4_300_015_119, 4_300_015_657] {
-        holds(&run(seed, &Fixed::default()));
-    }
 }
 
 #[test]

@@ -509,9 +509,11 @@ impl Executor {
 
     /// One scheduling pass. With `one`, only that request is new and nothing was freed.
     fn decide(&mut self, cx: &mut Context, gates: &mut Gates, one: Option<AttemptKey>) {
-        if self.closed_for(cx.disk_full, gates.quota).is_some()
-            || gates.leases.fresh(cx.cfg, cx.now.mono).is_none()
-        {
+        if self.closed_for(cx.disk_full, gates.quota).is_some() {
+            // Nothing can start here, so other clusters get the quota that was kept for waiting requests.
+            return gates.quota.forget_wants();
+        }
+        if gates.leases.fresh(cx.cfg, cx.now.mono).is_none() {
             return;
         }
         self.offer_allocations(cx, gates);

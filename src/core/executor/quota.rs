@@ -13,8 +13,10 @@ use super::requests::QueuedRequest;
 use super::*;
 use crate::quota::{Room, TenantRoom};
 
-/// One pass checks at most this many quota-limited requests for whether they would fit.
+/// One pass checks this many quota-limited requests for whether they would fit.
 const HELD_MAX: usize = 32;
+/// Behind those, it checks the first of each tenant and size, up to this many in all.
+const CHECKED_MAX: usize = 256;
 
 /// What a request counts against a quota. GPU time is included only with `hours`.
 pub(super) fn amount_of(r: &Request, hours: bool) -> Amount {
@@ -192,7 +194,12 @@ impl Executor {
             gates.quota.forget_wants();
             promises.of.iter().for_each(|(tenant, amount)| gates.quota.pin(tenant, *amount));
         }
-        for key in held.iter().take(HELD_MAX) {
+        // A long line of requests that cannot start must not hide one that can.
+        let mut kinds = BTreeSet::new();
+        let checked = held.iter().enumerate().filter(|(at, key)| {
+            kinds.insert(self.sched.request(key).map(|r| (&r.tenant, r.ranks, &r.need))) || *at < HELD_MAX
+        });
+        for (_, key) in checked.take(CHECKED_MAX).collect::<Vec<_>>() {
             let Some(waiting) = self.requests.get(&key.job) else { continue };
             let tenant = waiting.claim.birth.tenant.clone();
             let Some(of) = room.0.get(&tenant) else { continue };

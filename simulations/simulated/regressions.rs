@@ -1,0 +1,21 @@
+//! Seeds of the default mix that once failed.
+
+use super::{Fixed, holds, run};
+
+#[test]
+fn members_leave_despite_expired_jobs_and_rebuilt_records() {
+    // In the last two, a mere promise refused a rebuilt record, and a stale copy waited for the dead member.
+    for seed in [4_300_000_953, 4_300_011_377, 4_300_015_119, 4_300_015_657] {
+        holds(&run(seed, &Fixed::default()));
+    }
+}
+
+#[test]
+fn a_drained_cluster_gives_back_the_quota_of_waiting_requests() {
+    holds(&run(4_400_000_382, &Fixed::default()));
+}
+
+#[test]
+fn a_small_job_gets_quota_behind_many_that_do_not_fit() {
+    holds(&run(4_400_001_704, &Fixed::default()));
+}
