@@ -14,7 +14,7 @@ stage_packages() {
         /usr/bin/python3:python3 shellcheck:shellcheck systemd-analyze:systemd promtool:prometheus chromium:chromium \
         chromedriver:chromium-driver podman:podman runc:runc busybox:busybox-static slurmctld:slurmctld slurmd:slurmd \
         sbatch:slurm-client slurmrestd:slurmrestd munged:munge curl:curl docker-registry:docker-registry skopeo:skopeo \
-        sudo:sudo prometheus-alertmanager:prometheus-alertmanager dpkg-shlibdeps:dpkg-dev; do
+        sudo:sudo prometheus-alertmanager:prometheus-alertmanager dpkg-shlibdeps:dpkg-dev ssh:openssh-client rsync:rsync; do
         PATH=$PATH:/usr/sbin command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
     done
     command -v cc >/dev/null || missing+=(libc6-dev)
@@ -78,7 +78,11 @@ stage_compile() {
 }
 
 # The binary of the released commit, for the rolling upgrade.
-stage_baseline() { deploy/build-baseline; }
+stage_baseline() {
+    deploy/build-baseline
+    [[ $(git show "$(<deploy/baseline):Cargo.toml" | grep '^version = ') != "$(grep '^version = ' Cargo.toml)" ]] ||
+        fail "this version has been released: raise it in Cargo.toml and deploy/helm/Chart.yaml"
+}
 
 # ---- Static checks
 
@@ -103,8 +107,10 @@ stage_python_lint() {
     tools=$(python_tools python-lint)
     mapfile -t files < <(find benches deploy docs simulations src -name '*.py' -not -path '*/target/*' | sort)
     "$tools/bin/ruff" check --no-cache "${files[@]}"
+    "$tools/bin/mypy" --cache-dir "$tools/strict-cache" --no-error-summary --strict src/python/starling_mesh
     # One at a time, because several scripts have the same name.
     for file in "${files[@]}"; do
+        [[ $file != src/python/starling_mesh/* ]] || continue
         "$tools/bin/mypy" --cache-dir "$tools/cache" --no-error-summary --ignore-missing-imports "$file"
     done
 }
@@ -166,6 +172,18 @@ stage_first_release() {
     STARLING_FIRST_RELEASE=$(deploy/build-baseline f094a8781ac9761d18abf42ba0fd612e59ac374a)
     export STARLING_FIRST_RELEASE
     suite system --ignored first_release
+}
+
+# The job runs as a tenant's user, who may not be able to enter the checkout.
+stage_notebooks() {
+    local tools code=0
+    tools=$(mktemp -d /var/cache/starling-notebooks.XXXXXX 2>/dev/null || mktemp -d "$(realpath "$target")/notebooks.XXXXXX")
+    chmod 755 "$tools"
+    /usr/bin/python3 -m venv "$tools" &&
+        "$tools/bin/pip" install --quiet --no-compile --requirement deploy/test.d/notebooks-requirements.txt &&
+        (STARLING_NOTEBOOK_PYTHON=$tools/bin/python suite system --ignored enter::tools::) || code=$?
+    rm -rf "$tools"
+    return "$code"
 }
 
 stage_smoke() { suite system one_peer:: three_peers::; }

@@ -1,6 +1,7 @@
 //! `starling get`: downloads a job's outputs, a checkpoint, or single files of them through any peer.
 
 mod layers;
+mod running;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,7 +36,8 @@ const SAVING_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
 struct Fetched {
     id: JobId,
     folder: String,
-    tree: TreeId,
+    /// None if every file came straight from the running job.
+    tree: Option<TreeId>,
     files: u64,
     bytes: u64,
     /// File content that travelled. Files that the folder already had do not.
@@ -265,11 +267,16 @@ async fn add_unfinished(
                 one.client.send(Method::POST, &format!("/v1/jobs/{}/live-files", job.id), body).await?;
             download.add(&one, LayerDocument::whole(tree.id)).await
         };
-        match live.await {
-            Ok(()) => say!("starling: job {id} is running, so a file that it is writing may be unfinished"),
-            Err(failure) => {
-                say!("starling: warning: cannot read the folder of job {id}: {}", plain(&failure.to_string()))
+        let fetched = match live.await {
+            // The peer cannot see the folder, or the files are too large to copy there first.
+            Err(first) if matches!(first.code(), exit::REFUSED | exit::UNKNOWN) => {
+                download.add_running(asking, &names).await.map_err(|second| format!("{first}; {second}"))
             }
+            copied => copied.map_err(|failure| failure.to_string()),
+        };
+        match fetched {
+            Ok(()) => say!("starling: job {id} is running, so a file that it is writing may be unfinished"),
+            Err(why) => say!("starling: warning: cannot read the folder of job {id}: {}", plain(&why)),
         }
     }
     let missing = download.missing();

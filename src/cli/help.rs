@@ -52,6 +52,13 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling slurm shims ~/slurm-shims",
         ]),
     ]),
+    ("Inside a job", &[
+        ("shell", &["starling shell --gpus 1", "starling shell --gpus 1 --max-runtime 2h -- ipython"]),
+        ("exec", &["starling exec train -- nvidia-smi", "starling exec train --rank 1"]),
+        ("port-forward", &["starling port-forward train 6006", "starling port-forward train 18888:8888"]),
+        ("ssh-config", &["starling ssh-config"]),
+        ("ssh", &["starling ssh train", "starling ssh --stdio train.starling"]),
+    ]),
     ("Data", &[
         ("logs", &["starling logs train --follow", "starling logs k3vq7m2a --tail 50 --stream stderr"]),
         ("checkpoint", &["starling checkpoint commit --wait", "starling checkpoint commit step-2000", "starling checkpoint reject train 2.14"]),

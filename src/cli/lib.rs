@@ -16,6 +16,7 @@ mod checkpoint;
 mod connect;
 mod data;
 mod dry_run;
+mod enter;
 mod events;
 pub mod exit;
 mod get;
@@ -60,6 +61,7 @@ mod trust;
 mod upload;
 mod usage;
 mod users;
+mod version;
 mod wait;
 mod watch;
 mod why;
@@ -89,6 +91,7 @@ use serde_json::Value;
 use starling_client::client::Client;
 use starling_history::time_zone::TimeZone;
 use starling_host::{GuardEntry, say};
+pub use version::describe_build;
 
 /// What the commands need from the binary. Each runs to its end and says how the process ends; none has
 /// an async runtime around it.
@@ -176,6 +179,7 @@ pub fn run(
     let command = match action {
         Action::Released(command) => command,
         Action::StorageChaos(args) => return storage_chaos(ChaosArgs { json: global.json, ..args }),
+        Action::SshConfig => return show(&global, enter::ssh::config(&global)),
         other => return ask(&global, other),
     };
     match command {
@@ -209,7 +213,7 @@ pub fn run(
 }
 
 fn parse(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Invocation, clap::Error> {
-    let command = help::command();
+    let command = help::command().version(version::text());
     let line = states::respell_filter(&command, line.into_iter().map(Into::into).collect());
     let parsed = command.try_get_matches_from(&line).and_then(|matches| Invocation::read(&matches));
     // A line that is valid without the verbs `rm` and `keep` has its released meaning, in which they name a job.
@@ -231,6 +235,9 @@ fn ask(global: &Global, action: Action) -> ExitCode {
             Action::Released(Command::Login(args)) => login::login(global, args).await,
             Action::Released(Command::Logout) => login::logout(global.context.as_deref()).await,
             Action::Released(Command::Context(command)) => login::context(global, command).await,
+            other if other.is_session() => {
+                Ok(connect::run(global, other).await.unwrap_or_else(enter::report))
+            }
             other => connect::run(global, other).await,
         }
     });
@@ -247,6 +254,10 @@ pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
         Action::Backup(args) => return Box::pin(backup::backup(asking, args)).await,
         Action::Restore(args) => return Box::pin(backup::restore(asking, args)).await,
         Action::Job(verb) => return Box::pin(retention::perform(asking, verb)).await,
+        Action::SetTenant(args, idle) => return Box::pin(tenants::set(asking, &args, Some(&idle))).await,
+        Action::Enter(command) => return Box::pin(enter::perform(asking, command)).await,
+        Action::Shell(args, flags) => return Box::pin(enter::shell(asking, args, flags)).await,
+        Action::SshConfig => return Err(Failure::usage("this command does not connect to a peer", "")),
         Action::StorageChaos(args) => Command::Chaos(args),
         Action::Released(command) => command,
     };
@@ -376,6 +387,12 @@ fn config_check(file: &Path) -> CommandResult {
 }
 
 fn show(global: &Global, reply: CommandResult) -> ExitCode {
+    // After a session, a write to a reader that has stopped may still hold the lock.
+    if let Some(silent) =
+        reply.as_ref().ok().filter(|reply| reply.document.is_null() && reply.text.is_empty())
+    {
+        return ExitCode::from(silent.code);
+    }
     let mut out = std::io::stdout().lock();
     let code = match reply {
         Ok(reply) => {

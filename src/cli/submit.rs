@@ -56,7 +56,20 @@ pub async fn draft(asking: &Asking, draft: Draft, dry_run: bool) -> CommandResul
 }
 
 /// `starling run -- CMD…`
-pub async fn run(asking: &Asking, mut args: RunArgs, flags: RunFlags) -> CommandResult {
+pub async fn run(asking: &Asking, args: RunArgs, flags: RunFlags) -> CommandResult {
+    let here = Path::new(".");
+    let names_a_file =
+        upload::names_a_file(&args.command, here) || upload::names_a_file(flags.setup.as_slice(), here);
+    run_in(asking, args, flags, names_a_file).await
+}
+
+/// As [`run`], for a command that is known to need the current folder or not.
+pub async fn run_in(
+    asking: &Asking,
+    mut args: RunArgs,
+    flags: RunFlags,
+    needs_folder: bool,
+) -> CommandResult {
     args.tenant = args.tenant.or(asking.tenant.clone());
     if flags.checkpoint_every.is_some() && args.checkpoint.is_none() && args.checkpoint_to.is_none() {
         let hint = "name the folder that the program saves to, as in --checkpoint ./results";
@@ -64,13 +77,11 @@ pub async fn run(asking: &Asking, mut args: RunArgs, flags: RunFlags) -> Command
     }
     let mut document = document(&args, &flags);
     let here = Path::new(".");
-    let names_a_file =
-        upload::names_a_file(&args.command, here) || upload::names_a_file(flags.setup.as_slice(), here);
     let mut folder = match args.workdir {
         Some(folder) => Some((folder, Reason::Named)),
         // The file is then the image's own.
         None if args.no_upload && args.image.is_some() => None,
-        None => names_a_file.then(|| (here.to_owned(), Reason::Implicit)),
+        None => needs_folder.then(|| (here.to_owned(), Reason::Implicit)),
     };
     if let Some((folder, _)) = folder.take_if(|_| args.no_upload) {
         document["workdir"] = json!(upload::in_place(&folder)?);

@@ -129,6 +129,10 @@ impl Answer {
         watched(self.others.as_deref(), &self.target, chunk).await
     }
 
+    pub(crate) async fn upgrade(self) -> Result<Box<dyn starling_http::Stream>, ClientFailure> {
+        self.response.upgrade().await.map_err(|e| failure(&self.target, e))
+    }
+
     async fn all(self) -> Result<Vec<u8>, ClientFailure> {
         let Self { target, response, others } = self;
         let bytes = response.bytes(ANSWER_BYTES_MAX, ANSWER_WITHIN).map_err(|e| failure(&target, e));
@@ -228,6 +232,10 @@ impl Client {
     /// Takes its token from `source`, which can renew it.
     pub fn with_tokens(self, source: TokenSource) -> Self {
         Self { tokens: Some(source), ..self }
+    }
+
+    pub(crate) fn renews_tokens(&self) -> bool {
+        self.tokens.is_some()
     }
 
     /// Whom it asks at present.
@@ -357,7 +365,7 @@ impl Client {
         let response = watched(others.as_deref(), &peer.target, sent).await?;
         let status = response.status();
         let answer = Answer { target: peer.target.clone(), response, others };
-        if status.is_success() {
+        if status.is_success() || status == starling_http::StatusCode::SWITCHING_PROTOCOLS {
             return Ok(answer);
         }
         let bytes = answer.all().await?;

@@ -11,4 +11,5 @@ pub mod limits;
 pub mod logs;
 pub mod oidc;
 pub mod spans;
+pub mod stream;
 mod tls;

@@ -130,7 +130,7 @@ impl Client {
         let (sender, driver) =
             handshake(TokioIo::new(stream)).await.map_err(|e| Error::NotSent(describe(&e)))?;
         // The driver's error also reaches the request.
-        let driver = tokio::spawn(async move { drop(driver.await) });
+        let driver = tokio::spawn(async move { drop(driver.with_upgrades().await) });
         Ok(Connection { sender, proxy, _driver: AbortOnDropHandle::new(driver) })
     }
 
@@ -191,6 +191,12 @@ impl Response {
             pool.put(connection);
         }
         Ok(None)
+    }
+
+    /// The connection itself, after the status 101.
+    pub async fn upgrade(mut self) -> Result<Box<dyn Stream>, Error> {
+        let upgraded = hyper::upgrade::on(&mut self.response).await;
+        Ok(Box::new(TokioIo::new(upgraded.map_err(|e| Error::Unknown(describe(&e)))?)))
     }
 
     /// The whole body, if it is at most `bytes_max` long and arrives in time.

@@ -62,6 +62,7 @@ impl Ingress {
             clusters: Default::default(),
             services: Default::default(),
             hops: Default::default(),
+            job_streams: Default::default(),
             strays: Default::default(),
             changed: Default::default(),
             stopping: Default::default(),

@@ -18,6 +18,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, client, server};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use starling_base::PeerName;
+use starling_model::flow::{Class, Flow};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -45,6 +46,10 @@ const TIMEOUT_SLACK: Duration = Duration::from_secs(10);
 /// What a stalled caller's response may take of the entry peer's memory.
 const RESPONSE_WINDOW: u32 = 128 << 10;
 const REQUEST_WINDOW: u32 = 1 << 20;
+/// As large as OpenSSH's window, so that a download from a job is not slower over a long path.
+const JOB_STREAM_WINDOW: u32 = 2 << 20;
+/// Bulk bytes cost less in large frames.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// The most that HTTP/2 allows, so that stalled streams do not hold up the others.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// Each caller that leaves resets a stream. By default, a burst of resets counts as an attack and closes the connection.
@@ -61,8 +66,15 @@ pub enum Sent {
     Unreachable,
 }
 
-/// A peer, and the name of a restricted service. Such a service has a connection of its own, because not every relay will do.
-type Key = (PeerName, Option<String>);
+/// What shares a connection. Restricted traffic has its own, because not every relay will do.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub enum Lane {
+    Services,
+    RestrictedService(String),
+    JobStreams { regions: Vec<String>, compliance: Vec<String> },
+}
+
+type Key = (PeerName, Lane);
 
 struct Hop {
     /// None while it connects. The channel closes when the connection is given up.
@@ -80,7 +92,11 @@ pub async fn forward(
     peer: &PeerName,
     call: &Call,
 ) -> Result<Sent, Problem> {
-    let Some(mut sender) = sender(shared, served, peer).await else { return Ok(Sent::Unreachable) };
+    let restricted = is_restricted(&served.known().service);
+    let lane = if restricted { Lane::RestrictedService(served.name.clone()) } else { Lane::Services };
+    let Some((mut sender, _)) = sender(shared, (peer.clone(), lane), WAIT_FOR_CONNECTION).await else {
+        return Ok(Sent::Unreachable);
+    };
     let uri = format!("http://peer/{}{}", served.name, call.path).parse().map_err(|_| Problem::NoService)?;
     let mut request = call.to(uri);
     if let Some(affinity) = call.affinity {
@@ -116,9 +132,7 @@ fn take_number<T: std::str::FromStr>(headers: &mut hyper::HeaderMap, name: Heade
     headers.remove(name)?.to_str().ok()?.parse().ok()
 }
 
-async fn sender(shared: &Arc<Shared>, served: &Arc<Served>, peer: &PeerName) -> Option<Sender> {
-    let restricted = is_restricted(&served.known().service);
-    let key = (peer.clone(), restricted.then(|| served.name.clone()));
+pub async fn sender(shared: &Arc<Shared>, key: Key, within: Duration) -> Option<(Sender, Route)> {
     let is_usable = |hop: &Hop| match &*hop.connection.borrow() {
         Some((_, Route::Link(Some(relay)))) if !may_relay(shared, &key, relay) => false,
         Some((sender, _)) => !sender.is_closed(),
@@ -135,13 +149,21 @@ async fn sender(shared: &Arc<Shared>, served: &Arc<Served>, peer: &PeerName) -> 
         hop.used = Instant::now();
         hop.connection.clone()
     };
-    let connected = timeout(WAIT_FOR_CONNECTION, connection.wait_for(Option::is_some)).await.ok()?.ok()?;
-    connected.as_ref().map(|(sender, _)| sender.clone())
+    let connected = timeout(within, connection.wait_for(Option::is_some)).await.ok()?.ok()?;
+    connected.clone()
 }
 
-fn may_relay(shared: &Shared, (_, service): &Key, relay: &PeerName) -> bool {
-    let Some(name) = service else { return true };
-    shared.service(name).is_some_and(|served| lock(&shared.clusters).allows(&served.known().service, relay))
+fn may_relay(shared: &Shared, (_, lane): &Key, relay: &PeerName) -> bool {
+    match lane.clone() {
+        Lane::Services => true,
+        Lane::RestrictedService(name) => shared
+            .service(&name)
+            .is_some_and(|served| lock(&shared.clusters).allows(&served.known().service, relay)),
+        Lane::JobStreams { regions, compliance } => {
+            let flow = Flow { regions, compliance, ..Flow::new(Class::Result, "", "") };
+            flow.may_pass(lock(&shared.clusters).capacity(relay))
+        }
+    }
 }
 
 /// Connects, and keeps the connection for as long as it is used. Streams outlive the replacement of their connection.
@@ -178,12 +200,14 @@ async fn connect(shared: &Shared, key: &Key) -> io::Result<(Sender, Route)> {
     if timeout(GREETING_WITHIN, stream.read_u8()).await?? != GREETING {
         return Err(io::ErrorKind::InvalidData.into());
     }
+    let is_bulk = matches!(key.1, Lane::JobStreams { .. }) && route == Route::Tcp;
     let handshake = client::conn::http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .keep_alive_interval(PING_EVERY)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
-        .initial_stream_window_size(RESPONSE_WINDOW)
+        .initial_stream_window_size(if is_bulk { JOB_STREAM_WINDOW } else { RESPONSE_WINDOW })
+        .max_frame_size(is_bulk.then_some(FRAME_BYTES_MAX))
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_header_list_size(HEADER_LIST_MAX)
         .max_concurrent_reset_streams(RESETS_MAX)
@@ -213,6 +237,7 @@ pub async fn serve(shared: Arc<Shared>, peer: PeerName, mut stream: Stream) {
             .keep_alive_interval(PING_EVERY)
             .keep_alive_timeout(PING_TIMEOUT)
             .initial_stream_window_size(REQUEST_WINDOW)
+            .max_frame_size(FRAME_BYTES_MAX)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_send_buf_size(RESPONSE_WINDOW as usize)
             .max_header_list_size(HEADER_LIST_MAX)
@@ -241,6 +266,9 @@ async fn answer(
     peer: &PeerName,
     request: Request<Incoming>,
 ) -> Option<Response<Reply>> {
+    if request.method() == hyper::Method::CONNECT {
+        return crate::job_streams::accept(shared, peer, request);
+    }
     let (mut head, body) = request.into_parts();
     let (name, path) = request::split(&head.uri)?;
     let served = shared.service(name)?;

@@ -57,7 +57,7 @@ impl Clusters {
         rtts.get(region(peer)?).copied()
     }
 
-    fn capacity(&self, peer: &PeerName) -> Option<&CapacityReport> {
+    pub fn capacity(&self, peer: &PeerName) -> Option<&CapacityReport> {
         self.view.members.get(peer)?.report.as_ref()?.capacity.as_ref()
     }
 

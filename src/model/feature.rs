@@ -96,6 +96,10 @@ features! {
     Grace = "grace", None;
     /// Chooses the clusters in whose own queues a job waits.
     NativeQueues = "native-queues", None;
+    /// Cancels jobs whose GPUs stay idle.
+    IdleStop = "idle-stop", None;
+    /// Carries streams into its running jobs.
+    Streams = "streams", None;
 }
 
 impl Feature {

@@ -165,6 +165,13 @@ pub(super) fn control(
     }
 }
 
+/// Has the API answer the streams that other peers open into this cluster's jobs.
+pub(super) fn serve_job_streams(ingress: &Ingress, router: axum::Router) -> impl Future<Output = ()> + use<> {
+    ingress.serve_job_streams(Box::new(move |peer, uri, stream, stopping| {
+        Box::pin(starling_server::api::serve_stream_from(router.clone(), peer, uri, stream, stopping))
+    }))
+}
+
 /// Cancels the replicas here that their service has lost track of, as after a recovery.
 async fn cancel_orphans(node: Arc<Node>) {
     loop {

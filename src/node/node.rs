@@ -3,20 +3,16 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use async_trait::async_trait;
-use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::{Registry, Unit};
 use serde::{Deserialize, Serialize};
 use starling_backend::Backend;
+use starling_backend::inside::Target;
 use starling_base::address::Address;
 use starling_base::{PeerName, Span, WallTime};
 use starling_control::decisions::DecisionFile;
 use starling_driver::CoreHandle;
-use starling_ingress::Ingress;
+use starling_ingress::{Ingress, Route};
 use starling_model::alert::{Alert, AlertsReport};
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
@@ -34,7 +30,7 @@ use starling_runtime::directory::Directory;
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::Facet;
 use starling_runtime::handle::{
-    CallError, MemberInfo, PeerHandle, PeerSettings, ProxyRequest, ProxyResponse, SelfInfo,
+    ByteStream, CallError, MemberInfo, PeerHandle, PeerSettings, ProxyRequest, ProxyResponse, SelfInfo,
 };
 use starling_runtime::members::Members;
 use starling_runtime::mesh::{Mesh, ReconnectError, Roster};
@@ -81,6 +77,8 @@ pub(super) struct NodeParts {
     pub started_at: WallTime,
     pub settings: PeerSettings,
     pub extends_grace: bool,
+    pub is_interactive: bool,
+    pub udp_rate: starling_base::Bytes,
     pub retain: Span,
     pub monitor: Arc<crate::health::Monitor>,
     pub drain_file: DecisionFile<Drain>,
@@ -358,6 +356,31 @@ impl PeerHandle for Node {
         stored.await.map_err(|error| error.message)
     }
 
+    fn is_interactive(&self) -> bool {
+        self.parts.is_interactive
+    }
+
+    async fn enter(
+        &self,
+        key: AttemptKey,
+        rank: u32,
+        port: Option<u16>,
+    ) -> std::io::Result<Box<dyn ByteStream>> {
+        Ok(Box::new(self.parts.backend.enter(key, rank, port.map_or(Target::Ssh, Target::Port)).await?))
+    }
+
+    async fn stream_to(
+        &self,
+        peer: &PeerName,
+        uri: &str,
+        flow: &Flow,
+    ) -> Result<(Box<dyn ByteStream>, Option<u64>), CallError> {
+        let opened = self.parts.ingress.open_job_stream(peer, uri, flow).await;
+        let (stream, route) =
+            opened.ok_or_else(|| CallError::Unreachable(peer.clone(), self.about().name))?;
+        Ok((Box::new(stream), (route != Route::Tcp).then_some(self.parts.udp_rate.0)))
+    }
+
     fn sampled_attempts(&self) -> Vec<SampledAttempt> {
         self.parts.monitor.sampled_attempts()
     }
@@ -448,39 +471,7 @@ impl PeerHandle for Node {
         self.parts.net.troubles().into_iter().filter_map(said).collect()
     }
     fn metrics(&self) -> String {
-        let mut registry = Registry::default();
-        self.parts.store.metrics().register(&mut registry);
-        self.parts.net.register(&mut registry);
-        self.parts.mesh.register(&mut registry);
-        self.parts.data.register(&mut registry);
-        self.parts.ingress.register(&mut registry);
-        let counters = self.parts.net.counters().into_iter().map(|(n, v)| (format!("net_{n}"), v));
-        let mesh = self.parts.mesh.counters().into_iter().map(|(n, v)| (n.to_owned(), v));
-        for (name, value) in counters.chain(mesh) {
-            let (layer, what) = name.split_once('_').unwrap_or_default();
-            let help = format!("Internal counter of the {layer} layer: {}", what.replace('_', " "));
-            registry.register(format!("starling_{name}"), help, ConstCounter::new(value));
-        }
-        let gauges = |label: &'static str, values: Vec<(String, f64)>| {
-            let family = Family::<[(&'static str, String); 1], Gauge<f64, AtomicU64>>::default();
-            for (name, value) in values {
-                family.get_or_create(&[(label, name)]).set((value * 1e3).round() / 1e3);
-            }
-            family
-        };
-        let phi =
-            self.parts.mesh.phi(super::now().mono).into_iter().map(|(peer, phi)| (peer.to_string(), phi));
-        let help = "Time since a member's last gossip heartbeat, in multiples of its average interval";
-        registry.register("starling_phi", help, gauges("peer", phi.collect()));
-        let fills = self.parts.mesh.fills().into_iter().chain([("core", self.parts.core.fill())]);
-        let fills = gauges("channel", fills.map(|(channel, fill)| (channel.to_owned(), fill)).collect());
-        let help = "How full an internal queue is, from 0 to 1. A full queue blocks or drops messages";
-        registry.register_with_unit("starling_channel_fill", help, Unit::Other("ratio".into()), fills);
-        let mut text = String::new();
-        if prometheus_client::encoding::text::encode_registry(&mut text, &registry).is_err() {
-            tracing::error!("the metrics could not be encoded");
-        }
-        text
+        crate::metrics::text(&self.parts)
     }
 }
 

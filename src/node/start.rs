@@ -382,6 +382,8 @@ impl Startup<'_> {
             roster: opened.roster.clone(),
             started_at: clock::wall(),
             settings: settings.compared(),
+            is_interactive: settings.extra().jobs.interactive,
+            udp_rate: settings.data.udp_rate,
             extends_grace: settings
                 .extra()
                 .jobs
@@ -442,6 +444,7 @@ impl Startup<'_> {
             let _ = starling_control::objects::load_catalog(&*loader).await;
             starling_control::secrets::keep_keys(loader).await;
         });
+        self.spawn_until_shutdown("streams into jobs", ingress::serve_job_streams(ingress, router.clone()));
         let asked = (router, tokio::runtime::Handle::current());
         let services = (data.clone(), ingress.clone(), keyring.clone(), net.clone());
         let incoming = tasks::incoming(core.clone(), mesh.clone(), services, asked, incoming, cancel.clone());

@@ -149,6 +149,10 @@ pub enum ImagePull {
     Failed(String),
 }
 
+/// Bytes in both directions, each of which can be closed alone.
+pub trait ByteStream: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send {}
+impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send> ByteStream for T {}
+
 /// A running peer.
 #[async_trait]
 pub trait PeerHandle: Send + Sync + 'static {
@@ -238,6 +242,32 @@ pub trait PeerHandle: Send + Sync + 'static {
         _limits: starling_data::Limits,
     ) -> Result<starling_model::files::Tree, String> {
         Err("this peer cannot read the folder of a running job".into())
+    }
+    /// Whether the operator lets users into the jobs of this cluster.
+    #[doc(hidden)]
+    fn is_interactive(&self) -> bool {
+        false
+    }
+    /// Connects to a port of a rank at this cluster, or else to its SSH server. The errors are those of `Backend::enter`.
+    #[doc(hidden)]
+    async fn enter(
+        &self,
+        _key: AttemptKey,
+        _rank: u32,
+        _port: Option<u16>,
+    ) -> std::io::Result<Box<dyn ByteStream>> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+    /// Passes a request for a stream to another peer. If the stream shares the peers' link, it also returns the bytes per
+    /// second to which the caller must keep.
+    #[doc(hidden)]
+    async fn stream_to(
+        &self,
+        peer: &PeerName,
+        _uri: &str,
+        _flow: &Flow,
+    ) -> Result<(Box<dyn ByteStream>, Option<u64>), CallError> {
+        Err(CallError::Unreachable(peer.clone(), self.about().name))
     }
     /// What the supervisors of an attempt at this cluster want its owner to know. Blocks.
     fn notices(&self, _key: AttemptKey) -> Vec<String> {

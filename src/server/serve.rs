@@ -12,6 +12,7 @@ use axum::body::{Body, HttpBody};
 use axum::http::header::CONNECTION;
 use axum::http::{Method, Request};
 use axum::response::IntoResponse;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
 use starling_base::PeerName;
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tower::ServiceExt;
 
+use super::api::streams::Handover;
 use super::api::{ApiError, Caller};
 use super::auth::gate::Gate;
 pub use super::auth::load_or_create_token;
@@ -256,10 +258,13 @@ impl Server {
         gate: Gate,
         plain: bool,
     ) {
-        let (router, pool, gate) = (self.router, self.pool, Arc::new(gate));
+        let (router, pool, gate) = (self.router, self.pool.clone(), Arc::new(gate));
+        // A stream into a job keeps the seats of its connection.
+        let (_seated, (upgrader, mut upgrades)) = (gate.clone(), mpsc::channel(1));
         let (mover, mut moves) = mpsc::channel(1);
         let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
             let (router, gate) = (router.clone(), gate.clone());
+            let upgrade = request.extensions_mut().remove::<OnUpgrade>().map(|on| (on, upgrader.clone()));
             let pool = (!is_brief(&request)).then(|| pool.clone());
             let mover = pool.is_some().then(|| mover.clone());
             if let Some(mover) = &mover {
@@ -275,7 +280,7 @@ impl Server {
                 }
                 let reads = request.method() == Method::GET;
                 let request = request.map(Body::new);
-                let Ok(response) = match pool {
+                let Ok(mut response) = match pool {
                     None => router.oneshot(request).await,
                     Some(pool) => {
                         // It ends when its caller hangs up; its panic ends the connection.
@@ -290,6 +295,11 @@ impl Server {
                         }
                     }
                 };
+                if let (Some(handover), Some((on, upgrader))) =
+                    (response.extensions_mut().remove::<Handover>(), upgrade)
+                {
+                    let _ = upgrader.try_send((on, handover));
+                }
                 let response = match ended {
                     Some(ended) => ending::until(response, ended),
                     None => response,
@@ -304,15 +314,21 @@ impl Server {
         });
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HEAD_WITHIN).max_buf_size(64 * 1024);
-        let shutdown = self.shutdown;
+        let (shutdown, pool) = (self.shutdown, self.pool);
         let mut served = Box::pin(async move {
-            let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
-            tokio::select! { biased;
-                () = shutdown.cancelled() => {}
-                _ = connection.as_mut() => return,
+            let mut connection =
+                Box::pin(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
+            if shutdown.run_until_cancelled(&mut connection).await.is_none() {
+                connection.as_mut().graceful_shutdown();
+                let _ = tokio::time::timeout(DRAIN_WITHIN, &mut connection).await;
             }
-            connection.as_mut().graceful_shutdown();
-            let _ = tokio::time::timeout(DRAIN_WITHIN, connection).await;
+            drop(connection);
+            if let Ok((on, handover)) = upgrades.try_recv()
+                && let Ok(upgraded) = on.await
+            {
+                let _ =
+                    AbortOnDropHandle::new(pool.spawn(handover.run(TokioIo::new(upgraded), shutdown))).await;
+            }
         });
         let runtime: Handle = tokio::select! { biased;
             Some(runtime) = moves.recv() => runtime,

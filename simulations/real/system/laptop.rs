@@ -7,7 +7,7 @@ use std::process::{Child, ChildStderr, Command, Stdio};
 
 use serde_json::Value;
 
-use super::harness::{Out, cli, command};
+use super::harness::{Out, cli, command_of, starling_exe};
 use super::mesh::{PeerProcess, Plan};
 
 pub struct Laptop(pub PathBuf);
@@ -46,8 +46,8 @@ impl Laptop {
         Self(folder.join(name))
     }
 
-    fn command(&self) -> Command {
-        let mut command = command();
+    pub fn program(&self, program: &Path) -> Command {
+        let mut command = command_of(program);
         command
             .env("HOME", &self.0)
             .env_remove("XDG_CONFIG_HOME")
@@ -57,7 +57,7 @@ impl Laptop {
     }
 
     pub fn start(&self, args: &[&str], input: &str) -> Running {
-        let mut command = self.command();
+        let mut command = self.program(starling_exe().as_ref());
         command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the binary starts");
         // A command that fails early does not read it.

@@ -15,7 +15,7 @@ use super::service_calls::{INGRESS, SERVE, address_and_key, apply, lives_at, ser
 const PEERS: [&str; 3] = ["alpha", "beta", "gamma"];
 
 /// The binary of the release in `deploy/baseline`. Without it, the test says that it is skipped.
-fn last_release() -> Option<PathBuf> {
+pub fn last_release() -> Option<PathBuf> {
     let binary = std::env::var_os("STARLING_PREVIOUS");
     if binary.is_none() {
         println!(

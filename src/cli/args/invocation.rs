@@ -9,7 +9,9 @@ use clap::{Arg, ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches, Sub
 
 use super::{ChaosArgs, Cli, Command, Global, RunArgs};
 use crate::backup::{BackupArgs, RestoreArgs};
+use crate::enter::{EnterCommand, shell_command};
 use crate::storage::StorageArgs;
+use crate::tenants::SetArgs;
 
 /// A parsed command line.
 #[derive(Debug)]
@@ -28,6 +30,11 @@ pub enum Action {
     Backup(BackupArgs),
     Restore(RestoreArgs),
     Job(JobVerb),
+    Enter(EnterCommand),
+    Shell(RunArgs, RunFlags),
+    SshConfig,
+    /// `starling tenant set`, with the value of `--stop-when-idle`.
+    SetTenant(SetArgs, String),
     /// `starling chaos --storage`
     StorageChaos(ChaosArgs),
     /// Any command that [`Command`] describes completely.
@@ -41,6 +48,10 @@ pub fn command_line() -> clap::Command {
         let about = run.get_about().cloned().unwrap_or_default();
         RunFlags::augment_args(run).about(about).mut_arg("checkpoint", |flag| flag.action(ArgAction::Append))
     };
+    let idle = Arg::new("stop_when_idle")
+        .long("stop-when-idle")
+        .value_name("TIME|none")
+        .help("Cancel its jobs when all of their GPUs have been idle for this long");
     let storage = Arg::new("storage")
         .long("storage")
         .action(ArgAction::SetTrue)
@@ -48,9 +59,16 @@ pub fn command_line() -> clap::Command {
         .help("Test stored files instead: a greedy tenant, flipped bits, replaced peers and a backup");
     Cli::command()
         .mut_subcommand("run", run)
+        .mut_subcommand("tenant", |tenant| tenant.mut_subcommand("set", |set| set.arg(idle)))
         .mut_subcommand("chaos", |chaos| chaos.arg(storage))
         .subcommand(BackupArgs::augment_args(clap::Command::new("backup")))
         .subcommand(RestoreArgs::augment_args(clap::Command::new("restore")))
+        .subcommands(EnterCommand::augment_subcommands(clap::Command::default()).get_subcommands().cloned())
+        .subcommand(shell_command())
+        .subcommand(
+            clap::Command::new("ssh-config")
+                .about("Print the entry with which ssh and rsync reach JOB.starling"),
+        )
         .mut_subcommand("job", JobVerb::add_to)
         .subcommand(ResumeArgs::augment_args(clap::Command::new("resume")))
         .subcommand(StorageArgs::augment_args(clap::Command::new("storage")))
@@ -60,15 +78,27 @@ impl Invocation {
     /// Reads the matches of [`command_line`].
     pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let action = match matches.subcommand() {
-            Some(("run", own)) => {
+            Some((name @ ("run" | "shell"), own)) => {
                 let checkpoints = own.get_many("checkpoint").into_iter().flatten().cloned().collect();
-                Action::Run(
+                let action = if name == "run" { Action::Run } else { Action::Shell };
+                action(
                     RunArgs::from_arg_matches(own)?,
                     RunFlags { checkpoints, ..RunFlags::from_arg_matches(own)? },
                 )
             }
             Some(("chaos", own)) if own.get_flag("storage") => {
                 Action::StorageChaos(ChaosArgs::from_arg_matches(own)?)
+            }
+            Some(("tenant", own)) => {
+                let set = own.subcommand_matches("set");
+                match set.zip(set.and_then(|set| set.get_one::<String>("stop_when_idle"))) {
+                    Some((set, time)) => Action::SetTenant(SetArgs::from_arg_matches(set)?, time.clone()),
+                    None => Action::Released(Command::from_arg_matches(matches)?),
+                }
+            }
+            Some(("ssh-config", _)) => Action::SshConfig,
+            Some((name, _)) if EnterCommand::has_subcommand(name) => {
+                Action::Enter(EnterCommand::from_arg_matches(matches)?)
             }
             Some(("backup", own)) => Action::Backup(BackupArgs::from_arg_matches(own)?),
             Some(("restore", own)) => Action::Restore(RestoreArgs::from_arg_matches(own)?),
@@ -82,12 +112,21 @@ impl Invocation {
 }
 
 impl Action {
+    /// Whether its standard output and exit code are those of a program inside a job.
+    pub fn is_session(&self) -> bool {
+        matches!(self, Self::Shell(..) | Self::Enter(EnterCommand::Exec(_) | EnterCommand::Ssh { .. }))
+            && !self.is_dry_run()
+    }
+
     /// Whether it only shows the job that it would submit.
     pub fn is_dry_run(&self) -> bool {
         match self {
-            Self::Run(args, _) => args.dry_run,
-            Self::Resume(_)
+            Self::Run(args, _) | Self::Shell(args, _) => args.dry_run,
+            Self::Enter(_)
+            | Self::SshConfig
+            | Self::Resume(_)
             | Self::Job(_)
+            | Self::SetTenant(..)
             | Self::Storage(_)
             | Self::Backup(_)
             | Self::Restore(_)
@@ -112,6 +151,9 @@ pub struct RunFlags {
     /// Restart the job when it has written no log line or checkpoint for this long
     #[arg(long, value_name = "TIME")]
     pub stall_timeout: Option<String>,
+    /// Cancel the job when all of its GPUs have been idle for this long
+    #[arg(long, value_name = "TIME")]
+    pub stop_when_idle: Option<String>,
     /// Start when this job has succeeded; any:ID waits for any end, and fail:ID for a failure (repeatable)
     #[arg(long, value_name = "ID")]
     pub after: Vec<String>,

@@ -8,6 +8,7 @@ use starling_client::documents::LayerDocument;
 use starling_data::{Kind, Manifest};
 use starling_host::say;
 
+use super::running::{self, LiveFiles};
 use super::{Fetched, download_selected, not_found};
 use crate::{Asking, Failure};
 
@@ -42,6 +43,7 @@ pub(super) struct Download<'a> {
     /// The files and folders that were asked for, each with whether it was found. None means everything.
     paths: Vec<(&'a Path, bool)>,
     layers: Vec<Layer>,
+    live: Arc<LiveFiles>,
     links: Vec<(PathBuf, PathBuf)>,
     files: u64,
     bytes: u64,
@@ -53,13 +55,13 @@ pub(super) struct Download<'a> {
 impl<'a> Download<'a> {
     pub fn new(job: JobId, folder: &'a Path, paths: &'a [PathBuf]) -> Self {
         let paths = paths.iter().map(|path| (path.as_path(), false)).collect();
-        let (layers, links, problems) = Default::default();
-        Self { job, folder, paths, layers, links, files: 0, bytes: 0, received_bytes: 0, problems }
+        let (layers, live, links, problems) = Default::default();
+        Self { job, folder, paths, layers, live, links, files: 0, bytes: 0, received_bytes: 0, problems }
     }
 
-    /// Whether no tree has been read.
+    /// Whether nothing has been read.
     pub fn is_empty(&self) -> bool {
-        self.layers.is_empty()
+        self.layers.is_empty() && self.live.entries.is_empty() && self.live.problem.is_none()
     }
 
     /// The paths that were asked for and that no tree has had so far.
@@ -67,13 +69,27 @@ impl<'a> Download<'a> {
         self.paths.iter().filter(|(_, found)| !found).map(|(path, _)| path.display().to_string()).collect()
     }
 
+    /// Downloads paths from inside the running job. It must come before any tree.
+    pub async fn add_running(&mut self, asking: &Asking, paths: &[&str]) -> Result<(), Failure> {
+        self.live = Arc::new(running::fetch(asking, self.job, paths, self.folder).await?);
+        self.paths.iter_mut().for_each(|(path, found)| *found |= self.live.entries.contains_key(*path));
+        for size in self.live.entries.values().flatten() {
+            self.files += 1;
+            self.bytes += size;
+            self.received_bytes += size;
+        }
+        self.problems.extend(self.live.problem.clone());
+        Ok(())
+    }
+
     /// Downloads what this tree has beyond those that were added before it.
     pub async fn add(&mut self, asking: &Asking, listed: LayerDocument) -> Result<(), Failure> {
         let asked: Vec<PathBuf> = self.paths.iter().map(|(path, _)| path.into()).collect();
-        let (own, newer) = (listed.clone(), self.layers.clone());
+        let (own, newer, live) = (listed.clone(), self.layers.clone(), self.live.clone());
         let select = move |path: &Path| {
             (asked.is_empty() || asked.iter().any(|above| path.starts_with(above)))
                 && own.includes(path)
+                && !live.hides(path)
                 && !path.as_os_str().as_encoded_bytes().starts_with(TIMES_PREFIX)
                 && !newer.iter().any(|layer| layer.hides(path))
         };
@@ -101,11 +117,12 @@ impl<'a> Download<'a> {
         let names: Vec<&str> =
             missing.iter().map(|name| if name.is_empty() { "its folder" } else { name }).collect();
         let message = format!("nothing of job {} was found at {}", self.job.short(), names.join(", "));
-        let Some(tree) = self.layers.first().filter(|_| !found_none).map(|layer| layer.listed.tree) else {
+        if found_none || self.is_empty() {
             let hint =
                 "give paths from the job's working folder; --checkpoint looks in its newest checkpoint";
             return Err(not_found("not_found", message, hint));
-        };
+        }
+        let tree = self.layers.first().map(|layer| layer.listed.tree);
         self.problems.extend((!missing.is_empty()).then_some(message));
         self.warn_of_broken_links();
         let Self { job: id, files, bytes, received_bytes, .. } = self;

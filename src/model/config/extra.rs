@@ -42,6 +42,8 @@ pub struct JobsConfig {
     pub enforce_requests: bool,
     /// Further options for `podman run` or `docker run` on the local backend.
     pub container_options: Vec<String>,
+    /// Whether users may open shells in, and forward ports to, the jobs that run here.
+    pub interactive: bool,
 }
 
 impl Default for JobsConfig {
@@ -53,6 +55,7 @@ impl Default for JobsConfig {
             extend_grace: None,
             enforce_requests: false,
             container_options: Vec::new(),
+            interactive: true,
         }
     }
 }
@@ -84,6 +87,7 @@ impl ExtraConfig {
             self.jobs.cache_bytes = t.take("cache_bytes", m).and_then(|f| memory(f, m));
             self.jobs.extend_grace = t.take("extend_grace", m).and_then(|f| f.flag(m));
             set(&mut self.jobs.enforce_requests, t.take("enforce_requests", m).and_then(|f| f.flag(m)));
+            set(&mut self.jobs.interactive, t.take("interactive", m).and_then(|f| f.flag(m)));
             let options = t.take("container_options", m).map(|f| f.one_or_many(m, 64)).unwrap_or_default();
             self.jobs.container_options =
                 options.into_iter().filter_map(|f| container_option(f, m)).collect();

@@ -174,6 +174,7 @@ settings! {
         extend_grace: "boolean | | true, unless `timing.grace` is set | whether jobs that are submitted here without a grace period get a [longer one](../explanation/guarantees.md#when-a-peer-is-absent) while they run",
         enforce_requests: "true or false | | `false` | on the local backend, holds jobs to the [CPUs and memory](machines.md#cpu-and-memory-limits) that they ask for",
         container_options: "text or list | at most 64 | none | on the local backend, [further options](containers.md#add-options) for `podman run` or `docker run`, such as `--ipc=host`",
+        interactive: "true or false | | `true` | whether users may [enter the jobs](../how-to/enter-a-job.md) that run at this cluster, with `exec`, `ssh`, `port-forward`, `shell` and `get`",
     }
     NATIVE_QUEUE "native_queue" for c: NativeQueueConfig {
         allocations: "number | 0 to 1000 | 64 | the most queued allocations of this peer; 0 turns them off",

@@ -53,7 +53,7 @@ const POLICY: [(Least, &str); 5] = [
          DELETE /v1/datasets/{name} /v1/reservations/{id} /v1/secrets/{name} /v1/services/{name}
          /v1/services/{name}/keys/{key} /v1/apply-locks/{id} /v1/jobs/{id} /v1/jobs/{id}/keep
          PUT /v1/jobs/{id}/keep /v1/secrets/{name} /v1/apply-locks/{id}
-         GET /v1/secrets /v1/audit/search /v1/local/audit",
+         GET /v1/jobs/{id}/stream /v1/secrets /v1/audit/search /v1/local/audit",
     ),
     (
         Least::ClusterAdministrator,

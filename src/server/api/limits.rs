@@ -23,6 +23,8 @@ use super::{Api, ApiError, ApiResult};
 const REQUESTS_MAX: u64 = 512;
 /// Of these, followed logs, event streams and long polls, beside `REQUESTS_MAX`.
 const STREAMS_MAX: u64 = 512;
+/// Streams into jobs that enter or end at this peer.
+const JOB_STREAMS_MAX: u64 = 256;
 /// Requests of other peers, kept apart so that users here cannot starve them.
 const LOCAL_MAX: u64 = 256;
 /// Uploads at once. The store receives twice as many trees, so that copies and outputs always find room.
@@ -104,6 +106,9 @@ impl Caller {
 pub struct Limits {
     requests: Pool,
     streams: Pool,
+    job_streams: Pool,
+    /// For the streams into jobs that share a link between peers.
+    pub(super) link_pacer: starling_client::stream::Pacer,
     uploads: Pool,
     local: Pool,
     searches: Turns,
@@ -115,6 +120,8 @@ impl Default for Limits {
         Self {
             requests: Pool::new(REQUESTS_MAX),
             streams: Pool::new(STREAMS_MAX),
+            job_streams: Pool::new(JOB_STREAMS_MAX),
+            link_pacer: Default::default(),
             uploads: Pool::new(UPLOADS_MAX),
             local: Pool::new(LOCAL_MAX),
             searches: Turns::new(SEARCHES_EACH),
@@ -151,6 +158,19 @@ impl Api {
             .map_err(|why| refusal(why, "followed logs, waits and downloads"))
     }
 
+    /// The same for a stream into a job.
+    pub(super) fn job_stream_permit(&self) -> ApiResult<Permit> {
+        self.limits.job_streams.take(self.party(), 1).map_err(|why| {
+            let whose = if why == Shortage::Full { "all are" } else { "your whole share is" };
+            let message = format!(
+                "{} carries at most {JOB_STREAMS_MAX} streams into jobs, and {whose} in use",
+                self.name
+            );
+            let hint = "close some shells or forwarded connections";
+            super::files::error(StatusCode::SERVICE_UNAVAILABLE, "overloaded", message, hint)
+        })
+    }
+
     /// The same for an upload.
     pub(super) fn upload_permit(&self) -> ApiResult<Permit> {
         self.limits.uploads.take(self.party(), 1).map_err(|why| refusal(why, "uploads"))
@@ -182,7 +202,7 @@ impl Limits {
 
 /// Routes that hold their answer open and take a stream permit themselves.
 fn is_long(route: &str) -> bool {
-    ["/logs", "/output", "/wait", "/v1/events", "/page/live", "/v1/backup/object"]
+    ["/logs", "/output", "/wait", "/stream", "/v1/events", "/page/live", "/v1/backup/object"]
         .iter()
         .any(|end| route.ends_with(end))
 }

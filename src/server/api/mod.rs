@@ -54,6 +54,7 @@ pub mod services;
 mod shapes;
 mod sso;
 mod storage;
+pub(crate) mod streams;
 mod tenant_files;
 pub mod tenants;
 pub mod trace;
@@ -87,6 +88,7 @@ pub use resolve::escape;
 pub use routes::{Watched, router, router_with};
 use starling_base::PeerName;
 use starling_runtime::PeerHandle;
+pub use streams::serve_stream_from;
 
 /// What every handler has: the peer, and the rights of the request's caller.
 #[derive(Clone)]

@@ -161,6 +161,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
 
 fn described(status: u16) -> &'static str {
     match status {
+        101 => "The connection is a WebSocket from here on.",
         200 => "The request succeeded.",
         201 => "The resource was created.",
         _ => "The peer is not healthy.",

@@ -180,6 +180,14 @@ pub(super) const TOUCHED: &[Parameter] = &[
 ];
 pub(super) const STORAGE: &[Parameter] = &[("space", Flag, "With false, the disks are not measured")];
 pub(super) const NODES: &[Parameter] = &[("cluster", PEER, "Only this cluster's nodes.")];
+pub(super) const STREAM: &[Parameter] = &[
+    ("rank", Integer(0, u32::MAX as u64), "The job's node. The default is 0."),
+    (
+        "port",
+        Integer(0, 65_535),
+        "The job's TCP port, or 0 to check access only. The default is its SSH server.",
+    ),
+];
 pub(super) const SAMPLES: &[Parameter] =
     &[("epoch", COUNT, "The attempt. The default is the newest that has run.")];
 pub(super) const LOCAL_SAMPLES: &[Parameter] = &[("epoch", Required(&COUNT), "The attempt.")];

@@ -123,7 +123,7 @@ async fn answer(router: Router, request: ApiResult<Request<Body>>) -> ProxyRespo
     }
 }
 
-fn build(from: Option<PeerName>, request: ProxyRequest) -> ApiResult<Request<Body>> {
+pub(super) fn build(from: Option<PeerName>, request: ProxyRequest) -> ApiResult<Request<Body>> {
     if request.body.len() > BODY_BYTES_MAX {
         return Err(ApiError::TooLarge(BODY_BYTES_MAX));
     }

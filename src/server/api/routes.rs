@@ -129,6 +129,8 @@ pub(crate) static ROUTES: &[Route] = &[
         gives 200 binary).audited("outputs.read"),
     route!("GET" "/v1/jobs/{id}/result" View "List the trees that hold what a job has produced so far" &[], JSON, get(download::result),
         gives 200 of::<ResultDocument>).audited("outputs.list"),
+    route!("GET" "/v1/jobs/{id}/stream" Use "Open a WebSocket to a running job's SSH server, or to one of its ports" STREAM, BYTES, get(super::streams::open),
+        gives 101 binary).audited("job.enter").for_peers(),
     route!("POST" "/v1/jobs/{id}/live-files" Use "Copy files from a running job's folder into a tree for download" &[], JSON, post(live::copy),
         takes of::<LiveFilesRequest>, gives 200 of::<Tree>).audited("files.read"),
     route!("POST" "/v1/local/jobs/{id}/live-files" Use "The same for a job on this peer's cluster" &[], JSON, post(live::local),

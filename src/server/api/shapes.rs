@@ -41,6 +41,7 @@ pub(super) const ERRORS: &[(u16, &str, &[&str])] = &[
             "key_reused",
             "still_home",
             "not_made_yet",
+            "not_running",
             "outputs_not_ready",
             "restricted",
         ],

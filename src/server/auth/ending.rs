@@ -17,6 +17,31 @@ use super::{Authenticator, Proof, Refusal};
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 
 impl Authenticator {
+    /// Like [`Self::ended`], but a token in `renewed` that proves the same caller takes this one's place.
+    pub(crate) async fn ended_unless_renewed(
+        self: Arc<Self>,
+        mut token: String,
+        mut proof: Proof,
+        mut renewed: tokio::sync::watch::Receiver<String>,
+    ) -> Refusal {
+        loop {
+            let caller = proof.caller.clone();
+            let successor = async {
+                loop {
+                    renewed.changed().await.ok()?;
+                    let token = renewed.borrow_and_update().clone();
+                    if let Some(proof) = self.bearer(&token).await.ok().filter(|new| new.caller == caller) {
+                        return Some((token, proof));
+                    }
+                }
+            };
+            (token, proof) = tokio::select! { biased;
+                refusal = self.clone().ended(token, proof) => return refusal,
+                Some(successor) = successor => successor,
+            };
+        }
+    }
+
     /// Resolves when this token no longer proves what it did.
     pub(crate) async fn ended(self: Arc<Self>, token: String, proof: Proof) -> Refusal {
         let mut rotations = self.api_token.watch();

@@ -189,7 +189,7 @@ impl<'r> Pending<'r> {
     /// Whether one access makes many calls like this: a transfer's steps, a page that refreshes, a client that retries.
     fn repeats(&self) -> bool {
         let download =
-            self.status < 400 && (self.route.ends_with("/logs") || self.route.ends_with("/output"));
+            self.status < 400 && ["/logs", "/output", "/stream"].iter().any(|end| self.route.ends_with(end));
         self.is_transfer_step() || (self.is_read() && !download)
     }
 

@@ -1,0 +1,128 @@
+//! `starling shell` and `exec` on a pseudo-terminal.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::process::Child;
+
+use rustix::fs::{Mode, OFlags, fcntl_setfl};
+use rustix::process::{Pid, Signal, kill_process};
+use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
+use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
+
+use super::Scene;
+use crate::harness::{ended, starling_exe, until};
+use crate::laptop::fails;
+
+struct Terminal {
+    master: File,
+    child: Child,
+    unseen: String,
+}
+
+impl Terminal {
+    fn start(scene: &Scene, line: &str) -> Self {
+        let master =
+            openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a terminal");
+        unlockpt(&master).and_then(|()| fcntl_setfl(&master, OFlags::NONBLOCK)).expect("set up");
+        let (name, flags) =
+            (ptsname(&master, []).expect("a name"), OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC);
+        let end = || rustix::fs::open(&*name, flags, Mode::empty()).expect("its other end");
+        let mut command = scene.laptop.program(starling_exe().as_ref());
+        command.args(line.split(' ')).current_dir(scene.laptop.0.join("project"));
+        let child = command.stdin(end()).stdout(end()).stderr(end()).spawn().expect("it starts");
+        Self { master: master.into(), child, unseen: String::new() }
+    }
+
+    fn is_raw(&self) -> bool {
+        !tcgetattr(&self.master)
+            .expect("its modes")
+            .local_modes
+            .intersects(LocalModes::ICANON | LocalModes::ECHO)
+    }
+
+    fn read(&mut self) -> String {
+        let mut bytes = Vec::new();
+        let _would_block = self.master.read_to_end(&mut bytes);
+        self.unseen += &String::from_utf8_lossy(&bytes);
+        self.unseen.clone()
+    }
+
+    fn types(&mut self, keys: &str) {
+        until("a session has the terminal", || if self.is_raw() { Ok(()) } else { Err(self.read()) });
+        self.master.write_all(keys.as_bytes()).expect("typed");
+    }
+
+    fn shows(&mut self, text: &str) {
+        self.unseen = until(text, || Ok(self.read().split_once(text).ok_or(&self.unseen)?.1.to_owned()));
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).expect("a signal");
+    }
+
+    fn ends_restored(mut self) -> i32 {
+        let status =
+            until("it ends", || self.child.try_wait().expect("its state").ok_or_else(|| self.read()));
+        assert!(!self.is_raw());
+        status.code().expect("an exit code")
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[test]
+fn a_shell_has_the_folder_outlasts_a_restart_and_ends_its_job() {
+    let mut scene = Scene::new();
+    let mut shell = Terminal::start(&scene, "shell --gpus 1 --cluster beta");
+    shell.types("echo $(ls) on $CUDA_VISIBLE_DEVICES | tee note\r");
+    shell.shows("server.py on 0");
+    let size = Winsize { ws_row: 31, ws_col: 111, ws_xpixel: 0, ws_ypixel: 0 };
+    tcsetwinsize(&shell.master, size).expect("a size");
+    shell.signal(Signal::WINCH);
+    shell.types("until stty size | grep --color=never 111; do sleep 0.1; done\r");
+    shell.shows("31 111");
+
+    let [mut stopped, mut cut] = [(); 2].map(|()| Terminal::start(&scene, "exec shell"));
+    for session in [&mut stopped, &mut cut] {
+        session.types("cat note\r");
+        session.shows("server.py on 0");
+    }
+    stopped.signal(Signal::TERM);
+    assert_eq!(stopped.ends_restored(), 143);
+    scene.mesh.peer_mut("beta").kill();
+    assert_eq!(cut.ends_restored(), 255);
+    shell.shows("waiting for a new prompt");
+    scene.mesh.peer_mut("beta").restart();
+    shell.types("test -e note && exit 9\r");
+    assert_eq!(shell.ends_restored(), 9);
+    assert_eq!(ended(scene.mesh.state("alpha"), "shell")["state"], "cancelled");
+    until("its files are stored", || match scene.run("get shell out") {
+        out if out.code == 0 => Ok(()),
+        out => Err(out.err),
+    });
+    assert_eq!(scene.script("", "ls -A out"), "note\n");
+    fails(&scene.run("shell --array 3"), 255, "takes no --array");
+}
+
+#[test]
+fn the_job_of_a_killed_shell_ends_by_itself() {
+    let scene = Scene::new();
+    // Once the file `hurryN` exists, `sleep N` returns at once.
+    let sleep = r#"printf '#!/bin/sh\n[ -e hurry$1 ] || exec /bin/sleep 0.5\necho $1 >>naps\n' >project/sleep; chmod +x project/sleep"#;
+    scene.script("", sleep);
+    let line = "shell --workdir project --cluster beta -e PATH=.:/usr/bin:/bin";
+    let mut shell = scene.start(line, "echo IN-$((6*7)) >&2; exec /bin/sleep 600", "");
+    shell.line_with("IN-42");
+    // A nap that began before the hurry would count as minutes, so the session's loop hurries first.
+    scene.eventually("shell", "touch hurry10; grep -qx 10 naps");
+    scene.exec("shell", "touch hurry2").ok();
+    scene.eventually("shell", "[ $(grep -cx 2 naps) -gt 400 ]");
+    drop(shell);
+    assert_eq!(ended(scene.mesh.state("alpha"), "shell")["state"], "failed");
+    fails(&scene.run("logs shell"), 0, "has not been connected");
+}
