@@ -36,8 +36,8 @@ pub fn convert_file(text: &str, folder: &Path, file: &Path) -> Result<Converted,
     let mut made = sbatch::convert(text, &caller)?;
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let umask = status.lines().find_map(|line| line.strip_prefix("Umask:"));
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    for (name, value) in [("SLURM_UMASK", umask), ("SLURM_SUBMIT_HOST", host.as_deref())] {
+    let host = rustix::system::uname();
+    for (name, value) in [("SLURM_UMASK", umask), ("SLURM_SUBMIT_HOST", host.nodename().to_str().ok())] {
         if let Some(value) = value.filter(|_| made.document["env"][name].is_null()) {
             made.document["env"][name] = json!(value.trim());
         }

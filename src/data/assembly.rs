@@ -22,6 +22,7 @@ use crate::reader::{Files, Reader, holds, holds_all, sized, unpack};
 
 /// Up to this many entries are synced one by one. For more, one `syncfs` is much cheaper, although
 /// it also waits for other programs' writes.
+#[cfg(target_os = "linux")]
 const SYNC_SINGLY_MAX: usize = 128;
 /// A large file is flushed at this interval, so that other programs' fsyncs never wait behind all of it.
 const FLUSH_BYTES: u64 = 32 << 20;
@@ -299,6 +300,7 @@ impl Assembly {
 
 /// Makes the files of a tree below a folder durable.
 pub(crate) fn sync_tree(manifest: &Manifest, folder: &mut Folder) -> Result<()> {
+    #[cfg(target_os = "linux")]
     if manifest.entries().len() > SYNC_SINGLY_MAX {
         return rustix::fs::syncfs(&*folder).map_err(|e| Error::io("sync", folder.path(), e));
     }

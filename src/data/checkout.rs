@@ -65,6 +65,12 @@ impl Checkout {
             let steps = plan(&manifest, &mut target, &selection(&manifest, select))?;
             let name = PathBuf::from(format!("{STAGING_PREFIX}{:.32}", manifest.id()));
             let fresh = target.make_folder(&name).map_err(|e| target.error("create", &name, e))?;
+            let ignores_case = matches!(target.stat(name.as_os_str().to_ascii_uppercase().as_ref()), Ok(Some(_)));
+if ignores_case && let Some((one, other)) = case_collision(&manifest, &steps) {
+let _ = std::fs::remove_dir(path.join(&name));
+let message = format!("{path:?} cannot hold both {one:?} and {other:?}. Choose a folder on a case-sensitive volume");
+return Err(Error::new(ErrorKind::InTheWay, message));
+}
             let staging = target.subfolder(&name).map_err(|e| target.error("open", &name, e))?;
             if !try_lock(&staging) {
                 let message = format!("another process is writing the same files to {path:?}. Wait for it");
@@ -180,6 +186,16 @@ fn plan(manifest: &Manifest, target: &mut Folder, selected: &[bool]) -> Result<V
         });
     }
     Ok(steps)
+}
+
+/// Two paths that differ only in case, of which at least one is wanted. macOS and Windows would write both into one file.
+fn case_collision(manifest: &Manifest, steps: &[Step]) -> Option<(PathBuf, PathBuf)> {
+    let mut seen = std::collections::BTreeMap::new();
+    manifest.entries().zip(steps).find_map(|(entry, step)| {
+        let (earlier, its_step) =
+            seen.insert(entry.path.to_str()?.to_lowercase(), (entry.path.clone(), *step))?;
+        ([its_step, *step] != [Step::Omit; 2]).then_some((earlier, entry.path))
+    })
 }
 
 fn is_same(

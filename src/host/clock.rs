@@ -44,13 +44,18 @@ pub fn is_test() -> bool {
 }
 
 /// Names this start of the machine; an `Instant` of another one means nothing.
+#[cfg(target_os = "linux")]
 pub fn boot_id() -> std::io::Result<String> {
     Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
 /// CLOCK_BOOTTIME itself, whatever the test clock says.
 pub fn machine() -> Instant {
+    #[cfg(target_os = "linux")]
     let t = clock_gettime(ClockId::Boottime);
+    // On macOS, this one runs through sleep.
+    #[cfg(not(target_os = "linux"))]
+    let t = clock_gettime(ClockId::Monotonic);
     let seconds = u64::try_from(t.tv_sec).unwrap_or(0);
     let micros = u64::try_from(t.tv_nsec).unwrap_or(0) / 1_000;
     Instant(seconds.saturating_mul(1_000_000).saturating_add(micros))

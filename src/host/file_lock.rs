@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io;
 
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use rustix::fs::{FlockOperation, flock};
 
@@ -48,9 +47,16 @@ impl FileLock {
     }
 
     /// This kind belongs to the open file, so closing another descriptor of the process does not release it.
+    #[cfg(target_os = "linux")]
     fn set_record(&self, kind: libc::c_int) -> nix::Result<libc::c_int> {
         let whole = libc::flock { l_type: kind as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
-        fcntl(&self.0, FcntlArg::F_OFD_SETLK(&whole))
+        nix::fcntl::fcntl(&self.0, nix::fcntl::FcntlArg::F_OFD_SETLK(&whole))
+    }
+
+    /// A client needs only `flock`.
+    #[cfg(not(target_os = "linux"))]
+    fn set_record(&self, _: libc::c_short) -> nix::Result<libc::c_int> {
+        Err(Errno::ENOTSUP)
     }
 }
 

@@ -6,11 +6,14 @@ pub mod clock;
 mod file_lock;
 pub mod jumps;
 pub mod lobby;
+#[cfg(target_os = "linux")]
 pub mod log_files;
 pub mod network;
 pub mod nfs;
 pub mod private;
+#[cfg(target_os = "linux")]
 pub mod processes;
+#[cfg(target_os = "linux")]
 pub mod shared_folder;
 pub mod supervisor;
 pub mod turns;

@@ -8,13 +8,19 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+#[cfg(target_os = "linux")]
 use rustix::fs::{AtFlags, CWD, NFS_SUPER_MAGIC, StatxFlags, statfs, statx};
 
 /// Asks the server for the attributes of a file or link. For a folder, that also renews the names in it.
+#[cfg(target_os = "linux")]
 pub fn refresh(path: &Path) {
     // The access that follows reports any error.
     let _ = statx(CWD, path, AtFlags::STATX_FORCE_SYNC | AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS);
 }
+
+/// Only Linux has a call for this.
+#[cfg(not(target_os = "linux"))]
+pub fn refresh(_: &Path) {}
 
 /// Refreshes a folder, and each step of a path below it. An absolute path is refreshed from the root.
 pub fn refresh_below(folder: &Path, path: &Path) {
@@ -33,8 +39,15 @@ pub fn flush(file: &File) -> io::Result<()> {
 }
 
 /// Whether a path, which need not exist yet, is on NFS.
+#[cfg(target_os = "linux")]
 pub fn holds(path: &Path) -> bool {
     path.ancestors().find_map(|above| statfs(above).ok()).is_some_and(|disk| disk.f_type == NFS_SUPER_MAGIC)
+}
+
+/// Elsewhere nothing can be refreshed, so every folder counts as local.
+#[cfg(not(target_os = "linux"))]
+pub fn holds(_: &Path) -> bool {
+    false
 }
 
 /// Whether this is the name under which a client keeps a deleted file for as long as it is open.

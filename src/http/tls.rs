@@ -13,7 +13,7 @@ use crate::Error;
 /// This reads files, so it is called only for a connection that needs it.
 pub(crate) fn trusting(ca: Option<&Path>) -> Result<Arc<ClientConfig>, Error> {
     // A certificate that cannot be parsed is no reason to ignore the others.
-    let (certificates, if_none) = match ca {
+    let (certificates, if_none): (Vec<_>, _) = match ca {
         Some(file) => {
             let pem = std::fs::read(file)
                 .map(starling_base::decode::normalize)
@@ -21,6 +21,13 @@ pub(crate) fn trusting(ca: Option<&Path>) -> Result<Arc<ClientConfig>, Error> {
             let read = CertificateDer::pem_slice_iter(&pem);
             (read.filter_map(Result::ok).collect(), format!("{} contains no certificate", file.display()))
         }
+        // The keychain of macOS would need Apple's SDK to build.
+        #[cfg(not(target_os = "linux"))]
+        None => {
+            let file = std::env::var_os("SSL_CERT_FILE").unwrap_or_else(|| "/etc/ssl/cert.pem".into());
+            return trusting(Some(Path::new(&file)));
+        }
+        #[cfg(target_os = "linux")]
         None => {
             let found = rustls_native_certs::load_native_certs();
             let cause = found.errors.first().map(|e| format!(" ({e})")).unwrap_or_default();

@@ -39,6 +39,19 @@ async fn stored_trees_share_files_but_checkouts_do_not() {
 }
 
 #[tokio::test]
+async fn a_folder_that_ignores_case_refuses_names_that_would_merge() {
+    let (disk, target) = (Disk::new(), temporary());
+    let scan = disk.add(folder_with(&["out/Model", "out/a", "out/model"]).path()).await;
+    let hold = disk.store.hold(scan.id()).expect("is stored");
+    hold.checkout(temporary().path()).await.expect("an ordinary folder takes both");
+    // Such a folder is recognised by finding the staging folder under this name.
+    write(target.path(), format!(".starling-partial-{:.32}", scan.id()).to_uppercase(), "");
+    let untouched = snapshot(target.path());
+    assert_fails(hold.checkout(target.path()).await, ErrorKind::InTheWay, "\"out/Model\" and \"out/model\"");
+    assert_eq!(snapshot(target.path()), untouched);
+}
+
+#[tokio::test]
 async fn a_checkout_never_writes_through_a_link() {
     let (disk, outside, target) = (Disk::new(), folder_with(&["victim"]), folder_with(&["mine", "stale"]));
     let scan = disk.add(folder_with(&["file", "hard", "out/victim", "stale/x"]).path()).await;
