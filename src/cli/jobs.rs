@@ -151,10 +151,16 @@ fn last_cluster(job: &JobDocument) -> String {
 /// `starling job ID`
 pub async fn show(asking: &Asking, id: &str) -> CommandResult {
     let job: JobDetails = asking.client.get(&format!("/v1/jobs/{}", escape(id))).await?;
-    let usage = super::samples::fetch(asking, &job).await;
+    let (usage, usage_error) = match super::samples::fetch(asking, &job).await {
+        Ok(usage) => (usage, None),
+        Err(error) => (None, Some(error)),
+    };
     let more = usage.as_ref().map(|usage| super::samples::text(asking.style, usage)).unwrap_or_default();
     let why = if asking.json { None } else { super::why::line(asking, &job).await };
-    Ok(Reply::new(&super::samples::SampledJob { job: &job, usage }, job_text(asking, &job, why) + &more))
+    Ok(Reply::new(
+        &super::samples::SampledJob { job: &job, usage, usage_error },
+        job_text(asking, &job, why) + &more,
+    ))
 }
 
 fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {

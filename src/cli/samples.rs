@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_client::documents::{JobDetails, SamplesWithNotices};
+use starling_client::documents::{ErrorBody, JobDetails, SamplesWithNotices};
 use starling_model::samples::{self, RESOURCES};
 
-use super::Asking;
 use super::output::{Style, count, plain};
+use super::{Asking, Failure};
 
 /// The job is shown without its samples if its cluster does not answer by then.
 const WITHIN: Duration = Duration::from_secs(2);
@@ -19,15 +19,26 @@ pub struct SampledJob<'a> {
     pub job: &'a JobDetails,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage: Option<SamplesWithNotices>,
+    /// Why `usage` could not be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usage_error: Option<ErrorBody>,
 }
 
-/// The samples of the newest attempt that has run, if there are any. An older peer has none.
-pub async fn fetch(asking: &Asking, job: &JobDetails) -> Option<SamplesWithNotices> {
-    job.attempts.iter().find(|attempt| attempt.started_at_ms.is_some())?;
+/// The samples of the newest attempt that has run, if there are any.
+pub async fn fetch(asking: &Asking, job: &JobDetails) -> Result<Option<SamplesWithNotices>, ErrorBody> {
+    if job.attempts.iter().all(|attempt| attempt.started_at_ms.is_none()) {
+        return Ok(None);
+    }
     let path = format!("/v1/jobs/{}/samples", job.id);
+    let answer = tokio::time::timeout(WITHIN, asking.client.get(&path)).await.map_err(|_| ErrorBody {
+        code: "timeout".into(),
+        message: "the job's cluster did not send its samples in time".into(),
+        hint: "`starling clusters` shows which peers are down".into(),
+        details: Vec::new(),
+    })?;
     let document: SamplesWithNotices =
-        tokio::time::timeout(WITHIN, asking.client.get(&path)).await.ok()?.ok()?;
-    (document.samples.is_some() || !document.notices.is_empty()).then_some(document)
+        answer.map_err(|error| Failure::from(error).of_a_read().document().error)?;
+    Ok((document.samples.is_some() || !document.notices.is_empty()).then_some(document))
 }
 
 pub fn text(style: Style, document: &SamplesWithNotices) -> String {

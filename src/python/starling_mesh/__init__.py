@@ -1,0 +1,21 @@
+"""Submits and follows Starling's jobs. See docs/how-to/python.md."""
+
+from ._client import Client
+from ._command import IncompleteResult, JobFailed, StarlingError, WaitTimeout
+from ._inside import commit, report
+from ._job import Job, Status
+from ._sweep import Sweep, Trial
+
+__all__ = [
+    "Client",
+    "IncompleteResult",
+    "Job",
+    "JobFailed",
+    "StarlingError",
+    "Status",
+    "Sweep",
+    "Trial",
+    "WaitTimeout",
+    "commit",
+    "report",
+]

@@ -1,0 +1,129 @@
+"""A submitted job."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ._command import (
+    PARTIAL,
+    CommandLine,
+    Document,
+    IncompleteResult,
+    JobFailed,
+    Option,
+    PathName,
+    StarlingError,
+    WaitTimeout,
+    duration,
+    error_from,
+    flags,
+)
+
+# `starling job` gives a cluster two seconds to send its samples, which a busy one can miss.
+SAMPLE_REQUESTS_MAX = 10
+
+
+@dataclass(frozen=True)
+class Status:
+    """A job at one moment. `document` has everything that `starling job --json` prints."""
+
+    id: str
+    state: str
+    done: bool
+    reason: str
+    document: Document = field(repr=False)
+
+
+def _status(job: Document) -> Status:
+    return Status(job["id"], job["state"], job["done"], job["reason"], job)
+
+
+def submit(
+    command: CommandLine, verb: str, options: Mapping[str, Option], words: Sequence[str], stdin: str = ""
+) -> str:
+    """Runs a command that creates a job, and returns the job's id."""
+    for name in ("wait", "follow", "dry_run"):
+        if options.get(name):
+            hint = "use the job's wait() or logs(follow=True), and the command line for a dry run"
+            raise StarlingError("usage", f"{name} is not a keyword here", hint)
+    return str(command.ask(verb, *flags(**options), "--", *words, stdin=stdin)[0]["id"])
+
+
+class Job:
+    """A job or an array, as a `Client` returns it. The job outlives this object and this program."""
+
+    def __init__(self, command: CommandLine, id: str) -> None:
+        self._command, self.id = command, id
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.id!r})"
+
+    def status(self) -> Status:
+        """Reads the job's current state."""
+        return _status(self._command.ask("job", "--", self.id)[0])
+
+    def wait(self, timeout: float | str | None = None, *, check: bool = True) -> Status:
+        """Waits until the job has ended and its outputs are stored, or raises `WaitTimeout`.
+
+        `timeout` is in seconds, or a text such as "2h". With `check`, it raises `JobFailed` or `IncompleteResult`.
+        """
+        document, code = self._command.ask("wait", *flags(timeout=duration(timeout)), "--", self.id)
+        if document["waiting"]:
+            raise WaitTimeout("timeout", f"still waiting for job {self.id}", f"see `starling why {self.id}`")
+        job = _status(document["jobs"][0])
+        if check and job.state != "succeeded":
+            message, hint = f"job {job.id} {job.state}: {job.reason}", f"see `starling logs {job.id}`"
+            raise JobFailed(f"job_{job.state}", message, hint, document=job.document)
+        if check and code:
+            message = f"the result of job {job.id} is incomplete or was not exported: {job.reason}"
+            raise IncompleteResult("incomplete_result", message, f"see `starling job {job.id}`", document=job.document)
+        return job
+
+    def logs(self, *, follow: bool = False, **options: Option) -> Iterator[str]:
+        """Yields the log's lines. With `follow`, it goes on until the job has ended, also across moves."""
+        try:
+            yield from self._command.lines("logs", *flags(follow=follow, **options), "--", self.id)
+        except StarlingError as error:
+            if error.code == "outcome_unknown":
+                # Only text is streamed, and only JSON has the error's code.
+                self._command.ask("logs", *flags(**{**options, "tail": 1}), "--", self.id)
+            raise
+
+    def metrics(self) -> dict[str, float]:
+        """The last value of each metric that the newest attempt has reported."""
+        return {name: float(series["last"]) for name, series in self._series().items()}
+
+    def history(self) -> dict[str, list[float | None]]:
+        """Each metric's means over equal intervals of the newest attempt. An interval without a report has None."""
+        return {name: series["points"] for name, series in self._series().items()}
+
+    def _series(self) -> Document:
+        for _ in range(SAMPLE_REQUESTS_MAX):
+            job = self.status().document
+            if "usage_error" not in job:
+                return dict((job.get("usage", {}).get("samples") or {}).get("metrics", {}))
+            if job["usage_error"]["code"] != "timeout":
+                break
+        raise error_from(job["usage_error"])
+
+    def get(self, folder: PathName | None = None, **options: Option) -> Path:
+        """Downloads the outputs, and returns their folder. After `IncompleteResult`, it holds the part that exists."""
+        named = [] if folder is None else [os.fspath(folder)]
+        document, code = self._command.ask("get", *flags(**options), "--", self.id, *named)
+        if code:
+            parts = document.get("jobs", [document])
+            notes = [note for part in parts if (note := part.get("note") or part.get("error", {}).get("message"))]
+            message = f"{document['folder']} has {'only a part' if code == PARTIAL else 'none'} of the outputs"
+            raise IncompleteResult("incomplete_result", message, f"see `starling job {self.id}`", notes, document)
+        return Path(document["folder"]).absolute()
+
+    def cancel(self) -> None:
+        """Asks the job to stop. It does nothing to one that has ended."""
+        self._command.ask("cancel", "--", self.id)
+
+    def resume(self, **options: Option) -> Job:
+        """Continues an ended job from its checkpoint, and returns the new job."""
+        return Job(self._command, submit(self._command, "resume", options, [self.id]))
