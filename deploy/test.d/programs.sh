@@ -12,8 +12,9 @@ metadata() { cargo metadata --locked --no-deps --format-version 1 | jq -r --arg 
 # its name, its package's folder and its path.
 build_programs() {
     local list=$logs/$1
+    # A macro's test program would need the compiler's libraries to start.
     cargo test --locked --workspace --no-run --message-format json-render-diagnostics "${@:2}" |
-        jq -r 'select(.reason == "compiler-artifact" and .profile.test and .executable)
+        jq -r 'select(.reason == "compiler-artifact" and .profile.test and .executable and .target.kind != ["proc-macro"])
             | [.target.name, (.manifest_path | rtrimstr("/Cargo.toml")), .executable] | @tsv' | sort >"$list.part"
     [[ -s $list.part ]] || fail "cargo built no test program"
     mv "$list.part" "$list"

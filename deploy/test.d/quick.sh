@@ -38,7 +38,7 @@ plan_quick() {
     if grep -qE '\.rs$|\.toml$|^Cargo\.lock$' <<<"$files"; then asked+=(lint); fi
     if is_touched affected "$simulator"; then asked+=(build pure simulation-short); fi
     if is_touched target system; then asked+=(system); elif is_touched affected starling; then asked+=(smoke); fi
-    if is_touched affected starling; then asked+=(demo); fi
+    if is_touched affected starling; then asked+=(demo python); fi
     if is_touched target frameworks || is_touched edited starling-spool || is_touched edited starling-backend; then
         asked+=(imitations)
     fi
