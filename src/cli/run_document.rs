@@ -32,6 +32,7 @@ pub fn document(args: &RunArgs, flags: &RunFlags) -> Value {
     put(&mut job, "start_by", args.start_by.clone().map(Value::from));
     put(&mut job, "retries", args.retries.map(Value::from));
     put(&mut job, "on_time_limit", flags.on_time_limit.clone().map(Value::from));
+    put(&mut job, "stop_when_idle", flags.stop_when_idle.clone().map(Value::from));
     put(&mut job, "stall_timeout", flags.stall_timeout.clone().map(Value::from));
     put(&mut job, "after", list(&flags.after));
     put(&mut job, "setup", flags.setup.clone().map(Value::from));

@@ -129,9 +129,34 @@ fn body(args: &SetArgs) -> Result<Map<String, Value>, Failure> {
     Ok(body)
 }
 
+fn path(name: &str) -> String {
+    format!("/v1/tenants/{}", escape(name))
+}
+
+/// `starling tenant set`, with the value of `--stop-when-idle`.
+pub(crate) async fn set(asking: &Asking, args: &SetArgs, idle: Option<&str>) -> CommandResult {
+    let mut body = body(args)?;
+    let idle = idle.map(|time| (time != "none").then_some(time));
+    body.extend(idle.map(|time| ("stop_when_idle".into(), json!(time))));
+    let sent = Some(("application/json", Value::Object(body).to_string().into_bytes()));
+    let document: TenantDocument = asking.client.send(Method::PUT, &path(&args.name), sent).await?;
+    let mut text = shown_with(asking, &document, None, idle.map(idle_limit));
+    if document.limits.is_some() {
+        let name = plain(&document.tenant);
+        text += &format!(
+            "the quota of {name} is replicated on {}; each cluster enforces it as soon as it learns of it, see: starling tenant show {name}\n",
+            document.homes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+        );
+    }
+    Ok(Reply::new(&document, text))
+}
+
+fn idle_limit(time: Option<impl std::fmt::Display>) -> String {
+    most(time.map(|time| format!("jobs are cancelled after {time}")))
+}
+
 /// `starling tenant …`
 pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
-    let path = |name: &str| format!("/v1/tenants/{}", escape(name));
     match command {
         TenantCommand::List => {
             let list: WithFiles<TenantList> = asking.client.get("/v1/tenants").await?;
@@ -169,23 +194,10 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
         }
         TenantCommand::Show { name } => {
             let document: WithFiles<TenantDocument> = asking.client.get(&path(&name)).await?;
-            Ok(Reply::new(&document, shown_with(asking, &document.quotas, on_disks(&document, &name))))
+            let idle = document.stop_when_idle_ms.get(&name).map(|ms| idle_limit(Some(Span::millis(*ms))));
+            Ok(Reply::new(&document, shown_with(asking, &document.quotas, on_disks(&document, &name), idle)))
         }
-        TenantCommand::Set(args) => {
-            let payload = Value::Object(body(&args)?).to_string().into_bytes();
-            let sent = Some(("application/json", payload));
-            let document: TenantDocument = asking.client.send(Method::PUT, &path(&args.name), sent).await?;
-            let name = plain(&document.tenant);
-            if document.limits.is_none() {
-                return Ok(Reply::new(&document, shown(asking, &document)));
-            }
-            let text = format!(
-                "{}the quota of {name} is replicated on {}; each cluster enforces it as soon as it learns of it, see: starling tenant show {name}\n",
-                shown(asking, &document),
-                document.homes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-            );
-            Ok(Reply::new(&document, text))
-        }
+        TenantCommand::Set(args) => set(asking, &args, None).await,
         TenantCommand::Remove { name } => {
             let document: TenantDocument = asking.client.send(Method::DELETE, &path(&name), None).await?;
             Ok(Reply::new(&document, format!("tenant {} no longer has any limits\n", plain(&name))))
@@ -265,10 +277,10 @@ fn row(t: &TenantDocument) -> [String; 7] {
 }
 
 fn shown(asking: &Asking, t: &TenantDocument) -> String {
-    shown_with(asking, t, None)
+    shown_with(asking, t, None, None)
 }
 
-fn shown_with(asking: &Asking, t: &TenantDocument, on_disks: Option<String>) -> String {
+fn shown_with(asking: &Asking, t: &TenantDocument, on_disks: Option<String>, idle: Option<String>) -> String {
     let style = asking.style;
     let mut text = String::new();
     let mut line =
@@ -280,6 +292,9 @@ fn shown_with(asking: &Asking, t: &TenantDocument, on_disks: Option<String>) -> 
     }
     if let Some(on_disks) = on_disks {
         line("on disks", on_disks);
+    }
+    if let Some(idle) = idle {
+        line("idle GPUs", idle);
     }
     if t.ledger.is_empty() {
         return text;

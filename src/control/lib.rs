@@ -7,6 +7,7 @@ mod context;
 pub mod datasets;
 pub mod decisions;
 mod error;
+pub mod idle;
 pub mod members;
 pub mod objects;
 pub mod pool;

@@ -152,7 +152,7 @@ fn a_job_reads_the_outputs_of_another_once_they_are_stored() {
 #[test]
 fn the_options_of_a_job_file_are_checked_and_written_back() {
     let all = spec(
-        "checkpoint: [./results/, ./auto], on_time_limit: continue, stall_timeout: 1m, warn: {to: all}, env: {LOCAL_RANK: ''}",
+        "checkpoint: [./results/, ./auto], on_time_limit: continue, stall_timeout: 1m, stop_when_idle: 2h, warn: {to: all}, env: {LOCAL_RANK: ''}",
     );
     assert_eq!(all.options().checkpoint_paths, ["results", "auto"]);
     assert_eq!(parse_spec(render_spec(&all).as_bytes()).unwrap().spec, all);

@@ -48,6 +48,9 @@ pub struct JobOptions {
     /// The ended job that this one continues.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resumes: Option<Resumed>,
+    /// The job is cancelled when all of its GPUs have been idle for this long.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_when_idle: Option<Span>,
 }
 
 impl JobOptions {
@@ -67,8 +70,9 @@ impl JobOptions {
             reads_outputs: _,
             after_options: _,
             resumes: _,
+            stop_when_idle,
         } = self;
-        vec![Feature::JobOptions]
+        [Feature::JobOptions].into_iter().chain(stop_when_idle.map(|_| Feature::IdleStop)).collect()
     }
 }
 

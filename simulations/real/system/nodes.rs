@@ -152,3 +152,33 @@ fn a_job_is_sampled_and_noticed_when_idle_and_a_failed_gpu_costs_it_no_retry() {
     unavailable(state, &[("GPU 0", "fell off the bus")]);
     cli(state, &["cancel", &id]).ok();
 }
+
+#[test]
+fn a_job_is_cancelled_only_when_all_its_gpus_are_idle_and_a_limit_says_so() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mesh = peer(folder.path(), "AIII", "0,1,2,3", SAMPLING);
+    let state = mesh.state("alpha");
+    let start = |gpus: u32, more: &str| {
+        submit(state, &format!("run: sleep 300\nresources: {{gpus: {gpus}, cpus: 0.1}}\n{more}"))
+    };
+    let [half_busy, unlimited] = [(2, "stop_when_idle: 1s"), (1, "")].map(|(gpus, more)| {
+        let id = start(gpus, more);
+        sampled(state, &id, |found| found["samples"]["energy_joules"].is_f64());
+        id
+    });
+    let reason = |id: &str| ended(state, id)["reason"].to_string();
+    assert!(reason(&start(1, "stop_when_idle: 2s")).contains("cancelled by its stop_when_idle"));
+    assert_eq!(job(state, &unlimited).expect("a job")["state"], "running");
+
+    cli(state, &["tenant", "set", "default", "--stop-when-idle", "1s"]).ok();
+    assert!(reason(&unlimited).contains("cancelled by its tenant's stop_when_idle"));
+    let exported = || cli(state, &["export", "--kind", "Tenant"]).ok().out;
+    let file = folder.path().join("tenant.yaml");
+    fs::write(&file, exported()).expect("written");
+    cli(state, &["tenant", "remove", "default"]).ok();
+    assert!(!exported().contains("stop_when_idle"));
+    cli(state, &["apply", "-f", &file.to_string_lossy()]).ok();
+    assert!(exported().contains("stop_when_idle: 1s"));
+    cli(state, &["cancel", &half_busy]).ok();
+    assert!(reason(&half_busy).contains("local user"));
+}

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::http::Method;
 use serde_json::{Value as Json, json};
 use starling_base::{Bytes, MilliCpu, PeerName, Span};
-use starling_client::documents::{LimitsDocument, PoolDocument, TeamQuota, TenantDocument};
+use starling_client::documents::{LimitsDocument, PoolDocument, TeamQuota, TenantDocument, WithFiles};
 use starling_model::input::words::{self, size_text, span_text};
 use starling_model::input::{Field, Fields, Mistake, Mistakes, Value};
 use starling_model::spec_input::quoted;
@@ -29,16 +29,20 @@ pub const KEYS: &[&str] = &[
     "weight",
     "grace",
     "keep",
+    "stop_when_idle",
 ];
+/// The keys that need no quota record.
+const APART: [&str; 2] = ["storage", "stop_when_idle"];
 const FAMILIAR: &[(&str, &str)] =
     &[("reset_hours", "run `starling tenant set NAME --reset-hours` once instead")];
 const MS_PER_HOUR: f64 = 3_600_000.0;
 
 pub struct Tenant {
     pub name: String,
-    /// None if it has only a storage quota, or none at all.
+    /// None if it has no quota record.
     pub limits: Option<Limits>,
     storage: Option<Bytes>,
+    idle_ms: Option<u64>,
     /// The keys that its file has.
     written: Vec<&'static str>,
 }
@@ -60,12 +64,14 @@ pub fn read(mut fields: Fields, m: &mut Mistakes) -> Option<Tenant> {
         grace: fields.take("grace", m).and_then(|field| grace(field, m)).unwrap_or(Some(GRACE_DEFAULT)),
         keep: fields.take("keep", m).map(|field| keep(field, m)).unwrap_or_default(),
     };
+    let idle_ms = fields.take("stop_when_idle", m).and_then(|field| grace(field, m)?).map(Span::as_millis);
     fields.finish(m, &keys(KEYS), FAMILIAR);
     // `borrow` counts from the guarantee, which the resource pool may set. Then only `plan` knows the ceiling.
     if let Some(want) = (Limits { borrow: guaranteed.and(borrow), ..limits.clone() }).mistake() {
         m.add(Mistake { key: String::new(), line: None, value: None, want });
     }
-    Some(Tenant { name: name?, limits: (written != ["storage"]).then_some(limits), storage, written })
+    let has_record = written.is_empty() || written.iter().any(|key| !APART.contains(key));
+    Some(Tenant { name: name?, limits: has_record.then_some(limits), storage, idle_ms, written })
 }
 
 fn gpu_count(field: Field, m: &mut Mistakes) -> Option<u64> {
@@ -131,7 +137,7 @@ fn keep(field: Field, m: &mut Mistakes) -> BTreeMap<PeerName, u64> {
 
 impl Tenant {
     /// None if the tenant's quota was removed.
-    pub fn of(document: TenantDocument) -> Option<Self> {
+    pub fn of(document: TenantDocument, idle_ms: &BTreeMap<String, u64>) -> Option<Self> {
         let limits = document.limits.map(|limits: LimitsDocument| Limits {
             gpus: limits.gpus,
             cpus: limits.cpus.map(|cores| (cores * 1e3).round() as u64),
@@ -144,8 +150,9 @@ impl Tenant {
             keep: limits.keep,
         });
         let storage = document.storage.map(|storage| Bytes(storage.limit_bytes));
-        let exists = limits.is_some() || storage.is_some();
-        exists.then(|| Self { name: document.tenant, limits, storage, written: Vec::new() })
+        let idle_ms = idle_ms.get(&document.tenant).copied();
+        let exists = limits.is_some() || storage.is_some() || idle_ms.is_some();
+        exists.then(|| Self { name: document.tenant, limits, storage, idle_ms, written: Vec::new() })
     }
 
     /// Each limit as the API takes it, in the order of the keys.
@@ -165,13 +172,15 @@ impl Tenant {
             ("weight", json!(limits.weight)),
             ("grace", json!(limits.grace.map_or_else(|| "never".to_owned(), span_text))),
             ("keep", json!(limits.keep)),
+            ("stop_when_idle", json!(self.idle_ms.map(|ms| span_text(Span::millis(ms))))),
         ]
     }
 
     /// The document, without defaults and without the limits that the pool sets.
     pub fn yaml(&self, pool: &PoolDocument) -> String {
         let unlimited =
-            Self { name: String::new(), limits: None, storage: None, written: Vec::new() }.values();
+            Self { name: String::new(), limits: None, storage: None, idle_ms: None, written: Vec::new() }
+                .values();
         let (pooled, mut yaml) = (pooled(pool, &self.name), Yaml::new(KIND, &self.name));
         for (key, value) in
             self.values().into_iter().filter(|pair| !unlimited.contains(pair) && !pooled.contains(&pair.0))
@@ -196,7 +205,8 @@ fn pooled(pool: &PoolDocument, tenant: &str) -> Vec<&'static str> {
 }
 
 pub async fn current(planner: &Planner<'_>, name: &str) -> Result<Option<Tenant>, Failure> {
-    Ok(planner.find(&format!("/v1/tenants/{name}")).await?.and_then(Tenant::of))
+    let found: Option<WithFiles<TenantDocument>> = planner.find(&format!("/v1/tenants/{name}")).await?;
+    Ok(found.and_then(|found| Tenant::of(found.quotas, &found.stop_when_idle_ms)))
 }
 
 pub fn check(name: &str, limits: &Limits) -> Result<(), Failure> {
@@ -219,7 +229,8 @@ pub async fn plan(planner: &mut Planner<'_>, wanted: &Tenant) -> Result<Change, 
         return Ok(Change::default());
     }
     planner.require_admin(false)?;
-    let (old_limits, old_storage) = current.map(|tenant| (tenant.limits, tenant.storage)).unwrap_or_default();
+    let (old_limits, old_storage, old_idle_ms) =
+        current.map(|tenant| (tenant.limits, tenant.storage, tenant.idle_ms)).unwrap_or_default();
     let mut body: serde_json::Map<String, Json> = wanted
         .values()
         .into_iter()
@@ -237,7 +248,11 @@ pub async fn plan(planner: &mut Planner<'_>, wanted: &Tenant) -> Result<Change, 
         check(name, &limits)?;
         planner.new_quotas.insert(name.clone(), limits);
     } else {
-        body.retain(|key, _| key == "storage");
+        body.retain(|key, _| APART.contains(&key.as_str()));
+    }
+    if wanted.idle_ms == old_idle_ms {
+        // Older peers refuse the key.
+        body.remove("stop_when_idle");
     }
     if wanted.storage == old_storage {
         body.remove("storage");

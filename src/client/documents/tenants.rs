@@ -146,6 +146,9 @@ pub struct WithFiles<T> {
     /// The clusters whose files are not counted, because they did not answer or run an older version.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files_uncounted: Vec<PeerName>,
+    /// The tenants whose jobs are cancelled once all of their GPUs have been idle for so long.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stop_when_idle_ms: BTreeMap<String, u64>,
 }
 
 impl From<Amount> for AmountDocument {

@@ -11,6 +11,8 @@ use crate::options::JobOptions;
 /// `can_continue` says whether the job has stored checkpoints and no groups.
 pub(super) fn read(fields: &mut Fields, can_continue: bool, options: &mut JobOptions, m: &mut Mistakes) {
     options.stall_timeout = fields.take("stall_timeout", m).and_then(|f| span(f, m, Span::secs(1), SPAN_MAX));
+    options.stop_when_idle =
+        fields.take("stop_when_idle", m).and_then(|f| span(f, m, Span::secs(1), SPAN_MAX));
     let want = match can_continue {
         true => "must be fail or continue",
         false => {
@@ -27,6 +29,7 @@ pub(super) fn render(options: &JobOptions) -> impl Iterator<Item = (String, Valu
     let keys = [
         ("on_time_limit", options.continue_at_limit.then(|| json!("continue"))),
         ("stall_timeout", options.stall_timeout.map(|limit| json!(words::span_text(limit)))),
+        ("stop_when_idle", options.stop_when_idle.map(|limit| json!(words::span_text(limit)))),
     ];
     keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)))
 }

@@ -9,6 +9,7 @@ use starling_model::samples::SampledAttempt;
 use starling_model::spec::Run;
 use starling_protocol::api::{AttemptKey, NodeShare};
 
+use super::idle::Idleness;
 use super::tracker::{Decisions, Workload};
 
 /// An attempt that has not ended.
@@ -32,6 +33,7 @@ pub struct Attempt {
     /// Its GPU fault has been counted.
     pub has_fault: bool,
     pub sampled: Option<SampledAttempt>,
+    pub idleness: Option<Idleness>,
 }
 
 fn workload(spec: &JobSpec) -> Workload {
@@ -71,6 +73,7 @@ impl Attempt {
             evicted: None,
             has_fault: false,
             sampled: None,
+            idleness: Idleness::of(spec),
         }
     }
 

@@ -5,6 +5,7 @@
 
 mod attempts;
 mod check;
+mod idle;
 mod tickets;
 mod tracker;
 
@@ -308,6 +309,7 @@ impl Monitor {
         let State { tracker, attempts, .. } = &mut *open(&self.state);
         let Some(attempt) = attempts.get_mut(&key) else { return };
         self.count_fault(tracker, key, attempt, samples);
+        attempt.idleness.iter_mut().for_each(|idleness| idleness.update(samples));
         let idle = self
             .sampling
             .idle_after

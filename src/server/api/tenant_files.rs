@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::State;
 use starling_client::documents::{TenantDocument, TenantFilesDocument, TenantList, WithFiles};
+use starling_control::idle;
 use starling_protocol::api::ClientError;
 
 use super::input::Segment;
@@ -28,7 +29,12 @@ pub(super) fn here(api: &Api) -> BTreeMap<String, TenantFilesDocument> {
 }
 
 async fn everywhere(api: &Api) -> WithFiles<()> {
-    let mut all = WithFiles { quotas: (), files: here(api), files_uncounted: Vec::new() };
+    let mut all = WithFiles {
+        quotas: (),
+        files: here(api),
+        files_uncounted: Vec::new(),
+        stop_when_idle_ms: BTreeMap::new(),
+    };
     for (peer, said) in ask_clusters(api).await {
         let Some(files) = said.and_then(|said| said.files) else {
             all.files_uncounted.push(peer);
@@ -48,7 +54,14 @@ async fn everywhere(api: &Api) -> WithFiles<()> {
 /// `GET /v1/tenants`
 pub async fn list(State(api): State<Api>) -> ApiResult<Json<WithFiles<TenantList>>> {
     let (quotas, all) = tokio::join!(tenants::list(State(api.clone())), everywhere(&api));
-    Ok(Json(WithFiles { quotas: quotas?.0, files: all.files, files_uncounted: all.files_uncounted }))
+    let stop_when_idle_ms = idle::list(&*api.handle, |tenant| api.sees_shared(tenant)).await?;
+    let mut quotas = quotas?.0;
+    for name in stop_when_idle_ms.keys() {
+        if quotas.tenants.iter().all(|listed| listed.tenant != *name) {
+            quotas.tenants.push(TenantDocument { tenant: name.clone(), ..TenantDocument::default() });
+        }
+    }
+    Ok(Json(WithFiles { quotas, files: all.files, files_uncounted: all.files_uncounted, stop_when_idle_ms }))
 }
 
 /// `GET /v1/tenants/{name}`
@@ -56,11 +69,15 @@ pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<Wit
     let name = tenant.0.clone();
     let (quota, mut all) = tokio::join!(tenants::show(State(api.clone()), tenant), everywhere(&api));
     all.files.retain(|tenant, _| *tenant == name);
+    let stop_when_idle_ms =
+        idle::list(&*api.handle, |tenant| tenant == name && api.sees_shared(tenant)).await?;
     let quotas = match quota {
-        Err(ApiError::Core(ClientError::NoSuchTenant(_))) if !all.files.is_empty() => {
+        Err(ApiError::Core(ClientError::NoSuchTenant(_)))
+            if !all.files.is_empty() || !stop_when_idle_ms.is_empty() =>
+        {
             TenantDocument { tenant: name, ..TenantDocument::default() }
         }
         quota => quota?.0,
     };
-    Ok(Json(WithFiles { quotas, files: all.files, files_uncounted: all.files_uncounted }))
+    Ok(Json(WithFiles { quotas, files: all.files, files_uncounted: all.files_uncounted, stop_when_idle_ms }))
 }

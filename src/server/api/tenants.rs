@@ -12,8 +12,9 @@ use serde_json::{Map, Value, json};
 use starling_base::{Bytes, MilliCpu, PeerName, Span};
 use starling_client::documents::*;
 use starling_control::datasets::quota as storage;
-use starling_control::pool;
 use starling_control::quotas::{asked, change, known};
+use starling_control::{idle, pool};
+use starling_model::feature::Feature;
 use starling_model::input::words;
 use starling_model::report::Liveness;
 use starling_model::tenant::LimitsPatch;
@@ -120,7 +121,10 @@ pub async fn set(State(api): State<Api>, tenant: Segment, body: Bounded) -> ApiR
     // The storage quota is an object of its own, which peers without datasets never see.
     let read = |value: Value| lifted(&value, |value| spelled::<Bytes>("storage", value));
     let limit = body.remove("storage").map(read).transpose()?.flatten();
-    let patch = (limit.is_none() || !body.is_empty()).then(|| patch(body)).transpose()?;
+    let read = |value: Value| lifted(&value, |value| idle_limit(&api, value));
+    let idle_limit = body.remove("stop_when_idle").map(read).transpose()?.flatten();
+    let sets_object = limit.is_some() || idle_limit.is_some();
+    let patch = (!sets_object || !body.is_empty()).then(|| patch(body)).transpose()?;
     let document = match patch {
         Some(patch) => Ok(change(&api, tenant.clone(), Some(Box::new(patch))).await?),
         None => asked(&api, ClientRequest::TenantGet { tenant: tenant.clone() }).await,
@@ -129,17 +133,34 @@ pub async fn set(State(api): State<Api>, tenant: Segment, body: Bounded) -> ApiR
     if let Some(limit) = limit {
         storage::set(&api, &tenant, limit).await?;
     }
-    match limit.is_some() || storage::is_known(&api, &tenant).await {
+    if let Some(limit) = idle_limit {
+        idle::set(&*api.handle, &tenant, limit).await?;
+    }
+    match sets_object || storage::is_known(&api, &tenant).await {
         true => Ok(Json(storage::added(&api, &tenant, document).await?)),
         false => Ok(Json(document?)),
     }
+}
+
+fn idle_limit(api: &Api, value: &Value) -> ApiResult<Span> {
+    let view = api.handle.view();
+    if let Some(older) = view.members.values().find(|member| member.supports(Feature::IdleStop).is_no()) {
+        return Err(ApiError::Conflict(format!(
+            "{} would ignore stop_when_idle; upgrade it first",
+            older.peer
+        )));
+    }
+    let limit = Some(spelled::<Span>("stop_when_idle", value)?);
+    limit.filter(|limit| *limit >= Span::secs(1)).ok_or_else(|| wrong("stop_when_idle", "1 s or more"))
 }
 
 /// `DELETE /v1/tenants/{name}`: nothing is limited any more.
 pub async fn remove(State(api): State<Api>, tenant: Segment, _: NoBody) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
     pool::require_unmanaged(&api, &tenant, |_| true).await?;
-    if !storage::is_known(&api, &tenant).await {
+    if !idle::list(&*api.handle, |name| name == tenant).await?.is_empty() {
+        idle::set(&*api.handle, &tenant, None).await?;
+    } else if !storage::is_known(&api, &tenant).await {
         return Ok(Json(change(&api, tenant, None).await?));
     }
     storage::set(&api, &tenant, None).await?;
@@ -221,6 +242,7 @@ impl JsonSchema for LimitsPatchBody {
                 "cpus": spelled,
                 "memory": spelled,
                 "storage": spelled,
+                "stop_when_idle": { "type": ["string", "null"], "description": "A duration such as `2h`" },
                 "gpu_hours": { "type": ["number", "null"], "minimum": 0 },
                 "guaranteed": { "type": "integer", "minimum": 0 },
                 "borrow": count,
@@ -280,7 +302,7 @@ fn patch(body: Map<String, Value>) -> ApiResult<LimitsPatch> {
             other => {
                 let other: String = other.chars().take(40).collect();
                 return Err(ApiError::BadRequest(format!(
-                    "{other}: not one of gpus, cpus, memory, storage, gpu_hours, guaranteed, borrow, weight, grace, keep, reset_hours"
+                    "{other}: not one of gpus, cpus, memory, storage, gpu_hours, guaranteed, borrow, weight, grace, keep, stop_when_idle, reset_hours"
                 )));
             }
         }
