@@ -4,6 +4,8 @@ pub mod client;
 pub mod ownership;
 pub mod probe;
 pub mod removal;
+pub(crate) mod tether;
+mod trial;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

@@ -52,9 +52,19 @@ fn offers(state: &Path, runtime: Option<&str>) {
     });
 }
 
+/// Kills the guard of the attempt in this folder, and the process that would clean up after it.
+pub fn kill_supervisor(folder: &Path) {
+    let guarded = starling_backend::files::AttemptDir::new(folder.into()).guarded();
+    let guard =
+        starling_host::processes::read(guarded.expect("read").expect("a guard").guard.pid).expect("alive");
+    let reaper = starling_host::processes::read(guard.parent).expect("alive");
+    starling_host::processes::kill_all([&reaper, &guard]);
+}
+
 fn started(state: &Path) -> String {
     let id = until("the job is taken", || try_submit(state, JOB, None).map_err(|e| e.1.message));
-    says(state, &["logs", &id], "started");
+    // The bracket tells the job's own line from the message that it has not started.
+    says(state, &["logs", &id], "started [");
     id
 }
 
@@ -96,11 +106,7 @@ fn an_attempt_says_why_it_stays_open_until_its_container_has_stopped() {
     // Without a guard, the peer waits for the runtime itself, and must still start and run other jobs.
     mesh.peer_mut("alpha").kill();
     let folder = state.join(format!("attempts/{id}-1"));
-    let guarded = starling_backend::files::AttemptDir::new(folder.clone()).guarded();
-    let guard =
-        starling_host::processes::read(guarded.expect("read").expect("a guard").guard.pid).expect("alive");
-    let reaper = starling_host::processes::read(guard.parent).expect("alive");
-    starling_host::processes::kill_all([&reaper, &guard]);
+    kill_supervisor(&folder);
     mesh.peer_mut("alpha").restart();
     succeeded(state, &submit(state, "run: 'true'"));
     assert!(!folder.join("ended").exists());

@@ -259,3 +259,53 @@ fn a_container_gets_secrets_and_a_private_image_is_pulled_with_one() {
     has_no_value(mesh.folder.path(), "token ***");
     assert!(files_with(mesh.folder.path(), AUTH).is_empty());
 }
+
+#[test]
+fn a_stop_from_outside_is_no_success() {
+    let Ok(podman) = Podman::make().map_err(|why| eprintln!("not tried: a stop from outside: {why}")) else {
+        return;
+    };
+    let mesh = Mesh::start([peer(&podman)]);
+    let state = mesh.state("alpha");
+    says(state, &["doctor"], "podman answers");
+    let run =
+        "trap 'exit 0' TERM; echo waits-$STARLING_EPOCH; while [ $STARLING_EPOCH = 1 ]; do sleep 0.1; done";
+    let id = submit(state, &image(&format!("run: {run}")));
+    says(state, &["logs", &id], "waits-1");
+    // Its status depends on who removes the container first.
+    podman.run(&["stop", &format!("starling-{id}-1-0")]);
+    let job = ended(state, &id);
+    assert_eq!((&job["state"], &job["epoch"]), (&json!("succeeded"), &json!(2)), "{job:#}");
+    assert!(job["attempts"][0]["outcome"].to_string().contains("stopped from outside"), "{job:#}");
+}
+
+#[test]
+fn a_runtime_that_cannot_create_containers_is_reported() {
+    let Ok(podman) = Podman::make().map_err(|why| eprintln!("not tried: a broken podman: {why}")) else {
+        return;
+    };
+    let mut plan = peer(&podman);
+    // Linux allows nobody so many open files.
+    plan.tables += "[jobs]\ncontainer_options = ['--ulimit=nofile=4000000000']\n";
+    let mesh = Mesh::start([plan]);
+    says(mesh.state("alpha"), &["doctor"], "Make `podman run` work");
+}
+
+#[test]
+fn a_container_ends_with_its_tether_without_a_call_to_its_runtime() {
+    let Ok(podman) = Podman::make().map_err(|why| eprintln!("not tried: the tether: {why}")) else { return };
+    let mut mesh = Mesh::start([peer(&podman)]);
+    let state = &mesh.state("alpha").to_owned();
+    says(state, &["doctor"], "podman answers");
+    let id = submit(state, &image("run: trap '' TERM; echo waits-$STARLING_EPOCH; sleep 300"));
+    says(state, &["logs", &id], "waits-1");
+    let inspect = ["inspect", "--format", "{{.State.Pid}}", &format!("starling-{id}-1-0")];
+    let said = std::process::Command::new(&podman.program).args(inspect).output().expect("podman").stdout;
+    let first: std::num::NonZeroU32 = String::from_utf8_lossy(&said).trim().parse().expect("it runs");
+    mesh.peer_mut("alpha").kill();
+    super::container_runtime::kill_supervisor(&state.join(format!("attempts/{id}-1")));
+    until("the container has ended", || match fs::read_link(format!("/proc/{first}/exe")) {
+        Ok(program) => Err(program.display().to_string()),
+        Err(_) => Ok(()),
+    });
+}

@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use starling_model::check::{Check, Verdict};
 use tokio::sync::watch;
 
 use super::client::call;
-use super::{LIST_NOTHING, host_options, is_podman, name};
+use super::{LIST_NOTHING, host_options, is_podman, name, trial};
 use crate::hold::open;
 
 const CALL_TIME_MAX: Span = Span::secs(60);
@@ -28,6 +29,8 @@ pub struct ContainerRuntime {
     /// `jobs.container_options`.
     options: Vec<String>,
     found: Mutex<Found>,
+    /// Probes create a container, until that has worked.
+    needs_trial: AtomicBool,
     is_probing: watch::Sender<bool>,
     offered: watch::Sender<Option<String>>,
 }
@@ -109,7 +112,15 @@ impl ContainerRuntime {
     /// Nothing is offered before the first probe.
     pub fn new(configured: Option<PathBuf>, options: Vec<String>) -> Arc<Self> {
         let (is_probing, offered) = (watch::Sender::new(false), watch::Sender::new(None));
-        Arc::new(Self { configured, options, found: Mutex::default(), is_probing, offered })
+        // Rootless containers depend on much of the machine's set-up.
+        let needs_trial = AtomicBool::new(!rustix::process::geteuid().is_root());
+        Arc::new(Self { configured, options, found: Mutex::default(), needs_trial, is_probing, offered })
+    }
+
+    /// Makes the next probe create a container.
+    pub fn with_trial(self: &Arc<Self>) -> &Arc<Self> {
+        self.needs_trial.store(true, Ordering::Relaxed);
+        self
     }
 
     fn candidates(&self) -> Vec<PathBuf> {
@@ -225,6 +236,15 @@ impl ContainerRuntime {
         };
         let (name, user) = (name(program), user());
         if !traits.lacks_ids {
+            if self.needs_trial.load(Ordering::Relaxed) {
+                if let Some(why) = trial::failure(program, &self.options) {
+                    let advice = format!(
+                        "Make `{name} run` work for the user {user}, or add the options that it needs to jobs.container_options."
+                    );
+                    return Err((why, advice));
+                }
+                self.needs_trial.store(false, Ordering::Relaxed);
+            }
             return Ok((
                 traits,
                 check(Verdict::Passed, format!("{name} answers the user {user}"), String::new()),

@@ -20,13 +20,15 @@ use super::recipients::Delivery;
 use super::signals::Signals;
 use super::{code_of, outcome_of, reaped};
 use crate::checkpoints::binary;
+use crate::container::tether::{InnerEnd, Report};
 use crate::environment::{self, Env};
 
 /// Holds the job's command as JSON. Its presence makes `starling guard` this process.
-pub(super) const COMMAND_VARIABLE: &str = "STARLING_GUARD_INIT";
+pub(crate) const COMMAND_VARIABLE: &str = "STARLING_GUARD_INIT";
 /// Linux refuses a longer variable.
 const COMMAND_BYTES_MAX: usize = 127 << 10;
 const NOT_STARTED: u8 = 127;
+const KILLED: u8 = 137;
 const FOLLOW_UP_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
 /// Puts this process in front of a job's command. The binary must be mounted.
@@ -54,6 +56,8 @@ fn run(command: &str) -> io::Result<u8> {
     let (mut signals, (mut exits, writer)) = (Signals::new()?, UnixStream::pair()?);
     exits.set_nonblocking(true)?;
     signal_hook::low_level::pipe::register(Signal::CHILD.as_raw(), writer)?;
+    let tether = InnerEnd::open();
+    tether.report(Report::Started);
     let child = Command::new(program).args(arguments).env_remove(COMMAND_VARIABLE).process_group(0).spawn();
     let child = Pid::from_child(&child.map_err(|error| io::Error::other(format!("{program}: {error}")))?);
     let (mut status, mut delivery, mut told_all) = (None, None::<Delivery>, false);
@@ -61,6 +65,9 @@ fn run(command: &str) -> io::Result<u8> {
         let _ = exits.read(&mut [0; 256]);
         status = status.or(reaped().0.into_iter().find(|(pid, _)| *pid == child).map(|(_, status)| status));
         for signal in signals.take() {
+            if signal == Signal::TERM {
+                tether.report(Report::Terminated);
+            }
             // The container has no other process that could take the group's number.
             let leader = child.as_raw_nonzero().get();
             if to_all {
@@ -81,8 +88,12 @@ fn run(command: &str) -> io::Result<u8> {
         }
         let awaited = signals.fds().chain([exits.as_fd()]);
         let mut fds: Vec<PollFd<'_>> =
-            awaited.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
+            awaited.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).chain(tether.closing()).collect();
         // A signal interrupts it, which is as good as an event.
         let _ = poll(&mut fds, delivery.is_some().then_some(&FOLLOW_UP_EVERY));
+        if fds.last().is_some_and(|tether| tether.revents().contains(PollFlags::ERR)) {
+            // The kernel kills the container's other processes.
+            return Ok(KILLED);
+        }
     }
 }

@@ -15,6 +15,7 @@ use starling_host::{clock, processes};
 
 use super::super::cgroup::Cgroup;
 use crate::container::removal::Containers;
+use crate::container::tether::Tether;
 use crate::files::{AttemptDir, GuardSpec};
 use crate::hold::open;
 
@@ -29,12 +30,18 @@ pub struct Tree {
     /// Its cgroup, where there is one.
     pub cgroup: Option<Cgroup>,
     containers: Option<Containers>,
+    tether: Tether,
 }
 
 impl Tree {
     /// The processes and containers of the attempt that `spec` describes.
     pub fn of(spec: &GuardSpec, cgroup: Option<Cgroup>) -> Self {
-        Self { cgroup, containers: Containers::of(spec) }
+        Self { cgroup, containers: Containers::of(spec), tether: Tether::default() }
+    }
+
+    /// The same, whose containers end with a kill even if their runtime does not answer.
+    pub fn tethered(self, tether: Tether) -> Self {
+        Self { tether, ..self }
     }
 
     /// Kills what is there now, and waits until its containers are gone. It may discard the status of any child.
@@ -44,6 +51,7 @@ impl Tree {
     }
 
     fn kill_processes(&self) {
+        self.tether.close();
         if let Some(cgroup) = &self.cgroup {
             cgroup.kill();
         }
