@@ -19,6 +19,7 @@ pub mod group_addresses;
 pub mod guard;
 pub mod heartbeat;
 pub mod hold;
+pub mod inside;
 pub mod isolation;
 pub mod job_cache;
 pub mod job_files;
@@ -159,6 +160,20 @@ pub trait Backend: Send + Sync + 'static {
     /// program itself listens there, and then nothing has been sent.
     async fn connect(&self, _key: AttemptKey) -> std::io::Result<replica::Stream> {
         Err(std::io::ErrorKind::Unsupported.into())
+    }
+
+    /// Opens a stream into a rank of a running attempt. The stream ends with the rank. An error has a sentence for the user,
+    /// and its kind is `NotFound` if the rank does not run, `ConnectionRefused` if nothing listens on the port,
+    /// `PermissionDenied` if somebody else does, `QuotaExceeded` if the rank has too many streams, and `Unsupported` if
+    /// this attempt can never be entered.
+    #[doc(hidden)]
+    async fn enter(
+        &self,
+        _key: AttemptKey,
+        _rank: u32,
+        _target: inside::Target,
+    ) -> std::io::Result<inside::Stream> {
+        Err(std::io::Error::new(std::io::ErrorKind::Unsupported, "this cluster's backend cannot enter jobs"))
     }
 
     /// Where attempts with code or outputs have their working folders. Without one, such attempts are refused.

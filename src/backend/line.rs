@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 use crate::files::{read_json, write_json};
 use crate::group_addresses::AddressSource;
 use crate::guard::remote::{
-    Answer, From, FullAnswer, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal,
+    Answer, From, FullAnswer, FullQuestion, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal,
 };
 use crate::job_files::channel::TLS_FIRST_BYTE;
 use crate::replica::tunnel::Tunnels;
@@ -157,16 +157,18 @@ async fn converse(
                 let (hears, source, groups) = (keeper.clone(), keeper.secret_source(), keeper.address_source());
                 let heard = tokio::task::spawn_blocking(move || {
                     let secret = hears.secret(question.key)?;
-                    let question: Question = open(&secret, From::Guard, &text)?;
+                    let FullQuestion { question, takes_visits, for_visit } = open(&secret, From::Guard, &text)?;
+                    let rank = question.part.strip_prefix("node-").and_then(|n| n.parse().ok()).unwrap_or(0);
+                    let is_visited = hears.tunnels().is_some_and(|all| all.is_visited(question.key, rank, takes_visits));
                     let (key, what) = (question.key, question.what.clone());
                     let answer = match what {
                         // A forwarder's word says nothing about its guard.
                         What::Tunnel => Answer { nonce: question.nonce, ..Answer::default() },
                         _ => hears.heard(question),
                     };
-                    Some((key, secret, what, answer, hears.extension(key)))
+                    Some((key, secret, what, answer, hears.extension(key), is_visited, for_visit.then_some(rank)))
                 });
-                let Some((key, secret, what, mut answer, extended_grace)) =
+                let Some((key, secret, what, mut answer, extended_grace, is_visited, rank)) =
                     heard.await.map_err(io::Error::other)?
                 else {
                     return Ok(());
@@ -179,13 +181,13 @@ async fn converse(
                     (What::Addresses(node), Some(groups)) => answer.addresses = groups.addresses(key, node).await,
                     _ => {}
                 }
-                let answer = FullAnswer { answer, extended_grace };
+                let answer = FullAnswer { answer, extended_grace, is_visited };
                 let Some(answer) = seal(&secret, From::Peer, &answer) else { return Ok(()) };
                 about = Some(key);
                 writer.write_all(&answer).await?;
                 if let Some(tunnels) = tunnels {
                     let socket = reader.into_inner().reunite(writer).map_err(io::Error::other)?;
-                    return tunnels.accept(key, &secret, socket).await;
+                    return tunnels.accept(key, rank, &secret, socket).await;
                 }
             }
         }

@@ -12,6 +12,20 @@ use crate::scripts::Scripts;
 /// The variables that a program is about to get.
 pub(crate) type Variables = BTreeMap<String, String>;
 
+/// The variables that can mislead a script.
+const NAMES: [&str; 2] = ["RANK", "WORLD_SIZE"];
+
+/// For a shell whose commands are not known yet. Any of them might be misled.
+pub(crate) fn adjust_prompt(shell: &mut Command) {
+    if std::env::var("STARLING_NODES").is_ok_and(|nodes| nodes == "1")
+        && std::env::var_os("LOCAL_RANK").is_none()
+    {
+        for name in NAMES {
+            shell.env_remove(name);
+        }
+    }
+}
+
 /// `inherits` says whether the program also gets this process's variables.
 pub(crate) fn adjust(program: &mut Command, inherits: bool) {
     let text = |word: &OsStr| word.to_string_lossy().into_owned();
@@ -32,7 +46,6 @@ pub(crate) fn adjust(program: &mut Command, inherits: bool) {
 /// would inherit it, and act as rank 0 until their trainer exists. On one node it says nothing, so it is left out
 /// for those scripts, unless they seem to need it.
 fn misleading(variables: &Variables, scripts: &Scripts) -> &'static [&'static str] {
-    const NAMES: [&str; 2] = ["RANK", "WORLD_SIZE"];
     let is_alone = variables.get("STARLING_NODES").is_some_and(|nodes| nodes == "1");
     let python_needs = |name| scripts.python_names(name) && !scripts.python_names("LOCAL_RANK");
     let is_misled = || {

@@ -735,6 +735,23 @@ impl Keeper {
         guard::logs::list(&self.dir(key).logs()).ok()
     }
 
+    /// Fails unless a guard runs this rank.
+    pub(super) fn check_entry(&self, key: AttemptKey, rank: u32) -> std::io::Result<()> {
+        match open(&self.live).get(&key) {
+            Some(live) if !live.kept.guarded => Err(std::io::Error::new(
+                std::io::ErrorKind::Unsupported,
+                "this job's pods have no supervisor, so they cannot be entered. Ask the cluster's operator to set kubernetes.guard_image",
+            )),
+            Some(live)
+                if live.begun.as_ref().is_some_and(|begun| begun.pods.contains_key(&rank))
+                    && !live.parts.contains_key(&rank) =>
+            {
+                Ok(())
+            }
+            _ => Err(starling_backend::inside::not_running()),
+        }
+    }
+
     /// Whether a gang would find room now.
     pub(super) fn fits<'a>(&self, kept: &Kept, loads: impl Iterator<Item = &'a Load>) -> bool {
         open(&self.map).fits_on(&kept.models, loads, kept.parts, (kept.gpus, kept.cpus, kept.memory))

@@ -66,7 +66,7 @@ use async_trait::async_trait;
 use starling_backend::checkpoints::{Progress, Snapshots};
 use starling_backend::files::{optional, read_json, write_json};
 use starling_backend::job_files::{SentOutputs, Trees, Workspace};
-use starling_backend::{Backend, Discovery, line};
+use starling_backend::{Backend, Discovery, inside, line};
 use starling_base::{ContactId, Instant};
 use starling_data::Hold;
 use starling_host::supervisor::essential;
@@ -309,6 +309,19 @@ impl Backend for KubernetesBackend {
 
     async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_backend::replica::Stream> {
         self.keeper.tunnels.connect(key).await
+    }
+
+    async fn enter(
+        &self,
+        key: AttemptKey,
+        rank: u32,
+        target: inside::Target,
+    ) -> std::io::Result<inside::Stream> {
+        let keeper = &self.keeper;
+        keeper
+            .tunnels
+            .enter((key, rank), target, || keeper.check_entry(key, rank), || keeper.out.wake(key))
+            .await
     }
 
     fn serve_secrets(&self, source: Arc<dyn starling_backend::secrets::SecretSource>) {

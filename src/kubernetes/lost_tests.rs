@@ -369,3 +369,13 @@ fn log_lines_about_an_attempt_carry_its_trace() {
         }
     }
 }
+
+#[test]
+fn only_a_running_rank_with_a_guard_can_be_entered() {
+    use std::io::ErrorKind::{NotFound, Unsupported};
+    let refusal = |rig: Rig, rank| rig.keeper.check_entry(key(1), rank).err().map(|error| error.kind());
+    assert_eq!(refusal(Rig::running(true, GRACE, 2), 1), None);
+    assert_eq!(refusal(Rig::running(true, GRACE, 2), 2), Some(NotFound));
+    assert_eq!(refusal(Rig::released(true, GRACE, 1), 0), Some(NotFound));
+    assert_eq!(refusal(Rig::running(false, None, 1), 0), Some(Unsupported));
+}

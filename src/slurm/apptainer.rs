@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use starling_backend::environment::set;
 use starling_backend::files::GuardSpec;
+use starling_backend::inside::APPTAINER_VARIABLE;
 use starling_backend::isolation::stable_paths::StablePaths;
 use starling_backend::job_files::datasets::node_cache;
 use starling_backend::replica::PORT_VARIABLE;
@@ -87,16 +88,21 @@ impl<'a> Container<'a> {
             options.push("--no-https".into());
         }
         options.push(format!("docker://{}", self.image));
+        let up_to_image = |verb: &str| {
+            let mut words =
+                vec!["/bin/sh".into(), "-c".into(), START.into(), self.program.display().to_string()];
+            words.extend([verb.to_owned(), spec.resources.gpus.to_string()]);
+            words.push(checkpoints.map(|path| path.display().to_string()).unwrap_or_default());
+            [words, options.clone()].concat()
+        };
         let prefix = name(self.program).to_uppercase();
         for rank in &mut guard.ranks {
             // The copy's path is known only on the node, after the mounts were chosen.
             node_cache::take_plan(rank);
             let command = std::mem::take(&mut rank.argv);
             let verb = if command.is_empty() { "run" } else { "exec" };
-            rank.argv = vec!["/bin/sh".into(), "-c".into(), START.into(), self.program.display().to_string()];
-            rank.argv.extend([verb.to_owned(), spec.resources.gpus.to_string()]);
-            rank.argv.push(checkpoints.map(|path| path.display().to_string()).unwrap_or_default());
-            rank.argv.extend(options.iter().cloned().chain(command));
+            rank.argv = [up_to_image(verb), command].concat();
+            set(&mut rank.env, APPTAINER_VARIABLE, serde_json::json!(up_to_image("exec")));
             rank.argv.extend_from_slice(spec.entry_point_args());
 
             // A container inherits the environment, but only variables with this prefix override the image's own.

@@ -846,6 +846,18 @@ impl Keeper {
         }
     }
 
+    /// Fails unless a guard runs this rank.
+    pub(super) fn check_entry(&self, key: AttemptKey, rank: u32) -> std::io::Result<()> {
+        match open(&self.live).get(&key).filter(|live| live.announced).map(|live| live.kept.parts) {
+            Some(parts) if rank < parts.max(1) => Ok(()),
+            Some(0) => Err(std::io::Error::new(
+                std::io::ErrorKind::Unsupported,
+                "only rank 0 of this job has a supervisor. Enter it, and reach other nodes with `srun --overlap`",
+            )),
+            _ => Err(starling_backend::inside::not_running()),
+        }
+    }
+
     /// What can be seen without Slurm.
     pub(super) fn look_into_folders(&self) {
         let keys: Vec<AttemptKey> = open(&self.live).keys().copied().collect();

@@ -56,7 +56,7 @@ use starling_backend::job_files::Workspace;
 use starling_backend::local::LogLimits;
 use starling_backend::provisions::Provider;
 use starling_backend::pull::PullProgress;
-use starling_backend::{Backend, Discovery, line};
+use starling_backend::{Backend, Discovery, inside, line};
 use starling_base::{ContactId, Instant, PeerName, Span};
 use starling_host::clock;
 use starling_host::supervisor::essential;
@@ -313,6 +313,19 @@ impl Backend for SlurmBackend {
 
     async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_backend::replica::Stream> {
         self.keeper.tunnels.connect(key).await
+    }
+
+    async fn enter(
+        &self,
+        key: AttemptKey,
+        rank: u32,
+        target: inside::Target,
+    ) -> std::io::Result<inside::Stream> {
+        let keeper = &self.keeper;
+        keeper
+            .tunnels
+            .enter((key, rank), target, || keeper.check_entry(key, rank), || keeper.out.wake(key))
+            .await
     }
 
     fn serve_secrets(&self, source: Arc<dyn starling_backend::secrets::SecretSource>) {

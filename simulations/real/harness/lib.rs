@@ -6,6 +6,7 @@ pub mod absence;
 pub mod bench;
 pub mod cluster;
 pub mod cordoned;
+pub mod inside;
 pub mod interrupted;
 pub mod mesh;
 pub mod peers;

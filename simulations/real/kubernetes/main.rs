@@ -20,6 +20,7 @@ mod ground;
 mod helm;
 mod images;
 mod incluster;
+mod inside;
 mod kueue;
 mod load;
 mod lost;
@@ -92,6 +93,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::an_sbatch_script_gets_its_variables_and_returns_its_output_file,
     files::a_pod_finds_its_mounts,
     files::the_outputs_of_a_failed_gang_are_merged,
+    inside::exec_and_port_forward_reach_a_rank,
     secrets::pods_get_their_secrets_and_kubernetes_never_sees_them,
     services::a_service_is_updated_under_load_and_outlives_its_peer,
     manifests::pods_get_what_the_operator_allows_and_nothing_else,

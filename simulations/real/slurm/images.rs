@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::checkpoints::STABLE;
 use super::ground::Ground;
+use super::harness::inside::Entered;
 use super::harness::{cli, ended, exited, of_attempts, starling_exe, submit, succeeded, until};
 use super::peers::{Peer, slurm, wrapper};
 use super::registry::Registry;
@@ -74,6 +75,10 @@ pub fn images_run_through_apptainer(ground: &mut Ground) {
     let id = submit(state, &json!({ "image": image }).to_string());
     succeeded(state, &id);
     said(state, &id, "entry point of image");
+
+    let entered = Entered::check(state, json!({ "image": image, "checkpoint": "auto" }));
+    assert_eq!(entered.exec("cat /version").ok().out, "image\n");
+    entered.finish();
 
     // An ordinary user's job has the same paths with and without an image.
     for image in [Some(&image), None] {

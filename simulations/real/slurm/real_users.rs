@@ -16,6 +16,7 @@ use starling::model::{JobSpec, Outcome};
 
 use super::backend::{Desk, block_on};
 use super::ground::Ground;
+use super::harness::inside::Entered;
 use super::harness::{cli, ended, starling_exe, submit, succeeded, try_submit, until};
 use super::peers::{Peer, slurm, wrapper};
 use super::resuming::{GANG, said};
@@ -154,6 +155,7 @@ pub fn by_sudo_users_are_kept_apart_and_all_files_still_travel(ground: &mut Grou
     peer.again();
     let log = cli(state, &["logs", &first]).ok().out;
     assert!(log.contains("runs as") && !log.contains("could") && !log.contains("only for the peer"), "{log}");
+    assert_eq!(cli(state, &["exec", &first, "--", "id", "-un"]).ok().out, "games\n");
     cli(state, &["cancel", &first]).ok();
     assert_eq!(settled(state, &first)["state"], "cancelled");
     assert!(cli(state, &["job", &first]).ok().out.contains("--account was ignored"));
@@ -167,6 +169,8 @@ pub fn by_sudo_users_are_kept_apart_and_all_files_still_travel(ground: &mut Grou
     );
     succeeded(state, &gang);
     said(state, &gang, "rank 1 found 0 1");
+
+    Entered::check(state, serde_json::json!({ "tenant": "speech" })).finish();
 
     // A job that waits in Slurm's queue has no guard, so only scancel can end it.
     let set_partition = |state: &str| ground.a.run("scontrol", &["update", "PartitionName=low", state]);

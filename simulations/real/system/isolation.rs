@@ -12,6 +12,7 @@ use starling::backends::local::processes;
 use tempfile::TempDir;
 
 use super::as_user::add_user;
+use super::harness::inside::Entered;
 use super::harness::{cli, command_of, ended, in_state, of_attempts, starling_exe, submit, succeeded, until};
 use super::mesh::{PeerProcess, Plan};
 use super::podman::{IMAGE, NOBODY, Podman};
@@ -390,6 +391,53 @@ fn without_isolation_every_attempt_succeeds_and_the_peer_says_so() {
         refused.code != 0 && refused.err.contains("isolation.mode is \"required\", but jobs are"),
         "{refused:?}"
     );
+}
+
+fn a_shell_is_confined_like_its_job(user: Option<u32>, method: &str) {
+    let site = Site::start(user, &format!("[isolation]\nmethod = \"{method}\""));
+    let before = site.finding()["text"].to_string();
+    if before.contains("not isolated") {
+        return println!("not tried: a shell under {method}: {before}");
+    }
+    let mut spec = json!({ "tenant": "a", "env": { "TOP": site.top.path(), "STATE": site.peer.state } });
+    spec["mounts"] = match method {
+        "namespaces" => {
+            json!([{ "at": "/starling-test/out", "folder": "out" }, { "at": "/starling-test/own" }])
+        }
+        _ => json!([{ "at": "~/own" }]),
+    };
+    let check = || {
+        let job = Entered::check(&site.peer.state, spec.clone());
+        let request = "can request ': >$STATE/attempts/$STARLING_JOB_ID-1/wake'";
+        let attempts = format!(
+            "PEER={0} GUARD={1}; {CAN}{AT_THE_PEER}{request}",
+            site.peer.id(),
+            site.guard_of(&job.id)
+        );
+        assert_eq!(job.exec(&attempts).ok().out, "");
+        job.finish();
+    };
+    check();
+    add_user(&site.peer, "ada", "member", &["a"]);
+    until("it has users", || {
+        Some(site.finding()["text"].to_string()).filter(|now| *now != before).ok_or(String::new())
+    });
+    check();
+}
+
+#[test]
+fn a_shell_has_its_jobs_namespaces_under_this_user() {
+    a_shell_is_confined_like_its_job(None, "namespaces");
+}
+
+#[test]
+fn a_shell_has_its_jobs_namespaces_under_an_ordinary_user() {
+    a_shell_is_confined_like_its_job(ordinary(), "namespaces");
+}
+
+#[test]
+fn a_shell_has_its_jobs_landlock_rules() {
+    a_shell_is_confined_like_its_job(ordinary(), "landlock");
 }
 
 #[test]

@@ -54,9 +54,13 @@ fn only_the_greedy_job_fails(local: &str, mut spec: Value) {
     }
     let killed = ended(&peer.state, &run("sh -c 'kill -9 $$'; exit $?"));
     assert!(killed["state"] == "failed" && !killed["reason"].to_string().contains("memory"), "{killed:#}");
+    if guard.containers.is_none() {
+        assert_ne!(cli(&peer.state, &["exec", &neighbour, "--", "sh", "-c", HOG]).code, 0);
+        cli(&peer.state, &["exec", &neighbour, "--", "true"]).ok();
+    }
     fs::write(guard.workdir.join("go"), "").expect("written");
     succeeded(&peer.state, &neighbour);
-    assert!(!cpu.exists() && !memory.exists(), "{plan}");
+    assert!(!cpu.exists() && !memory.exists() && !memory.with_extension("shells").exists(), "{plan}");
 }
 
 #[test]

@@ -41,6 +41,19 @@ pub fn mounts(binary: &Path, folder: &Path) -> io::Result<Vec<Mount>> {
     Ok(mounts)
 }
 
+/// The same without the script, for a caller of [`command`]. Blocks.
+pub(crate) fn bare_mounts(binary: &Path) -> Vec<Mount> {
+    let mut mounts = libraries(binary).unwrap_or_default();
+    mounts.push((binary.into(), if mounts.is_empty() { IN_CONTAINER } else { PROGRAM }.into()));
+    mounts
+}
+
+/// The words that start the binary in a container, even in one without a shell. None if it is not mounted.
+pub(crate) fn command(is_mounted: impl Fn(&str) -> bool) -> Option<Vec<String>> {
+    let ways = [&[LOADER, "--library-path", LIBRARIES, PROGRAM][..], &[IN_CONTAINER]];
+    Some(ways.into_iter().find(|words| is_mounted(words[0]))?.iter().map(|word| (*word).into()).collect())
+}
+
 /// The loader of this process, and the libraries that it finds for the binary. None if there is no loader.
 fn libraries(binary: &Path) -> Option<Vec<Mount>> {
     let maps = fs::read_to_string("/proc/self/maps").ok()?;

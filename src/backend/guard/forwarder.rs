@@ -1,7 +1,8 @@
 //! The child process of a remote guard that carries the peer's connections to a replica's program.
 //!
 //! It is apart from the guard, so that no traffic can delay a deadline. It keeps a few [tunnels](tunnel) ready, and opens
-//! another whenever the peer takes one.
+//! another whenever the peer takes one. A second forwarder carries streams [into the rank](crate::inside), from the
+//! first visit on.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;
@@ -13,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use data_encoding::HEXLOWER;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use starling_base::{Instant, Span};
+use starling_model::secret::SecretValues;
 use starling_protocol::api::AttemptKey;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -21,12 +23,17 @@ use super::remote::Asker;
 use super::signals::Signals;
 use super::{Guard, logs};
 use crate::files::{AttemptDir, Remote};
+use crate::inside::entrance::Entrance;
 use crate::job_files::channel;
 use crate::replica::port::{self, Program};
 use crate::replica::tunnel::{self, FarEnd};
 
 /// Tells this binary, run once more, to be the forwarder. Its value is the guard's process id.
 pub const FORWARDER_VARIABLE: &str = "STARLING_GUARD_FORWARDER";
+/// The same for the forwarder of visits.
+pub const VISITS_VARIABLE: &str = "STARLING_GUARD_VISITS";
+/// The most streams into one rank. Further ones are refused.
+const VISITS_MAX: usize = 256;
 /// How many unused tunnels it keeps open.
 const IDLE_TUNNELS: usize = 4;
 /// The most streams to one replica. Further ones wait.
@@ -35,11 +42,12 @@ const DIAL_AGAIN_AFTER: Span = Span::millis(250);
 /// The least time between two starts of the forwarder.
 const RESTART_AFTER: Span = Span::secs(1);
 
-/// What the guard of a replica keeps while the program runs.
+/// What the guard keeps while the program runs.
 #[derive(Default)]
 pub(super) struct Serving {
     /// The forwarder, and when it was started.
     forwarder: Option<(Child, Instant)>,
+    visits: Option<(Child, Instant)>,
     _port_claims: Vec<UnixDatagram>,
 }
 
@@ -52,49 +60,71 @@ impl Guard {
         Ok(())
     }
 
-    /// Starts the forwarder, and again if it has died. It ends with the job's processes.
+    /// Starts the forwarders that are needed, and again if they have died. They end with the job's processes.
     pub(super) fn keep_forwarder(&mut self, now: Instant) {
-        let needed = self.spec.replica && self.spec.remote.is_some() && self.spec.first_rank == 0;
-        // An error means that the guard's loop has reaped it.
-        let fine = |(child, since): &mut (Child, Instant)| {
-            matches!(child.try_wait(), Ok(None)) || now.since(*since) < RESTART_AFTER
-        };
-        if !needed || self.serving.forwarder.as_mut().is_some_and(fine) {
-            return;
+        if self.spec.replica && self.spec.remote.is_some() && self.spec.first_rank == 0 {
+            keep(&mut self.serving.forwarder, FORWARDER_VARIABLE, &self.dir, &SecretValues::default(), now);
         }
-        let mut command = Command::new("/proc/self/exe");
-        command.arg("guard").arg(self.dir.path()).env(FORWARDER_VARIABLE, std::process::id().to_string());
-        match command.stdin(Stdio::null()).stdout(Stdio::null()).spawn() {
-            Ok(child) => self.serving.forwarder = Some((child, now)),
-            Err(error) => logs::note(&format!("the process that forwards requests cannot start: {error}")),
+        if self.asker.as_mut().is_some_and(|asker| std::mem::take(&mut asker.is_visited))
+            && !self.spec.is_launcher()
+        {
+            keep(&mut self.serving.visits, VISITS_VARIABLE, &self.dir, &self.secrets, now);
         }
+    }
+}
+
+fn keep(
+    forwarder: &mut Option<(Child, Instant)>,
+    variable: &str,
+    dir: &AttemptDir,
+    secrets: &SecretValues,
+    now: Instant,
+) {
+    // An error means that the guard's loop has reaped it.
+    let fine = |(child, since): &mut (Child, Instant)| {
+        matches!(child.try_wait(), Ok(None)) || now.since(*since) < RESTART_AFTER
+    };
+    if forwarder.as_mut().is_some_and(fine) {
+        return;
+    }
+    let mut command = Command::new("/proc/self/exe");
+    command.arg("guard").arg(dir.path()).env(variable, std::process::id().to_string());
+    super::secrets::pass_on(&mut command, secrets);
+    match command.stdin(Stdio::null()).stdout(Stdio::null()).spawn() {
+        Ok(child) => *forwarder = Some((child, now)),
+        Err(error) => logs::note(&format!("the process that forwards requests cannot start: {error}")),
     }
 }
 
 /// The child process. It runs until it is killed.
-pub(super) fn main(dir: &Path, guard: &str) -> ExitCode {
-    if let Err(error) = run(AttemptDir::new(dir.to_owned()), guard) {
-        logs::note(&format!("requests cannot be forwarded to the replica: {error}"));
+pub(super) fn main(dir: &Path, guard: &str, for_visits: bool) -> ExitCode {
+    if let Err(error) = run(AttemptDir::new(dir.to_owned()), guard, for_visits) {
+        logs::note(&format!("connections cannot be forwarded to the job: {error}"));
     }
     ExitCode::FAILURE
 }
 
-fn run(dir: AttemptDir, guard: &str) -> io::Result<()> {
+fn run(dir: AttemptDir, guard: &str, for_visits: bool) -> io::Result<()> {
     super::rank::tie_to(guard).map_err(io::Error::other)?;
     // Slurm signals every process of a job, and the program may still want to finish its answers.
     let _ignored = Signals::new()?;
-    // Each stream takes two descriptors. With a low limit, there are just fewer streams.
-    let limit = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let destination = if for_visits {
+        Destination::Rank(Entrance::of(dir.clone())?, Semaphore::new(VISITS_MAX))
+    } else {
+        // Each stream takes two descriptors. With a low limit, there are just fewer streams.
+        let limit = getrlimit(Resource::Nofile);
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+        Destination::Replica(Program::open(&dir)?)
+    };
     let spec = dir.spec()?;
     let remote = spec.remote.ok_or_else(|| io::Error::other("the spec names no peer"))?;
     let secret = HEXLOWER.decode(remote.secret.as_bytes()).map_err(io::Error::other)?;
     let forwarder = Arc::new(Forwarder {
         key: spec.key,
         token: channel::token(spec.key, &secret),
-        program: Program::open(&dir)?,
+        destination,
         room: Arc::new(Semaphore::new(STREAMS_MAX)),
-        quiet: AtomicBool::new(false),
+        quiet: AtomicBool::new(for_visits),
         remote,
         dir,
     });
@@ -105,12 +135,35 @@ fn run(dir: AttemptDir, guard: &str) -> io::Result<()> {
     runtime.block_on(std::future::pending())
 }
 
+enum Destination {
+    Replica(Arc<Program>),
+    /// With the room for streams.
+    Rank(Arc<Entrance>, Semaphore),
+}
+
+impl Destination {
+    async fn serve(&self, mut tunnel: FarEnd) -> io::Result<()> {
+        match self {
+            Self::Replica(program) => tunnel::forward(tunnel, program.connect().await).await,
+            Self::Rank(entrance, room) => {
+                let (target, permit) = (tunnel::read_target(&mut tunnel).await, room.try_acquire());
+                let stream = match (target, &permit) {
+                    (Ok(target), Ok(_)) => entrance.open(0, target).await,
+                    (Ok(_), Err(_)) => Err(crate::inside::too_many(VISITS_MAX, "connections")),
+                    (Err(error), _) => Err(error),
+                };
+                tunnel::forward_visit(tunnel, stream).await
+            }
+        }
+    }
+}
+
 struct Forwarder {
     key: AttemptKey,
     dir: AttemptDir,
     remote: Remote,
     token: String,
-    program: Arc<Program>,
+    destination: Destination,
     room: Arc<Semaphore>,
     /// Only a failure to reach the peer at first is logged. Later ones are the peer's restarts.
     quiet: AtomicBool,
@@ -121,11 +174,11 @@ impl Forwarder {
         while let Ok(permit) = self.room.clone().acquire_owned().await {
             match self.offer().await {
                 Ok(Some(tunnel)) => {
-                    let program = self.program.clone();
+                    let this = self.clone();
                     tokio::spawn(async move {
                         let _permit = permit;
                         // Both sides learn of an error by the end of their connections.
-                        let _ = tunnel::forward(tunnel, program.connect().await).await;
+                        let _ = this.destination.serve(tunnel).await;
                     });
                 }
                 Ok(None) => {}
@@ -143,9 +196,11 @@ impl Forwarder {
 
     async fn offer(&self) -> io::Result<Option<FarEnd>> {
         let asker = Asker::new(self.key, self.remote.clone(), self.dir.clone());
-        let (socket, certificate) = tokio::task::spawn_blocking(|| asker.into_tunnel()).await??;
+        let for_visit = matches!(self.destination, Destination::Rank(..));
+        let (socket, certificate) =
+            tokio::task::spawn_blocking(move || asker.into_tunnel(for_visit)).await??;
         self.quiet.store(true, Ordering::Relaxed);
         socket.set_nonblocking(true)?;
-        tunnel::offer(TcpStream::from_std(socket)?, &certificate, &self.token).await
+        tunnel::offer(TcpStream::from_std(socket)?, &certificate, &self.token, for_visit).await
     }
 }

@@ -8,6 +8,7 @@
 mod absence;
 pub(crate) mod bring;
 mod checkpoints;
+mod container_watch;
 mod courier;
 mod deadline;
 mod forwarder;
@@ -27,9 +28,10 @@ mod recipients;
 pub mod remote;
 mod sampler;
 mod secrets;
-mod signals;
+pub(crate) mod signals;
 mod site_stops;
 mod transfer;
+pub(crate) mod visits;
 mod warnings;
 mod watchdog;
 
@@ -86,6 +88,9 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     if let Ok(rank) = std::env::var(rank::RANK_VARIABLE) {
         return rank::become_program(dir, &rank);
     }
+    if let Ok(role) = std::env::var(crate::inside::ROLE_VARIABLE) {
+        return crate::inside::main(&role);
+    }
     if let Ok(command) = std::env::var(init::COMMAND_VARIABLE) {
         return init::main(&command);
     }
@@ -102,7 +107,10 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
         return checkpoints::watch(dir, &guard);
     }
     if let Ok(guard) = std::env::var(forwarder::FORWARDER_VARIABLE) {
-        return forwarder::main(dir, &guard);
+        return forwarder::main(dir, &guard, false);
+    }
+    if let Ok(guard) = std::env::var(forwarder::VISITS_VARIABLE) {
+        return forwarder::main(dir, &guard, true);
     }
     let done = match entry {
         Entry::Attempt => guard(AttemptDir::new(dir.to_owned())),
@@ -222,6 +230,7 @@ struct Guard {
     /// The scheduler has sent SIGTERM.
     terminated: bool,
     site: site_stops::SiteStops,
+    containers: container_watch::ContainerWatch,
     /// The files that it moves itself, because it shares no disk with its peer.
     transfers: Option<Transfers>,
     moving: transfer::Running,
@@ -277,6 +286,7 @@ impl Guard {
             signals,
             terminated: false,
             site: Default::default(),
+            containers: Default::default(),
             transfers,
             moving: transfer::Running::default(),
             serving: forwarder::Serving::default(),
@@ -352,7 +362,7 @@ impl Guard {
     }
 
     fn tree(&self) -> Tree {
-        Tree::of(&self.spec, self.cgroup.clone())
+        Tree::of(&self.spec, self.cgroup.clone()).tethered(self.containers.tether.clone())
     }
 
     /// Starts every rank, or says why not.
@@ -376,11 +386,10 @@ impl Guard {
         }
         let own = processes::own().map_err(|e| format!("the supervisor cannot read /proc: {e}"))?;
         let cgroup = self.cgroup.as_ref().map(|c| c.path().to_owned());
-        let guarded = Guarded { guard: own, cgroup };
-        self.dir
-            .write_guarded(&guarded)
+        visits::write_guarded(&self.dir, Guarded { guard: own, cgroup })
             .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"))?;
         self.bring()?;
+        self.watch_containers()?;
         self.pick_ports()?;
         self.memory_alarm = Limits::set_up(&self.spec)?;
         let warnings = self.opening_warnings();
@@ -531,6 +540,7 @@ impl Guard {
             );
         }
         self.look_for_site_stops(now);
+        self.give_up_late_start(now);
         if self.warn_at().is_some_and(|at| now >= at) {
             self.echo_due = self.spec.remote.is_some() && self.spec.notice_to != NoticeTo::All;
             self.warn(now);
@@ -672,8 +682,7 @@ impl Guard {
         let woken = result.is_ok() && fds.get(1).is_some_and(|fd| !fd.revents().is_empty());
         drop(fds);
         if woken {
-            // Only its coming matters.
-            let _ = std::io::Read::read(&mut self.wake, &mut [0; 64]);
+            self.read_wake();
         }
         if let Some(asker) = &mut self.asker {
             asker.listen(woken);
@@ -703,7 +712,7 @@ impl Guard {
         let ended = reaped().0;
         self.stop_watcher_after_failure(&ended);
         for (pid, status) in ended {
-            if !self.ranks.iter().any(|r| r.pid == pid) {
+            if !self.ranks.iter().any(|r| r.pid == pid && r.status.is_none()) {
                 continue;
             }
             let outcome = outcome_of(status);
@@ -712,6 +721,7 @@ impl Guard {
             }
             if self.stopping.is_none() || self.notice.is_pending() {
                 self.hear_scheduler(&outcome);
+                self.hear_runtime();
             }
             let Some(rank) = self.ranks.iter_mut().find(|r| r.pid == pid) else { continue };
             rank.status = Some(status);

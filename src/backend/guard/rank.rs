@@ -2,8 +2,8 @@
 //!
 //! The guard runs this binary again as an intermediate step. That step asks the kernel to kill it when the guard dies
 //! (a setting that survives exec), enters the attempt's cgroup, confines itself, and only then executes the program.
-//! The job's warning command takes the same way. This work would otherwise have to run between fork and exec, where
-//! almost nothing is safe. A close-on-exec pipe tells the guard whether the program could be started.
+//! The job's warning command and its shells take the same way. This work would otherwise have to run between fork and
+//! exec, where almost nothing is safe. A close-on-exec pipe tells the guard whether the program could be started.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -22,11 +22,12 @@ use starling_model::secret::SecretValues;
 
 use super::super::cgroup::Cgroup;
 use super::super::files::{AttemptDir, GuardSpec};
-use super::output_files;
+use super::{output_files, visits};
 use crate::environment;
 use crate::isolation::stable_paths::StablePaths;
 use crate::isolation::{Confinement, view};
 use crate::job_files::datasets::node_cache;
+use crate::limits::Limits;
 
 /// Set by the guard alone, for its own second run; the program never sees it.
 pub const RANK_VARIABLE: &str = "STARLING_GUARD_RANK";
@@ -79,7 +80,7 @@ pub fn warning_step(dir: &AttemptDir, rank: Pid, inherit: bool, secrets: &Secret
     step
 }
 
-fn step(dir: &AttemptDir, role: &str, inherit: bool, secrets: &SecretValues) -> Command {
+pub(super) fn step(dir: &AttemptDir, role: &str, inherit: bool, secrets: &SecretValues) -> Command {
     // Still this binary when the file was replaced by an upgrade.
     let mut step = Command::new("/proc/self/exe");
     if !inherit {
@@ -183,20 +184,24 @@ fn try_become(
     }
     let creates_files = index == output_files::ROLE;
     let is_warning = index.starts_with(WARNING);
+    let is_visit = index.starts_with(visits::ROLE);
     let index: usize = match index.strip_prefix(WARNING) {
         None if creates_files => 0,
         Some(pid) => replace_with_warning(&mut spec, pid).map(|()| 0)?,
-        None => index.parse().map_err(|_| "the rank is no number")?,
+        None => index.trim_start_matches(visits::ROLE).parse().map_err(|_| "the rank is no number")?,
     };
+    if is_visit {
+        visits::replace_with_server(&mut spec, index)?;
+    }
     let confinement = Confinement::read(dir.path())?;
     let guarded = dir.guarded().map_err(|e| format!("the supervisor's process id cannot be read: {e}"))?;
     if let Some(path) = guarded.and_then(|g| g.cgroup) {
         // Where it fails, the tree of processes is what is killed.
         let _ = Cgroup::at(path).join();
     }
-    crate::limits::Limits::join(&spec)?;
-    // Short of memory, the kernel shall take the job and not the guard that must report it.
-    let _ = std::fs::write("/proc/self/oom_score_adj", "500");
+    if is_visit { Limits::join_as_shell(&spec) } else { Limits::join(&spec) }?;
+    // Short of memory, the kernel shall take a shell, then the job, and not the guard that must report it.
+    let _ = std::fs::write("/proc/self/oom_score_adj", if is_visit { "1000" } else { "500" });
     let mut datasets = spec.ranks.get_mut(index).filter(|_| !creates_files).and_then(|rank| {
         let plan = node_cache::take_plan(rank)?;
         count_as_started(tell)?;
@@ -224,7 +229,7 @@ fn try_become(
         output_files::create(&spec).map_err(|e| e.to_string())?;
         std::process::exit(0);
     }
-    exec(&spec, index, tell.as_ref())
+    exec(&spec, index, tell.as_ref(), is_visit)
 }
 
 /// For work that may take longer than the guard waits for a start.
@@ -234,7 +239,12 @@ fn count_as_started(tell: &mut Option<OwnedFd>) -> Option<()> {
     Some(())
 }
 
-fn exec(spec: &GuardSpec, index: usize, tell: Option<&OwnedFd>) -> Result<std::convert::Infallible, String> {
+fn exec(
+    spec: &GuardSpec,
+    index: usize,
+    tell: Option<&OwnedFd>,
+    is_visit: bool,
+) -> Result<std::convert::Infallible, String> {
     let rank = spec.ranks.get(index).ok_or("there is no such rank")?;
     let (program, arguments) = rank.argv.split_first().ok_or("the command is empty")?;
     if !spec.workdir.is_dir() {
@@ -252,8 +262,14 @@ fn exec(spec: &GuardSpec, index: usize, tell: Option<&OwnedFd>) -> Result<std::c
     }
     // The helper that sets up the job's mounts tells the guard itself whether the program can start.
     let tell = tell.filter(|_| view::is_helper(rank)).and_then(|tell| tell.try_clone().ok());
-    output_files::redirect(command.stdin(tell.map_or_else(Stdio::null, Stdio::from)), spec)?;
+    if is_visit {
+        // Its stream is one socket.
+        command.stdin(std::io::stdout());
+    } else {
+        output_files::redirect(command.stdin(tell.map_or_else(Stdio::null, Stdio::from)), spec)?;
+    }
     command.args(arguments).envs(rank.env.iter().map(|(k, v)| (k, v))).current_dir(&spec.workdir);
+    command.env_remove(crate::inside::APPTAINER_VARIABLE);
     // Otherwise the helper does it, once it sees what the program will see.
     if rank.container.is_none() && rank.env.iter().all(|(name, _)| name != view::PLAN_VARIABLE) {
         crate::program::adjust(&mut command, spec.inherit);

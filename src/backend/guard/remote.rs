@@ -117,6 +117,22 @@ pub(crate) struct FullAnswer {
     pub answer: Answer,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extended_grace: Option<Span>,
+    /// Somebody wants to enter this guard's rank.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_visited: bool,
+}
+
+/// A question as it is sent. Older peers ignore the rest.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct FullQuestion {
+    #[serde(flatten)]
+    pub question: Question,
+    /// The guard understands `is_visited`.
+    #[serde(default)]
+    pub takes_visits: bool,
+    /// The tunnel leads into the rank, not to a replica's program.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub for_visit: bool,
 }
 
 /// Where a peer listens, in a shared file.
@@ -216,6 +232,8 @@ pub struct Asker {
     trouble: String,
     /// The extended grace period in the last answer, and when that was asked for.
     pub(super) extension: Option<(Span, Instant)>,
+    /// The peer has asked for tunnels into the rank.
+    pub(super) is_visited: bool,
 }
 
 impl Asker {
@@ -235,6 +253,7 @@ impl Asker {
             filed: None,
             trouble: String::new(),
             extension: None,
+            is_visited: false,
         }
     }
 
@@ -307,9 +326,9 @@ impl Asker {
     }
 
     /// Asks for a tunnel on a new line. Returns its socket, and the certificate that the peer will show on it.
-    pub(super) fn into_tunnel(mut self) -> std::io::Result<(TcpStream, String)> {
+    pub(super) fn into_tunnel(mut self, for_visit: bool) -> std::io::Result<(TcpStream, String)> {
         self.line = Some(self.connect().map_err(std::io::Error::other)?);
-        let certificate = self.speak(&self.question(nonce(), What::Tunnel))?.certificate;
+        let certificate = self.speak(&self.question(nonce(), What::Tunnel), for_visit)?.certificate;
         let socket = self.line.map(|line| line.reader.into_inner());
         socket.zip(certificate).ok_or_else(|| std::io::Error::other("the peer takes no tunnels"))
     }
@@ -332,7 +351,7 @@ impl Asker {
         let asked_at = clock::now();
         let nonce = nonce();
         let question = self.question(nonce, what);
-        match self.speak(&question) {
+        match self.speak(&question, false) {
             Ok(answer) => Some(told(answer, asked_at)),
             Err(error) => {
                 self.trouble = format!("the line broke: {error}");
@@ -374,9 +393,10 @@ impl Asker {
         Err(trouble)
     }
 
-    fn speak(&mut self, question: &Question) -> std::io::Result<Answer> {
+    fn speak(&mut self, question: &Question, for_visit: bool) -> std::io::Result<Answer> {
         let other = |text: &str| std::io::Error::other(text.to_owned());
-        let sealed = seal(&self.secret, From::Guard, question).ok_or_else(|| other("too long"))?;
+        let full = FullQuestion { question: question.clone(), takes_visits: true, for_visit };
+        let sealed = seal(&self.secret, From::Guard, &full).ok_or_else(|| other("too long"))?;
         let line = self.line.as_mut().ok_or_else(|| other("no line"))?;
         let stream = line.reader.get_ref();
         stream.set_nonblocking(false)?;
@@ -393,10 +413,12 @@ impl Asker {
                 return Err(other("closed by the peer"));
             }
             // Anything else is a wish to be asked, or the answer to an older question.
-            if let Some(FullAnswer { answer, extended_grace }) = open(&self.secret, From::Peer, &text)
+            if let Some(FullAnswer { answer, extended_grace, is_visited }) =
+                open(&self.secret, From::Peer, &text)
                 && answer.nonce == question.nonce
             {
                 self.extension = extended_grace.map(|grace| (grace, asked_at));
+                self.is_visited |= is_visited;
                 return Ok(answer);
             }
         }
@@ -450,51 +472,5 @@ fn own_name() -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use starling_base::{Epoch, JobId};
-
-    use super::*;
-
-    fn question() -> Question {
-        let key = AttemptKey { job: JobId([3; 20]), epoch: Epoch(2) };
-        Question { key, part: String::new(), guard: String::new(), nonce: "n".into(), what: What::Ask }
-    }
-
-    #[test]
-    fn only_lines_of_the_same_secret_and_direction_count() {
-        let line = seal(b"secret", From::Guard, &question()).expect("fits");
-        assert_eq!(open::<Question>(b"secret", From::Guard, &line), Some(question()));
-        assert_eq!(claimed(&line), Some(question()));
-        assert_eq!(open::<Question>(b"other", From::Guard, &line), None);
-        assert_eq!(open::<Question>(b"secret", From::Peer, &line), None, "a question is no answer");
-        let mut changed = line;
-        let at = changed.windows(4).position(|w| w == b"node" || w == b"part").expect("there");
-        changed[at] ^= 1;
-        assert_eq!(open::<Question>(b"secret", From::Guard, &changed), None);
-    }
-
-    #[test]
-    fn the_question_for_addresses_and_its_answer_keep_their_format() {
-        let what = serde_json::from_str::<What>(r#"{"addresses":"n1"}"#).expect("a question");
-        assert_eq!(what, What::Addresses(Some("n1".into())));
-        let answer = serde_json::from_str(r#"{"nonce":"n","addresses":{"Ok":"a=n1"}}"#).expect("an answer");
-        assert_eq!(told(answer, Instant(0)).addresses, Some(Ok("a=n1".into())));
-    }
-
-    #[test]
-    fn the_question_for_a_tunnel_and_its_answer_keep_their_format() {
-        assert_eq!(serde_json::from_str::<What>(r#""tunnel""#).expect("a question"), What::Tunnel);
-        let answer: Answer =
-            serde_json::from_str(r#"{"nonce":"n","certificate":"AA=="}"#).expect("an answer");
-        assert_eq!(answer.certificate.as_deref(), Some("AA=="));
-    }
-
-    #[test]
-    fn a_renewal_is_never_taken_for_younger_than_it_is() {
-        let answer = Answer { age_us: Some(3_000_000), ..Answer::default() };
-        assert_eq!(told(answer, Instant(10_000_000)).renewed_at, Some(Instant(7_000_000)));
-        assert_eq!(told(Answer::default(), Instant(10_000_000)).renewed_at, None);
-        let before_its_boot = Answer { age_us: Some(300_000_000), ..Answer::default() };
-        assert_eq!(told(before_its_boot, Instant(60_000_000)).renewed_at, None);
-    }
-}
+#[path = "remote_tests.rs"]
+mod tests;

@@ -18,24 +18,33 @@ const ENTRIES_MAX: usize = 10_000;
 
 /// Makes the empty folder `root` this process's root. The `destinations` do not exist afterwards, but can be created.
 pub(super) fn enter(root: &Path, destinations: &[&Path]) -> anyhow::Result<()> {
-    enter_any_mount_namespace()?;
-    mount(Some(root), root, NONE, MsFlags::MS_BIND, NONE).context("cannot mount")?;
-    pivot(root, destinations)
+    enter_folder(root, || mirror(Path::new("/"), root, destinations))
 }
 
-/// The same with a tmpfs as the root, for a process that has its own mount namespace. The root is built on top of the
+/// Enters the root that another process has made. It creates nothing there.
+pub(super) fn enter_again(root: &Path, destinations: &[&Path]) -> anyhow::Result<()> {
+    enter_folder(root, || mirror_again(Path::new("/"), root, destinations))
+}
+
+fn enter_folder(root: &Path, fill: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    enter_any_mount_namespace()?;
+    mount(Some(root), root, NONE, MsFlags::MS_BIND, NONE).context("cannot mount")?;
+    pivot(root, fill)
+}
+
+/// Like [`enter`] with a tmpfs as the root, for a process that has its own mount namespace. The root is built on top of the
 /// folder `spare`, which is uncovered again whether or not this works.
 pub(super) fn enter_in_memory(spare: &Path, destinations: &[&Path]) -> anyhow::Result<()> {
     mount_new("tmpfs", spare, INERT, "mode=0755")?;
-    pivot(spare, destinations).inspect_err(|_| {
+    pivot(spare, || mirror(Path::new("/"), spare, destinations)).inspect_err(|_| {
         let _ = umount2(spare, MntFlags::MNT_DETACH);
     })
 }
 
-fn pivot(root: &Path, destinations: &[&Path]) -> anyhow::Result<()> {
+fn pivot(root: &Path, fill: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     // Otherwise the mount of the folder that holds it would bring a second copy of everything.
     mount(NONE, root, NONE, MsFlags::MS_UNBINDABLE, NONE)?;
-    mirror(Path::new("/"), root, destinations)?;
+    fill()?;
     mount(NONE, root, NONE, MsFlags::MS_PRIVATE, NONE)?;
     std::env::set_current_dir(root)?;
     // This stacks the old root on the new one, from where it is detached.
@@ -68,9 +77,32 @@ fn mirror(host: &Path, copy: &Path, destinations: &[&Path]) -> anyhow::Result<()
     Ok(())
 }
 
+fn mirror_again(host: &Path, copy: &Path, destinations: &[&Path]) -> anyhow::Result<()> {
+    for entry in fs::read_dir(copy)? {
+        let name = entry?.file_name();
+        let (path, inside) = (host.join(&name), copy.join(&name));
+        if destinations.contains(&path.as_path()) || inside.is_symlink() || !path.exists() {
+            continue;
+        }
+        if destinations.iter().any(|destination| destination.starts_with(&path)) {
+            mirror_again(&path, &inside, destinations)?;
+        } else if let Err(error) = bind_over(&path, &inside)
+            && path.exists()
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
 /// Creates `at`, and mounts a file or folder there with everything below it.
 pub(super) fn bind(source: &Path, at: &Path) -> anyhow::Result<()> {
     if source.metadata()?.is_dir() { fs::create_dir(at) } else { File::create_new(at).map(drop) }?;
+    bind_over(source, at)
+}
+
+/// The same where `at` exists.
+pub(super) fn bind_over(source: &Path, at: &Path) -> anyhow::Result<()> {
     mount(Some(source), at, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)
         .with_context(|| format!("cannot mount {}", source.display()))
 }

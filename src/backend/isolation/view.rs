@@ -105,23 +105,46 @@ fn run(plan: &str, guard: &mut Option<File>) -> anyhow::Result<Infallible> {
     let plan: Plan = serde_json::from_str(plan)?;
     let (program, arguments) = plan.command.split_first().context("the command is empty")?;
     let mut command = Command::new(program);
-    command.args(arguments).env_remove(PLAN_VARIABLE);
+    command.args(arguments);
+    exec(&plan, command, || set_up(&plan, guard))
+}
+
+/// Executes a command with the view that a running rank has set up. It copies nothing, so the job's changes stay.
+pub(crate) fn visit(plan: &str, command: Command) -> anyhow::Result<Infallible> {
+    let plan: Plan = serde_json::from_str(plan)?;
+    exec(&plan, command, || {
+        let view = View::enter(&plan, private_root::enter_again)?;
+        for index in view.order() {
+            let (mount, target) = (&plan.mounts[index], &view.targets[index]);
+            let is_bound = view.can_bind && mount.is_link() && mount.destination().0 == Base::Root;
+            if let Some(source) = view.source(mount, index).filter(|source| is_bound && source != target) {
+                private_root::bind_over(&source, target)?;
+            }
+        }
+        Ok(view)
+    })
+}
+
+fn exec(
+    plan: &Plan,
+    mut command: Command,
+    view: impl FnOnce() -> anyhow::Result<View>,
+) -> anyhow::Result<Infallible> {
+    command.env_remove(PLAN_VARIABLE);
     if !plan.mounts.is_empty() {
-        let view = set_up(&plan, guard).context("the job's mounts could not be set up")?;
+        let view = view().context("the job's mounts could not be set up")?;
         command.env("HOME", &view.home).current_dir(&view.workdir);
         command.envs(std::env::var_os("HOME").map(|home| ("STARLING_HOST_HOME", home)));
     }
     crate::program::adjust(&mut command, true);
-    Err(command.exec()).with_context(|| program.clone())
+    Err(command.exec()).with_context(|| command.get_program().display().to_string())
 }
 
 fn set_up(plan: &Plan, guard: &mut Option<File>) -> anyhow::Result<View> {
-    let view = View::enter(plan)?;
+    let view = View::enter(plan, private_root::enter)?;
     // What depends on this cluster has worked. Copying may take longer than the guard waits for a start.
     *guard = None;
-    let mut order: Vec<usize> = (0..plan.mounts.len()).collect();
-    order.sort_by_key(|index| &view.targets[*index]);
-    for index in order {
+    for index in view.order() {
         view.fill(plan, index).with_context(|| plan.mounts[index].at.clone())?;
     }
     Ok(view)
@@ -139,7 +162,7 @@ struct View {
 }
 
 impl View {
-    fn enter(plan: &Plan) -> anyhow::Result<Self> {
+    fn enter(plan: &Plan, enter_root: fn(&Path, &[&Path]) -> anyhow::Result<()>) -> anyhow::Result<Self> {
         let workdir = std::env::current_dir()?;
         let rank = std::env::var("STARLING_RANK").ok().and_then(|rank| rank.parse::<u32>().ok()).unwrap_or(0);
         let scratch = workdir.join(format!("{PRIVATE_FOLDER}/node-{rank}"));
@@ -192,19 +215,34 @@ impl View {
         if can_bind {
             let root = scratch.join("root");
             make_folders(&root)?;
-            private_root::enter(&root, &outside)
+            enter_root(&root, &outside)
                 .context("absolute destinations need a mount namespace or a container image")?;
         }
         Ok(Self { workdir, home, targets, datasets, can_bind })
+    }
+
+    /// The mounts' indexes, each before those below it.
+    fn order(&self) -> Vec<usize> {
+        let mut order: Vec<usize> = (0..self.targets.len()).collect();
+        order.sort_by_key(|index| &self.targets[*index]);
+        order
+    }
+
+    fn folder(&self, mount: &Mount) -> Option<PathBuf> {
+        mount.folder.as_ref().map(|folder| self.workdir.join(folder).components().collect())
+    }
+
+    /// What appears at a mount's destination.
+    fn source(&self, mount: &Mount, index: usize) -> Option<PathBuf> {
+        let upload = || mount.upload.as_ref().map(|_| self.workdir.join(mount.path_in_code(index)));
+        self.folder(mount).or_else(|| self.datasets[index].clone()).or_else(upload)
     }
 
     fn fill(&self, plan: &Plan, index: usize) -> anyhow::Result<()> {
         let (mount, target, dataset) =
             (&plan.mounts[index], &self.targets[index], self.datasets[index].as_deref());
         let base = mount.destination().0;
-        let folder =
-            mount.folder.as_ref().map(|folder| self.workdir.join(folder).components().collect::<PathBuf>());
-        if let Some(folder) = &folder {
+        if let Some(folder) = &self.folder(mount) {
             self.once(&format!("folder-{index}"), folder, || {
                 make_folders(folder)?;
                 let Some(dataset) = dataset else { return Ok(()) };
@@ -219,8 +257,7 @@ impl View {
                 Ok(fs::remove_dir_all(aside)?)
             })?;
         }
-        let upload = mount.upload.as_ref().map(|_| self.workdir.join(mount.path_in_code(index)));
-        let put = || match folder.as_deref().or(dataset).or(upload.as_deref()) {
+        let put = || match self.source(mount, index).as_deref() {
             None => make_folders(target),
             Some(source) if source == target => Ok(()),
             Some(source) => {

@@ -181,8 +181,18 @@ impl Groups {
         Ok(())
     }
 
+    fn for_shells(&self) -> Self {
+        let [memory, cpu] = [&self.memory, &self.cpu].map(|group| group.with_extension("shells"));
+        Self { is_unified: self.is_unified, memory, cpu, podmans: Vec::new() }
+    }
+
+    fn join(&self) -> anyhow::Result<()> {
+        [&self.memory, &self.cpu].into_iter().try_for_each(|group| write(group, "cgroup.procs", 0))
+    }
+
     fn remove(&self) {
-        for group in self.podmans.iter().chain([&self.memory, &self.cpu]) {
+        let shells = self.for_shells();
+        for group in self.podmans.iter().chain([&self.memory, &self.cpu, &shells.memory, &shells.cpu]) {
             Cgroup::at(group.clone()).remove();
         }
     }
@@ -213,8 +223,17 @@ impl Limits {
 
     /// Puts the calling process under the limits.
     pub fn join(spec: &GuardSpec) -> Result<(), String> {
-        let mut groups = Self::joined(spec).into_iter().flat_map(|groups| [groups.memory, groups.cpu]);
-        groups.try_for_each(|group| write(&group, "cgroup.procs", 0)).map_err(|why| format!("{why:#}"))
+        Self::joined(spec).iter().try_for_each(Groups::join).map_err(|why| format!("{why:#}"))
+    }
+
+    /// The same for a shell. All shells share a second set of the limits, so that they cannot get the job killed for memory.
+    pub fn join_as_shell(spec: &GuardSpec) -> Result<(), String> {
+        let Some((limits, groups)) = Self::of(spec).zip(Self::joined(spec)) else { return Ok(()) };
+        let shells = groups.for_shells();
+        shells
+            .create(limits.cpus, limits.memory)
+            .and_then(|()| shells.join())
+            .map_err(|why| format!("{why:#}"))
     }
 
     /// Call this when the attempt's processes are gone.

@@ -37,6 +37,8 @@ use self::keeper::Keeper;
 use super::{Backend, Discovery};
 use crate::guard;
 use crate::hold::open;
+use crate::inside::entrance::Entrance;
+use crate::inside::{self, Target};
 use crate::isolation::Policy;
 use crate::job_files::Workspace;
 use crate::replica::Stream;
@@ -129,6 +131,8 @@ pub struct LocalBackend {
     secrets: std::sync::OnceLock<Arc<dyn SecretSource>>,
     /// The replicas that the peer has connected to.
     replicas: Mutex<BTreeMap<AttemptKey, Arc<Program>>>,
+    /// The attempts that somebody has entered.
+    entrances: Mutex<BTreeMap<AttemptKey, Arc<Entrance>>>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -146,6 +150,7 @@ impl LocalBackend {
             keeper,
             secrets: Default::default(),
             replicas: Mutex::default(),
+            entrances: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         })
@@ -199,7 +204,7 @@ impl Backend for LocalBackend {
             checks
         };
         let (checks, runtime) =
-            tokio::join!(tokio::task::spawn_blocking(check), self.keeper.runtime.checks());
+            tokio::join!(tokio::task::spawn_blocking(check), self.keeper.runtime.with_trial().checks());
         [checks.unwrap_or_default(), runtime, health::checks(&self.keeper)].concat()
     }
 
@@ -248,6 +253,7 @@ impl Backend for LocalBackend {
     async fn command(&self, command: BackendCommand) {
         if let BackendCommand::Forget { key } = &command {
             open(&self.replicas).remove(key);
+            open(&self.entrances).remove(key);
         }
         let keeper = self.keeper.clone();
         let done = tokio::task::spawn_blocking(move || keeper.command(command)).await;
@@ -320,6 +326,13 @@ impl Backend for LocalBackend {
             }
         };
         program.connect().await.map(Stream::Left)
+    }
+
+    async fn enter(&self, key: AttemptKey, rank: u32, target: Target) -> std::io::Result<inside::Stream> {
+        let dir = self.keeper.dir(key);
+        let fresh = tokio::task::spawn_blocking(move || Entrance::of(dir)).await??;
+        let entrance = open(&self.entrances).entry(key).or_insert(fresh).clone();
+        entrance.open(rank as usize, target).await
     }
 
     fn job_cache(&self) -> Option<crate::job_cache::JobCache> {

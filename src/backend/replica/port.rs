@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{self, IpAddr, Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -67,16 +67,15 @@ pub(crate) fn fill(dir: &AttemptDir, spec: &mut GuardSpec) -> Result<(), String>
 
 /// A listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Listener {
-    inode: u64,
+pub(crate) struct Listener {
+    pub inode: u64,
     uid: u32,
 }
 
 /// The first rank of a replica that runs on this machine.
 pub(crate) struct Program {
     port: u16,
-    guard: ProcessId,
-    spec: GuardSpec,
+    owner: Owner,
     /// The sockets that were last found to be the program's. Finding their owner is too slow for every connection.
     verified: Arc<Mutex<Vec<Listener>>>,
 }
@@ -85,8 +84,8 @@ impl Program {
     /// Fails unless the attempt is a replica that has started. Blocks.
     pub(crate) fn open(dir: &AttemptDir) -> io::Result<Arc<Self>> {
         let ports: Vec<u16> = read_json(&dir.file(FILE))?;
-        let (port, guarded) = ports.first().copied().zip(dir.guarded()?).ok_or(ErrorKind::NotFound)?;
-        Ok(Arc::new(Self { port, guard: guarded.guard, spec: dir.spec()?, verified: Arc::default() }))
+        let port = *ports.first().ok_or(ErrorKind::NotFound)?;
+        Ok(Arc::new(Self { port, owner: Owner::of(dir)?, verified: Arc::default() }))
     }
 
     /// The error's kind is `PermissionDenied` if somebody else listens on the port.
@@ -109,34 +108,57 @@ impl Program {
 
     /// Returns the sockets that listen on the port, if they are all the attempt's.
     fn verify(&self, verified: &mut Vec<Listener>) -> io::Result<Vec<Listener>> {
-        let found = listeners(self.port)?;
-        if !found.iter().all(|listener| verified.contains(listener) || self.owns(*listener)) {
+        let found = listeners((Ipv4Addr::LOCALHOST, self.port).into())?;
+        if !found.iter().all(|listener| verified.contains(listener) || self.owner.owns(*listener)) {
             return Err(taken());
         }
         verified.clone_from(&found);
         Ok(found)
     }
+}
 
-    fn owns(&self, listener: Listener) -> bool {
+/// The processes that one guard supervises on this machine.
+pub(crate) struct Owner {
+    pub guard: ProcessId,
+    pub spec: GuardSpec,
+}
+
+impl Owner {
+    /// Fails unless the guard has begun. Blocks.
+    pub fn of(dir: &AttemptDir) -> io::Result<Self> {
+        Ok(Self { guard: dir.guarded()?.ok_or(ErrorKind::NotFound)?.guard, spec: dir.spec()? })
+    }
+
+    pub fn is_guarded(&self) -> bool {
+        processes::read(self.guard.pid).is_some_and(|guard| guard.id == self.guard && !guard.zombie)
+    }
+
+    /// Blocks.
+    pub fn owns(&self, listener: Listener) -> bool {
         let below = |root| processes::descendants(root).iter().any(|child| holds(child.id.pid, listener));
+        // What `docker exec` starts descends from the daemon, but has the container's mounts.
+        let beside = |first| {
+            let root = first_mount(first).filter(|root| first_mount(self.guard.pid).as_ref() != Some(root));
+            let mut all = processes::all().into_iter().map(|process| process.id.pid);
+            root.is_some() && all.any(|pid| first_mount(pid) == root && holds(pid, listener))
+        };
         let in_container = || {
-            let name = self.spec.ranks.first().and_then(|rank| rank.container.as_ref());
-            let first = self
-                .spec
-                .containers
-                .as_ref()
-                .zip(name)
-                .and_then(|(runtime, name)| container::pid(runtime, name));
-            first.is_some_and(|pid| holds(pid, listener) || below(pid))
+            let names = self.spec.ranks.iter().filter_map(|rank| rank.container.as_ref());
+            let mut firsts = names.filter_map(|name| container::pid(self.spec.containers.as_ref()?, name));
+            firsts.any(|pid| holds(pid, listener) || below(pid) || beside(pid))
         };
         // Slurm itself starts the steps of a batch script.
         let in_step = || {
             let is_ours = |pid| processes::has_cookie(pid, &self.spec.cookie).unwrap_or(false);
             processes::all().iter().any(|process| is_ours(process.id.pid) && holds(process.id.pid, listener))
         };
-        processes::read(self.guard.pid).is_some_and(|guard| guard.id == self.guard)
-            && (below(self.guard.pid) || in_container() || (self.spec.inherit && in_step()))
+        self.is_guarded() && (below(self.guard.pid) || in_container() || (self.spec.inherit && in_step()))
     }
+}
+
+/// It begins with an id that no other mount namespace has. Unlike the namespace's own id, every user may read it.
+fn first_mount(pid: i32) -> Option<String> {
+    BufReader::with_capacity(256, File::open(format!("/proc/{pid}/mountinfo")).ok()?).lines().next()?.ok()
 }
 
 /// The error for a port on which somebody else listens.
@@ -164,22 +186,22 @@ fn holds(pid: i32, listener: Listener) -> bool {
 }
 
 /// The effective user of a process. None once it exits, which hides its descriptors too.
-fn user_of(pid: i32) -> Option<u32> {
+pub(crate) fn user_of(pid: i32) -> Option<u32> {
     let status = fs::read(format!("/proc/{pid}/status")).ok()?;
     let status = String::from_utf8_lossy(&status);
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
     field("VmSize:").and(field("Uid:"))?.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// The sockets that take connections to this port of 127.0.0.1. There is at least one.
-fn listeners(port: u16) -> io::Result<Vec<Listener>> {
+/// The sockets that take connections to this address. There is at least one.
+pub(crate) fn listeners(at: net::SocketAddr) -> io::Result<Vec<Listener>> {
     // Linux lists the listening sockets first, and the rest is slow to read. Sandboxes such as gVisor keep no order.
     for whole in [false, true] {
-        for table in ["/proc/self/net/tcp", "/proc/self/net/tcp6"] {
+        for table in ["/proc/self/net/tcp", "/proc/self/net/tcp6"].into_iter().skip(at.is_ipv6().into()) {
             let Some(file) = crate::files::optional(File::open(table))? else { continue };
             let lines = BufReader::with_capacity(1_024, file).lines().skip(1).map_while(Result::ok);
             let lines = lines.take_while(|line| whole || line.split_whitespace().nth(3) == Some(LISTEN));
-            let found: Vec<Listener> = lines.filter_map(|line| listener(&line, port)).collect();
+            let found: Vec<Listener> = lines.filter_map(|line| listener(&line, at)).collect();
             if !found.is_empty() {
                 return Ok(found);
             }
@@ -189,12 +211,16 @@ fn listeners(port: u16) -> io::Result<Vec<Listener>> {
 }
 
 /// Reads one line of a table, if it is about such a socket.
-fn listener(line: &str, port: u16) -> Option<Listener> {
+fn listener(line: &str, at: net::SocketAddr) -> Option<Listener> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (address, number) = fields.get(1)?.split_once(':')?;
-    let loopback = format!("{:08X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets()));
+    let word = |bytes: &[u8; 4]| format!("{:08X}", u32::from_ne_bytes(*bytes));
+    let loopback: String = match at.ip() {
+        IpAddr::V4(host) => word(&host.octets()),
+        IpAddr::V6(host) => host.octets().as_chunks().0.iter().map(word).collect(),
+    };
     let reached = address.ends_with(&loopback) || address.bytes().all(|digit| digit == b'0');
-    if !reached || u16::from_str_radix(number, 16) != Ok(port) || *fields.get(3)? != LISTEN {
+    if !reached || u16::from_str_radix(number, 16) != Ok(at.port()) || *fields.get(3)? != LISTEN {
         return None;
     }
     Some(Listener { inode: fields.get(9)?.parse().ok()?, uid: fields.get(7)?.parse().ok()? })
@@ -219,7 +245,7 @@ mod tests {
     #[test]
     fn a_listener_is_found_with_the_process_that_holds_it() {
         let bound = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let found = listeners(bound.local_addr().expect("its address").port()).expect("it listens");
+        let found = listeners(bound.local_addr().expect("its address")).expect("it listens");
         let own = processes::own().expect("this process").pid;
         assert!(found.len() == 1 && holds(own, found[0]), "{found:?}");
         assert!(!holds(own, Listener { inode: 0, ..found[0] }));
@@ -232,7 +258,7 @@ mod tests {
             let line = format!(
                 "0: {address} 00000000:0000 {state} 00000000:00000000 00:00000000 00000000 1000 0 77 1"
             );
-            listener(&line, 0x2710)
+            listener(&line, (Ipv4Addr::LOCALHOST, 0x2710).into())
         };
         let any = "0".repeat(32) + ":2710";
         assert_eq!(read(&any, LISTEN), Some(Listener { inode: 77, uid: 1_000 }));

@@ -6,6 +6,9 @@
 //! 3. The peer sends one byte when it wants the stream, or when the tunnel has been idle for too long.
 //! 4. The forwarder connects to the program and answers with one byte. All further bytes are the stream's.
 //!
+//! A tunnel [into a rank](crate::inside) differs in the last two steps: the peer also names a target, and the answer
+//! is a frame with the reason for a refusal.
+//!
 //! The peer never dials a node or a pod, so an address that has passed to another job gets nothing.
 
 use std::collections::BTreeMap;
@@ -14,21 +17,31 @@ use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use rustix::net::sockopt;
 use starling_protocol::api::AttemptKey;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
 
 use super::{CONNECT_TIME, Stream, port};
 use crate::hold::open;
+use crate::inside::frames::Frame;
+use crate::inside::{self, Target};
 use crate::job_files::channel::{self, ServerKey};
 
 /// An unused tunnel is replaced after this time, so that a firewall does not forget it unnoticed.
 const IDLE_TIME: Duration = Duration::from_secs(30);
+/// A guard finds a restarted peer within this time.
+const FORWARDER_TIME: Duration = Duration::from_secs(20);
+const KNOCK_EVERY: Duration = Duration::from_millis(500);
+const VISIT_BUFFER_BYTES: usize = 64 << 10;
 
 // What the peer says.
+/// Followed by a byte that is 1 for a port, and by the port's number.
+const ENTER: u8 = b'e';
 const OPEN: u8 = b'o';
 const REPLACE: u8 = b'r';
 // What the forwarder answers.
@@ -45,24 +58,40 @@ pub(crate) type FarEnd = tokio_rustls::client::TlsStream<TcpStream>;
 struct Queue {
     sender: mpsc::Sender<oneshot::Sender<Tunnel>>,
     wanted: tokio::sync::Mutex<mpsc::Receiver<oneshot::Sender<Tunnel>>>,
+    /// The guard has turned out to be of a release that takes no visits.
+    too_old: CancellationToken,
 }
+
+impl Queue {
+    async fn take(&self) -> Tunnel {
+        loop {
+            let (want, given) = oneshot::channel();
+            if self.sender.send(want).await.is_ok()
+                && let Ok(tunnel) = given.await
+            {
+                return tunnel;
+            }
+        }
+    }
+}
+
+/// An attempt, and the rank that its tunnels lead into. Without a rank, they lead to a replica's program.
+type Destination = (AttemptKey, Option<u32>);
 
 /// The tunnels of all of a peer's attempts. Nothing here outlives the peer, because forwarders dial again.
 #[derive(Default)]
 pub struct Tunnels {
     identity: OnceLock<(String, TlsAcceptor)>,
-    queues: Mutex<BTreeMap<AttemptKey, Weak<Queue>>>,
+    queues: Mutex<BTreeMap<Destination, Weak<Queue>>>,
 }
 
 impl Tunnels {
     /// Connects to an attempt's program. After an error, the program has received nothing.
     pub async fn connect(&self, key: AttemptKey) -> io::Result<Stream> {
-        let queue = self.queue(key);
+        let queue = self.queue((key, None));
         let connect = async {
             loop {
-                let (want, given) = oneshot::channel();
-                queue.sender.send(want).await.map_err(|_| io::Error::from(ErrorKind::BrokenPipe))?;
-                let Ok(mut tunnel) = given.await else { continue };
+                let mut tunnel = queue.take().await;
                 match open_stream(&mut tunnel).await {
                     Ok(CONNECTED) => return Ok(Stream::Right(Box::new(tunnel))),
                     Ok(TAKEN) => return Err(port::taken()),
@@ -77,13 +106,70 @@ impl Tunnels {
         timeout(CONNECT_TIME, connect).await.map_err(|_| io::Error::new(ErrorKind::TimedOut, late))?
     }
 
+    /// Opens a stream into a rank. `check` fails unless the rank can be entered, and `wake` prompts its guard to ask.
+    pub async fn enter(
+        &self,
+        (key, rank): (AttemptKey, u32),
+        target: Target,
+        check: impl Fn() -> io::Result<()>,
+        wake: impl Fn(),
+    ) -> io::Result<inside::Stream> {
+        check()?;
+        let request = match target {
+            Target::Ssh => [ENTER, 0, 0, 0],
+            Target::Port(port) => [ENTER, 1, port.to_be_bytes()[0], port.to_be_bytes()[1]],
+        };
+        let (queue, until) = (self.queue((key, Some(rank))), tokio::time::Instant::now() + FORWARDER_TIME);
+        // An idle tunnel comes at once, and then the guard is left alone.
+        let mut patience = Duration::from_millis(10);
+        while tokio::time::Instant::now() < until {
+            let taken = queue.too_old.run_until_cancelled(timeout(patience, queue.take())).await;
+            let Ok(mut tunnel) = taken.ok_or_else(inside::too_old)? else {
+                check()?;
+                wake();
+                patience = KNOCK_EVERY;
+                continue;
+            };
+            let ask = async {
+                keep_alive(tunnel.get_ref().0)?;
+                send(&mut tunnel, &request).await?;
+                Frame::read(&mut tunnel).await
+            };
+            // Otherwise it broke while it was idle.
+            if let Ok(Ok(answer)) = timeout(inside::OPEN_TIME + CONNECT_TIME, ask).await {
+                answer.into_answer()?;
+                return Ok(Box::new(tunnel));
+            }
+        }
+        let why = "the job's node has no TCP connection to its cluster's peer, and a shared folder cannot carry a stream. \
+                   Ask the cluster's operator to check guard_host and guard_listen";
+        Err(io::Error::new(ErrorKind::TimedOut, why))
+    }
+
+    /// A guard has spoken. Returns whether it should offer tunnels into its rank.
+    pub(crate) fn is_visited(&self, key: AttemptKey, rank: u32, takes_visits: bool) -> bool {
+        let Some(queue) = open(&self.queues).get(&(key, Some(rank))).and_then(Weak::upgrade) else {
+            return false;
+        };
+        if !takes_visits {
+            queue.too_old.cancel();
+        }
+        takes_visits
+    }
+
     /// The certificate that forwarders are told to trust.
     pub(crate) fn certificate(&self) -> io::Result<String> {
         Ok(self.identity()?.0.clone())
     }
 
     /// Takes a connection whose forwarder knows the certificate, and keeps it until it is wanted or over.
-    pub(crate) async fn accept(&self, key: AttemptKey, secret: &[u8], socket: TcpStream) -> io::Result<()> {
+    pub(crate) async fn accept(
+        &self,
+        key: AttemptKey,
+        rank: Option<u32>,
+        secret: &[u8],
+        socket: TcpStream,
+    ) -> io::Result<()> {
         let handshake = async {
             let mut tunnel = self.identity()?.1.accept(socket).await?;
             // The forwarder's question could be a replay, but the token has only ever been sent inside TLS.
@@ -93,7 +179,7 @@ impl Tunnels {
             if proven == Some(key) { Ok(tunnel) } else { Err(io::Error::from(ErrorKind::PermissionDenied)) }
         };
         let mut tunnel = timeout(channel::CONNECT_TIME, handshake).await??;
-        let queue = self.queue(key);
+        let queue = self.queue((key, rank));
         loop {
             let want = tokio::select! { biased;
                 _ = tunnel.read_u8() => return Ok(()),
@@ -115,12 +201,12 @@ impl Tunnels {
         Ok(self.identity.get_or_init(|| (key.certificate, acceptor)))
     }
 
-    fn queue(&self, key: AttemptKey) -> Arc<Queue> {
+    fn queue(&self, key: Destination) -> Arc<Queue> {
         let mut queues = open(&self.queues);
         queues.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             queues.retain(|_, queue| queue.strong_count() > 0);
             let (sender, wanted) = mpsc::channel(1);
-            let queue = Arc::new(Queue { sender, wanted: wanted.into() });
+            let queue = Arc::new(Queue { sender, wanted: wanted.into(), too_old: CancellationToken::new() });
             queues.insert(key, Arc::downgrade(&queue));
             queue
         })
@@ -142,11 +228,16 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Resul
 }
 
 /// In the forwarder: makes a tunnel of a line, and waits until the peer wants it. None if it is to be replaced.
-pub(crate) async fn offer(socket: TcpStream, certificate: &str, token: &str) -> io::Result<Option<FarEnd>> {
+pub(crate) async fn offer(
+    socket: TcpStream,
+    certificate: &str,
+    token: &str,
+    for_visit: bool,
+) -> io::Result<Option<FarEnd>> {
     let offer = async {
         let mut tunnel = channel::connector(certificate)?.connect(channel::server_name()?, socket).await?;
         send(&mut tunnel, token.as_bytes()).await?;
-        let wanted = tunnel.read_u8().await? == OPEN;
+        let wanted = tunnel.read_u8().await? == if for_visit { ENTER } else { OPEN };
         Ok::<_, io::Error>(wanted.then_some(tunnel))
     };
     timeout(IDLE_TIME + channel::CONNECT_TIME, offer).await?
@@ -168,6 +259,37 @@ pub(crate) async fn forward(
     }
 }
 
+/// A shell may be silent for days. This keeps firewalls open, and ends the stream if the other machine is gone.
+fn keep_alive(socket: &TcpStream) -> io::Result<()> {
+    sockopt::set_tcp_keepidle(socket, IDLE_TIME)?;
+    sockopt::set_tcp_keepintvl(socket, CONNECT_TIME)?;
+    Ok(sockopt::set_socket_keepalive(socket, true)?)
+}
+
+/// In the forwarder: reads what a tunnel into the rank is wanted for.
+pub(crate) async fn read_target(tunnel: &mut FarEnd) -> io::Result<Target> {
+    keep_alive(tunnel.get_ref().0)?;
+    match (tunnel.read_u8().await?, tunnel.read_u16().await?) {
+        (0, _) => Ok(Target::Ssh),
+        (1, port) => Ok(Target::Port(port)),
+        _ => Err(inside::too_old()),
+    }
+}
+
+/// Like [`forward`], for a tunnel into the rank.
+pub(crate) async fn forward_visit(mut tunnel: FarEnd, stream: io::Result<inside::Stream>) -> io::Result<()> {
+    let answer = Frame::answer(stream.as_ref().map(|_| &[][..]));
+    answer.write(&mut tunnel).await?;
+    tokio::io::copy_bidirectional_with_sizes(
+        &mut tunnel,
+        &mut stream?,
+        VISIT_BUFFER_BYTES,
+        VISIT_BUFFER_BYTES,
+    )
+    .await
+    .map(drop)
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::net::TcpListener;
@@ -187,9 +309,21 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let far = TcpStream::connect(listener.local_addr().expect("its address")).await.expect("connects");
         let ((near, _), tunnels) = (listener.accept().await.expect("accepts"), tunnels.clone());
-        tokio::spawn(async move { tunnels.accept(key(1), SECRET, near).await });
+        tokio::spawn(async move { tunnels.accept(key(1), None, SECRET, near).await });
         let token = channel::token(key(1), secret);
-        tokio::spawn(async move { offer(far, &certificate, &token).await })
+        tokio::spawn(async move { offer(far, &certificate, &token, false).await })
+    }
+
+    #[tokio::test]
+    async fn only_a_visited_guard_is_asked_for_tunnels_and_an_older_one_is_refused() {
+        let tunnels = Tunnels::default();
+        assert!(!tunnels.is_visited(key(1), 1, true));
+        let wake = || {
+            assert!(tunnels.is_visited(key(1), 1, true) && !tunnels.is_visited(key(1), 0, true));
+            tunnels.is_visited(key(1), 1, false);
+        };
+        let refusal = tunnels.enter((key(1), 1), Target::Ssh, || Ok(()), wake).await.err();
+        assert_eq!(refusal.map(|error| error.kind()), Some(ErrorKind::Unsupported));
     }
 
     #[tokio::test]

@@ -1,0 +1,16 @@
+//! Commands and ports reach a rank on a Slurm node.
+
+use serde_json::json;
+
+use super::ground::Ground;
+use super::harness::inside::Entered;
+use super::secret_jobs::set_both;
+
+pub fn exec_and_port_forward_reach_a_rank(ground: &mut Ground) {
+    let (mesh, ..) = ground.mesh();
+    set_both(&mesh.loc.state, &[]);
+    let spec = json!({ "nodes": 2, "resources": { "gpus": 1 }, "secrets": ["TOKEN"], "placement": { "clusters": ["beta"] } });
+    let job = Entered::check(&mesh.loc.state, spec);
+    job.reaches_no_other_listener();
+    job.finish();
+}
