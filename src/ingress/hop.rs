@@ -57,7 +57,7 @@ const RESETS_MAX: usize = 65_536;
 /// HTTP/2 counts an overhead for each header.
 const HEADER_LIST_MAX: u32 = 2 * HEAD_BYTES_MAX as u32;
 
-type Sender = client::conn::http2::SendRequest<Full<Bytes>>;
+pub type Sender = client::conn::http2::SendRequest<Full<Bytes>>;
 
 /// What became of a request that was offered to a cluster. Unless it was answered, no replica has seen it.
 pub enum Sent {

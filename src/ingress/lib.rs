@@ -29,7 +29,7 @@ mod visit;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, OnceLock, Weak};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -138,7 +138,7 @@ struct Shared {
     clusters: Mutex<reports::Clusters>,
     services: Mutex<BTreeMap<String, Arc<service::Served>>>,
     hops: hop::Hops,
-    job_streams: OnceLock<Weak<job_streams::JobStreamHandler>>,
+    job_streams: job_streams::Inbound,
     /// The memory for request bodies.
     bodies: Pool,
     /// Whether the services belong to more than one tenant. Otherwise nothing is kept free for others.

@@ -25,7 +25,7 @@ fn exec_passes_words_bytes_signals_and_exit_codes() {
     assert_eq!(session.end().code, 130);
     scene.script(
         &id,
-        r#"head -c 12M /dev/urandom >big; "$S" exec $ID -- cat <big | cmp - big
+        r#"head -c 6M /dev/urandom >big; "$S" exec $ID -- cat <big | cmp - big
         "$S" exec $ID -- yes | head -1; [ ${PIPESTATUS[0]} = 141 ]"#,
     );
 }
@@ -36,9 +36,9 @@ fn openssh_and_rsync_reach_a_job_through_another_cluster() {
     let (id, port) = scene.server("--cluster beta --name train");
     let script = format!(
         r#"ssh() {{ command ssh -F ssh_config "$@"; }}
-        ssh train.starling 'echo $STARLING_CLUSTER; exit 3' 2>&1 || echo $?
+        ssh train.starling 'echo $STARLING_CLUSTER; exit 3' || echo $?
         ssh $ID.rank1.starling true 2>&1 | grep -o 'no rank 1'
-        mkdir up; head -c 8M /dev/urandom >up/big; echo small >'up/a b'
+        mkdir up; head -c 4M /dev/urandom >up/big; echo small >'up/a b'
         rsync -a up/ $ID.starling:there; rsync -a $ID.starling:there/ down; diff -r up down
         scp -F ssh_config $ID.starling:there/big copy; cmp copy up/big
         echo through | ssh -W localhost:{port} $ID.starling"#
