@@ -214,6 +214,9 @@ fn rank_spec(
         mounts.writable.extend_from_slice(common.cache);
     }
     add_init(spec, runtime, &binary, &mut argv, &mut env);
+    if env.iter().any(|(name, _)| name == crate::guard::init::COMMAND_VARIABLE) {
+        options.extend(container::tether::mount(host.dir));
+    }
     for (folder, seen) in common.paths.mounts() {
         options.extend(["-v".into(), format!("{}:{}", folder.display(), seen.display())]);
     }

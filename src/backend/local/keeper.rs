@@ -460,9 +460,11 @@ impl Keeper {
         if let Some(text) = self.dir(key).note().filter(|note| note.starts_with(limits::KILLED)) {
             self.say(BackendEvent::Note { key, text });
         }
-        // Podman and Docker report their own failures as 125.
-        if matches!(outcome, Outcome::NotStarted(_) | Outcome::Exited(125)) {
-            self.runtime.probe_soon();
+        // Podman and Docker report their own failures as 125 or 126.
+        if matches!(outcome, Outcome::NotStarted(_) | Outcome::Exited(125 | 126))
+            && self.dir(key).spec().is_ok_and(|spec| spec.containers.is_some())
+        {
+            self.runtime.with_trial().probe_soon();
         }
         self.say(BackendEvent::Ended { key, outcome, started_at, at });
     }
