@@ -48,7 +48,8 @@ def visit(board, jupyter):
         time.sleep(0.1)
         if b"loss" in fetch(f"{scalars}/tags"):
             points = json.loads(fetch(f"{scalars}/scalars?run=.&tag=loss"))
-    print([value for _, _, value in points])
+    # TensorBoard may list a point more than once.
+    print([value for _, _, value in sorted(set(map(tuple, points)), key=lambda point: point[1])])
 
     kernel = json.loads(fetch(f"{jupyter}/api/kernels?token={TOKEN}", b"{}"))["id"]
     url = f"ws://{jupyter}/api/kernels/{kernel}/channels?token={TOKEN}"
