@@ -105,7 +105,7 @@ fn is_saving(job: &JobDetails) -> bool {
 async fn await_files(
     asking: &Asking,
     mut job: JobDetails,
-    is_coming: fn(&JobDetails) -> bool,
+    is_coming: impl Fn(&JobDetails) -> bool,
 ) -> Result<JobDetails, Failure> {
     for round in 0..SAVING_ROUNDS {
         if !is_coming(&job) {
@@ -169,11 +169,13 @@ async fn fetch(
     let is_coming = |job: &JobDetails| {
         let Some(files) = job.files.as_ref().filter(|files| job.done && files.outputs_problem.is_none())
         else {
-            return false;
+            // A job that is being cancelled, such as a shell that was just left, is about to have a result.
+            return !job.done && job.cancelled_by.is_some() && paths.is_empty();
         };
+        let last = job.attempts.last().map(|attempt| attempt.epoch);
         is_saving(job)
             || (files.outputs_state == OutputsState::Copying
-                && files.outputs.as_ref().is_none_or(|stored| !stored.durable))
+                && files.outputs.as_ref().is_none_or(|stored| !stored.durable || stored.epoch < last))
     };
     let job = await_files(asking, job, is_coming).await?;
     let mut download = Download::new(job.id, folder, paths);

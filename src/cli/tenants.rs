@@ -152,7 +152,11 @@ pub(crate) async fn set(asking: &Asking, args: &SetArgs, idle: Option<&str>) -> 
 }
 
 fn idle_limit(time: Option<impl std::fmt::Display>) -> String {
-    most(time.map(|time| format!("jobs are cancelled after {time}")))
+    most(
+        time.map(|time| {
+            format!("jobs are cancelled after {time}, unless their GPUs are virtual or not sampled")
+        }),
+    )
 }
 
 /// `starling tenant …`

@@ -142,7 +142,10 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     backend.adopt(events).await.map_err(|e| UpError::Backend(settings.backend.as_str(), e))?;
     if !settings.witness {
         monitor.review(node.core()).await;
-        start.spawn_until_shutdown("idle jobs", monitor.clone().stop_idle_jobs(node.clone(), node.core().clone()));
+        start.spawn_until_shutdown(
+            "idle jobs",
+            monitor.clone().stop_idle_jobs(node.clone(), node.core().clone()),
+        );
         start.spawn_until_shutdown("node health", monitor.run(node.core().clone()));
     }
 

@@ -25,7 +25,10 @@ use crate::{Asking, CommandResult, Failure, plain, submit};
 
 const MARKER: &str = r#"d=${TMPDIR:-/tmp}; [ -w "$d" ] || d=.; marker=$d/.starling-shell-$STARLING_JOB_ID-$STARLING_EPOCH-$STARLING_RANK"#;
 /// The job's own command. Only rank 0 has a session, and its failure ends the others.
-const HOLD: &str = r#"mkdir "$marker" || exit; trap 'rmdir "$marker" 2>/dev/null' EXIT; trap 'exit 143' TERM; alone=0
+///
+/// Only an attempt that resumes gets the earlier one's files, so the checkpoint must not stay empty.
+const HOLD: &str = r#"case $CHECKPOINT_PATH in /*) mkdir -p "$CHECKPOINT_PATH" && echo "$STARLING_EPOCH" >"$CHECKPOINT_PATH/.starling-shell"; esac
+mkdir "$marker" || exit; trap 'rmdir "$marker" 2>/dev/null' EXIT; trap 'exit 143' TERM; alone=0
 while [ $alone -lt 300 ] || [ "$STARLING_RANK" != 0 ]; do
   sleep 2 & wait $!
   if mkdir "$marker" 2>/dev/null; then alone=0; else alone=$((alone + 1)); fi
@@ -37,6 +40,7 @@ const ATTEND: &str = r#"exec 2>/dev/null
 read -r _; kill $!"#;
 /// As long as the job waits for its user.
 const RECONNECT_WITHIN: Duration = Duration::from_secs(600);
+const KILLED: u8 = 137;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The flags of `run` that make no sense here.
 const UNUSED: [&str; 5] = ["array", "hold", "key", "wait", "follow"];
@@ -55,7 +59,7 @@ pub fn shell_command() -> clap::Command {
     UNUSED.iter().fold(command, |command, flag| command.mut_arg(flag, |flag| flag.hide(true)))
 }
 
-pub async fn shell(asking: &Asking, mut args: RunArgs, flags: RunFlags) -> CommandResult {
+pub async fn shell(asking: &Asking, mut args: RunArgs, mut flags: RunFlags) -> CommandResult {
     let given = [args.array.is_some(), args.hold, args.key.is_some(), args.wait, args.follow];
     if let Some((flag, _)) = UNUSED.iter().zip(given).find(|(_, given)| *given) {
         return Err(Failure::usage(
@@ -66,6 +70,9 @@ pub async fn shell(asking: &Asking, mut args: RunArgs, flags: RunFlags) -> Comma
     let command = std::mem::replace(&mut args.command, script(HOLD));
     args.name.get_or_insert_with(|| "shell".into());
     args.retries.get_or_insert(0);
+    if flags.checkpoints.is_empty() {
+        flags.checkpoints.push(args.checkpoint.insert("auto".into()).clone());
+    }
     let dry_run = args.dry_run;
     let reply = submit::run_in(asking, args, flags, true).await?;
     if dry_run {
@@ -75,6 +82,7 @@ pub async fn shell(asking: &Asking, mut args: RunArgs, flags: RunFlags) -> Comma
         serde_json::from_value(reply.document["id"].clone()).map_err(|e| Failure::Io(e.to_string()))?;
     let mut console = Console::new(true)?;
     say!("job {job}");
+    say!("starling: new and changed files are kept, except for .git and virtual environments");
     let code = attend(asking, job, &mut console, &command).await;
     let (id, cancel) = (job.short(), format!("/v1/jobs/{job}/cancel"));
     let cancelled = tokio::select! { biased;
@@ -114,6 +122,10 @@ async fn attend(
                     "starling: {}; waiting for a new prompt (Ctrl-C ends the job)",
                     plain(&failure.to_string())
                 );
+            }
+            // At a move, the prompt may be killed just before its connection.
+            Ok(KILLED) if console.has_terminal && command.is_empty() => {
+                say!("starling: the prompt was killed; waiting for a new prompt (Ctrl-C ends the job)");
             }
             ended => return ended,
         }

@@ -101,10 +101,7 @@ fn a_shell_has_the_folder_outlasts_a_restart_and_ends_its_job() {
     shell.types("test -e note && exit 9\r");
     assert_eq!(shell.ends_restored(), 9);
     assert_eq!(ended(scene.mesh.state("alpha"), "shell")["state"], "cancelled");
-    until("its files are stored", || match scene.run("get shell out") {
-        out if out.code == 0 => Ok(()),
-        out => Err(out.err),
-    });
+    scene.run("get shell out").ok();
     assert_eq!(scene.script("", "ls -A out"), "note\n");
     fails(&scene.run("shell --array 3"), 255, "takes no --array");
 }
@@ -125,4 +122,19 @@ fn the_job_of_a_killed_shell_ends_by_itself() {
     drop(shell);
     assert_eq!(ended(scene.mesh.state("alpha"), "shell")["state"], "failed");
     fails(&scene.run("logs shell"), 0, "has not been connected");
+}
+
+#[test]
+fn the_edits_in_a_shell_follow_it_to_another_cluster() {
+    let scene = Scene::new();
+    let mut shell = Terminal::start(&scene, "shell");
+    shell.types("echo first >server.py; echo $((6*7))-edited\r");
+    shell.shows("42-edited");
+    let is_at_alpha = scene.exec("shell", "echo $STARLING_CLUSTER").ok().out.trim() == "alpha";
+    scene.run(if is_at_alpha { "move shell beta" } else { "move shell alpha" }).ok();
+    shell.shows("waiting for a new prompt");
+    shell.types("echo attempt $STARLING_EPOCH >>server.py; exit\r");
+    assert_eq!(shell.ends_restored(), 0);
+    scene.run("get shell out").ok();
+    assert_eq!(scene.script("", "cat out/server.py"), "first\nattempt 2\n");
 }
