@@ -48,8 +48,11 @@ pub fn text(style: Style, document: &SamplesWithNotices) -> String {
     };
     let mut rows: Vec<(&str, String)> = RESOURCES.iter().filter_map(measured).collect();
     rows.extend(all.energy_joules.map(|joules| ("GPU energy", samples::energy(joules))));
-    let reported: Vec<String> =
-        all.metrics.iter().map(|(name, series)| format!("{name}={}", samples::number(series.last))).collect();
+    let reported: Vec<String> = all
+        .metrics
+        .iter()
+        .map(|(name, series)| format!("{name}={}", samples::number(series.newest().unwrap_or(f64::NAN))))
+        .collect();
     rows.extend((!reported.is_empty()).then(|| ("Reported", reported.join(" "))));
     rows.extend(
         all.ignored_why

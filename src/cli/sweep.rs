@@ -85,5 +85,8 @@ async fn read(asking: Asking, job: JobDetails) -> Option<Reported> {
     let job = resume::follow(&asking, job).await.ok()?;
     let document: SamplesDocument = asking.client.get(&format!("/v1/jobs/{}/samples", job.id)).await.ok()?;
     let series = document.samples.into_iter().flat_map(|samples| samples.metrics);
-    Some(Reported { job, metrics: series.map(|(name, series)| (name, series.last)).collect() })
+    Some(Reported {
+        job,
+        metrics: series.filter_map(|(name, series)| Some((name, series.newest()?))).collect(),
+    })
 }

@@ -46,9 +46,9 @@ pub const RESOURCES: [(&str, &str); 5] = [
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SampleSeries")]
 pub struct Series {
-    /// The mean of each step since the start, or null where there was no value.
+    /// The mean of each step since the start, or null where there was no value. The last is null after a NaN.
     pub points: Vec<Option<f32>>,
-    /// The newest value.
+    /// The newest finite value.
     pub last: f64,
     /// The mean of all values.
     pub mean: f64,
@@ -60,6 +60,17 @@ pub struct Series {
 }
 
 impl Series {
+    /// The newest value, unless that was not a finite number, as after a training has diverged.
+    pub fn newest(&self) -> Option<f64> {
+        (self.points.last() != Some(&None)).then_some(self.last)
+    }
+
+    fn diverge(&mut self) {
+        if let Some(newest) = self.points.last_mut() {
+            (*newest, self.counts.1) = (None, 0);
+        }
+    }
+
     fn record(&mut self, point: usize, value: f64) {
         if point >= self.points.len() {
             self.points.resize(point + 1, None);
@@ -76,8 +87,12 @@ impl Series {
     }
 
     fn halve(&mut self) {
+        let has_diverged = self.newest().is_none();
         let pairs = self.points.chunks(2).map(|pair| mean(pair.iter().flatten().map(|v| f64::from(*v))));
         self.points = pairs.map(|value| value.map(|v| v as f32)).collect();
+        if has_diverged {
+            self.diverge();
+        }
     }
 
     /// The mean or the sum of several nodes' series. A node without a point counts as the mean of the others.
@@ -89,13 +104,17 @@ impl Series {
             mean(values).map(|value| (value * scale) as f32)
         };
         let highest = parts.iter().map(|part| part.peak).fold(f64::MIN, f64::max);
-        Self {
+        let mut all = Self {
             points: (0..parts.iter().map(|part| part.points.len()).max().unwrap_or(0)).map(point).collect(),
             last: over(|part| part.last),
             mean: over(|part| part.mean),
             peak: if is_sum { over(|part| part.peak) } else { highest },
             counts: (0, 0),
+        };
+        if parts.iter().any(|part| part.newest().is_none()) {
+            all.diverge();
         }
+        all
     }
 
     fn is_sound(&self) -> bool {
@@ -182,7 +201,14 @@ impl Samples {
             return Err(format!("needs a name of at most {NAME_MAX} letters, digits and _ . / -"));
         }
         let value = value.parse::<f64>().ok().filter(|value| value.abs() <= VALUE_MAX);
-        let value = value.ok_or("has no finite number of at most 1e30")?;
+        let Some(value) = value else {
+            let point = self.point(after);
+            if let Some(series) = self.metrics.get_mut(name) {
+                series.points.resize(series.points.len().max(point + 1), None);
+                series.diverge();
+            }
+            return Err("has no finite number of at most 1e30".into());
+        };
         if self.metrics.len() >= METRICS_MAX && !self.metrics.contains_key(name) {
             return Err(format!("is beyond the limit of {METRICS_MAX} metrics"));
         }

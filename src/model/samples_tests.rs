@@ -83,3 +83,16 @@ fn the_format_is_kept_and_forged_samples_are_unsound() {
     }
     assert_eq!([1e9, 0.123_456_789, 3e-7].map(number), ["1000000000", "0.123457", "3.000e-7"]);
 }
+
+#[test]
+fn a_diverged_metric_has_no_newest_value_until_it_recovers() {
+    let mut all = samples();
+    all.report(Span::ZERO, "loss=0.1");
+    let healthy = all.clone();
+    all.report(Span::secs(10), "loss=nan");
+    assert_eq!(all.metrics["loss"].points, [Some(0.1), None]);
+    all.measure(CPU, Span::secs(100_000), 1.0);
+    assert_eq!(Samples::combined(vec![healthy, all.clone()]).unwrap().metrics["loss"].newest(), None);
+    all.report(Span::secs(100_000), "loss=3");
+    assert_eq!(all.metrics["loss"].newest(), Some(3.0));
+}

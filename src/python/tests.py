@@ -107,6 +107,14 @@ class PackageTests(unittest.TestCase):
         self.assertEqual(first.id, again.id)
         self.assertEqual([trial.state for trial in again.trials()], ["absent"] * 10_000)
 
+    def test_a_diverged_trial_does_not_win(self):
+        script = "echo starling-metrics: loss=0.1; echo starling-metrics: loss=$0"
+        sweep = self.mesh.sweep(["sh", "-c", script, "{last}"], {"last": ["nan", "0.5"]})
+        sweep.wait()
+        self.assertEqual(sweep.best("loss").metrics, {"loss": 0.5})
+        self.assertEqual(sweep.trials()[0].job.metrics(), {})
+        self.fails("not_found", sweep.best, "accuracy")
+
     def test_mistaken_sweeps_are_refused(self):
         grids = [{}, {"n": []}, {"n": "ab"}, {"n": 1}, {"m": [1]}, {"n": range(10**12)}, {"n": ["x" * 40_000]}]
         for parameters in [*grids, [], [{}], [{"n": 1}, {"m": 1}]]:

@@ -38,7 +38,11 @@ pub(super) fn charts(document: &SamplesWithNotices) -> Markup {
         Some(plot(all, title, series, unit(resource), note))
     });
     let reported = all.metrics.iter().map(|(name, series)| {
-        let note = format!("reported by attempt {}, last {}", document.epoch, samples::number(series.last));
+        let note = format!(
+            "reported by attempt {}, last {}",
+            document.epoch,
+            samples::number(series.newest().unwrap_or(f64::NAN))
+        );
         plot(all, &cut(name, samples::NAME_MAX), series, ("", 1.0), note)
     });
     html! {

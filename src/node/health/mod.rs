@@ -324,7 +324,7 @@ impl Monitor {
             });
         }
         let newest = |all: &BTreeMap<String, Series>| {
-            all.iter().map(|(name, series)| (name.clone(), series.last)).collect()
+            all.iter().filter_map(|(name, series)| Some((name.clone(), series.newest()?))).collect()
         };
         let (resources, metrics) = (newest(&samples.resources), newest(&samples.metrics));
         attempt.sampled =

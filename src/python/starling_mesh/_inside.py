@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import os
+import re
 from typing import SupportsFloat
 
 from ._command import CommandLine, PathName, duration, find_binary, flags
+
+NOT_IN_NAMES = re.compile("[^A-Za-z0-9_./-]+")
 
 
 def report(**metrics: SupportsFloat) -> None:
     """Reports numbers or one-element tensors, as in `report(step=12, loss=0.31)`."""
     if metrics and "STARLING_JOB_ID" in os.environ:
-        pairs = " ".join(f"{'_'.join(name.split())}={float(value)!r}" for name, value in metrics.items())
+        pairs = " ".join(f"{NOT_IN_NAMES.sub('_', name)}={float(value)!r}" for name, value in metrics.items())
         # One write, so that the lines of several processes do not mix.
         print(f"starling-metrics: {pairs}\n", end="", flush=True)
 

@@ -93,8 +93,8 @@ class Job:
             raise
 
     def metrics(self) -> dict[str, float]:
-        """The last value of each metric that the newest attempt has reported."""
-        return {name: float(series["last"]) for name, series in self._series().items()}
+        """The last value of each metric that the newest attempt has reported, unless that is NaN or infinite."""
+        return {name: float(one["last"]) for name, one in self._series().items() if one["points"][-1:] != [None]}
 
     def history(self) -> dict[str, list[float | None]]:
         """Each metric's means over equal intervals of the newest attempt. An interval without a report has None."""

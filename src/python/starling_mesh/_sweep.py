@@ -61,6 +61,18 @@ class Sweep(Job):
             trials.append(Trial(parameters, job, entry["state"], entry.get("metrics", {}), errors.get(unread_at)))
         return trials
 
+    def best(self, metric: str, *, highest: bool = False) -> Trial:
+        """The trial with the lowest last value, among those that have succeeded and have not diverged."""
+        trials = [trial for trial in self.trials() if trial.state == "succeeded"]
+        for trial in trials:
+            if trial.error:
+                raise trial.error
+        trials = [trial for trial in trials if metric in trial.metrics]
+        if not trials:
+            message = f"no trial has succeeded with a finite value of {metric}"
+            raise StarlingError("not_found", message, f"see `starling jobs --array {self.id}`")
+        return (max if highest else min)(trials, key=lambda trial: trial.metrics[metric])
+
     def _list(self) -> dict[int, Document]:
         listed: dict[int, Document] = {}
         cursor, silent = None, set()
