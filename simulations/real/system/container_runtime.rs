@@ -130,8 +130,12 @@ fn every_pull_gets_the_peers_proxy_and_the_job_does_not() {
     );
     let mesh = Mesh::start([Plan { binary, ..plan(tools.path()) }]);
     let state = mesh.state("alpha");
-    let log = says(state, &["logs", &started(state)], "could not be pulled: no such manifest");
+    let id = started(state);
+    let log = says(state, &["logs", &id], "could not be pulled: no such manifest");
     assert!(log.contains("started [] /login"), "{log}");
     let pulls = fs::read_to_string(tools.path().join("pulls")).expect("it has pulled");
     assert!(pulls.lines().all(|line| line == format!("{proxy} /login")), "{pulls}");
+    // Once the script is deleted, the guard would wait for its runtime for ever.
+    cli(state, &["cancel", &id]).ok();
+    assert_eq!(ended(state, &id)["state"], "cancelled");
 }

@@ -84,7 +84,7 @@ fn get_reads_a_running_job_whose_folder_the_peer_cannot_copy() {
 }
 
 #[test]
-#[ignore = "needs TensorBoard and Jupyter: deploy/test notebooks"]
+#[ignore = "it runs in deploy/test long"]
 fn tensorboard_and_a_jupyter_kernel_serve_a_remote_user() {
     let python = std::env::var("STARLING_NOTEBOOK_PYTHON").expect("`deploy/test notebooks` names it");
     let scene = Scene::new();
