@@ -55,7 +55,13 @@ impl Guard {
 
     /// A program that exits after `podman stop` has not finished, whatever its exit code.
     pub(super) fn hear_runtime(&mut self) {
-        if !self.notice.warned && self.containers.tether.has_heard(Report::Terminated) {
+        if self.notice.told_to_end || !self.containers.tether.has_heard(Report::Terminated) {
+            return;
+        }
+        if self.notice.warned && self.spec.warn_command.is_some() {
+            // The job's own command may have sent it, so it counts as a warning by SIGTERM.
+            self.notice.told_to_end = true;
+        } else {
             self.terminated = true;
             let outcome = Outcome::Stopped("its container was stopped from outside Starling".into());
             self.stop(outcome, Allowance::at_once(self.spec.notice), clock::now());

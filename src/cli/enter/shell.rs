@@ -73,6 +73,11 @@ pub async fn shell(asking: &Asking, mut args: RunArgs, mut flags: RunFlags) -> C
     if flags.checkpoints.is_empty() {
         flags.checkpoints.push(args.checkpoint.insert("auto".into()).clone());
     }
+    let kept = match (args.output.is_empty(), args.no_upload) {
+        (false, _) => "only the files that --output and --checkpoint name are kept",
+        (true, true) => "with --no-upload, only the checkpoint is kept",
+        (true, false) => "new and changed files are kept, except for .git and virtual environments",
+    };
     let dry_run = args.dry_run;
     let reply = submit::run_in(asking, args, flags, true).await?;
     if dry_run {
@@ -82,7 +87,7 @@ pub async fn shell(asking: &Asking, mut args: RunArgs, mut flags: RunFlags) -> C
         serde_json::from_value(reply.document["id"].clone()).map_err(|e| Failure::Io(e.to_string()))?;
     let mut console = Console::new(true)?;
     say!("job {job}");
-    say!("starling: new and changed files are kept, except for .git and virtual environments");
+    say!("starling: {kept}");
     let code = attend(asking, job, &mut console, &command).await;
     let (id, cancel) = (job.short(), format!("/v1/jobs/{job}/cancel"));
     let cancelled = tokio::select! { biased;
