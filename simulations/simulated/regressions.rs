@@ -19,3 +19,13 @@ fn a_drained_cluster_gives_back_the_quota_of_waiting_requests() {
 fn a_small_job_gets_quota_behind_many_that_do_not_fit() {
     holds(&run(4_400_001_704, &Fixed::default()));
 }
+
+#[test]
+fn a_deletion_may_be_answered_after_the_creation_that_followed_it() {
+    holds(&run(4_400_007_198, &Fixed::default()));
+}
+
+#[test]
+fn an_allocation_that_was_admitted_before_a_crash_frees_its_slot() {
+    holds(&run(4_400_012_839, &Fixed::default()));
+}

@@ -332,6 +332,7 @@ impl Executor {
                         }
                     }
                 }
+                self.stop_refused(cx);
                 for &key in self.attempts.keys() {
                     cx.timer_in(Span::ZERO, Timer::Attempt(key));
                 }

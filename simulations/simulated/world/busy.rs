@@ -9,7 +9,7 @@ use starling_model::feature::Feature;
 use starling_protocol::allocation::{NativeQueue, is_queued};
 use starling_protocol::api::{AttemptKey, ClusterState, StartCommand};
 use starling_protocol::data::DataEvent;
-use starling_protocol::{BackendEvent, Input};
+use starling_protocol::{BackendEvent, Input, Table};
 
 use super::{Bug, Event, Form, World, shapes};
 use crate::trace::native::{NativeJob, NativeScheduler};
@@ -85,14 +85,23 @@ impl World {
         if is_admission {
             batch.start = start.clone();
         }
-        let gated = site.batches.values().filter(|batch| is_queued(&batch.start)).count();
-        if gated > ALLOCATIONS_MAX as usize && self.has_first_disk(i) {
-            self.violation(format!("N1: peer {i} has {gated} queued allocations"));
+        let gated = self.sites[&i].batches.values().filter(|batch| is_queued(&batch.start));
+        let queued = gated.filter(|batch| !self.is_admitted(i, batch.start.key)).count();
+        if queued > ALLOCATIONS_MAX as usize && self.has_first_disk(i) {
+            self.violation(format!("N1: peer {i} has {queued} queued allocations"));
         }
         self.note_use(Form::Busy, is_admission);
         self.schedule_site(i);
         self.tell_batch(i, key);
         !is_queued(start) && self.sites[&i].batches.get(&key).is_some_and(|b| b.has_nodes_since.is_some())
+    }
+
+    /// An allocation is an attempt once the disk says so. A crash or an old lease can delay the command that opens its gate.
+    fn is_admitted(&self, i: usize, key: AttemptKey) -> bool {
+        let row_key = [&key.job.0[..], &key.epoch.0.to_be_bytes()].concat();
+        let row = self.machines[i].disk.tables.get(&Table::Attempts).and_then(|rows| rows.get(&row_key));
+        row.and_then(|row| serde_json::from_slice::<serde_json::Value>(row).ok())
+            .is_some_and(|row| row["closed"].is_null())
     }
 
     /// A peer with another disk knows nothing of earlier allocations, which then end by themselves.

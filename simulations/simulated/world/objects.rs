@@ -56,7 +56,7 @@ struct History {
     refused: BTreeSet<String>,
     /// A write has succeeded since things became calm.
     done: bool,
-    /// That write was a deletion, so the name is written again once it is reclaimed.
+    /// The newest version since then is a deletion, so the name is written again once it is reclaimed.
     awaits_reclamation: bool,
 }
 
@@ -189,10 +189,10 @@ impl World {
                         self.objects.note_value(&open, record.as_deref(), self.scenario.retain.is_some())
                     })
                     .flatten();
-                if let Some((_, body)) =
-                    open.write.as_ref().filter(|_| open.calm && self.scenario.retain.is_some())
-                {
-                    self.objects.names[open.name].awaits_reclamation = body.is_none();
+                if open.write.is_some() && open.calm && self.scenario.retain.is_some() {
+                    // Answers need not come in the order of their versions.
+                    let history = &mut self.objects.names[open.name];
+                    history.awaits_reclamation = history.bodies.values().next_back() == Some(&None);
                 }
                 if open.write.is_none() && self.runs(open.peer) {
                     self.write_object(open.peer, open.name, record.as_deref());

@@ -37,7 +37,7 @@ pub(super) enum Stage {
 }
 
 impl Stage {
-    /// Whether it counts against the limits.
+    /// Whether it is still wanted.
     pub fn is_open(self) -> bool {
         matches!(self, Self::Asking | Self::Permitted) || self.is_submitted()
     }
@@ -159,11 +159,12 @@ impl Allocations {
         self.all.range(low..=high).filter(|(_, allocation)| allocation.stage.is_open())
     }
 
-    /// Whether the limits allow this tenant one more.
+    /// Whether the limits allow this tenant one more. A withdrawal frees no slot until it is done, as a crash can undo it.
     pub fn has_slot(&self, tenant: &str) -> bool {
-        let own = self.open().filter(|(_, allocation)| allocation.row.birth.tenant == tenant);
+        let counted = self.all.values().filter(|a| a.stage.is_open() || a.stage == Stage::Withdrawing);
+        let own = counted.clone().filter(|allocation| allocation.row.birth.tenant == tenant);
         self.queue.is_some_and(|NativeQueue { limits, .. }| {
-            self.open().count() < limits.allocations as usize && own.count() < limits.per_tenant as usize
+            counted.count() < limits.allocations as usize && own.count() < limits.per_tenant as usize
         })
     }
 

@@ -336,6 +336,14 @@ impl Executor {
         self.release_held_room(cx, key);
     }
 
+    /// A refused attempt is closed on disk before its allocation is stopped, so a restart repeats that command.
+    pub(super) fn stop_refused(&self, cx: &mut Context) {
+        let is_refusal = |closed: &Closed| matches!(closed.outcome, Outcome::Refused(_));
+        for key in self.attempts_where(|a| a.row.closed.as_ref().is_some_and(is_refusal)) {
+            cx.backend(BackendCommand::Stop { key, notice: Span::ZERO, reason: StopReason::Superseded });
+        }
+    }
+
     fn release_held_room(&mut self, cx: &mut Context, key: AttemptKey) {
         if self.offers.get(&key.job).is_some_and(|offer| offer.epoch == key.epoch) {
             self.release_offer(&key.job, cx.now.mono);

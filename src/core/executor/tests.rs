@@ -468,3 +468,15 @@ fn a_tenant_that_is_not_allowed_gets_no_capacity_and_causes_no_transfer() {
     assert!(ask("other").contains("does not allow tenant t;"));
     assert!(ask("t").contains("does not fit"), "an allowed tenant is judged by the next rule");
 }
+
+#[test]
+fn a_restart_stops_the_allocation_of_a_refused_attempt() {
+    for (outcome, stops) in [(Outcome::Refused("drained".into()), 1), (Outcome::Exited(0), 0)] {
+        let (mut peer, key, _) = peer();
+        let row = &mut peer.parts.executor.attempts.get_mut(&key).expect("its row").row;
+        row.closed.as_mut().expect("it has ended").outcome = outcome;
+        peer.on_backend(BackendEvent::Adopted { running: Vec::new() });
+        let is_stop = |output: &&Output| matches!(output, Output::Backend(BackendCommand::Stop { .. }));
+        assert_eq!(peer.out.iter().filter(is_stop).count(), stops);
+    }
+}

@@ -147,3 +147,24 @@ fn what_an_ended_attempt_still_holds_does_not_make_a_cluster_busy() {
         assert_eq!((mesh.queued(), mesh.running("a")), (vec![queued], 1 - queued), "after {held_for} s");
     }
 }
+
+#[test]
+fn a_withdrawn_allocation_keeps_its_slot_until_it_has_ended() {
+    let mut mesh = Mesh::busy(&["a"]);
+    let mut limits = NativeQueueConfig::default();
+    limits.allocations = 2;
+    mesh.share("a", 8, limits);
+    for _ in 0..3 {
+        mesh.submit("a", job(1, 50));
+    }
+    mesh.run(Span::secs(10));
+    // The site answers no stop of an allocation that is not in this set.
+    let key = mesh.sites.get_mut(&name("a")).and_then(|site| site.queued.pop_first()).expect("an allocation");
+    mesh.ask("a", ClientRequest::Cancel { job: key.job, by: "ada".into() });
+    mesh.run(Span::secs(10));
+    assert_eq!((mesh.queued(), mesh.stops.contains(&key)), (vec![1], true));
+    let (outcome, at) = (Outcome::Stopped("superseded".into()), mesh.time().wall);
+    mesh.input(&name("a"), Input::Backend(BackendEvent::Ended { key, outcome, started_at: None, at }));
+    mesh.run(Span::secs(10));
+    assert_eq!(mesh.queued(), [2]);
+}
