@@ -28,7 +28,7 @@ impl Keeper {
         uid: &str,
         progress: Option<(u64, u64)>,
     ) {
-        let Some((pod, trees)) = live.pods.get(uid).zip(self.server.trees.get()) else { return };
+        let Some((pod, trees)) = live.pods.get(uid).zip(self.server.files.trees.get()) else { return };
         let mut all = open(&self.server.downloads);
         let earlier = all.remove(uid);
         let Some((done, total)) = progress.filter(|(done, total)| done < total) else { return };

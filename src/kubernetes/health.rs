@@ -3,12 +3,10 @@
 //! The peer may only read nodes, so it cannot cordon one for everybody. It keeps its own pods off it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 
 use serde_json::{Value, json};
-use starling_backend::files::write_json_unsynced;
 use starling_backend::hold::open;
-use starling_backend::sampling;
+use starling_backend::remote::samples;
 use starling_backend::status::{self, Status};
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::samples::Samples;
@@ -21,9 +19,6 @@ use super::node_rules::{Rules, closed};
 use super::nodes::NodeMap;
 use super::objects::Node;
 use super::{gpus, job_pod};
-
-/// The folder in an attempt's own that has one file of samples for each rank.
-const SAMPLES: &str = "samples";
 
 /// What the keeper knows of the nodes' health.
 #[derive(Debug, Default)]
@@ -102,16 +97,8 @@ impl Keeper {
 
     /// Stores what the guard in this pod has sampled, unless it breaks a limit.
     pub(super) fn keep_samples(&self, key: AttemptKey, (rank, pod): (u32, &str), text: &str) {
-        let Some(mut samples) = serde_json::from_str(text).ok().filter(Samples::is_sound) else { return };
-        if let Some(fault) = &mut samples.gpu_fault {
-            fault.node = open(&self.live).get(&key).and_then(|live| live.pods.get(pod)?.node.clone());
-        }
-        let folder = self.dir(key).file(SAMPLES);
-        // It exists from the second time on.
-        let _ = fs::create_dir(&folder);
-        if let Err(error) = write_json_unsynced(&folder.join(format!("{rank:04}.json")), &samples) {
-            tracing::debug!(%key, %error, "an attempt's samples could not be stored");
-        }
+        let node = open(&self.live).get(&key).and_then(|live| live.pods.get(pod)?.node.clone());
+        samples::store(&self.dir(key), rank, node, text);
     }
 
     /// Stores a guard's status. Returns whether the guard may go on, which it may unless its whole gang is silent.
@@ -130,9 +117,7 @@ impl Keeper {
     }
 
     pub(super) fn samples(&self, key: AttemptKey) -> Option<Samples> {
-        let files = fs::read_dir(self.dir(key).file(SAMPLES)).ok()?.flatten().map(|entry| entry.path());
-        let finished = files.filter(|file| file.extension().is_some_and(|ending| ending == "json"));
-        sampling::read(finished.collect::<BTreeSet<_>>())
+        samples::read(&self.dir(key))
     }
 }
 

@@ -16,7 +16,6 @@ use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use data_encoding::HEXLOWER;
-use serde::{Deserialize, Serialize};
 use starling_backend::files::{AttemptDir, Binding, Ended, Stop, optional, read_json, write_json};
 use starling_backend::group_addresses::AddressSource;
 use starling_backend::guard;
@@ -24,6 +23,8 @@ use starling_backend::guard::remote::{Answer, LineFile, Question, What};
 use starling_backend::hold::{Hold, Outbox, Renewals, open};
 use starling_backend::line::Hears;
 use starling_backend::local::attempts_to_adopt;
+pub(super) use starling_backend::remote::Begun;
+use starling_backend::remote::RemoteAttempts;
 use starling_backend::replica::tunnel::Tunnels;
 use starling_backend::secrets::SecretSource;
 use starling_backend::status::Status;
@@ -51,12 +52,6 @@ const ASKED_WITHIN: Span = Span::secs(10);
 const NOTE: &str = "note.json";
 /// The end waits so long for the rest of the output.
 const OUTPUT_PATIENCE: Span = Span::secs(10);
-
-/// Which pods have the right to run, by rank. Written once, before any of them is told.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(super) struct Begun {
-    pub pods: BTreeMap<u32, String>,
-}
 
 /// An attempt that has not ended, as far as is known.
 #[derive(Debug)]
@@ -282,7 +277,9 @@ impl Keeper {
         }
         match what {
             What::Ask | What::Begin | What::Secrets(_) | What::Addresses(_) | What::Tunnel => {}
-            What::Outputs(report) => answer.may = Some(self.outputs_reported(key, index, &guard, report)),
+            What::Outputs(report) => {
+                answer.may = Some(self.remote().outputs_reported(key, index, &guard, report))
+            }
             What::Files(report) => answer.files = Some(self.files_reported(key, (index, &guard), &report)),
             What::Samples(text) => {
                 if self.has_right(key, index, &guard) {
@@ -783,7 +780,8 @@ impl Hears for Keeper {
         Some(&self.tunnels)
     }
     fn transfer(self: Arc<Self>, stream: std::net::TcpStream) {
-        self.serve_files(stream);
+        let this: Arc<dyn RemoteAttempts> = self.clone();
+        self.server.files.accept(stream, move |stream, permit| this.serve_files(stream, permit));
     }
 }
 

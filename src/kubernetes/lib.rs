@@ -29,7 +29,6 @@ mod gpu_versions;
 mod gpus;
 mod health;
 mod host_paths;
-mod inbox;
 mod job_pod;
 mod keeper;
 mod load;
@@ -47,11 +46,9 @@ mod prefill;
 mod pull;
 mod racks;
 mod remove;
-mod rewrites;
 mod run;
 mod scope;
 mod secret_name;
-mod snapshots;
 mod ssh;
 pub mod stream;
 mod template;
@@ -66,6 +63,7 @@ use async_trait::async_trait;
 use starling_backend::checkpoints::{Progress, Snapshots};
 use starling_backend::files::{optional, read_json, write_json};
 use starling_backend::job_files::{SentOutputs, Trees, Workspace};
+use starling_backend::remote::RemoteAttempts;
 use starling_backend::{Backend, Discovery, inside, line};
 use starling_base::{ContactId, Instant};
 use starling_data::Hold;
@@ -328,6 +326,10 @@ impl Backend for KubernetesBackend {
         self.keeper.secrets.get_or_init(|| source);
     }
 
+    fn serve_connections(&self, connector: Arc<dyn starling_backend::connections::Connector>) {
+        self.keeper.tunnels.serve_connections(connector);
+    }
+
     fn serve_addresses(&self, source: Arc<dyn starling_backend::group_addresses::AddressSource>) {
         self.keeper.addresses.get_or_init(|| source);
     }
@@ -350,18 +352,21 @@ impl Backend for KubernetesBackend {
     }
 
     fn serve_trees(&self, trees: Arc<dyn Trees>) {
-        self.keeper.server.trees.get_or_init(|| trees);
+        self.keeper.server.files.trees.get_or_init(|| trees);
     }
 
     async fn sent_outputs(&self, key: AttemptKey) -> Vec<SentOutputs> {
         match self.watch.get() {
-            Some(watch) => watch.sent_outputs(key).await,
+            Some(watch) => {
+                <dyn RemoteAttempts>::sent_outputs(self.keeper.clone(), key, watch.pods_are_over()).await
+            }
             None => Vec::new(),
         }
     }
 
     async fn sent_snapshots(&self, key: AttemptKey, progress: &Progress, finishing: bool) -> Snapshots {
-        self.keeper.sent_snapshots(key, progress, self.watch.get().filter(|_| finishing).cloned()).await
+        let finishing = self.watch.get().filter(|_| finishing).map(run::Watch::pods_are_over);
+        <dyn RemoteAttempts>::sent_snapshots(self.keeper.clone(), key, progress, finishing).await
     }
 
     async fn dataset_arrived(&self, key: AttemptKey, dataset: &DatasetUse, hold: Hold) {

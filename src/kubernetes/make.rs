@@ -156,6 +156,9 @@ pub fn prepare(
              an operator confirms its loss"
         ));
     }
+    if !guarded && !spec.options().connect.is_empty() {
+        return Err("its pod would have no supervisor (kubernetes.guard_image), which connect needs".into());
+    }
     if spec.files.is_some() && transfers.is_none() {
         return Err("this peer serves no files to its pods".into());
     }

@@ -10,14 +10,15 @@ use serde_json::{Value, json};
 use starling_backend::environment::{Env, common_env, set};
 use starling_backend::guard::{TRANSFER_STEP_VARIABLE, TransferStep};
 use starling_backend::job_files::Trees;
-use starling_backend::job_files::channel::{CheckpointTransfers, DatasetTransfer, Mount, Transfers};
+use starling_backend::job_files::channel::{Mount, Transfers};
+use starling_backend::remote;
 use starling_base::{Bytes, TreeId};
 use starling_host::clock::TEST_CLOCK;
-use starling_model::files::{DatasetUse, Tree};
+use starling_model::files::Tree;
 use starling_model::report::pod_terms::{DatasetPlaces, copies_on_disk};
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
-use starling_spool::{RANKS_VARIABLE, Settings, Spool};
+use starling_spool::{RANKS_VARIABLE, Spool};
 
 use super::KubernetesConfig;
 use super::make::{FOLDER, SECRET};
@@ -38,51 +39,19 @@ pub(super) fn plan(
     certificate: &str,
     views: &BTreeMap<TreeId, PathBuf>,
 ) -> Option<Transfers> {
-    let files = start.spec.files.as_ref()?;
-    let checkpoints = files.checkpoints.as_ref().map(|_| CheckpointTransfers {
-        spool: Path::new(FOLDER).join("checkpoints"),
-        settings: Settings { limits: trees.checkpoint_limits(), lockstep: start.spec.nodes > 1 },
-        restore: match &start.restore {
-            Restore::From { tree, .. } => Some(tree.id),
-            _ => None,
-        },
-        handover: config.handover_max,
-        kept: start.spec.options().checkpoint_paths,
-        job_commits: matches!(start.restore, Restore::From { job_commits: true, .. }),
-    });
+    let mut files = remote::plan(start, trees, certificate, Path::new(FOLDER), config.handover_max)?;
     let node_cache = config.node_cache.as_ref().map(|(_, bytes)| *bytes);
     let mut is_cached = DatasetPlaces { node_cache, shared: false }.cache_filter();
-    let dataset = |(index, used): (usize, &DatasetUse)| {
-        let (stage, tree) = (files.stage_of(used), used.tree);
+    for (index, (used, dataset)) in start.spec.datasets().iter().zip(&mut files.datasets).enumerate() {
         let mount = |kind: &str, from| Mount { from, at: Path::new(MOUNTS).join(format!("{kind}/{index}")) };
-        let shared = config.shared_volume.as_ref().zip(views.get(&tree.id));
-        DatasetTransfer {
-            name: used.name.clone(),
-            version: used.version,
-            tree: tree.id,
-            bytes: tree.bytes,
-            stage,
-            root: Path::new(FOLDER).join(format!("data/{index}/{}", used.name)),
-            cached: is_cached(used, stage).then(|| mount("cached", tree.id.to_string().into())),
-            shared: shared
-                .and_then(|((_, root), view)| Some(mount("shared", view.strip_prefix(root).ok()?.into()))),
-        }
-    };
-    let datasets: Vec<_> = files.datasets.iter().enumerate().map(dataset).collect();
-    let cache =
-        config.node_cache.as_ref().filter(|_| datasets.iter().any(|dataset| dataset.cached.is_some()));
-    Some(Transfers {
-        code: files.code.map(|code| code.id),
-        outputs: files.outputs.iter().map(PathBuf::from).collect(),
-        limits: trees.named_output_limits(),
-        unnamed_limits: (files.outputs.is_empty() || files.outputs_to.is_none())
-            .then(|| trees.output_limits()),
-        earlier_outputs: earlier_outputs(start).map(|tree| tree.id),
-        certificate: certificate.to_owned(),
-        checkpoints,
-        datasets,
-        node_cache: cache.map(|(_, bytes)| (CACHE.into(), *bytes)),
-    })
+        let shared = config.shared_volume.as_ref().zip(views.get(&used.tree.id));
+        dataset.cached =
+            is_cached(used, dataset.stage).then(|| mount("cached", used.tree.id.to_string().into()));
+        dataset.shared =
+            shared.and_then(|((_, root), view)| Some(mount("shared", view.strip_prefix(root).ok()?.into())));
+    }
+    let cache = node_cache.filter(|_| files.datasets.iter().any(|dataset| dataset.cached.is_some()));
+    Some(Transfers { node_cache: cache.map(|bytes| (CACHE.into(), bytes)), ..files })
 }
 
 /// Staging has made them one tree.

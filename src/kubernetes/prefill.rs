@@ -277,7 +277,7 @@ impl Watch {
         let _credential = Credential(&server.prefills, key);
         let job = self.create(copies, (key, &secret), namespace, node).await?;
         let flow = Flow::new(Class::Start, &copies.tenant, format!("dataset {}", copies.dataset.label()));
-        let listed = server.trees.get().map(|trees| trees.track(&flow, "", &format!("node {node}")));
+        let listed = server.files.trees.get().map(|trees| trees.track(&flow, "", &format!("node {node}")));
         let (mut done, mut since) = (0, clock::now());
         loop {
             listed.iter().for_each(|show| show(Progress { done, total: tree.bytes.0 }));
@@ -319,7 +319,7 @@ impl Watch {
                 begin: true,
                 last_word: None,
             },
-            certificate: self.keeper.server.certificate.clone(),
+            certificate: self.keeper.server.files.certificate.clone(),
             tree: copies.dataset.tree,
             cache: (pod_files::CACHE.into(), config.node_cache.as_ref().map_or(Bytes(0), |(_, size)| *size)),
         };

@@ -6,14 +6,19 @@ use async_trait::async_trait;
 use starling_backend::conformance::{key, script, start, stop};
 use starling_backend::files::Ended;
 use starling_backend::guard::remote::{Question, What};
-use starling_backend::job_files::channel::{SnapshotPart, Verdict};
+use starling_backend::job_files::Trees;
+use starling_backend::job_files::channel::{OutputsReport, ServerKey, SnapshotPart, Verdict};
 use starling_backend::line;
-use starling_base::{Bytes, PeerName};
-use starling_data::{Limits, Manifest, Remote, Scan, Store, StoreConfig, UploadOptions, scan_upload};
+use starling_base::{Bytes, PeerName, Span};
+use starling_data::{
+    Error, ErrorKind, Hold, Limits, Manifest, Remote, Scan, Store, StoreConfig, UploadOptions, scan_upload,
+};
+use starling_host::clock;
 use starling_model::files::{CheckpointId, Checkpointing, DatasetUse, FilesSpec, StageMode, Taken, Tree};
 use starling_model::flow::Flow;
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::BackendCommand;
+use starling_protocol::api::StopReason;
 use starling_protocol::data::Restore;
 use starling_spool::Progress;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -68,6 +73,7 @@ impl Desk {
         let store = Store::open(&folder.path().join("trees"), config).expect("a store");
         keeper
             .server
+            .files
             .trees
             .get_or_init(|| Arc::new(Service(store.clone(), tokio::runtime::Handle::current())));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -90,7 +96,7 @@ impl Desk {
     }
 
     fn connect(&self, token: &str) -> Remote {
-        channel::connect(vec![self.address.clone()], &self.keeper.server.certificate, token)
+        channel::connect(vec![self.address.clone()], &self.keeper.server.files.certificate, token)
             .expect("a client")
     }
 
@@ -189,7 +195,7 @@ async fn a_token_writes_only_the_one_tree_that_its_pod_announced() {
     desk.announce(&one, &other);
     assert_eq!(write(&one.peer, &other).await, DENIED);
     assert_eq!(write(&two.peer, &outputs).await, DENIED);
-    assert!(desk.keeper.sent(one.key, 0, false).is_none(), "they are still awaited");
+    assert!(desk.keeper.remote().sent(one.key, 0, false).is_none(), "they are still awaited");
 
     // What a restart of the peer loses.
     desk.keeper.server.forget(one.key);
@@ -198,13 +204,13 @@ async fn a_token_writes_only_the_one_tree_that_its_pod_announced() {
     let done = OutputsReport { done: true, ..Default::default() };
     assert_eq!(desk.say(one.key, "pod", What::Outputs(done)), Some(true));
     assert_eq!(write(&one.peer, &outputs).await, DENIED);
-    let sent = desk.keeper.sent(one.key, 0, false).expect("they have arrived");
+    let sent = desk.keeper.remote().sent(one.key, 0, false).expect("they have arrived");
     assert_eq!((sent.tree.map(|tree| tree.id()), sent.note), (Some(outputs.id()), None));
 
     let large = desk.scan(&"x".repeat(101));
     desk.announce(&two, &large);
     assert_eq!(write(&two.peer, &large).await, Err(ErrorKind::TooLarge));
-    let lost = desk.keeper.sent(two.key, 0, true).expect("its pod is over");
+    let lost = desk.keeper.remote().sent(two.key, 0, true).expect("its pod is over");
     assert!(lost.tree.is_none() && lost.note.is_some_and(|note| note.contains("the pod ended before")));
 }
 
@@ -260,13 +266,21 @@ async fn a_token_reads_its_checkpoint_and_writes_one_announced_snapshot_at_a_tim
 
     // What a restart of the peer loses.
     desk.keeper.server.forget(pod.key);
-    let ready = desk.keeper.sent_snapshots(pod.key, &Progress::default(), None).await.ready;
+    let ready =
+        <dyn RemoteAttempts>::sent_snapshots(desk.keeper.clone(), pod.key, &Progress::default(), None)
+            .await
+            .ready;
     assert_eq!(
         ready.iter().map(|one| (one.snapshot.sequence, one.snapshot.tree.id)).collect::<Vec<_>>(),
         [(2, sent.id())]
     );
     let listed = Progress { listed: 2, durable: 2, ..Progress::default() };
-    assert!(desk.keeper.sent_snapshots(pod.key, &listed, None).await.ready.is_empty());
+    assert!(
+        <dyn RemoteAttempts>::sent_snapshots(desk.keeper.clone(), pod.key, &listed, None)
+            .await
+            .ready
+            .is_empty()
+    );
     let done = TransferReport { done: true, ..Default::default() };
     assert_eq!(desk.keeper.files_reported(pod.key, (0, "pod"), &done).progress, listed);
     assert_eq!((desk.offer(&pod, "pod", 3, &late), write(&pod.peer, &late).await), (Verdict::Skip, DENIED));

@@ -1,4 +1,4 @@
-//! Receives the snapshots of pods, and merges those of a gang into one tree.
+//! Receives the snapshots of pods and agents, and merges those of a gang into one tree.
 //!
 //! A rank's parts are noted in the attempt's folder before it may send them, and their trees are synced before the pod
 //! hears that they have arrived. A restarted peer therefore finds every part that a pod no longer has.
@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use starling_backend::checkpoints::{Snapshots, StoredSnapshot};
-use starling_backend::files::{read_json, sync, write_json};
-use starling_backend::hold::open;
-use starling_backend::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferReport, Verdict};
+use crate::checkpoints::{Snapshots, StoredSnapshot};
+use crate::files::{read_json, sync, write_json};
+use crate::hold::open;
+use crate::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferReport, Verdict};
 use starling_base::{Bytes, Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Rewrites};
 use starling_host::clock;
@@ -19,9 +19,8 @@ use starling_protocol::api::AttemptKey;
 use starling_spool::Progress;
 
 use super::inbox::Inbox;
-use super::keeper::Keeper;
 use super::rewrites;
-use super::run::Watch;
+use super::{IsOver, RemoteAttempts};
 
 /// After the attempt's end, a pod that is silent for so long is not waited for, because the job's next attempt waits.
 const SILENCE_MAX: Span = Span::secs(60);
@@ -43,25 +42,24 @@ pub(super) struct Received {
     finishing_since: Option<Instant>,
 }
 
-impl Keeper {
+impl dyn RemoteAttempts {
     fn parts_file(&self, key: AttemptKey, rank: u32) -> PathBuf {
         self.dir(key).file(&format!("snapshots-{rank}.json"))
     }
 
     /// None if the attempt is unknown or has no checkpoints. The first call reads what is on disk, and holds its trees.
     pub(super) fn received(&self, key: AttemptKey) -> Option<Arc<Mutex<Received>>> {
-        if let Some(known) = open(&self.server.snapshots).get(&key) {
+        if let Some(known) = open(&self.files().snapshots).get(&key) {
             return Some(known.clone());
         }
-        let kept = self.kept(key)?;
-        let transfers = kept.transfers?;
+        let (parts, transfers) = self.plan(key)?;
         let plan = transfers.checkpoints?;
-        let ranks = (0..kept.parts).map(|rank| read_json(&self.parts_file(key, rank)).unwrap_or_default());
+        let ranks = (0..parts).map(|rank| read_json(&self.parts_file(key, rank)).unwrap_or_default());
         let mut received = Received {
             inbox: Inbox::new(ranks.collect()),
             plan,
             base: None,
-            _outputs: self.server.hold(transfers.earlier_outputs),
+            _outputs: self.files().hold(transfers.earlier_outputs),
             parts: BTreeMap::new(),
             merged: BTreeMap::new(),
             pods: BTreeMap::new(),
@@ -69,7 +67,7 @@ impl Keeper {
             finishing_since: None,
         };
         self.refresh(key, &mut received);
-        Some(open(&self.server.snapshots).entry(key).or_insert(Arc::new(Mutex::new(received))).clone())
+        Some(open(&self.files().snapshots).entry(key).or_insert(Arc::new(Mutex::new(received))).clone())
     }
 
     /// Holds the parts that have arrived, and lets go of those that are no longer needed.
@@ -77,10 +75,10 @@ impl Keeper {
         if received.pods.is_empty() {
             received.pods = self.ran(key);
         }
-        received.base = received.base.take().or_else(|| self.server.hold(received.plan.restore));
+        received.base = received.base.take().or_else(|| self.files().hold(received.plan.restore));
         let mut before = std::mem::take(&mut received.parts);
         for part in received.inbox.ranks.iter().flat_map(|rank| &rank.parts) {
-            let hold = before.remove(&part.tree).or_else(|| self.server.hold(Some(part.tree)));
+            let hold = before.remove(&part.tree).or_else(|| self.files().hold(Some(part.tree)));
             received.parts.extend(hold.map(|hold| (part.tree, hold)));
         }
         received.inbox.arrived = received.parts.keys().copied().collect();
@@ -114,23 +112,18 @@ impl Keeper {
             && let Err(error) =
                 write_json(&self.parts_file(key, rank), now).and_then(|()| sync(self.dir(key).path()))
         {
-            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save a pod's report on its checkpoints");
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save a rank's report on its checkpoints");
         }
         let progress = received.inbox.progress();
         if let Some(problem) = progress.problem.as_ref().filter(|problem| Some(*problem) != known.as_ref()) {
-            tracing::warn!(%key, trace = self.dir(key).trace(), "a pod cannot send a checkpoint: {:.300}", problem.why);
+            tracing::warn!(%key, trace = self.dir(key).trace(), "a rank cannot send a checkpoint: {:.300}", problem.why);
         }
         (verdict, Progress { fenced: progress.fenced || superseded, ..progress })
     }
 
     /// Finds the snapshots that are complete. `finishing` has a way to tell whether a pod is over, once the attempt has
     /// ended. Blocks.
-    fn look_at_snapshots(
-        &self,
-        key: AttemptKey,
-        progress: &Progress,
-        finishing: Option<&dyn Fn(&str) -> bool>,
-    ) -> Look {
+    fn look_at_snapshots(&self, key: AttemptKey, progress: &Progress, finishing: Option<IsOver>) -> Look {
         let Some(shared) = self.received(key) else { return Look { finished: true, ..Look::default() } };
         let (received, now) = (&mut *open(&shared), clock::now());
         received.inbox.advance(progress, now);
@@ -140,7 +133,7 @@ impl Keeper {
             received.pods.iter().all(|(rank, uid)| {
                 let heard = received.heard.get(rank).map_or(since, |heard| since.max(*heard));
                 let done = received.inbox.ranks.get(*rank as usize).is_none_or(|rank| rank.done);
-                done || is_over(uid) || now.since(heard) >= SILENCE_MAX
+                done || is_over(*rank, uid) || now.since(heard) >= SILENCE_MAX
             })
         });
         // Whatever a pod sent before it ended is seen by this second look.
@@ -151,17 +144,14 @@ impl Keeper {
     }
 
     /// The attempt's complete snapshots, each as one tree.
-    pub(super) async fn sent_snapshots(
-        self: &Arc<Self>,
+    pub async fn sent_snapshots(
+        self: Arc<Self>,
         key: AttemptKey,
         progress: &Progress,
-        finishing: Option<Watch>,
+        finishing: Option<IsOver>,
     ) -> Snapshots {
         let (this, progress) = (self.clone(), progress.clone());
-        let look = tokio::task::spawn_blocking(move || match finishing {
-            Some(watch) => this.look_at_snapshots(key, &progress, Some(&|uid| watch.pod_is_over(uid))),
-            None => this.look_at_snapshots(key, &progress, None),
-        });
+        let look = tokio::task::spawn_blocking(move || this.look_at_snapshots(key, &progress, finishing));
         let Look { mut finished, complete, received } = look.await.unwrap_or_default();
         let Some(received) = received else { return Snapshots { finished, ..Snapshots::default() } };
         for parts in complete {
@@ -209,7 +199,7 @@ impl Keeper {
                 parts.iter().map(|part| received.parts.get(&part.tree).cloned()).collect();
             (trees.ok_or_else(|| missing("a rank's part"))?, received.base.clone(), received.plan.clone())
         };
-        let hold = match (&trees[..], self.server.trees.get()) {
+        let hold = match (&trees[..], self.files().trees.get()) {
             ([only], _) => only.clone(),
             (_, Some(service)) => {
                 // Every pod began with all ranks' files, so only its changes to them count.

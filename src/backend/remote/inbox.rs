@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::job_files::channel::{SnapshotPart, TransferReport, Verdict};
 use serde::{Deserialize, Serialize};
-use starling_backend::job_files::channel::{SnapshotPart, TransferReport, Verdict};
 use starling_base::{Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind};
 use starling_spool::{LastPart, Problem, Progress};
@@ -213,7 +213,7 @@ impl Inbox {
         let is_unlisted = |problem: &Problem| problem.sequence > self.progress.listed;
         self.problem.clone().filter(is_unlisted).or_else(|| {
             let sequence = self.ranks.iter().map(newest).max()?;
-            Some(Problem { sequence, why: "a pod ended before it had sent its files".into() })
+            Some(Problem { sequence, why: "a rank ended before it had sent its files".into() })
                 .filter(is_unlisted)
         })
     }

@@ -1,0 +1,57 @@
+//! Lists the files that the ranks of an attempt fetch and send.
+
+use std::path::{Path, PathBuf};
+
+use starling_base::Span;
+use starling_model::files::DatasetUse;
+use starling_protocol::api::StartCommand;
+use starling_protocol::data::Restore;
+use starling_spool::Settings;
+
+use crate::job_files::Trees;
+use crate::job_files::channel::{CheckpointTransfers, DatasetTransfer, Transfers};
+
+/// None if the job has no files. A rank keeps them below `folder`, and `handover` is [`CheckpointTransfers::handover`].
+pub fn plan(
+    start: &StartCommand,
+    trees: &dyn Trees,
+    certificate: &str,
+    folder: &Path,
+    handover: Span,
+) -> Option<Transfers> {
+    let files = start.spec.files.as_ref()?;
+    let checkpoints = files.checkpoints.as_ref().map(|_| CheckpointTransfers {
+        spool: folder.join("checkpoints"),
+        settings: Settings { limits: trees.checkpoint_limits(), lockstep: start.spec.nodes > 1 },
+        restore: match &start.restore {
+            Restore::From { tree, .. } => Some(tree.id),
+            _ => None,
+        },
+        handover,
+        kept: start.spec.options().checkpoint_paths,
+        job_commits: matches!(start.restore, Restore::From { job_commits: true, .. }),
+    });
+    let dataset = |(index, used): (usize, &DatasetUse)| DatasetTransfer {
+        name: used.name.clone(),
+        version: used.version,
+        tree: used.tree.id,
+        bytes: used.tree.bytes,
+        stage: files.stage_of(used),
+        root: folder.join(format!("data/{index}/{}", used.name)),
+        cached: None,
+        shared: None,
+    };
+    Some(Transfers {
+        code: files.code.map(|code| code.id),
+        outputs: files.outputs.iter().map(PathBuf::from).collect(),
+        limits: trees.named_output_limits(),
+        unnamed_limits: (files.outputs.is_empty() || files.outputs_to.is_none())
+            .then(|| trees.output_limits()),
+        // Staging has made them one tree.
+        earlier_outputs: start.restore.outputs().and_then(|all| Some(all.first()?.tree.id)),
+        certificate: certificate.to_owned(),
+        checkpoints,
+        datasets: files.datasets.iter().enumerate().map(dataset).collect(),
+        node_cache: None,
+    })
+}
