@@ -105,6 +105,8 @@ pub fn common_env(
         set(&mut env, "CHECKPOINT_PATH", path);
     }
     let options = spec.options();
+    // The guard picks these addresses.
+    options.connect.keys().for_each(|name| set(&mut env, name, ""));
     if let Some(kept) = options.checkpoint_paths.first() {
         set(
             &mut env,
@@ -121,8 +123,9 @@ pub fn common_env(
     }
     add_guard_settings(&mut env, spec);
     if let Some(replica) = &spec.requirements.replica {
-        // The guard picks it, on the job's own machine.
-        set(&mut env, crate::replica::PORT_VARIABLE, "");
+        // Unless the service fixes it, the guard picks it, on the job's own machine.
+        let port = crate::replica::PORT_VARIABLE;
+        set(&mut env, port, spec.env.get(port).map_or("", String::as_str));
         set(&mut env, "STARLING_SERVICE", &replica.service);
         set(&mut env, "STARLING_REVISION", replica.revision);
         set(&mut env, "STARLING_REPLICA", replica.number);

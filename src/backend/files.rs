@@ -149,6 +149,11 @@ impl GuardSpec {
         self.variable(OPTIONS_VARIABLE).and_then(JobOptions::decode).unwrap_or_default()
     }
 
+    /// Whether Slurm or Kubernetes starts its guard, and cleans up after it. Otherwise a peer or an agent does.
+    pub(crate) fn is_scheduled(&self) -> bool {
+        self.remote.as_ref().is_some_and(|remote| !remote.begin || self.inherit)
+    }
+
     /// Whether its program is the `srun` that starts a gang's other guards.
     pub(crate) fn is_launcher(&self) -> bool {
         self.first_rank > 0 && self.remote.as_ref().is_some_and(|remote| remote.part.is_empty())

@@ -1,14 +1,16 @@
 //! Runs attempts. This crate has the `Backend` trait with its conformance suite, the guard (the supervisor process of
-//! each attempt), and the local backend. The Slurm and Kubernetes backends build on it.
+//! each attempt), and the local and machines backends. The Slurm and Kubernetes backends build on it.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod agent;
 pub mod allocation;
 pub mod batch_script;
 pub mod cgroup;
 pub mod checkpoints;
 pub mod common_spec;
 pub mod conformance;
+pub mod connections;
 mod container;
 pub mod environment;
 pub mod extension;
@@ -27,11 +29,13 @@ pub mod lease;
 mod limits;
 pub mod line;
 pub mod local;
+pub mod machines;
 pub mod other_user;
 mod program;
 pub mod provisions;
 pub mod pull;
 pub mod queued;
+pub mod remote;
 pub mod replica;
 pub mod sampling;
 mod scripts;
@@ -47,7 +51,7 @@ use starling_base::{ContactId, Instant};
 use starling_data::Hold;
 use starling_model::NodeCapacity;
 use starling_model::files::DatasetUse;
-use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::node_health::{MachineRequest, NodeRefusal, NodeStatus, Restrictions};
 use starling_model::report::Item;
 use starling_model::samples::Samples;
 use starling_model::topology::Topology;
@@ -141,6 +145,11 @@ pub trait Backend: Send + Sync + 'static {
     /// Keeps new attempts off these nodes, and tells the core. Called before `discover`, and after `adopt` at each change.
     fn restrict(&self, _restrictions: &Restrictions) {}
 
+    /// Admits or removes machines, if the cluster has agents.
+    #[doc(hidden)]
+    async fn change_machines(&self, _request: MachineRequest) -> Result<String, NodeRefusal> {
+        Err(MachineRequest::unsupported())
+    }
     /// Forgets the faults that the backend has remembered of a node's GPUs. Blocks.
     fn repaired(&self, _node: &str) {}
 
@@ -236,6 +245,10 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Gives the backend what answers guards that wait for other groups' addresses. Called once, before `adopt`.
     fn serve_addresses(&self, _source: Arc<dyn group_addresses::AddressSource>) {}
+
+    /// Gives the backend what carries its jobs' connections to other jobs. Called once, before `adopt`.
+    #[doc(hidden)]
+    fn serve_connections(&self, _connector: Arc<dyn connections::Connector>) {}
 
     /// Whether its guards ask for a job's secrets on their line. Otherwise the values come with the start command.
     fn guards_fetch_secrets(&self) -> bool {

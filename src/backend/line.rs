@@ -37,6 +37,10 @@ const SILENCE: std::time::Duration = std::time::Duration::from_secs(120);
 pub trait Hears: Send + Sync + 'static {
     /// The secret of an attempt's guards; none of one that is not known.
     fn secret(&self, key: AttemptKey) -> Option<Vec<u8>>;
+    /// The secret of one of those guards, where each has its own.
+    fn secret_of_part(&self, key: AttemptKey, _part: &str) -> Option<Vec<u8>> {
+        self.secret(key)
+    }
     /// A guard spoke, and proved that it is one.
     fn heard(&self, question: Question) -> Answer;
     /// The extended grace period for a guard that shares no folder with the peer. Blocks.
@@ -156,7 +160,7 @@ async fn converse(
                 let text = std::mem::take(&mut line);
                 let (hears, source, groups) = (keeper.clone(), keeper.secret_source(), keeper.address_source());
                 let heard = tokio::task::spawn_blocking(move || {
-                    let secret = hears.secret(question.key)?;
+                    let secret = hears.secret_of_part(question.key, &question.part)?;
                     let FullQuestion { question, takes_visits, for_visit } = open(&secret, From::Guard, &text)?;
                     let rank = question.part.strip_prefix("node-").and_then(|n| n.parse().ok()).unwrap_or(0);
                     let is_visited = hears.tunnels().is_some_and(|all| all.is_visited(question.key, rank, takes_visits));

@@ -25,6 +25,8 @@ pub struct Provisions<'a> {
     pub cache: CacheShare<'a>,
     /// What podman or Docker gets for every container on this machine.
     pub container_options: Vec<String>,
+    /// The one rank that runs on this machine, if not all do.
+    pub only_rank: Option<usize>,
 }
 
 impl Provider {
@@ -59,6 +61,7 @@ impl Provider {
     ) -> Provisions<'_> {
         Provisions {
             has_users,
+            only_rank: None,
             container_options: Vec::new(),
             no_stable_paths: self.obstacle(isolation, spec.image.is_some()),
             cache: self.cache().map(|cache| cache.share(&spec.tenant)).unwrap_or_default(),

@@ -78,6 +78,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+pub use args::agent::{AgentArgs, MACHINES_MARK};
 pub use args::{
     API_OFF, ChaosArgs, Cli, Command, DemoArgs, DemoScenario, Global, ReplayArgs, RunArgs, UpArgs,
     WorkCommand, command_line,
@@ -168,6 +169,7 @@ pub fn run(
     wiring: Wiring,
     work: fn(WorkCommand) -> ExitCode,
     storage_chaos: fn(ChaosArgs) -> ExitCode,
+    agent: fn(AgentArgs) -> ExitCode,
 ) -> ExitCode {
     let Invocation { global, action } = match parse(line) {
         Ok(invocation) => invocation,
@@ -179,6 +181,7 @@ pub fn run(
     let command = match action {
         Action::Released(command) => command,
         Action::StorageChaos(args) => return storage_chaos(ChaosArgs { json: global.json, ..args }),
+        Action::Agent(args) => return agent(AgentArgs { state: global.state, json: global.json, ..args }),
         Action::SshConfig => return show(&global, enter::ssh::config(&global)),
         other => return ask(&global, other),
     };
@@ -257,7 +260,9 @@ pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
         Action::SetTenant(args, idle) => return Box::pin(tenants::set(asking, &args, Some(&idle))).await,
         Action::Enter(command) => return Box::pin(enter::perform(asking, command)).await,
         Action::Shell(args, flags) => return Box::pin(enter::shell(asking, args, flags)).await,
-        Action::SshConfig => return Err(Failure::usage("this command does not connect to a peer", "")),
+        Action::SshConfig | Action::Agent(_) => {
+            return Err(Failure::usage("this command does not connect to a peer", ""));
+        }
         Action::StorageChaos(args) => Command::Chaos(args),
         Action::Released(command) => command,
     };

@@ -21,5 +21,5 @@ fn main() -> ExitCode {
         chaos: needs_peer,
         guard: |_, entry| needs_peer(entry),
     };
-    starling_cli::run(std::env::args_os(), wiring, needs_peer, needs_peer)
+    starling_cli::run(std::env::args_os(), wiring, needs_peer, needs_peer, needs_peer)
 }

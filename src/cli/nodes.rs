@@ -3,12 +3,14 @@
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use starling_base::PeerName;
-use starling_client::documents::{NodeDocument, NodeList, wall_now};
+use starling_base::{PeerName, Span};
+use starling_client::documents::{NodeDocument, NodeList, NodeRemoval, NodeToken, wall_now};
 use starling_model::node_health::{NodeHealth, NodeReport};
 
 use super::output::{Style, Table, brief, count, incomplete, plain};
 use super::{Asking, CommandResult, Reply};
+
+const REMOVE: &str = "nodes/remove";
 
 /// `starling node`.
 #[derive(Debug, Clone, Subcommand)]
@@ -34,6 +36,28 @@ pub enum NodeCommand {
     },
     /// Let a node take all jobs again, and forget the faults of its GPUs
     Uncordon(Target),
+    /// Print the command with which a machine joins a cluster of plain servers
+    Token {
+        /// How long the token is valid (at most 30d)
+        #[arg(long, default_value = "1h", value_name = "TIME")]
+        ttl: Span,
+        /// How many machines may join with it
+        #[arg(long, default_value_t = 1, value_name = "N")]
+        uses: u32,
+        /// The cluster (default: that of the peer that you are connected to)
+        #[arg(long)]
+        cluster: Option<PeerName>,
+    },
+    /// Drain a machine of a cluster of plain servers, and revoke its agent
+    #[command(alias = "remove")]
+    Rm {
+        /// The machine
+        #[command(flatten)]
+        target: Target,
+        /// Revoke it at once. Its jobs lose what they have not handed over
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 /// One node.
@@ -75,6 +99,16 @@ pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
         NodeCommand::Cordon { target, reason, network } => {
             ("cordon", json!({ "node": target.node.1, "reason": reason, "network": network }), target)
         }
+        NodeCommand::Token { ttl, uses, cluster } => {
+            let body = json!({ "ttl_ms": ttl.as_millis(), "uses": uses }).to_string().into_bytes();
+            let path = format!("/v1/nodes/tokens{}", query(cluster.as_ref()));
+            let token: NodeToken =
+                asking.client.send(Method::POST, &path, Some(("application/json", body))).await?;
+            return Ok(Reply::new(&token, format!("starling agent --join {}\n", plain(&token.join))));
+        }
+        NodeCommand::Rm { target, force } => {
+            (REMOVE, json!({ "node": target.node.1, "force": force }), target)
+        }
         NodeCommand::Uncordon(target) => ("uncordon", json!({ "node": target.node.1 }), target),
     };
     if target.cluster.as_ref().is_some_and(|flag| Some(flag) != target.cluster()) {
@@ -84,6 +118,16 @@ pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
         ));
     }
     let (path, body) = (format!("/v1/{verb}{}", query(target.cluster())), body.to_string().into_bytes());
+    if verb == REMOVE {
+        let done: NodeRemoval =
+            asking.client.send(Method::POST, &path, Some(("application/json", body))).await?;
+        let effect = match done.state.as_str() {
+            "removed" => "has been removed",
+            "revoked" => "is revoked. Its jobs run again once their grace period is over",
+            _ => "is moving its jobs. Switch it off once `starling node list` no longer shows it",
+        };
+        return Ok(Reply::new(&done, format!("{}/{} {effect}\n", done.cluster, plain(&done.node))));
+    }
     let done: NodeDocument =
         asking.client.send(Method::POST, &path, Some(("application/json", body))).await?;
     let reason = plain(done.node.reason.as_deref().unwrap_or("it has left the cluster"));

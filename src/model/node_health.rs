@@ -149,6 +149,32 @@ pub enum NodeChange {
     Uncordon,
 }
 
+/// An operator's request to a cluster of plain servers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MachineRequest {
+    /// Make a token with which agents join. The answer is `TOKEN@HOST:PORT`.
+    Token {
+        /// How long it is valid.
+        ttl: starling_base::Span,
+        /// How many agents may use it.
+        uses: u32,
+    },
+    /// Drain a machine, and then revoke its agent. The answer says how far that has come.
+    Remove {
+        /// Its name.
+        node: String,
+        /// Revoke it at once.
+        force: bool,
+    },
+}
+
+impl MachineRequest {
+    /// The answer of every other kind of cluster.
+    pub fn unsupported() -> NodeRefusal {
+        NodeRefusal::NotSaved("this cluster has no agents. Start its peer with `--backend machines`".into())
+    }
+}
+
 /// Why an operator's decision about a node was not taken.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeRefusal {

@@ -1,4 +1,4 @@
-//! Builds the backend that the settings select: local, Slurm or Kubernetes.
+//! Builds the backend that the settings select: local, machines, Slurm or Kubernetes.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt;
@@ -9,10 +9,11 @@ use starling_backend::Backend;
 use starling_backend::isolation::Policy;
 use starling_backend::job_files::datasets::DatasetOptions;
 use starling_backend::local::{LocalBackend, LocalConfig};
+use starling_backend::machines::{self, MachinesBackend, MachinesConfig};
 use starling_base::address::Address;
 use starling_base::{Bytes, PeerName};
 use starling_kubernetes::{KubernetesBackend, KubernetesConfig, PodTemplate};
-use starling_model::config::{BackendKind, S3Credentials};
+use starling_model::config::{self, BackendKind, Config, ExtraConfig, S3Credentials};
 use starling_model::gpu;
 use starling_model::gpu_share::{self, SharingByModel};
 use starling_model::report::Item;
@@ -31,7 +32,10 @@ pub(super) fn make(
         None => std::env::current_exe()?,
     };
     match settings.backend {
-        BackendKind::Local => local(settings, name, exe, datasets),
+        BackendKind::Local => match settings.machines() {
+            Some(section) => machines(settings, name, exe, section),
+            None => local(settings, name, exe, datasets),
+        },
         BackendKind::Slurm => slurm(settings, name, exe),
         BackendKind::Kubernetes => kubernetes(settings, name, mesh),
     }
@@ -112,6 +116,58 @@ fn local(
     config.canonical_gpu = |name: &str, memory: Bytes| gpu::canonical_measured(name, memory).ok();
     config.sample_every = settings.sampling.every;
     Ok(Arc::new(LocalBackend::with_extra(config, &extra)?))
+}
+
+/// The settings with which agents run jobs. They get no others, because those may hold credentials.
+fn agent_settings(settings: &Settings) -> String {
+    let (isolation, datasets) = (settings.isolation.clone(), settings.datasets.clone());
+    let mut config = Config { isolation, datasets, sampling: settings.sampling, ..Config::default() };
+    let Config { local, limits, shutdown, data, .. } = &mut config;
+    (local.container_runtime, local.cgroups) = (settings.container_runtime.clone(), settings.cgroups);
+    (limits.log_bytes, limits.log_files) = (settings.logs.file_bytes, settings.logs.files);
+    (limits.attempts_kept, limits.disk_reserve) = (settings.attempts_kept, settings.disk_reserve);
+    (shutdown.notice, shutdown.deadline) = (settings.notice, settings.shutdown_deadline);
+    (data.checkpoint_bytes, data.checkpoint_files) =
+        (settings.data.checkpoint_bytes, settings.data.checkpoint_files);
+    data.cache_time = settings.data.cache_time;
+    let mut extra = ExtraConfig::default();
+    extra.jobs = settings.extra().jobs;
+    // Without the defaults, an older agent meets no key that it does not know unless the operator has set it.
+    config::without_defaults(&(config.to_toml() + &extra.to_toml()))
+}
+
+fn machines(
+    settings: &Settings,
+    name: &PeerName,
+    self_exe: PathBuf,
+    section: config::MachinesConfig,
+) -> anyhow::Result<Arc<dyn Backend>> {
+    anyhow::ensure!(!settings.witness, "a witness runs no jobs, so it cannot have agents");
+    anyhow::ensure!(
+        settings.nodes.is_empty(),
+        "agents report their own hardware. Remove [[nodes]], and give --virtual-gpus to an agent"
+    );
+    Ok(Arc::new(MachinesBackend::new(MachinesConfig {
+        folder: settings.state.join(machines::KIND),
+        peer: name.clone(),
+        listen: guard_listen(section.listen, section.host.as_deref()),
+        host: section.host,
+        self_exe,
+        settings: agent_settings(settings),
+        hidden: credentials(settings).into_iter().chain([settings.state.canonicalize()?]).collect(),
+        notice: settings.notice,
+        leeway: settings.leeway_for_nodes(),
+        logs: settings.logs,
+        attempts_kept: settings.attempts_kept,
+    })?))
+}
+
+/// A backend's nodes as the cluster's report has them.
+pub(crate) fn reported_nodes(
+    kind: &str,
+    nodes: &[starling_model::NodeCapacity],
+) -> Vec<starling_model::NodeCapacity> {
+    if kind == machines::KIND { machines::kinds(nodes) } else { nodes.to_vec() }
 }
 
 fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<Arc<dyn Backend>> {

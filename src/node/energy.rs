@@ -94,7 +94,7 @@ impl Source {
             file: text.and_then(|text| RateFile::parse(&text, &|at| zone.offset_at(at)).ok()),
             zone,
             fixed_price_milli: settings.terms.tariff_milli,
-            has_own_gpus: settings.backend == BackendKind::Local && !settings.witness,
+            has_own_gpus: settings.backend_name() == BackendKind::Local.as_str() && !settings.witness,
             copy,
             read: None,
             cached: None,

@@ -36,7 +36,7 @@ fn place(settings: &Settings) -> String {
         BackendKind::Slurm => settings.slurm.shared.as_ref().map(|shared| shared.display().to_string()),
         BackendKind::Kubernetes => settings.kubernetes.namespace.clone(),
     };
-    let kind = settings.backend.as_str();
+    let kind = settings.backend_name();
     within.map_or_else(|| kind.to_owned(), |within| format!("{kind} in {within}"))
 }
 

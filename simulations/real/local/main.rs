@@ -2,9 +2,11 @@
 //! because guards need the `starling` binary.
 #![allow(missing_docs, reason = "a test target")]
 
+mod agents;
 mod limits;
 mod machine;
 mod replicas;
+mod servers;
 mod stalled;
 mod warned;
 

@@ -35,6 +35,19 @@ fn podman_with_python(folder: &Path) -> Result<Podman, String> {
 }
 
 #[test]
+fn an_agent_runs_uploaded_code_in_an_image() {
+    let laptop = tempfile::tempdir().expect("a folder");
+    let podman = match podman_with_python(laptop.path()) {
+        Ok(podman) => podman,
+        Err(why) => return println!("not tried: an image on an agent: {why}"),
+    };
+    let settings = format!("[local]\ncontainer_runtime = \"{}\"\n", podman.program.display());
+    let lab = starling_harness::agents::Servers::start(1, &settings);
+    train(laptop.path(), &lab.peer.state, &["--image", PYTHON, "--gpus", "1", "--checkpoint", "./out"]);
+    is_cleaned(&lab.agents[0].state.join("work"));
+}
+
+#[test]
 fn uploaded_code_runs_in_an_image_of_another_user() {
     let laptop = tempfile::tempdir().expect("a folder");
     let podman = match podman_with_python(laptop.path()) {

@@ -14,11 +14,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use data_encoding::HEXLOWER;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use starling_base::{Instant, Span};
-use starling_model::secret::SecretValues;
 use starling_protocol::api::AttemptKey;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
+use super::connections::LocalAddresses;
 use super::remote::Asker;
 use super::signals::Signals;
 use super::{Guard, logs};
@@ -49,12 +49,15 @@ pub(super) struct Serving {
     forwarder: Option<(Child, Instant)>,
     visits: Option<(Child, Instant)>,
     _port_claims: Vec<UnixDatagram>,
+    pub addresses: LocalAddresses,
 }
 
 impl Guard {
     pub(super) fn pick_ports(&mut self) -> Result<(), String> {
+        self.serving.addresses = LocalAddresses::listen(&self.dir, &self.spec)
+            .map_err(|e| format!("the supervisor cannot listen for connect: {e}"))?;
         if self.spec.replica {
-            self.serving._port_claims = port::pick(&self.dir, self.spec.ranks.len())
+            self.serving._port_claims = port::pick(&self.dir, self.spec.ranks.len(), port::fixed(&self.spec))
                 .map_err(|e| format!("the supervisor cannot pick a port: {e}"))?;
         }
         Ok(())
@@ -62,23 +65,28 @@ impl Guard {
 
     /// Starts the forwarders that are needed, and again if they have died. They end with the job's processes.
     pub(super) fn keep_forwarder(&mut self, now: Instant) {
+        self.serving.addresses.keep_served(&self.dir, now);
         if self.spec.replica && self.spec.remote.is_some() && self.spec.first_rank == 0 {
-            keep(&mut self.serving.forwarder, FORWARDER_VARIABLE, &self.dir, &SecretValues::default(), now);
+            keep(&mut self.serving.forwarder, FORWARDER_VARIABLE, &self.dir, now, |_| Ok(()));
         }
         if self.asker.as_mut().is_some_and(|asker| std::mem::take(&mut asker.is_visited))
             && !self.spec.is_launcher()
         {
-            keep(&mut self.serving.visits, VISITS_VARIABLE, &self.dir, &self.secrets, now);
+            keep(&mut self.serving.visits, VISITS_VARIABLE, &self.dir, now, |command| {
+                super::secrets::pass_on(command, &self.secrets);
+                Ok(())
+            });
         }
     }
 }
 
-fn keep(
+/// Starts this binary in the role that `variable` stands for, unless it runs.
+pub(super) fn keep(
     forwarder: &mut Option<(Child, Instant)>,
     variable: &str,
     dir: &AttemptDir,
-    secrets: &SecretValues,
     now: Instant,
+    prepare: impl FnOnce(&mut Command) -> io::Result<()>,
 ) {
     // An error means that the guard's loop has reaped it.
     let fine = |(child, since): &mut (Child, Instant)| {
@@ -89,8 +97,7 @@ fn keep(
     }
     let mut command = Command::new("/proc/self/exe");
     command.arg("guard").arg(dir.path()).env(variable, std::process::id().to_string());
-    super::secrets::pass_on(&mut command, secrets);
-    match command.stdin(Stdio::null()).stdout(Stdio::null()).spawn() {
+    match prepare(command.stdin(Stdio::null()).stdout(Stdio::null())).and_then(|()| command.spawn()) {
         Ok(child) => *forwarder = Some((child, now)),
         Err(error) => logs::note(&format!("the process that forwards requests cannot start: {error}")),
     }
@@ -197,10 +204,15 @@ impl Forwarder {
     async fn offer(&self) -> io::Result<Option<FarEnd>> {
         let asker = Asker::new(self.key, self.remote.clone(), self.dir.clone());
         let for_visit = matches!(self.destination, Destination::Rank(..));
-        let (socket, certificate) =
-            tokio::task::spawn_blocking(move || asker.into_tunnel(for_visit)).await??;
+        let (socket, certificate) = dial(asker, for_visit).await?;
         self.quiet.store(true, Ordering::Relaxed);
-        socket.set_nonblocking(true)?;
-        tunnel::offer(TcpStream::from_std(socket)?, &certificate, &self.token, for_visit).await
+        tunnel::offer(socket, &certificate, &self.token, for_visit).await
     }
+}
+
+/// Opens a line that is to become a tunnel. Returns the certificate that the peer will show on it.
+pub(super) async fn dial(asker: Asker, for_visit: bool) -> io::Result<(TcpStream, String)> {
+    let (socket, certificate) = tokio::task::spawn_blocking(move || asker.into_tunnel(for_visit)).await??;
+    socket.set_nonblocking(true)?;
+    Ok((TcpStream::from_std(socket)?, certificate))
 }

@@ -108,8 +108,15 @@ impl RotatingFile {
         true
     }
 
+    /// Deletes what it has, as rotation would, and goes on at a later offset of the stream.
+    pub(crate) fn skip_to(&mut self, offset: u64) -> io::Result<()> {
+        (0..self.files).try_for_each(|age| crate::files::remove(&part(&self.path, age)))?;
+        (self.file, self.size, self.position.start) = (None, 0, offset);
+        self.position.write(&self.path)
+    }
+
     /// Returns how many bytes could not be written.
-    fn write_all(&mut self, mut bytes: &[u8]) -> usize {
+    pub(crate) fn write_all(&mut self, mut bytes: &[u8]) -> usize {
         while !bytes.is_empty() {
             match self.write_some(bytes) {
                 Ok(n) if n > 0 => bytes = &bytes[n..],

@@ -8,8 +8,9 @@
 mod absence;
 pub(crate) mod bring;
 mod checkpoints;
+mod connections;
 mod container_watch;
-mod courier;
+pub(crate) mod courier;
 mod deadline;
 mod forwarder;
 mod group_addresses;
@@ -112,6 +113,12 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     if let Ok(guard) = std::env::var(forwarder::VISITS_VARIABLE) {
         return forwarder::main(dir, &guard, true);
     }
+    if let Ok(guard) = std::env::var(connections::ROLE_VARIABLE) {
+        return connections::main(dir, &guard);
+    }
+    if let Ok(address) = std::env::var(crate::machines::stand_in::VARIABLE) {
+        return crate::machines::stand_in::main(dir, &address);
+    }
     let done = match entry {
         Entry::Attempt => guard(AttemptDir::new(dir.to_owned())),
         Entry::Install => pod::install(dir).map(|()| ExitCode::SUCCESS),
@@ -134,7 +141,7 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
     if reaper::is_needed(&spec) {
         return reaper::run(&dir, &spec);
     }
-    if spec.remote.is_none() {
+    if !spec.is_scheduled() {
         if let Err(error) = processes::mark(&spec.cookie) {
             logs::note(&format!("the processes of {} could not be marked: {error}", spec.key));
         }
@@ -145,7 +152,7 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
         Ok(None) => return Ok(ExitCode::SUCCESS),
         Ok(lock) => lock,
         // A shared file system need not have locks; the token alone decides there.
-        Err(_) if spec.remote.is_some() => {
+        Err(_) if spec.is_scheduled() => {
             // The peer must not take a free lock for a dead guard.
             std::fs::write(dir.file("no-lock"), "")?;
             None
@@ -158,7 +165,7 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
     if !dir.take_token()? || crate::queued::is_gated(&dir) {
         return Ok(ExitCode::SUCCESS);
     }
-    let scheduled = spec.remote.is_some();
+    let scheduled = spec.is_scheduled();
     let mut guard = Guard::new(dir, spec, lock)?;
     let outcome = guard.fetch_files().err().unwrap_or_else(|| guard.run());
     // After a failure, srun would kill the nodes that are still saving.
@@ -246,10 +253,10 @@ struct Guard {
 
 impl Guard {
     fn new(dir: AttemptDir, spec: GuardSpec, lock: Option<File>) -> std::io::Result<Self> {
-        // A FIFO carries nothing between machines, so a remote guard is woken only by its own threads.
-        let wake = match spec.remote {
-            Some(_) => eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?.into(),
-            None => dir.open_wake()?,
+        // A FIFO carries nothing between machines, so a scheduler's guard is woken only by its own threads.
+        let wake = match spec.is_scheduled() {
+            true => eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?.into(),
+            false => dir.open_wake()?,
         };
         // This clock goes on through suspend, so that a machine that wakes up past a deadline acts at once.
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
@@ -257,7 +264,7 @@ impl Guard {
         let here = spec.grace.filter(|_| spec.remote.is_none());
         let deadline = here.map(|grace| Deadline::new(grace, notice_of(&spec), spec.renewed_at));
         let asker = spec.remote.as_ref().map(|r| Asker::new(spec.key, r.clone(), dir.clone()));
-        let signals = spec.remote.as_ref().map(|_| Signals::new()).transpose()?;
+        let signals = spec.is_scheduled().then(Signals::new).transpose()?;
         let name = crate::cgroup::name_of(&spec);
         let cgroup = Limits::cgroup(&spec).or_else(|| spec.cgroup.then(|| Cgroup::create(&name)).flatten());
         let transfers = optional(read_json(&dir.file(courier::TRANSFERS)))?;
@@ -367,13 +374,14 @@ impl Guard {
 
     /// Starts every rank, or says why not.
     fn begin(&mut self) -> Result<(), String> {
+        if !self.spec.is_scheduled() && clock::boot_id().ok().as_deref() != Some(self.spec.boot.as_str()) {
+            return Err("the machine restarted before the job started".into());
+        }
         if self.spec.remote.is_some() {
             if self.spec.remote.as_ref().is_some_and(|r| r.begin) {
                 self.ask_to_begin()?;
             }
             self.first_answer()?;
-        } else if clock::boot_id().ok().as_deref() != Some(self.spec.boot.as_str()) {
-            return Err("the machine restarted before the job started".into());
         }
         self.obtain_group_addresses()?;
         self.obtain_secrets()?;
@@ -427,6 +435,7 @@ impl Guard {
                     .iter()
                     .chain(&output.warnings)
                     .for_each(|text| checkpoints::warn(&rank.warnings, text));
+                self.serving.addresses.warn_to(&rank.warnings);
                 self.start_watcher(rank.warnings);
             }
             let stream = |pipe, name, to| {
@@ -472,7 +481,7 @@ impl Guard {
         let mut until = clock::now() + patience;
         loop {
             let told = self.asker.as_mut().and_then(Asker::begin);
-            if told.as_ref().is_some_and(|t| t.stop.is_some()) {
+            if told.as_ref().is_some_and(|t| t.stop.is_some()) || self.dir.stop().is_ok_and(|s| s.is_some()) {
                 return Err("the attempt was stopped before the job started".into());
             }
             match told.as_ref().map(|t| t.may) {
@@ -809,9 +818,11 @@ impl Guard {
     }
 
     fn tell(&mut self, what: What) {
-        match &mut self.asker {
-            Some(asker) => asker.tell(what),
-            None => poke(&self.spec.news, format!("{}\n", self.spec.key).as_bytes()),
+        if let Some(name) = self.dir.path().file_name().filter(|_| !self.spec.is_scheduled()) {
+            poke(&self.spec.news, format!("{}\n", name.display()).as_bytes());
+        }
+        if let Some(asker) = &mut self.asker {
+            asker.tell(what);
         }
     }
 }

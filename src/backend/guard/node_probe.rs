@@ -31,19 +31,24 @@ fn is_ready(server: SocketAddr) -> io::Result<bool> {
     let socket = TcpStream::connect_timeout(&server, PATIENCE)?;
     socket.set_read_timeout(Some(PATIENCE))?;
     socket.set_write_timeout(Some(PATIENCE))?;
-    let provider = rustls::crypto::ring::default_provider();
-    let verifier = Arc::new(AnyServer(provider.signature_verification_algorithms.supported_schemes()));
-    let builder = ClientConfig::builder_with_provider(provider.into())
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?;
-    let config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
-    let connection = ClientConnection::new(config.into(), server.ip().into()).map_err(io::Error::other)?;
+    let connection =
+        ClientConnection::new(unverified_client()?.into(), server.ip().into()).map_err(io::Error::other)?;
     let mut stream = StreamOwned::new(connection, socket);
     stream.write_all(b"GET /readyz HTTP/1.1\r\nHost: kubernetes\r\nConnection: close\r\n\r\n")?;
     let mut status = [0; 12];
     stream.read_exact(&mut status)?;
     // A server that refuses anonymous requests does so on the wrong side of a partition too.
     Ok(&status == b"HTTP/1.1 200")
+}
+
+/// Accepts any server, so nothing secret may be sent with it.
+pub(crate) fn unverified_client() -> io::Result<ClientConfig> {
+    let provider = rustls::crypto::ring::default_provider();
+    let verifier = Arc::new(AnyServer(provider.signature_verification_algorithms.supported_schemes()));
+    let builder = ClientConfig::builder_with_provider(provider.into())
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?;
+    Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
 /// A pod without a service account token does not have the cluster's CA either.

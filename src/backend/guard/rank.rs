@@ -174,6 +174,7 @@ fn try_become(
     let mut spec = dir.spec().map_err(|e| format!("the attempt's spec.json cannot be read: {e}"))?;
     super::secrets::fill(&mut spec)?;
     super::group_addresses::fill(dir, &mut spec)?;
+    super::connections::fill(dir, &mut spec)?;
     crate::replica::port::fill(dir, &mut spec)?;
     if spec.remote.is_some() {
         // This node may remember these folders as an earlier job saw them.

@@ -1,6 +1,6 @@
 //! Kills what a killed guard leaves behind, whether or not the peer is running.
 //!
-//! On the local backend the guard runs as the only child of a second process, the reaper. Both are subreapers, so when
+//! On the local backend and under an agent, the guard runs as the only child of a second process, the reaper. Both are subreapers, so when
 //! either one is killed, every process of the attempt still descends from the other. This needs no privileges.
 
 use std::fs::File;
@@ -23,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Whether this process is to be the reaper. Slurm and Kubernetes clean up after a guard themselves.
 pub fn is_needed(spec: &GuardSpec) -> bool {
-    spec.remote.is_none() && std::env::var_os(REAPED_VARIABLE).is_none()
+    !spec.is_scheduled() && std::env::var_os(REAPED_VARIABLE).is_none()
 }
 
 /// Runs the guard, and returns when neither it nor any of its descendants is left.

@@ -243,7 +243,7 @@ impl Asker {
         let zero = Instant(0);
         Self {
             key,
-            guard: if remote.begin { own_name() } else { String::new() },
+            guard: if remote.begin { given_name(&dir).unwrap_or_else(own_name) } else { String::new() },
             remote,
             secret,
             dir,
@@ -343,7 +343,10 @@ impl Asker {
                 Ok(line) => self.line = Some(line),
                 Err(why) => {
                     self.trouble = why;
-                    self.line_again = clock::now() + LINE_PAUSE;
+                    // A refusal costs no time, and a guard without a shared folder has no other way to ask.
+                    let took = clock::now().since(now);
+                    let pause = if self.remote.begin { took.scale(5, 1) } else { LINE_PAUSE };
+                    self.line_again = clock::now() + pause.min(LINE_PAUSE);
                     return None;
                 }
             }
@@ -464,6 +467,13 @@ fn told(answer: Answer, asked_at: Instant) -> Told {
 
 fn nonce() -> String {
     HEXLOWER.encode(&rand::random::<[u8; 16]>())
+}
+
+/// The file in which an agent names a guard.
+pub(crate) const NAME_FILE: &str = "guard-name";
+
+pub(crate) fn given_name(dir: &AttemptDir) -> Option<String> {
+    read_json(&dir.file(NAME_FILE)).ok()
 }
 
 /// Where a scheduler starts pods, there is one guard in each, and the scheduler can say how that pod ended.

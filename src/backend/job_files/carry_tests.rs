@@ -153,7 +153,15 @@ async fn a_last_snapshot_that_cannot_be_taken_or_stored_is_reported_and_its_file
     for bytes in [100, 1_000] {
         let desk = Desk::new(true);
         let workspace = &desk.backend.workspace;
-        workspace.create_spool(key(1), Limits { bytes, files: 10 }, None, None).await.expect("created");
+        workspace
+            .create_spool(
+                key(1),
+                starling_spool::Settings { limits: Limits { bytes, files: 10 }, lockstep: false },
+                None,
+                None,
+            )
+            .await
+            .expect("created");
         let spool = workspace.spool(key(1));
         write(&spool.folder().join("weights"), &"x".repeat(101));
         spool.note_exit(0, Exit { ranks: 1, ending: Ending::Stopped, needs_progress: false }).expect("noted");

@@ -28,6 +28,8 @@ use crate::local::parse_key;
 pub(crate) const TLS_FIRST_BYTE: u8 = 0x16;
 /// The longest time for connecting and for the handshake.
 pub const CONNECT_TIME: Duration = Duration::from_secs(10);
+/// An agent names this protocol in the handshake of the connection that carries its orders.
+pub(crate) const AGENT_PROTOCOL: &[u8] = b"starling-agent";
 const SERVER_NAME: &str = "starling-peer";
 
 /// What a guard must move. It is the part that version 2 adds to a guard's spec, under the key `files`.
@@ -222,7 +224,9 @@ impl ServerKey {
         let config = rustls::ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key.into()));
-        Ok(Arc::new(config.map_err(io::Error::other)?).into())
+        let mut config = config.map_err(io::Error::other)?;
+        config.alpn_protocols = vec![AGENT_PROTOCOL.into()];
+        Ok(Arc::new(config).into())
     }
 }
 
@@ -269,12 +273,17 @@ pub(crate) fn server_name() -> io::Result<ServerName<'static>> {
 }
 
 pub(crate) fn connector(certificate: &str) -> io::Result<TlsConnector> {
+    Ok(Arc::new(client_config(certificate)?).into())
+}
+
+/// Trusts only this certificate.
+pub(crate) fn client_config(certificate: &str) -> io::Result<rustls::ClientConfig> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from(decode(certificate)?)).map_err(io::Error::other)?;
     let builder = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?;
-    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into())
+    Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
 fn signed(key: AttemptKey) -> String {

@@ -319,7 +319,7 @@ pub async fn store_live_paths(
 }
 
 /// What the peer may read of an attempt's folder. None if the attempt has none, or never ran. Blocks.
-fn select(
+pub(crate) fn select(
     backend: &dyn Backend,
     workspace: &Workspace,
     key: AttemptKey,

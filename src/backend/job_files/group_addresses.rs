@@ -19,7 +19,7 @@ impl JobFiles {
 
     /// Whether an attempt of this job needs this step. Guards that have a line wait by themselves.
     pub(super) fn needs_addresses(&self, spec: &JobSpec) -> bool {
-        spec.env.contains_key(VARIABLE) && !self.backend.guards_fetch_secrets()
+        spec.env.contains_key(VARIABLE) && !self.is_agent && !self.backend.guards_fetch_secrets()
     }
 
     /// Staging is cancelled if the attempt is stopped meanwhile.

@@ -37,6 +37,7 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+pub(crate) use self::collect::select;
 pub use self::collect::store_live_paths;
 use self::datasets::{DatasetOptions, Datasets};
 use self::leftovers::Leftovers;
@@ -139,6 +140,8 @@ pub struct JobFiles {
     datasets: Arc<Datasets>,
     secrets: Option<Arc<dyn crate::secrets::SecretSource>>,
     addresses: Option<Arc<dyn crate::group_addresses::AddressSource>>,
+    /// It stages single ranks, whose guards and courier get everything else from the peer.
+    is_agent: bool,
     checkouts: Turns,
     /// Separate from the checkouts, so that storing results never delays a start.
     outputs: Turns,
@@ -178,11 +181,16 @@ impl JobFiles {
             left: Mutex::default(),
             secrets: None,
             addresses: None,
+            is_agent: false,
             checkouts: Turns::new(COPIES_AT_ONCE),
             outputs: Turns::new(COPIES_AT_ONCE),
             logs: Semaphore::new(COPIES_AT_ONCE),
             cancel,
         }
+    }
+
+    pub(crate) fn on_agent(self) -> Self {
+        Self { is_agent: true, ..self }
     }
 
     /// Carries out one command. Commands must come one at a time; none of them waits for bulk work.

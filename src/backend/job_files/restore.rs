@@ -7,6 +7,7 @@ use starling_data::{ErrorKind, Hold};
 use starling_model::flow::{Class, Flow};
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::{EarlierOutputs, Restore};
+use starling_spool::Settings;
 
 use super::parts::Parts;
 use super::staging::NotStaged;
@@ -66,11 +67,12 @@ impl JobFiles {
             return Ok(None);
         }
         let (limits, image) = (self.trees.checkpoint_limits(), &start.spec.image);
+        let settings = || Settings { limits, lockstep: self.is_agent && start.spec.nodes > 1 };
         let (checkpoint, tree, from) = match &start.restore {
             Restore::From { checkpoint, tree, from, .. } => (*checkpoint, tree, from),
             Restore::Lost(why) => return Err(NotStaged::Unreachable(why.clone())),
             Restore::Nothing | Restore::Outputs(_) => {
-                let made = workspace.create_spool(start.key, limits, None, image.clone()).await;
+                let made = workspace.create_spool(start.key, settings(), None, image.clone()).await;
                 return made.map(|()| None).map_err(NotStaged::Failed);
             }
         };
@@ -87,7 +89,7 @@ impl JobFiles {
             writing.store(true, Ordering::Relaxed);
             let _turn = self.checkouts.take(&start.spec.tenant).await;
             // If this finds the local copy corrupt, the next try repairs it from the other holders.
-            workspace.create_spool(start.key, limits, Some(&hold), image.clone()).await?;
+            workspace.create_spool(start.key, settings(), Some(&hold), image.clone()).await?;
             Ok(Ok(hold))
         });
         let restored = self.unless_outdated(start, || writing.load(Ordering::Relaxed), restored).await?;

@@ -26,7 +26,7 @@ impl JobFiles {
 
     /// Whether an attempt of this job needs this step.
     pub(super) fn needs_secrets(&self, spec: &JobSpec) -> bool {
-        !spec.secrets.is_empty() || self.image_to_pull(spec).is_some()
+        !spec.secrets.is_empty() && !self.is_agent || self.image_to_pull(spec).is_some()
     }
 
     /// A guard would pull without the credentials, which only the peer has.
@@ -44,7 +44,7 @@ impl JobFiles {
             pulled.map_err(|why| NotStaged::Impossible(format!("{image} cannot be pulled: {why}")))?;
         }
         // Only a cluster that the record names may read them. A queued allocation's guards fetch them after its admission.
-        if start.spec.secrets.is_empty() || starling_protocol::allocation::is_queued(start) {
+        if start.spec.secrets.is_empty() || self.is_agent || starling_protocol::allocation::is_queued(start) {
             return Ok(SecretValues::default());
         }
         let none = || NotStaged::Impossible("this peer keeps no secrets".into());

@@ -187,7 +187,7 @@ impl JobFiles {
         open(&self.stages).insert(key, Stage { state: State::Ready(Box::new(staged)), task: None });
         let is_admitted = !starling_protocol::allocation::is_queued(&start);
         self.backend.command(BackendCommand::Start(start)).await;
-        if has_checkpoints && is_admitted {
+        if has_checkpoints && is_admitted && !self.is_agent {
             self.checkpoints.follow(key, false);
         }
     }

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 
-use starling_data::{Error, ErrorKind, Hold, Kind, Limits, Manifest};
+use starling_data::{Error, ErrorKind, Hold, Kind, Manifest};
 use starling_host::shared_folder::{self, ENTER};
 use starling_model::JobSpec;
 use starling_protocol::api::AttemptKey;
@@ -214,14 +214,14 @@ impl Workspace {
     pub(super) async fn create_spool(
         &self,
         key: AttemptKey,
-        limits: Limits,
+        settings: Settings,
         checkpoint: Option<&Hold>,
         image: Option<String>,
     ) -> Result<(), Error> {
         let (spool, made, user) = (self.spool(key), self.spool(key), self.user);
         blocking(move || {
             let make = || {
-                made.create(&Settings { limits, lockstep: false })?;
+                made.create(&settings)?;
                 fs::write(made.root().join(DISPOSABLE), "")?;
                 user.map_or(Ok(()), |user| open_to(user, made.root(), &made.shared()))
             };

@@ -10,7 +10,7 @@ use starling_model::JobSpec;
 use starling_model::gpu::Vendor;
 use starling_model::spec::Run;
 use starling_model::staging::{Part, PartKind, Staging};
-use starling_protocol::api::StartCommand;
+use starling_protocol::api::{AttemptKey, StartCommand};
 
 use super::LocalConfig;
 use crate::checkpoints::binary;
@@ -47,6 +47,13 @@ pub struct Host<'a> {
     pub gpus: Option<&'a [u32]>,
 }
 
+impl Host<'_> {
+    /// What the attempt's folders are named after. Under an agent, each rank has its own.
+    fn folder_key(&self, command: &StartCommand) -> AttemptKey {
+        super::parse_key_of(self.dir).unwrap_or(command.key)
+    }
+}
+
 /// What the guard is told; the error says why this cluster cannot run it.
 pub fn guard_spec(command: &StartCommand, host: &Host<'_>) -> Result<GuardSpec, String> {
     let numbered = |index: &u32| Device::numbered(Vendor::Nvidia, *index);
@@ -80,7 +87,7 @@ pub(crate) fn isolated_guard_spec(
     ];
     let mut common = common_env(command, &host.config.peer, &host.config.datasets, &cookie, &first);
     batch_script::add_slurm_variables(&mut common, command, &host.config.peer, &host.dir.join("run"));
-    let made = Workspace::shared(host.config.attempts(), None).files(command.key);
+    let made = Workspace::shared(host.config.attempts(), None).files(host.folder_key(command));
     let paths = StablePaths::plan(command, &workdir, &made, provisions.no_stable_paths, false, &mut common);
     if spec.image.is_none() && !provisions.has_users {
         job_cache::inherit_locations(&mut common);
@@ -92,6 +99,7 @@ pub(crate) fn isolated_guard_spec(
         container_options: &provisions.container_options,
     };
     let ranks = (0..command.shares.len())
+        .filter(|rank| provisions.only_rank.is_none_or(|only| only == *rank))
         .map(|rank| rank_spec(command, host, devices, isolation, &common, rank, &workdir))
         .collect::<Result<Vec<_>, String>>()?;
     Ok(GuardSpec {
@@ -177,6 +185,11 @@ fn rank_spec(
     let runtime = host
         .runtime
         .ok_or_else(|| format!("image {image} needs podman or docker, and this cluster has neither"))?;
+    if let Some(name) = spec.options().connect.keys().find(|name| container::steers_the_client(name)) {
+        return Err(format!(
+            "the container runtime itself would obey the variable {name}, so rename it in connect"
+        ));
+    }
     if let Some(name) = spec.secrets.iter().find(|name| container::steers_the_client(name)) {
         return Err(format!(
             "the container runtime itself would obey the variable {name}, so rename that secret"
@@ -194,7 +207,8 @@ fn rank_spec(
         options: Vec::new(),
     };
     if let Some(isolation) = isolation {
-        mounts = isolation.container_mounts(command, mounts, container::is_podman(runtime))?;
+        let local = StartCommand { key: host.folder_key(command), ..command.clone() };
+        mounts = isolation.container_mounts(&local, mounts, container::is_podman(runtime))?;
     }
     let binary = match binary::mounts(&host.config.self_exe, &host.config.state_dir) {
         Ok(mounts) => mounts,

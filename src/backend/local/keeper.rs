@@ -66,6 +66,7 @@ pub struct Keeper {
     /// Why GPUs of this machine are not offered.
     pub(super) unused_gpus: Mutex<Vec<String>>,
     pub(super) nodes: Nodes,
+    pub(super) remote_ranks: Mutex<BTreeMap<AttemptKey, super::RemoteRank>>,
     pub(super) topologies: OnceLock<BTreeMap<String, Topology>>,
 }
 
@@ -104,6 +105,7 @@ impl Keeper {
             slots: OnceLock::new(),
             unused_gpus: Mutex::default(),
             nodes: Nodes::default(),
+            remote_ranks: Mutex::default(),
             topologies: OnceLock::new(),
         })
     }
@@ -267,7 +269,12 @@ impl Keeper {
         let mut given =
             self.provider.provide(&start.spec, &self.config.isolation.config, self.isolation.has_users());
         given.container_options.extend(runtime.iter().flat_map(|_| self.runtime.options()));
-        let mut spec = isolated_guard_spec(start, &host, devices.as_deref(), Some(&self.isolation), &given)?;
+        let remote = open(&self.remote_ranks).get(&key).cloned();
+        given.only_rank = remote.as_ref().map(|remote| remote.rank as usize);
+        let named = remote.as_ref().map(|remote| StartCommand { key: remote.key, ..start.clone() });
+        let named = named.as_ref().unwrap_or(start);
+        let mut spec = isolated_guard_spec(named, &host, devices.as_deref(), Some(&self.isolation), &given)?;
+        remote.iter().for_each(|remote| remote.adapt(&mut spec));
         if let Some(slots) = self.slots.get() {
             slots.assign(start);
         }
@@ -276,7 +283,10 @@ impl Keeper {
         }
         let confinement = self.isolation.confine(start, &self.config.datasets, &mut spec, dir.path())?;
         let confinement = confinement.map(|confinement| confinement.with_cache(&given.cache));
-        let confine = |folder: &std::path::Path| confinement.iter().try_for_each(|c| c.write(folder));
+        let confine = |folder: &std::path::Path| {
+            remote.iter().try_for_each(|remote| remote.write(folder))?;
+            confinement.iter().try_for_each(|c| c.write(folder))
+        };
         let made = dir.prepare_with(&spec, Binding::to(start.binding), &confine);
         let made = made.map_err(|e| format!("its folder could not be made: {e}"))?;
         if made && !spec.staging.parts.is_empty() {

@@ -11,6 +11,7 @@ mod keeper;
 mod late_gpus;
 mod nodes;
 mod orphan;
+mod remote_rank;
 mod survey;
 mod watch;
 
@@ -34,6 +35,8 @@ use tokio_util::task::TaskTracker;
 
 use self::discovery::CanonicalGpu;
 use self::keeper::Keeper;
+pub(crate) use self::orphan::is_inferred;
+pub(crate) use self::remote_rank::RemoteRank;
 use super::{Backend, Discovery};
 use crate::guard;
 use crate::hold::open;
@@ -156,6 +159,11 @@ impl LocalBackend {
         })
     }
 
+    /// Call it before the attempt's start.
+    pub(crate) fn run_as(&self, key: AttemptKey, rank: RemoteRank) {
+        open(&self.keeper.remote_ranks).insert(key, rank);
+    }
+
     /// The folder of an attempt.
     pub fn attempt_dir(&self, key: AttemptKey) -> PathBuf {
         self.keeper.dir(key).path().to_owned()
@@ -252,6 +260,7 @@ impl Backend for LocalBackend {
 
     async fn command(&self, command: BackendCommand) {
         if let BackendCommand::Forget { key } = &command {
+            open(&self.keeper.remote_ranks).remove(key);
             open(&self.replicas).remove(key);
             open(&self.entrances).remove(key);
         }
@@ -333,6 +342,12 @@ impl Backend for LocalBackend {
         let fresh = tokio::task::spawn_blocking(move || Entrance::of(dir)).await??;
         let entrance = open(&self.entrances).entry(key).or_insert(fresh).clone();
         entrance.open(rank as usize, target).await
+    }
+
+    fn serve_connections(&self, connector: Arc<dyn crate::connections::Connector>) {
+        let config = &self.keeper.config;
+        let listen = crate::connections::listen_locally(config.news(), config.attempts(), connector.clone());
+        self.tasks.spawn_on(self.stop.clone().run_until_cancelled_owned(listen), connector.runtime());
     }
 
     fn job_cache(&self) -> Option<crate::job_cache::JobCache> {

@@ -23,6 +23,14 @@ const EMPTY_SCANS: u32 = 2;
 /// Scans before the caller is told to come back later.
 const SCANS_MAX: u32 = 200;
 
+const RESTARTED: &str = "the machine was restarted";
+const GUARD_KILLED: &str = "its guard was killed";
+
+/// Whether an attempt that has started got this outcome here, and not from its guard.
+pub fn is_inferred(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Stopped(why) if why == RESTARTED || why == GUARD_KILLED)
+}
+
 /// The threads that remove containers, by attempt. A runtime that hangs must hold up neither other attempts nor a start.
 #[derive(Default)]
 pub struct Removals(Mutex<BTreeMap<PathBuf, JoinHandle<()>>>);
@@ -53,7 +61,7 @@ pub fn close(dir: &AttemptDir, removals: &Removals) -> io::Result<Ended> {
     }
     let spec = dir.spec()?;
     if spec.boot != clock::boot_id()? {
-        return write(dir, Outcome::Stopped("the machine was restarted".into()), false);
+        return write(dir, Outcome::Stopped(RESTARTED.into()), false);
     }
     let Some(guarded) = dir.guarded()? else {
         return write(
@@ -68,7 +76,7 @@ pub fn close(dir: &AttemptDir, removals: &Removals) -> io::Result<Ended> {
     if reaper::is_running(dir)? {
         return Err(io::Error::other("some of the job's processes have not exited yet"));
     }
-    write(dir, Outcome::Stopped("its guard was killed".into()), ran_until_now)
+    write(dir, Outcome::Stopped(GUARD_KILLED.into()), ran_until_now)
 }
 
 /// Returns whether the job may have outlived its guard.

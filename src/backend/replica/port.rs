@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use starling_host::processes::{self, ProcessId};
+use starling_model::replica::PORT_IN_USE;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 
@@ -29,8 +30,12 @@ const TRIES: usize = 1_000;
 const LISTEN: &str = "0A";
 
 /// Picks a port for each rank. No other guard picks them for as long as the returned claims are kept.
-pub(crate) fn pick(dir: &AttemptDir, ranks: usize) -> io::Result<Vec<UnixDatagram>> {
-    let claim_any = |_| {
+/// The first rank of a replica gets the service's `fixed` port, if it has one.
+pub(crate) fn pick(dir: &AttemptDir, ranks: usize, fixed: Option<u16>) -> io::Result<Vec<UnixDatagram>> {
+    let claim_any = |rank| {
+        if let Some(port) = fixed.filter(|_| rank == 0) {
+            return claim_fixed(port);
+        }
         let found = (0..TRIES).find_map(|_| claim(rand::random_range(PORTS)).ok());
         found.ok_or_else(|| {
             io::Error::other(format!("none from {} to {} is free", PORTS.start, PORTS.end - 1))
@@ -44,10 +49,26 @@ pub(crate) fn pick(dir: &AttemptDir, ranks: usize) -> io::Result<Vec<UnixDatagra
 
 /// Holding the port itself would keep the program from binding it. An abstract socket's name is as exclusive, has
 /// the same scope, and is released when the guard dies.
+fn reserve(port: u16) -> io::Result<UnixDatagram> {
+    UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("starling-port-{port}"))?)
+}
+
 fn claim(port: u16) -> io::Result<(u16, UnixDatagram)> {
-    let claim = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("starling-port-{port}"))?)?;
+    let claim = reserve(port)?;
     TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
     Ok((port, claim))
+}
+
+/// It is not bound for a test, because a container may have the right to a low port where the guard has not.
+fn claim_fixed(port: u16) -> io::Result<(u16, UnixDatagram)> {
+    let claim = reserve(port).ok().filter(|_| listeners((Ipv4Addr::LOCALHOST, port).into()).is_err());
+    let why = format!("service.port {port} {PORT_IN_USE}; listen on $PORT to share a machine");
+    Ok((port, claim.ok_or_else(|| io::Error::other(why))?))
+}
+
+/// The port that the service has fixed, if this guard runs the replica's first rank.
+pub(crate) fn fixed(spec: &GuardSpec) -> Option<u16> {
+    spec.variable(PORT_VARIABLE).filter(|_| spec.first_rank == 0)?.parse().ok()
 }
 
 /// In a rank's step: gives the ranks of a replica the ports that the guard has picked.
@@ -65,7 +86,7 @@ pub(crate) fn fill(dir: &AttemptDir, spec: &mut GuardSpec) -> Result<(), String>
     Ok(())
 }
 
-/// A listening socket.
+/// A listening socket, or the one that has called it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Listener {
     pub inode: u64,
@@ -210,19 +231,45 @@ pub(crate) fn listeners(at: net::SocketAddr) -> io::Result<Vec<Listener>> {
     Err(ErrorKind::ConnectionRefused.into())
 }
 
+/// The calling end of an IPv4 connection within this machine, while some process has it open. Blocks.
+pub(crate) fn caller(from: net::SocketAddr, to: net::SocketAddr) -> Option<Listener> {
+    let find = |(table, is_mapped): (&str, bool)| {
+        let [from, to] = [from, to].map(|at| match at.ip() {
+            IpAddr::V4(host) if is_mapped => {
+                format!("{}:{:04X}", in_table(host.to_ipv6_mapped().into()), at.port())
+            }
+            host => format!("{}:{:04X}", in_table(host), at.port()),
+        });
+        BufReader::new(File::open(table).ok()?).lines().map_while(Result::ok).find_map(|line| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            socket(&fields).filter(|socket| socket.inode != 0 && fields[1] == from && fields[2] == to)
+        })
+    };
+    // A table can skip a socket while others close.
+    [("/proc/self/net/tcp", false), ("/proc/self/net/tcp6", true)].repeat(3).into_iter().find_map(find)
+}
+
+/// An address as the kernel's tables spell it.
+fn in_table(host: IpAddr) -> String {
+    let word = |bytes: &[u8; 4]| format!("{:08X}", u32::from_ne_bytes(*bytes));
+    match host {
+        IpAddr::V4(host) => word(&host.octets()),
+        IpAddr::V6(host) => host.octets().as_chunks().0.iter().map(word).collect(),
+    }
+}
+
 /// Reads one line of a table, if it is about such a socket.
 fn listener(line: &str, at: net::SocketAddr) -> Option<Listener> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (address, number) = fields.get(1)?.split_once(':')?;
-    let word = |bytes: &[u8; 4]| format!("{:08X}", u32::from_ne_bytes(*bytes));
-    let loopback: String = match at.ip() {
-        IpAddr::V4(host) => word(&host.octets()),
-        IpAddr::V6(host) => host.octets().as_chunks().0.iter().map(word).collect(),
-    };
-    let reached = address.ends_with(&loopback) || address.bytes().all(|digit| digit == b'0');
+    let reached = address.ends_with(&in_table(at.ip())) || address.bytes().all(|digit| digit == b'0');
     if !reached || u16::from_str_radix(number, 16) != Ok(at.port()) || *fields.get(3)? != LISTEN {
         return None;
     }
+    socket(&fields)
+}
+
+fn socket(fields: &[&str]) -> Option<Listener> {
     Some(Listener { inode: fields.get(9)?.parse().ok()?, uid: fields.get(7)?.parse().ok()? })
 }
 
@@ -236,10 +283,13 @@ mod tests {
         assert!(claim(bound.local_addr().expect("its address").port()).is_err());
         let folder = tempfile::tempdir().expect("a folder");
         let dir = AttemptDir::new(folder.path().into());
-        let _claims = pick(&dir, 2).expect("two ports");
+        let _claims = pick(&dir, 2, None).expect("two ports");
         let ports: Vec<u16> = read_json(&dir.file(FILE)).expect("written");
         assert!(ports.len() == 2 && ports[0] != ports[1], "{ports:?}");
         assert!(claim(ports[0]).is_err());
+        for taken in [ports[0], bound.local_addr().expect("its address").port()] {
+            assert!(pick(&dir, 1, Some(taken)).is_err_and(|error| error.to_string().contains("is in use")));
+        }
     }
 
     #[test]

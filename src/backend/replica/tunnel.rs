@@ -9,6 +9,8 @@
 //! A tunnel [into a rank](crate::inside) differs in the last two steps: the peer also names a target, and the answer
 //! is a frame with the reason for a refusal.
 //!
+//! A tunnel [out of a job](crate::connections) is never idle: the forwarder says so with a byte after its token.
+//!
 //! The peer never dials a node or a pod, so an address that has passed to another job gets nothing.
 
 use std::collections::BTreeMap;
@@ -27,6 +29,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::{CONNECT_TIME, Stream, port};
+use crate::connections::{self, Connector};
 use crate::hold::open;
 use crate::inside::frames::Frame;
 use crate::inside::{self, Target};
@@ -37,7 +40,6 @@ const IDLE_TIME: Duration = Duration::from_secs(30);
 /// A guard finds a restarted peer within this time.
 const FORWARDER_TIME: Duration = Duration::from_secs(20);
 const KNOCK_EVERY: Duration = Duration::from_millis(500);
-const VISIT_BUFFER_BYTES: usize = 64 << 10;
 
 // What the peer says.
 /// Followed by a byte that is 1 for a port, and by the port's number.
@@ -48,6 +50,8 @@ const REPLACE: u8 = b'r';
 const CONNECTED: u8 = b'c';
 const NOT_LISTENING: u8 = b'n';
 const TAKEN: u8 = b't';
+/// What the forwarder says unasked, for a tunnel out of its job.
+const OUTWARD: u8 = b'w';
 
 /// The peer's end.
 pub type Tunnel = tokio_rustls::server::TlsStream<TcpStream>;
@@ -83,9 +87,15 @@ type Destination = (AttemptKey, Option<u32>);
 pub struct Tunnels {
     identity: OnceLock<(String, TlsAcceptor)>,
     queues: Mutex<BTreeMap<Destination, Weak<Queue>>>,
+    connector: OnceLock<Arc<dyn Connector>>,
 }
 
 impl Tunnels {
+    /// Takes tunnels out of jobs from now on.
+    pub fn serve_connections(&self, connector: Arc<dyn Connector>) {
+        self.connector.get_or_init(|| connector);
+    }
+
     /// Connects to an attempt's program. After an error, the program has received nothing.
     pub async fn connect(&self, key: AttemptKey) -> io::Result<Stream> {
         let queue = self.queue((key, None));
@@ -182,7 +192,10 @@ impl Tunnels {
         let queue = self.queue((key, rank));
         loop {
             let want = tokio::select! { biased;
-                _ = tunnel.read_u8() => return Ok(()),
+                said = tunnel.read_u8() => return match said {
+                    Ok(OUTWARD) => self.serve_outward(key, tunnel).await,
+                    _ => Ok(()),
+                },
                 want = timeout(IDLE_TIME, async { queue.wanted.lock().await.recv().await }) => want,
             };
             let Ok(Some(want)) = want else { return send(&mut tunnel, &[REPLACE]).await };
@@ -190,6 +203,17 @@ impl Tunnels {
             let Err(unwanted) = want.send(tunnel) else { return Ok(()) };
             tunnel = unwanted;
         }
+    }
+
+    async fn serve_outward(&self, key: AttemptKey, mut tunnel: Tunnel) -> io::Result<()> {
+        let connector = self.connector.get().ok_or(ErrorKind::Unsupported)?;
+        let shared = connector.clone();
+        let serve = async move {
+            move_here(&mut tunnel)?;
+            keep_alive(tunnel.get_ref().0)?;
+            connections::serve(&*shared, key, tunnel).await
+        };
+        connector.runtime().spawn(serve).await?
     }
 
     fn identity(&self) -> io::Result<&(String, TlsAcceptor)> {
@@ -213,11 +237,16 @@ impl Tunnels {
     }
 }
 
-/// Asks for the stream, and returns the forwarder's answer.
-async fn open_stream(tunnel: &mut Tunnel) -> io::Result<u8> {
-    // This moves the socket to the caller's runtime, so that its bytes wake no other thread.
+/// Moves the socket to the caller's runtime, so that its bytes wake no other thread.
+fn move_here(tunnel: &mut Tunnel) -> io::Result<()> {
     let socket = tunnel.get_mut().0;
     *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+    Ok(())
+}
+
+/// Asks for the stream, and returns the forwarder's answer.
+async fn open_stream(tunnel: &mut Tunnel) -> io::Result<u8> {
+    move_here(tunnel)?;
     send(tunnel, &[OPEN]).await?;
     tunnel.read_u8().await
 }
@@ -280,14 +309,17 @@ pub(crate) async fn read_target(tunnel: &mut FarEnd) -> io::Result<Target> {
 pub(crate) async fn forward_visit(mut tunnel: FarEnd, stream: io::Result<inside::Stream>) -> io::Result<()> {
     let answer = Frame::answer(stream.as_ref().map(|_| &[][..]));
     answer.write(&mut tunnel).await?;
-    tokio::io::copy_bidirectional_with_sizes(
-        &mut tunnel,
-        &mut stream?,
-        VISIT_BUFFER_BYTES,
-        VISIT_BUFFER_BYTES,
-    )
-    .await
-    .map(drop)
+    connections::splice(tunnel, stream?).await
+}
+
+/// In the forwarder: makes a line a tunnel out of its job.
+pub(crate) async fn lead_out(socket: TcpStream, certificate: &str, token: &str) -> io::Result<FarEnd> {
+    keep_alive(&socket)?;
+    let handshake = channel::connector(certificate)?.connect(channel::server_name()?, socket);
+    let mut tunnel = timeout(channel::CONNECT_TIME, handshake).await??;
+    // They share one TLS record, so the peer cannot take the tunnel for an idle one in between.
+    send(&mut tunnel, &[token.as_bytes(), &[OUTWARD]].concat()).await?;
+    Ok(tunnel)
 }
 
 #[cfg(test)]

@@ -46,7 +46,8 @@ pub struct UpArgs {
     /// Offer GPUs that do not exist, such as H100:8, to try GPU jobs on a machine without any
     #[arg(long, value_name = "MODEL:COUNT")]
     pub virtual_gpus: Option<String>,
-    /// What runs the jobs: local (this machine), slurm (the Slurm cluster of this login node) or kubernetes
+    /// What runs the jobs: local (this machine), machines (servers that run `starling agent`),
+    /// slurm (the Slurm cluster of this login node) or kubernetes
     #[arg(long, value_parser = backend)]
     pub backend: Option<BackendKind>,
     /// Kubernetes: kubeconfig file (default: $KUBECONFIG, ~/.kube/config, or this pod's service account)
@@ -78,10 +79,10 @@ fn api_address(text: &str) -> Result<std::net::SocketAddr, String> {
 
 fn backend(text: &str) -> Result<BackendKind, String> {
     match text {
-        "local" => Ok(BackendKind::Local),
+        "local" | "machines" => Ok(BackendKind::Local),
         "slurm" => Ok(BackendKind::Slurm),
         "kubernetes" => Ok(BackendKind::Kubernetes),
-        _ => Err("must be local, slurm or kubernetes".into()),
+        _ => Err("must be local, machines, slurm or kubernetes".into()),
     }
 }
 

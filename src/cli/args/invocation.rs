@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches, Subcommand};
 
+use super::agent::{AgentArgs, MACHINES_MARK};
 use super::{ChaosArgs, Cli, Command, Global, RunArgs};
 use crate::backup::{BackupArgs, RestoreArgs};
 use crate::enter::{EnterCommand, shell_command};
@@ -33,6 +34,7 @@ pub enum Action {
     Enter(EnterCommand),
     Shell(RunArgs, RunFlags),
     SshConfig,
+    Agent(AgentArgs),
     /// `starling tenant set`, with the value of `--stop-when-idle`.
     SetTenant(SetArgs, String),
     /// `starling chaos --storage`
@@ -65,6 +67,7 @@ pub fn command_line() -> clap::Command {
         .subcommand(RestoreArgs::augment_args(clap::Command::new("restore")))
         .subcommands(EnterCommand::augment_subcommands(clap::Command::default()).get_subcommands().cloned())
         .subcommand(shell_command())
+        .subcommand(AgentArgs::augment_args(clap::Command::new("agent")))
         .subcommand(
             clap::Command::new("ssh-config")
                 .about("Print the entry with which ssh and rsync reach JOB.starling"),
@@ -77,7 +80,7 @@ pub fn command_line() -> clap::Command {
 impl Invocation {
     /// Reads the matches of [`command_line`].
     pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let action = match matches.subcommand() {
+        let mut action = match matches.subcommand() {
             Some((name @ ("run" | "shell"), own)) => {
                 let checkpoints = own.get_many("checkpoint").into_iter().flatten().cloned().collect();
                 let action = if name == "run" { Action::Run } else { Action::Shell };
@@ -96,6 +99,7 @@ impl Invocation {
                     None => Action::Released(Command::from_arg_matches(matches)?),
                 }
             }
+            Some(("agent", own)) => Action::Agent(AgentArgs::from_arg_matches(own)?),
             Some(("ssh-config", _)) => Action::SshConfig,
             Some((name, _)) if EnterCommand::has_subcommand(name) => {
                 Action::Enter(EnterCommand::from_arg_matches(matches)?)
@@ -107,6 +111,11 @@ impl Invocation {
             Some(("storage", own)) => Action::Storage(StorageArgs::from_arg_matches(own)?),
             _ => Action::Released(Command::from_arg_matches(matches)?),
         };
+        if let (Action::Released(Command::Up(args)), Some((_, own))) = (&mut action, matches.subcommand())
+            && own.get_raw("backend").into_iter().flatten().any(|word| word == "machines")
+        {
+            args.labels.push((MACHINES_MARK.into(), String::new()));
+        }
         Ok(Self { global: Global::from_arg_matches(matches)?, action })
     }
 }
@@ -124,6 +133,7 @@ impl Action {
             Self::Run(args, _) | Self::Shell(args, _) => args.dry_run,
             Self::Enter(_)
             | Self::SshConfig
+            | Self::Agent(_)
             | Self::Resume(_)
             | Self::Job(_)
             | Self::SetTenant(..)

@@ -1,6 +1,7 @@
 //! Defines the commands and the global flags. The arguments of each group of commands are in a file of their own.
 
 mod admin;
+pub(crate) mod agent;
 mod clusters;
 mod invocation;
 mod jobs;

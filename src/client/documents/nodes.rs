@@ -87,3 +87,44 @@ impl std::ops::Deref for SamplesWithNotices {
         &self.sampled
     }
 }
+
+/// The token to make for agents.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NodeTokenBody {
+    /// How long it is valid: an hour by default, and at most 30 days.
+    pub ttl_ms: Option<u64>,
+    /// How many machines may join with it: one by default.
+    pub uses: Option<u32>,
+}
+
+/// A token for agents.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct NodeToken {
+    /// The cluster that they join.
+    pub cluster: PeerName,
+    /// The value for `starling agent --join`.
+    pub join: String,
+}
+
+/// The machine to remove.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NodeRemovalBody {
+    /// Its name.
+    pub node: String,
+    /// Revoke its agent at once, without a drain.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// How far a machine's removal has come.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct NodeRemoval {
+    /// Its cluster.
+    pub cluster: PeerName,
+    /// Its name.
+    pub node: String,
+    /// `leaving` while it drains, `revoked` while its jobs' leases run out, or `removed`.
+    pub state: String,
+}

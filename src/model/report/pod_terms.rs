@@ -39,7 +39,7 @@ pub struct DatasetPlaces {
 }
 
 impl DatasetPlaces {
-    /// Those of a cluster, if its jobs run in pods.
+    /// Those of a cluster, if its jobs run in pods or on agents.
     pub fn of(report: &CapacityReport, tenant: &str) -> Option<Self> {
         read(report, PLACES, tenant).or_else(|| read(report, PLACES, ""))
     }
@@ -87,7 +87,7 @@ pub fn disk(report: &CapacityReport, model: Option<&str>) -> Option<Bytes> {
 }
 
 fn read<T: DeserializeOwned>(report: &CapacityReport, kind: &str, name: &str) -> Option<T> {
-    (report.backend == "kubernetes").then_some(())?;
+    matches!(report.backend.as_str(), "kubernetes" | "machines").then_some(())?;
     serde_json::from_str(report.labels.get(&format!("{kind}{name}"))?).ok()
 }
 

@@ -82,9 +82,7 @@ impl Attempt {
         &'a self,
         nodes: &'a [NodeStatus],
     ) -> impl Iterator<Item = (&'a NodeShare, &'a NodeStatus)> {
-        let node = |share: &NodeShare| {
-            nodes.get(share.node as usize).filter(|node| node.position == Some(share.node))
-        };
+        let node = |share: &NodeShare| nodes.get(index_of(nodes, share)?);
         self.shares.iter().filter_map(move |share| Some((share, node(share)?)))
     }
 
@@ -97,13 +95,19 @@ impl Attempt {
     }
 }
 
+/// Nodes are listed by their positions, which have gaps where machines have left.
+fn index_of(nodes: &[NodeStatus], share: &NodeShare) -> Option<usize> {
+    nodes.binary_search_by_key(&Some(share.node), |node| node.position).ok()
+}
+
 pub type Attempts = BTreeMap<AttemptKey, Attempt>;
 
 /// Completes what the nodes say about their attempts, and what the attempts know about their nodes.
 pub fn locate(attempts: &mut Attempts, nodes: &mut [NodeStatus]) {
     for (key, attempt) in attempts.iter() {
-        let positions: BTreeSet<u32> = attempt.assigned(nodes).map(|(share, _)| share.node).collect();
-        positions.into_iter().for_each(|at| nodes[at as usize].attempts.push((key.job, key.epoch)));
+        let positions: BTreeSet<usize> =
+            attempt.shares.iter().filter_map(|share| index_of(nodes, share)).collect();
+        positions.into_iter().for_each(|at| nodes[at].attempts.push((key.job, key.epoch)));
     }
     for node in nodes {
         for &(job, epoch) in &node.attempts {

@@ -1,4 +1,4 @@
-//! Lists the nodes of clusters with their health, and cordons them.
+//! Lists the nodes of clusters with their health, cordons them, and admits and removes machines.
 
 use std::time::Duration;
 
@@ -6,9 +6,11 @@ use axum::Json;
 use axum::extract::State;
 use futures::StreamExt;
 use serde::Deserialize;
-use starling_base::PeerName;
-use starling_client::documents::{CordonBody, NodeDocument, NodeList, UncordonBody};
-use starling_model::node_health::{NodeChange, NodeRefusal, REASON_MAX};
+use starling_base::{PeerName, Span};
+use starling_client::documents::{
+    CordonBody, NodeDocument, NodeList, NodeRemoval, NodeRemovalBody, NodeToken, NodeTokenBody, UncordonBody,
+};
+use starling_model::node_health::{MachineRequest, NodeChange, NodeRefusal, REASON_MAX};
 use starling_model::report::Liveness;
 use starling_runtime::CallError;
 use tokio::time::{Instant, timeout_at};
@@ -115,23 +117,63 @@ pub async fn uncordon(
 async fn change(
     api: &Api,
     query: &ClusterQuery,
-    (path, body): (&str, &Bounded),
+    request: (&str, &Bounded),
     node: &str,
     change: NodeChange,
 ) -> ApiResult<Json<NodeDocument>> {
+    let here = async {
+        Ok(NodeDocument { cluster: api.name.clone(), node: api.handle.change_node(node, change).await? })
+    };
+    at_cluster(api, query, request, node, here).await
+}
+
+/// `POST /v1/nodes/tokens`
+pub async fn token(
+    State(api): State<Api>,
+    Q(query): Q<ClusterQuery>,
+    body: Bounded,
+) -> ApiResult<Json<NodeToken>> {
+    let NodeTokenBody { ttl_ms, uses } = body.json()?;
+    let ttl = ttl_ms.map_or(Span::secs(3_600), |ms| Span(ms.saturating_mul(1_000)));
+    let request = MachineRequest::Token { ttl, uses: uses.unwrap_or(1) };
+    let here = async {
+        Ok(NodeToken { cluster: api.name.clone(), join: api.handle.change_machines(request).await? })
+    };
+    at_cluster(&api, &query, ("/v1/nodes/tokens", &body), "*", here).await
+}
+
+/// `POST /v1/nodes/remove`
+pub async fn remove(
+    State(api): State<Api>,
+    Q(query): Q<ClusterQuery>,
+    body: Bounded,
+) -> ApiResult<Json<NodeRemoval>> {
+    let NodeRemovalBody { node, force } = body.json()?;
+    let here = async {
+        let state = api.handle.change_machines(MachineRequest::Remove { node: node.clone(), force }).await?;
+        Ok(NodeRemoval { cluster: api.name.clone(), node: node.clone(), state })
+    };
+    at_cluster(&api, &query, ("/v1/nodes/remove", &body), &node, here).await
+}
+
+/// Passes a request on to the cluster that it names, or awaits `here`.
+async fn at_cluster<T: serde::de::DeserializeOwned>(
+    api: &Api,
+    query: &ClusterQuery,
+    (path, body): (&str, &Bounded),
+    node: &str,
+    here: impl Future<Output = Result<T, NodeRefusal>>,
+) -> ApiResult<Json<T>> {
     let cluster = query.cluster()?.unwrap_or_else(|| api.name.clone());
     audit::object(&format!("{cluster}/{node:.253}"));
     api.require_government(&cluster)?;
     if cluster != api.name {
         let answer =
             resolve::read_answer(api.forward(&cluster, "POST", path.into(), body.0.to_vec()).await?).await?;
-        return serde_json::from_slice(&answer).map(Json).map_err(|_| ApiError::Internal("cordon"));
+        return serde_json::from_slice(&answer).map(Json).map_err(|_| ApiError::Internal("nodes"));
     }
-    match api.handle.change_node(node, change).await {
-        Ok(node) => Ok(Json(NodeDocument { cluster, node })),
-        Err(NodeRefusal::Unknown) => Err(ApiError::NoNode(format!("{node:.100} at {cluster}"))),
-        Err(NodeRefusal::NotSaved(why)) => {
-            Err(ApiError::Conflict(format!("the decision was not applied, because {why}")))
-        }
-    }
+    here.await.map(Json).map_err(|refusal| match refusal {
+        NodeRefusal::Unknown => ApiError::NoNode(format!("{node:.100} at {cluster}")),
+        NodeRefusal::NotSaved(why) => ApiError::Conflict(format!("nothing was changed, because {why}")),
+    })
 }

@@ -4,6 +4,7 @@
 //! killed at any time.
 
 mod datasets;
+pub(crate) mod delivery;
 mod prefill;
 mod snapshots;
 
@@ -20,6 +21,7 @@ use starling_data::{Error, ErrorKind, Manifest, Progress, Scan};
 use starling_host::clock;
 use starling_model::files::NOTE_BYTES_MAX;
 use starling_spool::Spool;
+use tokio_util::sync::CancellationToken;
 
 pub(super) use self::datasets::choose_mounts;
 pub use self::prefill::Prefill;
@@ -111,6 +113,15 @@ pub(super) fn main(dir: &Path, step: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
+/// What an agent tells a courier that is one of its threads. A pod's courier is killed instead.
+#[derive(Clone, Default)]
+pub(crate) struct Milestones {
+    /// The rank has ended.
+    pub ended: CancellationToken,
+    /// The peer no longer knows the attempt.
+    pub forgotten: CancellationToken,
+}
+
 /// Its threads share it. Each has a connection of its own, so that a dataset never delays a snapshot.
 struct Courier {
     dir: AttemptDir,
@@ -124,6 +135,7 @@ struct Courier {
     /// The peer's last answer.
     news: Mutex<TransferNews>,
     runtime: tokio::runtime::Runtime,
+    milestones: Milestones,
 }
 
 impl Courier {
@@ -132,12 +144,22 @@ impl Courier {
             Step::Cache => pod::parse_spec(read_json(&dir.file("spec.json"))?)?,
             _ => (dir.spec()?, Some(read_json(&dir.file(TRANSFERS))?)),
         };
+        Self::with(dir, spec, transfers, Milestones::default())
+    }
+
+    fn with(
+        dir: AttemptDir,
+        spec: GuardSpec,
+        transfers: Option<Transfers>,
+        milestones: Milestones,
+    ) -> anyhow::Result<Self> {
         let (line, transfers) =
             spec.remote.clone().zip(transfers).ok_or_else(|| io::Error::other("the spec names no files"))?;
         Ok(Self {
             addresses: read_json::<LineFile>(&line.line)?.addresses,
             token: channel::token(spec.key, &HEXLOWER.decode(line.secret.as_bytes())?),
             asker: Mutex::new(Asker::new(spec.key, line, dir.clone())),
+            milestones,
             state: Mutex::default(),
             news: Mutex::default(),
             runtime: tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?,
@@ -166,6 +188,9 @@ impl Courier {
 
     /// Says something on the line, and fails unless the peer has heard it.
     fn say(&self, what: What) -> Result<Option<TransferNews>, Error> {
+        if self.milestones.forgotten.is_cancelled() {
+            return Err(Error::new(ErrorKind::Denied, "the peer has forgotten the attempt"));
+        }
         let mut asker = open(&self.asker);
         let told = asker.confirm(what);
         told.map(|told| told.files).ok_or_else(|| Error::new(ErrorKind::Network, asker.trouble()))
@@ -247,7 +272,7 @@ impl Courier {
             Some(_) if outputs.is_empty() => Some(read()?),
             _ => read().ok(),
         };
-        let mut selection = Selection {
+        let selection = Selection {
             folder: self.spec.workdir.clone(),
             paths: super::output_files::fill_in(&self.dir, outputs),
             code,
@@ -256,6 +281,12 @@ impl Courier {
             unnamed_limits: unnamed_limits.unwrap_or(*limits),
             readable: None,
         };
+        self.send_selection(selection).map(drop)
+    }
+
+    /// Returns whether the peer has every selected file.
+    fn send_selection(&self, mut selection: Selection) -> anyhow::Result<bool> {
+        let Transfers { outputs, limits, unnamed_limits, .. } = &self.transfers;
         // In a gang, another rank may have written the named path.
         let alone = self.spec.remote.as_ref().is_none_or(|line| line.part.is_empty());
         if let Some(limits) = unnamed_limits.filter(|_| alone && selection.code.is_some()) {
@@ -267,11 +298,15 @@ impl Courier {
         let all = has_more.then(|| selection.scan_within(*limits, *limits).ok()).flatten();
         let all = all.filter(|all| !all.skipped().iter().any(|path| path.reason.is_loss()));
         let scan = Some(selected.scan).filter(|scan| scan.manifest().files() > 0);
+        let has_rebooted = !self.spec.is_scheduled() && clock::boot_id()? != self.spec.boot;
+        let is_doubtful = has_rebooted
+            && self.dir.ended()?.is_some_and(|end| end.outcome == starling_model::Outcome::Exited(0));
+        let doubt = "its node restarted before it had sent the outputs, so their last writes may be missing";
         let report = OutputsReport {
             tree: scan.as_ref().map(Scan::id),
             all: all.as_ref().map(Scan::id),
             lacks_paths: !selected.absent.is_empty(),
-            note: selected.note,
+            note: selected.note.or_else(|| is_doubtful.then(|| doubt.into())),
             done: false,
         };
         let peer = self.connect()?;
@@ -285,7 +320,7 @@ impl Courier {
             })?;
             all.iter().try_for_each(push)
         })?;
-        Ok(())
+        Ok(report.note.is_none() || all.is_some())
     }
 }
 

@@ -29,10 +29,10 @@ const WHILE_RUNNING: Span = Span::secs(365 * 86_400);
 const ROOM_PATIENCE: Span = Span::secs(60);
 
 impl Courier {
-    /// Reports until the process ends. This also tells the peer that the pod is alive during a long scan.
+    /// Reports until the attempt is over. This also tells the peer that the pod is alive during a long scan.
     pub(super) fn report_regularly(&self) {
         let mut due = clock::now();
-        loop {
+        while !self.milestones.forgotten.is_cancelled() {
             let last_commit = self.last_commit();
             let awaited = {
                 let progress = &open(&self.news).progress;
@@ -107,6 +107,7 @@ impl Courier {
             let sequence = snapshot.sequence;
             match self.send_snapshot(&snapshot, patience) {
                 Ok(()) => full_since = None,
+                Err(_) if self.milestones.forgotten.is_cancelled() => break,
                 Err(error) if matches!(error.kind, ErrorKind::Network | ErrorKind::Busy) => {
                     return Err(error.into());
                 }
@@ -116,6 +117,8 @@ impl Courier {
                         "the disk of the cluster's peer is full. Free some space there".into(),
                     );
                     let now = clock::now();
+                    let for_room =
+                        if self.milestones.ended.is_cancelled() { ROOM_PATIENCE } else { for_room };
                     if self.last_commit() <= sequence && now.since(*full_since.get_or_insert(now)) < for_room
                     {
                         thread::sleep(PAUSE.scale(10, 1).to_std());

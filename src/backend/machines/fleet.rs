@@ -1,0 +1,173 @@
+//! The machines that belong to the cluster, and the tokens that admit more. It does no I/O.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use starling_base::address::Address;
+use starling_base::{Bytes, MilliCpu, PeerName, Span, WallTime};
+use starling_model::spec::limits::GPUS_PER_NODE_MAX;
+use starling_model::{NodeCapacity, architecture, gpu};
+
+use super::protocol::{Hardware, Hello, hash};
+
+const MACHINES_MAX: usize = 1_000;
+/// The cluster's report has a bounded size.
+const KINDS_MAX: usize = 48;
+const TOKENS_MAX: usize = 1_000;
+const TTL_MAX: Span = Span::secs(30 * 86_400);
+
+/// The hash of a machine's credential. Unlike a name, it never passes to another machine.
+pub type MachineId = String;
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Machine {
+    pub name: String,
+    /// Its number in the shares of attempts. A later machine gets it only when this one is gone.
+    pub position: u32,
+    pub address: String,
+    pub hardware: Option<Hardware>,
+    pub is_leaving: bool,
+    /// It gets no answers, and stays listed only until its ranks have certainly ended.
+    pub is_revoked: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Token {
+    expires: WallTime,
+    uses: u32,
+}
+
+/// The content of `fleet.json`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Fleet {
+    pub machines: BTreeMap<MachineId, Machine>,
+    /// By their hashes.
+    tokens: BTreeMap<String, Token>,
+}
+
+impl Fleet {
+    pub fn add_token(&mut self, token: &str, ttl: Span, uses: u32, now: WallTime) -> Result<(), String> {
+        if ttl == Span::ZERO || ttl > TTL_MAX || !(1..=MACHINES_MAX).contains(&(uses as usize)) {
+            return Err(format!(
+                "a token is valid for up to 30 days, and admits 1 to {MACHINES_MAX} machines"
+            ));
+        }
+        // Spent ones stay while there is room, so that their refusal can name the cause.
+        if self.tokens.len() >= TOKENS_MAX {
+            self.tokens.retain(|_, token| token.expires > now && token.uses > 0);
+        }
+        if self.tokens.len() >= TOKENS_MAX {
+            return Err(format!("{TOKENS_MAX} tokens are unused. Wait until some have expired"));
+        }
+        self.tokens.insert(hash(token), Token { expires: WallTime(now.0 + ttl.as_millis()), uses });
+        Ok(())
+    }
+
+    /// Recognises a machine, or adds it in exchange for a token. A refusal changes nothing.
+    pub fn admit(&mut self, hello: &Hello, now: WallTime) -> Result<(), String> {
+        const AGAIN: &str =
+            "Run `starling node token` at the cluster's peer, and use the line that it prints";
+        let Hello { name, address, .. } = hello;
+        if address.parse::<Address>().is_err() {
+            return Err("this machine's address is neither a host name nor an IP address".into());
+        }
+        if let Some(known) = self.machines.get_mut(&hash(&hello.credential)) {
+            if known.is_revoked {
+                return Err("this machine was removed. It can join again once `starling node list` no longer shows it".into());
+            }
+            known.address.clone_from(address);
+            return Ok(());
+        }
+        let token = hello
+            .token
+            .as_deref()
+            .ok_or_else(|| format!("this machine was removed from the cluster. {AGAIN}"))?;
+        let token = match self.tokens.get_mut(&hash(token)) {
+            None => return Err(format!("the cluster does not know this token. {AGAIN}")),
+            Some(token) if token.uses == 0 => {
+                return Err(format!("the token has been used already. {AGAIN}"));
+            }
+            Some(token) if token.expires <= now => return Err(format!("the token has expired. {AGAIN}")),
+            Some(token) => token,
+        };
+        PeerName::new(name).map_err(|error| format!("the machine's name is not valid: {error}"))?;
+        if hello.architecture != architecture::own() {
+            return Err(format!(
+                "this cluster's machines are {}. Start another peer for other architectures",
+                architecture::own()
+            ));
+        }
+        if self.machines.values().any(|machine| machine.name == *name) {
+            return Err(format!(
+                "the cluster already has a machine named {name}. Choose another --name, or run `starling node rm {name}` first"
+            ));
+        }
+        let is_free = |at: &u32| self.machines.values().all(|machine| machine.position != *at);
+        let position = (0..MACHINES_MAX as u32).find(is_free).ok_or_else(|| {
+            format!("a cluster has at most {MACHINES_MAX} machines. Remove those that are gone with `starling node rm`")
+        })?;
+        token.uses -= 1;
+        let (name, address) = (name.clone(), address.clone());
+        let machine =
+            Machine { name, position, address, hardware: None, is_leaving: false, is_revoked: false };
+        self.machines.insert(hash(&hello.credential), machine);
+        Ok(())
+    }
+
+    /// Takes what a machine says of itself, unless that would spoil the cluster's report.
+    pub fn set_hardware(&mut self, id: &MachineId, hardware: &Hardware) -> Result<(), String> {
+        let node = &hardware.capacity;
+        let is_plausible = node.count == 1
+            && node.gpus <= GPUS_PER_NODE_MAX
+            && node.cpus.0 <= 10_000_000
+            && node.memory.max(node.gpu_memory) <= Bytes(1 << 50)
+            && node.gpu_model.as_deref().map_or(node.gpus == 0, |model| gpu::canonical(model).is_ok())
+            && hardware
+                .container_runtime
+                .as_ref()
+                .is_none_or(|name| name.len() <= 32 && !name.contains(char::is_control));
+        if !is_plausible {
+            return Err("its agent reports impossible hardware".into());
+        }
+        if kinds(&[self.nodes(), vec![node.clone()]].concat()).len() > KINDS_MAX {
+            return Err(format!("a cluster has at most {KINDS_MAX} kinds of machine"));
+        }
+        self.machines.entry(id.clone()).and_modify(|machine| machine.hardware = Some(hardware.clone()));
+        Ok(())
+    }
+
+    /// One node for each position. Where no machine is, the node has nothing.
+    pub fn nodes(&self) -> Vec<NodeCapacity> {
+        let vacant = NodeCapacity {
+            name: "vacant".into(),
+            count: 1,
+            gpu_model: None,
+            gpus: 0,
+            gpu_memory: Bytes(0),
+            cpus: MilliCpu(0),
+            memory: Bytes(0),
+            declared: false,
+        };
+        let last = self.machines.values().map(|machine| machine.position).max().unwrap_or(0);
+        let mut nodes = vec![vacant; last as usize + 1];
+        for Machine { name, position, hardware, .. } in self.machines.values() {
+            if let Some(hardware) = hardware {
+                nodes[*position as usize] = NodeCapacity { name: name.clone(), ..hardware.capacity.clone() };
+            }
+        }
+        nodes
+    }
+}
+
+/// The nodes as the cluster's report has them: without vacant positions, and with equal machines in one group.
+pub fn kinds(nodes: &[NodeCapacity]) -> Vec<NodeCapacity> {
+    let mut kinds: Vec<NodeCapacity> = Vec::new();
+    let shape = |n: &NodeCapacity| (n.gpus, n.gpu_memory, n.cpus, n.memory, n.declared);
+    for node in nodes.iter().filter(|node| node.cpus.0 > 0) {
+        match kinds.iter_mut().find(|kind| shape(kind) == shape(node) && kind.gpu_model == node.gpu_model) {
+            Some(kind) => kind.count += node.count,
+            None => kinds.push(node.clone()),
+        }
+    }
+    kinds
+}

@@ -1,0 +1,123 @@
+//! Tests the peer's side against stored files of the first format, with this test in the place of agents and guards.
+
+use std::fs;
+
+use starling_model::Outcome;
+
+use super::attempt::{Attempt, RankEnd};
+use super::protocol::{Hello, MESSAGE_BYTES_MAX, ToAgent, receive, send};
+use super::*;
+use crate::agent::link::Membership;
+use crate::conformance::{Ear, key};
+use crate::files::Ended;
+use crate::guard::remote::{Question, What};
+use crate::job_files::channel;
+use crate::line::Hears;
+
+/// An attempt whose ranks are on the machines `b` and `a`.
+const ATTEMPT: &str = include_str!("fixtures/machines.json");
+
+async fn peer(folder: &std::path::Path) -> (MachinesBackend, Ear) {
+    let attempt = folder.join(format!("attempts/{}", key(1)));
+    fs::create_dir_all(&attempt).expect("a folder");
+    fs::write(attempt.join("machines.json"), ATTEMPT).expect("written");
+    fs::write(folder.join("fleet.json"), include_str!("fixtures/fleet.json")).expect("written");
+    let config = MachinesConfig {
+        folder: folder.into(),
+        self_exe: "true".into(),
+        peer: PeerName::new("lab").expect("a name"),
+        listen: ([127, 0, 0, 1], 0).into(),
+        host: None,
+        settings: String::new(),
+        hidden: Vec::new(),
+        notice: Span::ZERO,
+        leeway: Leeway::DEFAULT,
+        logs: LogLimits::default(),
+        attempts_kept: 1,
+    };
+    let backend = MachinesBackend::new(config).expect("a backend");
+    let (ear, running) = Ear::adopt(&backend).await;
+    assert_eq!(running, [key(1)]);
+    (backend, ear)
+}
+
+fn credential_of_a() -> String {
+    serde_json::from_str::<Membership>(include_str!("fixtures/agent.json")).expect("it opens").credential()
+}
+
+#[tokio::test]
+async fn an_agent_of_another_version_keeps_its_ranks_but_gets_no_new_ones() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (backend, _ear) = peer(folder.path()).await;
+    let greet = async |protocol| {
+        let mut config = channel::client_config(&backend.keeper.files.certificate).expect("a certificate");
+        config.alpn_protocols = vec![channel::AGENT_PROTOCOL.into()];
+        let socket = tokio::net::TcpStream::connect(backend.listening.get().expect("it listens"))
+            .await
+            .expect("connected");
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+        let mut stream =
+            connector.connect(channel::server_name().expect("a name"), socket).await.expect("TLS");
+        let stored: Hello = serde_json::from_str(include_str!("fixtures/hello-1.json")).expect("it opens");
+        send(&mut stream, &Hello { protocol, credential: credential_of_a(), ..stored }).await.expect("sent");
+        (receive::<ToAgent>(&mut stream, MESSAGE_BYTES_MAX).await.expect("an answer"), stream)
+    };
+    assert!(
+        matches!(greet(2).await.0, ToAgent::Refused { why, is_final: false } if why.contains("an agent of 0.1.9"))
+    );
+    let (_, mut stream) = greet(1).await;
+    assert!(
+        matches!(receive(&mut stream, MESSAGE_BYTES_MAX).await, Ok(ToAgent::Run(order)) if order.id == (key(1), 1))
+    );
+    assert!(backend.nodes()[1].unavailable.as_ref().is_some_and(|why| why.contains("has version 0.1.9")));
+}
+
+#[tokio::test]
+async fn only_one_guard_ever_runs_a_rank_and_a_revoked_machine_gets_nothing() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let may = |backend: &MachinesBackend, rank: u32, guard: &str| {
+        let (part, guard) = (format!("node-{rank}"), guard.into());
+        backend
+            .keeper
+            .heard(Question { key: key(1), part, guard, nonce: String::new(), what: What::Begin })
+            .may
+    };
+    let (first, _ear) = peer(folder.path()).await;
+    assert_eq!([may(&first, 0, "one"), may(&first, 1, "two")], [None, Some(true)]);
+    first.shutdown().await;
+    let (backend, _ear) = peer(folder.path()).await;
+    assert_eq!([may(&backend, 0, "clone"), may(&backend, 0, "one")], [Some(false), Some(true)]);
+
+    let (keeper, [code, other]) =
+        (&backend.keeper, ["1", "2"].map(|digit| digit.repeat(64).parse().expect("an id")));
+    let attempt = |attempt: &mut Attempt| {
+        attempt.kept.work.transfers.iter_mut().for_each(|files| files.code = Some(code))
+    };
+    open(&keeper.state).attempts.values_mut().for_each(attempt);
+    let allows = |tree, writes| keeper.authorize(&credential_of_a(), tree, writes).is_some();
+    assert_eq!([allows(code, false), allows(code, true), allows(other, false)], [true, false, false]);
+    let removal = backend.change_machines(MachineRequest::Remove { node: "a".into(), force: true }).await;
+    assert_eq!((removal, allows(code, false)), (Ok("revoked".into()), false));
+    assert_eq!(["node-0", "node-1"].map(|part| keeper.secret_of_part(key(1), part).is_some()), [true, false]);
+}
+
+#[test]
+fn a_rank_is_lost_only_after_its_lease_and_then_the_crash_of_its_gang_is_no_failure() {
+    let mut attempt = Attempt::new(serde_json::from_str(ATTEMPT).expect("it opens"), Instant(0));
+    attempt.begun = Some(Default::default());
+    let end = |rank, outcome| RankEnd {
+        rank,
+        ended: Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 },
+        is_lost: false,
+    };
+    attempt.kept.ends.push(end(0, Outcome::Exited(1)));
+    let lost = |seconds| attempt.lost(Leeway::DEFAULT, true, Instant(0) + Span::secs(seconds));
+    assert_eq!((lost(120), lost(180), attempt.result()), (vec![], vec![1], None));
+    let gone = Outcome::Stopped(attempt.why_lost(1));
+    for (second, expected) in
+        [(gone.clone(), gone), (Outcome::Stopped("superseded".into()), Outcome::Exited(1))]
+    {
+        attempt.kept.ends.splice(1.., [end(1, second)]);
+        assert_eq!(attempt.result().map(|ended| ended.outcome), Some(expected));
+    }
+}

@@ -1,0 +1,37 @@
+//! The flags of `starling agent`.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use starling_base::PeerName;
+
+/// The key of the label that stands for `up --backend machines`, because `UpArgs` can hold only the released backends.
+/// No flag or file can set this label.
+pub const MACHINES_MARK: &str = "=machines";
+
+/// Run this machine as a node of a cluster of plain servers
+#[derive(Debug, Clone, Args)]
+pub struct AgentArgs {
+    /// What `starling node token` printed. Later starts do not need it
+    #[arg(long, value_name = "TOKEN@HOST:PORT", env = "STARLING_AGENT_JOIN", hide_env_values = true)]
+    pub join: Option<String>,
+    /// Name of this machine, unique in the cluster (default: its host name)
+    #[arg(long)]
+    pub name: Option<PeerName>,
+    /// Address at which the other machines of a job reach this one (default: the one from which it reaches the peer)
+    #[arg(long, value_name = "IP")]
+    pub address: Option<IpAddr>,
+    /// Offer GPUs that do not exist, such as H100:8, to try GPU jobs on a machine without any
+    #[arg(long, value_name = "MODEL:COUNT")]
+    pub virtual_gpus: Option<String>,
+    /// Move this machine's jobs, wait until they have handed over their files, and leave the cluster
+    #[arg(long)]
+    pub leave: bool,
+    /// The global `--state`.
+    #[arg(skip)]
+    pub state: Option<PathBuf>,
+    /// The global `--json`.
+    #[arg(skip)]
+    pub json: bool,
+}
