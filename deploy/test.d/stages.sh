@@ -10,7 +10,7 @@ stage_packages() {
     command -v cargo >/dev/null || fail "Rust 1.90 or newer is needed: see https://rustup.rs"
     local missing=() pair
     # PROGRAM:PACKAGE. The tests start their own Slurm, Prometheus and podman, and use no system service.
-    for pair in cc:gcc strip:binutils awk:mawk jq:jq pgrep:procps mount:mount ip:iproute2 openssl:openssl \
+    for pair in cc:gcc strip:binutils awk:mawk jq:jq pgrep:procps mount:mount ip:iproute2 tinyproxy:tinyproxy-bin openssl:openssl \
         /usr/bin/python3:python3 shellcheck:shellcheck systemd-analyze:systemd promtool:prometheus chromium:chromium \
         chromedriver:chromium-driver podman:podman runc:runc busybox:busybox-static slurmctld:slurmctld slurmd:slurmd \
         sbatch:slurm-client slurmrestd:slurmrestd munged:munge curl:curl docker-registry:docker-registry skopeo:skopeo \
@@ -186,9 +186,17 @@ stage_notebooks() {
     return "$code"
 }
 
+# The manual's federated training. Jobs inherit their peers' PATH.
+stage_flower() {
+    local tools
+    tools=$(python_tools flower)
+    PATH=$tools/bin:$PATH suite system --ignored flower::
+}
+
 stage_smoke() { suite system one_peer:: three_peers::; }
 stage_faults() { suite chaos; }
 stage_faults_long() { suite chaos --ignored; }
+stage_proxy() { suite system --ignored proxied::; }
 stage_slurm() { suite slurm --run; }
 stage_kubernetes() { suite kubernetes --run; }
 stage_kubernetes_long() { suite kubernetes --run --ignored --skip pytorch::; }

@@ -201,45 +201,50 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
 
 /// `starling links`: rows measure, columns are measured.
 pub async fn links(asking: &Asking) -> CommandResult {
-    let list: LinkList = asking.client.get("/v1/links").await?;
+    let list: LinkDetailsList = asking.client.get("/v1/links").await?;
     Ok(Reply::new(&list, links_text(asking.style, &list)))
 }
 
-fn links_text(style: Style, list: &LinkList) -> String {
+fn links_text(style: Style, list: &LinkDetailsList) -> String {
     if list.links.is_empty() {
         return "no links have been measured yet\n".into();
     }
-    let names: BTreeSet<&PeerName> = list.links.iter().flat_map(|l| [&l.from, &l.to]).collect();
+    let names: BTreeSet<&PeerName> = list.links.iter().flat_map(|l| [&l.link.from, &l.link.to]).collect();
     if starling_model::regions::is_large(names.len()) {
         return link_rows(style, list);
     }
-    let by_pair: BTreeMap<_, _> = list.links.iter().map(|l| ((&l.from, &l.to), l)).collect();
+    let by_pair: BTreeMap<_, _> = list.links.iter().map(|l| ((&l.link.from, &l.link.to), l)).collect();
     let headings: Vec<&str> =
         std::iter::once("RTT, BANDWIDTH").chain(names.iter().map(|n| n.as_str())).collect();
     let mut table = Table::new(style, &headings);
     for from in &names {
         let cell = |to: &&PeerName| match by_pair.get(&(*from, *to)) {
             _ if from == to => "-".to_owned(),
-            // Its figures are those of the last direct connection.
-            Some(link) if !link.direct => "relayed".to_owned(),
             None => style.dim("?"),
-            Some(link) => style.heat(heat(link), &link_text(link)),
+            Some(link) => link_cell(style, link),
         };
         table.row(std::iter::once(from.to_string()).chain(names.iter().map(cell)));
     }
-    let legend = "Each row was measured by that peer. A percentage is packet loss; a relayed link goes through another peer.\n";
+    let legend = "Each row was measured by that peer. A percentage is packet loss; a relayed link goes through another peer.\nLinks use UDP unless they are marked tcp.\n";
     table.render() + &style.dim(legend.trim_end()) + "\n"
 }
 
 /// A matrix of a large mesh would be nearly empty, and far wider than a screen.
-fn link_rows(style: Style, list: &LinkList) -> String {
+fn link_rows(style: Style, list: &LinkDetailsList) -> String {
     let mut table = Table::new(style, &["FROM", "TO", "RTT, BANDWIDTH"]);
-    for link in &list.links {
-        let figures = if link.direct { style.heat(heat(link), &link_text(link)) } else { "relayed".into() };
-        table.row([link.from.to_string(), link.to.to_string(), figures]);
+    for row in &list.links {
+        table.row([row.link.from.to_string(), row.link.to.to_string(), link_cell(style, row)]);
     }
     let legend = "A large mesh connects on demand. Clusters in other regions report one link to each region, and any that are broken or lossy.";
     table.render() + &style.dim(legend) + "\n"
+}
+
+fn link_cell(style: Style, LinkDetails { link, carrier }: &LinkDetails) -> String {
+    if !link.direct {
+        // Its figures are those of the last direct connection.
+        return "relayed".into();
+    }
+    style.heat(heat(link), &link_text(link)) + if *carrier == Some(LinkCarrier::Tcp) { " tcp" } else { "" }
 }
 
 /// From 0 (1 ms or less, no loss) to 1 (300 ms, or 5 % loss).

@@ -12,7 +12,8 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
+use tokio::net::{TcpStream, UnixStream};
+use tokio_util::either::Either;
 use tower::Service;
 
 use crate::url::authority;
@@ -21,6 +22,9 @@ use crate::{Error, Proxies, describe, tls};
 /// A connection of any kind.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// A bare socket, or a TLS session with an `https://` proxy.
+pub type Tcp = Either<TcpStream, Box<dyn Stream>>;
 
 /// Where a client connects. A host is a name, or an IP address without brackets.
 #[derive(Clone)]
@@ -57,28 +61,33 @@ impl Server {
             Self::Tls(host, port, _) => ("https", host, *port),
         };
         let server = uri(scheme, host, port)?;
-        let stream = match proxies.choose(&server)? {
-            None => tcp(server).await?,
-            Some(proxy) => {
-                // Many proxies allow CONNECT only to port 443, so plain requests are handed to the proxy itself.
-                let forwards = scheme == "http" && !is_socks(&proxy);
-                let stream = through(&proxy, (!forwards).then_some(server)).await.map_err(|error| {
-                    let name = proxy.uri().authority().map_or("", |authority| authority.as_str());
-                    Error::NotSent(format!(
-                        "the proxy {name} failed: {error} (NO_PROXY lists hosts that bypass it)"
-                    ))
-                })?;
-                if forwards {
-                    return Ok((stream, Some(proxy)));
-                }
-                stream
+        let stream: Box<dyn Stream> = match proxies.choose(&server)? {
+            None => Box::new(tcp(server).await?),
+            // Many proxies allow CONNECT only to port 443, so plain requests are handed to the proxy itself.
+            Some(proxy) if scheme == "http" && !is_socks(&proxy) => {
+                return Ok((Box::new(through(&proxy, None).await?), Some(proxy)));
             }
+            Some(proxy) => Box::new(through(&proxy, Some(server)).await?),
         };
         match self {
             Self::Tls(_, _, config) => Ok((secure(stream, host, config.clone()).await?, None)),
             _ => Ok((stream, None)),
         }
     }
+}
+
+/// Connects for a caller that brings its own TLS, through the proxy for HTTPS if the host has one. It also returns that
+/// proxy's host and port. The caller sets the time limit.
+pub async fn connect_tcp(host: &str, port: u16, proxies: &Proxies) -> Result<(Tcp, Option<String>), Error> {
+    let server = uri("https", host, port)?;
+    match proxies.choose(&server)? {
+        None => Ok((Either::Left(tcp(server).await?), None)),
+        Some(proxy) => Ok((through(&proxy, Some(server)).await?, Some(name(&proxy).to_owned()))),
+    }
+}
+
+fn name(proxy: &Intercept) -> &str {
+    proxy.uri().authority().map_or("", |authority| authority.as_str())
 }
 
 fn uri(scheme: &str, host: &str, port: u16) -> Result<Uri, Error> {
@@ -91,14 +100,14 @@ fn is_socks(proxy: &Intercept) -> bool {
 }
 
 /// Tries every address of the host, and races IPv6 against IPv4.
-async fn tcp(server: Uri) -> Result<Box<dyn Stream>, Error> {
+async fn tcp(server: Uri) -> Result<TcpStream, Error> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
     // The connector divides this among the addresses, so one that drops packets does not block the others.
     connector.set_connect_timeout(Some(crate::client::CONNECT_WITHIN));
     match connector.call(server).await {
-        Ok(stream) => Ok(Box::new(stream.into_inner())),
+        Ok(stream) => Ok(stream.into_inner()),
         Err(error) => Err(Error::NotSent(describe(std::error::Error::source(&error).unwrap_or(&error)))),
     }
 }
@@ -126,7 +135,16 @@ fn handshake_failure(error: io::Error) -> Error {
 }
 
 /// Connects to a proxy, and asks it for a tunnel if a server is given.
-async fn through(proxy: &Intercept, server: Option<Uri>) -> Result<Box<dyn Stream>, Error> {
+async fn through(proxy: &Intercept, server: Option<Uri>) -> Result<Tcp, Error> {
+    negotiate(proxy, server).await.map_err(|error| {
+        Error::NotSent(format!(
+            "the proxy {} failed: {error} (NO_PROXY lists hosts that bypass it)",
+            name(proxy)
+        ))
+    })
+}
+
+async fn negotiate(proxy: &Intercept, server: Option<Uri>) -> Result<Tcp, Error> {
     let address = proxy.uri().clone();
     let host = address.host().unwrap_or_default().trim_matches(['[', ']']);
     let tls = address.scheme_str() == Some("https");
@@ -137,10 +155,12 @@ async fn through(proxy: &Intercept, server: Option<Uri>) -> Result<Box<dyn Strea
     } else {
         80
     };
-    let mut stream = tcp(uri("http", host, address.port_u16().unwrap_or(default_port))?).await?;
-    if tls {
-        stream = secure(stream, host, tls::trusting(None)?).await?;
-    }
+    let stream = tcp(uri("http", host, address.port_u16().unwrap_or(default_port))?).await?;
+    let stream: Tcp = if tls {
+        Either::Right(secure(Box::new(stream), host, tls::trusting(None)?).await?)
+    } else {
+        Either::Left(stream)
+    };
     let Some(server) = server else { return Ok(stream) };
     // hyper-util's handshakes want to open the connection themselves, so this hands them the open one.
     let mut stream = Some(TokioIo::new(stream));
@@ -159,7 +179,10 @@ async fn through(proxy: &Intercept, server: Option<Uri>) -> Result<Box<dyn Strea
         if let Some(credentials) = proxy.basic_auth() {
             tunnel = tunnel.with_auth(credentials.clone());
         }
-        tunnel.call(server).await.map_err(|e| describe(&e))
+        let hint = if server.port_u16() == Some(443) { "" } else { ", and many proxies allow only port 443" };
+        let refusal = format!("it refuses the address or the password, or cannot connect{hint}");
+        // hyper-util exports neither the error's type nor the proxy's status.
+        tunnel.call(server).await.map_err(|e| describe(&e).replace("tunnel error: unsuccessful", &refusal))
     };
     Ok(tunnel.map_err(Error::NotSent)?.into_inner())
 }

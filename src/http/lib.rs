@@ -14,7 +14,7 @@ mod tls;
 mod url;
 
 pub use client::{Client, Response};
-pub use connect::{Server, Stream};
+pub use connect::{Server, Stream, Tcp, connect_tcp};
 pub use hyper::{Method, Request, StatusCode, header};
 pub use proxy::Proxies;
 pub use url::Url;

@@ -53,6 +53,11 @@ impl Proxies {
         })
     }
 
+    /// Whether a proxy is set for TLS connections.
+    pub fn has_https(&self) -> bool {
+        self.https.is_some()
+    }
+
     /// Whether a server is on this machine or in `NO_PROXY`.
     pub fn exempts(&self, server: &Uri) -> bool {
         let host = server

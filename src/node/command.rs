@@ -139,7 +139,9 @@ fn banner(settings: &Settings, running: &Running) {
     say!("starling {}: peer {} of mesh {} is up", about.version, about.name, &about.mesh[..8]);
     let own = running.node.members().into_iter().find(|member| member.name == about.name);
     let advertised = own.map(|member| member.addresses.join(", ")).unwrap_or_default();
-    if running.quic.ip().is_loopback() && settings.advertise.is_empty() {
+    if !settings.extra().network.udp {
+        say!("  Peers    over TCP only (listening on {})", running.quic);
+    } else if running.quic.ip().is_loopback() && settings.advertise.is_empty() {
         say!(
             "  Peers    {advertised}, on this machine only. Use --listen 0.0.0.0 to let other machines join."
         );
@@ -176,6 +178,9 @@ fn banner(settings: &Settings, running: &Running) {
     }
     let needs_image = settings.backend == BackendKind::Kubernetes && settings.kubernetes.image.is_none();
     let image = if needs_image { " --image debian:stable-slim" } else { "" };
+    if settings.machines().is_some() {
+        say!("To add a node:  {starling} node token");
+    }
     say!("To run a job:   {starling} run{image} --wait -- echo hello");
     say!("To add a peer:  {starling} token create");
 }
@@ -203,7 +208,7 @@ async fn reload(file: Option<&std::path::Path>, core: &starling_driver::CoreHand
 }
 
 /// Log lines to standard error: `RUST_LOG` as usual, warnings by default.
-fn log() {
+pub(crate) fn log() {
     use std::io::IsTerminal;
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| "warn,chitchat=error".into());
@@ -278,7 +283,15 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
     kubernetes.namespace = args.namespace.or(kubernetes.namespace.take());
     settings.config_file = args.config;
     settings.labels.extend(args.labels);
+    if settings.labels.remove(starling_cli::MACHINES_MARK).is_some() {
+        extra.machines.get_or_insert_default();
+    } else if args.backend.is_some() {
+        extra.machines = None;
+    }
     settings.shown = config.without_secrets().to_toml() + &extra.to_toml();
+    if extra.machines.is_some() {
+        settings.shown = settings.shown.replacen("backend = \"local\"", "backend = \"machines\"", 1);
+    }
     Ok(settings)
 }
 
@@ -314,7 +327,7 @@ fn resolve_listen_hosts(config: &mut Config, args: &UpArgs) -> Result<(), String
 }
 
 /// One declared node for `MODEL:COUNT` or `COUNTxMODEL`, with the CPUs and memory that `[[nodes]]` gives by default.
-fn virtual_node(text: &str) -> Result<NodeCapacity, String> {
+pub(crate) fn virtual_node(text: &str) -> Result<NodeCapacity, String> {
     let wrong = |why: String| format!("starling: --virtual-gpus: {why}\n");
     let is_count =
         |count: &&str| !count.trim().is_empty() && count.trim().bytes().all(|b| b.is_ascii_digit());

@@ -8,10 +8,14 @@ use starling_base::{PeerName, StoreId};
 use starling_client::documents::CaDocument;
 use starling_host::network::{lookup_with_retries, source_address};
 use starling_model::config::LISTEN_PORT;
-use starling_runtime::tokens::{JoinError, Joined, Joiner, Token, join_from};
-use starling_transport::{Identity, NetError};
+use starling_runtime::tokens::{JoinError, Joined, Joiner, Token, join_over};
+use starling_transport::{Identity, NetError, carrier};
 
 use super::{OpenError, Settings, advertise};
+
+/// A site with a proxy often has neither outside DNS nor a route, so a join fails there before it sends anything.
+pub(super) const BEHIND_PROXY: &str =
+    "Behind a proxy, set HTTPS_PROXY, and `udp = false` under `[network]` in the file that --config names";
 
 /// The address in `--join`, if there is one.
 pub(super) fn address(settings: &Settings) -> Result<Option<Address>, OpenError> {
@@ -65,10 +69,14 @@ impl Plan {
             TcpListener::bind(api).map_err(|e| OpenError::ApiPort(api, e))?;
         }
         let listen = advertise::pick_port(settings.listen, &[])?;
-        let name = address.clone();
-        let found = tokio::task::spawn_blocking(move || lookup_with_retries(&name)).await;
-        let found = found.unwrap_or_else(|e| Err(e.into()));
-        let records = reachable(listen, found.map_err(|e| OpenError::Lookup(address.to_string(), e))?)?;
+        let records = if settings.extra().network.udp {
+            let name = address.clone();
+            let found = tokio::task::spawn_blocking(move || lookup_with_retries(&name)).await;
+            let found = found.unwrap_or_else(|e| Err(e.into()));
+            reachable(listen, found.map_err(|e| OpenError::Lookup(address.to_string(), e))?)?
+        } else {
+            vec![carrier::unresolved(&address)]
+        };
         Ok(Some(Self { token: token.clone(), address, records, listen, created: absent(&settings.state) }))
     }
 
@@ -90,7 +98,7 @@ impl Plan {
             witness: settings.witness,
             lifetime: settings.certificate_lifetime,
         };
-        join_from(joiner, self.listen, &self.records).await
+        join_over(settings.outbound(), joiner, self.listen, &self.records).await
     }
 
     /// Removes what the failed join created, once the store is closed. If the mesh may have admitted this peer, the key
@@ -129,7 +137,9 @@ fn reachable(listen: SocketAddr, mut records: Vec<SocketAddr>) -> Result<Vec<Soc
         Some((target, error)) if records.is_empty() => {
             let wildcard = if target.is_ipv4() { "0.0.0.0" } else { "'[::]'" };
             let advice = if listen.ip().is_unspecified() && listen.is_ipv4() == target.is_ipv4() {
-                "Check this machine's network, or join at another address of that peer".to_owned()
+                format!(
+                    "Check this machine's network, or join at another address of that peer. {BEHIND_PROXY}"
+                )
             } else {
                 format!("Start it with --listen {wildcard}, or join at another address of that peer")
             };

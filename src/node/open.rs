@@ -44,7 +44,7 @@ pub enum OpenError {
     #[error("cannot join: {0}")]
     Join(#[from] JoinError),
     /// The host to join at.
-    #[error("cannot join: {0} is not found: {1}. Check this machine's DNS, or use the peer's IP address")]
+    #[error("cannot join: {0} is not found: {1}. Check this machine's DNS, or use the peer's IP address. {hint}", hint = joining::BEHIND_PROXY)]
     Lookup(String, io::Error),
     /// The address in `--join` is malformed.
     #[error("--join: {0}")]

@@ -19,6 +19,7 @@ use starling_model::topology::Topology;
 use starling_runtime::PeerSettings;
 use starling_runtime::liveness::Rules;
 use starling_transport::NetConfig;
+use starling_transport::carrier::{Outbound, Proxies};
 
 use super::open::{Opened, Wish};
 
@@ -262,6 +263,15 @@ impl Settings {
         starling_model::config::ExtraConfig::check(&self.shown[start..]).unwrap_or_default()
     }
 
+    /// Present if agents run the jobs. `backend` has no value for that.
+    pub(super) fn machines(&self) -> Option<starling_model::config::MachinesConfig> {
+        self.extra().machines.filter(|_| self.backend == BackendKind::Local)
+    }
+
+    pub(super) fn backend_name(&self) -> &'static str {
+        self.machines().map_or(self.backend.as_str(), |_| starling_backend::machines::KIND)
+    }
+
     /// The API's unix socket.
     pub fn socket(&self) -> PathBuf {
         self.unix.clone().unwrap_or_else(|| self.state.join("api.sock"))
@@ -287,6 +297,10 @@ impl Settings {
             notifiers: self.alerts.notifiers.iter().map(|n| n.name.clone()).collect(),
             config: self.shown.clone(),
         }
+    }
+
+    pub(super) fn outbound(&self) -> Outbound {
+        if self.extra().network.udp { Outbound::Udp } else { Outbound::Tcp(Proxies::from_env()) }
     }
 
     pub(super) fn net(&self, opened: &Opened) -> NetConfig {

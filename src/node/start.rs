@@ -29,7 +29,7 @@ use starling_runtime::reactor::Reactor;
 use starling_runtime::tokens::TokenIssuer;
 use starling_runtime::trust::Trust;
 use starling_store::StoreError;
-use starling_transport::{Arrivals, Net, NetError};
+use starling_transport::{Arrivals, Net, NetError, carrier};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -97,7 +97,13 @@ impl Startup<'_> {
         let Opened { identity, members, .. } = opened;
         let bind = |config| {
             let _there = reactor.handle().enter();
-            Net::bind(config, identity.clone(), opened.roster.clone(), opened.roster.clone())
+            carrier::bind(
+                settings.outbound(),
+                config,
+                identity.clone(),
+                opened.roster.clone(),
+                opened.roster.clone(),
+            )
         };
         let mut net_config = settings.net(opened);
         let (net, incoming) = match bind(net_config.clone()) {
@@ -137,7 +143,7 @@ impl Startup<'_> {
     /// Makes the backend, and asks it for its nodes.
     pub async fn discover(&self, network: &Network) -> Result<Cluster, UpError> {
         let (settings, identity) = (self.settings, &self.opened.identity);
-        let kind = settings.backend.as_str();
+        let kind = settings.backend_name();
         let datasets = datasets::measure(&settings.datasets).await;
         let backend = backends::make(settings, identity.name(), &identity.mesh().to_string(), &datasets)
             .map_err(|e| UpError::Backend(kind, e))?;
@@ -236,12 +242,16 @@ impl Startup<'_> {
         Core { handle: core, replicas, .. }: &Core,
         energy: watch::Receiver<EnergyReport>,
     ) -> (CapacityReport, mpsc::Sender<BackendEvent>) {
-        let (settings, cancel, nodes) = (self.settings, self.cancel, found.nodes.clone());
+        let (settings, cancel, nodes) =
+            (self.settings, self.cancel, backends::reported_nodes(backend.kind(), &found.nodes));
         let (events, backend_events) = mpsc::channel(4_096);
         self.spawn_until_shutdown("mesh view", core.follow_view(mesh.view()));
         let mut labels = settings.labels.clone();
         // What a job may ask for without anybody's having said it here.
         labels.entry("scheduler".into()).or_insert_with(|| backend.kind().into());
+        if !settings.extra().network.udp {
+            labels.insert(starling_model::config::NO_UDP_LABEL.into(), "true".into());
+        }
         // Slurm's nodes run this binary too. Kubernetes names the architecture of each node.
         if backend.kind() != "kubernetes" {
             labels.entry(architecture::LABEL.into()).or_insert_with(|| architecture::own().into());
@@ -445,6 +455,9 @@ impl Startup<'_> {
             starling_control::secrets::keep_keys(loader).await;
         });
         self.spawn_until_shutdown("streams into jobs", ingress::serve_job_streams(ingress, router.clone()));
+        let api = starling_server::api::JobConnections::new(node.clone(), router.clone(), cancel.clone());
+        let connections = crate::connections::serve(&**backend, api, ingress.runtime().clone());
+        self.spawn_until_shutdown("connections between jobs", connections);
         let asked = (router, tokio::runtime::Handle::current());
         let services = (data.clone(), ingress.clone(), keyring.clone(), net.clone());
         let incoming = tasks::incoming(core.clone(), mesh.clone(), services, asked, incoming, cancel.clone());

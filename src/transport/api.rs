@@ -8,6 +8,7 @@ use starling_base::{PeerName, Span, StoreId};
 use starling_protocol::api::Flash;
 use starling_protocol::message::Message;
 
+use super::carrier::named;
 pub use super::stream::{RecvStream, SendStream};
 
 /// Largest head of a request.
@@ -220,18 +221,19 @@ pub enum NetError {
     Timeout(Span),
     /// The server is not of the mesh whose fingerprint the token holds.
     #[error(
-        "the peer at {0} belongs to a different mesh than the one that issued this token, or its trust root has been rotated since. Check the address, or run `starling token create` on that peer"
+        "the peer at {} belongs to a different mesh than the one that issued this token, or its trust root has been rotated since. Check the address, or run `starling token create` on that peer",
+        named(*.0)
     )]
     WrongMesh(SocketAddr),
     /// None of these addresses answered a handshake.
     #[error(
-        "no answer from {} over UDP within {}. Check that the peer is running at this address, and that firewalls allow UDP to its port",
+        "no answer from {} over UDP within {}. Check that the peer is running at this address, and that firewalls allow UDP to its port. If this site blocks UDP, set `udp = false` under `[network]` in the file that --config names",
         .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or "),
         .1
     )]
     NoAnswer(Vec<SocketAddr>, Span),
     /// A connection failed before anything was asked on it.
-    #[error("cannot connect to {0}: {1}")]
+    #[error("cannot connect to {}: {}", named(*.0), .1)]
     Handshake(SocketAddr, String),
     /// The link broke half way; it is not known what the other side did.
     #[error("the connection was lost: {0}")]

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::Connection;
+use starling_base::{PeerName, Span};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
+use super::carrier::named;
 use super::greet;
 use super::handshake::{self, HandshakeError};
 use super::pool::Due;
@@ -20,6 +22,8 @@ use super::wire::Hello;
 const ADDRESSES_MAX: usize = 32;
 /// Dials on demand at once. A command that asks every member of a large mesh waits for all of them.
 const DEMANDED_MAX: usize = 64;
+/// Short pauses cost a proxy at most four dials a second.
+const PAUSE_PER_MEMBER: Span = Span::millis(250);
 
 /// Runs until the peer stops.
 pub(super) async fn keep_links(shared: Arc<Shared>) {
@@ -62,7 +66,19 @@ async fn one(shared: Arc<Shared>, due: Due, slots: Arc<Semaphore>) {
         }
         debug!(peer = %due.peer, why, "dial failed");
     }
-    shared.pool.dialled(&due.peer, failed, |failures| pause(&shared, failures));
+    let longest = longest_pause(&shared, &due.peer).to_std();
+    shared.pool.dialled(&due.peer, failed, |failures| pause(&shared, failures).min(longest));
+}
+
+/// Nobody dials a peer without UDP, so its pauses prolong every outage. It keeps them short, except for the members that
+/// its proxy may never allow.
+fn longest_pause(shared: &Shared, peer: &PeerName) -> Span {
+    let pool = &shared.pool;
+    let was_linked = || pool.meter(peer, |meter| meter.sample(peer, false)).flatten().is_some();
+    if shared.socket.proxies().is_some() && (pool.connected().is_empty() || was_linked()) {
+        return PAUSE_PER_MEMBER.scale(pool.members().len().max(4) as u64, 1);
+    }
+    Span(u64::MAX)
 }
 
 /// None when there is a link.
@@ -91,7 +107,7 @@ async fn call(shared: &Arc<Shared>, due: &Due, slots: Arc<Semaphore>) -> Option<
             Ok(()) => return None,
             // A refusal says more than the silence of another address.
             Err(_) if trouble.contains(greet::REFUSES) => {}
-            Err(why) => trouble = format!("{address}: {why}"),
+            Err(why) => trouble = format!("{}: {why}", named(address)),
         }
     }
     shared.pool.link(&due.peer).is_none().then_some(trouble)
@@ -108,7 +124,7 @@ pub(super) async fn identify(shared: &Arc<Shared>, addresses: &[SocketAddr]) -> 
         match hello {
             Ok(hello) => return Ok(hello),
             Err(why) if addresses.len() == 1 => failures.push(why),
-            Err(why) => failures.push(format!("{address}: {why}")),
+            Err(why) => failures.push(format!("{}: {why}", named(address))),
         }
     }
     Err(failures.join("; "))
@@ -119,7 +135,13 @@ fn handshakes(
     addresses: &[SocketAddr],
 ) -> JoinSet<(SocketAddr, Result<Connection, HandshakeError>)> {
     let addresses = &addresses[..addresses.len().min(ADDRESSES_MAX)];
-    handshake::with_each(&shared.endpoint, &shared.client.load(), addresses, shared.config.hello_timeout)
+    handshake::with_each(
+        &shared.socket,
+        &shared.endpoint,
+        &shared.client.load(),
+        addresses,
+        shared.config.hello_timeout,
+    )
 }
 
 /// Doubles with every failure, and differs between peers so that they do not call in step.

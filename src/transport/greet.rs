@@ -16,7 +16,7 @@ use tracing::{debug, warn};
 use super::link::{Met, close};
 use super::shared::{GREETINGS_MAX, Shared};
 use super::wire::{FrameError, Greeting, HELLO_BYTES_MAX, Hello, read_frame, write_value};
-use super::{certs, join, tls, trust_channel};
+use super::{carrier, certs, join, tls, trust_channel};
 
 /// So begins why a dial failed, where the other side is of this mesh and takes no link from this peer: its words follow.
 pub const REFUSES: &str = "it refuses this peer: ";
@@ -100,10 +100,19 @@ pub(super) async fn accept(shared: Arc<Shared>) {
     }
 }
 
+async fn handshake(shared: &Shared, incoming: quinn::Incoming) -> std::io::Result<Connection> {
+    if !carrier::is_synthetic(incoming.remote_address()) {
+        return Ok(incoming.await?);
+    }
+    let mut config = tls::server_config(&shared.identity, &shared.config).map_err(std::io::Error::other)?;
+    config.transport_config(shared.socket.transport.clone());
+    Ok(incoming.accept_with(Arc::new(config))?.await?)
+}
+
 async fn greet(shared: &Arc<Shared>, incoming: quinn::Incoming) {
-    let address = incoming.remote_address();
+    let address = shared.socket.describe(incoming.remote_address());
     let limit = shared.config.hello_timeout.to_std();
-    let connection = match timeout(limit, async { incoming.accept()?.await }).await {
+    let connection = match timeout(limit, handshake(shared, incoming)).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
             debug!(%address, %error, "handshake failed");

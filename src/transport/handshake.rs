@@ -1,12 +1,14 @@
 //! Starts QUIC handshakes with all addresses of a peer, so that one that stays silent does not hold up the others.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use quinn::{ClientConfig, ConnectError, Connection, ConnectionError, Endpoint};
 use starling_base::Span;
 use starling_host::network::STAGGER;
 use tokio::task::JoinSet;
 
+use super::carrier::Socket;
 use super::certs;
 
 /// QUIC's error codes for TLS alerts.
@@ -38,6 +40,7 @@ pub(super) enum HandshakeError {
 /// Yields the handshakes as they end. Dropping the set abandons the rest. Only the caller goes on to the hello, one
 /// connection at a time, so two addresses of one peer never make two links.
 pub(super) fn with_each(
+    socket: &Arc<Socket>,
     endpoint: &Endpoint,
     config: &ClientConfig,
     addresses: &[SocketAddr],
@@ -45,14 +48,30 @@ pub(super) fn with_each(
 ) -> JoinSet<(SocketAddr, Result<Connection, HandshakeError>)> {
     let mut handshakes = JoinSet::new();
     for (turn, &address) in (0..).zip(addresses) {
-        let (endpoint, config) = (endpoint.clone(), config.clone());
+        let (socket, endpoint, config) = (socket.clone(), endpoint.clone(), config.clone());
         handshakes.spawn(async move {
             tokio::time::sleep(STAGGER * turn).await;
-            let done = tokio::time::timeout(limit.to_std(), with(&endpoint, config, address)).await;
-            (address, done.unwrap_or(Err(HandshakeError::Timeout(limit))))
+            (address, in_time(&socket, &endpoint, config, address, limit).await)
         });
     }
     handshakes
+}
+
+async fn in_time(
+    socket: &Arc<Socket>,
+    endpoint: &Endpoint,
+    mut config: ClientConfig,
+    mut address: SocketAddr,
+    limit: Span,
+) -> Result<Connection, HandshakeError> {
+    let mut late = HandshakeError::Timeout(limit);
+    if let Some(proxies) = socket.proxies() {
+        address =
+            socket.dial(address, proxies, limit).await.map_err(|e| HandshakeError::Other(e.to_string()))?;
+        config.transport_config(socket.transport.clone());
+        late = HandshakeError::Other(format!("TCP connects, but no packet came back within {limit}"));
+    }
+    tokio::time::timeout(limit.to_std(), with(endpoint, config, address)).await.unwrap_or(Err(late))
 }
 
 async fn with(

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, VarInt};
-use starling_base::Span;
+use starling_base::{Span, StoreId};
 use starling_protocol::codec::{self, Kind};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use super::api::{JOIN_ANSWER_BYTES_MAX, JOIN_BYTES_MAX, JoinHandler, NetError};
+use super::api::{JOIN_ANSWER_BYTES_MAX, JOIN_BYTES_MAX, JoinHandler, NetConfig, NetError};
+use super::carrier::{Outbound, Socket};
 use super::handshake::{self, HandshakeError};
 use super::link::close;
 use super::shared::{Shared, lock};
@@ -89,7 +90,8 @@ pub(super) async fn serve_at(
     count: impl Fn(bool),
 ) {
     let place = gate.handler().zip(gate.slots.try_acquire().ok());
-    let Some((handler, _slot)) = place.filter(|_| gate.admits(connection.remote_address().ip())) else {
+    let source = shared.socket.source(connection.remote_address());
+    let Some((handler, _slot)) = place.filter(|_| gate.admits(source)) else {
         count(false);
         return connection.close(VarInt::from_u32(close::REFUSED), b"");
     };
@@ -162,14 +164,26 @@ pub async fn join_call_from(
     expected: Expected,
     request: Vec<u8>,
 ) -> Result<(SocketAddr, Vec<u8>), NetError> {
+    join_call_over(Outbound::Udp, listen, addresses, expected, request).await
+}
+
+/// Like [`join_call_from`], with a choice of how packets are sent.
+pub async fn join_call_over(
+    outbound: Outbound,
+    listen: SocketAddr,
+    addresses: &[SocketAddr],
+    expected: Expected,
+    request: Vec<u8>,
+) -> Result<(SocketAddr, Vec<u8>), NetError> {
     if request.len() > JOIN_BYTES_MAX {
         return Err(NetError::TooLarge { what: "the join request", got: request.len(), max: JOIN_BYTES_MAX });
     }
     let addresses = addresses.to_vec();
     let call = async move {
-        let endpoint = Endpoint::client(listen).map_err(|e| NetError::Bind(listen, e))?;
-        let (address, connection) = connect(&endpoint, &addresses, expected).await?;
-        let asked = timeout(CALL_DEADLINE.to_std(), ask(&connection, &request)).await;
+        let (socket, endpoint) =
+            Socket::bind(outbound, &NetConfig::new(listen, StoreId::default(), 0), None)?;
+        let (address, connection) = connect(&socket, &endpoint, &addresses, expected).await?;
+        let asked = timeout(CALL_DEADLINE.to_std(), ask(address, &connection, &request)).await;
         endpoint.close(VarInt::from_u32(close::DONE), b"");
         let _late = timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
         Ok((address, asked.map_err(|_| NetError::Timeout(CALL_DEADLINE))??))
@@ -183,12 +197,13 @@ pub async fn join_call_from(
 }
 
 async fn connect(
+    socket: &Arc<Socket>,
     endpoint: &Endpoint,
     addresses: &[SocketAddr],
     expected: Expected,
 ) -> Result<(SocketAddr, Connection), NetError> {
     let config = tls::join_config(expected)?;
-    let mut handshakes = handshake::with_each(endpoint, &config, addresses, CALL_DEADLINE);
+    let mut handshakes = handshake::with_each(socket, endpoint, &config, addresses, CALL_DEADLINE);
     let mut failure = NetError::NoAnswer(addresses.to_vec(), CALL_DEADLINE);
     while let Some(Ok((address, connection))) = handshakes.join_next().await {
         match connection {
@@ -201,7 +216,11 @@ async fn connect(
     Err(failure)
 }
 
-pub(super) async fn ask(connection: &Connection, request: &[u8]) -> Result<Vec<u8>, NetError> {
+pub(super) async fn ask(
+    address: SocketAddr,
+    connection: &Connection,
+    request: &[u8],
+) -> Result<Vec<u8>, NetError> {
     let lost = |e: FrameError| NetError::Lost(e.to_string());
     let talk = async {
         let (mut send, mut recv) = connection.open_bi().await?;
@@ -215,7 +234,7 @@ pub(super) async fn ask(connection: &Connection, request: &[u8]) -> Result<Vec<u
             if close.error_code == VarInt::from_u32(close::REFUSED) =>
         {
             let why = "the peer accepts only a few joins at a time, so try again in a few seconds";
-            NetError::Handshake(connection.remote_address(), why.into())
+            NetError::Handshake(address, why.into())
         }
         _ => lost(e),
     })

@@ -12,11 +12,13 @@
 //! - failure detection: `failure` (probes of ring neighbours, and suspicions)
 //! - large meshes: `on_demand` (links that come and go with their use), `flood` (a flash over several hops)
 //! - end to end through a relay: `envelope` (frames), `relay_tls` and `stream` (requests)
+//! - sites without UDP: `carrier` (the same packets over TCP)
 //! - bulk data: `tcp` (TLS over TCP between members), `tunnel` (the fallback inside a link)
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod api;
+pub mod carrier;
 mod certs;
 mod counters;
 mod dial;

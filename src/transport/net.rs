@@ -22,6 +22,7 @@ use super::api::{
     Admission, Directory, GOSSIP_BYTES_MAX, HEAD_BYTES_MAX, Incoming, JoinHandler, NetConfig, NetError,
     RecvStream, SendStream,
 };
+use super::carrier::{Outbound, Socket};
 use super::identity::{Identity, Issued};
 use super::inbox::Arrivals;
 use super::link::{BATCH_BYTES_MAX, Item, Lane, close};
@@ -48,16 +49,25 @@ impl Net {
         admission: Arc<dyn Admission>,
         directory: Arc<dyn Directory>,
     ) -> Result<(Self, Arrivals), NetError> {
+        Self::bind_with(Outbound::Udp, config, identity, admission, directory)
+    }
+
+    pub(super) fn bind_with(
+        outbound: Outbound,
+        config: NetConfig,
+        identity: Arc<Identity>,
+        admission: Arc<dyn Admission>,
+        directory: Arc<dyn Directory>,
+    ) -> Result<(Self, Arrivals), NetError> {
         let server = tls::server_config(&identity, &config)?;
         let client = tls::client_config(&identity, &config)?;
-        let failed = |e| NetError::Bind(config.listen, e);
-        let endpoint = quinn::Endpoint::server(server, config.listen).map_err(failed)?;
-        let address = endpoint.local_addr().map_err(failed)?;
+        let (socket, endpoint) = Socket::bind(outbound, &config, Some(server))?;
+        let address = socket.address;
         let mut seed = [0; 8];
         let random = ring::rand::SystemRandom::new().fill(&mut seed);
         random.map_err(|_| NetError::Config("the operating system provides no random numbers".into()))?;
         let seed = u64::from_be_bytes(seed);
-        let parts = Parts { config, identity, admission, directory, endpoint, client, seed };
+        let parts = Parts { config, identity, admission, directory, socket, endpoint, client, seed };
         let (shared, incoming) = Shared::new(parts);
         let tracker = &shared.tracker;
         tracker.spawn(essential("incoming links", greet::accept(shared.clone())));
@@ -369,5 +379,6 @@ impl Net {
         self.shared.tracker.close();
         let _late = timeout_at(deadline, self.shared.tracker.wait()).await;
         let _late = timeout_at(deadline, self.shared.endpoint.wait_idle()).await;
+        self.shared.socket.close_carriers();
     }
 }

@@ -17,6 +17,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, info, warn};
 
 use super::api::{Admission, Directory, NetConfig, NetError};
+use super::carrier::Socket;
 use super::counters::Counters;
 use super::envelope::Envelopes;
 use super::failure::{Detection, EXTRA_LIVENESS};
@@ -55,6 +56,7 @@ pub(super) struct Shared {
     pub admission: Arc<dyn Admission>,
     pub directory: Arc<dyn Directory>,
     pub endpoint: quinn::Endpoint,
+    pub socket: Arc<Socket>,
     pub client: ArcSwap<quinn::ClientConfig>,
     pub pool: Pool,
     pub inbox: Inbox,
@@ -83,6 +85,7 @@ pub(super) struct Parts {
     pub admission: Arc<dyn Admission>,
     pub directory: Arc<dyn Directory>,
     pub endpoint: quinn::Endpoint,
+    pub socket: Arc<Socket>,
     pub client: quinn::ClientConfig,
     pub seed: u64,
 }
@@ -99,6 +102,7 @@ impl Shared {
             admission: parts.admission,
             directory: parts.directory,
             endpoint: parts.endpoint,
+            socket: parts.socket,
             client: ArcSwap::from_pointee(parts.client),
             counters: Counters::default(),
             flash_delay: Histogram::new([
@@ -252,7 +256,8 @@ impl Shared {
         })?;
         tls::widen(&connection);
         self.counters.links_up.add(1);
-        info!(peer = %link.peer, address = %connection.remote_address(), dialled = link.dialled, "link up");
+        let address = self.socket.describe(connection.remote_address());
+        info!(peer = %link.peer, %address, dialled = link.dialled, "link up");
         for old in taken.outdated {
             old.close(close::RETIRED, "an older start of this peer");
         }

@@ -19,6 +19,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
+use super::carrier::{self, FarEnd};
 use super::{Net, certs, tls};
 
 /// A protocol's name with padding, and its name without, which is all that older peers know.
@@ -38,6 +39,7 @@ const READ_BUFFER_BYTES: usize = 128 << 10;
 
 /// A TCP connection whose other end is a proven member.
 pub type MemberStream = TlsStream<BufReader<TcpStream>>;
+type Accepted = tokio_rustls::server::TlsStream<BufReader<TcpStream>>;
 
 fn refused(why: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why.to_string())
@@ -82,31 +84,44 @@ impl Net {
 
     /// Authenticates an incoming connection, and returns the member that made it.
     pub async fn accept_tcp(&self, stream: TcpStream) -> io::Result<(PeerName, MemberStream)> {
+        self.in_time(async { self.accept_member(self.secure(stream, None).await?).await }).await
+    }
+
+    pub(super) async fn accept_any(&self, stream: TcpStream) -> io::Result<Option<(PeerName, MemberStream)>> {
         self.in_time(async {
-            let identity = self.identity();
-            let mut config = tls::server_for_members(identity).map_err(refused)?;
-            config.alpn_protocols = DATA.into_iter().chain(SERVICES).map(Vec::from).collect();
-            stream.set_nodelay(true)?;
-            let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
-            let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
-            let session = stream.get_ref().1;
-            let (binding, padding) = (binding(session)?, padding(session));
-            let certificate = session.peer_certificates().and_then(<[_]>::first);
-            let proven =
-                identity.prove(certificate.ok_or_else(|| refused("no certificate"))?).map_err(refused)?;
-            let mut store = StoreId::default();
-            stream.read_exact(&mut store.0).await?;
-            self.admit(&proven, &store)?;
-            let named = identity.issued().named;
-            let length = u16::try_from(named.len()).map_err(refused)?.to_be_bytes();
-            let signature = identity.sign_bytes(CONTEXT, &binding);
-            send(&mut stream, &[&self.shared.config.store.0[..], &signature, &length, &named].concat())
-                .await?;
-            stream.read_exact(&mut vec![0; padding.len()]).await?;
-            send(&mut stream, padding).await?;
-            Ok((proven.name, stream.into()))
+            let stream = self.secure(stream, Some(carrier::ALPN)).await?;
+            if speaks(stream.get_ref().1, &[carrier::ALPN]) {
+                return carrier::take(&self.shared, stream.into()).await.map(|()| None);
+            }
+            self.accept_member(stream).await.map(Some)
         })
         .await
+    }
+
+    async fn secure(&self, stream: TcpStream, also: Option<&'static [u8]>) -> io::Result<Accepted> {
+        let mut config = tls::server_for_members(self.identity()).map_err(refused)?;
+        config.alpn_protocols = DATA.into_iter().chain(SERVICES).chain(also).map(Vec::from).collect();
+        stream.set_nodelay(true)?;
+        TlsAcceptor::from(Arc::new(config)).accept(BufReader::with_capacity(READ_BUFFER_BYTES, stream)).await
+    }
+
+    async fn accept_member(&self, mut stream: Accepted) -> io::Result<(PeerName, MemberStream)> {
+        let identity = self.identity();
+        let session = stream.get_ref().1;
+        let (binding, padding) = (binding(session)?, padding(session));
+        let certificate = session.peer_certificates().and_then(<[_]>::first);
+        let proven =
+            identity.prove(certificate.ok_or_else(|| refused("no certificate"))?).map_err(refused)?;
+        let mut store = StoreId::default();
+        stream.read_exact(&mut store.0).await?;
+        self.admit(&proven, &store)?;
+        let named = identity.issued().named;
+        let length = u16::try_from(named.len()).map_err(refused)?.to_be_bytes();
+        let signature = identity.sign_bytes(CONTEXT, &binding);
+        send(&mut stream, &[&self.shared.config.store.0[..], &signature, &length, &named].concat()).await?;
+        stream.read_exact(&mut vec![0; padding.len()]).await?;
+        send(&mut stream, padding).await?;
+        Ok((proven.name, stream.into()))
     }
 
     /// Connects to a member. All of its addresses are tried at once, because a firewall that drops
@@ -121,6 +136,10 @@ impl Net {
     }
 
     async fn connect_tcp_with(&self, peer: &PeerName, protocol: Protocol) -> io::Result<MemberStream> {
+        // Its firewall would make the caller wait for nothing.
+        if let Some(FarEnd::Accepted { proxied: true, .. }) = carrier::far_end(self, peer) {
+            return Err(io::Error::other("it is behind a proxy"));
+        }
         let mut tries = JoinSet::new();
         for address in self.addresses(peer).into_iter().filter(|_| !self.shared.pool.blocked(peer)) {
             let (net, peer) = (self.clone(), peer.clone());
@@ -154,7 +173,7 @@ impl Net {
     ) -> io::Result<MemberStream> {
         let mut config = tls::client_for_members(self.identity()).map_err(refused)?;
         config.alpn_protocols = protocol.map(Vec::from).into();
-        let stream = TcpStream::connect(address).await?;
+        let stream = self.shared.socket.connect_tcp(address).await?;
         stream.set_nodelay(true)?;
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let host = ServerName::try_from(certs::DNS_NAME).map_err(refused)?;
@@ -173,7 +192,7 @@ impl Net {
         stream.read_exact(&mut named).await?;
         let proven = self.identity().prove(&CertificateDer::from(named)).map_err(refused)?;
         if proven.name != *peer || !proven.key.verify_bytes(CONTEXT, &binding, &signature) {
-            return Err(refused(format!("another peer answers at {address}")));
+            return Err(refused(format!("another peer answers at {}", carrier::named(address))));
         }
         self.admit(&proven, &store)?;
         stream.read_exact(&mut vec![0; padding.len()]).await?;

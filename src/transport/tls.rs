@@ -154,7 +154,7 @@ pub(super) fn server_config(
     let mut quic =
         quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).map_err(failed)?));
     quic.migration(false).max_incoming(256).incoming_buffer_size_total(4 << 20);
-    quic.transport_config(transport(config)?);
+    quic.transport_config(Arc::new(transport(config)?));
     Ok(quic)
 }
 
@@ -165,7 +165,7 @@ pub(super) fn client_config(
 ) -> Result<quinn::ClientConfig, NetError> {
     let mut tls = client_for_members(identity)?;
     tls.alpn_protocols = vec![ALPN_MESH.to_vec()];
-    finish_client(tls, transport(config)?)
+    finish_client(tls, Arc::new(transport(config)?))
 }
 
 /// What QUIC and TCP share of that, which is all but the protocols.
@@ -184,15 +184,20 @@ pub(super) fn client_for_members(identity: &Identity) -> Result<rustls::ClientCo
 
 /// The calling side of a stranger that knows the mesh by its fingerprint only.
 pub(super) fn join_config(expected: Expected) -> Result<quinn::ClientConfig, NetError> {
-    without_certificate(Pinned::Root(expected), ALPN_JOIN)
+    finish_client(without_certificate(Pinned::Root(expected), ALPN_JOIN)?, Arc::default())
 }
 
 /// The calling side of a member that knows the other side by its key only.
 pub(super) fn trust_config(keys: Vec<PublicKey>) -> Result<quinn::ClientConfig, NetError> {
-    without_certificate(Pinned::Keys(keys), ALPN_TRUST)
+    finish_client(without_certificate(Pinned::Keys(keys), ALPN_TRUST)?, Arc::default())
 }
 
-fn without_certificate(pinned: Pinned, protocol: &[u8]) -> Result<quinn::ClientConfig, NetError> {
+/// The calling side of a carrier. Its TLS only selects the protocol and passes proxies.
+pub(super) fn carrier_config() -> Result<rustls::ClientConfig, NetError> {
+    without_certificate(Pinned::LeftToQuic, super::carrier::ALPN)
+}
+
+fn without_certificate(pinned: Pinned, protocol: &[u8]) -> Result<rustls::ClientConfig, NetError> {
     let mut tls = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(failed)?
@@ -201,7 +206,7 @@ fn without_certificate(pinned: Pinned, protocol: &[u8]) -> Result<quinn::ClientC
         .with_no_client_auth();
     tls.alpn_protocols = vec![protocol.to_vec()];
     tls.resumption = rustls::client::Resumption::disabled();
-    finish_client(tls, Arc::new(TransportConfig::default()))
+    Ok(tls)
 }
 
 fn finish_client(
@@ -214,7 +219,7 @@ fn finish_client(
 }
 
 /// Tight until the hello: one stream and little room; [`widen`] opens it.
-fn transport(config: &NetConfig) -> Result<Arc<TransportConfig>, NetError> {
+pub(super) fn transport(config: &NetConfig) -> Result<TransportConfig, NetError> {
     // Most of what is sent is answered within a moment: the answer carries the acknowledgement along.
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(VarInt::from_u32(ACKNOWLEDGED_AT_ONCE));
@@ -230,7 +235,7 @@ fn transport(config: &NetConfig) -> Result<Arc<TransportConfig>, NetError> {
         .stream_receive_window(VarInt::from_u32(4 << 20))
         .send_window(16 << 20)
         .datagram_receive_buffer_size(None);
-    Ok(Arc::new(transport))
+    Ok(transport)
 }
 
 /// After the hello: room for every lane and for requests.
@@ -262,6 +267,8 @@ enum Pinned {
     Root(Expected),
     /// One that has one of these keys, whatever else its certificate says.
     Keys(Vec<PublicKey>),
+    /// Any, because the session carries only QUIC packets, whose own handshake checks the server.
+    LeftToQuic,
 }
 
 impl ServerCertVerifier for Pinned {
@@ -276,6 +283,7 @@ impl ServerCertVerifier for Pinned {
         let unknown = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
         let expected = match self {
             Self::Root(expected) => expected,
+            Self::LeftToQuic => return Ok(ServerCertVerified::assertion()),
             Self::Keys(keys) => {
                 let known = certs::key_in(end_entity).is_some_and(|key| keys.contains(&key));
                 return known.then(ServerCertVerified::assertion).ok_or(unknown);

@@ -109,13 +109,19 @@ impl Net {
     ) -> Result<Vec<u8>, NetError> {
         let (addresses, limit) =
             (&addresses[..addresses.len().min(ADDRESSES_MAX)], self.shared.config.hello_timeout);
-        let mut handshakes =
-            handshake::with_each(&self.shared.endpoint, &tls::trust_config(keys)?, addresses, limit);
+        let mut handshakes = handshake::with_each(
+            &self.shared.socket,
+            &self.shared.endpoint,
+            &tls::trust_config(keys)?,
+            addresses,
+            limit,
+        );
         let mut failure = NetError::NoAnswer(addresses.to_vec(), limit);
         while let Some(Ok((address, connection))) = handshakes.join_next().await {
             match connection {
                 Ok(connection) => {
-                    let answer = timeout(ANSWER_WITHIN.to_std(), join::ask(&connection, question)).await;
+                    let answer =
+                        timeout(ANSWER_WITHIN.to_std(), join::ask(address, &connection, question)).await;
                     connection.close(VarInt::from_u32(close::DONE), b"");
                     return answer.map_err(|_| NetError::Timeout(ANSWER_WITHIN))?;
                 }

@@ -40,6 +40,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         renew(&shared, now, &mut renew_after).await;
         shared.review_links();
         on_demand::release_unused(&shared);
+        close_uncarried(&shared);
         for link in shared.pool.all_links().into_iter().filter(|link| link.expired(now.0)) {
             warn!(peer = %link.peer, "closed the connection to a peer whose certificate has expired");
             link.close(close::EXPIRED, "the certificate has expired");
@@ -49,6 +50,18 @@ pub(super) async fn run(shared: Arc<Shared>) {
                 meter.read(link, now);
             }
         });
+    }
+}
+
+/// Closes the links whose carrier could not be replaced, so that they are dialled again before they time out.
+fn close_uncarried(shared: &Shared) {
+    if shared.socket.proxies().is_none() {
+        return;
+    }
+    for link in shared.pool.all_links() {
+        if link.dialled && shared.socket.far_end(link.connection.remote_address()).is_none() {
+            link.close(close::DONE, "its TCP connection has ended");
+        }
     }
 }
 

@@ -3,8 +3,10 @@
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
 pub mod absence;
+pub mod agents;
 pub mod bench;
 pub mod cluster;
+pub mod connected;
 pub mod cordoned;
 pub mod inside;
 pub mod interrupted;
@@ -13,6 +15,7 @@ pub mod peers;
 pub mod process;
 pub mod project;
 pub mod provider;
+pub mod proxied;
 pub mod registry;
 pub mod resuming;
 pub mod round_trip;

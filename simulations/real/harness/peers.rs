@@ -45,13 +45,25 @@ impl Peer {
         settings: &str,
         join: Option<&Peer>,
     ) -> Self {
+        Self::start_at("127.0.0.1:0", program, folder, name, settings, join.map(|at| at.token_at(&at.listen)))
+    }
+
+    /// The value of `--join` for a peer that reaches this one at `address`.
+    pub fn token_at(&self, address: &str) -> String {
+        let token = cli(&self.state, &["token", "create", "--json"]).ok().json();
+        format!("{}@{address}", token["token"].as_str().expect("a token"))
+    }
+
+    pub(crate) fn start_at(
+        listen: &str,
+        program: Program,
+        folder: &Path,
+        name: &'static str,
+        settings: &str,
+        join: Option<String>,
+    ) -> Self {
         let process = Process::at(folder.join(name));
-        let mut peer =
-            Self { name, listen: "127.0.0.1:0".into(), settings: settings.into(), program, process };
-        let join = join.map(|other| {
-            let token = cli(&other.state, &["token", "create", "--json"]).ok().json();
-            format!("{}@{}", token["token"].as_str().expect("a token"), other.listen)
-        });
+        let mut peer = Self { name, listen: listen.into(), settings: settings.into(), program, process };
         peer.spawn(join.as_deref());
         peer.listen = peer.get("/v1/peer")["listen"].as_str().expect("an address").to_owned();
         peer

@@ -8,6 +8,7 @@ use starling::base::Span;
 use starling::transport::Identity;
 
 use super::as_user::add_user;
+use super::harness::process::Process;
 use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan};
 use super::secret_jobs::{SCRIPT, is_masked, set_both};
@@ -23,7 +24,7 @@ fn member(state: &Path, name: &str, field: &str) -> Value {
     found.map_or(Value::Null, |member| member[field].clone())
 }
 
-fn finding(state: &Path, about: &str, words: &str) {
+pub fn finding(state: &Path, about: &str, words: &str) {
     until(&format!("the doctor says {words:?}"), || {
         let findings = get(state, "/v1/doctor")?["findings"].clone();
         let fits =
@@ -40,14 +41,13 @@ fn has_key(peer: &PeerProcess) -> bool {
     peer.state.join("identity/ca.key").exists()
 }
 
-fn certificate_until(peer: &PeerProcess) -> u64 {
+pub fn certificate_until(peer: &Process) -> u64 {
     peer.get("/v1/peer")["certificate_until_ms"].as_u64().expect("a time")
 }
 
 /// Gives a stopped peer a certificate that lives a few seconds, which no configuration allows. Returns its end.
-fn shorten_certificate(issuer: &PeerProcess, peer: &PeerProcess, lifetime: Span) -> u64 {
-    let open =
-        |peer: &PeerProcess| Identity::open(&peer.state.join("identity"), lifetime).expect("an identity");
+pub fn shorten_certificate(issuer: &Process, peer: &Process, lifetime: Span) -> u64 {
+    let open = |peer: &Process| Identity::open(&peer.state.join("identity"), lifetime).expect("an identity");
     let own = open(peer);
     own.install(open(issuer).sign(&own.public(), own.name()).expect("signed")).expect("installed");
     own.validity().1.0

@@ -229,6 +229,35 @@ pub struct LinkList {
     pub links: Vec<LinkDocument>,
 }
 
+/// What carries the packets of a direct link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum LinkCarrier {
+    /// Datagrams.
+    Udp,
+    /// A TCP connection, because one of the peers has no UDP.
+    Tcp,
+}
+
+/// One direction of a network link between two peers.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "LinkDocument")]
+pub struct LinkDetails {
+    /// The measurements.
+    #[serde(flatten)]
+    pub link: LinkDocument,
+    /// What carries the link. It is null if the link is relayed, or if one of its peers has not reported yet.
+    pub carrier: Option<LinkCarrier>,
+}
+
+/// The network links between peers.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "LinkList")]
+pub struct LinkDetailsList {
+    /// Both directions of every measured pair of peers that are both alive.
+    pub links: Vec<LinkDetails>,
+}
+
 /// A pool, region or cluster in the capacity tree.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ViewNode {

@@ -22,8 +22,14 @@ pub struct ExtraConfig {
     pub jobs: JobsConfig,
     /// The `[node_pools.NAME]` sections.
     pub node_pools: std::collections::BTreeMap<String, super::NodePool>,
+    /// The `[machines]` section. If it is present, agents run the jobs in place of the local backend.
+    pub machines: Option<super::MachinesConfig>,
     /// The `[native_queue]` section.
     pub native_queue: super::NativeQueueConfig,
+    /// The `[network]` section.
+    pub network: super::NetworkConfig,
+    /// The `[services]` section.
+    pub services: super::ServicesConfig,
 }
 
 /// What the cluster gives every job, whatever its backend.
@@ -72,7 +78,10 @@ impl ExtraConfig {
             "\n{}",
             table([
                 ("jobs", self.jobs.written()),
+                ("services", self.services.written()),
+                ("machines", self.machines.written()),
                 ("node_pools", super::write::some(&self.node_pools)),
+                ("network", self.network.written()),
                 ("native_queue", self.native_queue.written())
             ])
         )
@@ -80,7 +89,10 @@ impl ExtraConfig {
 
     pub(super) fn read(&mut self, fields: &mut Fields, m: &mut Mistakes) {
         set(&mut self.node_pools, fields.take("node_pools", m).map(|f| super::node_pools::read(f, m)));
+        self.machines = super::MachinesConfig::read(fields, m);
         self.native_queue.read(fields, m);
+        self.network.read(fields, m);
+        self.services.read(fields, m);
         if let Some(mut t) = fields.take("jobs", m).and_then(|field| Fields::of(field, m)) {
             set(&mut self.jobs.stable_paths, t.take("stable_paths", m).and_then(|f| f.flag(m)));
             self.jobs.cache_path = t.take("cache_path", m).and_then(|f| path(f, m));

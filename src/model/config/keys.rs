@@ -60,18 +60,21 @@ settings! {
         registries: "table | | | how images are resolved and pulled; see [`registries`](#registries)",
         placement(placement(c)): "table of tables | | | the weights of the placement policies",
         nodes(some(&nodes(c))): "tables `[[nodes]]` | at most 256 groups, 4096 nodes | this machine's hardware | virtual nodes, offered in place of this machine's real hardware",
-        backend(c.backend.as_str()): "word | `local`, `slurm`, `kubernetes` | `local` | what runs the jobs: this machine, [Slurm](../how-to/slurm.md) or [Kubernetes](../how-to/kubernetes.md)",
+        backend(c.backend.as_str()): "word | `local`, `machines`, `slurm`, `kubernetes` | `local` | what runs the jobs: this machine, [plain servers](../how-to/servers.md), [Slurm](../how-to/slurm.md) or [Kubernetes](../how-to/kubernetes.md)",
         replicas: "number | 1, 3, 5 | 3 | the number of replicas (\"homes\") of each new record",
         witness: "true or false | | `false` | makes the peer store records and run no jobs",
         limits: "table | | | limits on jobs, logs and retention",
         jobs(None::<JobsConfig>): "table | | | the paths and the download cache that jobs get",
+        machines(None::<MachinesConfig>): "table | | | where agents reach this peer",
         native_queue(None::<NativeQueueConfig>): "table | | | how many jobs wait in Slurm's or Kubernetes' own queue",
+        network(None::<NetworkConfig>): "table | | | how the links to other peers are carried",
         node_pools(None::<NodePool>): "tables | at most 32 pools, 4096 nodes | none | Kubernetes nodes that an autoscaler can add",
         node_cache: "table | | | where nodes keep datasets on their own disks",
         data: "table | | | how the files of jobs are stored and moved",
         bandwidth: "table | | | quotas on the files that travel between peers",
         history: "table | | | how events, the audit log and usage age",
         ingress: "table | | | where requests for inference services are taken",
+        services(None::<ServicesConfig>): "table | | | the host names of inference services, and whether they may be public",
         health: "table | | | how bad nodes are found",
         sampling: "table | | | how attempts are measured",
         schedule: "table | | | queue order, backfill and preemption",
@@ -174,11 +177,18 @@ settings! {
         extend_grace: "boolean | | true, unless `timing.grace` is set | whether jobs that are submitted here without a grace period get a [longer one](../explanation/guarantees.md#when-a-peer-is-absent) while they run",
         enforce_requests: "true or false | | `false` | on the local backend, holds jobs to the [CPUs and memory](machines.md#cpu-and-memory-limits) that they ask for",
         container_options: "text or list | at most 64 | none | on the local backend, [further options](containers.md#add-options) for `podman run` or `docker run`, such as `--ipc=host`",
-        interactive: "true or false | | `true` | whether users may [enter the jobs](../how-to/enter-a-job.md) that run at this cluster, with `exec`, `ssh`, `port-forward`, `shell` and `get`",
+        interactive: "true or false | | `true` | whether users may [enter the jobs](../how-to/enter-a-job.md) that run at this cluster, with `exec`, `ssh`, `port-forward`, `shell` and `get`, and whether `connect` works from and to them",
+    }
+    MACHINES "machines" for c: MachinesConfig {
+        listen: "IP address:port, TCP | | `0.0.0.0:7422` | where agents and their supervisors connect; port 0 picks a free port and reuses it after a restart",
+        host: "[address](#addresses) | | this machine's IP address | the name or address that `starling node token` prints",
     }
     NATIVE_QUEUE "native_queue" for c: NativeQueueConfig {
         allocations: "number | 0 to 1000 | 64 | the most queued allocations of this peer; 0 turns them off",
         per_tenant: "number | 1 to 1000 | 16 | the most that one tenant has",
+    }
+    NETWORK "network" for c: NetworkConfig {
+        udp: "true or false | | `true` | with `false`, this peer [carries its links over outbound TCP](../how-to/sites-without-udp.md), through the proxy in `HTTPS_PROXY` if there is one",
     }
     NODE_POOLS "node_pools.NAME" for c: NodePool {
         label(format!("{}={}", c.label.0, c.label.1)): "text | `key=value` | required | the node label that selects the pool",
@@ -204,8 +214,8 @@ settings! {
         output_files: "number | 1 to 1000000 | 100000 | the most files and symlinks among those outputs; named outputs and kept folders may reach `checkpoint_files` if that is larger",
         cache_bytes: "size | up to 1 PiB | a quarter of the disk, at least 10 GiB | the size of the cache, which holds datasets fetched for jobs and files that no job needs any more; the least recently used are evicted first",
         cache_time: "duration | 1 s to 1 year | 7 days | how long cached files are kept after their last use; they go sooner if the disk is nearly full",
-        tcp: "true or false | | `true` | whether this peer listens and connects on TCP for files and for inference requests between peers; with `false` they use the slower UDP links",
-        udp_rate: "size per second | 64 KiB to 1 GiB | 16 MiB | the peer's total rate for file transfers over UDP, which is used when TCP cannot connect",
+        tcp: "true or false | | `true` | whether this peer listens and connects on TCP for files and for inference requests between peers; with `false` they use the slower UDP links, and peers without UDP cannot connect to this one",
+        udp_rate: "size per second | 64 KiB to 1 GiB | 16 MiB | the peer's total rate for file transfers inside its links, which are used when a transfer cannot open a TCP connection of its own",
         key_file: "absolute path | 32 to 4,096 bytes | none | a file of random bytes, under which stored files are [encrypted](data.md#encryption-at-rest); the peer does not start if it has encrypted files and this is not their key",
     }
     BANDWIDTH "bandwidth" for c: BandwidthConfig {
@@ -228,6 +238,10 @@ settings! {
         key: "absolute path | | the file of `certificate` | the certificate's private key in PEM",
         connections: "number | 1 to 1000000 | 16384 | the most connections of callers at once; the [limit on open files](ingress.md#limits) may lower it",
         buffer_bytes: "size | 1 KiB to 64 GiB | 256 MiB | the memory for the bodies of all requests that have no response yet",
+    }
+    SERVICES "services" for c: ServicesConfig {
+        domain: "host name | | none | the service NAME is also reached at [`NAME.DOMAIN`](ingress.md#addresses), which browsers need; use the names below it for nothing else",
+        allow_public: "true or false | | `false` | whether services with `public: true` need no key at this peer",
     }
     HEALTH "health" for c: HealthConfig {
         command: "text | at most 4096 bytes | none | a line for `/bin/sh` that checks the node `$STARLING_NODE`, run on the peer's machine",

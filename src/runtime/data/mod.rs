@@ -110,6 +110,11 @@ impl Drop for DataThreads {
     }
 }
 
+/// The endpoint that a data service uses. As a method, this would become part of the public API.
+pub fn net_of(service: &DataService) -> &Net {
+    &service.0.routes.net
+}
+
 impl DataService {
     /// Opens the store and starts the threads. It does not [`listen`](Self::listen) yet. Blocks.
     pub fn start(parts: DataParts) -> Result<(Self, DataThreads)> {

@@ -9,7 +9,7 @@ use starling_base::{PeerName, TreeId};
 use starling_data::Remote;
 use starling_host::supervisor::essential;
 use starling_model::flow::{Class, Flow};
-use starling_transport::{MemberStream, Net, Tunnels};
+use starling_transport::{MemberStream, Net, Tunnels, carrier};
 use tokio::io::DuplexStream;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -26,6 +26,9 @@ const RETRY_TCP_AFTER: Duration = Duration::from_secs(60);
 /// A fetch replaces its first TCP connection after this much silence. The new one tests the path, in time for a submit
 /// that waits a minute. It has the usual patience, because the holder may only be slow.
 const FIRST_STALL: Duration = Duration::from_secs(20);
+/// If a fetch of a peer without UDP needs a new connection sooner than this, its proxy may drop each one before a chunk
+/// has passed. It then takes a tunnel, because the link outlives such drops.
+const SHORT_LIVED: Duration = Duration::from_secs(60);
 
 type Stream = Either<MemberStream, DuplexStream>;
 
@@ -123,8 +126,13 @@ impl Routes {
         first_stall: Option<Duration>,
     ) -> Remote {
         let (routes, peer, stall) = (self.clone(), peer.clone(), Mutex::new(first_stall));
+        let (may_be_dropped, opened) =
+            (first_stall.is_some() && !carrier::uses_udp(&self.net), Mutex::new(None));
         Remote::new(move || {
-            let connect = routes.clone().connect_for(transfer.clone(), peer.clone(), lock(&stall).take());
+            let before = lock(&opened).replace(Instant::now());
+            let tcp = routes.tcp && !(may_be_dropped && before.is_some_and(|at| at.elapsed() < SHORT_LIVED));
+            let connect =
+                routes.clone().connect_for(transfer.clone(), peer.clone(), tcp, lock(&stall).take());
             let connecting = AbortOnDropHandle::new(routes.runtime.spawn(connect));
             async { connecting.await? }
         })
@@ -151,9 +159,10 @@ impl Routes {
         self: Arc<Self>,
         transfer: Arc<Transfer>,
         peer: PeerName,
+        tcp: bool,
         stall: Option<Duration>,
     ) -> io::Result<Paced<Stream>> {
-        let (stream, path) = self.connect(&transfer, peer.clone()).await?;
+        let (stream, path) = self.connect(&transfer, peer.clone(), tcp).await?;
         let flow = lock(&transfer.state).leading.clone();
         let mut paced = self.bandwidth.connected(stream, &peer, path, &flow).await?;
         if let Some(limit) = stall.filter(|_| paced.connection.path == Path::Tcp) {
@@ -168,9 +177,14 @@ impl Routes {
         Ok(paced)
     }
 
-    async fn connect(self: &Arc<Self>, transfer: &Transfer, peer: PeerName) -> io::Result<(Stream, Path)> {
+    async fn connect(
+        self: &Arc<Self>,
+        transfer: &Transfer,
+        peer: PeerName,
+        tcp: bool,
+    ) -> io::Result<(Stream, Path)> {
         let mut tcp_failure = None;
-        if self.tcp && !self.is_tunnelled(&peer) {
+        if tcp && !self.is_tunnelled(&peer) {
             match self.connect_tcp(&peer).await {
                 Ok(stream) => {
                     self.metrics.tcp_connections.inc();
@@ -188,7 +202,9 @@ impl Routes {
         match (opened, tcp_failure) {
             (Ok((stream, relay)), tcp_failure) => {
                 if let Some(why) = tcp_failure {
-                    tracing::warn!(%peer, "transferring files over the slower UDP connection, because TCP fails: {why}");
+                    if carrier::uses_udp(&self.net) && carrier::far_end(&self.net, &peer).is_none() {
+                        tracing::warn!(%peer, "transferring files over the slower UDP connection, because TCP fails: {why}");
+                    }
                     lock(&self.tunnelled).insert(peer, Instant::now());
                 }
                 self.metrics.udp_connections.inc();
@@ -220,7 +236,10 @@ impl Routes {
     async fn connect_tcp(&self, peer: &PeerName) -> Result<MemberStream, String> {
         let stream =
             self.net.connect_tcp(peer).await.map_err(|error| match self.net.addresses(peer).first() {
-                Some(address) => format!("port {} of {} ({error})", address.port(), address.ip()),
+                Some(address) => {
+                    let address = carrier::named(*address);
+                    format!("port {} of {} ({error})", address.port().unwrap_or_default(), address.host())
+                }
                 None => error.to_string(),
             })?;
         lock(&self.tunnelled).remove(peer);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use starling_base::PeerName;
 use starling_data::{Error, ErrorKind, Limits, Route, Store};
-use starling_transport::{RecvStream, SendStream, carries_services};
+use starling_transport::{RecvStream, SendStream, carrier, carries_services};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Semaphore;
@@ -76,7 +76,9 @@ impl Server {
         let bound = bind().map_err(|error| format!("cannot listen on TCP {address}: {error}"));
         let before = std::mem::replace(&mut *lock(&self.listen_failure), bound.as_ref().err().cloned());
         if let (Err(why), None) = (&bound, before) {
-            warn!("{why}. Other peers fetch files over the slower UDP links until the port is free");
+            warn!(
+                "{why}. Other peers fetch files over the slower UDP links until the port is free, and those without UDP cannot connect"
+            );
         }
         bound.ok()
     }
@@ -92,8 +94,9 @@ impl Server {
             let Ok(handshake) = handshakes.clone().try_acquire_owned() else { continue };
             let server = self.clone();
             tokio::spawn(async move {
-                let (peer, stream) = match server.routes.net.accept_tcp(stream).await {
-                    Ok(accepted) => accepted,
+                let (peer, stream) = match carrier::accept_tcp(&server.routes.net, stream).await {
+                    Ok(Some(accepted)) => accepted,
+                    Ok(None) => return,
                     Err(error) => return debug!(%address, %error, "a data connection was refused"),
                 };
                 if carries_services(&stream) {

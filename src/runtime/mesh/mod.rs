@@ -30,7 +30,7 @@ use starling_host::supervisor::essential;
 use starling_model::regions::FULL_MESH_MAX;
 use starling_model::report::{LinkSample, View};
 use starling_protocol::api::{Event as Note, Flash, Now};
-use starling_transport::{Net, Routes, Suspects};
+use starling_transport::{Net, Routes, Suspects, carrier};
 use task::Task;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -80,6 +80,10 @@ pub trait MeshLink: Send + Sync + 'static {
     }
     /// Tells the failure detector that `origin` has flashed a suspicion.
     fn note_suspicion(&self, _origin: &PeerName, _suspect: &PeerName) {}
+    /// False if the links are carried over TCP. Host names are then resolved when they are dialled.
+    fn uses_udp(&self) -> bool {
+        true
+    }
 }
 
 impl MeshLink for Net {
@@ -106,6 +110,9 @@ impl MeshLink for Net {
     }
     fn older_links(&self) -> BTreeSet<PeerName> {
         Net::older_links(self)
+    }
+    fn uses_udp(&self) -> bool {
+        carrier::uses_udp(self)
     }
     fn set_members(&self, members: Vec<PeerName>) {
         Net::set_members(self, members);
@@ -282,7 +289,8 @@ impl Mesh {
         tracker.spawn(essential(
             "address book",
             cancel.clone().run_until_cancelled_owned(async move {
-                let lookup = |address| async move { starling_host::network::lookup(&address).await };
+                let uses_udp = link.uses_udp();
+                let lookup = |address| async move { carrier::lookup(uses_udp, &address).await };
                 roster.book.maintain(&own, &*link, lookup).await;
             }),
         ));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use starling_base::PeerName;
 use starling_base::address::Address;
-use starling_host::network::lookup;
+use starling_transport::carrier::{lookup, uses_udp};
 use starling_transport::{Directory, Net};
 
 use super::Roster;
@@ -34,8 +34,9 @@ pub async fn reconnect(
     address: &Address,
 ) -> Result<PeerName, ReconnectError> {
     let unreachable = |why: String| ReconnectError::Unreachable(address.clone(), why);
-    let records =
-        lookup(address).await.map_err(|e| unreachable(format!("the name does not resolve ({e})")))?;
+    let records = lookup(uses_udp(net), address)
+        .await
+        .map_err(|e| unreachable(format!("the name does not resolve ({e})")))?;
     let (peer, entry) = net.identify(&records).await.map_err(unreachable)?;
     let (roster, name, given) = (roster.clone(), peer.clone(), address.clone());
     let stored = tokio::task::spawn_blocking(move || {

@@ -16,8 +16,9 @@ use starling_base::{PeerName, Span, StoreId};
 use starling_model::feature::Feature;
 use starling_protocol::api::Now;
 use starling_protocol::message::SPEAKS;
+use starling_transport::carrier::{Outbound, join_call_over};
 use starling_transport::{
-    Identity, IdentityError, Issued, JoinHandler, NetError, PublicKey, join_call_expecting, join_call_from,
+    Identity, IdentityError, Issued, JoinHandler, NetError, PublicKey, join_call_expecting,
 };
 
 use super::book::NOT_VALID_HERE;
@@ -286,10 +287,20 @@ pub async fn join_from(
     listen: SocketAddr,
     records: &[SocketAddr],
 ) -> Result<Joined, JoinError> {
+    join_over(Outbound::Udp, joiner, listen, records).await
+}
+
+/// Like [`join_from`], with a choice of how packets are sent.
+pub async fn join_over(
+    outbound: Outbound,
+    joiner: Joiner<'_>,
+    listen: SocketAddr,
+    records: &[SocketAddr],
+) -> Result<Joined, JoinError> {
     let (token, body) = request(&joiner)?;
     let (mut records, mut refusal) = (records.to_vec(), None);
     loop {
-        let called = join_call_from(listen, &records, token.expected(), body.clone()).await;
+        let called = join_call_over(outbound.clone(), listen, &records, token.expected(), body.clone()).await;
         let (address, answer) = match (called, refusal) {
             (Err(NetError::NoAnswer(..)), Some(refusal)) => return Err(refusal),
             (called, _) => called?,

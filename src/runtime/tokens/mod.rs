@@ -11,7 +11,7 @@ pub mod join;
 
 pub use book::{TokenBook, TokenError};
 use data_encoding::BASE32_NOPAD;
-pub use join::{IssuerParts, JoinError, Joined, Joiner, TokenIssuer, join, join_from};
+pub use join::{IssuerParts, JoinError, Joined, Joiner, TokenIssuer, join, join_from, join_over};
 use ring::digest::{SHA256, digest};
 use starling_base::Span;
 use starling_transport::Expected;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use starling_base::address::Address;
 use starling_base::{PeerName, Rng};
-use starling_transport::NetError;
+use starling_transport::{NetError, carrier};
 
 use super::messages::{Answer, Question, Signed, SignedGrant};
 use super::{Trust, TrustError, lock, note, unexpected};
@@ -100,7 +100,7 @@ impl Trust {
 
     /// Gets a grant through whichever member answers at an address that an operator gave.
     pub async fn renew_through(self: &Arc<Self>, address: &Address) -> Result<(), TrustError> {
-        let records = starling_host::network::lookup(address).await;
+        let records = carrier::lookup(carrier::uses_udp(&self.parts.net), address).await;
         let records = records.map_err(|e| NetError::Lost(e.to_string()))?;
         let keys = self.members().members().map(|entry| entry.public_key).collect();
         let question = self.sign_question(&Question::Renew { need: self.need()?, forwarded: false })?;

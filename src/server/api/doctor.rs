@@ -3,6 +3,7 @@
 //! Every finding reflects this peer's current view. Another peer may report something different, which is itself
 //! informative. A system test runs every command that a hint names in backquotes.
 
+mod carriers;
 mod compare;
 mod files;
 mod links;
@@ -68,7 +69,10 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
         api.handle.backend_checks(),
         broken_reservations(&api)
     );
-    let network = links::Network::of(&me, &answers, view.members.len());
+    let mut network = links::Network::of(&me, &answers, view.members.len());
+    let without_udp = view.members.values().filter(|member| mesh::uses_udp(member) == Some(false));
+    network.without_udp = without_udp.map(|member| member.peer.clone()).collect();
+    network.lacks_udp_here = network.without_udp.contains(&me.name);
     let diagnosis = local::diagnosis(&api).await.ok();
     api.desk.remeasure();
     let refusal = refused(&me.name, &api.handle.refusals());
@@ -77,6 +81,9 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
         size(view.members.len(), api.handle.settings().replicas),
     ];
     findings.extend(links::check(&network, &mesh::links(State(api.clone())).await.0.links));
+    if let Some(data) = &api.handle.data() {
+        findings.extend(carriers::check(starling_runtime::data::net_of(data), &network));
+    }
     findings.extend(peers::check(&me, answers, wall_now().0));
     findings.extend(transfers::check(tcp, &network));
     findings.push(versions(&clusters));
@@ -97,7 +104,12 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings
         .extend(trust::older_beside_keyless(&api.handle.members(), &super::trust::older_and_unknown(&api).0));
     findings.extend(api.handle.trust().and_then(|trust| trust.problem()).map(trust::waiting));
-    findings.push(compare::ports(&api.handle.members(), &me.name, &me.listen, alive).await);
+    // A peer without UDP need not resolve any name, and nobody needs its address.
+    if !network.lacks_udp_here {
+        let mut members = api.handle.members();
+        members.retain(|member| !network.without_udp.contains(&member.name));
+        findings.push(compare::ports(&members, &me.name, &me.listen, alive).await);
+    }
     findings.sort_by_key(|f| std::cmp::Reverse(f.weight));
     Ok(Json(DoctorDocument { peer: me.name, at_ms: wall_now().0, findings }))
 }

@@ -23,7 +23,7 @@ pub async fn join(State(api): State<Api>, address: Segment, _: NoBody) -> ApiRes
             let body = ErrorBody {
                 code: "unreachable".into(),
                 message: error.to_string(),
-                hint: "check that another peer of this mesh runs there, and that firewalls allow UDP to its port"
+                hint: "check that another peer of this mesh runs there, and that firewalls allow UDP to its port, or TCP with `[network] udp = false`"
                     .into(),
                 details: Vec::new(),
             };

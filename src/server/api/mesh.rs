@@ -95,7 +95,27 @@ pub async fn queue(
     Ok(Json(QueueDocument::new(name, &report)))
 }
 
-/// `GET /v1/links`: the links between peers that are both alive.
+/// Whether a member uses UDP, if it has reported.
+pub(super) fn uses_udp(member: &MemberView) -> Option<bool> {
+    Some(
+        !member.report.as_ref()?.capacity.as_ref()?.labels.contains_key(starling_model::config::NO_UDP_LABEL),
+    )
+}
+
+/// `GET /v1/links`
+pub async fn link_details(State(api): State<Api>) -> Json<LinkDetailsList> {
+    let view = api.handle.view();
+    let details = |link: LinkDocument| {
+        let carrier = match [&link.from, &link.to].map(|end| view.members.get(end).and_then(uses_udp)) {
+            [Some(true), Some(true)] => Some(LinkCarrier::Udp),
+            ends => ends.contains(&Some(false)).then_some(LinkCarrier::Tcp),
+        };
+        LinkDetails { carrier: carrier.filter(|_| link.direct), link }
+    };
+    Json(LinkDetailsList { links: links(State(api)).await.0.links.into_iter().map(details).collect() })
+}
+
+/// The links between peers that are both alive.
 pub async fn links(State(api): State<Api>) -> Json<LinkList> {
     let view = api.handle.view();
     let now = wall_now();

@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout};
 use crate::link::Link;
 use crate::shared::{Shared, lock};
 use crate::wire::Control;
-use crate::{Net, flash};
+use crate::{Net, carrier, flash};
 
 /// In the hello's extra: this peer understands [`Control::Liveness`].
 pub(crate) const EXTRA_LIVENESS: &str = "liveness";
@@ -147,6 +147,9 @@ fn carry_out(shared: &Arc<Shared>, output: Output) {
         Output::CheckPort(peer) => {
             let Some(link) = shared.pool.link(&peer) else { return };
             let (address, link, owner) = (link.connection.remote_address(), identity(&link), shared.clone());
+            if carrier::is_synthetic(address) {
+                return;
+            }
             shared.tracker.spawn(shared.stop.clone().run_until_cancelled_owned(async move {
                 if matches!(timeout(REFUSAL_WITHIN, refuses(address)).await, Ok(Ok(true))) {
                     owner.detection.input(Input::PortClosed(peer, link));

@@ -1,5 +1,6 @@
 //! Whole meshes in one process on loopback, and hand-made peers that do not keep to the protocol.
 
+mod carriers;
 mod links;
 mod mesh;
 mod on_demand;
@@ -108,6 +109,8 @@ struct Mesh {
     _root_folder: tempfile::TempDir,
     tune: fn(&mut NetConfig),
     lifetime: Span,
+    /// Of the peers that are started next.
+    outbound: carrier::Outbound,
 }
 
 impl Mesh {
@@ -117,7 +120,14 @@ impl Mesh {
     fn living(tune: fn(&mut NetConfig), lifetime: Span) -> Self {
         let folder = tempfile::tempdir().expect("temp");
         let root = Identity::create_mesh(folder.path(), &name("root"), LIFETIME).expect("made");
-        Self { book: Arc::default(), root: Arc::new(root), _root_folder: folder, tune, lifetime }
+        Self {
+            book: Arc::default(),
+            root: Arc::new(root),
+            _root_folder: folder,
+            tune,
+            lifetime,
+            outbound: carrier::Outbound::Udp,
+        }
     }
 
     /// An identity under the mesh's key; with that key itself or without.
@@ -154,7 +164,9 @@ impl Mesh {
         config.backoff_min = Span::millis(50);
         (self.tune)(&mut config);
         let book = self.book.clone();
-        let (net, incoming) = Net::bind(config, Arc::new(identity), book.clone(), book).expect("binds");
+        let (net, incoming) =
+            carrier::bind(self.outbound.clone(), config, Arc::new(identity), book.clone(), book)
+                .expect("binds");
         Peer { net, incoming, folder }
     }
 

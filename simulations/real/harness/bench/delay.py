@@ -2,12 +2,14 @@
 
 Usage: delay.py MILLISECONDS DEVICE [DEVICE]. Two devices are joined to each other. A single device is a mirror: it
 returns each packet with its source and destination addresses swapped.
+The variable LOSS_PERCENT makes it drop packets too.
 It prints a line once the devices exist, and ends with its standard input.
 """
 
 import collections
 import fcntl
 import os
+import random
 import select
 import socket
 import struct
@@ -41,6 +43,7 @@ def mirrored(packet: bytes) -> bytes:
 
 def main() -> None:
     delay = float(sys.argv[1]) / 1000
+    loss = float(os.environ.get("LOSS_PERCENT", "0")) / 100
     devices = [make_device(name) for name in sys.argv[2:]]
     exits = dict(zip(devices, reversed(devices)))
     print("ready", flush=True)
@@ -54,6 +57,8 @@ def main() -> None:
             try:
                 while True:
                     packet = os.read(source, 65536)
+                    if loss and random.random() < loss:
+                        continue
                     packet = mirrored(packet) if target == source else packet
                     waiting.append((time.monotonic() + delay, target, packet))
             except BlockingIOError:

@@ -50,11 +50,11 @@ fn inside(place: &str, program: &str) -> Command {
 }
 
 /// The script that delays packets.
-struct Delay(Child);
+pub(crate) struct Delay(Child);
 
 impl Delay {
     /// Returns once the devices exist.
-    fn start(mut python: Command, round_trip_ms: u64, devices: &[&str]) -> anyhow::Result<Self> {
+    pub(crate) fn start(mut python: Command, round_trip_ms: u64, devices: &[&str]) -> anyhow::Result<Self> {
         python
             .args(["-c", include_str!("delay.py"), &(round_trip_ms as f64 / 2.0).to_string()])
             .args(devices);

@@ -118,6 +118,21 @@ fn peers_that_reach_only_a_hub_see_each_other() {
 }
 
 #[test]
+fn a_peer_whose_proxy_allows_two_members_keeps_links_to_both() {
+    let mut mesh = formed(PEERS);
+    let keeps =
+        |mesh: &Simulation, a: usize, b: usize| mesh.peers[a].routes.keep.contains(&mesh.peers[b].name);
+    let mut strangers = (1..PEERS).filter(|n| !keeps(&mesh, 0, *n));
+    let allowed = [(); 2].map(|()| strangers.next().expect("one that is no neighbour"));
+    mesh.set_network(move |a, b| a.min(b) != 0 || allowed.contains(&a.max(b)));
+    let both =
+        |mesh: &Simulation| mesh.agrees() && allowed.iter().all(|n| keeps(mesh, 0, *n) && keeps(mesh, *n, 0));
+    mesh.run_until(LIMIT, both).expect("both are found");
+    mesh.run(Span::secs(60));
+    assert!(both(&mesh), "and kept");
+}
+
+#[test]
 fn lost_messages_are_repaired_and_a_state_may_be_larger_than_a_message() {
     let mut mesh = formed(PEERS);
     mesh.loss = 0.1;

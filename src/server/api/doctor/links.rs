@@ -26,6 +26,9 @@ pub(super) struct Network {
     pub starting: BTreeSet<PeerName>,
     /// Most pairs of a large mesh have no link because they need none.
     pub is_large: bool,
+    /// The members whose links are carried over TCP, and whether this peer is one.
+    pub without_udp: BTreeSet<PeerName>,
+    pub lacks_udp_here: bool,
 }
 
 impl Network {
@@ -50,6 +53,7 @@ pub(super) fn check(network: &Network, links: &[LinkDocument]) -> Vec<Finding> {
         links.iter().filter(|link| !link.direct).map(|link| (&link.from, &link.to)).collect();
     let (mut one_way, mut relayed, mut lossy, mut unmeasured) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut uncarried = Vec::new();
     for a in &network.running {
         for b in network.running.iter().filter(|b| a < *b) {
             let settled = !network.starting.contains(a) && !network.starting.contains(b);
@@ -57,6 +61,9 @@ pub(super) fn check(network: &Network, links: &[LinkDocument]) -> Vec<Finding> {
                 (true, true) => {}
                 _ if network.is_large && !broken.contains(&(a, b)) && !broken.contains(&(b, a)) => {}
                 _ if !settled => unmeasured.push(format!("{a} and {b}")),
+                _ if network.without_udp.contains(a) || network.without_udp.contains(b) => {
+                    uncarried.push(format!("{a} and {b}"));
+                }
                 (true, false) => one_way.push(format!("{a} to {b}")),
                 (false, true) => one_way.push(format!("{b} to {a}")),
                 (false, false) => relayed.push(format!("{a} and {b}")),
@@ -77,6 +84,12 @@ pub(super) fn check(network: &Network, links: &[LinkDocument]) -> Vec<Finding> {
             Weight::Warn,
             "traffic is relayed, which is slower, because there is no direct link",
             firewall,
+        ),
+        (
+            uncarried,
+            Weight::Note,
+            "traffic is relayed, because a peer without UDP cannot connect to the other",
+            "`starling doctor` at the peer without UDP says why.",
         ),
         (
             lossy,

@@ -43,6 +43,15 @@ pub(super) async fn probe(api: &Api, me: &PeerName) -> Option<Probe> {
 pub(super) fn check(probe: Option<Probe>, network: &Network) -> Vec<Finding> {
     let (listen_failure, results) = match probe {
         None => return Vec::new(),
+        Some(Probe::Off) if network.lacks_udp_here => {
+            let todo = "For faster transfers, set `[data] tcp = true`.";
+            return vec![finding(
+                Weight::Note,
+                ABOUT,
+                "files travel inside the links only, as configured",
+                todo,
+            )];
+        }
         Some(Probe::Off) => {
             let todo =
                 "For faster transfers, set `[data] tcp = true` and allow TCP on the port number of `listen`.";
@@ -55,9 +64,26 @@ pub(super) fn check(probe: Option<Probe>, network: &Network) -> Vec<Finding> {
         listen_failure.map(|why| finding(Weight::Warn, ABOUT, why, todo)).into_iter().collect();
     let judged =
         results.iter().filter(|(_, peer)| network.running.contains(peer) && !network.starting.contains(peer));
-    let mut failed: Vec<String> =
-        judged.filter_map(|(result, peer)| Some(format!("{peer}, {}", result.as_ref().err()?))).collect();
+    let (mut failed, mut carried) = (Vec::new(), Vec::new());
+    for (result, peer) in judged {
+        let is_carried = network.lacks_udp_here || network.without_udp.contains(peer);
+        let list = if is_carried { &mut carried } else { &mut failed };
+        list.extend(result.as_ref().err().map(|why| format!("{peer}, {why}")));
+    }
     failed.sort();
+    carried.sort();
+    if !carried.is_empty() {
+        let text = format!(
+            "transfers that this peer opens travel inside the links, because it cannot connect to {}",
+            few(carried)
+        );
+        found.push(finding(
+            Weight::Note,
+            ABOUT,
+            text,
+            "If they are too slow, raise `[data] udp_rate` at both ends.",
+        ));
+    }
     if !failed.is_empty() {
         // Another peer's `[data] tcp = false` looks the same from here as a firewall, and is no fault.
         let text =
