@@ -29,7 +29,7 @@ stage_deb() {
         fish/vendor_completions.d/starling.fish man/man1/starling.1.gz man/man1/starling-submit.1.gz; do
         [[ -s $root/usr/share/$file ]] || fail "the package lacks /usr/share/$file"
     done
-    for file in starling starling-slurm; do
+    for file in starling starling-slurm starling-agent; do
         grep -q '^ExecStart=/usr/bin/starling ' "$root/usr/lib/systemd/system/$file.service" ||
             fail "$file.service does not start the packaged binary"
     done
@@ -90,7 +90,7 @@ with_python_tools() {
     local binary=${STARLING_BINARY:-$target/debug/starling} tools
     [[ -n ${STARLING_BINARY:-} || -e $logs/programs ]] || stage_compile
     tools=$(python_tools "$1")
-    PATH=$tools/bin:$PATH python "deploy/test.d/$2" "$(realpath "$binary")" "${@:3}"
+    PATH=$tools/bin:$PATH python -B "deploy/test.d/$2" "$(realpath "$binary")" "${@:3}"
 }
 
 # Follows docs/how-to/python-client.md against a real peer, and sends that peer GET requests generated from its schemas.
@@ -114,3 +114,6 @@ stage_real_model() {
     fi
     with_python_tools real-model real_model.py "$program"
 }
+
+# Calls FastAPI, gRPC and Gradio during rolling updates, and counts the requests that a hung replica costs.
+stage_real_servers() { with_python_tools real-servers real_servers.py; }

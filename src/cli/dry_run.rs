@@ -6,9 +6,10 @@ use std::path::{Component, Path, PathBuf};
 
 use axum::http::Method;
 use serde_json::{Value, json};
-use starling_client::documents::WhyDocument;
+use starling_client::documents::{ServiceChange, ServiceCheckBody, ServiceComparison, WhyDocument};
 use starling_host::say;
 use starling_model::spec_input::{Preview, parse_before_upload, parse_spec};
+use starling_serving::ServiceFile;
 
 use super::args::SubmitArgs;
 use super::upload::{Draft, Reason, Uploaded, Uploader, invalid};
@@ -64,6 +65,40 @@ async fn examine(asking: &Asking, uploader: &mut Uploader<'_>, draft: Draft) -> 
     reply.text = format!("{}{}#\n{}", header(&preview, folder.as_deref()), preview.yaml, reply.text);
     reply.document["reading"] =
         json!({ "job": preview.json, "notes": notes, "hidden_env": preview.hidden, "upload_folder": folder });
+    Ok(reply)
+}
+
+/// A dry run of `service apply`. The file is printed even if the mesh refuses it or cannot be asked.
+pub async fn service(asking: &Asking, file: &Path, draft: Draft) -> CommandResult {
+    let name = ServiceFile::parse_before_upload(&draft.document).map_err(invalid)?.job.name;
+    let workdir = draft.folder.as_ref().map(|(folder, _)| relative(folder).display().to_string());
+    let preview = Preview::new(&draft.document, workdir.as_deref()).map_err(invalid)?;
+    let compare = async {
+        let ready = Uploader::for_service(asking, file, true).ready(draft.clone()).await?;
+        let file = String::from_utf8_lossy(&ready.document).into_owned();
+        let body = ServiceCheckBody {
+            file,
+            new_code: ready.upload.is_some(),
+            new_datasets: Vec::new(),
+            new_quota: None,
+        };
+        let body = Some(("application/json", json!(body).to_string().into_bytes()));
+        let compared: ServiceComparison =
+            asking.client.send(Method::POST, &format!("/v1/services/{name}/check"), body).await?;
+        let effect = match compared.change {
+            ServiceChange::Created => "would be created",
+            ServiceChange::Unchanged => "has this file already",
+            ServiceChange::Reconfigured => "would get these settings, and keep its replicas",
+            ServiceChange::Updating => "would get a rolling update",
+        };
+        Ok(Reply::new(&compared, comment(&format!("Service {name} {effect}."))))
+    };
+    let mut reply =
+        compare.await.unwrap_or_else(|failure| failed(asking, &super::service::about_a_service(failure)));
+    let notes: Vec<String> = draft.notes.iter().map(|note| preview.redact(note)).collect();
+    let header = comment("Nothing was applied. Values that look like credentials are not shown.");
+    reply.text = format!("{header}{}#\n{}", preview.yaml, reply.text);
+    reply.document["reading"] = json!({ "job": preview.json, "notes": notes, "hidden_env": preview.hidden });
     Ok(reply)
 }
 

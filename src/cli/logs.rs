@@ -67,6 +67,16 @@ pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
     .await
 }
 
+/// The end of a job's log, as far as it can be read in a few seconds.
+pub(super) async fn last_lines(asking: &Asking, id: String, count: u64) -> Vec<String> {
+    let args =
+        LogsArgs { id, follow: false, index: None, rank: None, stream: None, tail: Some(count), epoch: None };
+    let reader =
+        Reader { client: asking.client.clone(), args, label: String::new(), output: Output::new(true) };
+    let _partial = tokio::time::timeout(Duration::from_secs(10), reader.print()).await;
+    escape_invalid(&reader.output.collected().unwrap_or_default()).lines().map(Into::into).collect()
+}
+
 /// Runs a command until it ends or its reader goes away, even while it has nothing to print.
 pub(super) async fn while_read(command: impl Future<Output = CommandResult>) -> CommandResult {
     let closed = async {

@@ -9,7 +9,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{
-    ServiceApplied, ServiceChange, ServiceDocument, ServiceKeyDocument, ServiceList, ServiceState,
+    ServiceApplied, ServiceChange, ServiceDetails, ServiceDocument, ServiceKeyDocument, ServiceKeyRequest,
+    ServiceList, ServiceState,
 };
 use starling_host::say;
 use starling_model::spec_input::with_keys;
@@ -22,6 +23,8 @@ use super::{Asking, CommandResult, Failure, Reply, exit, job_file, logs, plain, 
 
 /// An apply may wait for a majority, for a registry and for the copies of its code.
 const APPLY_WITHIN: Duration = Duration::from_secs(60);
+/// How much of a failing service's log its status shows.
+const LOG_LINES: u64 = 10;
 const POLL_EVERY: Duration = Duration::from_millis(300);
 
 /// `starling service`.
@@ -43,7 +46,13 @@ pub enum ServiceCommand {
         /// What to call the new key
         #[arg(long = "name", value_name = "KEY")]
         called: Option<String>,
-        /// Revoke the key with this name instead
+        /// Let the key call these services of the same tenant too
+        #[arg(long, value_name = "NAME", value_delimiter = ',', conflicts_with = "revoke")]
+        also: Vec<String>,
+        /// Limit the key to this many requests a minute at each peer
+        #[arg(long, value_name = "N", conflicts_with = "revoke")]
+        per_minute: Option<u32>,
+        /// Revoke the key with this name instead, for all of its services
         #[arg(long, value_name = "KEY", conflicts_with = "called")]
         revoke: Option<String>,
     },
@@ -107,6 +116,9 @@ pub struct ApplyArgs {
     /// Wait until the new revision serves; exit with 1 if its replicas keep failing
     #[arg(long)]
     wait: bool,
+    /// Print how the file was read and what it would change, without applying it
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
 }
 
 pub async fn service(asking: &Asking, command: ServiceCommand) -> CommandResult {
@@ -123,8 +135,9 @@ pub async fn service(asking: &Asking, command: ServiceCommand) -> CommandResult 
             let service: ServiceDocument = asking.client.send(Method::DELETE, &path, None).await?;
             Ok(Reply::new(&service, format!("revoked the key {} of service {name}\n", plain(&key))))
         }
-        ServiceCommand::Key { name, called, .. } => {
-            let made: ServiceKeyDocument = post(asking, &name, "keys", json!({ "name": called })).await?;
+        ServiceCommand::Key { name, called, also, per_minute, .. } => {
+            let body = json!(ServiceKeyRequest { name: called, also, per_minute });
+            let made: ServiceKeyDocument = post(asking, &name, "keys", body).await?;
             if !asking.json {
                 say!("the key is named {}, and cannot be shown again", plain(&made.name));
             }
@@ -180,8 +193,17 @@ async fn post<T: DeserializeOwned>(
 
 /// `starling service status NAME`, and `starling why NAME` for a service.
 pub async fn status(asking: &Asking, name: &str) -> CommandResult {
-    let service = get(asking, name).await?;
-    Ok(Reply::new(&service, service_text::status(asking.style, &service)))
+    let details: ServiceDetails = asking.client.get(&path(name)).await?;
+    let mut reply = Reply::new(&details, service_text::status(asking.style, &details));
+    if let Some((replica, job)) = details.service.failure().and_then(|last| Some((last.replica, last.job?))) {
+        let lines = logs::last_lines(asking, job.to_string(), LOG_LINES).await;
+        if !lines.is_empty() {
+            reply.text += &format!("\nthe last lines of replica {replica}:\n");
+            reply.text.extend(lines.iter().map(|line| format!("  {}\n", plain(line))));
+        }
+        reply.document["last_log"] = json!(lines);
+    }
+    Ok(reply)
 }
 
 /// The same failure, with a hint that fits a service file.
@@ -207,11 +229,17 @@ pub async fn send(asking: &Asking, file: &Path, draft: Draft) -> Result<ServiceA
     Ok(applied)
 }
 
-async fn apply(asking: &Asking, ApplyArgs { file, name, tenant, env, wait }: ApplyArgs) -> CommandResult {
+async fn apply(
+    asking: &Asking,
+    ApplyArgs { file, name, tenant, env, wait, dry_run }: ApplyArgs,
+) -> CommandResult {
     let mut draft =
         job_file::load(asking, &file, &SubmitArgs { env, tenant, ..SubmitArgs::default() }).await?;
     if let Some(name) = name {
         draft.document = with_keys(&draft.document, &json!({ "name": name })).map_err(invalid)?.into_bytes();
+    }
+    if dry_run {
+        return super::dry_run::service(asking, &file, draft).await;
     }
     let mut applied = send(asking, &file, draft).await?;
     let ServiceDocument { name, revision, keys, .. } = &applied.service;

@@ -1,6 +1,6 @@
 //! Renders services as text.
 
-use starling_client::documents::{ServiceClusterDocument, ServiceDocument, ServiceList};
+use starling_client::documents::{ServiceClusterDocument, ServiceDetails, ServiceDocument, ServiceList};
 
 use super::output::{Style, Table, count, plain, round_trip};
 
@@ -14,7 +14,7 @@ pub fn list(style: Style, list: &ServiceList) -> String {
         table.row([
             plain(&service.name),
             plain(&service.tenant),
-            service.state.as_str().into(),
+            service.condition().into(),
             service.revision.to_string(),
             format!(
                 "{}/{}",
@@ -39,15 +39,18 @@ pub fn list(style: Style, list: &ServiceList) -> String {
 }
 
 /// Everything about one service.
-pub fn status(style: Style, service: &ServiceDocument) -> String {
+pub fn status(style: Style, details: &ServiceDetails) -> String {
+    let service = &details.service;
     let ServiceDocument { revision, min, max, ready, .. } = service;
     let (name, tenant, state) =
-        (style.bold(&plain(&service.name)), plain(&service.tenant), service.state.as_str());
+        (style.bold(&plain(&service.name)), plain(&service.tenant), service.condition());
     let mut text = format!("service {name} of tenant {tenant} is {state} at revision {revision}\n");
-    text += &format!("replicas:  {ready} ready; it should have {min} to {max}\n");
+    let wanted = if min == max { min.to_string() } else { format!("{min} to {max}") };
+    text += &format!("replicas:  {ready} ready; it should have {wanted}\n");
     let revisions: Vec<String> = service.revisions.iter().map(|r| r.number.to_string()).collect();
     text += &format!("revisions: {}\n", revisions.join(", "));
     text += &match service.keys.is_empty() {
+        true if details.public => "keys:      none\n".to_owned(),
         true => format!("keys:      none, so nobody can call it; run `starling service key {name}`\n"),
         false => format!("keys:      {}\n", plain(&service.keys.join(", "))),
     };
@@ -55,6 +58,14 @@ pub fn status(style: Style, service: &ServiceDocument) -> String {
         Some(url) => format!("address:   {}\n", plain(url)),
         None => "address:   this peer takes no requests; call one that has `[ingress] listen`\n".to_owned(),
     };
+    text.extend(details.host_url.iter().map(|url| format!("browser:   {}\n", plain(url))));
+    if details.public {
+        text += "public:    it needs no key at peers with `[services] allow_public`\n";
+    }
+    if details.abandoned > 0 {
+        let requests = count(details.abandoned as usize, "request");
+        text += &format!("abandoned: {requests} in the last five minutes, before any answer\n");
+    }
     text += "\n";
     match &service.plan {
         None => {

@@ -23,6 +23,7 @@ mod recovery;
 mod reservations;
 mod result;
 mod secrets;
+mod service_details;
 mod service_traffic;
 mod services;
 mod sso;
@@ -48,7 +49,10 @@ pub use images::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
 pub use incidents::*;
 pub use job_details::{JobDetails, JobDetailsList, JobRemoval, ResultState, ResumeRequest, WaitDetails};
 pub use mesh::*;
-pub use nodes::{CordonBody, NodeDocument, NodeList, SamplesDocument, SamplesWithNotices, UncordonBody};
+pub use nodes::{
+    CordonBody, NodeDocument, NodeList, NodeRemoval, NodeRemovalBody, NodeToken, NodeTokenBody,
+    SamplesDocument, SamplesWithNotices, UncordonBody,
+};
 pub use pool::*;
 pub use queue::*;
 pub use recovery::*;
@@ -57,6 +61,7 @@ pub use result::{LayerDocument, LiveFilesRequest, ResultDocument};
 use schemars::JsonSchema;
 pub use secrets::{SecretBody, SecretDocument, SecretKeyDocument, SecretList, SecretRemoval};
 use serde::{Deserialize, Serialize};
+pub use service_details::*;
 pub use service_traffic::*;
 pub use services::*;
 pub use sso::*;

@@ -392,6 +392,7 @@ impl Executor {
         started_at: Option<WallTime>,
         at: WallTime,
     ) {
+        let taken = self.shares_with_port_of(key);
         let Some(attempt) = self.attempts.get_mut(&key) else { return };
         attempt.phase = Phase::Closed;
         attempt.unreachable = None;
@@ -411,7 +412,7 @@ impl Executor {
             other => by_itself && *other != Outcome::Exited(0),
         };
         if has_failed {
-            self.failures.note(key.job, &attempt.row.shares);
+            self.failures.note(key.job, taken.as_ref().unwrap_or(&attempt.row.shares));
         }
         let note = attempt.note.clone();
         let words = note.as_ref().map_or_else(String::new, |note| format!(" ({note})"));
@@ -623,7 +624,7 @@ fn start_command(
         let names = spec.env.get("STARLING_GROUPS").cloned().unwrap_or_default();
         let at = names.split(',').zip(&of.clusters).map(|(name, cluster)| format!("{name}={cluster}"));
         spec.env.insert("STARLING_GROUP_CLUSTERS".into(), at.collect::<Vec<_>>().join(","));
-        if of.expects_addresses(cx.view) {
+        if of.expects_addresses(cx.view) || starling_model::group_address::is_reached_by_node(&spec) {
             spec.env.insert(starling_model::group_address::VARIABLE.into(), String::new());
         }
         spec.keep_shards_of(of.index as usize, &of.clusters);

@@ -55,7 +55,8 @@ impl Ingress {
         let shared = Arc::new(Shared {
             me,
             bodies: Pool::new(config.buffer_bytes),
-            several_tenants: false.into(),
+            several_services: false.into(),
+            rate_limits: Default::default(),
             config,
             mesh,
             replicas: Default::default(),
@@ -128,7 +129,7 @@ impl Ingress {
                 _ => drop(services.insert(name.into(), Served::new(name, &self.shared.me, known))),
             }
         }
-        self.shared.count_tenants();
+        self.shared.count_services();
         let _there = self.runtime.enter();
         lock(&self.shared.replicas).attach(&self.shared);
         reports::update_routers(&self.shared);
@@ -138,7 +139,7 @@ impl Ingress {
     /// Forgets a service. Its streams go on.
     pub fn remove_service(&self, name: &str) {
         lock(&self.shared.services).remove(name);
-        self.shared.count_tenants();
+        self.shared.count_services();
         self.shared.changed.notify_one();
     }
 
@@ -191,9 +192,14 @@ impl Ingress {
         let draining = lock(&self.shared.replicas).drain(attempt);
         self.shared.changed.notify_one();
         async move {
-            if let Some((streams, limit)) = draining
-                && timeout(limit.to_std(), streams.wait()).await.is_err()
-            {
+            let Some((streams, awaited_until, limit)) = draining else { return };
+            let ended = async {
+                if crate::now() < awaited_until {
+                    tokio::time::sleep_until(crate::deadline(awaited_until)).await;
+                }
+                streams.wait().await;
+            };
+            if timeout(limit.to_std(), ended).await.is_err() {
                 tracing::warn!(%attempt, "{} requests had not ended when the replica's drain did", streams.len());
             }
         }

@@ -1,7 +1,14 @@
 //! The headers that the ingress reads, adds and removes.
 
-use hyper::HeaderMap;
-use hyper::header::{AUTHORIZATION, CONNECTION, HeaderName, LOCATION};
+use hyper::header::{
+    AUTHORIZATION, AsHeaderName, CONNECTION, CONTENT_TYPE, HOST, HeaderName, HeaderValue, UPGRADE,
+};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method, Version};
+
+use crate::grpc;
+use crate::listener::Caller;
+use crate::request::Protocol;
 
 /// The code of an error that the ingress made, as opposed to a replica.
 pub const ERROR: HeaderName = HeaderName::from_static("starling-error");
@@ -15,16 +22,48 @@ pub const AFFINITY: HeaderName = HeaderName::from_static("starling-affinity");
 pub const FREE: HeaderName = HeaderName::from_static("starling-free");
 /// Between peers: no replica has seen the request.
 pub const REFUSED: HeaderName = HeaderName::from_static("starling-refused");
+/// Between peers: `grpc` or `websocket`. In a response, the replica has accepted the WebSocket.
+pub const PROTOCOL: HeaderName = HeaderName::from_static("starling-protocol");
+/// Between peers: the caller has used the service's own host name.
+pub const BY_HOST: HeaderName = HeaderName::from_static("starling-by-host");
+/// Between peers: the replica that a browser used last.
+pub const STICKY: HeaderName = HeaderName::from_static("starling-sticky");
+/// The service of a gRPC call, whose path cannot have a prefix.
+pub const SERVICE: HeaderName = HeaderName::from_static("starling-service");
 /// The caller's name for a conversation.
 pub const SESSION: HeaderName = HeaderName::from_static("x-session-id");
-pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 /// Where Anthropic's clients put their key.
 const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
+/// Some servers that listen on loopback refuse any other name.
+pub const LOCALHOST: HeaderValue = HeaderValue::from_static("localhost");
+
+pub fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
+    std::str::from_utf8(headers.get(name)?.as_bytes()).ok()
+}
+
+pub fn protocol(head: &Parts) -> Protocol {
+    // `application/grpc-web` is plain HTTP.
+    let is_grpc = |kind: &str| kind.strip_prefix(grpc::MEDIA_TYPE).is_some_and(|rest| !rest.starts_with('-'));
+    let is_socket = |to: &str| to.eq_ignore_ascii_case("websocket");
+    match head.version {
+        Version::HTTP_2 if text(&head.headers, CONTENT_TYPE).is_some_and(is_grpc) => Protocol::Grpc,
+        Version::HTTP_11
+            if head.method == Method::GET && text(&head.headers, UPGRADE).is_some_and(is_socket) =>
+        {
+            Protocol::WebSocket
+        }
+        _ => Protocol::Http,
+    }
+}
+
 /// The key that a caller presents.
 pub fn key(headers: &HeaderMap) -> Option<&str> {
-    let bearer = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.split_once(' '));
+    let bearer = text(headers, AUTHORIZATION).and_then(|value| value.split_once(' '));
     match bearer {
         Some((scheme, key)) if scheme.eq_ignore_ascii_case("bearer") => Some(key.trim()),
         _ => headers.get(API_KEY)?.to_str().ok(),
@@ -59,14 +98,25 @@ pub fn strip(headers: &mut HeaderMap) {
     }
 }
 
-/// Points a replica's redirect to one of its own paths at the service. The replica knows neither its prefix nor its host.
-pub fn relocate(headers: &mut HeaderMap, service: &str) {
-    let Some(target) = headers.get(LOCATION).and_then(|value| value.to_str().ok()) else { return };
-    let path = target.strip_prefix("http://localhost").unwrap_or(target);
-    if path.starts_with('/')
-        && !path.starts_with("//")
-        && let Ok(value) = format!("/{service}{path}").parse()
-    {
-        headers.insert(LOCATION, value);
+/// Restores what [`strip`] takes from a WebSocket's handshake.
+pub fn upgrade(headers: &mut HeaderMap) {
+    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+}
+
+/// What the caller has used, which a balancer in front may know better.
+pub fn scheme(headers: &HeaderMap, caller: &Caller) -> &'static str {
+    if caller.has_tls || text(headers, FORWARDED_PROTO) == Some("https") { "https" } else { "http" }
+}
+
+/// Tells the replica who has called, and at which address.
+pub fn forward(headers: &mut HeaderMap, caller: &Caller, prefix: Option<&HeaderValue>) {
+    headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme(headers, caller)));
+    headers.insert(FORWARDED_FOR, caller.address.clone());
+    for (name, value) in [(FORWARDED_HOST, headers.remove(HOST)), (FORWARDED_PREFIX, prefix.cloned())] {
+        match value {
+            Some(value) => headers.insert(name, value),
+            None => headers.remove(name),
+        };
     }
 }

@@ -10,25 +10,26 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::Full;
+use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, client, server};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use starling_base::PeerName;
+use starling_model::feature::Feature;
 use starling_model::flow::{Class, Flow};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::duplex::Upload;
 use crate::pool::SendError;
 use crate::problem::Problem;
 use crate::reply::Reply;
-use crate::request::{self, Call, HEAD_BYTES_MAX};
+use crate::request::{self, Call, HEAD_BYTES_MAX, Payload, Protocol};
 use crate::service::{Served, is_restricted};
-use crate::{Route, Shared, Stream, headers, lock, now, replica};
+use crate::{Route, Shared, Stream, headers, http2, lock, now, replica};
 
 /// The serving peer sends this byte first. A QUIC stream opens even if its other end is dead, and a request that was
 /// written to it could not be retried.
@@ -51,13 +52,14 @@ const JOB_STREAM_WINDOW: u32 = 2 << 20;
 /// Bulk bytes cost less in large frames.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// The most that HTTP/2 allows, so that stalled streams do not hold up the others.
-const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+pub const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// Each caller that leaves resets a stream. By default, a burst of resets counts as an attack and closes the connection.
 const RESETS_MAX: usize = 65_536;
 /// HTTP/2 counts an overhead for each header.
 const HEADER_LIST_MAX: u32 = 2 * HEAD_BYTES_MAX as u32;
+const PROTOCOLS: [(Protocol, &str); 2] = [(Protocol::Grpc, "grpc"), (Protocol::WebSocket, "websocket")];
 
-pub type Sender = client::conn::http2::SendRequest<Full<Bytes>>;
+pub type Sender = client::conn::http2::SendRequest<Payload>;
 
 /// What became of a request that was offered to a cluster. Unless it was answered, no replica has seen it.
 pub enum Sent {
@@ -92,18 +94,30 @@ pub async fn forward(
     peer: &PeerName,
     call: &Call,
 ) -> Result<Sent, Problem> {
-    let restricted = is_restricted(&served.known().service);
+    if call.protocol != Protocol::Http && lock(&shared.clusters).lacks(peer, Feature::Services2) {
+        return Err(Problem::Upgrade);
+    }
+    let service = served.known().service;
+    let restricted = is_restricted(&service);
     let lane = if restricted { Lane::RestrictedService(served.name.clone()) } else { Lane::Services };
     let Some((mut sender, _)) = sender(shared, (peer.clone(), lane), WAIT_FOR_CONNECTION).await else {
         return Ok(Sent::Unreachable);
     };
     let uri = format!("http://peer/{}{}", served.name, call.path).parse().map_err(|_| Problem::NoService)?;
-    let mut request = call.to(uri);
+    let mut request = call.to(uri)?;
+    if let Some((_, name)) = PROTOCOLS.iter().find(|(protocol, _)| *protocol == call.protocol) {
+        request.headers_mut().insert(headers::PROTOCOL, HeaderValue::from_static(name));
+    }
+    if let Some(replica) = call.sticky {
+        request.headers_mut().insert(headers::STICKY, replica.into());
+    }
+    if call.by_host {
+        request.headers_mut().insert(headers::BY_HOST, HeaderValue::from_static("1"));
+    }
     if let Some(affinity) = call.affinity {
         request.headers_mut().insert(headers::AFFINITY, affinity.into());
     }
     // The replica may be of any revision.
-    let service = served.known().service;
     let longest = |of: fn(&starling_serving::Settings) -> starling_base::Span| {
         service.revisions.iter().map(|revision| of(&revision.settings).to_std()).max().unwrap_or_default()
             + TIMEOUT_SLACK
@@ -124,7 +138,10 @@ pub async fn forward(
         state.router.answered(now(), peer, free);
         state.wake_queue();
     }
-    let reply = Reply::from_peer(body, head.status, due, silence);
+    if call.protocol == Protocol::WebSocket && head.headers.remove(headers::PROTOCOL).is_some() {
+        head.status = StatusCode::SWITCHING_PROTOCOLS;
+    }
+    let reply = Reply::relay(call, &head, Either::Left(body), due, silence, None);
     Ok(Sent::Answered(Response::from_parts(head, reply)))
 }
 
@@ -224,12 +241,21 @@ pub async fn serve(shared: Arc<Shared>, peer: PeerName, mut stream: Stream) {
         return;
     }
     let stopping = shared.stopping.clone();
-    let service = service_fn(move |request| {
+    let service = service_fn(move |request: Request<Incoming>| {
         let (shared, peer) = (shared.clone(), peer.clone());
         // Boxed, so that its memory is freed when the response begins and not when it ends.
-        Box::pin(
-            async move { Ok::<_, Infallible>(answer(&shared, &peer, request).await.unwrap_or_else(refusal)) },
-        )
+        Box::pin(async move {
+            // The entry peer cannot always reset such a stream when its caller leaves.
+            let (is_duplex, patience) = (
+                request.headers().contains_key(headers::PROTOCOL),
+                shared.config.client_timeout + TIMEOUT_SLACK,
+            );
+            let response = answer(&shared, &peer, request).await.unwrap_or_else(refusal);
+            Ok::<_, Infallible>(
+                response
+                    .map(|reply| if is_duplex { http2::watch(reply, patience) } else { Either::Left(reply) }),
+            )
+        })
     });
     let mut connection = pin!(
         server::conn::http2::Builder::new(TokioExecutor::new())
@@ -272,16 +298,39 @@ async fn answer(
     let (mut head, body) = request.into_parts();
     let (name, path) = request::split(&head.uri)?;
     let served = shared.service(name)?;
+    let sticky = take_number(&mut head.headers, headers::STICKY);
+    let is_full = sticky.is_none() && served.state().slots.free() == 0;
     // Membership is checked for every request, because a connection can outlive it.
-    if shared.stopping.is_cancelled() || !shared.mesh.is_member(peer) || served.state().slots.free() == 0 {
+    if shared.stopping.is_cancelled() || !shared.mesh.is_member(peer) || is_full {
         return None;
     }
-    let buffer = request::Buffer::new(shared, &served.known().service);
-    let body = buffer.read(body, shared.config.buffer_bytes, shared.config.client_timeout).await.ok()?;
+    let (protocol, body, upload) = match head.headers.remove(headers::PROTOCOL) {
+        None => (Protocol::Http, request::read(shared, &served.party, body, u64::MAX).await.ok()?, None),
+        Some(named) => {
+            let (protocol, _) = PROTOCOLS.into_iter().find(|(_, name)| named == name)?;
+            (protocol, Default::default(), Some(Upload::new(Either::Left(body), None)))
+        }
+    };
     let affinity = take_number(&mut head.headers, headers::AFFINITY);
-    let call = Call { method: head.method, path, headers: head.headers, body, affinity };
-    let mut response =
-        replica::forward(shared, &served, &call).await.transpose()?.unwrap_or_else(Problem::response);
+    let by_host = head.headers.remove(headers::BY_HOST).is_some();
+    let call = Call {
+        protocol,
+        sticky,
+        method: head.method,
+        path,
+        headers: head.headers,
+        body,
+        upload,
+        affinity,
+        by_host,
+    };
+    let answered = replica::forward(shared, &served, &call).await.transpose()?;
+    let mut response = answered.unwrap_or_else(|problem| problem.response(protocol));
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        // HTTP/2 has no such status.
+        *response.status_mut() = StatusCode::OK;
+        response.headers_mut().insert(headers::PROTOCOL, HeaderValue::from_static("websocket"));
+    }
     response.headers_mut().insert(headers::FREE, served.state().slots.free().into());
     Some(response)
 }

@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::HeaderName;
 use hyper::{Request, Response};
@@ -24,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::hop::{self, Lane};
 use crate::reply::Reply;
+use crate::request::Payload;
 use crate::{Ingress, Route, Shared, Stream, lock};
 
 /// The API request that the stream stands for.
@@ -67,7 +67,7 @@ impl Ingress {
         let lane = Lane::JobStreams { regions: flow.regions.clone(), compliance: flow.compliance.clone() };
         let (shared, key) = (self.shared.clone(), (peer.clone(), lane));
         let id = RandomState::new().hash_one(uri);
-        let request = naming(id).header(REQUEST, uri).body(Full::default()).ok()?;
+        let request = naming(id).header(REQUEST, uri).body(Payload::default()).ok()?;
         let open = async move {
             let (mut sender, route) = hop::sender(&shared, key, CONNECT_WITHIN).await?;
             let upgraded = hyper::upgrade::on(sender.send_request(request).await.ok()?).await.ok()?;
@@ -92,7 +92,7 @@ struct Outbound {
 impl Drop for Outbound {
     fn drop(&mut self) {
         let mut stream = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
-        let (mut sender, hang_up) = (self.sender.clone(), naming(self.id).body(Full::default()));
+        let (mut sender, hang_up) = (self.sender.clone(), naming(self.id).body(Payload::default()));
         self.runtime.spawn(timeout(HANG_UP_WITHIN, async move {
             sender.send_request(hang_up.ok()?).await.ok()?;
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.ok()

@@ -1,21 +1,30 @@
 //! Takes requests for inference services, and carries them to a replica in any cluster.
 //!
-//! A request enters at `listener`, is checked and queued in `entry`, crosses to another peer in `hop` if it must, and gets
+//! A request enters at `listener`, is checked in `admission` and queued in `entry`, crosses to another peer in `hop` if it must, and gets
 //! a slot in `replica`. Its response streams back through `reply`. The crate `serving` makes the decisions, and `service`
 //! holds their state. Everything runs on the ingress's own threads. docs/reference/ingress.md describes what callers see.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+mod address;
+mod admission;
 mod affinity;
+mod browser;
+mod duplex;
 mod entry;
+mod grpc;
 mod handle;
 mod headers;
 mod hop;
+mod http2;
 mod job_streams;
 mod listener;
 mod metrics;
+mod models;
 mod pool;
+mod probes;
 mod problem;
+mod relocate;
 mod replica;
 mod reply;
 mod reports;
@@ -32,6 +41,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
+pub use address::own_origin;
 use async_trait::async_trait;
 pub use handle::{Ingress, IngressThreads};
 pub use listener::make_room_for;
@@ -85,6 +95,10 @@ pub trait Mesh: Send + Sync {
     fn publish(&self, page: usize, text: String);
     /// Looks for changed services now, because a caller has named a service or a key that may be new.
     async fn refresh_services(&self);
+    /// The value of a tenant's secret, if it can be read now.
+    async fn secret(&self, _tenant: &str, _name: &str) -> Option<String> {
+        None
+    }
 }
 
 /// The limits of one peer's ingress.
@@ -94,14 +108,21 @@ pub struct Config {
     pub connections: u32,
     /// The memory for the bodies of all requests that have no response yet.
     pub buffer_bytes: u64,
-    /// How long a caller may take to send its headers, to send its body, or to read on.
+    /// How long a caller may take to send its headers, to send more of its body, or to read on.
     pub client_timeout: Duration,
+    /// The host names of services, and whether they may be public.
+    pub services: starling_model::config::ServicesConfig,
 }
 
 impl From<&starling_model::config::IngressConfig> for Config {
     fn from(config: &starling_model::config::IngressConfig) -> Self {
         let client_timeout = Duration::from_secs(60);
-        Self { connections: config.connections, buffer_bytes: config.buffer_bytes.0, client_timeout }
+        Self {
+            connections: config.connections,
+            buffer_bytes: config.buffer_bytes.0,
+            client_timeout,
+            services: Default::default(),
+        }
     }
 }
 
@@ -141,8 +162,9 @@ struct Shared {
     job_streams: job_streams::Inbound,
     /// The memory for request bodies.
     bodies: Pool,
-    /// Whether the services belong to more than one tenant. Otherwise nothing is kept free for others.
-    several_tenants: AtomicBool,
+    /// Whether there is more than one service. Otherwise nothing is kept free for others.
+    several_services: AtomicBool,
+    rate_limits: Mutex<starling_serving::rate::RateLimits>,
     /// The requests that named no service.
     strays: metrics::Outcomes,
     /// Tells the reporter that a service or a replica has changed.
@@ -157,16 +179,14 @@ impl Shared {
         lock(&self.services).get(name).cloned()
     }
 
-    fn has_several_tenants(&self) -> bool {
-        self.several_tenants.load(Ordering::Relaxed)
+    fn has_several_services(&self) -> bool {
+        self.several_services.load(Ordering::Relaxed)
     }
 
     /// Must follow every change to the services.
-    fn count_tenants(&self) {
+    fn count_services(&self) {
         let services = lock(&self.services);
-        let mut parties = services.values().map(|served| service::party(&served.known().service));
-        let several = parties.next().is_some_and(|first| parties.any(|other| other != first));
-        self.several_tenants.store(several, Ordering::Relaxed);
+        self.several_services.store(services.len() > 1, Ordering::Relaxed);
     }
 
     fn all_services(&self) -> Vec<Arc<service::Served>> {

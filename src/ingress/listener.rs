@@ -3,29 +3,30 @@
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use starling_base::share::{Permit, Pool};
+use starling_base::share::{Party, Permit, Pool};
 use starling_host::lobby::{Lobby, Ticket};
-use starling_serving::Service;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Semaphore;
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use crate::duplex::{self, PipeWriter};
 use crate::problem::Problem;
+use crate::reply::Reply;
 use crate::request::HEAD_BYTES_MAX;
-use crate::service::party;
-use crate::{Io, Shared, entry, lock};
+use crate::{Io, Shared, entry, http2, lock};
 
 const BACKLOG: u32 = 4096;
 /// `accept` fails when descriptors run out, and would fail again at once.
@@ -41,6 +42,9 @@ const STRANGERS_STAY: Duration = Duration::from_secs(2);
 /// The other end of a connection.
 pub struct Caller {
     pub address: HeaderValue,
+    pub has_tls: bool,
+    /// The two directions of the WebSocket that the connection becomes after its last response.
+    pub upgraded: Mutex<Option<(Reply, PipeWriter)>>,
     ticket: Arc<Ticket>,
     /// The connections of all tenants, and this one's part of them.
     connections: Pool,
@@ -48,15 +52,14 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// It has shown a key of this service. The connection counts for that tenant, also while it is idle.
-    pub fn count_for(&self, shared: &Shared, service: &Service) -> Result<(), Problem> {
+    /// It has access to a service. The connection counts for that party, also while it is idle.
+    pub fn count_for(&self, shared: &Shared, party: &Party) -> Result<(), Problem> {
         self.ticket.leave();
         let mut share = lock(&self.share);
-        let tenant = share.as_ref().and_then(Permit::party).map(|party| &party.tenant);
-        if tenant != Some(&service.target().job.tenant) {
+        if share.as_ref().and_then(Permit::party) != Some(party) {
             *share = None;
-            let mut permit = self.connections.permit(Some(party(service)));
-            permit.grow(1, shared.has_several_tenants()).map_err(|_| Problem::OverShare)?;
+            let mut permit = self.connections.permit(Some(party.clone()));
+            permit.grow(1, shared.has_several_services()).map_err(|_| Problem::OverShare)?;
             *share = Some(permit);
         }
         Ok(())
@@ -108,6 +111,8 @@ pub async fn accept(shared: Arc<Shared>, listener: TcpListener, tls: Option<TlsA
             HeaderValue::try_from(from.ip().to_canonical().to_string()).expect("an address is ASCII");
         let caller = Caller {
             address,
+            has_tls: tls.is_some(),
+            upgraded: Mutex::default(),
             ticket: lobby.enter(),
             connections: connections.clone(),
             share: Mutex::default(),
@@ -129,31 +134,38 @@ pub async fn accept(shared: Arc<Shared>, listener: TcpListener, tls: Option<TlsA
 
 async fn serve(shared: &Arc<Shared>, stream: impl Io, caller: Caller) {
     let patience = shared.config.client_timeout;
-    let mut stream = WriteTimeout { stream, patience, stalled: None };
-    let caller = &caller;
-    // Boxed, so that its memory is freed when the response begins and not when the connection ends.
-    let answer =
-        |request| Box::pin(async move { Ok::<_, Infallible>(entry::answer(shared, caller, request).await) });
-    let served = {
-        let mut connection = pin!(
-            http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(patience)
-                .max_buf_size(HEAD_BYTES_MAX)
-                .max_header_size(HEAD_BYTES_MAX)
-                .serve_connection(TokioIo::new(&mut stream), service_fn(answer))
-        );
+    let mut stream = WriteTimeout { stream, patience, stalled: None, unread: Bytes::new() };
+    let (served, unread) = {
+        let caller = &caller;
+        // Boxed, so that its memory is freed when the response begins and not when the connection ends.
+        let answer = |request| {
+            Box::pin(async move { Ok::<_, Infallible>(entry::answer(shared, caller, request).await) })
+        };
+        let mut connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(patience)
+            .max_buf_size(HEAD_BYTES_MAX)
+            .max_header_size(HEAD_BYTES_MAX)
+            .serve_connection(TokioIo::new(&mut stream), service_fn(answer));
         // A token of its own keeps the connections from contending for one lock.
         let stopping = shared.stopping.child_token();
-        tokio::select! { biased;
+        let served = tokio::select! { biased;
             served = &mut connection => served,
             () = stopping.cancelled() => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
+                Pin::new(&mut connection).graceful_shutdown();
+                (&mut connection).await
             }
-        }
+        };
+        (served, connection.into_parts().read_buf)
     };
-    if served.err().is_none_or(|error| error.is_parse()) && !shared.stopping.is_cancelled() {
+    stream.unread = unread;
+    let upgraded = lock(&caller.upgraded).take().filter(|_| served.is_ok());
+    if let Some((reply, socket)) = upgraded {
+        Box::pin(duplex::bridge(stream, reply, socket)).await;
+    } else if served.as_ref().is_err_and(hyper::Error::is_parse) && stream.unread.starts_with(http2::PREFACE)
+    {
+        Box::pin(http2::serve(shared, stream, caller)).await;
+    } else if served.err().is_none_or(|error| error.is_parse()) && !shared.stopping.is_cancelled() {
         let linger = async {
             stream.shutdown().await?;
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
@@ -167,6 +179,8 @@ struct WriteTimeout<S> {
     stream: S,
     patience: Duration,
     stalled: Option<Pin<Box<Sleep>>>,
+    /// What HTTP/1.1 had read of the protocol that follows it.
+    unread: Bytes,
 }
 
 impl<S: Io> WriteTimeout<S> {
@@ -190,7 +204,12 @@ impl<S: Io> AsyncRead for WriteTimeout<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        if self.unread.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+        }
+        let count = buffer.remaining().min(self.unread.len());
+        buffer.put_slice(&self.unread.split_to(count));
+        Poll::Ready(Ok(()))
     }
 }
 

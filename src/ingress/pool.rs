@@ -1,6 +1,6 @@
-//! HTTP/1.1 connections to one local replica.
+//! The connections to one local replica.
 //!
-//! A connection has no task of its own. Whoever uses it drives it, so dropping a request closes its connection, which
+//! A plain one has no task of its own. Whoever uses it drives it, so dropping a request closes its connection, which
 //! tells the replica to stop generating.
 
 use std::future::poll_fn;
@@ -10,15 +10,17 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::Full;
+use http_body_util::Either;
 use hyper::body::{Body, Incoming};
-use hyper::client::conn::{TrySendError, http1};
-use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::{TrySendError, http1, http2};
+use hyper::header::{CONTENT_LENGTH, HeaderValue, TE};
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::{Instant, timeout};
 
-use crate::{Connect, Stream, lock};
+use crate::duplex::{self, Source};
+use crate::request::Payload;
+use crate::{Connect, Stream, headers, lock};
 
 /// Servers close idle connections after as little as 2 s. A request that crosses such a close could not be retried.
 const IDLE_MAX: Duration = Duration::from_secs(1);
@@ -26,9 +28,6 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 const DISCARD_WITHIN: Duration = Duration::from_millis(50);
 /// Every open stream keeps a read buffer of this size, which also limits a response's headers. nginx has the same default.
 const READ_BYTES: usize = 4 << 10;
-
-/// Boxed, because hyper reserves room for 32 requests on each connection.
-type Payload = Box<Full<Bytes>>;
 
 /// Why a request has no response.
 pub enum SendError {
@@ -39,9 +38,10 @@ pub enum SendError {
 }
 
 pub struct Connection {
-    sender: http1::SendRequest<Payload>,
+    /// The body is boxed, because hyper reserves room for 32 requests on each connection.
+    sender: http1::SendRequest<Box<Payload>>,
     /// None once it has ended.
-    io: Option<Box<http1::Connection<TokioIo<Stream>, Payload>>>,
+    io: Option<Box<http1::Connection<TokioIo<Stream>, Box<Payload>>>>,
 }
 
 impl Connection {
@@ -58,13 +58,29 @@ impl Connection {
         self.io.is_some() && self.sender.is_ready()
     }
 
-    pub async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, SendError> {
+    pub async fn send(&mut self, request: Request<Payload>) -> Result<Response<Incoming>, SendError> {
         let mut response = pin!(self.sender.try_send_request(request.map(Box::new)));
         let sent = poll_fn(|cx| {
             self.drive(cx);
             response.as_mut().poll(cx)
         });
         sent.await.map_err(SendError::of)
+    }
+
+    /// Asks for a WebSocket. If the replica agrees, the two bodies become its two directions.
+    pub async fn upgrade(mut self, mut request: Request<Payload>) -> Result<Response<Source>, SendError> {
+        let upload = std::mem::take(request.body_mut());
+        headers::upgrade(request.headers_mut());
+        tokio::spawn(self.io.take().ok_or(SendError::NotSent)?.with_upgrades());
+        let mut response = self.send(request).await?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(response.map(Either::Left));
+        }
+        response.headers_mut().remove(CONTENT_LENGTH);
+        let stream = hyper::upgrade::on(&mut response).await.map_err(|_| SendError::Broken)?;
+        let (writer, frames) = duplex::pipe();
+        tokio::spawn(duplex::bridge(TokioIo::new(stream), upload, writer));
+        Ok(response.map(|_| Either::Right(frames)))
     }
 
     /// Briefly reads a body that nobody needs, because servers log an error if their response is cut off.
@@ -91,11 +107,13 @@ pub struct Pool {
     connect: Arc<dyn Connect>,
     /// With the time of their last use, oldest first. There are never more than the replica has had requests at once.
     idle: Mutex<Vec<(Connection, Instant)>>,
+    /// All gRPC calls share one connection.
+    grpc: Mutex<Option<http2::SendRequest<Payload>>>,
 }
 
 impl Pool {
     pub fn new(connect: Arc<dyn Connect>) -> Self {
-        Self { connect, idle: Mutex::default() }
+        Self { connect, idle: Mutex::default(), grpc: Mutex::default() }
     }
 
     pub async fn get(&self) -> io::Result<Connection> {
@@ -116,6 +134,27 @@ impl Pool {
             http1::Builder::new().writev(true).read_buf_exact_size(Some(READ_BYTES)).handshake(stream);
         let (sender, io) = handshake.await.map_err(io::Error::other)?;
         Ok(Connection { sender, io: Some(Box::new(io)) })
+    }
+
+    async fn open_grpc(&self) -> io::Result<http2::SendRequest<Payload>> {
+        let stream = TokioIo::new(timeout(CONNECT_WITHIN, self.connect.connect()).await??);
+        let handshake = http2::Builder::new(TokioExecutor::new())
+            .initial_stream_window_size(crate::http2::STREAM_WINDOW)
+            .initial_connection_window_size(crate::hop::CONNECTION_WINDOW)
+            .handshake(stream);
+        let (sender, connection) = handshake.await.map_err(io::Error::other)?;
+        tokio::spawn(connection);
+        Ok(lock(&self.grpc).insert(sender).clone())
+    }
+
+    pub async fn call(&self, mut request: Request<Payload>) -> Result<Response<Incoming>, SendError> {
+        let open = lock(&self.grpc).clone().filter(|sender| !sender.is_closed());
+        let mut sender = match open {
+            Some(sender) => sender,
+            None => self.open_grpc().await.map_err(|_| SendError::NotSent)?,
+        };
+        request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
+        sender.try_send_request(request).await.map_err(SendError::of)
     }
 
     /// Takes back a connection whose response was read to its end.

@@ -1,11 +1,15 @@
 //! The errors that the ingress itself answers with, in the form that OpenAI clients read.
 
-use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use hyper::header::{
+    ACCESS_CONTROL_ALLOW_ORIGIN, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
+};
 use hyper::{Response, StatusCode};
 use serde_json::json;
+use starling_base::Span;
 
-use crate::headers;
 use crate::reply::Reply;
+use crate::request::Protocol;
+use crate::{grpc, headers};
 
 /// Why a request was not answered by a replica. docs/reference/ingress.md lists them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,6 +17,10 @@ pub enum Problem {
     BadBody,
     WrongKey,
     NoService,
+    NoModel,
+    WhichService,
+    /// With the time until the key may be used again.
+    RateLimit(Span),
     Method,
     SlowBody,
     TooLarge,
@@ -41,17 +49,34 @@ impl Problem {
                 "no_such_service",
                 "The path must begin with the name of a service, as in /chat/v1/models.",
             ),
+            Self::NoModel => (
+                404,
+                "model_not_found",
+                "No service of this key has that model. /v1/models lists them, and `service.models` adds names.",
+            ),
+            Self::WhichService => (
+                400,
+                "model_required",
+                "The key has several services. Give a `model`, or in gRPC the metadata `starling-service`.",
+            ),
+            Self::RateLimit(_) => {
+                (429, "rate_limit_exceeded", "The key has reached its limit of requests per minute.")
+            }
             Self::Method => (405, "method_not_allowed", "CONNECT and TRACE are not forwarded."),
             Self::SlowBody => (408, "body_timeout", "The request's body did not arrive in time."),
             Self::TooLarge => {
                 (413, "body_too_large", "The request's body is larger than the service's `max_body`.")
             }
-            Self::Upgrade => (501, "upgrade_not_supported", "WebSocket connections are not forwarded."),
+            Self::Upgrade => (
+                501,
+                "upgrade_not_supported",
+                "The peer of the replica's cluster must be upgraded to carry WebSockets and gRPC.",
+            ),
             Self::ReplicaFailed => (
                 502,
                 "replica_failed",
-                "The replica closed the connection, or its response was invalid or had over 4 KiB of headers. \
-                 It may have begun the request.",
+                "The replica ended, closed the connection, or sent an invalid response or over 4 KiB of headers. It may \
+                 have begun the request. `starling service status NAME` says if it was replaced, as for `dead_after`.",
             ),
             Self::ClusterLost => (
                 502,
@@ -64,7 +89,7 @@ impl Problem {
             Self::OverShare => (
                 503,
                 "over_share",
-                "The service's tenant has its whole share of this peer's connections or memory for request bodies.",
+                "The service or its tenant has its whole share of this peer's connections or memory for request bodies.",
             ),
             Self::ReplicaTimeout => (504, "replica_timeout", "The replica did not begin to respond in time."),
             Self::OldHttp => (
@@ -79,15 +104,22 @@ impl Problem {
         self.describe().1
     }
 
-    pub fn response(self) -> Response<Reply> {
+    pub fn response(self, protocol: Protocol) -> Response<Reply> {
         let (status, code, message) = self.describe();
+        if protocol == Protocol::Grpc {
+            return grpc::error(status, message);
+        }
         let kind = if status < 500 { "invalid_request_error" } else { "server_error" };
         let text = json!({"error": {"message": message, "type": kind, "code": code}}).to_string();
         let mut response = Response::new(Reply::text(text + "\n"));
         *response.status_mut() = StatusCode::from_u16(status).expect("the statuses above are valid");
+        if let Self::RateLimit(wait) = self {
+            response.headers_mut().insert(RETRY_AFTER, wait.0.div_ceil(1_000_000).into());
+        }
         let mut add = |name, value| response.headers_mut().insert(name, HeaderValue::from_static(value));
         add(CONTENT_TYPE, "application/json");
         add(headers::ERROR, code);
+        add(ACCESS_CONTROL_ALLOW_ORIGIN, "*");
         if self == Self::OverShare {
             add(CONNECTION, "close");
         }

@@ -1,31 +1,32 @@
-//! The replicas in this cluster: their registration, their probes, and the requests that are given their slots.
+//! The replicas in this cluster: their registration, and the requests that are given their slots.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::header::{HOST, HeaderValue};
-use hyper::{Request, Response};
-use starling_base::Span;
+use http_body_util::Either;
+use hyper::header::{AUTHORIZATION, HOST, HeaderValue};
+use hyper::{HeaderMap, Request, Response, StatusCode};
+use starling_base::{Instant, Span};
 use starling_protocol::api::AttemptKey;
-use starling_serving::{Check, Miss, Probe, ReplicaState, Settings, Ticket};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use starling_serving::{Answer, Probe, ReplicaState, Settings, Ticket};
+use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::pool::{Pool, SendError};
+use crate::duplex::{Source, Upload};
+use crate::pool::{Connection, Pool, SendError};
 use crate::problem::Problem;
+use crate::relocate::Relocation;
 use crate::reply::Reply;
-use crate::request::Call;
+use crate::request::{Call, Payload, Protocol};
 use crate::service::{Member, Served};
-use crate::{Connect, Replica, Shared, deadline, headers, now};
+use crate::{Connect, Replica, Shared, browser, deadline, headers, now, probes};
 
 /// How many drained attempts are remembered, in case their start is reported afterwards.
 const DRAINED_MAX: usize = 1_024;
-/// Some servers that listen on loopback refuse any other name.
-const LOCALHOST: HeaderValue = HeaderValue::from_static("localhost");
+/// How long a browser has to ask for the result of what it has posted.
+const FOLLOW_UP: Span = Span::secs(5);
 
 /// One running replica.
 pub struct Local {
@@ -34,6 +35,42 @@ pub struct Local {
     pub ended: CancellationToken,
     /// Counts the requests that hold one of its slots.
     streams: TaskTracker,
+    /// The `Authorization` that its server wants.
+    pub key: OnceLock<HeaderValue>,
+}
+
+impl Local {
+    pub fn authorize(&self, headers: &mut HeaderMap) {
+        if let Some(key) = self.key.get() {
+            headers.insert(AUTHORIZATION, key.clone());
+        }
+    }
+
+    fn request(&self, call: &Call) -> Result<Request<Payload>, Problem> {
+        let mut request;
+        if call.protocol == Protocol::Grpc {
+            request =
+                call.to(format!("http://localhost{}", call.path).parse().map_err(|_| Problem::NoService)?)?;
+        } else {
+            request = call.to(call.path.clone().into())?;
+            let host = call.by_host.then(|| call.headers.get(headers::FORWARDED_HOST).cloned()).flatten();
+            request.headers_mut().insert(HOST, host.unwrap_or(headers::LOCALHOST));
+        }
+        self.authorize(request.headers_mut());
+        Ok(request)
+    }
+
+    /// For gRPC and WebSockets, whose connections have tasks of their own.
+    async fn send_duplex(
+        &self,
+        protocol: Protocol,
+        request: Request<Payload>,
+    ) -> Result<Response<Source>, SendError> {
+        match protocol {
+            Protocol::Grpc => Ok(self.pool.call(request).await?.map(Either::Left)),
+            _ => self.pool.open().await.map_err(|_| SendError::NotSent)?.upgrade(request).await,
+        }
+    }
 }
 
 struct Registered {
@@ -58,7 +95,8 @@ impl Registry {
         let draining = self.drained_early.contains(&replica.attempt);
         self.running.entry(replica.attempt).or_insert_with(|| {
             let (ended, streams) = (CancellationToken::new(), TaskTracker::new());
-            let local = Arc::new(Local { replica, pool: Pool::new(connect), ended, streams });
+            let local =
+                Arc::new(Local { replica, pool: Pool::new(connect), ended, streams, key: OnceLock::new() });
             Registered { local, served: None, draining }
         });
     }
@@ -82,21 +120,23 @@ impl Registry {
                 local: local.clone(),
                 probe: Probe::new(now()),
                 miss: None,
+                awaited_until: Instant(0),
+                state: ReplicaState::Starting,
                 settings,
                 draining: waiting.draining,
             };
             state.replicas.insert(replica.number, member);
-            state.replica_changed(replica.number);
+            state.replicas_changed();
             drop(state);
-            let probes = probe(shared.clone(), served.clone(), local.clone());
+            let probes = probes::run(shared.clone(), served.clone(), local.clone());
             tokio::spawn(local.ended.clone().run_until_cancelled_owned(probes));
             waiting.served = Some(served);
             shared.changed.notify_one();
         }
     }
 
-    /// Closes a replica. Returns its streams and how long they may take, if it can have any.
-    pub fn drain(&mut self, attempt: AttemptKey) -> Option<(TaskTracker, Span)> {
+    /// Closes a replica. Returns its streams, until when more may begin, and how long they may take, if it can have any.
+    pub fn drain(&mut self, attempt: AttemptKey) -> Option<(TaskTracker, Instant, Span)> {
         let Some(registered) = self.running.get_mut(&attempt) else {
             self.drained_early.truncate(DRAINED_MAX - 1);
             self.drained_early.push_front(attempt);
@@ -106,11 +146,12 @@ impl Registry {
         let (local, mut state) = (&registered.local, registered.served.as_ref()?.state());
         let member = state.member(local)?;
         member.draining = true;
+        let awaited_until = member.awaited_until;
         // A failed replica would only keep its callers waiting.
         let limit = if member.probe.failure().is_some() { Span::ZERO } else { member.settings.drain };
-        state.replica_changed(local.replica.number);
+        state.replicas_changed();
         local.streams.close();
-        Some((local.streams.clone(), limit))
+        Some((local.streams.clone(), awaited_until, limit))
     }
 
     /// Returns whether the attempt was a replica.
@@ -120,60 +161,13 @@ impl Registry {
             let mut state = served.state();
             if state.member(&local).is_some() {
                 state.replicas.remove(&local.replica.number);
-                state.replica_changed(local.replica.number);
+                state.slots.remove(local.replica.number);
+                state.replicas_changed();
             }
         }
         local.ended.cancel();
         true
     }
-}
-
-/// Applies a result to a replica's health, and passes on any change of its state.
-fn judge(shared: &Shared, served: &Served, local: &Local, result: impl FnOnce(&mut Member) -> ReplicaState) {
-    let mut state = served.state();
-    let Some(member) = state.member(local) else { return };
-    let (before, after) = (member.probe.state(), result(member));
-    if before == after {
-        return;
-    }
-    let (service, number) = (&served.name, local.replica.number);
-    match member.probe.failure() {
-        Some(why) => tracing::warn!("replica {number} of service {service} has failed: {why}"),
-        None if after == ReplicaState::Ready => {
-            tracing::info!("replica {number} of service {service} is ready")
-        }
-        None => tracing::warn!("replica {number} of service {service} takes no requests until it recovers"),
-    }
-    state.replica_changed(number);
-    shared.changed.notify_one();
-}
-
-async fn probe(shared: Arc<Shared>, served: Arc<Served>, local: Arc<Local>) {
-    loop {
-        let next = served.state().member(&local).and_then(|m| Some((m.probe.next()?, m.settings.clone())));
-        let Some(((at, check), settings)) = next else { return };
-        sleep_until(deadline(at)).await;
-        local.pool.close_expired();
-        let path = settings.live.as_ref().filter(|_| check == Check::Live).unwrap_or(&settings.ready);
-        let answer = timeout(settings.probe_timeout.to_std(), ask(&local.pool, path)).await;
-        let miss = answer.unwrap_or(Err(Miss::NoAnswer)).err();
-        judge(&shared, &served, &local, |member| {
-            if check == Check::Ready {
-                member.miss = miss;
-            }
-            member.probe.observe(now(), miss.is_none(), &settings)
-        });
-    }
-}
-
-/// Asks on a new connection, because a replica that accepts none is of no use. Only the status counts.
-async fn ask(pool: &Pool, path: &str) -> Result<(), Miss> {
-    let request = Request::get(path).header(HOST, LOCALHOST).body(Full::new(Bytes::new()));
-    let mut connection = pool.open().await.map_err(|_| Miss::NoConnection)?;
-    let response = connection.send(request.map_err(|_| Miss::NoAnswer)?).await.map_err(|_| Miss::NoAnswer)?;
-    let status = response.status();
-    connection.discard(response.into_body()).await;
-    if status.is_success() { Ok(()) } else { Err(Miss::Status(status.as_u16())) }
 }
 
 /// One taken slot, which is released when this is dropped.
@@ -183,41 +177,81 @@ pub struct Slot {
     pub local: Arc<Local>,
     pub settings: Arc<Settings>,
     ticket: Option<Ticket>,
+    began: Instant,
+    has_answered: bool,
+    says_busy: bool,
+    /// Missing until the request has run its course.
+    answer: Answer,
     _stream: TaskTrackerToken,
 }
 
 impl Slot {
-    fn take(shared: &Arc<Shared>, served: &Arc<Served>, affinity: Option<u64>, skip: &[u64]) -> Option<Self> {
+    fn take(shared: &Arc<Shared>, served: &Arc<Served>, call: &Call, skip: &[u64]) -> Option<Self> {
         let mut state = served.state();
-        let ticket = state.slots.take(affinity, skip)?;
-        state.slots_changed();
-        let member = state
-            .replicas
-            .get(&ticket.replica)
-            .expect("`replica_changed` removes the slots with their replica");
-        Some(Self {
+        let (began, is_get) = (now(), call.method == hyper::Method::GET);
+        let takes =
+            |m: &Member| m.state == ReplicaState::Ready || m.draining && is_get && began < m.awaited_until;
+        let own = call.sticky.filter(|own| !skip.contains(own) && state.replicas.get(own).is_some_and(takes));
+        let ticket =
+            own.and_then(|own| state.slots.take_at(own)).or_else(|| state.slots.take(call.affinity, skip))?;
+        let member = state.replicas.get_mut(&ticket.replica).expect("slots are removed with their replica");
+        if call.sticky.is_some() && !is_get {
+            member.awaited_until = began + FOLLOW_UP;
+        }
+        let slot = Self {
             shared: shared.clone(),
             served: served.clone(),
             local: member.local.clone(),
             settings: member.settings.clone(),
             ticket: Some(ticket),
+            began,
+            has_answered: false,
+            says_busy: false,
+            answer: Answer::Missing,
             // Taken under the lock, so a drain either sees this request or has closed the replica before.
             _stream: member.local.streams.token(),
-        })
+        };
+        state.judge(shared, &slot.local, |member| member.probe.conduct.begun(slot.began));
+        state.slots_changed(slot.began);
+        Some(slot)
     }
 
-    /// Notes whether the replica did its part. A request that its caller has left says nothing about that.
-    pub fn end(self, ok: bool) {
-        judge(&self.shared, &self.served, &self.local, |member| member.probe.request_ended(now(), ok));
+    pub fn first_byte(&mut self) {
+        if !std::mem::replace(&mut self.has_answered, true) {
+            let after = now().since(self.began);
+            self.served
+                .state()
+                .judge(&self.shared, &self.local, |member| member.probe.conduct.answered(after));
+        }
+    }
+
+    /// The replica has sent its whole response.
+    pub fn complete(mut self, status: StatusCode) {
+        self.first_byte();
+        self.answer = match status.as_u16() {
+            429 => Answer::Busy,
+            503 if self.says_busy => Answer::Busy,
+            502..=504 => Answer::Bad,
+            // It has another value of the secret than this peer, which only its replacement mends.
+            401 if self.local.key.get().is_some() => Answer::Bad,
+            _ => Answer::Good,
+        };
+    }
+
+    pub fn fail(mut self) {
+        self.answer = Answer::Bad;
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket.take() {
-            let mut state = self.served.state();
+            let (now, mut state) = (now(), self.served.state());
+            state.judge(&self.shared, &self.local, |member| {
+                member.probe.conduct.ended(now, self.began, self.answer)
+            });
             state.slots.release(ticket);
-            state.slots_changed();
+            state.slots_changed(now);
         }
     }
 }
@@ -229,36 +263,46 @@ pub async fn forward(
     call: &Call,
 ) -> Result<Option<Response<Reply>>, Problem> {
     let mut unreachable = Vec::new();
-    while let Some(slot) = Slot::take(shared, served, call.affinity, &unreachable) {
-        let (local, due) = (&slot.local, Instant::now() + slot.settings.first_byte_timeout.to_std());
+    while let Some(mut slot) = Slot::take(shared, served, call, &unreachable) {
+        let (local, due) = (&slot.local, deadline(slot.began + slot.settings.first_byte_timeout));
+        let (request, mut connection) = (local.request(call)?, None::<Connection>);
         let exchange = async {
-            let connected = local.ended.run_until_cancelled(local.pool.get()).await;
-            let Some(Ok(mut connection)) = connected else { return Ok(Err(SendError::NotSent)) };
-            let mut request = call.to(call.path.clone().into());
-            request.headers_mut().insert(HOST, LOCALHOST);
-            let sent = timeout_at(due, local.ended.run_until_cancelled(connection.send(request))).await;
-            sent.map(|sent| sent.unwrap_or(Err(SendError::Broken)).map(|response| (connection, response)))
+            if call.protocol != Protocol::Http {
+                return Box::pin(local.send_duplex(call.protocol, request)).await;
+            }
+            let connected = local.pool.get().await.map_err(|_| SendError::NotSent)?;
+            Ok(connection.insert(connected).send(request).await?.map(Either::Left))
         };
-        let problem = match exchange.await {
-            Ok(Ok((connection, response))) if !response.status().is_informational() => {
+        let sent = timeout_at(due, local.ended.run_until_cancelled(std::pin::pin!(exchange))).await;
+        let is_unsent = call.protocol == Protocol::Http && connection.is_none();
+        let problem = match sent {
+            Ok(Some(Ok(response)))
+                if call.protocol == Protocol::WebSocket || !response.status().is_informational() =>
+            {
                 let (mut head, body) = response.into_parts();
                 headers::strip(&mut head.headers);
-                if head.status.is_redirection() {
-                    headers::relocate(&mut head.headers, &served.name);
-                }
+                let prefix = if call.by_host { "" } else { served.prefix.to_str().unwrap_or_default() };
+                Relocation { call, prefix, fixed_port: slot.settings.port }.apply(&mut head.headers);
                 head.headers.insert(headers::REPLICA, local.replica.number.into());
-                let reply = Reply::from_replica(body, head.status, due, connection, slot);
+                if call.sticky.is_some_and(|last| last != local.replica.number) {
+                    browser::stick_to(local.replica.number, &mut head.headers);
+                }
+                slot.says_busy = probes::says_busy(head.status, &head.headers);
+                let silence = slot.settings.idle_timeout.to_std();
+                let reply = Reply::relay(call, &head, body, due, silence, Some((connection, slot)));
                 return Ok(Some(Response::from_parts(head, reply)));
             }
-            Ok(Err(SendError::NotSent)) => {
+            _ if is_unsent || matches!(sent, Ok(Some(Err(SendError::NotSent)))) => {
                 unreachable.push(local.replica.number);
-                slot.end(false);
+                slot.fail();
                 continue;
             }
             Ok(_) => Problem::ReplicaFailed,
             Err(_) => Problem::ReplicaTimeout,
         };
-        slot.end(false);
+        if !call.upload.as_ref().is_some_and(Upload::is_cancelled) {
+            slot.fail();
+        }
         return Err(problem);
     }
     Ok(None)

@@ -7,12 +7,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
+use hyper::http::response::Parts;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
+use crate::duplex::{self, Source, Upload};
+use crate::grpc;
 use crate::pool::Connection;
 use crate::replica::Slot;
+use crate::request::{Call, Protocol};
 use crate::visit::Visit;
 
 pub enum Reply {
@@ -21,10 +25,13 @@ pub enum Reply {
 }
 
 pub struct Relay {
-    body: Incoming,
+    body: Source,
+    protocol: Protocol,
+    /// The other direction, which ends with this one.
+    upload: Option<Upload>,
     status: StatusCode,
     /// Set if the replica is in this cluster.
-    replica: Option<(Connection, Slot)>,
+    replica: Option<(Option<Connection>, Slot)>,
     /// Set if the request entered at this peer.
     visit: Option<Visit>,
     /// When the next chunk is overdue. It is none until that chunk is asked for, so a slow caller does not use up the time.
@@ -42,46 +49,41 @@ impl Reply {
     }
 
     /// `due` is the deadline of the first chunk.
-    pub fn from_replica(
-        body: Incoming,
-        status: StatusCode,
-        due: Instant,
-        connection: Connection,
-        slot: Slot,
-    ) -> Self {
-        let silence = slot.settings.idle_timeout.to_std();
-        Self::stream(body, status, due, silence, Some((connection, slot)))
-    }
-
-    pub fn from_peer(body: Incoming, status: StatusCode, due: Instant, silence: Duration) -> Self {
-        Self::stream(body, status, due, silence, None)
-    }
-
-    fn stream(
-        body: Incoming,
-        status: StatusCode,
+    pub fn relay(
+        call: &Call,
+        head: &Parts,
+        body: Source,
         due: Instant,
         silence: Duration,
-        replica: Option<(Connection, Slot)>,
+        replica: Option<(Option<Connection>, Slot)>,
     ) -> Self {
-        let (due, visit, timer, replica_ended) = (Some(due), None, None, None);
-        Self::Stream(Box::new(Relay {
+        let of_grpc = (call.protocol == Protocol::Grpc).then(|| grpc::status(&head.headers)).flatten();
+        let mut relay = Box::new(Relay {
             body,
-            status,
+            protocol: call.protocol,
+            upload: call.upload.clone().inspect(Upload::settle),
+            status: of_grpc.unwrap_or(head.status),
             replica,
-            visit,
-            due,
+            visit: None,
+            due: Some(due),
             silence,
-            timer,
-            replica_ended,
+            timer: None,
+            replica_ended: None,
             broken: false,
-        }))
+        });
+        if relay.is_socket() {
+            relay.moved();
+        }
+        Self::Stream(relay)
     }
 
     /// Has the request counted when the stream ends.
     pub fn count(&mut self, visit: Visit) {
         if let Self::Stream(relay) = self {
             relay.visit = Some(visit);
+            if relay.is_socket() {
+                relay.moved();
+            }
         }
     }
 }
@@ -91,14 +93,36 @@ impl Relay {
         !self.broken && self.body.is_end_stream()
     }
 
-    fn finish(&mut self, complete: bool) {
-        if let Some((connection, slot)) = self.replica.take() {
-            if complete {
-                slot.local.pool.put(connection);
-            }
-            slot.end(complete && !matches!(self.status.as_u16(), 502..=504));
+    /// A WebSocket's handshake is its answer. However it ends, that is nobody's failure.
+    fn is_socket(&self) -> bool {
+        self.status == StatusCode::SWITCHING_PROTOCOLS
+    }
+
+    fn moved(&mut self) {
+        self.due = None;
+        if let Some((_, slot)) = &mut self.replica {
+            slot.first_byte();
         }
-        if let Some(visit) = self.visit.take() {
+        if let Some(visit) = &mut self.visit {
+            visit.first_byte();
+        }
+    }
+
+    fn finish(&mut self, complete: bool) {
+        let (replica, visit, complete) =
+            (self.replica.take(), self.visit.take(), complete || self.is_socket());
+        match replica {
+            _ if !complete && self.upload.as_ref().is_some_and(Upload::is_cancelled) => return,
+            Some((connection, slot)) if complete => {
+                if let Some(connection) = connection {
+                    slot.local.pool.put(connection);
+                }
+                slot.complete(self.status);
+            }
+            Some((_, slot)) => slot.fail(),
+            None => {}
+        }
+        if let Some(visit) = visit {
             visit.finish(self.status, complete);
         }
     }
@@ -112,6 +136,7 @@ impl Relay {
             }
         }
         let due = *self.due.get_or_insert_with(|| Instant::now() + self.silence);
+        let due = self.upload.as_ref().map_or(due, |upload| due.max(upload.moved() + self.silence));
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
         if timer.deadline() != due {
             timer.as_mut().reset(due);
@@ -125,16 +150,18 @@ impl Relay {
             return Poll::Ready(Some(Err(io::Error::other("the replica's response broke off"))));
         }
         loop {
-            if let Some((connection, _)) = &mut self.replica {
+            if let Some((Some(connection), _)) = &mut self.replica {
                 connection.drive(cx);
             }
             match Pin::new(&mut self.body).poll_frame(cx) {
                 Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
-                    self.due = None;
-                    if let Some(visit) = &mut self.visit {
-                        visit.first_byte();
-                    }
+                    self.moved();
                     return Poll::Ready(Some(Ok(frame)));
+                }
+                Poll::Ready(Some(Ok(trailers))) if self.protocol == Protocol::Grpc => {
+                    self.status = trailers.trailers_ref().and_then(grpc::status).unwrap_or(self.status);
+                    self.finish(true);
+                    return Poll::Ready(Some(Ok(trailers)));
                 }
                 Poll::Ready(Some(Ok(_trailers))) => continue,
                 Poll::Ready(None) => {
@@ -156,8 +183,11 @@ impl Relay {
 impl Drop for Relay {
     /// The server does not poll a body of known length to its end.
     fn drop(&mut self) {
-        if self.is_complete() {
+        if self.is_complete() || self.is_socket() {
             self.finish(true);
+        }
+        if self.upload.is_some() && !self.body.is_end_stream() {
+            duplex::discard(&mut self.body);
         }
     }
 }

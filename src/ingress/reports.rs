@@ -7,13 +7,13 @@ use std::time::Duration;
 use starling_base::share::Party;
 use starling_base::{PeerName, Span};
 use starling_model::CapacityReport;
+use starling_model::feature::Feature;
 use starling_model::report::{Liveness, View};
 use starling_serving::router::Offer;
 use starling_serving::{Service, ServiceReport};
 use tokio::time::{Instant, timeout_at};
 
-use crate::service::is_restricted;
-use crate::service::party;
+use crate::service::{Served, is_restricted};
 use crate::{Shared, lock, now};
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ const PAGE_BYTES: usize = 16_384;
 const PAGES_MAX: usize = 8;
 /// As many replicas as certainly fit into a page.
 const REPLICAS_LISTED_MAX: usize = 140;
-/// Only this many replicas say how their probe failed, so that the largest report still fits into a page.
+/// Only this many replicas say what is wrong with them, so that the largest report still fits into a page.
 const MISSES_MAX: usize = 8;
 /// The round trip that is assumed for a cluster without a direct link.
 const RELAYED_RTT: Span = Span::millis(250);
@@ -55,6 +55,10 @@ impl Clusters {
             from_here.map(|(region, link)| (region.to_owned(), Span(link.rtt_us))).collect()
         });
         rtts.get(region(peer)?).copied()
+    }
+
+    pub fn lacks(&self, peer: &PeerName, feature: Feature) -> bool {
+        self.view.supports(peer, feature).is_no()
     }
 
     pub fn capacity(&self, peer: &PeerName) -> Option<&CapacityReport> {
@@ -93,12 +97,27 @@ impl Clusters {
     }
 }
 
+/// The cluster of a replica, if requests may go there. It need not have a ready one.
+pub fn home_of(shared: &Shared, served: &Served, replica: u64) -> Option<PeerName> {
+    let (clusters, service) = (lock(&shared.clusters), served.known().service);
+    let has_it = |(peer, reports): &(&PeerName, &Reports)| {
+        reports.get(&served.name).is_some_and(|report| report.replicas.iter().any(|r| r.number == replica))
+            && clusters.view.members.get(*peer).is_some_and(|member| member.liveness == Liveness::Alive)
+    };
+    let here = served.state().replicas.contains_key(&replica).then_some(&shared.me);
+    let home = here.or_else(|| Some(clusters.reports.iter().find(has_it)?.0))?;
+    clusters.allows(&service, home).then(|| home.clone())
+}
+
 pub fn update_routers(shared: &Shared) {
     let clusters = lock(&shared.clusters);
     for served in shared.all_services() {
         let service = served.known().service;
         let others = clusters.offers(&shared.me, &served.name, &service);
-        served.state().set_clusters(clusters.allows(&service, &shared.me), others);
+        let mut reports =
+            others.iter().filter_map(|offer| clusters.reports.get(&offer.cluster)?.get(&served.name));
+        let answer = reports.any(|report| !report.in_doubt);
+        served.state().set_clusters(clusters.allows(&service, &shared.me), others, answer);
     }
 }
 
@@ -129,7 +148,8 @@ fn write(mut reports: Vec<(String, ServiceReport)>) -> (Vec<String>, usize) {
     let (mut pages, mut left_out) = (Vec::<String>::new(), 0);
     for (name, mut report) in reports {
         report.replicas.truncate(REPLICAS_LISTED_MAX);
-        report.replicas.iter_mut().filter(|r| r.miss.is_some()).skip(MISSES_MAX).for_each(|r| r.miss = None);
+        let troubled = report.replicas.iter_mut().filter(|r| r.miss.is_some() || r.doubt.is_some());
+        troubled.skip(MISSES_MAX).for_each(|r| (r.miss, r.doubt) = (None, None));
         let text = serde_json::to_string(&Reports::from([(name, report)])).unwrap_or_default();
         if let Some(page) = pages.iter_mut().find(|page| page.len() + text.len() <= PAGE_BYTES) {
             // Joins two JSON objects.
@@ -159,7 +179,7 @@ pub async fn publish(shared: Arc<Shared>) {
         }
         let reports = services
             .iter()
-            .map(|served| (party(&served.known().service), (served.name.clone(), served.report())));
+            .map(|served| (Party::tenant(&served.party.tenant), (served.name.clone(), served.report())));
         let (mut pages, left_out) = write(in_turns(reports));
         if left_out > 0 && !std::mem::replace(&mut warned, true) {
             tracing::warn!(
@@ -197,6 +217,7 @@ mod tests {
             job,
             state: ReplicaState::Draining,
             miss: Some(Miss::NoConnection),
+            doubt: Some(starling_serving::Doubt::Failing),
         };
         let large = ServiceReport { replicas: vec![replica; 300], slots: 9, ..ServiceReport::default() };
         let mut reports: Vec<_> =

@@ -1,40 +1,101 @@
 //! A request that has been read to its end, within the peer's memory budget.
 //!
 //! Bodies are buffered so that a refused request can go elsewhere, and so that a slow caller never holds a slot.
+//! Only those of `duplex` are not.
 
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper::body::{Body, Incoming};
+use http_body_util::BodyExt;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::http::uri::PathAndQuery;
 use hyper::{HeaderMap, Method, Request, Uri};
-use starling_base::share::{Permit, Shortage};
-use starling_serving::Service;
+use starling_base::share::{Party, Permit, Shortage};
+use tokio::time::{Instant, timeout_at};
 
 use crate::Shared;
+use crate::duplex::{Polled, Upload, UploadReader};
 use crate::problem::Problem;
-use crate::service::party;
 
 /// The limit on the first line and the headers of a request.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
+/// A body must arrive at this many bytes a second on average, after a first `client_timeout`.
+const RATE_MIN: u64 = 4 << 10;
+/// A body of this size takes less memory than its connection, and is not counted.
+const SMALL_BYTES: usize = 4 << 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    Http,
+    WebSocket,
+    Grpc,
+}
 
 /// A request as a replica will see it.
 pub struct Call {
+    pub protocol: Protocol,
     pub method: Method,
     pub path: PathAndQuery,
     pub headers: HeaderMap,
     pub body: Bytes,
+    /// It takes the place of `body`, unless the protocol is plain HTTP.
+    pub upload: Option<Upload>,
     /// Equal for the requests of one conversation.
     pub affinity: Option<u64>,
+    /// The caller used the service's own host name, so its paths have no prefix.
+    pub by_host: bool,
+    /// For a browser, the replica that it used last, or 0.
+    pub sticky: Option<u64>,
 }
 
 impl Call {
-    pub fn to(&self, uri: Uri) -> Request<Full<Bytes>> {
-        let mut request = Request::new(Full::new(self.body.clone()));
+    pub fn to(&self, uri: Uri) -> Result<Request<Payload>, Problem> {
+        let mut request = Request::new(match &self.upload {
+            Some(upload) => upload.read().ok_or(Problem::NoMemory)?,
+            None => Payload::Whole(self.body.clone()),
+        });
         (*request.method_mut(), *request.uri_mut()) = (self.method.clone(), uri);
         *request.headers_mut() = self.headers.clone();
-        request
+        Ok(request)
+    }
+}
+
+/// The body of a request that the ingress sends.
+pub enum Payload {
+    Whole(Bytes),
+    Stream(UploadReader),
+}
+
+impl Default for Payload {
+    fn default() -> Self {
+        Self::Whole(Bytes::new())
+    }
+}
+
+impl Body for Payload {
+    type Data = Bytes;
+    type Error = std::io::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        match self.get_mut() {
+            Self::Whole(bytes) => {
+                Poll::Ready((!bytes.is_empty()).then(|| Ok(Frame::data(std::mem::take(bytes)))))
+            }
+            Self::Stream(reader) => reader.poll(cx),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Self::Whole(bytes) if bytes.is_empty())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Self::Stream(_) => SizeHint::default(),
+        }
     }
 }
 
@@ -46,6 +107,48 @@ pub fn split(uri: &Uri) -> Option<(&str, PathAndQuery)> {
     Some((name, path.ok()?))
 }
 
+/// Reads a body. Memory is counted as it arrives, so announcing a large body reserves nothing.
+pub async fn read(shared: &Shared, party: &Party, mut body: Incoming, limit: u64) -> Result<Bytes, Problem> {
+    if body.is_end_stream() {
+        return Ok(Bytes::new());
+    }
+    let limit = limit.min(shared.config.buffer_bytes);
+    let expected = body.size_hint().exact().unwrap_or(limit);
+    if expected > limit {
+        return Err(Problem::TooLarge);
+    }
+    let (patience, mut buffer) = (shared.config.client_timeout, None::<Buffer>);
+    let began = Instant::now();
+    let mut due = began + patience;
+    while let Some(frame) = timeout_at(due, body.frame()).await.map_err(|_| Problem::SlowBody)? {
+        let Ok(data) = frame.map_err(|_| Problem::BadBody)?.into_data() else { continue };
+        if buffer.is_none() && body.is_end_stream() && data.len() <= SMALL_BYTES.min(expected as usize) {
+            return Ok(data);
+        }
+        let buffer = buffer.get_or_insert_with(|| Buffer::new(shared, party));
+        buffer.push(&data, expected)?;
+        due = began + allowance(patience, began.elapsed(), buffer.bytes.len() as u64);
+    }
+    Ok(buffer.map(Bytes::from_owner).unwrap_or_default())
+}
+
+/// How long after its beginning a body must go on, if this many bytes have arrived by `elapsed`.
+pub fn allowance(patience: Duration, elapsed: Duration, bytes: u64) -> Duration {
+    patience + elapsed.min(Duration::from_millis(bytes * 1_000 / RATE_MIN))
+}
+
+/// Has a body count for the service that its content has chosen.
+pub fn hand_over(shared: &Shared, party: &Party, body: Bytes, limit: u64) -> Result<Bytes, Problem> {
+    if body.len() as u64 > limit {
+        return Err(Problem::TooLarge);
+    } else if body.len() <= SMALL_BYTES {
+        return Ok(body);
+    }
+    let mut buffer = Buffer { bytes: body.into(), ..Buffer::new(shared, party) };
+    buffer.reserve(buffer.bytes.len() as u64)?;
+    Ok(Bytes::from_owner(buffer))
+}
+
 /// A body that gives its memory back when its last user drops it.
 pub struct Buffer {
     bytes: Vec<u8>,
@@ -55,46 +158,29 @@ pub struct Buffer {
 }
 
 impl Buffer {
-    /// An empty body, which counts against the share of the service's tenant.
-    pub fn new(shared: &Shared, service: &Service) -> Self {
-        let memory = shared.bodies.permit(Some(party(service)));
-        Self { bytes: Vec::new(), reserved: 0, memory, has_rivals: shared.has_several_tenants() }
+    /// An empty body, which counts against this party's share.
+    pub fn new(shared: &Shared, party: &Party) -> Self {
+        let memory = shared.bodies.permit(Some(party.clone()));
+        Self { bytes: Vec::new(), reserved: 0, memory, has_rivals: shared.has_several_services() }
     }
 
-    /// Reads a body. Memory is counted as it arrives, so announcing a large body reserves nothing.
-    pub async fn read(mut self, mut body: Incoming, limit: u64, within: Duration) -> Result<Bytes, Problem> {
-        if body.is_end_stream() {
-            return Ok(Bytes::new());
-        }
-        let expected = body.size_hint().exact().unwrap_or(limit);
-        if expected > limit {
-            return Err(Problem::TooLarge);
-        }
-        let read = async {
-            while let Some(frame) = body.frame().await {
-                if let Some(data) = frame.map_err(|_| Problem::BadBody)?.data_ref() {
-                    self.push(data, expected)?;
-                }
-            }
-            Ok::<(), Problem>(())
-        };
-        tokio::time::timeout(within, read).await.map_err(|_| Problem::SlowBody)??;
-        Ok(Bytes::from_owner(self))
+    fn reserve(&mut self, size: u64) -> Result<(), Problem> {
+        self.memory.grow(size - self.reserved, self.has_rivals).map_err(|why| match why {
+            Shortage::Full => Problem::NoMemory,
+            Shortage::OverShare => Problem::OverShare,
+        })?;
+        self.reserved = size;
+        self.bytes.reserve_exact(size as usize - self.bytes.len());
+        Ok(())
     }
 
-    fn push(&mut self, data: &[u8], limit: u64) -> Result<(), Problem> {
+    pub fn push(&mut self, data: &[u8], limit: u64) -> Result<(), Problem> {
         let needed = (self.bytes.len() + data.len()) as u64;
         if needed > limit {
             return Err(Problem::TooLarge);
         }
         if needed > self.reserved {
-            let size = (2 * self.reserved).clamp(needed, limit);
-            self.memory.grow(size - self.reserved, self.has_rivals).map_err(|why| match why {
-                Shortage::Full => Problem::NoMemory,
-                Shortage::OverShare => Problem::OverShare,
-            })?;
-            self.reserved = size;
-            self.bytes.reserve_exact(size as usize - self.bytes.len());
+            self.reserve((2 * self.reserved).clamp(needed, limit))?;
         }
         self.bytes.extend_from_slice(data);
         Ok(())

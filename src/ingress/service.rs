@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use starling_base::PeerName;
+use hyper::header::HeaderValue;
 use starling_base::share::Party;
+use starling_base::{Instant, PeerName};
 use starling_serving::router::Offer;
 use starling_serving::{Load, Meter, Miss, Probe, ReplicaReport, ReplicaState, Router};
 use starling_serving::{Service, ServiceReport, Settings, Slots};
@@ -12,10 +13,14 @@ use tokio::sync::Notify;
 
 use crate::metrics::Counters;
 use crate::replica::Local;
-use crate::{Known, lock, now};
+use crate::{Known, Shared, lock, now};
 
 pub struct Served {
     pub name: String,
+    /// A slash and the name.
+    pub prefix: HeaderValue,
+    /// Its requests count against its own part of its tenant's share of the ingress.
+    pub party: Party,
     pub counters: Counters,
     state: Mutex<State>,
 }
@@ -26,6 +31,8 @@ pub struct State {
     pub router: Router,
     /// The other clusters, as the router was last told them.
     others: Vec<Offer>,
+    /// Whether one of them has a ready replica that is not in doubt.
+    others_answer: bool,
     /// Whether the service's regions and compliance domains include this cluster.
     allowed_here: bool,
     pub meter: Meter,
@@ -42,16 +49,34 @@ pub struct State {
 pub struct Member {
     pub local: Arc<Local>,
     pub probe: Probe,
-    /// How its last readiness probe failed.
+    /// As [`State::replicas_changed`] last found it.
+    pub state: ReplicaState,
+    /// How its last probe failed.
     pub miss: Option<Miss>,
     /// Those of its revision, which the service may drop before the replica ends.
     pub settings: Arc<Settings>,
     pub draining: bool,
+    /// Until when a browser may come for the result of what it has posted, even during a drain.
+    pub awaited_until: Instant,
 }
 
 impl Member {
-    pub fn state(&self) -> ReplicaState {
-        if self.draining { ReplicaState::Draining } else { self.probe.state() }
+    fn answers(&self) -> bool {
+        !self.draining && self.probe.answers()
+    }
+
+    fn log_state(&self) {
+        let (service, number) = (&self.local.replica.service, self.local.replica.number);
+        match (self.state, self.probe.failure()) {
+            (ReplicaState::Failed, Some(why)) => {
+                tracing::warn!("replica {number} of service {service} has failed: {why}")
+            }
+            (ReplicaState::Ready, _) => tracing::info!("replica {number} of service {service} is ready"),
+            (ReplicaState::Unready, _) => {
+                tracing::warn!("replica {number} of service {service} takes no requests until it recovers")
+            }
+            _ => {}
+        }
     }
 }
 
@@ -61,18 +86,16 @@ pub fn is_restricted(service: &Service) -> bool {
     placements.any(|placement| !placement.regions.is_empty() || !placement.compliance.is_empty())
 }
 
-/// Whose share of the ingress a service's requests count against.
-pub fn party(service: &Service) -> Party {
-    Party::tenant(&service.target().job.tenant)
-}
-
 impl Served {
     pub fn new(name: &str, me: &PeerName, known: Known) -> Arc<Self> {
+        let party = Party { tenant: known.service.target().job.tenant.clone(), user: Some(name.into()) };
+        let prefix = format!("/{name}").try_into().unwrap_or(HeaderValue::from_static(""));
         let state = State {
             me: me.clone(),
             known,
             router: Router::default(),
             others: Vec::new(),
+            others_answer: false,
             allowed_here: false,
             meter: Meter::new(now()),
             load: Load::default(),
@@ -81,7 +104,13 @@ impl Served {
             slots: Slots::default(),
             replicas: BTreeMap::new(),
         };
-        Arc::new(Self { name: name.into(), counters: Counters::default(), state: Mutex::new(state) })
+        Arc::new(Self {
+            name: name.into(),
+            prefix,
+            party,
+            counters: Counters::default(),
+            state: Mutex::new(state),
+        })
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -110,12 +139,20 @@ impl Served {
                 number: replica.number,
                 revision: replica.revision,
                 job: replica.attempt.job,
-                state: member.state(),
-                miss: member.miss.filter(|_| member.state() != ReplicaState::Ready),
+                state: member.state,
+                doubt: member.probe.conduct.doubt(),
+                miss: member.miss.filter(|_| member.state != ReplicaState::Ready),
             }
         };
         let replicas = state.replicas.values().map(describe).collect();
-        ServiceReport { replicas, slots: state.slots.total(), free: state.slots.free(), load: state.load }
+        let in_doubt = state.slots.total() > 0 && !state.replicas.values().any(Member::answers);
+        ServiceReport {
+            replicas,
+            in_doubt,
+            slots: state.slots.total(),
+            free: state.slots.free(),
+            load: state.load,
+        }
     }
 }
 
@@ -126,29 +163,46 @@ impl State {
         (member.local.replica.attempt == local.replica.attempt).then_some(member)
     }
 
-    /// Must follow every change to a replica's state, and its addition or removal.
-    pub fn replica_changed(&mut self, number: u64) {
-        match self.replicas.get(&number) {
-            Some(member) => self.slots.set_open(number, member.state() == ReplicaState::Ready),
-            None => self.slots.remove(number),
+    /// Applies news to a replica's health, and passes on any change of its state.
+    pub fn judge(&mut self, shared: &Shared, local: &Local, news: impl FnOnce(&mut Member)) {
+        let Some(member) = self.member(local) else { return };
+        let states = |member: &Member| (member.probe.state(true), member.probe.state(false));
+        let before = states(member);
+        news(member);
+        if states(member) != before {
+            self.replicas_changed();
+            shared.changed.notify_one();
+        }
+    }
+
+    /// Must follow every change to a replica's health, and its addition or removal. Each one's state depends on the others.
+    pub fn replicas_changed(&mut self) {
+        let another_answers = self.others_answer || self.replicas.values().any(Member::answers);
+        for (number, member) in &mut self.replicas {
+            let state =
+                if member.draining { ReplicaState::Draining } else { member.probe.state(another_answers) };
+            if std::mem::replace(&mut member.state, state) != state {
+                member.log_state();
+            }
+            self.slots.set_open(*number, state == ReplicaState::Ready);
         }
         self.update_router();
     }
 
     /// Must follow whenever a slot is taken or released.
-    pub fn slots_changed(&mut self) {
+    pub fn slots_changed(&mut self, now: Instant) {
         let free = self.slots.free();
-        self.router.answered(now(), &self.me, free);
+        self.router.answered(now, &self.me, free);
         if free > 0 {
             self.wake_queue();
         }
     }
 
     /// Gossip that says nothing new is not passed on, because the router has counted requests since.
-    pub fn set_clusters(&mut self, allowed_here: bool, others: Vec<Offer>) {
-        if (allowed_here, &others) != (self.allowed_here, &self.others) {
-            (self.allowed_here, self.others) = (allowed_here, others);
-            self.update_router();
+    pub fn set_clusters(&mut self, allowed_here: bool, others: Vec<Offer>, others_answer: bool) {
+        if (allowed_here, &others, others_answer) != (self.allowed_here, &self.others, self.others_answer) {
+            (self.allowed_here, self.others, self.others_answer) = (allowed_here, others, others_answer);
+            self.replicas_changed();
         }
     }
 
@@ -166,7 +220,7 @@ impl State {
             free: 0,
         });
         self.router.update(now(), own.into_iter().chain(self.others.iter().cloned()));
-        self.slots_changed();
+        self.slots_changed(now());
         self.wake_queue();
     }
 }

@@ -75,7 +75,8 @@ impl Certificate {
             .map_err(io::Error::other)?
             .with_no_client_auth()
             .with_cert_resolver(self);
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        // Only a caller that insists, as gRPC does, gets HTTP/2. A browser would use one such connection for many services.
+        config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
         Ok(Arc::new(config).into())
     }
 }

@@ -59,7 +59,13 @@ impl Visit {
     }
 
     /// Waits until it is this request's turn and some cluster may have a free slot. The request then counts as admitted.
-    pub async fn next_cluster(&mut self, me: &PeerName, settings: &Settings) -> Result<PeerName, Problem> {
+    /// If no request waits, it is sent to `home` whatever the router believes.
+    pub async fn next_cluster(
+        &mut self,
+        me: &PeerName,
+        mut home: Option<PeerName>,
+        settings: &Settings,
+    ) -> Result<PeerName, Problem> {
         let give_up = self.arrived + settings.queue_timeout;
         loop {
             let (wake, until) = {
@@ -68,8 +74,11 @@ impl Visit {
                     return Err(Problem::QueueTimeout);
                 }
                 let is_first = state.queue.first_key_value().is_none_or(|(rank, _)| *rank >= self.rank);
-                while is_first && let Some(cluster) = state.router.choose(now, &self.tried) {
-                    if cluster == *me && state.slots.free() == 0 {
+                let home = home.take().filter(|_| is_first);
+                while is_first
+                    && let Some(cluster) = home.clone().or_else(|| state.router.choose(now, &self.tried))
+                {
+                    if home.is_none() && cluster == *me && state.slots.free() == 0 {
                         // This refusal is certain, so the request need not leave the queue for it.
                         self.tried.push(cluster);
                         continue;
@@ -133,6 +142,9 @@ impl Drop for Visit {
             End::Broken => ("broken", true),
         };
         let (now, mut state) = (now(), self.served.state());
+        if matches!(self.end, End::Abandoned) && !self.has_first_byte {
+            state.meter.unanswered();
+        }
         let left_queue = match &self.sent {
             Some((cluster, since)) => {
                 state.meter.finished(now, now.since(*since), failed);

@@ -100,6 +100,12 @@ features! {
     IdleStop = "idle-stop", None;
     /// Carries streams into its running jobs.
     Streams = "streams", None;
+    /// Carries WebSockets and gRPC, and controls services of format 2.
+    Services2 = "services-2", None;
+    /// Connects its jobs to other jobs' ports.
+    Connect = "connect", None;
+    /// Task groups with their own command, image or variables.
+    GroupPrograms = "group-programs", None;
 }
 
 impl Feature {

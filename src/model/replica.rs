@@ -17,6 +17,15 @@ pub struct ReplicaOf {
     pub drain: Span,
 }
 
+/// These words are in the reason of an attempt that found its fixed port taken. Peers compare them, so they must not change.
+pub const PORT_IN_USE: &str = "is in use on this machine";
+
+/// The port of a replica whose service has fixed it. A service's file cannot set that variable itself.
+pub fn fixed_port(job: &crate::JobSpec) -> Option<u16> {
+    job.requirements.replica.as_ref()?;
+    job.env.get("PORT")?.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

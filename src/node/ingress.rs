@@ -5,17 +5,18 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::StreamExt;
 use starling_base::PeerName;
 use starling_base::address::Address;
-use starling_control::{objects, services};
+use starling_control::{objects, secrets, services};
 use starling_host::supervisor::essential;
 use starling_host::{network, private};
-use starling_ingress::{Certificate, Ingress, IngressThreads, Known, Route, Stream};
+use starling_ingress::{Certificate, Config, Ingress, IngressThreads, Known, Route, Stream};
+use starling_model::secret::SecretRef;
 use starling_protocol::ClientRequest;
 use starling_runtime::data::DataService;
 use starling_runtime::gossip::Facet;
@@ -46,6 +47,8 @@ struct Links {
     net: Net,
     mesh: Mesh,
     tcp: bool,
+    /// The peer is assembled after its ingress.
+    node: OnceLock<Weak<Node>>,
     poll_wanted: Notify,
     /// Rises when a poll of the catalog begins and when it ends, so it is odd during one.
     polls: watch::Sender<u64>,
@@ -76,6 +79,11 @@ impl starling_ingress::Mesh for Links {
         if let Err(error) = self.mesh.publish(Facet::Services(page, text)) {
             tracing::error!("cannot publish this cluster's status: {error}");
         }
+    }
+
+    async fn secret(&self, tenant: &str, name: &str) -> Option<String> {
+        let node = self.node.get()?.upgrade()?;
+        secrets::read(&*node, &SecretRef { tenant: tenant.into(), name: name.into() }).await.ok()?
     }
 
     async fn refresh_services(&self) {
@@ -115,10 +123,17 @@ pub(super) fn start(
     data: &DataService,
 ) -> Result<Started, UpError> {
     let (tcp, poll_wanted, polls) = (settings.data.tcp, Notify::new(), watch::Sender::new(0));
-    let links = Arc::new(Links { net: net.clone(), mesh: mesh.clone(), tcp, poll_wanted, polls });
+    let links = Arc::new(Links {
+        net: net.clone(),
+        mesh: mesh.clone(),
+        tcp,
+        node: OnceLock::new(),
+        poll_wanted,
+        polls,
+    });
+    let config = Config { services: settings.extra().services, ..Config::from(&settings.ingress) };
     let (ingress, threads) =
-        Ingress::start(net.identity().name().clone(), (&settings.ingress).into(), links.clone())
-            .map_err(UpError::Threads)?;
+        Ingress::start(net.identity().name().clone(), config, links.clone()).map_err(UpError::Threads)?;
     for (name, known) in read_cache(&settings.state.join(CACHE_FILE)) {
         ingress.put_service(&name, known.version, known.service);
     }
@@ -138,6 +153,7 @@ impl Started {
         settings: &Settings,
         node: &Arc<Node>,
     ) -> Result<(IngressThreads, Option<SocketAddr>), UpError> {
+        self.links.node.get_or_init(|| Arc::downgrade(node));
         let catalog = follow_catalog(node.clone(), self.links, settings.state.join(CACHE_FILE));
         self.ingress.runtime().spawn(essential("service catalog", catalog));
         let Some(address) = settings.ingress.listen else { return Ok((self.threads, None)) };
@@ -156,6 +172,13 @@ pub(super) fn control(
     listening: Option<SocketAddr>,
 ) -> impl Future<Output = ()> + use<> {
     let (ingress, url) = (node.ingress().clone(), listening.map(|address| url(settings, address)));
+    let (origin, config) = (url.clone(), settings.extra().services);
+    let own_origin =
+        move |name: &str| starling_ingress::own_origin(origin.as_ref()?, config.domain.as_deref(), name);
+    services::hosting(&watched.services).get_or_init(|| services::Hosting {
+        own_origin: Box::new(own_origin),
+        allows_public: config.allow_public,
+    });
     let traffic = services::Traffic { reports: Box::new(move |name| ingress.reports(name)), url };
     let pool = starling_server::controllers::control_pool(node.clone());
     let services = starling_server::controllers::control_services(node.clone(), watched, traffic);
@@ -214,6 +237,7 @@ fn certificate(settings: &Settings, listen: SocketAddr, node: &Node) -> io::Resu
     names.extend(advertised.filter_map(|address| Some(address.parse::<Address>().ok()?.host().to_owned())));
     let own = network::own_addresses().into_iter().chain([listen.ip(), [127, 0, 0, 1].into()]);
     names.extend(own.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string()));
+    names.extend(settings.extra().services.domain.into_iter().flat_map(|at| [format!("*.{at}"), at]));
     names.retain(|name| !name.is_empty() && name.is_ascii());
     Certificate::self_signed(&settings.state, names).map(Some)
 }

@@ -79,7 +79,12 @@ async fn a_stop_waits_for_open_requests_as_long_as_its_notice_allows() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (alone, (sender, mut requests)) = (Arc::new(Alone(listener.local_addr().unwrap())), mpsc::channel(1));
     tokio::spawn(serve(listener, sender));
-    let config = Config { connections: 8, buffer_bytes: 1 << 20, client_timeout: Duration::from_secs(60) };
+    let config = Config {
+        connections: 8,
+        buffer_bytes: 1 << 20,
+        client_timeout: Duration::from_secs(60),
+        services: Default::default(),
+    };
     let (ingress, _threads) = Ingress::start(PeerName::new("a").unwrap(), config, alone.clone()).unwrap();
     let file = b"name: chat\nrun: serve\nservice: {ready: /health, drain: 1h}";
     let file = ServiceFile::parse(file, Span::secs(60)).unwrap();

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use starling_base::{PeerName, Span};
 use starling_client::documents::{
-    RevisionDocument, ServiceClusterDocument, ServiceDocument, ServiceList, ServicePlanDocument, ServiceState,
+    RevisionDocument, ServiceClusterDocument, ServiceDetails, ServiceDocument, ServiceList,
+    ServicePlanDocument, ServiceState,
 };
 use starling_control::objects;
 use starling_control::services::{self, controller_of};
@@ -54,6 +55,17 @@ pub(crate) async fn describe(api: &Api, object: &Object<Service>) -> ServiceDocu
         revisions: service.revisions.iter().map(revision).collect(),
         keys: service.keys.iter().map(|key| key.name.clone()).collect(),
     }
+}
+
+/// The same, for the service's own page.
+pub(crate) async fn details(api: &Api, object: &Object<Service>) -> ServiceDetails {
+    let mut details = ServiceDetails::from(describe(api, object).await);
+    let reports = services::reports(api, &api.services, &object.name);
+    details.abandoned = reports.values().map(|report| u64::from(report.load.abandoned)).sum();
+    details.host_url =
+        services::hosting(&api.services).get().and_then(|here| (here.own_origin)(&object.name));
+    details.public = object.body.is_public();
+    details
 }
 
 fn state(service: &Service, ready: u32) -> ServiceState {

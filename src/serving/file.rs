@@ -18,6 +18,7 @@ pub const GRACE_DEFAULT: Span = Span::secs(3_600);
 const NOT_FOR_SERVICES: &[(&str, &str)] = &[
     ("array", "a service cannot be an array: set service.replicas instead"),
     ("groups", "a service cannot have groups: use nodes for a replica that spans several nodes"),
+    ("connect", "a service cannot connect to a job, which it would outlive: submit it as a job"),
     ("after", "a service cannot wait for jobs: apply it once they have ended"),
     ("hold", "a service cannot be held: remove this key"),
     ("job_id", "a service has no idempotency key: write name instead"),
@@ -78,8 +79,13 @@ impl ServiceFile {
         if parsed.as_ref().is_some_and(|parsed| parsed.spec.env.contains_key("PORT")) {
             m.add(missing(
                 "env.PORT",
-                "is picked by Starling for each replica: remove it, and listen on $PORT",
+                "is picked by Starling for each replica: remove it, and listen on $PORT or set service.port",
             ));
+        }
+        if let Some((parsed, settings)) = parsed.as_ref().zip(settings.as_ref())
+            && settings.api_key_secret.as_ref().is_some_and(|name| !parsed.spec.secrets.contains(name))
+        {
+            m.add(missing("service.api_key_secret", "must be one of the names in `secrets`: add it there"));
         }
         match (parsed, settings) {
             (Some(parsed), Some(settings)) if m.is_empty() => Ok(Self {
@@ -144,7 +150,9 @@ mod tests {
         let file = parse(
             "{ready: /health, live: '/live?x=1', slots: 32, queue: 0, start_timeout: 1h, probe_interval: 3s, \
              probe_timeout: 4s, dead_after: 5s, drain: 0s, queue_timeout: 7s, first_byte_timeout: 8s, \
-             idle_timeout: 9s, max_body: 1MiB, replicas: {min: 0, max: 20, utilization: 0.5, shrink_after: 10s}}",
+             port: 8000, models: org/m, public: true, api_key_secret: TOKEN, \
+             idle_timeout: 9s, max_body: 1MiB, replicas: {min: 0, max: 20, utilization: 0.5, shrink_after: 10s}}\n\
+             secrets: [TOKEN]",
         )
         .unwrap();
         let expected = Settings {
@@ -162,6 +170,10 @@ mod tests {
             first_byte_timeout: Span::secs(8),
             idle_timeout: Span::secs(9),
             max_body: Bytes::mib(1),
+            port: Some(8000),
+            models: vec!["org/m".into()],
+            public: true,
+            api_key_secret: Some("TOKEN".into()),
         };
         assert_eq!(file.settings, expected);
         let again = ServiceFile::parse(render(&file.job, &file.settings).as_bytes(), Span::ZERO).unwrap();
@@ -202,7 +214,9 @@ mod tests {
             ("{ready: /, replicas: 0}", "from 1 to 128"),
             ("{ready: /, drain: 30}", "must be a duration with a unit, from 0s to 1h"),
             ("{ready: /, max_body: 1GiB}", "at most 256MiB"),
-            ("{ready: /, port: 80}", "listen on $PORT"),
+            ("{ready: /, ports: 80}", "write port: N"),
+            ("{ready: /, port: 65536}", "from 1 to 65535"),
+            ("{ready: /, api_key_secret: A}", "one of the names in `secrets`"),
             ("{ready: /, slot: 1}", "did you mean slots?"),
             ("{ready: /}\narray: 1-3", "line 4: array"),
             ("{ready: /}\nservice: {ready: /}", "written twice"),

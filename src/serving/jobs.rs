@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ring::digest;
 use starling_base::{JobId, PeerName};
 use starling_model::recovery::JUMP;
+use starling_model::replica::PORT_IN_USE;
 use starling_model::report::{Liveness, View};
 use starling_model::spec::PlacementSpec;
 use starling_model::spec::limits::LIST_MAX;
@@ -14,6 +15,9 @@ use starling_protocol::api::ClientError;
 
 use crate::planner::{Job, JobState};
 use crate::{Place, ReplicaState, Service, ServiceReport};
+
+/// How many attempts of a replica may find its fixed port taken.
+const PORT_TRIES: usize = 4;
 
 /// The member that controls a service, or something else with a name, by rendezvous hashing among the live ones.
 pub fn controller_of<'v>(view: &'v View, service: &str) -> Option<&'v PeerName> {
@@ -73,6 +77,12 @@ fn of_record(record: &JobRecord) -> Job {
         state if state.is_final() => JobState::Ended(record.reason.clone()),
         _ if record.cancel.is_some() => JobState::Cancelling,
         Recorded::Running => JobState::Running,
+        // Its next attempt goes to another machine of the cluster, if there is one.
+        _ if not_started.is_some_and(|why| why.contains(PORT_IN_USE))
+            && record.attempts.len() < PORT_TRIES =>
+        {
+            JobState::Preparing
+        }
         _ if not_started.is_some() => JobState::NotStarted(not_started.cloned().unwrap_or_default()),
         Recorded::Pending if !record.files.awaits_code() => JobState::Waiting(record.reason.clone()),
         _ => JobState::Preparing,

@@ -5,11 +5,15 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod autoscaler;
+pub mod conduct;
 pub mod file;
+#[cfg(test)]
+mod health_tests;
 pub mod jobs;
 pub mod meter;
 pub mod planner;
 pub mod probe;
+pub mod rate;
 pub mod report;
 pub mod router;
 pub mod service;
@@ -21,9 +25,9 @@ pub mod slots;
 pub use file::ServiceFile;
 pub use meter::Meter;
 pub use planner::{Action, Observed, Plan, Planner};
-pub use probe::{Check, Probe};
-pub use report::{Load, Miss, ReplicaReport, ReplicaState, ServiceReport};
+pub use probe::{Answer, Check, Probe};
+pub use report::{Doubt, Load, Miss, ReplicaReport, ReplicaState, ServiceReport};
 pub use router::Router;
-pub use service::{Applied, Class, Key, Place, Replica, Revision, Service};
+pub use service::{Applied, Class, Key, KeyHash, Place, Replica, Revision, Service};
 pub use settings::{Scaling, Settings};
 pub use slots::{Slots, Ticket};

@@ -8,6 +8,8 @@ use crate::report::Load;
 
 /// The time that rates and percentiles cover.
 const WINDOW: Span = Span::secs(10);
+/// How long abandoned requests are remembered. They are too rare for a rate.
+const UNANSWERED_WINDOW: Span = Span::secs(300);
 /// The histogram has 8 buckets for each doubling, so a percentile is at most 9 % too high. It ends after 71 minutes.
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
 const BUCKETS: usize = 256;
@@ -46,6 +48,8 @@ pub struct Meter {
     holds: u32,
     open: Interval,
     closed: VecDeque<Interval>,
+    /// The callers that left without an answer, by the time of the report before.
+    unanswered: VecDeque<(Instant, u32)>,
 }
 
 impl Meter {
@@ -62,6 +66,7 @@ impl Meter {
             holds: 0,
             open: Interval::EMPTY,
             closed: VecDeque::new(),
+            unanswered: VecDeque::new(),
         }
     }
 
@@ -82,6 +87,14 @@ impl Meter {
     pub fn abandoned(&mut self, now: Instant) {
         self.advance(now);
         self.waiting = self.waiting.saturating_sub(1);
+    }
+
+    /// A caller left before its answer began, with or without a slot.
+    pub fn unanswered(&mut self) {
+        match self.unanswered.back_mut() {
+            Some((at, count)) if *at == self.reported_at => *count = count.saturating_add(1),
+            _ => self.unanswered.push_back((self.reported_at, 1)),
+        }
     }
 
     /// A request got a slot.
@@ -121,6 +134,7 @@ impl Meter {
         (self.reported_at, self.waited, self.served) = (now, 0.0, 0.0);
         let turned_away = latest.rejected as f64 / length.as_secs_f64();
         self.closed.push_back(latest);
+        self.unanswered.retain(|(at, _)| now.since(*at) <= UNANSWERED_WINDOW);
         while self.closed.iter().skip(1).map(|interval| interval.length.0).sum::<u64>() >= WINDOW.0 {
             self.closed.pop_front();
         }
@@ -135,6 +149,7 @@ impl Meter {
             requests_milli: milli(arrivals),
             errors_milli: milli(rate(|interval| interval.failed)),
             rejected_milli: milli(rate(|interval| interval.rejected)),
+            abandoned: self.unanswered.iter().fold(0, |sum, (_, count)| count.saturating_add(sum)),
             first_byte_p50: self.percentile(50),
             first_byte_p99: self.percentile(99),
         }

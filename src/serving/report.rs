@@ -38,6 +38,36 @@ pub struct ReplicaReport {
     /// How its last probe failed, if it did and the replica is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub miss: Option<Miss>,
+    /// What its requests give reason to doubt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub doubt: Option<Doubt>,
+}
+
+/// Why a replica gets no requests while another one answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Doubt {
+    /// It begins no answer.
+    Silent,
+    /// It turns requests away.
+    Busy,
+    /// Its requests fail.
+    #[serde(other)]
+    Failing,
+}
+
+impl std::fmt::Display for Doubt {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Silent => "it has answered none of its latest requests",
+            Self::Busy => "it says that it is busy",
+            Self::Failing => "its latest requests have all failed",
+        })
+    }
+}
+
+fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 /// How a probe failed.
@@ -78,6 +108,9 @@ pub struct Load {
     pub errors_milli: u64,
     /// Requests per second that were turned away for overload, in thousandths.
     pub rejected_milli: u64,
+    /// The requests of the last five minutes whose callers left before an answer began.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub abandoned: u32,
     /// The median time from a request's arrival to the first byte of its answer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_byte_p50: Option<Span>,
@@ -97,6 +130,9 @@ pub struct ServiceReport {
     pub slots: u32,
     /// How many of them are free.
     pub free: u32,
+    /// All of the ready replicas are in doubt.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub in_doubt: bool,
     /// The requests that entered here.
     pub load: Load,
 }

@@ -10,7 +10,8 @@ use starling_model::{CapacityReport, JobSpec};
 use crate::settings::Settings;
 
 /// The newest format that this build may write. It only reads a later one, whose new fields it would drop.
-pub const FORMAT: u32 = 1;
+/// A service keeps format 1 until it uses something newer.
+pub const FORMAT: u32 = 2;
 /// The size up to which the planner adds replicas. The rest of an object's 48 KiB is for further keys, the reason for a
 /// halt, and the list of uploaded folders.
 pub const BYTES_MAX: usize = 40 * 1024;
@@ -53,6 +54,26 @@ pub struct Key {
     pub sha256: String,
     /// When it was made.
     pub created: WallTime,
+    /// How many requests it may make in a minute at each entry peer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub per_minute: Option<u32>,
+    /// Other services of the tenant have it too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
+}
+
+/// What every key begins with.
+pub const KEY_PREFIX: &str = "stsk-";
+
+/// The hash of a caller's key. Only hashes are compared, so timing reveals nothing of a key.
+#[derive(Clone, Copy)]
+pub struct KeyHash([u8; 64]);
+
+impl KeyHash {
+    /// Hashes a key.
+    pub fn of(key: &[u8]) -> Self {
+        Self(hex(digest::digest(&digest::SHA256, key).as_ref()))
+    }
 }
 
 /// Where a replica's job may run, within the placement of its revision.
@@ -157,7 +178,7 @@ impl Service {
     /// A new service with its first revision, and no replicas or keys yet.
     pub fn new(job: JobSpec, settings: Settings, now: WallTime) -> Result<Self, String> {
         Ok(Self {
-            format: FORMAT,
+            format: if settings.needs_format_2() { 2 } else { 1 },
             created: now,
             revisions: vec![Revision::new(1, job, settings, now)?],
             keys: Vec::new(),
@@ -191,6 +212,11 @@ impl Service {
         self.halted.as_ref().and_then(|_| self.fallback()).unwrap_or_else(|| self.current())
     }
 
+    /// Whether it asks to be called without a key. A halted update does not open what the latest file has closed.
+    pub fn is_public(&self) -> bool {
+        self.current().settings.public && self.target().settings.public
+    }
+
     /// The replica with this number.
     pub fn replica(&self, number: u64) -> Option<&Replica> {
         self.replicas.iter().find(|replica| replica.number == number)
@@ -217,6 +243,9 @@ impl Service {
             ));
         }
         let mut next = self.clone();
+        if settings.needs_format_2() {
+            next.format = 2;
+        }
         let revision = match next.revisions.iter().rposition(|r| r.runs(&job, &settings)) {
             Some(at) => Revision { settings, ..next.revisions.remove(at) },
             None => Revision::new(self.next_revision(), job, settings, now)?,
@@ -304,9 +333,17 @@ impl Service {
         if self.bytes() > BYTES_MAX + 1024 {
             return Err("the service's record has no room for another key: revoke one first".into());
         }
-        let text = format!("stsk-{}", hex(random));
-        self.keys.push(Key { name: name.into(), sha256: key_hash(text.as_bytes()), created: now });
+        let text = format!("{KEY_PREFIX}{}", String::from_utf8_lossy(&hex(random)));
+        let sha256 = String::from_utf8_lossy(&KeyHash::of(text.as_bytes()).0).into();
+        self.keys.push(Key { name: name.into(), sha256, created: now, per_minute: None, shared: false });
         Ok(text)
+    }
+
+    /// Gives the key that was added last a rate limit, and says whether other services have it too.
+    pub fn qualify_key(&mut self, per_minute: Option<u32>, shared: bool) {
+        if let Some(key) = self.keys.last_mut().filter(|_| per_minute.is_some() || shared) {
+            (key.per_minute, key.shared, self.format) = (per_minute, shared, 2);
+        }
     }
 
     /// Removes a key, and says whether it existed.
@@ -316,10 +353,14 @@ impl Service {
         self.keys.len() < before
     }
 
-    /// Whether a caller's key is one of the service's. Only hashes are compared, so timing reveals nothing of a key.
+    /// The service's key with this hash.
+    pub fn key(&self, hash: &KeyHash) -> Option<&Key> {
+        self.keys.iter().find(|key| key.sha256.as_bytes() == hash.0)
+    }
+
+    /// Whether a caller's key is one of the service's.
     pub fn accepts(&self, key: &[u8]) -> bool {
-        let hash = key_hash(key);
-        self.keys.iter().any(|key| key.sha256 == hash)
+        self.key(&KeyHash::of(key)).is_some()
     }
 
     /// The job of a replica, and its idempotency key. Every peer derives the same ones, so two controllers make one job.
@@ -332,6 +373,8 @@ impl Service {
             number: replica.number,
             drain: self.revision(replica.revision)?.settings.drain,
         });
+        let port = self.revision(replica.revision)?.settings.port;
+        job.env.extend(port.map(|port| ("PORT".into(), port.to_string())));
         job.name = format!("{}-{}", job.name, replica.number);
         // A replica that fails or is lost is replaced under a new number, long before its job could run again.
         (job.retries, job.on_lost_contact.then) = (0, Then::Fail);
@@ -408,11 +451,11 @@ pub(crate) fn stored_bytes(value: &impl Serialize) -> usize {
     serde_json::to_string(value).and_then(|json| serde_json::to_string(&json)).map_or(0, |text| text.len())
 }
 
-fn key_hash(key: &[u8]) -> String {
-    hex(digest::digest(&digest::SHA256, key).as_ref())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+/// Of 32 bytes.
+fn hex(bytes: &[u8]) -> [u8; 64] {
+    let (mut text, digit) = ([0; 64], |nibble: u8| b"0123456789abcdef"[usize::from(nibble)]);
+    for (pair, byte) in text.as_chunks_mut().0.iter_mut().zip(bytes) {
+        *pair = [digit(byte >> 4), digit(byte & 15)];
+    }
+    text
 }

@@ -49,7 +49,26 @@ fn the_stored_format_does_not_change() {
     assert_eq!(serde_json::to_string(&service).unwrap(), golden);
     assert_eq!(serde_json::from_str::<Service>(golden).unwrap(), service);
     assert_eq!((Service::KIND, service.validate()), ("service", Ok(())));
-    assert!(Service { format: 2, ..service }.validate().is_err());
+
+    service.qualify_key(Some(60), true);
+    let settings = &mut service.revisions[0].settings;
+    (settings.port, settings.models) = (Some(8000), vec!["org/m".into()]);
+    (settings.public, settings.api_key_secret) = (true, Some("TOKEN".into()));
+    let golden = include_str!("service-2.golden").trim_end();
+    assert_eq!(serde_json::to_string(&service).unwrap(), golden);
+    assert_eq!(serde_json::from_str::<Service>(golden).unwrap(), service);
+    assert!(service.validate().is_ok() && Service { format: 3, ..service }.validate().is_err());
+}
+
+#[test]
+fn only_newer_settings_raise_the_format() {
+    for (settings, format) in
+        [("slots: 2", 1), ("port: 80", 2), ("public: true", 2), ("models: m", 2), ("live: grpc", 2)]
+    {
+        let mut changed = service("");
+        apply(&mut changed, "v1", settings).unwrap();
+        assert_eq!([service(settings).format, changed.format], [format; 2], "{settings}");
+    }
 }
 
 #[test]

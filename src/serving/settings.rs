@@ -9,6 +9,10 @@ use starling_model::spec_input::quoted;
 pub const REPLICAS_MAX: u32 = 128;
 /// The most requests that one replica may be given at once.
 pub const SLOTS_MAX: u32 = 65_536;
+/// In place of a probe's path, this asks gRPC's health service.
+pub const GRPC_PROBE: &str = "grpc";
+const MODELS_MAX: usize = 16;
+const MODEL_BYTES_MAX: usize = 128;
 const QUEUE_MAX: u32 = 65_536;
 const PATH_BYTES_MAX: usize = 256;
 const BODY_MAX: Bytes = Bytes::mib(256);
@@ -35,14 +39,17 @@ pub const KEYS: &[Key] = &[
     key("first_byte_timeout"),
     key("idle_timeout"),
     key("max_body"),
+    key("port"),
+    key("models"),
+    key("public"),
+    key("api_key_secret"),
 ];
 /// The keys of `service.replicas`.
 pub const SCALING_KEYS: &[Key] = &[key("min"), key("max"), key("utilization"), key("shrink_after")];
 
 /// What other tools call the same things.
 const FAMILIAR: &[(&str, &str)] = &[
-    ("port", "Starling picks the port, so make the program listen on $PORT"),
-    ("ports", "Starling picks the port, so make the program listen on $PORT"),
+    ("ports", "write port: N, or make the program listen on $PORT"),
     ("readiness_probe", "write ready: /PATH"),
     ("liveness_probe", "write live: /PATH"),
     ("concurrency", "write slots"),
@@ -102,6 +109,18 @@ pub struct Settings {
     pub idle_timeout: Span,
     /// The largest body of a request.
     pub max_body: Bytes,
+    /// The port on which the program listens, if Starling cannot pick it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// The values of `model` that choose the service at the ingress's root, beside its name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub models: Vec<String>,
+    /// It needs no key at the peers that allow that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub public: bool,
+    /// The secret that replicas are sent as a bearer token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_key_secret: Option<String>,
 }
 
 impl Settings {
@@ -122,6 +141,10 @@ impl Settings {
             first_byte_timeout: Span::secs(600),
             idle_timeout: Span::secs(120),
             max_body: Bytes::mib(16),
+            port: None,
+            models: Vec::new(),
+            public: false,
+            api_key_secret: None,
         }
     }
 
@@ -159,6 +182,11 @@ impl Settings {
             settings.max_body = size.unwrap_or(settings.max_body);
         }
         settings.replicas = fields.take("replicas", m).and_then(|f| scaling(f, m)).unwrap_or_default();
+        settings.port = fields.take("port", m).and_then(|f| f.whole32(m, 1..=65_535)?.try_into().ok());
+        let models = fields.take("models", m).map(|f| f.one_or_many(m, MODELS_MAX)).unwrap_or_default();
+        settings.models = models.into_iter().filter_map(|f| name(f, m)).collect();
+        settings.public = fields.take("public", m).and_then(|f| f.flag(m)).unwrap_or_default();
+        settings.api_key_secret = fields.take("api_key_secret", m).and_then(|f| name(f, m));
         fields.finish(m, KEYS, FAMILIAR);
         ready.map(|_| settings)
     }
@@ -196,24 +224,49 @@ impl Settings {
             ("first_byte_timeout", span(self.first_byte_timeout)),
             ("idle_timeout", span(self.idle_timeout)),
             ("max_body", words::size_text(self.max_body)),
+            ("port", self.port.map(|port| port.to_string()).unwrap_or_default()),
+            (
+                "models",
+                format!("[{}]", Vec::from_iter(self.models.iter().map(|name| quoted(name))).join(", ")),
+            ),
+            ("public", self.public.to_string()),
+            ("api_key_secret", self.api_key_secret.as_deref().map(quoted).unwrap_or_default()),
         ]
     }
 
     /// Whether a running replica can take on the other settings without being replaced. A new path or a new number of
     /// slots may be wrong for the program, so it is tried on one new replica first. `drain` is part of a replica's job.
     pub fn same_for_replicas(&self, other: &Self) -> bool {
-        (&self.ready, &self.live, self.slots, self.drain)
-            == (&other.ready, &other.live, other.slots, other.drain)
+        (&self.ready, &self.live, self.slots, self.drain, self.port, &self.api_key_secret)
+            == (&other.ready, &other.live, other.slots, other.drain, other.port, &other.api_key_secret)
     }
+
+    /// Whether it has something that a peer of format 1 would drop or misread.
+    pub fn needs_format_2(&self) -> bool {
+        let asks_grpc = self.ready == GRPC_PROBE || self.live.as_deref() == Some(GRPC_PROBE);
+        asks_grpc
+            || self.port.is_some()
+            || !self.models.is_empty()
+            || self.public
+            || self.api_key_secret.is_some()
+    }
+}
+
+fn name(field: Field, m: &mut Mistakes) -> Option<String> {
+    field.read(m, format!("must be a name of 1 to {MODEL_BYTES_MAX} characters"), |text| {
+        let valid = (1..=MODEL_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
+        valid.then(|| text.to_owned())
+    })
 }
 
 /// A path goes into a request line as it is, so it has only the characters that a URL allows there.
 fn path(field: Field, m: &mut Mistakes) -> Option<String> {
-    let want = format!("must be a URL's path such as /health, of at most {PATH_BYTES_MAX} characters");
+    let want =
+        format!("must be a URL's path such as /health, of at most {PATH_BYTES_MAX} characters, or grpc");
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(c);
     field.read(m, want, |text| {
         let valid = text.starts_with('/') && text.len() <= PATH_BYTES_MAX && text.chars().all(allowed);
-        valid.then(|| text.to_owned())
+        (valid || text == GRPC_PROBE).then(|| text.to_owned())
     })
 }
 

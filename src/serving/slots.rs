@@ -17,6 +17,8 @@ struct Entry {
     slots: u32,
     busy: u32,
     open: bool,
+    /// The number of the last ticket that it got, so that equally loaded replicas take turns.
+    turn: u64,
     generation: u64,
 }
 
@@ -40,13 +42,15 @@ const AFFINITY_SLACK: u64 = 250_000;
 pub struct Slots {
     replicas: BTreeMap<u64, Entry>,
     generations: u64,
+    turns: u64,
 }
 
 impl Slots {
     /// Adds a replica that takes no requests yet. It replaces an earlier one with this number.
     pub fn add(&mut self, replica: u64, slots: u32) {
         self.generations += 1;
-        self.replicas.insert(replica, Entry { slots, busy: 0, open: false, generation: self.generations });
+        self.replicas
+            .insert(replica, Entry { slots, busy: 0, open: false, turn: 0, generation: self.generations });
     }
 
     /// Forgets a replica. Releasing its tickets then does nothing.
@@ -65,15 +69,20 @@ impl Slots {
     /// replicas to which this request could not connect.
     pub fn take(&mut self, affinity: Option<u64>, skip: &[u64]) -> Option<Ticket> {
         let usable = || self.replicas.iter().filter(|(number, e)| e.free() > 0 && !skip.contains(number));
-        let (lightest, least) = usable().min_by_key(|(_, entry)| entry.load())?;
+        let (lightest, least) = usable().min_by_key(|(_, entry)| (entry.load(), entry.turn))?;
         let close =
             |entry: &Entry| entry.load() <= least.load() + AFFINITY_SLACK || entry.busy <= least.busy + 1;
         let own = affinity.and_then(|key| {
             usable().filter(|(_, entry)| close(entry)).map(|(number, _)| number).max_by_key(|n| mix(key, **n))
         });
-        let replica = *own.unwrap_or(lightest);
-        let entry = self.replicas.get_mut(&replica)?;
-        entry.busy += 1;
+        self.take_at(*own.unwrap_or(lightest))
+    }
+
+    /// Takes a slot at this replica if it has one, even if it is closed to other requests.
+    pub fn take_at(&mut self, replica: u64) -> Option<Ticket> {
+        let entry = self.replicas.get_mut(&replica).filter(|entry| entry.busy < entry.slots)?;
+        self.turns += 1;
+        (entry.busy, entry.turn) = (entry.busy + 1, self.turns);
         Some(Ticket { replica, generation: entry.generation })
     }
 
@@ -139,6 +148,16 @@ mod tests {
         slots.release(tickets.remove(1));
         assert_eq!((slots.free(), slots.total(), slots.in_flight(2)), (1, 4, 1));
         assert_eq!(slots.take(None, &[2]), None);
+    }
+
+    #[test]
+    fn idle_replicas_take_turns() {
+        let mut slots = open(3, 2);
+        for expected in [1, 2, 3, 1] {
+            let ticket = slots.take(None, &[]).unwrap();
+            assert_eq!(ticket.replica, expected);
+            slots.release(ticket);
+        }
     }
 
     #[test]

@@ -376,7 +376,8 @@ impl Keeper {
         let prepared = self.admit(&start.spec).and_then(|user| {
             let (user, has_users) = (user.as_ref(), self.multi_user.load(Ordering::Relaxed));
             let given = self.provider().provide(&start.spec, &self.config.isolation, has_users);
-            let kept = prepare::prepare(start, &self.config, &self.map(), kill_wait, &dir, user, &given)?;
+            let map = self.map_for(&start.spec);
+            let kept = prepare::prepare(start, &self.config, &map, kill_wait, &dir, user, &given)?;
             self.grant_datasets(&start.spec, user).map(|()| kept)
         });
         match prepared {

@@ -425,3 +425,31 @@ fn a_stray_without_a_grace_that_was_told_to_end_ends_when_it_is_fenced() {
         assert_eq!(desk.ended(), end, "{reason:?}");
     }
 }
+
+#[test]
+fn a_replica_stays_off_the_nodes_on_which_its_fixed_port_is_taken() {
+    let desk = Desk::new();
+    let node = |name| serde_json::json!({"name": name, "state": "idle", "cpus": 8, "real_memory": 9_000, "partitions": ["p"]});
+    let nodes = ["a", "b"].map(|name| crate::parse::node(&node(name)).expect("a node"));
+    let mut map = NodeMap::new(&nodes, &[], &Default::default());
+    map.set_health(&nodes, &[], Default::default());
+    desk.keeper.set_map(map);
+    let excluded = |n, port: &str| {
+        let mut spec = script("true");
+        spec.requirements.replica = Some(starling_model::replica::ReplicaOf {
+            service: "chat".into(),
+            revision: 1,
+            number: 1,
+            drain: Span::ZERO,
+        });
+        spec.env.insert("PORT".into(), port.into());
+        desk.keeper.command(BackendCommand::Start(Box::new(start(key(n), spec))));
+        let options = open(&desk.keeper.live)[&key(n)].kept.options.clone();
+        options.into_iter().find_map(|(name, nodes)| (name == "exclude").then_some(nodes))
+    };
+    assert_eq!(excluded(1, "8000"), None);
+    let part = crate::driver::Part { node: "a".into(), ..Default::default() };
+    open(&desk.keeper.live).get_mut(&key(1)).expect("live").seen =
+        Some(NativeJob { parts: vec![part], ..job(1, NativeState::Active) });
+    assert_eq!([excluded(2, "8000"), excluded(3, "9000")], [Some("a".into()), None]);
+}

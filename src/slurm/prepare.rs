@@ -60,6 +60,9 @@ pub struct Kept {
     /// The folders of datasets that were opened to that user.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub datasets: Vec<PathBuf>,
+    /// The fixed port of a replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
 }
 
 /// The name of an attempt's batch job.
@@ -164,6 +167,7 @@ pub fn prepare(
         options: request::for_grant(options(spec, config, map, &directives), command, &directives, map)?,
         script: script(command.key, config, path, user),
         user: user.cloned(),
+        port: starling_model::replica::fixed_port(spec),
         datasets: user.map(|_| users::dataset_folders(spec, config)).unwrap_or_default(),
     };
     let spool = config.spools_folder().join(command.key.to_string()).join("job");

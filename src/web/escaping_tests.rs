@@ -158,9 +158,9 @@ fn in_services() {
     let replica = &mut plan.replicas[0];
     (replica.state, replica.class, replica.note) =
         (hostile("state"), hostile("class"), Some(hostile("note")));
-    stays_text(&services::render(&s).0, "name tenant url key user reason state class note");
+    stays_text(&services::render(&s.clone().into()).0, "name tenant url key user reason state class note");
     s.plan = None;
-    stays_text(&services::render(&s).0, "halted");
+    stays_text(&services::render(&s.clone().into()).0, "halted");
     stays_text(&services::table(&ServiceList { services: vec![s], complete: true }).0, "name tenant");
 }
 

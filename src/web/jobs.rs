@@ -1,7 +1,7 @@
 //! Renders `GET /jobs` and `GET /my-jobs`. The server searches, sorts and paginates the list, so the page stays small for any number of
 //! jobs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::State;
 use axum::response::Response;
@@ -113,6 +113,20 @@ fn sort(jobs: &mut [&JobDetails], by: &str) {
     });
 }
 
+/// How many replicas are left out, by tenant and service.
+type Folded<'a> = BTreeMap<(&'a str, &'a str), u64>;
+
+/// Keeps one replica of each service: the newest that has not ended, or else the newest. A search lists them all.
+fn fold_replicas<'a>(jobs: &mut Vec<&'a JobDetails>) -> Folded<'a> {
+    let mut folded = Folded::new();
+    jobs.sort_by_key(|job| (job.state.is_final(), std::cmp::Reverse(job.submitted_at_ms)));
+    jobs.retain(|&job| {
+        let Some(service) = &job.service else { return true };
+        *folded.entry((&job.tenant, service)).and_modify(|more| *more += 1).or_default() == 0
+    });
+    folded
+}
+
 /// The jobs of the caller's tenants.
 pub async fn jobs(State(api): State<Api>, query: Result<Q<JobsQuery>, ApiError>) -> Response {
     view(api, query, None).await
@@ -137,6 +151,7 @@ async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String
         let found: Vec<&JobDetails> = list.jobs.iter().filter(|j| filter.matches(&j.listed())).collect();
         let in_tab = |state: JobState| query.state.is_empty() || state.as_str() == query.state;
         let mut shown: Vec<&JobDetails> = found.iter().copied().filter(|j| in_tab(j.state)).collect();
+        let folded = if query.q.is_empty() { fold_replicas(&mut shown) } else { Folded::new() };
         sort(&mut shown, &query.sort);
         let unfiltered = filter == JobFilter { user: query.me.clone(), ..JobFilter::default() };
         let body = html! {
@@ -156,7 +171,7 @@ async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String
                 } @else if shown.is_empty() {
                     p { "No jobs match these filters." }
                 } @else {
-                    (table(&query, &shown))
+                    (table(&query, &shown, &folded))
                 }
                 (pages(&query, shown.len()))
             }
@@ -228,7 +243,7 @@ fn heading(query: &JobsQuery, (key, heading, class): (&str, &str, &str)) -> Mark
     html! { th scope="col" class=(class) aria-sort=[sorted] { a href=(query.with("sort", &next)) { (heading) (mark) } } }
 }
 
-fn table(query: &JobsQuery, shown: &[&JobDetails]) -> Markup {
+fn table(query: &JobsQuery, shown: &[&JobDetails], folded: &Folded) -> Markup {
     let now = wall_now().0;
     html! {
         table.rows {
@@ -238,7 +253,14 @@ fn table(query: &JobsQuery, shown: &[&JobDetails]) -> Markup {
                     @let cluster = last_cluster(job);
                     tr data-key=(job.id) data-href={ "/jobs/" (job.id) } {
                         td.tight { (html::job_link(job.id)) }
-                        td { (cut(&job.name, 48)) }
+                        td {
+                            (cut(&job.name, 48))
+                            @if let Some(service) = job.service.as_deref() {
+                                @if let Some(more) = folded.get(&(&job.tenant, service)).filter(|more| **more > 0) {
+                                    " " a.soft href=(query.with("q", service)) { "and " (html::count(*more, "more replica")) }
+                                }
+                            }
+                        }
                         td.tight { (html::job_state(job)) }
                         td.tight.wide { @if cluster.is_empty() { span.soft { (html::UNKNOWN) } } @else { (cluster) } }
                         td.n { (html::lasting(now.saturating_sub(job.submitted_at_ms))) }

@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
 use starling_client::documents::{
-    ServiceClusterDocument, ServiceDocument, ServiceList, ServicePlanDocument, wall_now,
+    ServiceClusterDocument, ServiceDetails, ServiceDocument, ServiceList, ServicePlanDocument, wall_now,
 };
 use starling_server::api::input::Segment;
 use starling_server::api::{self, Api, ApiError, escape};
@@ -29,7 +29,7 @@ pub async fn service(State(api): State<Api>, name: Result<Segment, ApiError>) ->
     let page = async {
         let service = api::services::show(State(api.clone()), name?).await?.0;
         let body = html! { (isolated(&api)) (render(&service)) };
-        Ok(Page { title: format!("Service {}", service.name), live: "tick", body })
+        Ok(Page { title: format!("Service {}", service.service.name), live: "tick", body })
     };
     answer(&api, "/services", page.await)
 }
@@ -71,7 +71,7 @@ pub(super) fn table(list: &ServiceList) -> Markup {
             tr data-key={ "s-" (service.name) } data-href={ "/services/" (escape(&service.name)) } {
                 td.tight { (link(&service.name)) }
                 td.tight.opt { (cut(&service.tenant, 24)) }
-                td.tight { (html::state(service.state.as_str())) }
+                td.tight { (html::state(service.condition())) }
                 td.n { (service.ready) " of " (wanted(service)) }
                 td.n { (tenths(total.requests_per_second)) }
                 td.n.opt { (html::number(total.queued)) }
@@ -93,12 +93,13 @@ pub(super) fn table(list: &ServiceList) -> Markup {
     panel("Services", html! { (count(list.services.len() as u64, "service")) "; " (fetched_now()) }, body)
 }
 
-pub(super) fn render(service: &ServiceDocument) -> Markup {
+pub(super) fn render(all: &ServiceDetails) -> Markup {
+    let service = &all.service;
     html! {
         (heading(service))
         (tiles(service))
         (clusters(&service.clusters))
-        div.pair.wide { (replicas(service.plan.as_ref())) (details(service)) }
+        div.pair.wide { (replicas(service.plan.as_ref())) (details(all)) }
     }
 }
 
@@ -107,8 +108,14 @@ fn heading(service: &ServiceDocument) -> Markup {
         section.panel {
             div.head {
                 h1 { (cut(&service.name, 80)) }
-                span.state.big.(service.state.as_str()) { (service.state.as_str()) }
+                span.state.big.(service.condition()) { (service.condition()) }
                 span.soft { "revision " (service.revision) }
+            }
+            @if let Some(last) = service.failure() {
+                p.late {
+                    (last.in_a_row) " replicas have failed in a row. " (sentence(&last.why))
+                    @if let Some(job) = last.job { " " a href={ "/jobs/" (job) } { "Read the log of replica " (last.replica) "." } }
+                }
             }
             @if let Some(plan) = &service.plan {
                 @for reason in &plan.reasons { p.says { (html::with_commands(reason)) } }
@@ -204,15 +211,21 @@ fn replicas(plan: Option<&ServicePlanDocument>) -> Markup {
     panel("Replicas", fetched_now(), body)
 }
 
-fn details(service: &ServiceDocument) -> Markup {
+fn details(all: &ServiceDetails) -> Markup {
+    let service = &all.service;
     let list = html! {
         dl.facts {
             dt { "Tenant" } dd { (html::tenant_link(&service.tenant)) }
             dt { "Scaling" } dd { (service.min) " to " (count(service.max.into(), "replica")) }
             dt { "Address" }
             dd { @if let Some(url) = &service.url { code { (url) } } @else { "This peer takes no requests for services." } }
+            @if let Some(url) = &all.host_url { dt { "In a browser" } dd { code { (url) } } }
+            dt { "Abandoned" } dd { (count(all.abandoned, "request")) " in the last five minutes" }
             dt { "Keys" }
-            dd { @if service.keys.is_empty() { "None, so nobody can call it." } @else { (service.keys.join(", ")) } }
+            dd {
+                @if all.public { "It is public where peers allow that. " } @else if service.keys.is_empty() { "None, so nobody can call it." }
+                (service.keys.join(", "))
+            }
             @if let Some(plan) = &service.plan { dt { "Controller" } dd { (html::cluster_link(&plan.controller)) } }
             @for revision in service.revisions.iter().rev() {
                 dt { "Revision " (revision.number) }

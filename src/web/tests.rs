@@ -178,7 +178,23 @@ async fn a_job_without_a_majority_is_not_shown_as_running() {
 
 #[test]
 fn a_service_shows_its_totals_its_clusters_and_its_reasons() {
-    let page = services::render(&starling_server::fake::services::document()).0;
+    let mut service = starling_server::fake::services::document();
+    let page = services::render(&service.clone().into()).0;
+    let job = service.plan.as_ref().and_then(|plan| plan.replicas[0].job);
+    let last = starling_client::documents::FailedStartDocument {
+        replica: 11,
+        revision: 1,
+        job,
+        why: "it exited".into(),
+        in_a_row: 9,
+    };
+    service.plan.as_mut().expect("a plan").last_failure = Some(last);
+    let failing = services::render(&service.into()).0;
+    assert!(
+        failing.contains(">failing<")
+            && failing.contains("Read the log of replica 11")
+            && !page.contains("failing")
+    );
     for part in [
         "<b>2 <small>of 3</small></b><span>replicas ready",
         "<b>12.5</b><span>requests per second",

@@ -66,6 +66,12 @@ pub fn under_load(url: &str, key: &str, callers: usize, work: impl FnOnce()) -> 
     })
 }
 
+/// A free port that neither the kernel nor a guard would hand out meanwhile.
+pub fn fixed_port() -> u16 {
+    let mut ports = 3_000 + (std::process::id() % 3_000) as u16..7_000;
+    ports.find(|port| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port")
+}
+
 pub fn address_and_key(state: &Path) -> (String, String) {
     let key = cli(state, &["service", "key", "chat"]).ok().out.trim().to_owned();
     (get(state, "/v1/services/chat").expect("it exists")["url"].as_str().expect("an address").into(), key)

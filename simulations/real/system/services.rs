@@ -208,7 +208,7 @@ fn a_file_that_cannot_serve_is_refused_with_its_cause() {
     let (mesh, folder) = (Mesh::start([Plan::new("alpha")]), tempfile::tempdir().expect("a folder"));
     let alpha = mesh.state("alpha");
     for (keys, cause) in [
-        ("service: {ready: /health, port: 80}", "listen on $PORT"),
+        ("service: {ready: /health, ports: 80}", "listen on $PORT"),
         ("placement: {labels: {net: none}}\nservice: {ready: /health}", "fits_nowhere"),
         ("secrets: [TOKEN]\nservice: {ready: /health}", "has no secret TOKEN"),
     ] {
@@ -235,6 +235,14 @@ fn a_service_that_does_not_start_says_why() {
         .expect("written");
     let waited = cli(alpha, &["service", "apply", file.to_str().expect("a path"), "--wait"]);
     assert!(waited.code == 1 && waited.out.contains("failed in a row"), "{waited:?}");
+    until("the status calls it failing, with its log", || {
+        let status = cli(alpha, &["service", "status", "chat"]).out;
+        if status.contains(" is failing ") && status.contains("  out of memory") {
+            Ok(())
+        } else {
+            Err(status)
+        }
+    });
     until("the log of a failed replica is shown", || {
         let logs = cli(alpha, &["service", "logs", "chat"]);
         if logs.out.contains("out of memory") { Ok(()) } else { Err(format!("{logs:?}")) }
@@ -253,4 +261,44 @@ fn a_skypilot_service_serves() {
     serves(alpha, 1, 1);
     let (url, key) = address_and_key(alpha);
     assert_eq!(call(&url, &key, 2).expect("served").replica, 1);
+}
+
+#[test]
+fn a_fixed_port_serves_and_is_handed_on_by_an_update() {
+    let mesh = Mesh::start([with_ingress("alpha")]);
+    let (alpha, file) = (mesh.state("alpha"), mesh.folder.path().join("task.yaml"));
+    let (port, path) = (fixed_port(), file.to_str().expect("a path"));
+    let task = format!("resources: {{ports: {port}}}\nservice: {{readiness_probe: /health}}\nrun: {SERVE}\n");
+    std::fs::write(&file, task).expect("written");
+    let read = cli(alpha, &["service", "apply", path, "--name", "chat", "--dry-run"]).ok().out;
+    assert!(read.contains(&format!("port: {port}")) && read.contains("chat would be created"), "{read}");
+    assert_eq!(cli(alpha, &["service", "status", "chat"]).code, 3);
+    cli(alpha, &["service", "apply", path, "--name", "chat", "--wait"]).ok();
+    assert_eq!(call(&format!("http://127.0.0.1:{port}"), "", 1).expect("it listens there").revision, 1);
+    cli(alpha, &["service", "restart", "chat", "--wait"]).ok();
+    serves(alpha, 2, 1);
+    let (url, key) = address_and_key(alpha);
+    assert_eq!(call(&url, &key, 1).expect("served").revision, 2);
+}
+
+#[test]
+fn a_key_covers_several_services_of_one_tenant_and_is_revoked_in_all() {
+    let mesh = Mesh::start([Plan::new("alpha")]);
+    let (alpha, file) = (mesh.state("alpha"), mesh.folder.path().join("idle.yaml"));
+    std::fs::write(&file, "run: serve\nservice: {ready: /, replicas: {min: 0}}").expect("written");
+    for (name, tenant) in [("one", "lab"), ("two", "lab"), ("foreign", "other")] {
+        cli(alpha, &["service", "apply", file.to_str().expect("a path"), "--name", name, "--tenant", tenant])
+            .ok();
+    }
+    let keys = || {
+        ["one", "two"]
+            .map(|name| get(alpha, &format!("/v1/services/{name}")).expect("it exists")["keys"].to_string())
+    };
+    assert!(cli(alpha, &["service", "key", "one", "--also", "two,foreign"]).err.contains("only one tenant"));
+    assert!(cli(alpha, &["service", "key", "one", "--per-minute", "0"]).err.contains("from 1 to"));
+    cli(alpha, &["service", "key", "two"]).ok();
+    cli(alpha, &["service", "key", "one", "--also", "two", "--per-minute", "60"]).ok();
+    assert_eq!(keys(), [r#"["key-2"]"#, r#"["key-1","key-2"]"#]);
+    cli(alpha, &["service", "key", "two", "--revoke", "key-2"]).ok();
+    assert_eq!(keys(), ["[]", r#"["key-1"]"#]);
 }

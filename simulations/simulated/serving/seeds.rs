@@ -4,7 +4,7 @@ use starling_base::{Instant, Rng, Span};
 use starling_serving::planner::Phase;
 
 use crate::workload::{CLUSTERS, Request, generate};
-use crate::world::{Outcome, Setup, Step, run};
+use crate::world::{Fault, Outcome, Setup, Step, run};
 
 const FAULTS_END: u64 = 600;
 const END: u64 = 1_300;
@@ -16,6 +16,7 @@ pub fn scenario(seed: u64) -> (Setup, Vec<Request>) {
     let mut setup = Setup {
         seed,
         gpus: [4; CLUSTERS],
+        patience: Span::secs([10, 30, 100][(seed % 3) as usize]),
         load: Span::secs(5 + rng.below(30)),
         ..Setup::new(&settings, END)
     };
@@ -35,7 +36,10 @@ pub fn scenario(seed: u64) -> (Setup, Vec<Request>) {
             3 => vec![(from, Step::Kill(site & !1)), (to, Step::Revive(site & !1))],
             4 => vec![(from, Step::Cut(site / 2)), (to, Step::Heal)],
             5 => vec![(from, Step::Drain(site, true)), (to, Step::Drain(site, false))],
-            6 => vec![(from, Step::Hang(site))],
+            6 => {
+                let fault = [Fault::Frozen, Fault::Hung, Fault::Blocking, Fault::Refusing][index % 4];
+                vec![(from, Step::Afflict(site, Some(fault)))]
+            }
             _ => vec![(from, Step::NewController)],
         });
     }

@@ -10,7 +10,7 @@ mod world;
 use starling_base::{Rng, Span};
 
 use crate::workload::{Request, at, generate, p99, read_trace};
-use crate::world::{Outcome, Setup, Step, run};
+use crate::world::{Fault, Outcome, Setup, Step, run};
 
 /// A service whose replicas load in 20 s.
 fn setup(settings: &str, seconds: u64, script: &[(u64, Step)]) -> Setup {
@@ -57,6 +57,8 @@ fn random_faults_keep_the_invariants() {
 fn a_late_refusal_is_excused_only_by_a_burst_that_the_service_follows() {
     let (setup, requests) = seeds::scenario(932);
     let mut outcome = run(&setup, &requests);
+    (outcome.rejected, outcome.overloaded) = (vec![at(1_000)], vec![at(1_000)]);
+    outcome.ready[1_001..].fill([9; 6]);
     assert_eq!(seeds::verdict(&setup, &outcome), Ok(()));
     let overloaded = std::mem::take(&mut outcome.overloaded);
     assert!(seeds::verdict(&setup, &outcome).is_err(), "a slot was free");
@@ -148,9 +150,49 @@ fn a_cut_off_region_goes_on_serving_and_the_surplus_is_drained_afterwards() {
 }
 
 #[test]
-fn a_hung_replica_is_replaced() {
-    let outcome = run(&setup("replicas: 2", 200, &[(100, Step::Hang(0))]), &steady(30, 200, [1.0; 3]));
-    assert_eq!((ready(&outcome, 110), ready(&outcome, 165), outcome.jobs_left), (1, 2, 2));
+fn a_frozen_replica_is_replaced() {
+    let script = [(100, Step::Afflict(0, Some(Fault::Frozen)))];
+    let outcome = run(&setup("replicas: 2", 220, &script), &steady(30, 220, [1.0; 3]));
+    assert_eq!((ready(&outcome, 110), ready(&outcome, 200), outcome.jobs_left), (1, 2, 2));
+}
+
+fn replicas_made(outcome: &Outcome) -> u64 {
+    outcome.service.as_ref().unwrap().next_replica - 1
+}
+
+#[test]
+fn one_hung_replica_of_four_fails_few_requests_and_is_replaced() {
+    for (gpus, patience) in [([8; 6], 60), ([8, 0, 0, 0, 0, 0], 3)] {
+        let setup = setup("slots: 16, replicas: 4", 900, &[(100, Step::Afflict(0, Some(Fault::Hung)))]);
+        let requests = steady(30, 900, [10.0; 3]);
+        let outcome = run(&Setup { gpus, patience: Span::secs(patience), ..setup }, &requests);
+        let sent = requests.iter().filter(|request| (at(100)..at(400)).contains(&request.at)).count();
+        let lost = outcome.broken.iter().filter(|time| **time < at(400)).count();
+        assert!(
+            lost > 0 && lost * 100 < sent && outcome.rejected.is_empty(),
+            "{gpus:?} {patience}: {lost} of {sent}"
+        );
+        let replaced = outcome.events.iter().filter(|(_, event)| event.contains("has answered none")).count();
+        assert_eq!((replaced, ready(&outcome, 899)), (1, 4), "{:?}", outcome.events);
+    }
+}
+
+#[test]
+fn a_replica_that_hangs_or_refuses_for_a_while_comes_back() {
+    for fault in [Fault::Hung, Fault::Refusing] {
+        let script = [(100, Step::Afflict(0, Some(fault))), (160, Step::Afflict(0, None))];
+        let outcome = run(&setup("replicas: 2", 300, &script), &steady(30, 300, [4.0, 0.0, 0.0]));
+        assert!((100..160).any(|second| ready(&outcome, second) == 1), "{fault:?}");
+        assert_eq!((replicas_made(&outcome), ready(&outcome, 299)), (2, 2), "{fault:?}");
+    }
+}
+
+#[test]
+fn a_blocking_replica_finishes_long_requests() {
+    let long = |second| Request { at: at(second), hold: Span::secs(400), ..steady(30, 60, [5.0; 3])[0] };
+    let setup = setup("", 1_000, &[(40, Step::Afflict(0, Some(Fault::Blocking)))]);
+    let outcome = run(&Setup { patience: Span::secs(500), ..setup }, &[long(50), long(460)]);
+    assert_eq!((failed(&outcome), replicas_made(&outcome), ready(&outcome, 300)), ((0, 0), 1, 0));
 }
 
 #[test]

@@ -161,6 +161,7 @@ impl World {
                     job: key.job,
                     state,
                     miss: None,
+                    doubt: None,
                 })
             })
             .collect()

@@ -47,7 +47,7 @@ fn colour(word: &str) -> Style {
         "suspect" | "pending" | "placed" | "draining" | "starting" | "updating" | "incomplete" => {
             Color::Yellow
         }
-        "lost" | "failed" | "halted" => Color::Red,
+        "lost" | "failed" | "failing" | "halted" => Color::Red,
         "succeeded" => Color::Cyan,
         _ => Color::Reset,
     })

@@ -428,7 +428,7 @@ fn services(seen: &Seen) -> Rows {
         let wanted = s.plan.as_ref().map_or_else(|| "?".into(), |plan| plan.wanted.to_string());
         let cells = vec![
             cell(plain(&s.name)),
-            cell(s.state.as_str()).tone(Tone::Word),
+            cell(s.condition()).tone(Tone::Word),
             number(format!("{}/{wanted}", s.ready)),
             number(format!("{:.1}", total.requests_per_second)),
             number(total.queued),

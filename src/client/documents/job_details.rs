@@ -49,6 +49,9 @@ pub struct JobDetails {
     /// The names of the secrets that it uses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
+    /// The service whose replica it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
 }
 
 /// The state of an ended job's result.
@@ -97,7 +100,19 @@ impl JobDetails {
         let (resumed_as, kept) =
             (record.resumed_as(), (record.retention() == Retention::Kept).then_some(true));
         let secrets = record.spec.secrets.clone();
-        Self { job, secrets, options, result, result_problem, resumes, resumed_as, expires_at_ms: None, kept }
+        let service = record.spec.requirements.replica.as_ref().map(|replica| replica.service.clone());
+        Self {
+            job,
+            secrets,
+            service,
+            options,
+            result,
+            result_problem,
+            resumes,
+            resumed_as,
+            expires_at_ms: None,
+            kept,
+        }
     }
 
     /// An ended job's result is not complete while its last checkpoint is being copied, or if that is out of reach.

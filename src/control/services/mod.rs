@@ -30,10 +30,22 @@ pub struct Traffic {
     pub url: Option<String>,
 }
 
+/// Gives the origin that the service with this name has to itself, if any.
+pub type OwnOrigin = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
+
+/// How browsers reach services at this peer.
+pub struct Hosting {
+    /// By their host names.
+    pub own_origin: OwnOrigin,
+    /// Whether public services need no key here.
+    pub allows_public: bool,
+}
+
 /// What this peer's controllers share with its API.
 #[derive(Default)]
 pub struct Board {
     traffic: OnceLock<Traffic>,
+    hosting: OnceLock<Hosting>,
     plans: Mutex<BTreeMap<String, ServicePlanDocument>>,
 }
 
@@ -47,6 +59,11 @@ pub fn plans(board: &Board) -> MutexGuard<'_, BTreeMap<String, ServicePlanDocume
 /// Where this peer takes requests for services, if it does.
 pub fn url(board: &Board) -> Option<&str> {
     board.traffic.get()?.url.as_deref()
+}
+
+/// It is set when the peer starts.
+pub fn hosting(board: &Board) -> &OnceLock<Hosting> {
+    &board.hosting
 }
 
 /// What the live clusters report about a service. Gossip keeps the last words of the others, which are stale.

@@ -1,4 +1,4 @@
-//! Converts the `service` section of a SkyPilot task, and makes its script listen on the port that Starling picks.
+//! Converts the `service` section of a SkyPilot task, and makes its script listen on the port that Starling picks if it can.
 
 use serde_json::{Map, Value as Json, json};
 use starling_model::input::{Field, Node, Value};
@@ -55,7 +55,7 @@ pub(super) fn read(root: &mut Keys, said: &mut Said) -> Option<Json> {
     out.insert("slots".into(), json!(slots));
     let opened = take_child(root, "resources", "ports");
     if let Some(port) = keys.take("ports").or(opened) {
-        redirect(root, port, said);
+        out.extend(redirect(root, port, said).map(|fixed| ("port".to_owned(), json!(fixed))));
     }
     keys.leave(said, SERVICE);
     Some(Json::Object(out))
@@ -113,7 +113,8 @@ fn take_child(root: &mut Keys, parent: &str, key: &str) -> Option<Field> {
 }
 
 /// Replaces the task's fixed port in `run` by `$PORT`, because several replicas may share a machine.
-fn redirect(root: &mut Keys, field: Field, said: &mut Said) {
+/// Returns the port if it must stay fixed.
+fn redirect(root: &mut Keys, field: Field, said: &mut Said) -> Option<u16> {
     let port = |node: &Node| match &node.value {
         Value::Int(n) => u16::try_from(*n).ok(),
         Value::Text(text) => text.parse::<u16>().ok(),
@@ -124,17 +125,28 @@ fn redirect(root: &mut Keys, field: Field, said: &mut Said) {
         _ => port(&field.node),
     };
     let Some(only) = only else {
-        return said.refuse(&field, "a service has one port; name it in service.ports");
+        said.refuse(&field, "a service has one port; name it in service.ports");
+        return None;
     };
     // The task's own PORT, if it has one, gives way to Starling's.
     take_child(root, "envs", "PORT");
     if let Some(Node { value: Value::Text(script), .. }) = node_of(root, "run") {
-        *script = with_variable_port(script, &only.to_string());
-        if script.contains("$PORT") || script.contains("${PORT") {
-            return said.tell(&field, "is replaced by $PORT, which Starling picks for each replica");
+        let changed = with_variable_port(script, &only.to_string());
+        // A URL, as in a loop that waits for the server, does not tell the server where to listen.
+        let sets_port =
+            |word: &str| (word.contains("$PORT") || word.contains("${PORT")) && !word.contains('/');
+        let mut commands = changed.split(['\n', ';', '&', '|']).filter(|command| !command.contains("curl "));
+        if commands.any(|command| command.split_whitespace().any(sets_port)) {
+            *script = changed;
+            said.tell(&field, "is replaced by $PORT, which Starling picks for each replica");
+            return None;
         }
     }
-    said.refuse(&field, "Starling picks each replica's port, so `run` must use it, as in --port $PORT");
+    said.tell(
+        &field,
+        "stays fixed, so outside pods a machine runs one replica; add --port $PORT to `run` for more",
+    );
+    Some(only)
 }
 
 /// The script with `${PORT}` wherever this number follows an option for a port, a host, or Python's `http.server`.
@@ -178,8 +190,12 @@ mod tests {
         assert_eq!((&made.document["service"], made.document.get("name")), (&expected, None));
         assert!(made.document["run"].to_string().contains("--port ${PORT}"), "{}", made.document);
 
-        let fixed = bring(text.replace(" --port 8081", "").as_bytes(), "/home/u").expect("a task");
-        assert!(fixed.is_err_and(|why| why.lines[0].to_string().starts_with("line 1: resources.ports")));
+        for rest in ["", " & curl localhost:8081", " & wait-for http://localhost:8081/health"] {
+            let fixed = bring(text.replace(" --port 8081", rest).as_bytes(), "/home/u").expect("a task");
+            let fixed = fixed.expect("converted").document;
+            assert_eq!(fixed["service"]["port"], 8081);
+            assert!(fixed["run"].to_string().contains(&format!("vllm serve m{rest}")), "{fixed}");
+        }
         assert_eq!(bring(b"name: a\nsetup: x\nrun: y\nservice: {ready: /}", "/home/u"), None);
     }
 }

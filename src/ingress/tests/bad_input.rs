@@ -20,7 +20,6 @@ async fn a_bad_request_gets_its_error_and_reaches_no_replica() {
         (good.replace("/chat/", "/other/"), 404, "no_such_service"),
         (good.replace("POST", "TRACE"), 405, "method_not_allowed"),
         (good.replace("HTTP/1.1", "HTTP/1.0").replace("POST", "GET"), 505, "http_version"),
-        (post("upgrade: websocket\r\n", ""), 501, "upgrade_not_supported"),
         (post("", &large), 413, "body_too_large"),
         (framed("content-length: 99999999999\r\n\r\n"), 413, "body_too_large"),
         (
@@ -155,7 +154,7 @@ async fn a_replica_that_dies_is_not_retried_and_its_stream_does_not_end_cleanly(
         caller.expect(502, "replica_failed").await;
 
         caller.write(&post("", "")).await;
-        drop(stub.stream_to(&mut caller).await);
+        drop(other.stream_to(&mut caller).await);
         assert_eq!(caller.rest().await, "");
 
         let mut caller = entry.ask("").await;
@@ -172,8 +171,9 @@ async fn a_replica_that_dies_is_not_retried_and_its_stream_does_not_end_cleanly(
 
 #[tokio::test]
 async fn a_replica_that_lies_about_readiness_is_taken_out() {
-    let (peer, mut liar) = single("slots: 1").await;
-    let mut honest = peer.replica(2).await;
+    // Only a probe ends a pause.
+    let [peer] = mesh([("a", "eu")], &seldom_probed(), &config());
+    let mut liar = peer.replica(1).await;
     let oversized = format!("HTTP/1.1 200 OK\r\nx: {}\r\n\r\n", "x".repeat(100_000));
     for (response, status) in [
         ("garbage\r\n\r\n", 502),
@@ -186,9 +186,10 @@ async fn a_replica_that_lies_about_readiness_is_taken_out() {
         let _closed = liar.request().await.1.stream.write_all(response.as_bytes()).await;
         caller.expect(status, "").await;
     }
-    let mut caller = peer.ask("").await;
-    honest.request().await.1.answer("").await;
-    caller.expect(200, "starling-replica: 2").await;
+    until(|| peer.ingress.reports("chat")[&name("a")].in_doubt).await;
+    assert_eq!(peer.state(1), Some(ReplicaState::Ready), "there is no better one");
+    let _honest = peer.replica(2).await;
+    assert_eq!(peer.state(1), Some(ReplicaState::Unready));
     peer.settled().await;
 }
 
@@ -238,26 +239,38 @@ async fn bodies_and_connections_are_bounded() {
 }
 
 #[tokio::test]
-async fn one_tenants_callers_leave_connections_and_memory_for_other_tenants() {
-    let [peer] = mesh([("a", "eu")], &service("slots: 1"), &Config { connections: 16, ..config() });
-    let mut other = service("slots: 1");
-    other.revisions[0].job.tenant = "modest".into();
-    peer.ingress.put_service("other", 1, other);
-    let ask_other = async |body: &str| {
-        let wire = peer.send(&post("", body).replacen("/chat/", "/other/", 1)).await;
-        until(|| peer.ingress.shared.service("other").unwrap().state().queue.len() == 1).await;
-        wire
-    };
-    let mut held = vec![peer.ask(&"x".repeat(890 << 10)).await];
-    until(|| peer.queued() == 1).await;
-    peer.ask(&"x".repeat(10 << 10)).await.expect(503, "over_share").await;
-    until(|| peer.ingress.shared.tasks.len() == 1).await;
-    for count in 2..=14 {
-        held.push(peer.ask("").await);
-        until(|| peer.queued() == count).await;
+async fn one_services_callers_leave_connections_and_memory_for_other_services() {
+    for tenant in ["modest", "default"] {
+        let [peer] = mesh([("a", "eu")], &service("slots: 1"), &Config { connections: 16, ..config() });
+        let mut other = service("slots: 1");
+        other.revisions[0].job.tenant = tenant.into();
+        peer.ingress.put_service("other", 1, other);
+        let ask_other = async |body: &str| {
+            let wire = peer.send(&post("", body).replacen("/chat/", "/other/", 1)).await;
+            until(|| peer.ingress.shared.service("other").unwrap().state().queue.len() == 1).await;
+            wire
+        };
+        let mut held = vec![peer.ask(&"x".repeat(780 << 10)).await];
+        until(|| peer.queued() == 1).await;
+        peer.ask(&"x".repeat(10 << 10)).await.expect(503, "over_share").await;
+        until(|| peer.ingress.shared.tasks.len() == 1).await;
+        for count in 2..=13 {
+            held.push(peer.ask("").await);
+            until(|| peer.queued() == count).await;
+        }
+        peer.ask("").await.expect(503, "over_share").await;
+        // Connections that never show a key take the rest, and must give way.
+        let _silent = (peer.send("").await, peer.send("").await, peer.send("").await);
+        let _queued = ask_other(&"x".repeat(10 << 10)).await;
     }
-    peer.ask("").await.expect(503, "over_share").await;
-    // Connections that never show a key take the rest, and must give way.
-    let _silent = (peer.send("").await, peer.send("").await);
-    let _queued = ask_other(&"x".repeat(10 << 10)).await;
+}
+
+#[test]
+fn an_upload_may_take_long_but_not_stall_or_trickle() {
+    let seconds = Duration::from_secs;
+    for (elapsed, bytes, allowed) in
+        [(0, 0, 60), (80, 10 << 20, 140), (3_000, 16 << 20, 3_060), (50, 8 << 10, 62)]
+    {
+        assert_eq!(crate::request::allowance(seconds(60), seconds(elapsed), bytes), seconds(allowed));
+    }
 }

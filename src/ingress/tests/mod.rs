@@ -1,7 +1,10 @@
 //! Ingresses in one process, with callers and stand-in replicas on loopback whose every byte the tests write.
 
+mod addresses;
 mod bad_input;
+mod browsers;
 mod clusters;
+mod duplex;
 mod replicas;
 mod requests;
 
@@ -41,11 +44,19 @@ fn name(text: &str) -> PeerName {
 
 /// The service `chat` with these settings, and with the key [`KEY`].
 fn service(settings: &str) -> Service {
-    let text =
-        format!("name: chat\nrun: serve\nservice: {{ready: /health, probe_interval: 100ms, {settings}}}");
+    let text = format!(
+        "name: chat\nrun: serve\nsecrets: [TOKEN]\nservice: {{ready: /health, probe_interval: 100ms, {settings}}}"
+    );
     let file = ServiceFile::parse(text.as_bytes(), Span::secs(60)).unwrap();
     let mut service = Service::new(file.job, file.settings, WallTime(1)).unwrap();
     assert_eq!(service.add_key("test", &[1; 32], WallTime(1)).unwrap(), KEY);
+    service
+}
+
+/// The same, with no probe after the first.
+fn seldom_probed() -> Service {
+    let mut service = service("");
+    service.revisions[0].settings.probe_interval = Span::secs(300);
     service
 }
 
@@ -248,6 +259,10 @@ impl Mesh for Plug {
         }
     }
 
+    async fn secret(&self, tenant: &str, name: &str) -> Option<String> {
+        Some(format!("{name}-of-{tenant}\n"))
+    }
+
     async fn refresh_services(&self) {
         if let Some(service) = lock(&self.0.catalog).take() {
             lock(&self.0.peers)[&self.1].put_service("chat", 9, service);
@@ -283,7 +298,12 @@ struct Peer {
 }
 
 fn config() -> Config {
-    Config { connections: 200, buffer_bytes: BUFFER_BYTES, client_timeout: 2 * PATIENCE }
+    Config {
+        connections: 200,
+        buffer_bytes: BUFFER_BYTES,
+        client_timeout: 2 * PATIENCE,
+        services: Default::default(),
+    }
 }
 
 fn mesh<const N: usize>(peers: [(&str, &str); N], service: &Service, config: &Config) -> [Peer; N] {
@@ -323,6 +343,10 @@ fn post(headers: &str, body: &str) -> String {
         "POST /chat/v1/x HTTP/1.1\r\nhost: h\r\nauthorization: Bearer {KEY}\r\n{headers}content-length: {}\r\n\r\n{body}",
         body.len()
     )
+}
+
+fn get(host: &str, path: &str, headers: &str) -> String {
+    format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n{headers}\r\n")
 }
 
 impl Peer {

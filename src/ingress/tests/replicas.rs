@@ -50,9 +50,10 @@ async fn a_drain_waits_for_streams_and_new_requests_go_elsewhere() {
 
 #[tokio::test]
 async fn a_failed_replica_is_not_drained() {
-    let (peer, mut stub) = single("dead_after: 1s, drain: 1h").await;
+    let (peer, mut stub) = single("drain: 1h").await;
     let mut caller = peer.ask("").await;
     let _hanging = stub.stream_to(&mut caller).await;
+    peer.ingress.put_service("chat", 2, service("dead_after: 1s, first_byte_timeout: 100ms, drain: 1h"));
     lock(&stub.port.failing).insert("/health");
     until(|| peer.state(1) == Some(ReplicaState::Failed)).await;
     tokio::time::timeout(PATIENCE, peer.ingress.drain(attempt(1))).await.unwrap();
@@ -106,4 +107,36 @@ async fn a_failed_connect_is_retried_at_another_replica() {
     other.request().await.1.answer("").await;
     caller.expect(200, "starling-replica: 2").await;
     peer.settled().await;
+}
+
+#[tokio::test]
+async fn a_replica_that_answers_nothing_gives_way_to_another_cluster_until_that_is_gone() {
+    let [near, far] = mesh([("a", "eu"), ("b", "us")], &seldom_probed(), &config());
+    let (mut hung, mut other) = (near.replica(1).await, far.replica(2).await);
+    for count in 1..=2 {
+        let (caller, _unanswered) = (near.ask("").await, hung.request().await);
+        // This is the caller's patience.
+        tokio::time::sleep(Duration::from_millis(150)).await;
+        drop(caller);
+        near.counted("abandoned", count).await;
+    }
+    until(|| near.state(1) == Some(ReplicaState::Unready)).await;
+    let mut caller = near.ask("").await;
+    other.request().await.1.answer("").await;
+    caller.expect(200, "starling-replica: 2").await;
+    until(|| far.ingress.reports("chat")[&name("a")].load.abandoned == 2).await;
+    far.ingress.replica_ended(attempt(2));
+    until(|| near.state(1) == Some(ReplicaState::Ready)).await;
+}
+
+#[tokio::test]
+async fn a_server_gets_its_own_key_in_place_of_the_callers() {
+    both_ways("api_key_secret: TOKEN", &config(), async |entry, _, stub| {
+        let (_caller, (request, _)) = (entry.ask("").await, stub.request().await);
+        assert!(
+            request.contains("authorization: Bearer TOKEN-of-default\r\n") && !request.contains(KEY),
+            "{request}"
+        );
+    })
+    .await;
 }

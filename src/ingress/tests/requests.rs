@@ -14,8 +14,14 @@ async fn a_request_arrives_without_its_key_and_its_response_streams_chunk_by_chu
         let (request, mut replica) = stub.request().await;
         let mut lines: Vec<&str> = request.lines().collect();
         lines.sort_unstable();
-        let headers =
-            ["content-length: 2", "host: localhost", "x-forwarded-for: 127.0.0.1", "x-forwarded-host: h"];
+        let headers = [
+            "content-length: 2",
+            "host: localhost",
+            "x-forwarded-for: 127.0.0.1",
+            "x-forwarded-host: h",
+            "x-forwarded-prefix: /chat",
+            "x-forwarded-proto: http",
+        ];
         assert_eq!(lines, [&["", "POST /v1/x?a=%20 HTTP/1.1"], &headers[..], &["x-kept: 1", "{}"]].concat());
 
         // A replica cannot pass its response off as a refusal, which would be retried.
@@ -67,25 +73,6 @@ async fn every_framing_of_a_response_is_passed_on() {
         entry.counted("client_error", 1).await;
     })
     .await;
-}
-
-#[tokio::test]
-async fn a_redirect_to_the_replicas_own_path_stays_within_the_service() {
-    let (peer, mut stub) = single("").await;
-    for (sent, seen) in [
-        ("http://localhost/docs/?a=b", "/chat/docs/?a=b"),
-        ("/docs/", "/chat/docs/"),
-        ("//example.org/a", "//example.org/a"),
-        ("http://localhost.example.org/a", "http://localhost.example.org/a"),
-    ] {
-        let mut caller = peer.ask("").await;
-        let response = format!(
-            "HTTP/1.1 307 Moved\r\nlocation: {sent}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
-        );
-        stub.request().await.1.write(&response).await;
-        let head = caller.read_to("\r\n\r\n").await;
-        assert!(head.contains(&format!("location: {seen}\r\n")), "{head}");
-    }
 }
 
 #[tokio::test]

@@ -50,6 +50,7 @@ pub mod samples;
 mod scope;
 mod secrets;
 mod service_files;
+mod service_keys;
 pub mod services;
 mod shapes;
 mod sso;
@@ -88,6 +89,7 @@ pub use resolve::escape;
 pub use routes::{Watched, router, router_with};
 use starling_base::PeerName;
 use starling_runtime::PeerHandle;
+pub use streams::connect::JobConnections;
 pub use streams::serve_stream_from;
 
 /// What every handler has: the peer, and the rights of the request's caller.

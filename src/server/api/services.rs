@@ -1,16 +1,16 @@
-//! The API handlers that apply, show, restart, roll back and delete inference services, and manage their keys.
+//! The API handlers that apply, show, restart, roll back and delete inference services.
 
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{self, State};
+use axum::extract::State;
 use axum::http::StatusCode;
-use ring::rand::{SecureRandom, SystemRandom};
 use starling_base::{PeerName, Span};
 use starling_client::documents::*;
 use starling_control::objects;
-use starling_control::services::plans;
+use starling_control::services::{hosting, plans};
 use starling_model::JobSpec;
+use starling_model::feature::Feature;
 use starling_model::files::{Restriction, Role};
 use starling_model::object::{Draft, Edit, Kind, Object, TreeEdit};
 use starling_model::spec_input::SpecErrors;
@@ -23,7 +23,7 @@ use super::files::{error, upload};
 use super::input::{Bounded, NoBody, Segment};
 use super::jobs::{self, Named};
 use super::{Api, ApiError, ApiResult, audit};
-use crate::services::{describe, redacted};
+use crate::services::{describe, details, redacted};
 
 /// How many clusters keep the code of a revision.
 const CODE_COPIES: u8 = 2;
@@ -68,7 +68,7 @@ pub(super) fn about_a_service(error: ApiError) -> ApiError {
 }
 
 /// Changes a service that the caller controls, and returns it as it is afterwards.
-async fn change(
+pub(super) async fn change(
     api: &Api,
     name: &str,
     mut edit: impl FnMut(&mut Service) -> ApiResult<()> + Send,
@@ -89,9 +89,9 @@ pub async fn list(State(api): State<Api>) -> ApiResult<Json<ServiceList>> {
 }
 
 /// `GET /v1/services/{name}`
-pub async fn show(State(api): State<Api>, name: Segment) -> ApiResult<Json<ServiceDocument>> {
+pub async fn show(State(api): State<Api>, name: Segment) -> ApiResult<Json<ServiceDetails>> {
     let found = objects::get(&*api.handle, &name.0).await?;
-    Ok(Json(describe(&api, visible(&api, &name.0, found.as_ref())?).await))
+    Ok(Json(details(&api, visible(&api, &name.0, found.as_ref())?).await))
 }
 
 /// `GET /v1/local/services/{name}`
@@ -133,6 +133,14 @@ pub async fn apply(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Serv
     if matches!(change, ServiceChange::Unchanged | ServiceChange::Reconfigured) {
         warnings.extend(super::secrets::newer_than(&api, &object.body).await);
     }
+    if settings.public && hosting(&api.services).get().is_some_and(|here| !here.allows_public) {
+        warnings.push("the service still needs a key at this peer, whose operator has not set `[services] allow_public`".into());
+    }
+    if settings.port.is_some() && change == ServiceChange::Updating {
+        warnings.push(
+            "the port is fixed, so if no other machine can take a new replica, an old one stops first".into(),
+        );
+    }
     Ok(Json(ServiceApplied { change, service: describe(&api, &object).await, warnings }))
 }
 
@@ -154,6 +162,9 @@ pub(super) async fn admit(api: &Api, body: &[u8], new_quota: Option<NewQuota>) -
     let mut file = ServiceFile::parse(body, GRACE_DEFAULT).map_err(invalid)?;
     let tenant = api.tenant_for(file.names_tenant.then_some(file.job.tenant.as_str()))?;
     audit::object(&file.job.name);
+    if file.settings.needs_format_2() {
+        require_upgraded(api, "`port`, `models`, `public`, `api_key_secret` and gRPC probes")?;
+    }
     let longest = match new_quota {
         Some(quota) => quota.grace_ms.map(Span::millis),
         None => starling_control::quotas::limits(api).await?.remove(&tenant).and_then(|limits| limits.grace),
@@ -163,6 +174,17 @@ pub(super) async fn admit(api: &Api, body: &[u8], new_quota: Option<NewQuota>) -
     }
     jobs::admit(api, &mut file.job, file.names_tenant, file.names_priority)?;
     Ok(file)
+}
+
+/// Any member may have to control a service or to check its keys, so all must understand it.
+pub(super) fn require_upgraded(api: &Api, what: &str) -> ApiResult<()> {
+    match api.handle.view().members.values().find(|member| member.supports(Feature::Services2).is_no()) {
+        Some(old) => {
+            let message = format!("{what} need a newer version of Starling than {} runs", old.peer);
+            Err(error(StatusCode::CONFLICT, "refused", message, "upgrade every peer first"))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Refuses a service whose replicas could run nowhere.
@@ -275,45 +297,4 @@ fn holder_of_code(api: &Api, object: &Object<Service>) -> ApiResult<PeerName> {
     let holder = stored.and_then(|stored| stored.holders().find(|home| view.is_live(home)));
     let why = "no cluster that has the service's code can be reached: try again, or apply its file";
     holder.map(|home| home.peer.clone()).ok_or_else(|| refused(why.into()))
-}
-
-/// `POST /v1/services/{name}/keys`
-pub async fn add_key(
-    State(api): State<Api>,
-    name: Segment,
-    body: Bounded,
-) -> ApiResult<Json<ServiceKeyDocument>> {
-    let ServiceKeyBody { name: wanted } = body.json()?;
-    let mut random = [0; 32];
-    SystemRandom::new().fill(&mut random).map_err(|_| ApiError::Internal("a request for random bytes"))?;
-    let mut made = ServiceKeyDocument { name: String::new(), key: String::new() };
-    let add = |service: &mut Service| {
-        let unused = |name: &String| service.keys.iter().all(|key| key.name != *name);
-        let numbered = || (1..=service.keys.len() + 1).map(|n| format!("key-{n}")).find(unused);
-        made.name = wanted.clone().or_else(numbered).unwrap_or_default();
-        made.key = service.add_key(&made.name, &random, wall_now()).map_err(refused)?;
-        Ok(())
-    };
-    change(&api, &name.0, add).await?;
-    Ok(Json(made))
-}
-
-/// `DELETE /v1/services/{name}/keys/{key}`
-pub async fn revoke_key(
-    State(api): State<Api>,
-    parts: Result<extract::Path<(String, String)>, extract::rejection::PathRejection>,
-    _: NoBody,
-) -> ApiResult<Json<ServiceDocument>> {
-    let extract::Path((name, key)) =
-        parts.map_err(|e| ApiError::BadRequest(format!("path: {}", e.body_text())))?;
-    let revoke = |service: &mut Service| match service.revoke_key(&key) {
-        true => Ok(()),
-        false => Err(error(
-            StatusCode::NOT_FOUND,
-            "not_found",
-            format!("service {name} has no key named {key:.64}"),
-            "`starling service status NAME` lists its keys",
-        )),
-    };
-    Ok(Json(describe(&api, &change(&api, &name, revoke).await?).await))
 }

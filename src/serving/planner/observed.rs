@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use starling_base::{JobId, PeerName, Span};
 use starling_model::gpu_share::{self, GpuShare, SharingByModel};
 use starling_model::report::{Liveness, View};
-use starling_model::{JobSpec, QueueReport, gpu};
+use starling_model::{CapacityReport, JobSpec, QueueReport, gpu};
 
 use crate::report::ServiceReport;
 
@@ -61,6 +61,8 @@ pub struct Cluster {
     pub draining: bool,
     /// Its room for replicas of the target revision. None if it could never run one.
     pub room: Option<Room>,
+    /// How many of its jobs can listen on one port, which is one on each machine. None if each has its own network.
+    pub machines: Option<u32>,
     /// Its shortest round trip to each other region, where one was measured.
     pub rtt: BTreeMap<String, Span>,
 }
@@ -120,11 +122,26 @@ impl Cluster {
                 report: alive.then(|| reports.remove(&member.peer).unwrap_or_default()),
                 draining: member.draining,
                 room: rank(&member.peer).map(room),
+                machines: capacity.and_then(|capacity| machines(capacity, job)),
                 rtt,
             });
         }
         clusters.sort_by_cached_key(|cluster| rank(&cluster.name).unwrap_or(usize::MAX));
         clusters
+    }
+}
+
+fn machines(capacity: &CapacityReport, job: &JobSpec) -> Option<u32> {
+    let wanted = &job.resources;
+    let suitable = capacity.nodes.iter().filter(|group| {
+        let is_model =
+            |name: &String| group.gpu_model.as_ref().is_some_and(|model| gpu::matches(name, model));
+        group.gpus >= wanted.gpus && (wanted.gpu.is_empty() || wanted.gpu.iter().any(is_model))
+    });
+    match capacity.backend.as_str() {
+        "kubernetes" => None,
+        "local" => Some(1),
+        _ => Some(suitable.fold(0, |sum, group| group.count.saturating_add(sum)).max(1)),
     }
 }
 

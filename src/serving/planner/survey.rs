@@ -147,19 +147,21 @@ pub(super) fn survey(
         let overdue = memory.unreported_since.is_some_and(|since| now.since(since) > timeout + LOST_AFTER);
 
         let miss = report.and_then(|(_, report)| report.miss).map(|miss| miss.to_string());
+        let doubt = report.and_then(|(_, report)| report.doubt).map(|doubt| doubt.to_string());
         let (phase, note) = match (state, report.map(|(_, report)| report.state)) {
             (Some(JobState::Ended(why)), _) => (Phase::Ended, Some(why.as_str())),
             _ if replica.stopping => (Phase::Stopping, None),
             (Some(JobState::Cancelling), _) | (_, Some(ReplicaState::Draining)) => (Phase::Stopping, None),
             (Some(JobState::NotStarted(why)), _) => (Phase::Failed, Some(why.as_str())),
             (_, Some(ReplicaState::Failed)) if memory.first_ready.is_some() => {
-                (Phase::Failed, Some("it stopped answering its probes or its requests"))
+                let of_requests = doubt.as_deref().filter(|_| miss.is_none());
+                (Phase::Failed, of_requests.or(Some("its probes failed for longer than dead_after")))
             }
             (_, Some(ReplicaState::Failed)) => {
                 (Phase::Failed, miss.as_deref().or(Some("it did not pass its readiness probe")))
             }
-            (_, Some(ReplicaState::Ready)) => (Phase::Ready, None),
-            (_, Some(ReplicaState::Unready)) => (Phase::Unready, miss.as_deref()),
+            (_, Some(ReplicaState::Ready)) => (Phase::Ready, doubt.as_deref()),
+            (_, Some(ReplicaState::Unready)) => (Phase::Unready, miss.as_deref().or(doubt.as_deref())),
             _ if silent_for.is_some_and(|span| span >= LOST_AFTER) => (Phase::Lost, None),
             _ if silent => (Phase::Silent, None),
             _ if overdue => (Phase::Failed, Some("its job runs, but its cluster does not report it")),

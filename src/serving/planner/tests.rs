@@ -25,6 +25,7 @@ impl Rig {
             region: region.into(),
             report: Some(ServiceReport::default()),
             draining: false,
+            machines: Some(1),
             room: Some(Room { free: 2, reclaimable: 0 }),
             rtt: [("eu".into(), Span::millis(to_eu))].into(),
         };
@@ -55,7 +56,8 @@ impl Rig {
     }
 
     fn report(&mut self, cluster: &str, number: u64, job: JobId) {
-        let report = ReplicaReport { number, revision: 1, job, state: ReplicaState::Ready, miss: None };
+        let report =
+            ReplicaReport { number, revision: 1, job, state: ReplicaState::Ready, miss: None, doubt: None };
         self.cluster(cluster).report.as_mut().unwrap().replicas.push(report);
     }
 
@@ -254,4 +256,29 @@ fn a_rollback_whose_replicas_cannot_start_is_halted() {
     }
     assert!(rig.service.halted.as_ref().is_some_and(|why| why.contains("no secret OLD")));
     assert_eq!((rig.service.target().number, rig.service.replica(serving).unwrap().stopping), (2, false));
+}
+
+#[test]
+fn a_fixed_port_allows_one_replica_on_each_machine_and_any_number_of_pods() {
+    let mut rig = Rig::new("port: 8000, replicas: 7");
+    rig.cluster("a").machines = Some(2);
+    assert!(rig.step(1).status.reasons.concat().contains("each machine has one on port 8000"));
+    assert_eq!(rig.places(), ["d", "c", "a", "b", "a"]);
+    rig.cluster("b").machines = None;
+    rig.step(1);
+    assert_eq!(rig.places()[5..], ["b", "b"]);
+}
+
+#[test]
+fn an_update_stops_the_holder_of_a_fixed_port_first_only_without_another_machine() {
+    for (clusters, places) in [(2, &["d", "c"][..]), (1, &[])] {
+        let mut rig = Rig::new("port: 8000");
+        rig.observed.clusters.truncate(clusters);
+        rig.step(1);
+        rig.ready(1);
+        rig.step(1);
+        apply(&mut rig.service, "v2", "port: 8000").unwrap();
+        rig.step(1);
+        assert_eq!(rig.places(), places);
+    }
 }

@@ -28,6 +28,19 @@ impl Keeper {
         nodes
     }
 
+    /// The nodes as a job may use them. A replica with a fixed port must stay off those on which another one has it.
+    pub(super) fn map_for(&self, spec: &starling_model::JobSpec) -> crate::nodes::NodeMap {
+        let mut map = self.map();
+        if let Some(port) = starling_model::replica::fixed_port(spec) {
+            for holder in open(&self.live).values().filter(|live| live.kept.port == Some(port)) {
+                let running = holder.seen.iter().filter(|job| job.state == NativeState::Active);
+                let nodes = running.flat_map(|job| &job.parts).map(|part| (part.node.clone(), String::new()));
+                map.restrictions.cordoned.extend(nodes);
+            }
+        }
+        map
+    }
+
     /// Whether the restrictions have changed since the nodes were read.
     pub fn has_new_restrictions(&self) -> bool {
         let wanted = open(&self.seldom.restrictions).clone();

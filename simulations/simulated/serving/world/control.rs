@@ -112,6 +112,7 @@ impl World<'_> {
             Some((number, planner::Job { id: Some(job_id(number)), cluster, state }))
         };
         let cluster = |site: usize| Cluster {
+            machines: Some(1),
             name: self.sites[site].name.clone(),
             region: region(site).into(),
             report: self.heard(owner, site).map(|gossip| gossip.report.clone()),
@@ -190,8 +191,8 @@ impl World<'_> {
             }
             (Step::Heal, _) => self.cut_region = None,
             (Step::Drain(site, draining), _) => self.sites[*site].draining = *draining,
-            (Step::Hang(site), _) => {
-                self.sites[*site].replicas.values_mut().take(1).for_each(|p| p.hung = true)
+            (Step::Afflict(site, fault), _) => {
+                self.sites[*site].replicas.values_mut().take(1).for_each(|p| p.fault = *fault)
             }
             (Step::NewController, _) => self.controller.1 = Planner::default(),
             (Step::Train(gpus), _) => self.training_gpus_max = Some(*gpus),

@@ -5,9 +5,9 @@ use starling_model::spec::Run;
 use starling_model::{JobSpec, Resources};
 use starling_scheduler::schedule::{Decision, Request, Standings};
 use starling_serving::planner::Room;
-use starling_serving::{Probe, ReplicaReport, ReplicaState, ServiceReport};
+use starling_serving::{Answer, Probe, ReplicaReport, ReplicaState, ServiceReport};
 
-use super::{World, region};
+use super::{Fault, World, region};
 use crate::workload::CLUSTERS;
 
 /// A preempted training job takes this long to write its checkpoint, and this long to resume from it.
@@ -41,22 +41,41 @@ pub struct Process {
     program: String,
     revision: u32,
     loaded_at: Instant,
-    probe: Probe,
-    pub hung: bool,
+    pub probe: Probe,
+    another_answers: bool,
+    pub fault: Option<Fault>,
+    /// Whether it has ever given a reason to replace it.
+    was_broken: bool,
     /// It is draining, and is killed at this time.
     pub stop_by: Option<Instant>,
 }
 
 impl Process {
-    /// Ends a request, and says whether it succeeded.
-    pub fn request_ended(&mut self, now: Instant) -> bool {
-        let ok = !self.hung && !self.program.starts_with("liar");
-        self.probe.request_ended(now, ok);
-        ok
+    /// What it makes of a request.
+    pub fn answer(&self) -> Answer {
+        match self.fault {
+            Some(Fault::Frozen | Fault::Hung) => Answer::Missing,
+            Some(Fault::Refusing) => Answer::Busy,
+            _ if self.program.starts_with("liar") => Answer::Bad,
+            _ => Answer::Good,
+        }
+    }
+
+    fn probed(&self, now: Instant) -> Answer {
+        match self.fault {
+            Some(Fault::Frozen) => Answer::Missing,
+            Some(Fault::Blocking) if self.probe.conduct.open() > 0 => Answer::Missing,
+            _ if now < self.loaded_at || self.program.starts_with("never") => Answer::Bad,
+            _ => Answer::Good,
+        }
+    }
+
+    fn answers(&self) -> bool {
+        self.stop_by.is_none() && self.probe.answers()
     }
 
     pub fn state(&self) -> ReplicaState {
-        if self.stop_by.is_some() { ReplicaState::Draining } else { self.probe.state() }
+        if self.stop_by.is_some() { ReplicaState::Draining } else { self.probe.state(self.another_answers) }
     }
 
     fn exits(&self, now: Instant) -> bool {
@@ -76,6 +95,18 @@ pub struct Training {
 }
 
 impl World<'_> {
+    /// Opens and closes a cluster's replicas by their health.
+    pub(super) fn review(&mut self, site: usize) {
+        let mut others = (0..CLUSTERS).filter(|other| *other != site).filter_map(|of| self.heard(site, of));
+        let another_answers = self.sites[site].replicas.values().any(Process::answers)
+            || others.any(|gossip| gossip.report.slots > 0 && !gossip.report.in_doubt);
+        let here = &mut self.sites[site];
+        for (number, process) in &mut here.replicas {
+            process.another_answers = another_answers;
+            here.slots.set_open(*number, process.state() == ReplicaState::Ready);
+        }
+    }
+
     pub(super) fn tend_replicas(&mut self, site: usize) {
         let (now, connected) = (self.now, self.connected(site));
         for number in self.sites[site].replicas.keys().copied().collect::<Vec<_>>() {
@@ -86,9 +117,14 @@ impl World<'_> {
                 process.stop_by = Some(now + self.settings.drain);
                 here.scheduler.stops(&number, now + self.settings.drain);
             }
+            process.was_broken |= matches!(process.answer(), Answer::Missing | Answer::Bad)
+                || process.program.starts_with("never");
             if process.probe.next().is_some_and(|(due, _)| due <= now) {
-                let ok = now >= process.loaded_at && !process.hung && !process.program.starts_with("never");
-                process.probe.observe(now, ok, &self.settings);
+                process.probe.observe(now, process.probed(now), &self.settings);
+                if let Some(why) = process.probe.failure() {
+                    assert!(process.was_broken, "a replica that works has failed: {why}");
+                    assert_eq!(here.slots.in_flight(number), 0, "a replica with requests has failed: {why}");
+                }
             }
             here.slots.set_open(number, process.state() == ReplicaState::Ready);
             let stopped = process.stop_by.is_some_and(|by| by <= now || here.slots.in_flight(number) == 0);
@@ -99,6 +135,7 @@ impl World<'_> {
                 self.end_attempt(number);
             }
         }
+        self.review(site);
         self.outcome.replica_gpu_seconds +=
             u64::from(self.measuring()) * self.sites[site].replicas.len() as u64;
     }
@@ -236,8 +273,16 @@ impl World<'_> {
         (job.runs_at, job.queued_at) = (Some(site), None);
         let Run::Script(program) = job.spec.run.clone() else { unreachable!("the files have scripts") };
         let (revision, loaded_at) = (job.revision, now + self.setup.load);
-        let process =
-            Process { program, revision, loaded_at, probe: Probe::new(now), hung: false, stop_by: None };
+        let process = Process {
+            program,
+            revision,
+            loaded_at,
+            probe: Probe::new(now),
+            another_answers: false,
+            fault: None,
+            was_broken: false,
+            stop_by: None,
+        };
         here.replicas.insert(key, process);
         here.slots.add(key, self.settings.slots);
     }
@@ -321,11 +366,13 @@ impl World<'_> {
             job: job_id(*number),
             state: process.state(),
             miss: None,
+            doubt: process.probe.conduct.doubt(),
         };
         ServiceReport {
             replicas: here.replicas.iter().map(replica).collect(),
             slots: here.slots.total(),
             free: here.slots.free(),
+            in_doubt: here.slots.total() > 0 && !here.replicas.values().any(Process::answers),
             load: here.meter.report(self.now),
         }
     }

@@ -38,12 +38,25 @@ pub enum Step {
     Cut(usize),
     Heal,
     Drain(usize, bool),
-    /// The oldest replica at this cluster stops answering.
-    Hang(usize),
+    /// The oldest replica at this cluster gets a fault, or recovers.
+    Afflict(usize, Option<Fault>),
     /// Another controller takes over, without the planner's memory.
     NewController,
     /// From now on, training has more work than GPUs, in jobs of up to this many.
     Train(u32),
+}
+
+/// How a running replica misbehaves.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Fault {
+    /// It answers neither probes nor requests.
+    Frozen,
+    /// It passes its probes, and answers no request.
+    Hung,
+    /// It answers no probe while it has a request, and sends each answer in one piece.
+    Blocking,
+    /// It passes its probes, and says "busy" to every request.
+    Refusing,
 }
 
 #[derive(Debug, Clone)]
@@ -58,6 +71,8 @@ pub struct Setup {
     pub guaranteed: Option<u32>,
     /// How long a replica takes to load.
     pub load: Span,
+    /// How long a caller waits for a replica to begin its answer.
+    pub patience: Span,
     /// A second controller works from an older copy of the service, and some writes and actions are lost.
     pub unreliable: bool,
     /// In the order of their seconds.
@@ -76,6 +91,7 @@ impl Setup {
             gpus: [8; CLUSTERS],
             guaranteed: None,
             load: Span::secs(60),
+            patience: Span::secs(30),
             unreliable: false,
             script: Vec::new(),
             measure_from: 0,

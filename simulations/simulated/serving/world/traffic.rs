@@ -1,10 +1,10 @@
 //! A request's way through the mesh: the entry peer, its queue, the chosen cluster and a replica.
 
 use starling_base::{Instant, PeerName, Span};
-use starling_serving::Ticket;
 use starling_serving::router::Offer;
+use starling_serving::{Answer, Ticket};
 
-use super::{Event, World};
+use super::{Event, Fault, World};
 use crate::workload::{CLUSTERS, at, rtt};
 
 const CONNECT_TIMEOUT: Span = Span::secs(1);
@@ -22,6 +22,9 @@ struct Served {
     site: usize,
     ticket: Ticket,
     first_token: Span,
+    began: Instant,
+    /// Missing until the request has run its course.
+    answer: Answer,
 }
 
 /// A message or a timer of the request with this index.
@@ -33,7 +36,9 @@ pub enum Hop {
     Unreachable(usize, usize),
     /// Its answer begins at the entry peer, with the cluster's free slots.
     Answer(usize, usize, u32),
-    End(usize),
+    /// Its replica begins to answer.
+    FirstByte(usize),
+    End(usize, Answer),
     /// The end of an answer reaches this entry peer from this cluster.
     Released(usize, usize),
     /// The first request in this peer's queue tries again.
@@ -75,11 +80,22 @@ impl World<'_> {
                 self.sites[entry].router.answered(now, &name, free);
                 self.pump(entry);
             }
-            Hop::End(request) => {
+            Hop::FirstByte(request) => {
                 let Some(served) = self.flights.get(&request).and_then(|f| f.served.as_ref()) else { return };
                 let process = self.sites[served.site].replicas.get_mut(&served.ticket.replica);
-                let ok = process.expect("a replica's requests end with it").request_ended(now);
-                self.end(request, ok);
+                process
+                    .expect("a replica's requests end with it")
+                    .probe
+                    .conduct
+                    .answered(now.since(served.began));
+                self.review(served.site);
+            }
+            Hop::End(request, answer) => {
+                let Some(served) = self.flights.get_mut(&request).and_then(|f| f.served.as_mut()) else {
+                    return;
+                };
+                served.answer = answer;
+                self.end(request, answer == Answer::Good);
             }
             Hop::Released(entry, site) => {
                 let name = self.sites[site].name.clone();
@@ -136,10 +152,13 @@ impl World<'_> {
         if measured && !ok {
             self.outcome.broken.push(now);
         }
-        let Some(Served { site, ticket, first_token }) = served else { return };
+        let Some(Served { site, ticket, first_token, began, answer }) = served else { return };
         if measured && ok {
             self.outcome.first_tokens.push(first_token);
             self.outcome.left_region += usize::from(site / 2 != entry / 2);
+        }
+        if let Some(process) = self.sites[site].replicas.get_mut(&ticket.replica) {
+            process.probe.conduct.ended(now, began, answer);
         }
         self.sites[site].slots.release(ticket);
         self.note_own_slots(site);
@@ -219,19 +238,40 @@ impl World<'_> {
             self.sites[site].replicas[&ticket.replica].stop_by.is_none(),
             "a draining replica got a request"
         );
-        let first_token = self.now.since(request.at) + request.prefill + back;
+        let process = self.sites[site].replicas.get_mut(&ticket.replica).expect("it has slots");
+        process.probe.conduct.begun(self.now);
+        let answer = process.answer();
+        let (first_byte, hold) = match process.fault {
+            Some(Fault::Blocking) => (request.hold, request.hold),
+            Some(Fault::Refusing) => (Span::ZERO, Span::ZERO),
+            _ => (request.prefill, request.hold),
+        };
+        let first_token = self.now.since(request.at) + first_byte + back;
         let flight = self.flights.get_mut(&index).expect("it is in flight");
-        let earlier = flight.served.replace(Served { site, ticket, first_token });
+        let earlier = flight.served.replace(Served {
+            site,
+            ticket,
+            first_token,
+            began: self.now,
+            answer: Answer::Missing,
+        });
         assert!(earlier.is_none(), "two replicas have seen one request");
         self.note_own_slots(site);
+        let (patience, timeout) = (self.setup.patience, self.settings.first_byte_timeout);
+        if answer == Answer::Missing || first_byte > patience.min(timeout) {
+            let end = if patience < timeout { Answer::Missing } else { Answer::Bad };
+            return self.after(patience.min(timeout), Event::Hop(Hop::End(index, end)));
+        }
+        self.after(first_byte, Event::Hop(Hop::FirstByte(index)));
         if site != entry {
             let free = self.sites[site].slots.free();
-            self.after(request.prefill + back, Event::Hop(Hop::Answer(index, site, free)));
+            self.after(first_byte + back, Event::Hop(Hop::Answer(index, site, free)));
         }
-        self.after(request.hold, Event::Hop(Hop::End(index)));
+        self.after(hold, Event::Hop(Hop::End(index, answer)));
     }
 
     fn note_own_slots(&mut self, site: usize) {
+        self.review(site);
         let site = &mut self.sites[site];
         site.router.answered(self.now, &site.name, site.slots.free());
     }

@@ -1,5 +1,6 @@
 //! One step of the planner: the changes to the stored service, in the order in which they are decided.
 
+mod fixed_port;
 mod sizing;
 mod upkeep;
 

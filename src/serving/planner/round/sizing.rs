@@ -8,7 +8,7 @@ use crate::planner::survey::{Phase, Seen};
 use crate::service::{BYTES_MAX, Class, Place, Replica};
 
 /// An old replica stops only when its successor has been ready for this long, so that every entry peer has heard of it.
-const SETTLED_AFTER: Span = Span::secs(3);
+pub(super) const SETTLED_AFTER: Span = Span::secs(3);
 /// How long a new revision's replica waits for any GPU before an old one makes room.
 const WAIT_FOR_SPARE: Span = Span::secs(30);
 /// A cluster keeps prefetched weights for this long after it was last the next choice, so that they are not moved to and fro.
@@ -141,7 +141,7 @@ impl Round<'_> {
         }
     }
 
-    /// Numbers a new replica, unless the object has no room for it.
+    /// Numbers a new replica, unless the object has no room for it or its port is free nowhere.
     fn start(&mut self, scale: &Scale, revision: u32) -> bool {
         if self.next.bytes() > BYTES_MAX {
             self.reasons
@@ -157,7 +157,16 @@ impl Round<'_> {
             Some(_) => Class::Borrowed,
             None => Class::Plain,
         };
-        let place = self.layout(scale).place(&self.seen, &beside, class);
+        let place = match self.port_of(revision) {
+            None => self.layout(scale).place(&self.seen, &beside, class),
+            Some(port) => match self.place_for_port(scale, &beside, class, port) {
+                Some(place) => place,
+                None => {
+                    self.free_port(scale, revision, port);
+                    return false;
+                }
+            },
+        };
         let number = self.next.next_replica;
         self.events.push(format!("Replica {number} of revision {revision} starts {}.", at(&place)));
         let replica = Replica { number, revision, place, class, job: None, stopping: false };

@@ -121,6 +121,8 @@ impl Round<'_> {
                     && other.in_phase < WAIT_IN_REGION
             };
             let patience = match seen.place {
+                // With a fixed port, it may have to preempt jobs there.
+                Place::Cluster(_) if self.port_of(seen.revision).is_some() => WAIT_IN_REGION,
                 Place::Cluster(_) => WAIT_AT_CLUSTER,
                 Place::Region(_) if self.seen.iter().any(just_started) => Span::FOREVER,
                 Place::Region(_) => WAIT_IN_REGION,

@@ -1,0 +1,139 @@
+//! What real requests show of a replica that may pass its probes: whether it answers them, fails them, or is busy.
+
+use starling_base::{Instant, Span};
+
+use crate::probe::Answer;
+use crate::report::Doubt;
+use crate::settings::Settings;
+
+/// An answer is overdue after this many times the slowest recent one, but no sooner than the minimum.
+const OVERDUE_TIMES: u64 = 3;
+const OVERDUE_MIN: Span = Span::secs(5);
+/// A caller that leaves sooner says nothing about the replica.
+const WAITED_MIN: Span = Span::millis(100);
+/// How many requests in a row put a replica in doubt, by how they ended.
+const ABANDONED_MAX: u32 = 2;
+const BUSY_MAX: u32 = 2;
+const FAILED_MAX: u32 = 5;
+/// This many failed requests in a row, over at least `dead_after`, are the end of a replica.
+const FAILED_FATAL: u32 = 8;
+const PAUSE: Span = Span::secs(5);
+/// The pauses of a silent replica grow quickly, because each trial between them costs a caller its request.
+const SILENT_PAUSES: [Span; 3] = [Span::secs(10), Span::secs(60), Span::secs(300)];
+
+/// The record of one replica's requests. Each is `begun`, perhaps `answered`, and then `ended`.
+#[derive(Debug, Clone, Default)]
+pub struct Conduct {
+    open: u32,
+    /// The slowest recent time to a first byte.
+    slowest: Span,
+    /// Until when it may still work on a request whose caller has left.
+    works_until: Instant,
+    /// When the first request began that has not been held against it, if it has answered nothing since.
+    asked: Option<Instant>,
+    abandoned: u32,
+    busy: u32,
+    /// How many pauses for silence, and how many failed requests, it has had in a row, and since when.
+    silences: Option<(u32, Instant)>,
+    failures: Option<(u32, Instant)>,
+    pause: Option<(Doubt, Instant)>,
+    hopeless: Option<Doubt>,
+}
+
+fn count(run: &mut Option<(u32, Instant)>, since: Instant) -> u32 {
+    let (count, _) = run.get_or_insert((0, since));
+    *count = count.saturating_add(1);
+    *count
+}
+
+impl Conduct {
+    /// Why it should get no request while another replica answers. After a pause for silence, it gets a single one.
+    pub fn doubt(&self) -> Option<Doubt> {
+        let on_trial = self.silences.and(self.asked).map(|_| Doubt::Silent);
+        self.hopeless.or(self.pause.map(|(why, _)| why)).or(on_trial)
+    }
+
+    /// How many requests it has.
+    pub fn open(&self) -> u32 {
+        self.open
+    }
+
+    /// It is given a request.
+    pub fn begun(&mut self, now: Instant) {
+        self.open += 1;
+        self.asked.get_or_insert(now);
+    }
+
+    /// The first byte of an answer's body has come. Headers do not count, because a hung engine's web server sends those.
+    pub fn answered(&mut self, after: Span) {
+        self.slowest = after.max(self.slowest - Span(self.slowest.0 / 64));
+        (self.asked, self.abandoned, self.silences) = (None, 0, None);
+        self.pause.take_if(|(why, _)| *why == Doubt::Silent);
+        self.hopeless.take_if(|why| *why == Doubt::Silent);
+    }
+
+    /// The request that began at `began` is over.
+    pub fn ended(&mut self, now: Instant, began: Instant, answer: Answer) {
+        self.open = self.open.saturating_sub(1);
+        // Callers that leave together count once.
+        let unanswered = self.asked.take_if(|asked| *asked <= began || self.open == 0);
+        match answer {
+            Answer::Good => (self.failures, self.busy, self.pause, self.hopeless) = (None, 0, None, None),
+            Answer::Busy => {
+                (self.failures, self.hopeless, self.busy) = (None, None, self.busy.saturating_add(1));
+                self.pause = (self.busy >= BUSY_MAX).then_some((Doubt::Busy, now + PAUSE));
+            }
+            Answer::Bad if count(&mut self.failures, now) >= FAILED_MAX => {
+                self.pause.get_or_insert((Doubt::Failing, now + PAUSE));
+            }
+            Answer::Bad => {}
+            Answer::Missing => self.works_until = self.works_until.max(began + self.slowest.scale(2, 1)),
+        }
+        match unanswered {
+            Some(asked) if now.since(began) >= WAITED_MIN => {
+                self.abandoned = self.abandoned.saturating_add(1);
+                if self.abandoned >= ABANDONED_MAX || self.silences.is_some() {
+                    self.pause_for_silence(now, asked);
+                }
+            }
+            Some(asked) if asked < began && self.open > 0 => self.asked = Some(asked),
+            _ => {}
+        }
+    }
+
+    /// Acts on the time that has passed.
+    pub(crate) fn review(&mut self, now: Instant, settings: &Settings) {
+        let patience = self.slowest.scale(OVERDUE_TIMES, 1).max(OVERDUE_MIN);
+        if let Some(asked) = self.asked.take_if(|asked| now.since(*asked) >= patience) {
+            self.pause_for_silence(now, asked);
+        }
+        let lasts = |run: Option<(u32, Instant)>, least: u32, span: Span| {
+            run.is_some_and(|(count, since)| count >= least && now.since(since) >= span)
+        };
+        let silence_max = settings.first_byte_timeout.max(settings.dead_after);
+        // Without a pause, the evidence is old.
+        if self.pause.is_some() && lasts(self.silences, SILENT_PAUSES.len() as u32, silence_max) {
+            self.hopeless = Some(Doubt::Silent);
+        } else if self.pause.is_some() && lasts(self.failures, FAILED_FATAL, settings.dead_after) {
+            self.hopeless = Some(Doubt::Failing);
+        }
+        self.pause.take_if(|(_, until)| *until <= now);
+    }
+
+    /// Whether it is to be replaced, unless one of its open requests succeeds.
+    pub(crate) fn is_hopeless(&self) -> bool {
+        self.hopeless.is_some()
+    }
+
+    /// Whether a request may be what keeps it from answering a probe.
+    pub(crate) fn may_be_working(&self, now: Instant) -> bool {
+        self.open > 0 || now < self.works_until
+    }
+
+    fn pause_for_silence(&mut self, now: Instant, since: Instant) {
+        if self.pause.is_none_or(|(why, _)| why != Doubt::Silent) {
+            let nth = (count(&mut self.silences, since) as usize).min(SILENT_PAUSES.len());
+            self.pause = Some((Doubt::Silent, now + SILENT_PAUSES[nth - 1]));
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Tests of when a replica is taken out of rotation, and when it is replaced.
+
+use starling_base::{Instant, Span};
+
+use crate::Answer::{self, Bad, Busy, Good, Missing};
+use crate::ReplicaState::{self, Failed, Ready, Starting, Unready};
+use crate::{Check, Probe, Settings};
+
+fn at(seconds: u64) -> Instant {
+    Instant(seconds * 1_000_000)
+}
+
+#[derive(Clone)]
+struct Rig(Probe, Settings);
+
+impl Rig {
+    fn starting(live: Option<&str>) -> Self {
+        Self(Probe::new(at(0)), Settings { live: live.map(Into::into), ..Settings::new("/ready") })
+    }
+
+    fn ready(live: Option<&str>) -> Self {
+        let mut rig = Self::starting(live);
+        assert_eq!(rig.run(0, Good, Good), Ready);
+        rig
+    }
+
+    /// Runs the probes that are due up to this second. Another replica answers.
+    fn run(&mut self, until: u64, ready: Answer, live: Answer) -> ReplicaState {
+        while let Some((due, check)) = self.0.next().filter(|(due, _)| *due <= at(until)) {
+            self.0.observe(due, if check == Check::Ready { ready } else { live }, &self.1);
+        }
+        self.0.state(true)
+    }
+
+    /// Offers a request each second while the probes pass, and returns the seconds at which the replica took one.
+    fn offer(&mut self, seconds: std::ops::Range<u64>, answer: Answer) -> Vec<u64> {
+        let takes = |second: &u64| {
+            if self.run(*second, Good, Good) != Ready {
+                return false;
+            }
+            self.0.conduct.begun(at(*second));
+            if answer != Missing {
+                self.0.conduct.answered(Span::secs(1));
+            }
+            self.0.conduct.ended(at(second + 1), at(*second), answer);
+            true
+        };
+        seconds.filter(takes).collect()
+    }
+}
+
+#[test]
+fn a_slow_starter_has_until_the_start_timeout() {
+    let mut rig = Rig::starting(Some("/live"));
+    assert_eq!(rig.run(1_799, Busy, Bad), Starting);
+    assert_eq!(rig.clone().run(1_800, Good, Good), Ready);
+    assert_eq!(rig.run(1_800, Bad, Bad), Failed);
+    assert!(rig.0.failure().unwrap().contains("start_timeout") && rig.0.next().is_none());
+}
+
+#[test]
+fn an_idle_replica_that_misses_its_probes_is_taken_out_and_then_fails() {
+    let mut rig = Rig::ready(None);
+    assert_eq!([4, 30].map(|until| rig.run(until, Missing, Missing)), [Ready, Unready]);
+    assert_eq!(rig.clone().run(100, Good, Good), Ready);
+    assert_eq!(rig.run(32, Missing, Missing), Failed);
+    assert!(rig.0.failure().unwrap().contains("dead_after"));
+}
+
+#[test]
+fn liveness_is_separate_if_it_has_a_path() {
+    let mut rig = Rig::ready(Some("/live"));
+    assert_eq!(rig.clone().run(40, Good, Bad), Failed);
+    assert_eq!([600, 1_800].map(|until| rig.run(until, Bad, Good)), [Unready, Failed]);
+}
+
+#[test]
+fn a_request_excuses_missed_probes_until_it_ends() {
+    for live in [None, Some("/live")] {
+        let mut rig = Rig::ready(live);
+        rig.0.conduct.begun(at(0));
+        let mut broken = rig.clone();
+        assert_eq!([600, 640].map(|until| broken.run(until, Bad, Bad)), [Unready, Failed]);
+        assert_eq!(rig.run(4_000, Missing, Missing), Unready);
+        rig.0.conduct.ended(at(4_000), at(0), Missing);
+        assert_eq!([4_028, 4_030].map(|until| rig.run(until, Missing, Missing)), [Unready, Failed]);
+    }
+}
+
+#[test]
+fn a_silent_replica_gets_ever_fewer_trials_and_fails_late() {
+    let mut rig = Rig::ready(None);
+    assert_eq!(rig.offer(0..590, Missing), [0, 1, 12, 74, 376]);
+    assert_eq!([true, false].map(|another| rig.0.state(another)), [Unready, Ready]);
+    let mut recovered = rig.clone();
+    recovered.0.conduct.answered(Span::secs(1));
+    assert_eq!([recovered.run(610, Good, Good), rig.run(610, Good, Good)], [Ready, Failed]);
+}
+
+#[test]
+fn an_overdue_answer_counts_but_callers_that_leave_together_do_not() {
+    let mut rig = Rig::ready(None);
+    (0..8).for_each(|_| rig.0.conduct.begun(at(0)));
+    assert_eq!(rig.clone().run(6, Good, Good), Unready);
+    (0..8).for_each(|_| rig.0.conduct.ended(at(2), at(0), Missing));
+    assert_eq!(rig.run(6, Good, Good), Ready);
+}
+
+#[test]
+fn a_replica_that_fails_its_requests_is_replaced_once_it_has_none() {
+    let mut rig = Rig::ready(None);
+    rig.0.conduct.begun(at(0));
+    assert_eq!(rig.offer(0..100, Bad), [0, 1, 2, 3, 4, 10, 16, 22, 28]);
+    assert_eq!(rig.0.state(false), Unready);
+    for (answer, state) in [(Good, Ready), (Bad, Failed)] {
+        let mut rig = rig.clone();
+        rig.0.conduct.ended(at(100), at(0), answer);
+        assert_eq!(rig.run(102, Good, Good), state);
+    }
+}
+
+#[test]
+fn a_replica_that_says_busy_is_paused_and_never_fails() {
+    let mut rig = Rig::ready(None);
+    assert_eq!(rig.offer(0..4_000, Busy)[..4], [0, 1, 8, 14]);
+    assert_eq!([rig.run(8_000, Busy, Busy), rig.run(8_002, Good, Good)], [Unready, Ready]);
+}

@@ -1,0 +1,61 @@
+//! The part of a step that keeps replicas with a fixed port to one on each machine.
+
+use super::Round;
+use super::sizing::SETTLED_AFTER;
+use crate::autoscaler::Scale;
+use crate::planner::Cluster;
+use crate::planner::layout::Layout;
+use crate::planner::survey::{Phase, Seen};
+use crate::service::{Class, Place};
+
+impl Round<'_> {
+    pub(super) fn port_of(&self, revision: u32) -> Option<u16> {
+        self.next.revision(revision)?.settings.port
+    }
+
+    /// None if the service's own replicas have the port on every machine that could run another.
+    pub(super) fn place_for_port(
+        &self,
+        scale: &Scale,
+        beside: &[&Seen],
+        class: Class,
+        port: u16,
+    ) -> Option<Place> {
+        let holders = || self.seen.iter().filter(|seen| self.port_of(seen.revision) == Some(port));
+        let is_full = |cluster: &Cluster| {
+            // One that still waits for any cluster may come to this one.
+            let here = holders().filter(|seen| seen.bound_for().is_none_or(|name| *name == cluster.name));
+            cluster.room.and(cluster.machines).is_some_and(|machines| here.count() >= machines as usize)
+        };
+        let open: Vec<Cluster> = self.observed.clusters.iter().filter(|c| !is_full(c)).cloned().collect();
+        let (avoided, min) = (&self.planner.avoided, self.next.target().settings.replicas.min);
+        let place = Layout::new(&open, avoided, &scale.needs, min).place(&self.seen, beside, class);
+        if matches!(place, Place::Cluster(_)) || open.len() == self.observed.clusters.len() {
+            return Some(place);
+        }
+        // Placement knows nothing of ports, so it must not have the choice.
+        let usable = open.into_iter().filter(|c| c.room.is_some() && c.report.is_some() && !c.draining);
+        usable.map(|cluster| Place::Cluster(cluster.name)).min_by_key(|place| avoided.get(place).copied())
+    }
+
+    /// Stops an old replica before its successor starts, one at a time, because the update could never go on otherwise.
+    pub(super) fn free_port(&mut self, scale: &Scale, revision: u32, port: u16) {
+        self.reasons.push(format!(
+            "No further replica can start, because each machine has one on port {port}. A program that listens on \
+             $PORT, without service.port, can share a machine."
+        ));
+        let is_calm = self.seen.iter().all(|seen| seen.phase != Phase::Stopping)
+            && self.fresh().iter().all(|seen| seen.up_for.is_some_and(|span| span >= SETTLED_AFTER));
+        if is_calm && revision == self.next.target().number {
+            self.stop_one(scale, Self::outdated_holders, "its successor needs its port");
+        }
+    }
+
+    fn outdated_holders(&self) -> Vec<&Seen> {
+        let (target, mut old) = (self.next.target(), self.old());
+        old.retain(|seen| {
+            seen.revision != target.number && self.port_of(seen.revision) == target.settings.port
+        });
+        old
+    }
+}
