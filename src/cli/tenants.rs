@@ -177,6 +177,7 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
                     "WEIGHT",
                     "STORAGE",
                     "ON DISKS",
+                    "STOP WHEN IDLE",
                 ],
             );
             let mut tenants = list.quotas.tenants.clone();
@@ -186,8 +187,12 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
                 .extend(unlimited.map(|name| TenantDocument { tenant: name.clone(), ..Default::default() }));
             tenants.sort_by(|a, b| a.tenant.cmp(&b.tenant));
             for t in &tenants {
-                let sizes = [storage(t), on_disks(&list, &t.tenant)];
-                table.row(row(t).into_iter().chain(sizes.map(|size| size.unwrap_or_else(|| "-".into()))));
+                let idle = list.stop_when_idle_ms.get(&t.tenant).map(|ms| Span::millis(*ms).to_string());
+                let idle = idle
+                    .or_else(|| list.stop_when_idle_unreadable.contains(&t.tenant).then(|| "unknown".into()));
+                let quota = row(t, idle.is_some());
+                let more = [storage(t), on_disks(&list, &t.tenant), idle];
+                table.row(quota.into_iter().chain(more.map(|cell| cell.unwrap_or_else(|| "-".into()))));
             }
             let text = if tenants.is_empty() {
                 "no tenant has a quota; set one with: starling tenant set NAME --gpus N\n".into()
@@ -252,13 +257,13 @@ fn on_disks<T>(answer: &WithFiles<T>, tenant: &str) -> Option<String> {
     Some(text)
 }
 
-fn row(t: &TenantDocument) -> [String; 7] {
+fn row(t: &TenantDocument, has_idle_limit: bool) -> [String; 7] {
     let name = plain(&t.tenant);
     let Some(limits) = &t.limits else {
         let dash = || "-".to_owned();
         return [
             name,
-            if t.storage.is_some() { dash() } else { "no limits".into() },
+            if t.storage.is_some() || has_idle_limit { dash() } else { "no limits".into() },
             dash(),
             dash(),
             dash(),
@@ -289,7 +294,7 @@ fn shown_with(asking: &Asking, t: &TenantDocument, on_disks: Option<String>, idl
     let mut text = String::new();
     let mut line =
         |key: &str, value: String| text.push_str(&format!("{} {value}\n", style.dim(&format!("{key:<11}"))));
-    let [name, gpus, guaranteed, cpus, memory, hours, weight] = row(t);
+    let [name, gpus, guaranteed, cpus, memory, hours, weight] = row(t, idle.is_some());
     line("tenant", name);
     if t.storage.is_some() || t.ledger.is_empty() {
         line("storage", storage(t).unwrap_or_else(|| "no limit".into()));

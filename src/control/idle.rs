@@ -31,6 +31,17 @@ pub async fn set(peer: &dyn PeerHandle, tenant: &str, limit: Option<Span>) -> Re
     objects::update::<_, Error>(peer, tenant, edit).await.map(drop)
 }
 
+/// Like [`list`], but it names the tenants whose limits cannot be read instead of failing.
+pub async fn list_readable(
+    peer: &dyn PeerHandle,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<(BTreeMap<String, u64>, Vec<String>)> {
+    let objects::Listing { objects, mut unreadable, .. } = objects::list::<IdleLimit>(peer).await?;
+    unreadable.retain(|tenant| is_wanted(tenant));
+    let wanted = objects.into_iter().filter(|limit| is_wanted(&limit.name));
+    Ok((wanted.map(|limit| (limit.name, limit.body.after_ms)).collect(), unreadable))
+}
+
 /// The limits in milliseconds of the wanted tenants. It asks other peers only about limits that this one has heard of.
 pub async fn list(peer: &dyn PeerHandle, is_wanted: impl Fn(&str) -> bool) -> Result<BTreeMap<String, u64>> {
     let mut limits = BTreeMap::new();

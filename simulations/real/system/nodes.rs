@@ -182,3 +182,20 @@ fn a_job_is_cancelled_only_when_all_its_gpus_are_idle_and_a_limit_says_so() {
     cli(state, &["cancel", &half_busy]).ok();
     assert!(reason(&half_busy).contains("local user"));
 }
+
+#[test]
+fn tenants_are_listed_with_their_idle_limits_even_without_a_majority() {
+    let mut mesh = super::mesh::Mesh::three();
+    let state = mesh.state("alpha").to_owned();
+    cli(&state, &["tenant", "set", "vision", "--stop-when-idle", "2h"]).ok();
+    let is_listed_with = |limit: &str| {
+        until(limit, || {
+            let list = cli(&state, &["tenant", "list"]).ok().out;
+            assert!(!list.contains("no limits"), "{list}");
+            if list.trim_end().ends_with(limit) { Ok(()) } else { Err(list) }
+        })
+    };
+    is_listed_with("2h 0m");
+    ["beta", "gamma"].into_iter().for_each(|name| mesh.peer_mut(name).kill());
+    is_listed_with("unknown");
+}

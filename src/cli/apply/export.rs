@@ -74,9 +74,19 @@ pub async fn of_kind(asking: &Asking, kind: &str) -> Result<Exported, Failure> {
             found.objects.extend(pool.map(|divided| (divided.name.clone(), pool::yaml(&divided))));
         }
         tenant::KIND => {
-            let (WithFiles { quotas: TenantList { tenants }, stop_when_idle_ms, .. }, pool) =
-                (client.get("/v1/tenants").await?, client.get("/v1/pool").await?);
-            let tenants = tenants.into_iter().filter_map(|tenant| Tenant::of(tenant, &stop_when_idle_ms));
+            let (
+                WithFiles {
+                    quotas: TenantList { tenants },
+                    stop_when_idle_ms,
+                    stop_when_idle_unreadable,
+                    ..
+                },
+                pool,
+            ) = (client.get("/v1/tenants").await?, client.get("/v1/pool").await?);
+            // Applying a tenant without its limit would remove that.
+            found.partial = !stop_when_idle_unreadable.is_empty();
+            let tenants = tenants.into_iter().filter(|one| !stop_when_idle_unreadable.contains(&one.tenant));
+            let tenants = tenants.filter_map(|tenant| Tenant::of(tenant, &stop_when_idle_ms));
             found.objects.extend(tenants.map(|tenant| (tenant.name.clone(), tenant.yaml(&pool))));
         }
         dataset::KIND => {

@@ -149,6 +149,9 @@ pub struct WithFiles<T> {
     /// The tenants whose jobs are cancelled once all of their GPUs have been idle for so long.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stop_when_idle_ms: BTreeMap<String, u64>,
+    /// The tenants whose `stop_when_idle` cannot be read at the moment.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stop_when_idle_unreadable: Vec<String>,
 }
 
 impl From<Amount> for AmountDocument {

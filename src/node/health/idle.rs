@@ -55,8 +55,10 @@ impl Monitor {
             if tenants.is_empty() {
                 continue;
             }
-            let limits =
-                idle::list(&*peer, |name| tenants.iter().any(|one| one == name)).await.unwrap_or_default();
+            let (limits, _unreadable) =
+                idle::list_readable(&*peer, |name| tenants.iter().any(|one| one == name))
+                    .await
+                    .unwrap_or_default();
             for (job, tenant, idleness) in idle_jobs() {
                 let of_tenant = limits.get(&tenant).map(|ms| (Span::millis(*ms), "its tenant's"));
                 let limit = idleness.own_limit.map(|limit| (limit, "its")).into_iter().chain(of_tenant).min();

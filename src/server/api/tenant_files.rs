@@ -34,6 +34,7 @@ async fn everywhere(api: &Api) -> WithFiles<()> {
         files: here(api),
         files_uncounted: Vec::new(),
         stop_when_idle_ms: BTreeMap::new(),
+        stop_when_idle_unreadable: Vec::new(),
     };
     for (peer, said) in ask_clusters(api).await {
         let Some(files) = said.and_then(|said| said.files) else {
@@ -53,15 +54,22 @@ async fn everywhere(api: &Api) -> WithFiles<()> {
 
 /// `GET /v1/tenants`
 pub async fn list(State(api): State<Api>) -> ApiResult<Json<WithFiles<TenantList>>> {
-    let (quotas, all) = tokio::join!(tenants::list(State(api.clone())), everywhere(&api));
-    let stop_when_idle_ms = idle::list(&*api.handle, |tenant| api.sees_shared(tenant)).await?;
+    let idle = idle::list_readable(&*api.handle, |tenant| api.sees_shared(tenant));
+    let (quotas, all, idle) = tokio::join!(tenants::list(State(api.clone())), everywhere(&api), idle);
+    let (stop_when_idle_ms, stop_when_idle_unreadable) = idle?;
     let mut quotas = quotas?.0;
-    for name in stop_when_idle_ms.keys() {
+    for name in stop_when_idle_ms.keys().chain(&stop_when_idle_unreadable) {
         if quotas.tenants.iter().all(|listed| listed.tenant != *name) {
             quotas.tenants.push(TenantDocument { tenant: name.clone(), ..TenantDocument::default() });
         }
     }
-    Ok(Json(WithFiles { quotas, files: all.files, files_uncounted: all.files_uncounted, stop_when_idle_ms }))
+    Ok(Json(WithFiles {
+        quotas,
+        files: all.files,
+        files_uncounted: all.files_uncounted,
+        stop_when_idle_ms,
+        stop_when_idle_unreadable,
+    }))
 }
 
 /// `GET /v1/tenants/{name}`
@@ -79,5 +87,11 @@ pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<Wit
         }
         quota => quota?.0,
     };
-    Ok(Json(WithFiles { quotas, files: all.files, files_uncounted: all.files_uncounted, stop_when_idle_ms }))
+    Ok(Json(WithFiles {
+        quotas,
+        files: all.files,
+        files_uncounted: all.files_uncounted,
+        stop_when_idle_ms,
+        stop_when_idle_unreadable: Vec::new(),
+    }))
 }
