@@ -188,7 +188,13 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
         ("replicas", homes.join(", ")),
     ];
     rows.extend(why.map(|why| ("why", why)));
-    rows.extend(job.spec.iter().flat_map(command_rows));
+    let options = job.options.clone().unwrap_or_default();
+    if !job.groups.is_empty() && options.groups.values().any(|own| own.run.is_some() || own.image.is_some()) {
+        rows.push(("command", format!("differs by group; see `starling job {}.GROUP`", job.id.short())));
+    } else {
+        rows.extend(job.spec.iter().flat_map(command_rows));
+    }
+    rows.extend(options.connect.iter().map(|(entry, to)| ("connect", plain(&format!("{entry} to {to}")))));
     rows.extend(job.resumes.map(|earlier| ("resumes", format!("job {}", earlier.short()))));
     rows.extend(job.resumed_as.map(|next| ("resumed as", format!("job {}", next.short()))));
     rows.extend(job.spec.as_ref().and_then(|spec| spec.pinned_image()).map(|image| ("image", plain(&image))));

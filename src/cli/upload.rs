@@ -154,13 +154,17 @@ impl<'a> Uploader<'a> {
             self.done.insert(destination.clone(), uploaded);
         }
         let Some(upload) = self.done[&destination].clone() else { return Ok(as_is(draft.document)) };
-        let command = match &spec.run {
-            Run::Script(script) => std::slice::from_ref(script),
-            Run::Argv(words) => words,
-            Run::Image => &[],
-        };
-        require_program(&spec, &upload.skipped)?;
-        warn_of_skipped(&named_files(command, &destination.0), &upload.skipped);
+        let mut named = BTreeSet::new();
+        for spec in starling_model::group_program::specs(&spec) {
+            let command = match &spec.run {
+                Run::Script(script) => std::slice::from_ref(script),
+                Run::Argv(words) => words,
+                Run::Image => &[],
+            };
+            require_program(&spec, &upload.skipped)?;
+            named.extend(named_files(command, &destination.0));
+        }
+        warn_of_skipped(&named, &upload.skipped);
         let document = with_code(&draft.document, &upload.code()).map_err(invalid)?.into_bytes();
         Ok(Ready { document, upload: Some(upload), fallback: reason.is_optional().then_some(draft.document) })
     }

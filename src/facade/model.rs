@@ -237,6 +237,8 @@ pub mod object {
 
 /// The settings of a job that `JobSpec` has no field for.
 pub mod options {
+    pub use starling_model::connect::JobPort;
+    pub use starling_model::group_program::GroupProgram;
     pub use starling_model::options::JobOptions;
 }
 

@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 use starling_base::Epoch;
 use starling_base::address::Address;
 
-use crate::JobRecord;
 use crate::groups::GroupOf;
 use crate::report::View;
+use crate::spec::Communication;
+use crate::{JobRecord, JobSpec};
 
 /// The variable that lists the addresses. The core sets it to nothing where a group must wait for them.
 pub const VARIABLE: &str = "STARLING_GROUP_ADDRESSES";
@@ -40,6 +41,11 @@ pub fn host_of_node(node_address: &str, node: &str) -> Option<String> {
         true => host(node_address, &node.replace(['.', ':'], "-")),
         false => host(node_address, node),
     }
+}
+
+/// Whether this group needs no `node_address`, because its job has several programs within one cluster.
+pub fn is_reached_by_node(group: &JobSpec) -> bool {
+    group.communication == Communication::Sync && !group.options().groups.is_empty()
 }
 
 impl GroupOf {

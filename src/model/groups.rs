@@ -184,7 +184,7 @@ impl JobRecord {
         let most = super::spec::limits::NAME_BYTES_MAX;
         let suffix: String = format!("-{}", group.name).chars().take(most / 2).collect();
         let name: String = self.spec.name.chars().take(most - suffix.len()).collect();
-        let mut env = self.spec.env.clone();
+        let mut own = super::group_program::spec_of(&self.spec, group);
         let names: Vec<&str> = self.spec.groups.list.iter().map(|g| g.name.as_str()).collect();
         for (name, value) in [
             ("STARLING_GROUP", group.name.clone()),
@@ -193,20 +193,16 @@ impl JobRecord {
             ("STARLING_GROUPS", names.join(",")),
             ("STARLING_GROUP_JOB_ID", self.id().to_string()),
         ] {
-            env.insert(name.into(), value);
+            own.env.insert(name.into(), value);
         }
         let spec = JobSpec {
             name: name + &suffix,
-            env,
-            nodes: group.nodes,
-            resources: group.resources.clone(),
-            groups: Default::default(),
             array: None,
             after: Vec::new(),
             // What a group does at its end is decided by the job's record alone.
             retries: 0,
             hold: false,
-            ..JobSpec::clone(&self.spec)
+            ..own
         };
         let mut child = JobRecord::new(birth, spec, self.child_trace(index), self.submitted_at);
         child.group_of =

@@ -3,11 +3,15 @@
 //! Programs build a `JobSpec` with a struct literal, so it cannot grow. Later settings are stored in one reserved entry
 //! of its `env`, and so reach every place that a spec reaches. See docs/decisions/26-growing-released-types.md.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use starling_base::Span;
 
 use crate::JobSpec;
+use crate::connect::JobPort;
 use crate::feature::Feature;
+use crate::group_program::GroupProgram;
 use crate::resume::Resumed;
 
 /// The entry of a spec's `env` that holds its options as JSON. A job file cannot set it.
@@ -51,6 +55,12 @@ pub struct JobOptions {
     /// The job is cancelled when all of its GPUs have been idle for this long.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_when_idle: Option<Span>,
+    /// The ports of other jobs, by the variables that hold their local addresses.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub connect: BTreeMap<String, JobPort>,
+    /// The groups that have their own command, image or variables, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub groups: BTreeMap<String, GroupProgram>,
 }
 
 impl JobOptions {
@@ -71,8 +81,16 @@ impl JobOptions {
             after_options: _,
             resumes: _,
             stop_when_idle,
+            connect,
+            groups,
         } = self;
-        [Feature::JobOptions].into_iter().chain(stop_when_idle.map(|_| Feature::IdleStop)).collect()
+        let needs = [
+            (Feature::JobOptions, true),
+            (Feature::IdleStop, stop_when_idle.is_some()),
+            (Feature::Connect, !connect.is_empty()),
+            (Feature::GroupPrograms, !groups.is_empty()),
+        ];
+        needs.into_iter().filter_map(|(feature, needed)| needed.then_some(feature)).collect()
     }
 }
 

@@ -159,8 +159,13 @@ impl JobSpec {
     /// A warning about the variables in `env` that look like credentials. It never quotes a value.
     pub fn credential_warning(&self) -> Option<String> {
         const NAMED_MAX: usize = 8;
-        let found = self.env.iter().filter(|(name, value)| looks_like_credential(name, value));
-        let names: Vec<&str> = found.map(|(name, _)| name.as_str()).collect();
+        let groups = self.options().groups;
+        let own = self.env.iter().filter(|(name, _)| *name != crate::options::OPTIONS_VARIABLE);
+        let all = own.chain(groups.values().flat_map(|group| &group.env));
+        let found = all.filter(|(name, value)| looks_like_credential(name, value));
+        let mut names: Vec<&str> = found.map(|(name, _)| name.as_str()).collect();
+        names.sort_unstable();
+        names.dedup();
         let first = names.first()?;
         let mut list = names[..names.len().min(NAMED_MAX)].join(", ");
         if names.len() > NAMED_MAX {

@@ -51,7 +51,7 @@ impl AddressSource for GroupAddresses {
             None => None,
             Some(pattern) => {
                 // Kubernetes may name a pod's address a moment after the pod has started.
-                let first = if pattern.contains(NODE) { first_node? } else { String::new() };
+                let first = if pattern.contains(NODE) { first_node.clone()? } else { String::new() };
                 let Some(host) = group_address::host_of_node(pattern, &first) else {
                     return Some(Err(format!(
                         "node_address ({pattern}) gives no valid host for its first node"
@@ -61,7 +61,7 @@ impl AddressSource for GroupAddresses {
             }
         };
         let begin = || {
-            let round = meet(node, key, host).map(|list| list.map(Ok)).boxed().shared();
+            let round = meet(node, key, host, first_node).map(|list| list.map(Ok)).boxed().shared();
             let (running, rounds) = (round.clone(), self.rounds.clone());
             tokio::spawn(async move {
                 let keep = if running.await.is_some() { KEPT_FOR } else { ASK_EVERY / 2 };
@@ -76,10 +76,18 @@ impl AddressSource for GroupAddresses {
 }
 
 /// One round. It gives nothing while a group is missing or a record cannot be read.
-async fn meet(node: Arc<Node>, key: AttemptKey, host: Option<String>) -> Option<String> {
+async fn meet(
+    node: Arc<Node>,
+    key: AttemptKey,
+    mut host: Option<String>,
+    first_node: Option<String>,
+) -> Option<String> {
     let AttemptKey { job, epoch } = key;
     let mut own = record(&node, ClientRequest::Get { job }).await?;
     if own.announced(epoch).is_none() {
+        if host.is_none() && group_address::is_reached_by_node(&own.spec) {
+            host = group_address::host_of_node(NODE, &first_node?);
+        }
         own = record(&node, ClientRequest::Announce { job, address: GroupAddress { epoch, host } }).await?;
     }
     let parent = record(&node, ClientRequest::Get { job: own.group_of.as_ref()?.parent }).await?;

@@ -3,9 +3,11 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod advertise;
+pub mod agent;
 mod api_listeners;
 mod backends;
 pub mod command;
+mod connections;
 mod data_service;
 mod data_work;
 mod dataset_lookup;
@@ -139,7 +141,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
 
     backends::announce_native_queue(&settings, &*backend, node.core()).await;
     // Adoption ends before users are served: what ran before is accounted for first.
-    backend.adopt(events).await.map_err(|e| UpError::Backend(settings.backend.as_str(), e))?;
+    backend.adopt(events).await.map_err(|e| UpError::Backend(settings.backend_name(), e))?;
     if !settings.witness {
         monitor.review(node.core()).await;
         start.spawn_until_shutdown(

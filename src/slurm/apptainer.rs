@@ -106,7 +106,10 @@ impl<'a> Container<'a> {
             rank.argv.extend_from_slice(spec.entry_point_args());
 
             // A container inherits the environment, but only variables with this prefix override the image's own.
-            let is_port = |name: &str| spec.requirements.replica.is_some() && name == PORT_VARIABLE;
+            let connect = spec.options().connect;
+            let is_port = |name: &str| {
+                spec.requirements.replica.is_some() && name == PORT_VARIABLE || connect.contains_key(name)
+            };
             let own: Vec<(String, String)> = rank
                 .env
                 .iter()

@@ -332,6 +332,10 @@ impl Backend for SlurmBackend {
         self.keeper.secrets.get_or_init(|| source);
     }
 
+    fn serve_connections(&self, connector: Arc<dyn starling_backend::connections::Connector>) {
+        self.keeper.tunnels.serve_connections(connector);
+    }
+
     fn serve_addresses(&self, source: Arc<dyn starling_backend::group_addresses::AddressSource>) {
         self.keeper.addresses.get_or_init(|| source);
     }

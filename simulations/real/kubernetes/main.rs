@@ -93,6 +93,8 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::an_sbatch_script_gets_its_variables_and_returns_its_output_file,
     files::a_pod_finds_its_mounts,
     files::the_outputs_of_a_failed_gang_are_merged,
+    inside::a_gang_connects_to_another_job: Long,
+    inside::roles_with_different_images_reach_their_master: Long,
     inside::exec_and_port_forward_reach_a_rank,
     secrets::pods_get_their_secrets_and_kubernetes_never_sees_them,
     services::a_service_is_updated_under_load_and_outlives_its_peer,

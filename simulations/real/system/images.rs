@@ -227,6 +227,10 @@ fn a_job_keeps_the_digest_of_its_submit_and_the_image_comes_through_the_mirror_w
     assert!(cli(beta, &["image", "prefetch", &tag, "nowhere"]).err.contains("nowhere"));
     let warned = cli(beta, &["run", "--hold", "--no-upload", "--image", &absent, "--", "true"]).ok();
     assert!(warned.err.contains("has no such image"), "{}", warned.err);
+
+    let groups = format!("image: {IMAGE}\nhold: true\ngroups: [{{name: a}}, {{name: b, image: '{tag}'}}]");
+    let options = &job(beta, &submit(beta, &groups)).expect("a job")["options"];
+    assert_eq!(options["groups"]["b"]["image_digest"], second, "a group's own image is pinned too");
 }
 
 #[test]

@@ -1,4 +1,6 @@
 //! Makes one job of a workload's roles. All of its nodes are alike, and a launcher starts each rank's own program.
+//!
+//! Roles with different images become [`groups`] instead.
 
 use std::collections::BTreeMap;
 
@@ -15,27 +17,32 @@ use super::hosts::Hosts;
 use super::pod::Pod;
 use super::role::RANK;
 use super::word::{Piece, Word};
-use super::{Context, Said, Workload, init, launcher, push};
+use super::{Context, Said, Workload, groups, init, launcher, push};
 
 pub(super) fn document(mut workload: Workload, context: &Context, said: &mut Said) -> Map<String, Json> {
     let nodes = workload.nodes();
     let roles = std::mem::take(&mut workload.roles);
     let mut pods: Vec<Pod> = roles.into_iter().filter_map(|role| Pod::read(role, context, said)).collect();
     let hosts = Hosts::of(&pods, context);
+    let as_groups = pods.windows(2).any(|pair| pair[0].main.image != pair[1].main.image);
     let most_gpus = pods.iter().map(|pod| pod.main.resources.gpus).max().unwrap_or(0);
     for pod in &mut pods {
         hosts.resolve_master(pod, nodes, said);
-        complete(pod, most_gpus, said);
+        complete(pod, if as_groups { 0 } else { most_gpus }, said);
     }
     // The role with the most GPUs says where the job runs.
     let Some(lead) = pods.iter().rev().max_by_key(|pod| (pod.main.resources.gpus, pod.role.ranks().len()))
     else {
         return Map::new();
     };
-    let mut out = json!({
-        "name": crate::name(&context.name), "nodes": nodes, "retries": workload.retries,
-        "image": lead.main.image, "resources": resources(&pods, lead, said),
-    });
+    let mut out = json!({ "name": crate::name(&context.name), "retries": workload.retries });
+    if as_groups {
+        out["groups"] = groups::list(&pods, lead, nodes, said);
+    } else {
+        (out["nodes"], out["image"]) = (json!(nodes), json!(lead.main.image));
+        out["resources"] = resources(&pods, lead, said);
+        program(&pods, nodes, &mut out, said);
+    }
     let deadline = pods.iter().filter_map(|pod| pod.deadline).chain(workload.deadline).min();
     let shm_size = pods.iter().filter_map(|pod| pod.shm_size).max();
     for (key, value) in [
@@ -48,7 +55,6 @@ pub(super) fn document(mut workload: Workload, context: &Context, said: &mut Sai
             out[key] = value;
         }
     }
-    program(&pods, nodes, &mut out, said);
 
     let mut request = PodRequest {
         pod: pod_spec(&pods, lead, &workload, &hosts, said),
@@ -59,7 +65,9 @@ pub(super) fn document(mut workload: Workload, context: &Context, said: &mut Sai
         workload.success.into_iter().filter(|set| !set.is_empty() && set.len() < nodes as usize).collect();
     let needs_kubernetes =
         request.needs_kubernetes() || pods.iter().any(|pod| hosts.are_used_by(&pod.main.program));
-    if needs_kubernetes || (2..=HOSTS_NODES_MAX).contains(&nodes) {
+    if as_groups {
+        groups::refuse_what_needs_one_gang(&pods, lead, &hosts, &request, said);
+    } else if needs_kubernetes || (2..=HOSTS_NODES_MAX).contains(&nodes) {
         request.hosts = hosts.rules(needs_kubernetes);
     }
     let mut labels = lead.place.labels.clone();
@@ -133,34 +141,41 @@ fn complete(pod: &mut Pod, most_gpus: u64, said: &mut Said) {
     }
 }
 
-/// Every node gets what the largest role needs.
-fn resources(pods: &[Pod], lead: &Pod, said: &mut Said) -> Json {
-    let needs = |pod: &Pod| {
-        let mut all = (pod.main.resources.cpus, pod.main.resources.memory);
-        for other in pod.others.iter().filter(|other| other.is_sidecar).map(|other| &other.resources) {
-            // A container that states nothing has no limit, which a sidecar's share must not become.
-            let add = |own: u64, more: u64| if own == 0 { 0 } else { own.saturating_add(more) };
-            all = (add(all.0, other.cpus), add(all.1, other.memory));
-        }
-        let raise = |own: u64, other: u64| if own == 0 { 0 } else { own.max(other) };
-        pod.others.iter().fold(all, |all, other| {
-            (raise(all.0, other.resources.cpus), raise(all.1, other.resources.memory))
-        })
-    };
-    let most = pods.iter().map(needs).fold((0, 0), |a, b| (a.0.max(b.0), a.1.max(b.1)));
-    let gpu = |pod: &Pod| pod.main.resources.gpu.as_ref().map(|(key, _)| key.clone());
+/// The CPU and memory of a pod with all of its containers.
+pub(super) fn needs(pod: &Pod) -> (u64, u64) {
+    let mut all = (pod.main.resources.cpus, pod.main.resources.memory);
+    for other in pod.others.iter().filter(|other| other.is_sidecar).map(|other| &other.resources) {
+        // A container that states nothing has no limit, which a sidecar's share must not become.
+        let add = |own: u64, more: u64| if own == 0 { 0 } else { own.saturating_add(more) };
+        all = (add(all.0, other.cpus), add(all.1, other.memory));
+    }
+    let raise = |own: u64, other: u64| if own == 0 { 0 } else { own.max(other) };
+    pod.others
+        .iter()
+        .fold(all, |all, other| (raise(all.0, other.resources.cpus), raise(all.1, other.resources.memory)))
+}
+
+pub(super) fn tell_of_place(pod: &Pod, lead: &Pod, shares_models: bool, said: &mut Said) {
     let place = |pod: &Pod| {
         let place = &pod.place;
-        json!([place.models, place.regions, place.zones, place.labels, place.node_terms()])
+        let models = shares_models.then_some(&place.models);
+        json!([models, place.regions, place.zones, place.labels, place.node_terms()])
     };
+    if place(pod) != place(lead) {
+        said.tell_of(
+            &pod.role.path,
+            pod.role.line,
+            format!("runs on the nodes that {} selects", lead.role.name),
+        );
+    }
+}
+
+/// Every node gets what the largest role needs.
+fn resources(pods: &[Pod], lead: &Pod, said: &mut Said) -> Json {
+    let most = pods.iter().map(needs).fold((0, 0), |a, b| (a.0.max(b.0), a.1.max(b.1)));
+    let gpu = |pod: &Pod| pod.main.resources.gpu.as_ref().map(|(key, _)| key.clone());
     for pod in pods {
         let (main, gpus) = (&pod.main, lead.main.resources.gpus);
-        if main.image != lead.main.image {
-            said.refuse(
-                &main.shown,
-                &format!("all nodes of a job run one image, and {} has another", lead.role.name),
-            );
-        }
         if gpu(pod).is_some() && gpu(pod) != gpu(lead) {
             said.refuse(&main.shown, "a job can use only one kind of GPU");
         }
@@ -170,13 +185,7 @@ fn resources(pods: &[Pod], lead: &Pod, said: &mut Said) -> Json {
             );
             said.tell(&main.shown, what);
         }
-        if place(pod) != place(lead) {
-            said.tell_of(
-                &pod.role.path,
-                pod.role.line,
-                format!("runs on the nodes that {} selects", lead.role.name),
-            );
-        }
+        tell_of_place(pod, lead, true, said);
     }
     lead.main.resources.document(most, &lead.place, said)
 }

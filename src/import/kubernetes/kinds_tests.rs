@@ -46,7 +46,14 @@ fn a_pytorch_job_has_its_master_first() {
         assert!(notes.iter().any(|note| note.contains(expected)), "{notes:#?}");
     }
     file["pytorchReplicaSpecs"]["Master"]["template"]["spec"]["containers"][0]["image"] = "other:1".into();
-    assert!(refused(&pytorch(file))[0].contains("one image"));
+    let groups = starling_model::group_program::specs(&made(&pytorch(file.clone())).0);
+    let shapes = groups.iter().map(|group| (group.image.as_deref(), group.nodes, group.resources.gpus));
+    assert_eq!(Vec::from_iter(shapes), [(Some("other:1"), 1, 0), (Some("img:1"), 2, 2)]);
+    let addresses = [("STARLING_GROUP_ADDRESSES", "master=10.0.0.8,worker=10.0.0.7")];
+    assert_eq!(output(&groups[0], 0, &addresses), "master 0/6 10.0.0.8:23456 0/3 2 10.0.0.8 unset");
+    assert_eq!(output(&groups[1], 1, &addresses), "worker 2/6 10.0.0.8:23456 2/3 2 10.0.0.8 unset");
+    file["pytorchReplicaSpecs"]["Worker"]["template"] = echo("beans-worker-1");
+    assert!(refused(&pytorch(file))[0].contains("DNS names"));
 }
 
 #[test]

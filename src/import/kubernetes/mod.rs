@@ -6,6 +6,7 @@
 mod batch;
 mod container;
 mod gang;
+mod groups;
 mod hosts;
 mod init;
 mod jobset;

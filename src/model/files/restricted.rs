@@ -48,6 +48,11 @@ impl JobSpec {
     pub fn as_submitted(&self) -> Self {
         let mut spec = Self { image_digest: None, submitted_by: None, ..self.clone() };
         spec.env.remove(crate::architecture::VARIABLE);
+        let mut options = spec.options();
+        if !options.groups.is_empty() {
+            options.groups.values_mut().for_each(|own| (own.image_digest, own.architectures) = (None, None));
+            spec.set_options(&options);
+        }
         if let Some(checkpoint) = spec.checkpoint.as_mut().filter(|_| self.requirements.checkpoint_auto) {
             checkpoint.every = None;
         }

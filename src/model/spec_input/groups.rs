@@ -3,16 +3,18 @@
 use starling_base::Bytes;
 
 use super::keys::{GROUPS, TRAFFIC};
-use super::parts;
+use super::{job, parts};
 use crate::Resources;
+use crate::group_program::GroupProgram;
 use crate::input::{Field, Fields, Mistakes, words};
-use crate::spec::{Group, Groups, Traffic, limits};
+use crate::options::JobOptions;
+use crate::spec::{Group, Groups, Run, Traffic, limits};
 
 /// Most bytes per second between two groups.
 const RATE_MAX: Bytes = Bytes(1 << 50);
 
 /// `groups` and `traffic`.
-pub fn groups(fields: &mut Fields, m: &mut Mistakes) -> Groups {
+pub fn groups(fields: &mut Fields, options: &mut JobOptions, m: &mut Mistakes) -> Groups {
     let mut out = Groups::default();
     let traffic = fields.take("traffic", m);
     let Some(field) = fields.take("groups", m) else {
@@ -28,7 +30,7 @@ pub fn groups(fields: &mut Fields, m: &mut Mistakes) -> Groups {
     }
     let whole = Field { path: field.path.clone(), node: field.node.clone() };
     for item in field.items(m, limits::GROUPS_MAX).unwrap_or_default() {
-        out.list.extend(group(item, m));
+        out.list.extend(group(item, options, m));
     }
     let mut names: Vec<&str> = out.list.iter().map(|g| g.name.as_str()).collect();
     names.sort_unstable();
@@ -49,7 +51,7 @@ pub fn groups(fields: &mut Fields, m: &mut Mistakes) -> Groups {
     out
 }
 
-fn group(item: Field, m: &mut Mistakes) -> Option<Group> {
+fn group(item: Field, options: &mut JobOptions, m: &mut Mistakes) -> Option<Group> {
     let mut fields = Fields::of(item, m)?;
     let name =
         fields.take("name", m).and_then(|f| f.read(m, words::NAME, |t| words::name(t).then(|| t.to_owned())));
@@ -62,8 +64,48 @@ fn group(item: Field, m: &mut Mistakes) -> Option<Group> {
     if let Some((_, field)) = share {
         field.wrong(m, "groups take whole GPUs: write a whole number");
     }
+    let mut of_env = JobOptions::default();
+    let own = GroupProgram {
+        run: fields.take("run", m).and_then(|f| job::command(f, m)),
+        image: fields.take("image", m).and_then(|f| job::image(f, m)),
+        env: fields.take("env", m).map(|f| parts::env(f, &mut of_env, m)).unwrap_or_default(),
+        local_rank: of_env.local_rank,
+        ..GroupProgram::default()
+    };
+    options.groups.extend(name.clone().filter(|_| own != GroupProgram::default()).map(|name| (name, own)));
     fields.finish(m, GROUPS, &[("count", "write nodes"), ("gpus", "write resources: {gpus: 8}")]);
     Some(Group { name: name?, nodes, resources })
+}
+
+/// The job's `run`, with its `setup` before that and before each group's own. A job may leave `run` to its groups.
+pub fn commands(
+    fields: &mut Fields,
+    groups: &Groups,
+    options: &mut JobOptions,
+    m: &mut Mistakes,
+) -> Option<Run> {
+    let has_program = |own: &GroupProgram| own.run.is_some() || own.image.is_some();
+    let differ = options.groups.values().any(has_program);
+    if differ && let Some(field) = fields.take("entry_point", m) {
+        field.wrong(m, "does not go with groups that have their own run or image: write run instead");
+    }
+    let without = |has: fn(&GroupProgram) -> bool| {
+        groups.list.iter().find(|group| !options.groups.get(&group.name).is_some_and(has))
+    };
+    let is_unused = differ && !fields.has("run") && without(|own| own.run.is_some()).is_none();
+    let run = match without(has_program) {
+        _ if !differ || fields.has("run") || fields.had("image") => job::run(fields, m),
+        Some(group) => {
+            fields.missing(m, "run", &format!("is missing: group {} has neither run nor image", group.name));
+            None
+        }
+        None => Some(Run::Image),
+    };
+    let Some(setup) = fields.take("setup", m) else { return run };
+    for own in options.groups.values_mut() {
+        own.run = own.run.take().and_then(|run| super::setup::before(&setup, run, m));
+    }
+    if is_unused { run } else { super::setup::before(&setup, run?, m) }
 }
 
 fn one_traffic(item: Field, groups: &[Group], m: &mut Mistakes) -> Option<Traffic> {

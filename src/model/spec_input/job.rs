@@ -31,20 +31,20 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let name = either(&mut fields, "name", "job_id", m).and_then(|f| named(f, m));
     let tenant = fields.take("tenant", m).and_then(|f| named(f, m));
     let priority = fields.take("priority", m).and_then(|f| priority(f, m));
-    let groups = super::groups::groups(&mut fields, m);
+    let mut options = JobOptions::default();
+    let groups = super::groups::groups(&mut fields, &mut options, m);
     let (resources, share) = resources(&mut fields, m);
     let nodes = fields.take("nodes", m).and_then(|f| f.whole32(m, 1..=limits::NODES_MAX));
     let image = fields.take("image", m).and_then(|f| image(f, m));
-    let mut run = run(&mut fields, m);
-    if let Some(setup) = fields.take("setup", m) {
-        run = run.and_then(|run| super::setup::before(&setup, run, m));
-    }
-    let mut options = JobOptions::default();
+    let run = super::groups::commands(&mut fields, &groups, &mut options, m);
     let mut env = fields.take("env", m).map(|f| parts::env(f, &mut options, m)).unwrap_or_default();
     if let Some(kind) = fields.take("task_type", m).and_then(|f| named(f, m)) {
         env.entry("TASK_TYPE".into()).or_insert(kind);
     }
-    let secrets = fields.take("secrets", m).map(|f| super::secrets::read(f, &env, m)).unwrap_or_default();
+    let is_in_env =
+        |name: &str| env.contains_key(name) || options.groups.values().any(|own| own.env.contains_key(name));
+    let secrets =
+        fields.take("secrets", m).map(|f| super::secrets::read(f, is_in_env, m)).unwrap_or_default();
     let (workdir, mut files) = super::files::read(&mut fields, m);
     let mut data =
         either(&mut fields, "data", "dataset", m).map(|f| super::data::read(f, m)).unwrap_or_default();
@@ -103,6 +103,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
             );
         }
     }
+    let connect = fields.take("connect", m);
     fields.finish(m, JOB, FAMILIAR_JOB);
 
     let name = name.unwrap_or_else(|| "job".into());
@@ -141,6 +142,10 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         name: name.clone(),
     };
     spec.set_options(&options);
+    if let Some(field) = connect {
+        options.connect = super::connect::read(field, &spec, m);
+        spec.set_options(&options);
+    }
     Some(ParsedSpec { spec, key: job_id.then_some(name), after, names_tenant, names_priority })
 }
 
@@ -185,7 +190,7 @@ fn resources(fields: &mut Fields, m: &mut Mistakes) -> (crate::Resources, parts:
     }
 }
 
-fn image(field: Field, m: &mut Mistakes) -> Option<String> {
+pub(super) fn image(field: Field, m: &mut Mistakes) -> Option<String> {
     let docker = matches!(&field.node.value, Value::Text(t) if t.starts_with("docker:"));
     let want = if docker {
         "must be the image alone: leave out docker:"
@@ -195,7 +200,7 @@ fn image(field: Field, m: &mut Mistakes) -> Option<String> {
     field.read(m, want, |t| (!docker && words::image(t)).then(|| t.to_owned()))
 }
 
-fn run(fields: &mut Fields, m: &mut Mistakes) -> Option<Run> {
+pub(super) fn run(fields: &mut Fields, m: &mut Mistakes) -> Option<Run> {
     if !fields.has("run") {
         // The image may be taken and wrong: then that is the mistake to name, and this one is not.
         if fields.had("image") {
@@ -208,7 +213,10 @@ fn run(fields: &mut Fields, m: &mut Mistakes) -> Option<Run> {
         );
         return None;
     }
-    let field = fields.take("run", m)?;
+    command(fields.take("run", m)?, m)
+}
+
+pub(super) fn command(field: Field, m: &mut Mistakes) -> Option<Run> {
     let max = limits::RUN_BYTES_MAX;
     match &field.node.value {
         Value::Text(script) if !script.trim().is_empty() && script.len() <= max && !script.contains('\0') => {

@@ -37,7 +37,7 @@ job_keys! {
         priority(of(&["integer", "string"])): "number or word | 0 to 100; `low` 25, `normal` 50, `high` 75 | 50 | jobs with a higher priority start first; a member has a [ceiling](permissions.md#tenants)",
         resources(mapping("resources")): "mapping | | 1 core, no GPU | what each node needs",
         nodes(count(1, NODES_MAX)): "number | 1 to 4096 | 1 | the number of nodes (ranks), which start together in one cluster (gang scheduling)",
-        run(json!({ "type": ["string", "array"], "items": scalar() })): "text or list | at most 32 KiB | the image's entry point | a script for `/bin/sh -c`, or a program and its arguments; required unless `image` is given",
+        run(json!({ "type": ["string", "array"], "items": scalar() })): "text or list | at most 32 KiB | the image's entry point | a script for `/bin/sh -c`, or a program and its arguments; required unless `image` is given, or each group has its own",
         env(map_of(scalar())): "mapping | at most 256, 32 KiB in all | none | environment variables; names that [Starling sets](job-environment.md) are refused, except `LOCAL_RANK`, which an empty value unsets",
         secrets(list(PER_JOB_MAX)): "list of names | at most 32, with 32 KiB of values in all | none | the tenant's [secrets](../how-to/datasets.md#give-a-job-a-secret) that the job gets as environment variables",
         workdir(text()): "path | at most 1024 bytes | an empty folder for each attempt | a relative path, such as `.`, is uploaded, and the job runs in a copy; it is relative to the folder in which you run `starling submit`. An absolute path must exist at the cluster. See [code and results](../how-to/code-and-results.md)",
@@ -77,6 +77,7 @@ job_keys! {
         traffic(entries("traffic")): "list | at most 1024 | none | the expected traffic between groups",
         array(of(&["integer", "string"])): "count, or index list | at most 10000 indices; `%K`: 1 to 1000 | none; all, at most 1000 at a time | makes a [job array](../how-to/distributed-training.md#job-arrays): `100` (indices 0 to 99), `1,5,10-20:2`, or `0-499%50` (at most 50 unfinished at a time)",
         after(one_or_more("after")): "job id, `any:ID`, mapping, or a list | at most 32 | none | dependencies: jobs that must finish first; see [`after`](#after)",
+        connect(map_of(text())): "mapping of variables to `JOB:PORT` | at most 8 | none | each variable holds a local address that [leads to that port](../how-to/connect-jobs.md) of another job of the same submitter; `.GROUP:PORT` names a group of this job",
         reservation: "name | | | *later*: run inside a reservation",
         quota: "name | | | *later*: account to a quota",
         service: "mapping | | | makes the file an [inference service](../how-to/services.md), which `starling service apply` takes and `submit` refuses",
@@ -147,6 +148,9 @@ job_keys! {
         name(text()): "text | as the job's `name` | required | the group's name, unique in the job",
         nodes(count(1, NODES_MAX)): "number | 1 to 4096, in all groups together | 1 | the number of nodes",
         resources(mapping("resources")): "mapping | | as the job's | what each of its nodes needs",
+        run(json!({ "type": ["string", "array"], "items": scalar() })): "text or list | as the job's `run` | the job's | the group's own command; the job's `setup` runs before it",
+        image(text()): "text | as the job's `image` | the job's | the group's own container image",
+        env(map_of(scalar())): "mapping | as the job's `env` | none | variables that are added to the job's, or replace them",
     }
     TRAFFIC "traffic" {
         from(text()): "name of a group | | required | one of the two groups",

@@ -5,6 +5,7 @@
 
 mod array;
 mod checkpoint;
+mod connect;
 mod data;
 mod document;
 mod files;

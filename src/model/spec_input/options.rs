@@ -26,7 +26,9 @@ pub(super) fn read(fields: &mut Fields, can_continue: bool, options: &mut JobOpt
 }
 
 pub(super) fn render(options: &JobOptions) -> impl Iterator<Item = (String, Value)> {
+    let connect = options.connect.iter().map(|(name, to)| (name.clone(), to.to_string()));
     let keys = [
+        ("connect", (!options.connect.is_empty()).then(|| connect.collect())),
         ("on_time_limit", options.continue_at_limit.then(|| json!("continue"))),
         ("stall_timeout", options.stall_timeout.map(|limit| json!(words::span_text(limit)))),
         ("stop_when_idle", options.stop_when_idle.map(|limit| json!(words::span_text(limit)))),

@@ -41,15 +41,12 @@ impl Preview {
             return Err(read_job(root, &SpecDefaults::default()).err().unwrap_or(SpecErrors::Empty));
         };
         let (mut hidden, mut values, mut redacted) = (Vec::new(), Vec::new(), false);
-        if let Some((_, Node { value: Value::Map(env), .. })) = pairs.iter_mut().find(|(key, _)| key == "env")
-        {
-            for (name, node) in env {
-                let value = if let Value::Text(text) = &node.value { text } else { &node.spelling };
-                if looks_like_credential(name, value) || redact(value, &[]) != *value {
-                    values.extend((value.len() >= UNIQUE_CHARS_MIN).then(|| value.clone()));
-                    hidden.push(name.clone());
-                    node.value = Value::Null;
-                }
+        for (name, node) in variables(pairs) {
+            let value = if let Value::Text(text) = &node.value { text } else { &node.spelling };
+            if looks_like_credential(name, value) || redact(value, &[]) != *value {
+                values.extend((value.len() >= UNIQUE_CHARS_MIN).then(|| value.clone()));
+                hidden.push(name.clone());
+                node.value = Value::Null;
             }
         }
         for (_, node) in pairs.iter_mut().filter(|(key, _)| key != "secrets") {
@@ -83,6 +80,25 @@ impl Preview {
     pub fn redact(&self, text: &str) -> String {
         redact(text, &self.values)
     }
+}
+
+/// The entries of `env`, in the job and in its groups.
+fn variables(pairs: &mut [(String, Node)]) -> Vec<&mut (String, Node)> {
+    let mut all = Vec::new();
+    for (key, node) in pairs {
+        match (key.as_str(), &mut node.value) {
+            ("env", Value::Map(env)) => all.extend(env.iter_mut()),
+            ("groups", Value::List(groups)) => {
+                for group in groups {
+                    if let Value::Map(pairs) = &mut group.value {
+                        all.extend(variables(pairs));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    all
 }
 
 /// A text that may quote a job file, without what looks like a credential.
@@ -202,14 +218,16 @@ fn redact_quoted(text: &str) -> String {
     out + rest
 }
 
-/// `top` is the key of the document that this value stands under.
+/// `top` is the key of the document, or of a group, that this value stands under.
 fn to_json(node: &Node, top: Option<&str>) -> Json {
     let number = match &node.value {
         Value::Null | Value::Other => return Json::Null,
         Value::Text(text) => return json!(text),
         Value::List(items) => return items.iter().map(|item| to_json(item, top)).collect(),
         Value::Map(pairs) => {
-            let entry = |(key, node): &(String, Node)| (key.clone(), to_json(node, top.or(Some(key))));
+            let entry = |(key, node): &(String, Node)| {
+                (key.clone(), to_json(node, top.filter(|top| *top != "groups").or(Some(key))))
+            };
             return Json::Object(pairs.iter().map(entry).collect::<Map<_, _>>());
         }
         Value::Bool(flag) => Some(json!(flag)),

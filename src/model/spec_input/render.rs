@@ -5,6 +5,7 @@ use starling_base::{Bytes, MilliCpu};
 
 use super::parts::POLICIES;
 use crate::array::After;
+use crate::group_program::GroupProgram;
 use crate::input::words::{size_text, span_text};
 use crate::spec::{Communication, Group, JobSpec, PlacementSpec, Resources, Run, Then, Traffic};
 
@@ -21,6 +22,7 @@ pub fn render_spec(spec: &JobSpec) -> String {
 
 fn document(spec: &JobSpec) -> Vec<(String, Value)> {
     let mut doc: Vec<(String, Value)> = vec![("name".into(), json!(spec.name))];
+    let options = spec.options();
     let mut put = |key: &str, value: Value| doc.push((key.to_owned(), value));
     if spec.tenant != "default" {
         put("tenant", json!(spec.tenant));
@@ -38,24 +40,21 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
             put("nodes", json!(spec.nodes));
         }
     } else {
-        let group =
-            |g: &Group| json!({"name": g.name, "nodes": g.nodes, "resources": resources(&g.resources)});
+        let group = |g: &Group| group(g, options.groups.get(&g.name).cloned().unwrap_or_default());
         let traffic = |t: &Traffic| json!({"from": t.from, "to": t.to, "rate": size_text(t.rate)});
         put("groups", spec.groups.list.iter().map(group).collect());
         if !spec.groups.traffic.is_empty() {
             put("traffic", spec.groups.traffic.iter().map(traffic).collect());
         }
     }
-    let (setup, run) = super::split_setup(&spec.run);
-    if let Some(setup) = setup {
+    let mut runs = options.groups.values().flat_map(|own| &own.run).chain([&spec.run]);
+    if let Some(setup) = runs.find_map(|run| super::split_setup(run).0) {
         put("setup", json!(setup));
     }
-    match run {
-        Run::Script(script) => put("run", json!(script)),
-        Run::Argv(args) => put("run", json!(args)),
-        Run::Image => {}
+    if let Some(run) = command(&spec.run) {
+        put("run", run);
     }
-    let (options, mut env) = (spec.options(), crate::grace::unmarked(spec.clone()).env);
+    let mut env = crate::grace::unmarked(spec.clone()).env;
     env.remove(crate::options::OPTIONS_VARIABLE);
     env.remove(crate::architecture::VARIABLE);
     env.extend(options.local_rank.clone().map(|rank| ("LOCAL_RANK".into(), rank)));
@@ -136,6 +135,27 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
     doc.extend(super::options::render(&options));
     doc.extend(super::requirements::render(&spec.requirements));
     doc
+}
+
+fn command(run: &Run) -> Option<Value> {
+    match super::split_setup(run).1 {
+        Run::Script(script) => Some(json!(script)),
+        Run::Argv(args) => Some(json!(args)),
+        Run::Image => None,
+    }
+}
+
+fn group(group: &Group, mut own: GroupProgram) -> Value {
+    own.env.extend(own.local_rank.map(|rank| ("LOCAL_RANK".into(), rank)));
+    let keys = [
+        ("name", Some(json!(group.name))),
+        ("nodes", Some(json!(group.nodes))),
+        ("resources", Some(resources(&group.resources))),
+        ("run", own.run.as_ref().and_then(command)),
+        ("image", own.image.map(Value::from)),
+        ("env", (!own.env.is_empty()).then(|| json!(own.env))),
+    ];
+    keys.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
 }
 
 fn resources(r: &Resources) -> Value {

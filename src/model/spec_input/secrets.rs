@@ -1,12 +1,10 @@
 //! `secrets`: the names of the tenant's secrets that a job gets.
 
-use std::collections::BTreeMap;
-
 use crate::input::{Field, Mistakes, Value};
 use crate::secret::{PER_JOB_MAX, check_name};
 
 /// No mistake quotes what it found, because that may be a value.
-pub(super) fn read(field: Field, env: &BTreeMap<String, String>, m: &mut Mistakes) -> Vec<String> {
+pub(super) fn read(field: Field, is_in_env: impl Fn(&str) -> bool, m: &mut Mistakes) -> Vec<String> {
     let mut names = Vec::new();
     for item in field.one_or_many(m, PER_JOB_MAX) {
         let Value::Text(name) = &item.node.value else {
@@ -15,7 +13,7 @@ pub(super) fn read(field: Field, env: &BTreeMap<String, String>, m: &mut Mistake
         };
         if let Err(why) = check_name(name) {
             item.wrong_secret(m, why);
-        } else if env.contains_key(name) {
+        } else if is_in_env(name) {
             item.wrong_secret(m, format!("{name} is also in env; remove it there"));
         } else if !names.contains(name) {
             names.push(name.clone());

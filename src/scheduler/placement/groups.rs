@@ -152,30 +152,29 @@ impl Index {
     fn plan_among(&self, spec: &JobSpec, open: &dyn Fn(&Site) -> bool, counts: Room) -> GroupPlan {
         let tight = !matches!(counts, Room::Empty);
         let groups = &spec.groups.list;
-        let of = |g: &starling_model::spec::Group| JobSpec {
-            nodes: g.nodes,
-            resources: g.resources.clone(),
-            groups: Default::default(),
-            ..spec.clone()
-        };
-        let specs: Vec<JobSpec> = groups.iter().map(of).collect();
+        let specs: Vec<JobSpec> =
+            groups.iter().map(|group| starling_model::group_program::spec_of(spec, group)).collect();
         let names = self.model_names();
         let needs: Vec<(&JobSpec, Vec<bool>)> = specs
             .iter()
             .map(|s| (s, names.iter().map(|m| books::model_does(Some(m), &s.resources)).collect()))
             .collect();
-        // Clusters that could run at least one group.
-        let could = |site: &Site| {
-            needs.iter().any(|(s, does)| {
-                let mut good = site.report().is_some_and(|r| r.capacity.is_some());
-                filter::hard(s, site, &Does(does), names, &mut |_| {
-                    good = false;
-                    false
-                });
-                good
-            })
+        let runs = |site: &Site, (group, does): &(&JobSpec, Vec<bool>)| {
+            let mut good = site.report().is_some_and(|r| r.capacity.is_some());
+            filter::hard(group, site, &Does(does), names, &mut |_| {
+                good = false;
+                false
+            });
+            good
         };
-        let sites: Vec<&Site> = self.sites().iter().filter(|s| open(s) && could(s)).collect();
+        // The clusters that could run at least one group, and for each of them which groups those are.
+        let (sites, allowed): (Vec<&Site>, Vec<Vec<bool>>) = self
+            .sites()
+            .iter()
+            .filter(|site| open(site))
+            .map(|site| (site, needs.iter().map(|need| runs(site, need)).collect::<Vec<_>>()))
+            .filter(|(_, groups)| groups.contains(&true))
+            .unzip();
         let transfers = self.transfer_hours(spec, &sites);
         let number = |name: &str| groups.iter().position(|g| g.name == name);
         let traffic: Vec<(usize, usize, f64)> = spec
@@ -221,7 +220,7 @@ impl Index {
             }
             // Free GPUs are no gain if the data takes longer to reach them than others take to become free.
             let most = if tight { 1.0 } else { f64::MAX };
-            let reached = there.iter().all(|g| transfers[*g][s] <= most);
+            let reached = there.iter().all(|g| allowed[s][*g] && transfers[*g][s] <= most);
             let fits = reached && (!tight || free(s, there)) && packs(&needs, there, &sites[s].shapes);
             known.borrow_mut().insert((s, set), fits);
             fits
@@ -238,7 +237,17 @@ impl Index {
         let Some(plan) = problem.solve() else {
             let one =
                 if problem.together { "into one cluster, as communication: sync wants" } else { "anywhere" };
-            let why = format!("the {} groups do not fit {one}", groups.len());
+            let mut why = format!("the {} groups do not fit {one}", groups.len());
+            let homeless = (0..groups.len()).find(|g| allowed.iter().all(|at_site| !at_site[*g]));
+            if let Some((g, site)) = homeless.zip(sites.first()) {
+                filter::hard(needs[g].0, site, &Does(&needs[g].1), names, &mut |reason| {
+                    why += &format!(
+                        "; no cluster can run group {} ({}: {reason})",
+                        groups[g].name, site.member.peer
+                    );
+                    false
+                });
+            }
             return GroupPlan { why_not: Some(why), ..GroupPlan::default() };
         };
         let apart =

@@ -14,8 +14,29 @@ use starling_runtime::ImagePull;
 use super::input::Bounded;
 use super::{Api, ApiError, ApiResult, resolve};
 
-/// Makes every attempt run the image that the job's tag names now. If that is not possible, it returns a warning.
-pub(super) async fn pin(api: &Api, spec: &mut JobSpec) -> Option<String> {
+/// Makes every attempt run the images that the job's tags name now. It returns a warning where that is not possible.
+pub(super) async fn pin(api: &Api, spec: &mut JobSpec) -> BTreeSet<String> {
+    let mut options = spec.options();
+    let of_groups: BTreeSet<_> = options.groups.values().filter_map(|own| own.image.clone()).collect();
+    if of_groups.is_empty() {
+        return pin_one(api, spec).await.into_iter().collect();
+    }
+    // Each tag is resolved once, so that the groups which share it run the same image.
+    let others = of_groups.into_iter().map(Some).filter(|image| *image != spec.image);
+    let mut others: Vec<_> = others.map(|image| JobSpec { image, ..spec.as_submitted() }).collect();
+    let pinning: Vec<_> = others.iter_mut().chain([&mut *spec]).map(|one| pin_one(api, one)).collect();
+    let warnings = futures::future::join_all(pinning).await;
+    for pinned in others.iter().chain([&*spec]).filter(|pinned| pinned.image.is_some()) {
+        for own in options.groups.values_mut().filter(|own| own.image == pinned.image) {
+            own.image_digest.clone_from(&pinned.image_digest);
+            own.architectures = architecture::of_image(pinned).map(Into::into);
+        }
+    }
+    spec.set_options(&options);
+    warnings.into_iter().flatten().collect()
+}
+
+async fn pin_one(api: &Api, spec: &mut JobSpec) -> Option<String> {
     let image = spec.image.as_ref()?;
     match api.handle.resolve_image(image).await {
         Ok(digest) => {
@@ -37,7 +58,7 @@ fn mesh_architectures(api: &Api) -> String {
 
 /// Nearly every image runs on amd64, so a dry run waits for the registry only if the mesh has other CPUs.
 pub(super) async fn pin_for_dry_run(api: &Api, spec: &mut JobSpec) {
-    if spec.image.is_some() && !matches!(mesh_architectures(api).as_str(), "" | "amd64") {
+    if !matches!(mesh_architectures(api).as_str(), "" | "amd64") {
         Box::pin(pin(api, spec)).await;
     }
 }

@@ -14,7 +14,7 @@ use super::jobs::Named;
 use super::{Api, ApiError, ApiResult};
 
 /// The longest chain of resumed jobs that is followed.
-const RESUMES_MAX: usize = 1_000;
+pub(super) const RESUMES_MAX: usize = 1_000;
 
 /// Gives each such entry its source's full id.
 pub(super) async fn resolve(api: &Api, named: &Named, spec: &mut JobSpec) -> ApiResult<()> {

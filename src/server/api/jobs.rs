@@ -122,6 +122,7 @@ pub(super) async fn read(
         job_inputs::wait_for(api, &mut spec, &parent, on);
     }
     named.resolve(api, &mut spec).await?;
+    Box::pin(super::streams::connect::resolve_targets(api, named, &mut spec)).await?;
     Ok((spec, submission.key))
 }
 

@@ -164,7 +164,8 @@ impl Coordinator {
             }
             let upgraded =
                 |(at, _): &(PeerName, u32)| cx.view.members.get(at).is_some_and(|m| m.serves_data());
-            let staging = Needs::of(&record.spec).is_some() && order.iter().all(upgraded);
+            let groups = starling_model::group_program::specs(&record.spec);
+            let staging = groups.iter().any(|group| Needs::of(group).is_some()) && order.iter().all(upgraded);
             let earmarks = order.iter().all(|(at, _)| cx.members().has(at, Feature::Earmarks));
             let gather = Gather::new(epoch, order, staging, earmarks, now);
             let gang = self.gangs.jobs.entry(job).or_default();

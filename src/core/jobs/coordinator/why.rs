@@ -314,9 +314,14 @@ fn drop_unfounded_estimates(clusters: &mut [Candidate], told: &[(PeerName, Span)
 
 /// The spec by which clusters are ranked. For a job with groups, that is its largest group.
 fn of_one(spec: &JobSpec) -> std::borrow::Cow<'_, JobSpec> {
-    match spec.groups.list.is_empty() {
-        true => std::borrow::Cow::Borrowed(spec),
-        false => std::borrow::Cow::Owned(JobSpec { groups: Default::default(), ..spec.clone() }),
+    let list = &spec.groups.list;
+    match list
+        .iter()
+        .find(|group| group.nodes == spec.nodes && group.resources == spec.resources)
+        .or(list.first())
+    {
+        None => std::borrow::Cow::Borrowed(spec),
+        Some(group) => std::borrow::Cow::Owned(starling_model::group_program::spec_of(spec, group)),
     }
 }
 

@@ -3,6 +3,7 @@
 //! Both peers run this handler, so both check and audit the caller. Its answer holds a [`Handover`], which whoever owns
 //! the connection then runs.
 
+pub(super) mod connect;
 mod session;
 
 use std::io::ErrorKind;
@@ -61,7 +62,9 @@ pub async fn open(
     audit::concerns_job(&record);
     let entry = request.extensions.get::<EntryPeer>().map(|entry| &entry.0);
     require_access(&api, &record, entry).await?;
-    let accept = if entry.is_some() { String::new() } else { handshake(&request.headers)? };
+    let from_job = request.extensions.get::<connect::FromJob>();
+    let accept =
+        if entry.is_some() || from_job.is_some() { String::new() } else { handshake(&request.headers)? };
     let caller = request.extensions.get::<Caller>().cloned();
     let token = match (request.extensions.get::<Arc<Authenticator>>(), &caller) {
         (Some(authenticator), Some(Caller::User(_) | Caller::Token)) => {
@@ -84,7 +87,11 @@ pub async fn open(
         Some(0) => "check".into(),
         Some(port) => format!("port {port}"),
     };
-    audit::outcome(&format!("{target}, rank {} of attempt {} at {cluster}", query.rank, opened.epoch));
+    let origin = from_job.map(|from| format!(", for job {}", from.0)).unwrap_or_default();
+    audit::outcome(&format!(
+        "{target}, rank {} of attempt {} at {cluster}{origin}",
+        query.rank, opened.epoch
+    ));
     let headers = [
         (header::CONNECTION, "upgrade"),
         (header::UPGRADE, "websocket"),

@@ -1,0 +1,77 @@
+//! Makes a task group of each role, for a workload whose roles have different images.
+//!
+//! The groups share one cluster. Each numbers its nodes from 0, so its launcher restores the ranks of the whole job.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value as Json, json};
+use starling_model::group_address;
+use starling_model::pod::PodRequest;
+use starling_model::spec_input::is_set_by_peer;
+
+use super::hosts::Hosts;
+use super::pod::Pod;
+use super::role::RANK;
+use super::{Said, gang, launcher};
+
+/// The value of `groups`.
+pub(super) fn list(pods: &[Pod], lead: &Pod, nodes: u32, said: &mut Said) -> Json {
+    let what = "its roles have different images, so each becomes a group, whose pods have no DNS names; \
+                `starling logs ID.ROLE` shows a role's output";
+    said.tell_of("spec", lead.role.line, what);
+    pods.iter().map(|pod| group(pod, lead, nodes, said)).collect()
+}
+
+fn group(pod: &Pod, lead: &Pod, nodes: u32, said: &mut Said) -> Json {
+    let (role, mut program) = (&pod.role, pod.main.program.clone());
+    if program.command.is_empty() {
+        said.refuse(
+            &pod.main.shown,
+            "roles with different images each need a command; write the image's own here",
+        );
+    }
+    gang::tell_of_place(pod, lead, false, said);
+    let free = program.env.iter().filter(|(name, _)| !is_set_by_peer(name) && name != "MASTER_ADDR");
+    let env: BTreeMap<_, _> =
+        free.filter_map(|(name, value)| Some((name.clone(), value.known()?.to_owned()))).collect();
+    program.env.retain(|(name, _)| !env.contains_key(name));
+    let script = [
+        format!("{RANK}=$(({RANK} + {})) MASTER_ADDR=${{{}%%,*}}", role.first, group_address::VARIABLE),
+        format!(
+            "export RANK=${RANK} NODE_RANK=${RANK} WORLD_SIZE={nodes} MASTER_ADDR=\"${{MASTER_ADDR#*=}}\""
+        ),
+        launcher::script(&[(role.ranks(), Some(&program))], ""),
+    ];
+    json!({
+        "name": crate::name(&role.name), "nodes": role.ranks().len(), "image": pod.main.image,
+        "resources": pod.main.resources.document(gang::needs(pod), &pod.place, said),
+        "env": env, "run": launcher::command(script.join("\n")),
+    })
+}
+
+/// Each group is a Kubernetes Job of its own, which knows nothing of the others' pods.
+pub(super) fn refuse_what_needs_one_gang(
+    pods: &[Pod],
+    lead: &Pod,
+    hosts: &Hosts,
+    request: &PodRequest,
+    said: &mut Said,
+) {
+    let others = request.pod["initContainers"].to_string();
+    for (is_used, what) in [
+        (pods.iter().any(|pod| hosts.are_used_by(&pod.main.program)), "each other's DNS names"),
+        (request.ssh, "a shared SSH key"),
+        (!request.success.is_empty(), "a policy that ends the job when only some pods have succeeded"),
+        (
+            others.contains(RANK) || others.contains("MASTER_ADDR"),
+            "further containers that depend on a pod's rank",
+        ),
+    ] {
+        if is_used {
+            said.refuse(
+                &lead.main.shown,
+                &format!("roles with different images cannot have {what}; give them one image"),
+            );
+        }
+    }
+}
