@@ -4,6 +4,7 @@
 //! and runs the manual's examples through the same steps.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
+mod torchrun;
 mod uv;
 
 use std::fs;

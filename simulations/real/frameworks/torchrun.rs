@@ -1,0 +1,135 @@
+//! The manual's torchrun job on three of four plain servers, which have their own networks and disks.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::path::Path;
+
+use starling::surface::fleet::network::{Host, Network};
+use starling_harness::agents::{node_is, token};
+use starling_harness::peers::{Peer, Program, wrapper};
+use starling_harness::process::Process;
+use starling_harness::resuming::said;
+use starling_harness::round_trip::{fetch, submit_file, text};
+use starling_harness::{cli, exited, of_attempts, starling_exe, succeeded};
+
+const NOBODY: u32 = 65_534;
+
+/// Hides all folders beside a machine's own, except `tools`. That gets the binary and PyTorch, because a user may be
+/// unable to reach them where they are.
+const BOOT: &str = r#"set -e; root=$1 own=$2 user=$3 binary=$4; shift 4
+    cd "$root"; mount -t tmpfs -o mode=755 none "$root"
+    for name in "$own" tools; do mkdir "$root/$name"; mount --no-canonicalize --bind "$name" "$root/$name"; done
+    cd "$root/tools"; mount --bind "$binary" starling; mount --bind "$STARLING_PYTORCH" pytorch
+    export HOME=$root/$own PATH=$PWD:/usr/bin:/bin
+    exec setpriv --reuid "$user" --regid "$user" --clear-groups starling "$@""#;
+
+fn install_tools(root: &Path) {
+    let tools = root.join("tools");
+    let pytorch = std::env::var("STARLING_PYTORCH").expect("deploy/test frameworks runs this test");
+    fs::create_dir_all(tools.join("pytorch")).expect("a folder");
+    fs::write(tools.join("starling"), "").expect("written");
+    let script = text(&Path::new(&pytorch).join("bin/torchrun"));
+    fs::write(tools.join("torchrun"), format!("#!{}/pytorch/bin/python\n{script}", tools.display()))
+        .expect("written");
+    for path in [tools.join("torchrun"), tools] {
+        fs::set_permissions(path, Permissions::from_mode(0o755)).expect("readable");
+    }
+}
+
+/// Runs `starling` on a new machine.
+fn machine(root: &Path, name: &str, host: &Host, user: u32) -> Program {
+    fs::create_dir(root.join(name))
+        .and_then(|()| chown(root.join(name), Some(user), Some(user)))
+        .expect("a disk");
+    let (net, root, user) =
+        (format!("--net={}", host.netns.display()), root.to_string_lossy(), user.to_string());
+    wrapper(&[
+        "nsenter",
+        &net,
+        "unshare",
+        "--mount",
+        "sh",
+        "-c",
+        BOOT,
+        "sh",
+        &root,
+        name,
+        &user,
+        starling_exe(),
+    ])
+}
+
+/// The manual's file, for three smaller machines.
+fn submit_training(root: &Path, state: &Path, hold: bool) -> String {
+    let mut spec = include_str!("../../../docs/examples/torchrun.yaml").to_owned();
+    for (old, new) in [
+        ("nodes: 2", "nodes: 3"),
+        ("gpus: 8", "gpus: 2"),
+        ("per-node=8", "per-node=2"),
+        (", cpus: 32, memory: 256G", ""),
+    ] {
+        assert!(spec.contains(old), "the example has no {old}");
+        spec = spec.replace(old, new);
+    }
+    spec += &format!("env: {{HOLD: '{hold}', LOCK: {}/tools/torchrun}}\n", root.display());
+    let project = root.join("project");
+    fs::create_dir_all(&project)
+        .and_then(|()| fs::write(project.join("train.py"), include_str!("ddp.py")))
+        .expect("written");
+    submit_file(&project, state, "torchrun.yaml", &spec)
+}
+
+fn weights(root: &Path, state: &Path, id: &str) -> Vec<f64> {
+    let waited = cli(state, &["wait", id, "--timeout", "5m"]);
+    assert_eq!(waited.code, 0, "{waited:?}\n{:?}", cli(state, &["logs", id]));
+    text(&fetch(root, state, id).join("out/weights"))
+        .lines()
+        .map(|line| line.parse().expect("a number"))
+        .collect()
+}
+
+#[test]
+#[ignore = "it runs in deploy/test long"]
+fn real_torchrun_ends_with_the_same_weights_after_a_machine_is_cut_off() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let Ok(network) = Network::new(5).inspect_err(|why| println!("not tried: {why}")) else { return };
+    let (root, head, servers) = (folder.path(), &network.hosts[4], &network.hosts[..4]);
+    install_tools(root);
+    let settings = format!("[machines]\nlisten = '{}'\n[timing]\ngrace = '20s'\n", head.address);
+    let peer = Peer::start_by(machine(root, "head", head, 0), &root.join("head"), "lab", &settings, None);
+    let (state, mut agents) = (&peer.state, Vec::new());
+    for (host, user) in servers.iter().zip([NOBODY, 0, 0, NOBODY]) {
+        let name = format!("m{}", agents.len());
+        let (mut agent, mut command) =
+            (Process::at(root.join(&name).join("state")), machine(root, &name, host, user)());
+        command.args(["agent", "--virtual-gpus", "H100:2", "--name", &name, "--join", &token(state, &[])]);
+        agent.launch(command.arg("--state").arg(&agent.state));
+        node_is(state, &name, "ready");
+        agents.push(agent);
+    }
+    for process in agents.iter().chain([&*peer]) {
+        let seen = fs::read_dir(format!("/proc/{}/root{}", process.id(), root.display())).expect("its view");
+        assert_eq!(seen.count(), 2, "a machine sees only its own folder and the tools");
+    }
+
+    let calm = submit_training(root, state, false);
+    let undisturbed = weights(root, state, &calm);
+    assert_eq!((undisturbed.len(), of_attempts(&succeeded(state, &calm), "outcome")), (321, vec![exited(0)]));
+
+    // The first rank's machine is where the gang meets, and the only one that has written the checkpoint.
+    let id = submit_training(root, state, true);
+    let line = said(state, &id, "holding at");
+    let lost = servers.iter().position(|host| line.ends_with(&host.address.to_string())).expect(&line);
+    network.set_cuts(&network.apart(&[lost].into())).expect("a cut");
+    assert_eq!(weights(root, state, &id), undisturbed);
+    let job = succeeded(state, &id);
+    let outcomes = of_attempts(&job, "outcome");
+    assert_eq!(outcomes[0]["value"], format!("its node m{lost} does not answer"));
+    assert!(outcomes[1..] == [exited(0)] && job["failures"] == 0, "{job:#}");
+    let logs = cli(state, &["logs", &id]).ok().out;
+    assert_eq!(logs.matches("of 6 begins after step 20").count(), 6, "{logs}");
+    assert!(logs.contains(&format!("step 20 as user {NOBODY}")), "{logs}");
+
+    network.set_cuts(&[].into()).expect("healed");
+    node_is(state, &format!("m{lost}"), "ready");
+}
