@@ -38,6 +38,8 @@ const REGIONS: [&str; 8] =
     ["eu-central", "eu-north", "us-east", "us-west", "ap-northeast", "ap-south", "sa-east", "af-south"];
 /// In a peer's folder.
 const CLOCK_FILE: &str = "clock";
+/// In the folder of a peer without UDP. It holds the URL of its proxy.
+const PROXY_FILE: &str = "proxy";
 /// A peer must answer within this after its start.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 /// All peers must agree within this.
@@ -218,12 +220,19 @@ impl Fleet {
         if let Some(adapt) = shape.adapt {
             adapt(i, &mut config);
         }
+        let mut network = "";
+        if dir.join(PROXY_FILE).exists() {
+            // Nobody can dial it.
+            config.advertise = vec![config.listen.to_string()];
+            config.listen.set_ip([127, 0, 0, 1].into());
+            network = "\n[network]\nudp = false\n";
+        }
         let file = dir.join("starling.toml");
         // It may hold what opens a door, such as a webhook's address.
         let mut written = private::options();
         let written = written.write(true).create(true).truncate(true).open(&file);
-        let written =
-            written.and_then(|mut f| std::io::Write::write_all(&mut f, config.to_toml().as_bytes()));
+        let written = written
+            .and_then(|mut f| std::io::Write::write_all(&mut f, (config.to_toml() + network).as_bytes()));
         written.map_err(io(file.display()))?;
         let client = Client::new(Target::Unix(dir.join("state/api.sock")), None, None)?;
         self.peers.push(FleetPeer { name, dir, client, child: None, netns: host.map(|h| h.netns.clone()) });
@@ -261,6 +270,9 @@ impl Fleet {
             .arg(peer.state());
         if let Some(join) = join {
             command.arg("--join").arg(join);
+        }
+        if let Ok(proxy) = std::fs::read_to_string(peer.dir.join(PROXY_FILE)) {
+            command.env("https_proxy", proxy).env_remove("no_proxy").env_remove("NO_PROXY");
         }
         let clock = peer.clock_file();
         if clock.exists() {

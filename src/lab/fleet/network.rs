@@ -67,13 +67,16 @@ pub struct Network {
 struct Ways {
     cuts: BTreeSet<(usize, usize)>,
     detour: bool,
+    /// The hosts whose packets never go to a double, where only datagrams are passed on.
+    tcp_only: BTreeSet<usize>,
 }
 
 impl Ways {
     /// The line that says where a host's packets to another go: to it, to its double, or to nobody.
     fn line(&self, from: usize, to: usize) -> String {
         let cut = self.cuts.contains(&(from, to));
-        let hardware = if cut { "02:de:ad:00:00:00".to_owned() } else { hardware(to, self.detour) };
+        let detour = self.detour && !self.tcp_only.contains(&from) && !self.tcp_only.contains(&to);
+        let hardware = if cut { "02:de:ad:00:00:00".to_owned() } else { hardware(to, detour) };
         format!("neigh replace {} lladdr {hardware} dev eth0 nud permanent\n", address(to))
     }
 }
@@ -128,6 +131,17 @@ impl Network {
     /// From now on what is not cut goes to the doubles, or straight again.
     pub(super) fn set_detour(&self, on: bool) -> Result<(), NetworkError> {
         self.change(|ways| ways.detour = on)
+    }
+
+    /// Keeps the forwarder away from a host that uses only TCP. Cuts still apply to it.
+    pub(super) fn set_tcp_only(&self, host: usize) -> Result<(), NetworkError> {
+        self.change(|ways| ways.tcp_only.extend([host]))
+    }
+
+    /// Takes a host off the bridge, which it does not notice, or puts it back.
+    pub(super) fn set_plugged(&self, host: usize, is_plugged: bool) -> Result<(), NetworkError> {
+        let line = format!("link set p{host}-0 {}\n", if is_plugged { "master br0" } else { "nomaster" });
+        ip(&["-n", &format!("{}-hub", self.prefix), "-batch", "-"], &line).map_err(NetworkError::Failed)
     }
 
     fn change(&self, change: impl FnOnce(&mut Ways)) -> Result<(), NetworkError> {

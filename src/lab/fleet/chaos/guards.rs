@@ -8,8 +8,12 @@ use serde_json::Value;
 
 /// SIGKILL to every guard that lives; how many there were.
 pub fn kill_guards(state: &Path) -> usize {
-    let Ok(attempts) = fs::read_dir(state.join("attempts")) else { return 0 };
-    attempts.flatten().filter_map(|attempt| living(&attempt.path())).filter(|pid| kill(*pid)).count()
+    living_guards(state).into_iter().filter(|pid| kill(*pid)).count()
+}
+
+pub(super) fn living_guards(state: &Path) -> Vec<Pid> {
+    let Ok(attempts) = fs::read_dir(state.join("attempts")) else { return Vec::new() };
+    attempts.flatten().filter_map(|attempt| living(&attempt.path())).collect()
 }
 
 fn kill(pid: Pid) -> bool {

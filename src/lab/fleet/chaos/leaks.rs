@@ -2,7 +2,7 @@
 //! has removed the folders of their attempts.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use starling_base::{PeerName, TreeId};
@@ -16,11 +16,16 @@ const CLEAN_WITHIN: Duration = Duration::from_secs(75);
 const PINNED: &str = "starling_data_pinned_bytes ";
 
 /// Waits until nothing is leaked or the time is up, and describes each leak.
-pub async fn leaks(fleet: &mut Fleet, jobs: &[JobDocument]) -> Result<Vec<String>, FleetError> {
+pub async fn leaks(
+    fleet: &mut Fleet,
+    agents: &[PathBuf],
+    jobs: &[JobDocument],
+) -> Result<Vec<String>, FleetError> {
     let (begun, mut restarted) = (Instant::now(), false);
     loop {
-        let found =
+        let mut found =
             look(fleet, jobs).await.unwrap_or_else(|error| vec![format!("storage is unchecked: {error}")]);
+        found.extend(agents.iter().flat_map(|state| left_over("an agent", state)));
         if found.is_empty() || begun.elapsed() > CLEAN_WITHIN {
             return Ok(found);
         }
@@ -63,12 +68,14 @@ fn judge(peer: &PeerName, pinned: u64, state: &Path, files: &[FilesDocument]) ->
         here.map(|stored| (stored.tree, stored.bytes)).collect::<BTreeMap<TreeId, u64>>().values().sum();
     let pins =
         (pinned > listed).then(|| format!("{peer} pins {pinned} bytes, but the records list only {listed}"));
+    pins.into_iter().chain(left_over(peer.as_str(), state)).collect()
+}
+
+fn left_over(owner: &str, state: &Path) -> Vec<String> {
     let folders = std::fs::read_dir(state.join("checkpoints")).into_iter().flatten().flatten();
     // A snapshot that could not be stored is left for the operator on purpose.
     let left = folders.map(|folder| folder.path()).filter(|folder| !folder.join("keep").exists());
-    pins.into_iter()
-        .chain(left.map(|folder| format!("{peer} has not removed {}", folder.display())))
-        .collect()
+    left.map(|folder| format!("{owner} has not removed {}", folder.display())).collect()
 }
 
 #[cfg(test)]

@@ -142,7 +142,11 @@ pub async fn submit_all(
         }
         // Some run longer than a grace.
         let steps = if rng.chance(0.4) { 80 + rng.below(170) } else { 10 + rng.below(60) };
-        let spec = yard.training_with_mesh_checkpoints(&format!("chaos-{n}"), steps, &[])?;
+        let mut spec = yard.training_with_mesh_checkpoints(&format!("chaos-{n}"), steps, &[])?;
+        if n % 3 == 0 {
+            // The agents are the cheapest, and their faults must meet running jobs.
+            spec.placement.policy = Policy::Cheapest;
+        }
         tokio::time::sleep(at.saturating_sub(begun.elapsed())).await;
         let caller = Caller {
             clients: clients.to_vec(),

@@ -76,6 +76,15 @@ pub fn suspend(netns: &Path) -> usize {
     stopped.len()
 }
 
+/// Kills every process of a machine. They are stopped first, so that none sees another one end.
+pub(super) fn power_off(netns: &Path) {
+    suspend(netns);
+    for pid in pids(netns) {
+        // It may have ended with its parent.
+        let _ = kill_process(pid, Signal::KILL);
+    }
+}
+
 /// Lets a machine go on: peers and guards, and after a moment what still stands.
 pub async fn wake(netns: &Path) {
     let all = pids(netns);

@@ -1,6 +1,7 @@
 //! `starling chaos` runs real jobs on real peers while injecting faults derived from a seed, and judges the run by what
 //! the jobs themselves wrote.
 
+mod agents;
 mod bounds;
 mod disks;
 mod guards;
@@ -11,6 +12,7 @@ mod machines;
 mod nemesis;
 mod page;
 mod plan;
+mod proxy;
 pub mod storage;
 mod summary;
 
@@ -36,7 +38,9 @@ use starling_model::JobState;
 use starling_model::config::{Config, ShutdownJobs};
 pub use summary::ChaosSummary;
 
+use self::agents::Agents;
 use self::nemesis::Shared;
+use self::proxy::Proxy;
 use super::network::{Host, Network};
 use super::{Fleet, FleetError, Shape, block, demo, io, temporary_dir};
 use crate::ledger::{self, Entry, Expected, Verdict};
@@ -77,8 +81,11 @@ pub fn main(args: ChaosArgs) -> ExitCode {
     let length = Span::from(Duration::from_secs_f64(args.minutes * 60.0));
     let planned = plan(args.seed, length, args.peers as usize, wait(GRACE, MARGIN));
     let show = |to: &mut dyn FnMut(&str)| {
-        to(&format!("seed {}: {} faults in {length} at {} peers", args.seed, planned.len(), args.peers));
+        let at_agents = agents::plan(args.seed, length);
+        let count = planned.len() + at_agents.len();
+        to(&format!("seed {}: {count} faults in {length} at {} peers", args.seed, args.peers));
         planned.iter().for_each(|p| to(&p.to_string()));
+        at_agents.iter().for_each(|fault| to(&fault.to_string()));
         LEFT_OUT.iter().for_each(|what| to(&format!("left out: {what}")));
     };
     if args.plan {
@@ -130,20 +137,31 @@ pub fn adapt(i: u32, config: &mut Config) {
 /// A mesh in namespaces, each peer with a disk of its own. Its parts end in this order.
 struct Stage {
     fleet: Fleet,
+    agents: Agents,
     clocks: Clocks,
+    proxy: Proxy,
     network: Network,
     disks: Disks,
 }
 
 impl Stage {
-    async fn set(network: Network, dir: &Path, seed: u64) -> Result<Self, FleetError> {
+    async fn set(mut network: Network, dir: &Path, seed: u64) -> Result<Self, FleetError> {
+        // The faults of the links between peers then leave these hosts alone.
+        let servers = network.hosts.split_off(network.hosts.len() - agents::MACHINES);
         let peers = u32::try_from(network.hosts.len()).unwrap_or(u32::MAX);
         let disks = Disks::new((1..=peers).map(|i| dir.join(format!("c{i}/state"))), DISK_MIB)?;
         let files = (1..=peers).map(|i| dir.join(format!("c{i}/clock"))).collect();
         let rates = plan::rates(seed, network.hosts.len());
         let clocks = Clocks::new(files, &rates).map_err(io("the clocks"))?;
-        let fleet = start(peers, &network.hosts, dir, None).await?;
-        Ok(Self { fleet, clocks, network, disks })
+        // Each peer joins at the one before it, so only the last need not be reachable.
+        let last = network.hosts.len() - 1;
+        network.set_tcp_only(last)?;
+        let proxy = Proxy::start(&network.hosts[last].netns, &dir.join(format!("c{peers}")))
+            .await
+            .map_err(io("the proxy"))?;
+        let mut fleet = start(peers, &network.hosts, dir, None).await?;
+        let agents = Agents::start(&mut fleet, servers).await?;
+        Ok(Self { fleet, agents, clocks, proxy, network, disks })
     }
 }
 
@@ -192,7 +210,7 @@ impl Drop for Folder {
 
 async fn run(args: &ChaosArgs, planned: &[Planned], length: Duration) -> Result<ChaosSummary, FleetError> {
     // First, since this is what fails where chaos cannot be.
-    let network = Network::new(args.peers as usize)?;
+    let network = Network::new(args.peers as usize + agents::MACHINES)?;
     let mut folder = Folder::new(args.dir.as_deref())?;
     let path = folder.path.clone();
     let outcome = perform(args, planned, length, &path, network).await;
@@ -208,7 +226,10 @@ async fn perform(
     network: Network,
 ) -> Result<ChaosSummary, FleetError> {
     let mut stage = Stage::set(network, dir, args.seed).await?;
-    say!("{} peers agree, each in its own network namespace; it begins", stage.fleet.peers.len());
+    say!(
+        "{} peers agree, each in its own network namespace and the last behind a proxy; it begins",
+        stage.fleet.peers.len()
+    );
     let (begun, begun_us) = (Instant::now(), boottime_now().0);
     let diary = Shared::default();
     let yard = Yard {
@@ -220,14 +241,16 @@ async fn perform(
     let clients: Vec<_> = stage.fleet.peers.iter().map(|p| p.client.clone()).collect();
     let troubles = Arc::new(Troubles::default());
     let say = |text: &str| say!("{:>6.1} s  {text}", begun.elapsed().as_secs_f64());
-    let Stage { fleet, clocks, network, disks } = &mut stage;
+    let Stage { fleet, agents, clocks, proxy, network, disks } = &mut stage;
     let faults = async {
         tokio::try_join!(
             nemesis::cut(network, planned, begun, &diary, &say),
-            nemesis::impair(network, planned, begun, &diary, &say),
+            nemesis::impair(network, proxy, planned, begun, &diary, &say),
             nemesis::strike(fleet, (disks, clocks), planned, begun, &diary, &say),
+            agents.strike(network, agents::plan(args.seed, length.into()), begun, &diary, &say),
         )?;
         tokio::time::sleep(length.saturating_sub(begun.elapsed())).await;
+        say(&proxy.summary());
         say("all is healed; the rest of the jobs");
         nemesis::mend(fleet, &diary).await
     };
@@ -238,7 +261,8 @@ async fn perform(
 
     history::read_all(&clients, &troubles.histories, &sent).await;
 
-    let leaks = leaks::leaks(&mut stage.fleet, &jobs).await?;
+    let leaks = leaks::leaks(&mut stage.fleet, &stage.agents.folders(), &jobs).await?;
+    stage.agents.look_after(&diary)?;
 
     let (entries, malformed) = read_all(&yard.ledger)?;
     let verdict = judged(&entries, malformed, &sent, &jobs);

@@ -17,6 +17,7 @@ use super::disks::Disks;
 use super::guards::kill_guards;
 use super::machines::{Clocks, suspend, wake};
 use super::plan::{Fault, HEALED_FOR, Lane, Planned, STORM};
+use super::proxy::Proxy;
 
 /// A peer that was told to end must have ended within this.
 const ENDS_WITHIN: Duration = Duration::from_secs(25);
@@ -87,7 +88,7 @@ fn note(diary: &Shared, begun: u64, planned: &Planned, peers: usize, more: &str)
     });
 }
 
-async fn at(begun: Instant, when: Span) {
+pub(super) async fn at(begun: Instant, when: Span) {
     tokio::time::sleep(when.to_std().saturating_sub(begun.elapsed())).await;
 }
 
@@ -137,8 +138,9 @@ pub async fn cut(
 }
 
 /// The packets' part of the plan.
-pub async fn impair(
+pub(super) async fn impair(
     network: &Network,
+    proxy: &Proxy,
     plan: &[Planned],
     begun: Instant,
     diary: &Shared,
@@ -149,7 +151,9 @@ pub async fn impair(
         at(begun, planned.at).await;
         say(&planned.to_string());
         let from = boottime_now().0;
+        proxy.impair(Some(links));
         let ((), packets) = forwarder::impair(network, links, at(begun, planned.at + planned.lasts)).await?;
+        proxy.impair(None);
         with(diary, |d| d.packets += packets);
         note(diary, from, planned, network.hosts.len(), "");
     }

@@ -233,17 +233,18 @@ fn alone(rng: &mut Rng, length: Span, peers: usize, wait: Span) -> Vec<Planned> 
     all
 }
 
+/// Postpones a fault that would overlap one that is to occur alone.
+pub(super) fn first_free(at: Span, lasts: Span, length: Span) -> Span {
+    let next = Span((at.0 / ALONE_EVERY.0).max(1) * ALONE_EVERY.0);
+    let hit = [next, next + ALONE_EVERY].into_iter().find(|a| at < *a + ALONE_FOR && at + lasts > *a);
+    hit.filter(|a| *a + ALONE_FOR <= length).map_or(at, |a| a + ALONE_FOR)
+}
+
 /// All that goes wrong within `length` at so many peers (3 or more), in order. `wait` is how long the others wait
 /// until they take a cluster's jobs: half of the faults are shorter, half longer.
 pub fn plan(seed: u64, length: Span, peers: usize, wait: Span) -> Vec<Planned> {
     let mut rng = Rng::new(seed);
     let mut all = alone(&mut rng.fork(), length, peers, wait);
-    // What would not be over before the next of these begins after it.
-    let free = |at: Span, lasts: Span| {
-        let next = Span((at.0 / ALONE_EVERY.0).max(1) * ALONE_EVERY.0);
-        let hit = [next, next + ALONE_EVERY].into_iter().find(|a| at < *a + ALONE_FOR && at + lasts > *a);
-        hit.filter(|a| *a + ALONE_FOR <= length).map_or(at, |a| a + ALONE_FOR)
-    };
     for lane in LANES {
         let mut rng = rng.fork();
         let mut bag = Vec::new();
@@ -256,7 +257,7 @@ pub fn plan(seed: u64, length: Span, peers: usize, wait: Span) -> Vec<Planned> {
             }
             let Some(fault) = bag.pop() else { break };
             let lasts = lasting(&mut rng, &fault, peers, wait);
-            at = free(at, lasts);
+            at = first_free(at, lasts, length);
             if at + lasts > length {
                 break;
             }
@@ -317,7 +318,7 @@ fn kinds(rng: &mut Rng, peers: usize, lane: Lane) -> Vec<Fault> {
     bag
 }
 
-fn draw(rng: &mut Rng, from: Span, to: Span) -> Span {
+pub(super) fn draw(rng: &mut Rng, from: Span, to: Span) -> Span {
     // In whole tenths of a second, as they are printed.
     let tenths = |s: Span| s.as_millis() / 100;
     Span::millis((tenths(from) + rng.below(tenths(to - from) + 1)) * 100)
