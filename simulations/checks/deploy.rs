@@ -3,12 +3,13 @@
 //! the CLI takes. The image itself is built and run where a static binary is given: `system/peer_image.rs`.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::Parser;
 use serde_json::Value;
 use starling::model::config::Config;
 use starling::surface::cli::{Cli, Command};
+use starling_cli::exit;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -191,15 +192,21 @@ fn the_units_start_what_the_binary_takes() {
         let value =
             |key: &str| text.lines().find_map(|l| l.strip_prefix(key)?.strip_prefix('=')).unwrap_or_default();
         let line: Vec<&str> = value("ExecStart").split_whitespace().collect();
-        let cli = Cli::try_parse_from(&line).unwrap_or_else(|e| panic!("{name}: {line:?}: {e}"));
-        assert!(matches!(cli.command, Command::Up(_)), "{name}");
-        let state = cli.global.state.expect("it says where its state is");
-        assert_eq!(state, Path::new("/var/lib").join(value("StateDirectory")), "{name}");
+        let parsed = starling_cli::command_line().try_get_matches_from(&line);
+        let parsed = parsed.unwrap_or_else(|e| panic!("{name}: {line:?}: {e}"));
+        let state: &PathBuf = parsed.get_one("state").expect("it says where its state is");
+        assert_eq!(*state, Path::new("/var/lib").join(value("StateDirectory")), "{name}");
         assert!(!matches!(value("User"), "" | "root"), "{name} runs as nobody in particular");
+        if parsed.subcommand_name() == Some("agent") {
+            assert_eq!([value("KillMode"), value("Restart")], ["process", "on-failure"]);
+            assert_eq!(value("RestartPreventExitStatus"), format!("{} {}", exit::USAGE, exit::REFUSED));
+            continue;
+        }
+        assert_eq!(parsed.subcommand_name(), Some("up"), "{name}");
         // A peer that stops waits for shutdown.deadline, 30 s, before it is killed.
         assert!(value("TimeoutStopSec").parse::<u32>().is_ok_and(|s| s > 30), "{name}");
     }
-    assert_eq!(units, 2, "one for each backend that runs on a machine");
+    assert_eq!(units, 3, "a peer, a peer for Slurm, and an agent");
 }
 
 /// What deploy/kubernetes/peer.yaml says of the image is what deploy/Containerfile makes.

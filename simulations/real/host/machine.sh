@@ -42,6 +42,12 @@ set_up_podman() {
     start_peer
 }
 
+set_up_agent() {
+    install_with_registry
+    printf '[machines]\nlisten = "127.0.0.1"\n' >>"$config"
+    start_peer
+}
+
 set_up_docker() {
     install_with_registry
     systemctl start docker
@@ -64,6 +70,6 @@ purge() {
     fails systemctl is-active starling
     empty_the_service
     test -d "$STARLING_STATE" -a ! -e "$config"
-    rm -rf "$STARLING_STATE" /run/systemd/system/starling.service.d
+    rm -rf "$STARLING_STATE" /var/lib/starling-agent /run/systemd/system/starling.service.d
     userdel --force starling
 }

@@ -105,6 +105,30 @@ limits_outlast_a_restart_of_the_peer() {
     is_killed_for_memory
 }
 
+# agent_is STATE CODE: an agent that systemd is about to restart is "activating".
+agent_is() { same "$(systemctl is-active starling-agent) $(systemctl show -P ExecMainStatus starling-agent)" "$*"; }
+has_a_machine() { starling node list | grep -w ready; }
+
+an_agent_restarts_without_its_job_and_stays_down_once_it_has_left() {
+    systemctl start starling-agent
+    eventually agent_is failed 2
+    starling node token | sed 's/.* /STARLING_AGENT_JOIN=/' | install -D -m 600 /dev/stdin /etc/starling/agent.env
+    systemctl enable --now starling-agent
+    eventually has_a_machine
+    launch <<<"test -z \"\$STARLING_AGENT_JOIN\"; $await; $hog || sleep 999"
+    eventually has_logged ready
+    rm /etc/starling/agent.env
+    systemctl restart starling-agent
+    touch "$(jq -r .workdir /var/lib/starling-agent/attempts/*/spec.json)/go"
+    is_killed_for_memory
+    job=contained launch "image: $image" <<<'test ! -e /etc/debian_version'
+    job=contained ends succeeded 1
+    sudo -u starling starling agent --leave --state /var/lib/starling-agent
+    eventually agent_is inactive 0
+    systemctl start starling-agent
+    eventually agent_is failed 5
+}
+
 without_enforcement_the_job_gets_a_notice() {
     sed -i /^enforce_requests/d "$config"
     restart_peer
