@@ -72,9 +72,10 @@ impl Peer {
     fn spawn(&mut self, join: Option<&str>) {
         let region = if self.name == "loc" { "eu-central" } else { self.name };
         let (settings, timing) = self.settings.split_once("[timing]\n").unwrap_or((&self.settings, ""));
+        let renew = if timing.contains("renew_every") { "" } else { "renew_every = \"500ms\"\n" };
         let text = format!(
             "name = \"{}\"\nregion = \"{region}\"\nlisten = \"{}\"\n{settings}\n[api]\nlisten = \"off\"\n\
-             [timing]\nrenew_every = \"500ms\"\nmargin = \"1s\"\nprobe_every = \"never\"\n{timing}",
+             [timing]\n{renew}margin = \"1s\"\nprobe_every = \"never\"\n{timing}",
             self.name, self.listen
         );
         let config = self.state.with_extension("toml");

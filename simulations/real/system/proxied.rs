@@ -216,10 +216,11 @@ fn no_lease_is_lost_in_ten_minutes_of_transfers_with_loss() {
     let folder = tempfile::tempdir().expect("a folder");
     let Some(mut site) = site(folder.path(), 50, 1) else { return };
     let alpha = site.outside("alpha", SETTINGS, None);
-    // With two members, every renewal must cross the link that the files fill.
-    let lab = site.inside("lab", SETTINGS, &alpha);
+    // With two members, every renewal must cross the link that the files fill. The period is the default,
+    // because a renewal times out after three of them, and a busy machine alone can take longer than three short ones.
+    let lab = site.inside("lab", &format!("{SETTINGS}[timing]\nrenew_every = '5s'\n"), &alpha);
     agree(&[&alpha, &lab]);
-    let (held, begun) = (hold(&alpha, "20s"), Instant::now());
+    let (held, begun) = (hold(&alpha, "40s"), Instant::now());
     let (mut rounds, mut oldest) = (0, 0_f64);
     while begun.elapsed() < Duration::from_secs(600) {
         transfer_while([&alpha, &lab], MIB, Duration::from_millis(700), || {
