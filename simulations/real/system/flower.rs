@@ -6,7 +6,7 @@ use std::path::Path;
 use super::harness::proxied::ProxiedSite;
 use super::harness::resuming::said;
 use super::harness::round_trip::{cli_at, text};
-use super::harness::{cli, ended, in_state, kill_attempts, of_attempts, succeeded, until};
+use super::harness::{cli, in_state, kill_attempts, of_attempts, succeeded, until};
 
 const ROUNDS: u32 = 8;
 
@@ -60,7 +60,11 @@ fn training_over_three_regions_and_a_proxy_outlives_a_cluster() {
     kill_attempts(&us.state);
     said(state, &coordinator, "had 2 sites");
     cli(state, &["move", &coordinator, "asia"]).ok();
-    cli(state, &["wait", &coordinator, "--timeout", "10m"]).ok();
+    let logs = || {
+        [(&eu, &coordinator), (&eu, &workers[0]), (&asia, &workers[1])]
+            .map(|(peer, id)| cli(&peer.state, &["logs", id]))
+    };
+    assert_eq!(cli(state, &["wait", &coordinator, "--timeout", "10m"]).code, 0, "{:#?}", logs());
     said(state, &coordinator, &format!("round {ROUNDS} had 2 sites"));
     assert_eq!(of_attempts(&succeeded(state, &coordinator), "cluster"), ["eu", "asia"]);
 
@@ -70,7 +74,6 @@ fn training_over_three_regions_and_a_proxy_outlives_a_cluster() {
     assert!((weights[0] - 1.0).abs() < 0.1 && (weights[1] - 2.0).abs() < 0.1, "{weights:?}");
     assert!((0.9..3.0).contains(&weights[2]), "what the lost site has taught is kept: {weights:?}");
     for worker in &workers[..2] {
-        cli(state, &["cancel", worker]).ok();
-        ended(state, worker);
+        succeeded(state, worker);
     }
 }
