@@ -102,11 +102,12 @@ fn check_one_peer(client: &Client, action: &Action) -> Result<(), Failure> {
     let Action::Released(command) = action else { return Ok(()) };
     let hint = match command {
         Command::Drain(args) | Command::Undrain(args) if args.cluster.is_none() => "name the cluster",
-        Command::Node(NodeCommand::Cordon { target, .. } | NodeCommand::Uncordon(target))
-            if target.cluster().is_none() =>
-        {
-            "name the node as CLUSTER/NODE"
-        }
+        Command::Node(NodeCommand::Token { cluster: None, .. }) => "name the cluster with --cluster",
+        Command::Node(
+            NodeCommand::Cordon { target, .. }
+            | NodeCommand::Uncordon(target)
+            | NodeCommand::Rm { target, .. },
+        ) if target.cluster().is_none() => "name the node as CLUSTER/NODE",
         Command::Data(DataCommand::Put(args)) if args.in_place => {
             "name the peer that has the folder with --peer"
         }

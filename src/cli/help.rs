@@ -117,6 +117,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling up --virtual-gpus H100:8",
             "starling up --name paris --listen 0.0.0.0:7420 --join TOKEN@berlin.example.org:7420",
         ]),
+        ("agent", &["starling agent --join TOKEN@head.example.org:7422", "starling agent --leave"]),
         ("user", &[
             "starling user add ada --role member --tenant vision",
             "starling user invite ada --tenant vision",
@@ -151,6 +152,8 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling node list",
             "starling node cordon oslo/gpu-17 --reason fans",
             "starling node uncordon oslo/gpu-17",
+            "starling node token",
+            "starling node rm oslo/gpu-17",
         ]),
         ("drain", &["starling drain oslo"]),
         ("undrain", &["starling undrain oslo"]),

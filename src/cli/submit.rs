@@ -278,7 +278,13 @@ pub async fn attend(asking: &Asking, job: JobId, follow: bool) -> CommandResult 
             tail: None,
             epoch: None,
         };
-        wait::telling_start_errors(asking, &id, logs::logs(asking, args)).await.map_err(|e| e.after(&id))?;
+        match wait::telling_start_errors(asking, &id, logs::logs(asking, args)).await {
+            // An array or a job with groups has no log of its own, but can still be waited for.
+            Err(failure) if failure.code() == crate::exit::NOT_FOUND => {
+                say!("starling: {}", super::plain(&failure.to_string()))
+            }
+            followed => drop(followed.map_err(|e| e.after(&id))?),
+        }
     }
     let ended = wait::wait(asking, WaitArgs { ids: vec![id.clone()], timeout: None }).await;
     ended.map_err(|e| e.after(&id))

@@ -33,7 +33,13 @@ pub mod cli {
 
     /// Carries out the given command line and returns its exit code.
     pub fn run(line: impl IntoIterator<Item = std::ffi::OsString>, wiring: Wiring) -> std::process::ExitCode {
-        starling_cli::run(line, wiring, starling_lab::work::main, starling_lab::fleet::chaos::storage::main)
+        starling_cli::run(
+            line,
+            wiring,
+            starling_lab::work::main,
+            starling_lab::fleet::chaos::storage::main,
+            starling_node::agent::main,
+        )
     }
 
     /// Defines the exit codes and maps each failure to one of them.

@@ -33,7 +33,13 @@ pub fn main(args: AgentArgs) -> ExitCode {
         let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     }
     let (code, text) = match run(&options) {
-        Ok(true) => (exit::OK, "this machine has left its cluster".into()),
+        Ok(true) => (
+            exit::OK,
+            format!(
+                "this machine has left its cluster. What its jobs have left behind, such as logs, is in {}",
+                options.state.display()
+            ),
+        ),
         Ok(false) if options.leave => {
             (exit::UNKNOWN, "this machine has not left yet. Run the command again to wait for that".into())
         }

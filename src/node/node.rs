@@ -16,7 +16,7 @@ use starling_ingress::{Ingress, Route};
 use starling_model::alert::{Alert, AlertsReport};
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
-use starling_model::node_health::{NodeChange, NodeRefusal, NodeReport};
+use starling_model::node_health::{MachineRequest, NodeChange, NodeRefusal, NodeReport};
 use starling_model::record::Birth;
 use starling_model::report::View;
 use starling_model::retention::Retention;
@@ -330,6 +330,10 @@ impl PeerHandle for Node {
 
     async fn change_node(&self, node: &str, change: NodeChange) -> Result<NodeReport, NodeRefusal> {
         self.parts.monitor.change(&self.parts.core, node, change).await
+    }
+
+    async fn change_machines(&self, request: MachineRequest) -> Result<String, NodeRefusal> {
+        self.parts.backend.change_machines(request).await
     }
 
     fn health_alerts(&self) -> Vec<Alert> {

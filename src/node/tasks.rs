@@ -106,12 +106,13 @@ impl BackendEvents {
             if let BackendEvent::Cluster(state) = &event
                 && !state.nodes.is_empty()
                 && let repeated = NodeTotals::repeated(&state.nodes, &state.repeats)
-                && (&state.nodes, &state.gpu_sharing, repeated)
+                && let nodes = super::backends::reported_nodes(self.backend.kind(), &state.nodes)
+                && (&nodes, &state.gpu_sharing, repeated)
                     != (&self.capacity.nodes, &self.capacity.terms.gpu_sharing, self.capacity.terms.repeated)
             {
                 self.capacity.terms.repeated = repeated;
                 self.capacity.terms.gpu_sharing.clone_from(&state.gpu_sharing);
-                self.capacity.nodes.clone_from(&state.nodes);
+                self.capacity.nodes = nodes;
                 self.report_capacity();
             }
             if !self.core.input(Input::Backend(event)).await {

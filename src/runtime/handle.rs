@@ -13,7 +13,7 @@ use starling_base::{PeerName, Span, StoreId, WallTime};
 use starling_model::alert::{Alert, AlertsReport};
 use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
-use starling_model::node_health::{NodeChange, NodeRefusal, NodeReport};
+use starling_model::node_health::{MachineRequest, NodeChange, NodeRefusal, NodeReport};
 use starling_model::record::Birth;
 use starling_model::report::View;
 use starling_model::retention::Retention;
@@ -224,6 +224,11 @@ pub trait PeerHandle: Send + Sync + 'static {
     /// Saves and applies an operator's decision about a node of this cluster.
     async fn change_node(&self, _node: &str, _change: NodeChange) -> Result<NodeReport, NodeRefusal> {
         Err(NodeRefusal::Unknown)
+    }
+    /// Admits or removes the machines of a cluster of plain servers.
+    #[doc(hidden)]
+    async fn change_machines(&self, _request: MachineRequest) -> Result<String, NodeRefusal> {
+        Err(MachineRequest::unsupported())
     }
     /// The alerts about this cluster's nodes, and about its jobs that hold GPUs idle.
     fn health_alerts(&self) -> Vec<Alert> {

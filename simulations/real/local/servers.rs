@@ -244,6 +244,7 @@ fn a_machine_that_leaves_hands_its_checkpoint_over_and_a_revoked_one_stops_its_j
     said(&state, &id, "saved 1");
     lab.add();
     assert!(cli(&lab.agents[0].state, &["agent", "--leave"]).ok().err.contains("has left"));
+    assert!(!lab.agents[0].state.join("trees").exists());
     fs::remove_dir_all(lab.agents[0].state.join("checkpoints")).expect("removed");
     said(&state, &id, "saved 2");
     node_is(&state, "m0", "gone");

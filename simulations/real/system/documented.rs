@@ -370,6 +370,17 @@ fn every_answer_is_as_the_document_says() {
     ] {
         a.get(&mesh, path);
     }
+    let lab = starling_harness::agents::Servers::start(1, "");
+    for (path, body) in
+        [("/v1/nodes/tokens", json!({"uses": 2})), ("/v1/nodes/remove", json!({"node": "m0"}))]
+    {
+        assert_eq!(a.ask(&mesh, "alpha", Method::POST, path, body.clone()), Err("refused".into()));
+        let answer =
+            ask(&lab.peer.state, Method::POST, path, Some(body.to_string().as_bytes()), &[]).expect("done");
+        conforms::answer(&a.document, "POST", path, 200, &answer).expect("as documented");
+        let operation = conforms::operation(&a.document, "POST", path).expect("documented");
+        a.done.extend(operation["operationId"].as_str().map(str::to_owned));
+    }
     // Nothing was left out: a job is held, so that it can be released, only after eight lost clusters.
     let mut left = BTreeSet::new();
     for (path, methods) in a.document["paths"].as_object().expect("paths") {

@@ -141,7 +141,12 @@ impl Link {
             socket.set_nodelay(true)?;
             TlsConnector::from(std::sync::Arc::new(config)).connect(channel::server_name()?, socket).await
         };
-        timeout(CONNECT_TIME, handshake).await?
+        timeout(CONNECT_TIME, handshake).await?.map_err(|error: io::Error| match error.kind() {
+            io::ErrorKind::InvalidData => io::Error::other(format!(
+                "something else answers there ({error}). Use the address that `starling node token` prints"
+            )),
+            _ => error,
+        })
     }
 
     /// The inner error is final.

@@ -194,6 +194,12 @@ async fn serve(options: &Options) -> Result<(), AgentError> {
         ranks.reconcile().await;
         if let Some(end) = end.take_if(|_| ranks.is_empty()) {
             ranks.machine.files.sweep().await;
+            // The machine may go back to its owner. Folders that have the only copy of something stay.
+            for copies in ["trees", "data"].map(|name| options.state.join(name)) {
+                if let Err(error) = crate::job_files::datasets::remove_read_only(&copies) {
+                    say!("starling: warning: cannot remove {}: {error}", copies.display());
+                }
+            }
             return end;
         }
     }

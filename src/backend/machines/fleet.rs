@@ -165,7 +165,9 @@ pub fn kinds(nodes: &[NodeCapacity]) -> Vec<NodeCapacity> {
     let shape = |n: &NodeCapacity| (n.gpus, n.gpu_memory, n.cpus, n.memory, n.declared);
     for node in nodes.iter().filter(|node| node.cpus.0 > 0) {
         match kinds.iter_mut().find(|kind| shape(kind) == shape(node) && kind.gpu_model == node.gpu_model) {
-            Some(kind) => kind.count += node.count,
+            Some(kind) => {
+                (kind.name, kind.count) = (format!("like-{:.58}", node.name), kind.count + node.count)
+            }
             None => kinds.push(node.clone()),
         }
     }

@@ -349,8 +349,25 @@ impl Keeper {
         self.drain(state);
     }
 
+    /// Whether an attempt's only machine is silent, and nothing else could run the job. Giving it up would gain nothing,
+    /// and would throw away the result or the last checkpoint that the machine brings back.
+    fn awaits_machine(&self, state: &State, key: AttemptKey) -> bool {
+        let Some(attempt) = state.attempts.get(&key).filter(|attempt| attempt.hold.stop.is_none()) else {
+            return false;
+        };
+        let has_reported =
+            |id: &String| state.nodes.links.get(id).is_some_and(|link| link.report.hardware.is_some());
+        let (places, now) = (&attempt.kept.places, clock::now());
+        (attempt.unreachable(now).is_some() || !attempt.lost(self.config.leeway, false, now).is_empty())
+            && places.iter().all(|place| place.machine == places[0].machine && !has_reported(&place.machine))
+            // The core grants this when no other cluster could run the job.
+            && crate::extension::read(&self.dir(key)).is_ok_and(|grace| grace == Some(Span::FOREVER))
+            && !super::prefetch::candidates(state, Some(&attempt.kept.work.spec.resources)).iter().any(has_reported)
+    }
+
     pub fn look_at(&self, state: &mut State, key: AttemptKey, is_confirmed: bool) {
         state.allow_for_pause();
+        let waits = self.awaits_machine(state, key);
         let (State { nodes, attempts, .. }, now) = (&mut *state, clock::now());
         let Some(attempt) = attempts.get_mut(&key).filter(|attempt| !attempt.is_closed) else { return };
         if attempt.begun.is_none() {
@@ -361,7 +378,9 @@ impl Keeper {
             return;
         }
         let is_cancelled = attempt.hold.stop.is_some_and(|(stop, _)| stop.reason == StopReason::Cancel);
-        for rank in attempt.lost(self.config.leeway, is_confirmed || is_cancelled, now) {
+        for rank in
+            attempt.lost(self.config.leeway, is_confirmed || is_cancelled, now).into_iter().filter(|_| !waits)
+        {
             let (why, silence) = (attempt.why_lost(rank), now.since(attempt.answered[rank as usize]));
             if attempt.kept.work.spec.on_lost_contact.grace.is_none() {
                 self.note(key, attempt, Some(&format!("it may still be running: {why}")));
@@ -373,7 +392,11 @@ impl Keeper {
             let ended = Ended { outcome: Outcome::Stopped(why), started_at, at, output_lost: 0 };
             self.rank_ended(nodes, key, attempt, RankEnd { rank, ended, is_lost: true });
         }
-        let unreachable = attempt.unreachable(now);
+        let mut unreachable = attempt.unreachable(now);
+        unreachable
+            .iter_mut()
+            .filter(|_| waits)
+            .for_each(|state| state.why += ", and the job waits for it or for another machine");
         let is_news = attempt
             .unreachable_at
             .map_or(unreachable.is_some(), |at| unreachable.is_none() || now >= at + REPEAT_EVERY);
@@ -429,7 +452,10 @@ impl Keeper {
                 {
                     self.out.say(BackendEvent::Evict {
                         key: *key,
-                        why: format!("drain of node {}, which is leaving", machine.name),
+                        why: match machine.is_revoked {
+                            true => format!("its node {} was removed by force", machine.name),
+                            false => format!("drain of node {}, which is leaving", machine.name),
+                        },
                     });
                 }
                 is_needed |= !attempt.is_closed

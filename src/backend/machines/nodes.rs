@@ -201,7 +201,10 @@ impl Nodes {
         let status = |(id, machine): (&MachineId, &Machine)| NodeStatus {
             name: machine.name.clone(),
             gpus: machine.hardware.as_ref().map_or(0, |hardware| hardware.capacity.gpus),
-            unavailable: self.unavailable(id, machine),
+            unavailable: self.unavailable(id, machine).or_else(|| {
+                (!self.links.contains_key(id))
+                    .then(|| "its agent has not connected since the peer started".into())
+            }),
             is_down: self.is_down(id) && !machine.is_leaving,
             is_cordoned: self.restrictions.cordoned.contains_key(&machine.name),
             position: Some(machine.position),
@@ -294,7 +297,10 @@ impl Nodes {
             if others_run_images && has_runtime(machine) == Some(false) {
                 let text =
                     format!("this cluster runs no images, because neither podman nor Docker works on {name}");
-                checks.push(warning(text, "Install one of them there, or remove that machine."));
+                checks.push(warning(
+                    text,
+                    "Make one of them work for the agent's user, or remove that machine.",
+                ));
             }
             let own = self.links.get(id).into_iter().flat_map(|link| link.report.warnings.clone());
             let all = self.unavailable(id, machine).into_iter().chain(own);

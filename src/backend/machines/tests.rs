@@ -121,3 +121,21 @@ fn a_rank_is_lost_only_after_its_lease_and_then_the_crash_of_its_gang_is_no_fail
         assert_eq!(attempt.result().map(|ended| ended.outcome), Some(expected));
     }
 }
+
+#[tokio::test]
+async fn a_silent_machine_is_not_given_up_while_nothing_else_could_run_its_job() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (backend, _ear) = peer(folder.path()).await;
+    backend.extend_grace(key(1), Span::FOREVER).await;
+    let keeper = &backend.keeper;
+    for attempt in open(&keeper.state).attempts.values_mut() {
+        attempt.kept.places.truncate(1);
+        attempt.kept.work.spec.on_lost_contact.grace = Some(Span::ZERO);
+        (attempt.begun, attempt.answered) = (Some(Default::default()), vec![Instant(0)]);
+    }
+    keeper.look();
+    assert!(keeper.is_live(key(1)));
+    fs::remove_file(keeper.dir(key(1)).file(crate::extension::FILE)).expect("removed");
+    keeper.look();
+    assert!(!keeper.is_live(key(1)));
+}

@@ -51,7 +51,9 @@ pub fn without_defaults(text: &str) -> String {
     fn strip(table: &mut toml::Table, defaults: &toml::Table) {
         table.retain(|key, value| {
             let differs = defaults.get(key) != Some(value);
-            if let (toml::Value::Table(inner), Some(toml::Value::Table(defaults))) = (value, defaults.get(key)) {
+            if let (toml::Value::Table(inner), Some(toml::Value::Table(defaults))) =
+                (value, defaults.get(key))
+            {
                 strip(inner, defaults);
             }
             differs

@@ -126,7 +126,9 @@ fn identity(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
 
 fn backend(field: Field, m: &mut Mistakes) -> Option<BackendKind> {
     let kinds = [BackendKind::Local, BackendKind::Slurm, BackendKind::Kubernetes];
-    field.word(m, &kinds.map(|kind| (kind.as_str(), kind)))
+    let [local, slurm, kubernetes] = kinds.map(|kind| (kind.as_str(), kind));
+    // `ExtraConfig` tells the last one from the first.
+    field.word(m, &[local, slurm, kubernetes, (super::MachinesConfig::BACKEND, BackendKind::Local)])
 }
 
 fn economy(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {

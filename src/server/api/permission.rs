@@ -200,10 +200,18 @@ async fn explain_absence(response: Response, cluster: &PeerName) -> Response {
     ApiError::Passed(parts.status, error).into_response()
 }
 
-/// The cluster that a drain, a cordon or the end of one names. Every other call is about the peer that answers it.
+/// The cluster that a drain or a change of nodes names. Every other call is about the peer that answers it.
 fn governed_cluster(request: &Request) -> Option<PeerName> {
     let query = request.uri().query().filter(|_| {
-        matches!(request.uri().path(), "/v1/drain" | "/v1/undrain" | "/v1/cordon" | "/v1/uncordon")
+        matches!(
+            request.uri().path(),
+            "/v1/drain"
+                | "/v1/undrain"
+                | "/v1/cordon"
+                | "/v1/uncordon"
+                | "/v1/nodes/tokens"
+                | "/v1/nodes/remove"
+        )
     });
     PeerName::new(query?.strip_prefix("cluster=")?).ok()
 }

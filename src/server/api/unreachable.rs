@@ -42,6 +42,8 @@ pub(super) async fn explain(api: &Api, record: &JobRecord) -> Option<String> {
         record.id().short()
     );
     Some(match record.spec.on_lost_contact.grace {
+        // A cluster of plain servers gives no machine up while it has no other for the job.
+        Some(_) if why.ends_with("for another machine") => format!("{why}; {confirm}"),
         Some(grace) => format!("{why}; the attempt ends when its grace period of {grace} is over"),
         None if partly => format!("{why}; {STOP_THE_OTHERS}, and then, {confirm}"),
         None => format!("{why}; {confirm}"),

@@ -65,8 +65,10 @@ async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
         document.summary += &format!("; {advice}");
     }
     if document.state == Some(record.state) {
+        let silent_node = super::unreachable::explain(api, record).await;
         document.summary.extend(
             silent_cluster(record, &api.handle.view())
+                .or(silent_node)
                 .into_iter()
                 .chain(result_problems(api, record))
                 .map(|text| format!("; {text}")),
