@@ -50,7 +50,7 @@ def set_server_key(value: str) -> None:
 
 
 @contextmanager
-def service(name: str, server: str, tenant: str = "default", **settings: Any) -> Iterator[tuple[str, str]]:
+def service(name: str, server: str, tenant: str = "default", clusters: int = 2, **settings: Any) -> Iterator[tuple[str, str]]:
     """Gives the address and a key of a service that serves."""
     file = {
         "name": name,
@@ -59,7 +59,7 @@ def service(name: str, server: str, tenant: str = "default", **settings: Any) ->
         "run": [sys.executable, "-c", REPLICA, server],
         "env": OFFLINE,
         "secrets": ["SERVER_KEY"] if "api_key_secret" in settings else [],
-        "placement": {"clusters": SERVING},
+        "placement": {"clusters": SERVING[:clusters]},
         "service": {"ready": "/", **settings},
     }
     Path("service.json").write_text(json.dumps(file))
@@ -229,7 +229,8 @@ def check_origins() -> None:
 
 def check_hung() -> None:
     """Sends five requests a second for five minutes, each of which is given up after 10 s."""
-    with service("hung", "fastapi", replicas=4) as (url, key), ThreadPoolExecutor(64) as pool:
+    # In one cluster, because light traffic would never reach a hung replica in the further one.
+    with service("hung", "fastapi", clusters=1, replicas=4) as (url, key), ThreadPoolExecutor(64) as pool:
         get(f"{url}/hang", key)
         calls = []
         for _ in range(1500):

@@ -43,7 +43,7 @@ pub enum SecretCommand {
         /// Its tenant (default: your only tenant, or `default`)
         #[arg(long)]
         tenant: Option<String>,
-        /// Remove it even if services or unfinished jobs use it, as is the default outside a terminal
+        /// Remove it even if services or unfinished jobs use it
         #[arg(long)]
         force: bool,
     },
@@ -74,11 +74,11 @@ pub async fn secret(asking: &Asking, command: SecretCommand) -> CommandResult {
     }
 }
 
-/// A person is stopped before the value is gone. A script only gets the warning, because scripts rely on the removal.
+/// A person is stopped before the value is gone. A script is stopped only by a service, and is warned of jobs.
 async fn remove(asking: &Asking, name: &str, tenant: Option<&str>, force: bool) -> CommandResult {
     let path = path_of(name, tenant)?;
     let is_watched = std::io::stdin().is_terminal() && std::io::stdout().is_terminal() && !asking.json;
-    let check = match (is_watched && !force, tenant) {
+    let check = match (!force, tenant) {
         (false, _) => "",
         (true, None) => "?if_unused=true",
         (true, Some(_)) => "&if_unused=true",
@@ -87,6 +87,9 @@ async fn remove(asking: &Asking, name: &str, tenant: Option<&str>, force: bool) 
     {
         // A peer of an older version cannot check.
         Err(ClientFailure::Api(400, _)) if !check.is_empty() => {
+            asking.client.send(Method::DELETE, &path, None).await
+        }
+        Err(ClientFailure::Api(409, why)) if !is_watched && !why.message.starts_with("service ") => {
             asking.client.send(Method::DELETE, &path, None).await
         }
         answer => answer,

@@ -47,9 +47,15 @@ pub async fn answer(shared: &Arc<Shared>, caller: &Caller, request: Request<Inco
     if admitted.access.key.is_none() && !admitted.call.by_host {
         response.headers_mut().append(CONTENT_SECURITY_POLICY, HeaderValue::from_static(browser::SANDBOX));
     }
-    if let Some(socket) = admitted.socket.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
-        headers::upgrade(response.headers_mut());
-        *lock(&caller.upgraded) = Some((std::mem::replace(response.body_mut(), Reply::Text(None)), socket));
+    match admitted.socket {
+        Some(socket) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+            headers::upgrade(response.headers_mut());
+            *lock(&caller.upgraded) =
+                Some((std::mem::replace(response.body_mut(), Reply::Text(None)), socket));
+        }
+        // A request that broke off would take the rest of the replica's refusal with it.
+        Some(socket) => drop(socket.try_send(None)),
+        None => {}
     }
     response
 }

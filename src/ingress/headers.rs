@@ -90,6 +90,9 @@ pub fn strip(headers: &mut HeaderMap) {
                 | "upgrade"
         ) || name.as_str().starts_with("starling-")
     };
+    if !headers.keys().any(|name| is_private(&name)) {
+        return;
+    }
     let listed = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let listed = listed.flat_map(|list| list.split(',')).filter_map(|name| name.trim().parse().ok());
     let names: Vec<HeaderName> = headers.keys().filter(is_private).cloned().chain(listed).collect();

@@ -62,7 +62,9 @@ impl Connection {
         let mut response = pin!(self.sender.try_send_request(request.map(Box::new)));
         let sent = poll_fn(|cx| {
             self.drive(cx);
-            response.as_mut().poll(cx)
+            // Only driving completes it. With the task's own waker, each response would poll the whole task once more.
+            let waker = if self.io.is_some() { Waker::noop() } else { cx.waker() };
+            response.as_mut().poll(&mut Context::from_waker(waker))
         });
         sent.await.map_err(SendError::of)
     }

@@ -57,7 +57,7 @@ impl Problem {
             Self::WhichService => (
                 400,
                 "model_required",
-                "The key has several services. Give a `model`, or in gRPC the metadata `starling-service`.",
+                "The key has several services. Give a `model` in valid JSON, or in gRPC the metadata `starling-service`.",
             ),
             Self::RateLimit(_) => {
                 (429, "rate_limit_exceeded", "The key has reached its limit of requests per minute.")

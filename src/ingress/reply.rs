@@ -2,7 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,8 @@ use crate::pool::Connection;
 use crate::replica::Slot;
 use crate::request::{Call, Protocol};
 use crate::visit::Visit;
+
+type SourceFrame = Result<Frame<Bytes>, <Source as Body>::Error>;
 
 pub enum Reply {
     Text(Option<Bytes>),
@@ -144,16 +146,25 @@ impl Relay {
         timer.as_mut().poll(cx)
     }
 
+    /// A plain connection is driven only if it has nothing ready, and then wakes the task itself.
+    fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Option<SourceFrame>> {
+        let mut body = Pin::new(&mut self.body);
+        let Some((Some(connection), _)) = &mut self.replica else { return body.poll_frame(cx) };
+        let unwoken = &mut Context::from_waker(Waker::noop());
+        if let Poll::Ready(frame) = body.as_mut().poll_frame(unwoken) {
+            return Poll::Ready(frame);
+        }
+        connection.drive(cx);
+        body.poll_frame(unwoken)
+    }
+
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         if self.broken {
             // The server then closes the connection without the end of the body, which is all that HTTP can do by now.
             return Poll::Ready(Some(Err(io::Error::other("the replica's response broke off"))));
         }
         loop {
-            if let Some((Some(connection), _)) = &mut self.replica {
-                connection.drive(cx);
-            }
-            match Pin::new(&mut self.body).poll_frame(cx) {
+            match self.poll_body(cx) {
                 Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
                     self.moved();
                     return Poll::Ready(Some(Ok(frame)));

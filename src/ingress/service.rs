@@ -7,7 +7,7 @@ use hyper::header::HeaderValue;
 use starling_base::share::Party;
 use starling_base::{Instant, PeerName};
 use starling_serving::router::Offer;
-use starling_serving::{Load, Meter, Miss, Probe, ReplicaReport, ReplicaState, Router};
+use starling_serving::{Doubt, Load, Meter, Miss, Probe, ReplicaReport, ReplicaState, Router};
 use starling_serving::{Service, ServiceReport, Settings, Slots};
 use tokio::sync::Notify;
 
@@ -135,13 +135,16 @@ impl Served {
         let state = self.state();
         let describe = |member: &Member| {
             let replica = &member.local.replica;
+            let is_blocked = member.state == ReplicaState::Unready
+                && member.miss == Some(Miss::NoAnswer)
+                && member.probe.conduct.open() > 0;
             ReplicaReport {
                 number: replica.number,
                 revision: replica.revision,
                 job: replica.attempt.job,
                 state: member.state,
-                doubt: member.probe.conduct.doubt(),
-                miss: member.miss.filter(|_| member.state != ReplicaState::Ready),
+                doubt: if is_blocked { Some(Doubt::Blocked) } else { member.probe.conduct.doubt() },
+                miss: member.miss.filter(|_| member.state != ReplicaState::Ready && !is_blocked),
             }
         };
         let replicas = state.replicas.values().map(describe).collect();

@@ -10,7 +10,7 @@ use starling_client::documents::{
 use starling_control::objects;
 use starling_control::services::{self, controller_of};
 use starling_model::object::{Kind, Object};
-use starling_serving::{Revision, Service, ServiceReport};
+use starling_serving::{ReplicaState, Revision, Service, ServiceReport};
 
 use crate::api::{Api, ApiResult, resolve};
 
@@ -43,7 +43,7 @@ pub(crate) async fn describe(api: &Api, object: &Object<Service>) -> ServiceDocu
     ServiceDocument {
         name: name.clone(),
         tenant: object.tenant.clone(),
-        state: state(service, ready),
+        state: state(service, reports.values()),
         revision: service.current().number,
         halted: service.halted.clone(),
         min: scaling.min,
@@ -68,16 +68,27 @@ pub(crate) async fn details(api: &Api, object: &Object<Service>) -> ServiceDetai
     details
 }
 
-fn state(service: &Service, ready: u32) -> ServiceState {
+fn state<'r>(service: &Service, reports: impl Iterator<Item = &'r ServiceReport>) -> ServiceState {
+    // Gossip may still list a replica that has been told to stop, or has ended.
+    let stays = |number| service.replica(number).is_some_and(|replica| !replica.stopping);
+    let ready = reports
+        .flat_map(|report| &report.replicas)
+        .filter(|r| r.state == ReplicaState::Ready && stays(r.number))
+        .count();
     let target = service.target();
     let outdated = service.replicas.iter().any(|r| r.revision != target.number && !r.stopping);
+    // With a fixed port, an old replica may stop before it has a successor.
+    let leaving = service.replicas.iter().any(|r| r.revision != target.number);
+    let staying = service.replicas.iter().filter(|r| !r.stopping).count();
+    let makes_way =
+        leaving && target.settings.port.is_some() && staying < target.settings.replicas.min.max(1) as usize;
     if service.deleting {
         ServiceState::Deleting
     } else if service.halted.is_some() {
         ServiceState::Halted
-    } else if outdated {
+    } else if outdated || makes_way {
         ServiceState::Updating
-    } else if ready < target.settings.replicas.min {
+    } else if ready < target.settings.replicas.min as usize {
         ServiceState::Starting
     } else {
         ServiceState::Ready

@@ -15,9 +15,10 @@ const WAITED_MIN: Span = Span::millis(100);
 const ABANDONED_MAX: u32 = 2;
 const BUSY_MAX: u32 = 2;
 const FAILED_MAX: u32 = 5;
-/// This many failed requests in a row, over at least `dead_after`, are the end of a replica.
+/// This many failed requests in a row, over a long enough time, are the end of a replica.
 const FAILED_FATAL: u32 = 8;
 const PAUSE: Span = Span::secs(5);
+const LONG_PAUSE: Span = Span::secs(60);
 /// The pauses of a silent replica grow quickly, because each trial between them costs a caller its request.
 const SILENT_PAUSES: [Span; 3] = [Span::secs(10), Span::secs(60), Span::secs(300)];
 
@@ -27,8 +28,9 @@ pub struct Conduct {
     open: u32,
     /// The slowest recent time to a first byte.
     slowest: Span,
-    /// Until when it may still work on a request whose caller has left.
-    works_until: Instant,
+    /// When the last request began whose caller has left, unless it has answered a probe since.
+    left: Option<Instant>,
+    has_served: bool,
     /// When the first request began that has not been held against it, if it has answered nothing since.
     asked: Option<Instant>,
     abandoned: u32,
@@ -75,6 +77,7 @@ impl Conduct {
     /// The request that began at `began` is over.
     pub fn ended(&mut self, now: Instant, began: Instant, answer: Answer) {
         self.open = self.open.saturating_sub(1);
+        self.has_served |= answer == Answer::Good;
         // Callers that leave together count once.
         let unanswered = self.asked.take_if(|asked| *asked <= began || self.open == 0);
         match answer {
@@ -84,10 +87,11 @@ impl Conduct {
                 self.pause = (self.busy >= BUSY_MAX).then_some((Doubt::Busy, now + PAUSE));
             }
             Answer::Bad if count(&mut self.failures, now) >= FAILED_MAX => {
-                self.pause.get_or_insert((Doubt::Failing, now + PAUSE));
+                let lasts = self.has_served && self.failures.is_some_and(|(count, _)| count >= FAILED_FATAL);
+                self.pause.get_or_insert((Doubt::Failing, now + if lasts { LONG_PAUSE } else { PAUSE }));
             }
             Answer::Bad => {}
-            Answer::Missing => self.works_until = self.works_until.max(began + self.slowest.scale(2, 1)),
+            Answer::Missing => self.left = self.left.max(Some(began)),
         }
         match unanswered {
             Some(asked) if now.since(began) >= WAITED_MIN => {
@@ -104,17 +108,21 @@ impl Conduct {
     /// Acts on the time that has passed.
     pub(crate) fn review(&mut self, now: Instant, settings: &Settings) {
         let patience = self.slowest.scale(OVERDUE_TIMES, 1).max(OVERDUE_MIN);
-        if let Some(asked) = self.asked.take_if(|asked| now.since(*asked) >= patience) {
+        // A single request may just be a long one.
+        let is_not_alone = self.open + self.abandoned.min(1) > 1 || self.silences.is_some();
+        if let Some(asked) = self.asked.take_if(|asked| is_not_alone && now.since(*asked) >= patience) {
             self.pause_for_silence(now, asked);
         }
         let lasts = |run: Option<(u32, Instant)>, least: u32, span: Span| {
             run.is_some_and(|(count, since)| count >= least && now.since(since) >= span)
         };
         let silence_max = settings.first_byte_timeout.max(settings.dead_after);
+        // If it has worked before, the fault is more likely that of something that it calls.
+        let failing_max = if self.has_served { silence_max } else { settings.dead_after };
         // Without a pause, the evidence is old.
         if self.pause.is_some() && lasts(self.silences, SILENT_PAUSES.len() as u32, silence_max) {
             self.hopeless = Some(Doubt::Silent);
-        } else if self.pause.is_some() && lasts(self.failures, FAILED_FATAL, settings.dead_after) {
+        } else if self.pause.is_some() && lasts(self.failures, FAILED_FATAL, failing_max) {
             self.hopeless = Some(Doubt::Failing);
         }
         self.pause.take_if(|(_, until)| *until <= now);
@@ -125,9 +133,11 @@ impl Conduct {
         self.hopeless.is_some()
     }
 
-    /// Whether a request may be what keeps it from answering a probe.
-    pub(crate) fn may_be_working(&self, now: Instant) -> bool {
-        self.open > 0 || now < self.works_until
+    /// Whether a request may be what keeps it from passing this probe. A server that blocks does not notice a caller leave.
+    pub(crate) fn excuses(&mut self, now: Instant, probe: Answer, settings: &Settings) -> bool {
+        self.left
+            .take_if(|began| probe != Answer::Missing || now.since(*began) >= settings.first_byte_timeout);
+        self.open > 0 || self.left.is_some()
     }
 
     fn pause_for_silence(&mut self, now: Instant, since: Instant) {

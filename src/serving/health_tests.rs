@@ -125,3 +125,21 @@ fn a_replica_that_says_busy_is_paused_and_never_fails() {
     assert_eq!(rig.offer(0..4_000, Busy)[..4], [0, 1, 8, 14]);
     assert_eq!([rig.run(8_000, Busy, Busy), rig.run(8_002, Good, Good)], [Unready, Ready]);
 }
+
+#[test]
+fn one_long_request_raises_no_doubt_and_may_outlast_its_caller() {
+    let mut rig = Rig::ready(None);
+    rig.0.conduct.begun(at(0));
+    assert_eq!(rig.clone().run(8, Good, Good), Ready);
+    rig.0.conduct.ended(at(1), at(0), Missing);
+    assert_eq!([600, 640].map(|until| rig.run(until, Missing, Missing)), [Unready, Failed]);
+}
+
+#[test]
+fn a_replica_that_has_served_may_fail_requests_for_long() {
+    let mut rig = Rig::ready(None);
+    rig.offer(0..1, Good);
+    assert!(rig.offer(1..590, Bad).len() < 20 && rig.0.state(false) == Ready);
+    rig.offer(590..700, Bad);
+    assert_eq!(rig.0.state(false), Failed);
+}

@@ -124,7 +124,7 @@ impl Probe {
             // An endless stream must not keep a replica that says itself that it is broken.
             let insists = answer == Answer::Bad
                 && self.dead_since.is_some_and(|since| now.since(since) > settings.first_byte_timeout);
-            if self.conduct.may_be_working(now) && !insists {
+            if self.conduct.excuses(now, answer, settings) && !insists {
                 self.excused_at = now;
             }
         }

@@ -51,6 +51,8 @@ pub enum Doubt {
     Silent,
     /// It turns requests away.
     Busy,
+    /// It answers no probe while it has a request.
+    Blocked,
     /// Its requests fail.
     #[serde(other)]
     Failing,
@@ -61,6 +63,7 @@ impl std::fmt::Display for Doubt {
         f.write_str(match self {
             Self::Silent => "it has answered none of its latest requests",
             Self::Busy => "it says that it is busy",
+            Self::Blocked => "it is busy with a request, and answers no probe meanwhile",
             Self::Failing => "its latest requests have all failed",
         })
     }

@@ -168,13 +168,24 @@ fn weights_are_fetched_where_the_next_replica_would_start() {
 }
 
 #[test]
-fn the_weights_of_a_service_without_replicas_are_not_removed() {
+fn the_weights_and_secrets_of_a_service_without_replicas_are_not_removed() {
     let (mesh, folder) = (Mesh::start([Plan::new("alpha")]), tempfile::tempdir().expect("a folder"));
     let alpha = mesh.state("alpha");
     std::fs::write(folder.path().join("model"), "weights").expect("written");
     cli(alpha, &["data", "put", "weights", folder.path().to_str().expect("a path"), "--copies", "1"]).ok();
-    let keys = "data: [weights]\nservice: {ready: /health, replicas: {min: 0, max: 1}}";
+    let value = std::fs::File::open(folder.path().join("model")).expect("it exists");
+    let set = super::harness::command()
+        .arg("--state")
+        .arg(alpha)
+        .args(["secret", "set", "TOKEN"])
+        .stdin(value)
+        .output();
+    assert!(set.expect("it runs").status.success());
+    let keys = "data: [weights]\nsecrets: [TOKEN]\nservice: {ready: /health, replicas: {min: 0, max: 1}}";
     apply(alpha, folder.path(), SERVE, keys).ok();
+    let refused = cli(alpha, &["secret", "rm", "TOKEN"]);
+    assert!(refused.code == 5 && refused.err.contains("service chat uses the secret"), "{refused:?}");
+    cli(alpha, &["secret", "rm", "TOKEN", "--force"]).ok();
     let refused = cli(alpha, &["data", "rm", "weights"]);
     assert!(refused.code == 5 && refused.err.contains("revision 1 of service chat uses"), "{refused:?}");
     cli(alpha, &["service", "delete", "chat", "--wait"]).ok();
@@ -274,8 +285,9 @@ fn a_fixed_port_serves_and_is_handed_on_by_an_update() {
     assert!(read.contains(&format!("port: {port}")) && read.contains("chat would be created"), "{read}");
     assert_eq!(cli(alpha, &["service", "status", "chat"]).code, 3);
     cli(alpha, &["service", "apply", path, "--name", "chat", "--wait"]).ok();
-    assert_eq!(call(&format!("http://127.0.0.1:{port}"), "", 1).expect("it listens there").revision, 1);
+    std::net::TcpStream::connect(("127.0.0.1", port)).expect("it listens there");
     cli(alpha, &["service", "restart", "chat", "--wait"]).ok();
+    assert_eq!(job_state(alpha, "chat-1"), "cancelled", "the wait ends only when the successor serves");
     serves(alpha, 2, 1);
     let (url, key) = address_and_key(alpha);
     assert_eq!(call(&url, &key, 1).expect("served").revision, 2);

@@ -110,7 +110,7 @@ fn a_secret_in_use_is_replaced_by_a_restart_and_not_removed_silently() {
     );
     set("SPARE", "unused");
     assert_eq!(checked("SPARE").expect("removed")["warnings"], json!([]));
-    let removed = run(alpha, "secret rm KEY").ok();
+    let removed = run(alpha, "secret rm KEY --force").ok();
     assert!(
         removed.err.contains("warning: service chat uses") && removed.err.contains(&job[..8]),
         "{removed:?}"

@@ -152,7 +152,8 @@ fn a_cut_off_region_goes_on_serving_and_the_surplus_is_drained_afterwards() {
 #[test]
 fn a_frozen_replica_is_replaced() {
     let script = [(100, Step::Afflict(0, Some(Fault::Frozen)))];
-    let outcome = run(&setup("replicas: 2", 220, &script), &steady(30, 220, [1.0; 3]));
+    let outcome =
+        run(&setup("replicas: 2, first_byte_timeout: 31s", 220, &script), &steady(30, 220, [1.0; 3]));
     assert_eq!((ready(&outcome, 110), ready(&outcome, 200), outcome.jobs_left), (1, 2, 2));
 }
 

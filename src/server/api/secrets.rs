@@ -148,6 +148,7 @@ async fn uses(api: &Api, SecretRef { tenant, name }: &SecretRef) -> Vec<String> 
             |number: u32| wanted.contains(&number) || replicas.iter().any(|r| r.revision == number);
         if revisions.iter().any(|revision| is_active(revision.number) && revision.job.secrets.contains(name))
         {
+            // The command line looks for the first word.
             found.push(format!("service {} uses the secret {name}", service.name));
         }
     }
