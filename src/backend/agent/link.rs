@@ -225,7 +225,7 @@ impl Link {
         loop {
             let Connection { stream, welcome, address } = connection;
             let ((mut reader, mut writer), (outbox, mut outgoing)) =
-                (tokio::io::split(stream), mpsc::unbounded_channel());
+                (tokio::io::split(stream), mpsc::channel(1_024));
             tell(Event::Connected { welcome, address, outbox });
             let listen = async {
                 while let Ok(message) = receive(&mut reader, MESSAGE_BYTES_MAX).await {

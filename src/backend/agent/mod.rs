@@ -71,7 +71,7 @@ impl From<io::Error> for AgentError {
 }
 
 enum Event {
-    Connected { welcome: Welcome, address: IpAddr, outbox: mpsc::UnboundedSender<ToPeer> },
+    Connected { welcome: Welcome, address: IpAddr, outbox: mpsc::Sender<ToPeer> },
     Peer(ToAgent),
     Refused(AgentError),
     Backend(BackendEvent),
@@ -134,6 +134,10 @@ async fn serve(options: &Options) -> Result<(), AgentError> {
     if optional(read_json(&file))?.as_ref() != Some(&line) {
         write_json(&file, &line)?;
     }
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the loop also feeds this queue, so it must never wait for room"
+    )]
     let (sender, mut events) = mpsc::unbounded_channel();
     tokio::spawn(link.run(connection, sender.clone()));
     let machine =

@@ -50,7 +50,7 @@ pub struct Ranks {
     wanted: Option<Wanted>,
     pub report: Report,
     /// The connection, and the report that it has carried last.
-    peer: Option<(mpsc::UnboundedSender<ToPeer>, Option<Report>)>,
+    peer: Option<(mpsc::Sender<ToPeer>, Option<Report>)>,
 }
 
 impl Ranks {
@@ -73,7 +73,7 @@ impl Ranks {
         self.all.is_empty()
     }
 
-    pub fn connected(&mut self, address: IpAddr, outbox: mpsc::UnboundedSender<ToPeer>) {
+    pub fn connected(&mut self, address: IpAddr, outbox: mpsc::Sender<ToPeer>) {
         (self.address, self.peer) = (address, Some((outbox, None)));
         self.wanted.iter_mut().for_each(|wanted| wanted.repairs = 0);
         for (key, rank) in &mut self.all {
@@ -202,8 +202,8 @@ impl Ranks {
         if let Some((outbox, sent)) =
             self.peer.as_mut().filter(|(_, sent)| sent.as_ref() != Some(&self.report))
         {
-            // The next connection gets everything again.
-            let _ = outbox.send(ToPeer::Report(Box::new(sent.insert(self.report.clone()).clone())));
+            let queued = outbox.try_send(ToPeer::Report(Box::new(self.report.clone())));
+            *sent = queued.is_ok().then(|| self.report.clone());
         }
     }
 
@@ -232,7 +232,8 @@ impl Ranks {
         if let Some((outbox, _)) = self.peer.as_ref().filter(|_| !report.has_sent_logs) {
             for (stream, upload) in logs.iter_mut().enumerate() {
                 if let Some(chunk) = upload.next(&workspace.attempt(key).logs(), order.id, stream) {
-                    let _ = outbox.send(ToPeer::Log(chunk));
+                    // A chunk that gets no answer is sent again.
+                    let _ = outbox.try_send(ToPeer::Log(chunk));
                 }
             }
             report.has_sent_logs = has_ended && logs.iter().all(|upload| upload.is_complete);

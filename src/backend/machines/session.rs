@@ -75,7 +75,7 @@ impl Session {
             return Err((why, false));
         }
         if nodes.links.get(&self.id).is_some_and(|link| link.hello.instance != hello.instance) {
-            let why = "another agent is connected as this machine. If this one is a copy, give it a new token and its own --name";
+            let why = "another agent is connected as this machine. After a crash, that passes within 20 s. If this one is a copy, give it a new token and its own --name";
             return Err((why.into(), false));
         }
         let admitted = nodes.change(|fleet| fleet.admit(&hello, clock::wall()));
