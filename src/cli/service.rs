@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{
     ServiceApplied, ServiceChange, ServiceDetails, ServiceDocument, ServiceKeyDocument, ServiceKeyRequest,
-    ServiceList, ServiceState,
+    ServiceList, ServiceState, WhyDocument,
 };
 use starling_host::say;
 use starling_model::spec_input::with_keys;
@@ -202,6 +202,17 @@ pub async fn status(asking: &Asking, name: &str) -> CommandResult {
             reply.text.extend(lines.iter().map(|line| format!("  {}\n", plain(line))));
         }
         reply.document["last_log"] = json!(lines);
+    }
+    // A replica's own note does not name what holds it up, such as a quota.
+    let replicas = details.service.plan.iter().flat_map(|plan| &plan.replicas);
+    let newest =
+        replicas.filter_map(|replica| Some((replica.number, replica.job?))).max_by_key(|(number, _)| *number);
+    if let Some((replica, job)) = newest.filter(|_| details.service.state != ServiceState::Ready)
+        && let Ok(why) = asking.client.get::<WhyDocument>(&format!("/v1/jobs/{job}/why")).await
+        && why.state == Some(starling_model::JobState::Pending)
+    {
+        reply.text += &format!("\nreplica {replica} is {}\n", plain(&why.summary));
+        reply.document["waiting"] = json!(why.summary);
     }
     Ok(reply)
 }
