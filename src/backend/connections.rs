@@ -7,6 +7,7 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,7 +94,8 @@ pub(crate) async fn dial_locally(news: &Path, from: AttemptKey) -> io::Result<St
 pub(crate) async fn listen_locally(news: PathBuf, attempts: PathBuf, connector: Arc<dyn Connector>) {
     let bound = socket_beside(&news).and_then(|(_folder, path)| {
         optional(fs::remove_file(&path))?;
-        UnixListener::bind(path)
+        let listener = UnixListener::bind(&path)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map(|()| listener)
     });
     let listener = match bound {
         Ok(listener) => listener,

@@ -125,7 +125,8 @@ pub fn common_env(
     if let Some(replica) = &spec.requirements.replica {
         // Unless the service fixes it, the guard picks it, on the job's own machine.
         let port = crate::replica::PORT_VARIABLE;
-        set(&mut env, port, spec.env.get(port).map_or("", String::as_str));
+        let fixed = spec.env.get(port).filter(|_| spec.env.contains_key("STARLING_GUARD_FIXED_PORT"));
+        set(&mut env, port, fixed.map_or("", String::as_str));
         set(&mut env, "STARLING_SERVICE", &replica.service);
         set(&mut env, "STARLING_REVISION", replica.revision);
         set(&mut env, "STARLING_REPLICA", replica.number);

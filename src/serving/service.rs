@@ -375,6 +375,8 @@ impl Service {
         });
         let port = self.revision(replica.revision)?.settings.port;
         job.env.extend(port.map(|port| ("PORT".into(), port.to_string())));
+        // Without this mark, a backend replaces that variable with a free port.
+        job.env.extend(port.map(|_| ("STARLING_GUARD_FIXED_PORT".into(), "1".into())));
         job.name = format!("{}-{}", job.name, replica.number);
         // A replica that fails or is lost is replaced under a new number, long before its job could run again.
         (job.retries, job.on_lost_contact.then) = (0, Then::Fail);
