@@ -56,7 +56,11 @@ fn an_operators_decisions_move_jobs_steer_gangs_and_survive_a_restart() {
 #[test]
 fn a_node_that_fails_its_check_gets_a_ticket_and_its_job_resumes_elsewhere() {
     let (folder, (webhook, notices)) = (tempfile::tempdir().expect("a folder"), receiver());
-    let check = |node: &str, script: &str| fs::write(folder.path().join(node), script).expect("written");
+    // A script that is written in place is empty for a moment, and would then pass.
+    let check = |node: &str, script: &str| {
+        let next = folder.path().join("next");
+        fs::write(&next, script).and_then(|()| fs::rename(next, folder.path().join(node))).expect("written");
+    };
     let tables = format!(
         "[health]\ncommand = 'cd {}; [ ! -e $STARLING_NODE ] || . ./$STARLING_NODE'\nevery = \"200ms\"\ntimeout = \"1s\"\n\
          [alerts]\nnotify_after = \"0s\"\nrecover_after = \"1s\"\n\
