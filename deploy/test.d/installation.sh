@@ -93,11 +93,11 @@ with_python_tools() {
     PATH=$tools/bin:$PATH python -B "deploy/test.d/$2" "$(realpath "$binary")" "${@:3}"
 }
 
-# Follows docs/how-to/python-client.md against a real peer, and sends that peer GET requests generated from its schemas.
+# Follows docs/reference/python-client.md against a real peer, and sends that peer GET requests generated from its schemas.
 stage_python_client() { with_python_tools python python_client.py; }
 
 # Real programs that drive Slurm use a mesh of three clusters through the shims.
-stage_slurm_clients() { with_python_tools slurm-clients slurm_clients.py submitit dask; }
+stage_slurm_clients() { with_python_tools slurm-clients slurm_clients.py submitit dask parsl; }
 stage_snakemake() { with_python_tools snakemake slurm_clients.py snakemake; }
 
 # llama.cpp serves a real model, which OpenAI's client calls during a rolling update and while a cluster is killed.

@@ -1,4 +1,4 @@
-"""Runs the commands and the example of docs/how-to/python-client.md against a peer, then checks its GET schemas.
+"""Runs the commands and the example of docs/reference/python-client.md against a peer, then checks its GET schemas.
 
 The only argument is the starling binary. The tools of python-requirements.txt must be on the PATH.
 """
@@ -19,7 +19,7 @@ import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 
 HERE = Path(__file__).resolve().parent
-PAGE = (HERE / "../../docs/how-to/python-client.md").read_text()
+PAGE = (HERE / "../../docs/reference/python-client.md").read_text()
 
 
 def block(language):

@@ -9,7 +9,7 @@ run: |
   set -eu
   state=$CHECKPOINT_PATH/state
   if [ -s "$state" ]; then read -r step a b < "$state"; else step=0 a=0 b=0; fi
-  echo "epoch $STARLING_EPOCH at $STARLING_CLUSTER begins at step $step"
+  echo "attempt $STARLING_EPOCH at $STARLING_CLUSTER begins at step $step"
   while [ "$step" -lt "$STEPS" ]; do
     step=$((step + 1))
     new=$(awk -v a="$a" -v b="$b" 'BEGIN {

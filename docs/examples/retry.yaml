@@ -6,7 +6,7 @@ checkpoint: auto
 run: |
   set -eu
   tries=$CHECKPOINT_PATH/tries
-  echo "epoch $STARLING_EPOCH" >> "$tries"
+  echo "attempt $STARLING_EPOCH" >> "$tries"
   "$STARLING_BIN" checkpoint commit
   if [ "$(wc -l < "$tries")" -lt 2 ]; then
     echo "failing on purpose" >&2

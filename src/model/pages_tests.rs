@@ -24,7 +24,10 @@ fn with_tables(page: &str, tables: &[(&str, &str)]) -> String {
     for line in page.lines().filter(|line| !line.starts_with("| `")) {
         out.extend([line, "\n"]);
         if let Some(title) = line.strip_prefix("## ") {
-            section = title.split('`').nth(1).unwrap_or_default();
+            section = match title.split('`').nth(1).unwrap_or_default() {
+                "placement.POLICY" => "weights",
+                table => table.trim_start_matches("alerts."),
+            };
         } else if line.starts_with("|---") {
             let rows = tables.remove(section).unwrap_or_else(|| panic!("no keys for a table in {section:?}"));
             rows.lines().for_each(|row| assert_eq!(row.matches('|').count(), 6, "five cells: {row}"));
@@ -110,7 +113,7 @@ fn the_awk_example_learns_and_goes_on_where_it_was() {
     assert_eq!(code, Some(0), "{first}");
     let (code, second) = attempt(&spec, folder.path(), 2, &[("STEPS", "12"), ("PAUSE", "0")]);
     assert_eq!(code, Some(0), "{second}");
-    assert!(second.contains("epoch 2 at here begins at step 5"), "{second}");
+    assert!(second.contains("attempt 2 at here begins at step 5"), "{second}");
     let both = first + &second;
     let steps: Vec<(u32, f64)> = both
         .lines()

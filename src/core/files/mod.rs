@@ -4,7 +4,7 @@
 //! what a record has dropped. `collector` turns the results of ended attempts into trees, and `checkpoints` lists
 //! the snapshots of running ones. `pins` is the table of pinned
 //! trees that both use. `watch` is the replicas' look-out for trees without a holder, which `adoption` answers, and
-//! `verification` reads copies back. The bytes themselves are moved by the data service, outside the core. See docs/explanation/files.md.
+//! `verification` reads copies back. The bytes themselves are moved by the data service, outside the core. See docs/development/files.md.
 
 mod adoption;
 pub(crate) mod checkpoints;

@@ -39,7 +39,7 @@ settings! {
         name: "text | 1 to 63 of `a-z0-9-` | from the host name | the name of the peer and its cluster; unique in the mesh",
         region: "text | 1 to 63 of `A-Za-z0-9._-` | `local` | the cluster's region; the replicas of a record are spread over regions first",
         zone: "text | as `region`, may be empty | empty | the zone within the region",
-        state: "absolute path | | `--state`, else `~/.local/state/starling` | the state folder, which holds all of the peer's data",
+        state: "absolute path | | `--state-dir`, else `~/.local/state/starling` | the state folder, which holds all of the peer's data",
         listen: "address:port, UDP and TCP | | `0.0.0.0:7420` | where other peers connect: QUIC on UDP for messages, and TCP for [files](#data); port 0 picks a free port, and reuses it after a restart if it can",
         advertise: "[address](#addresses), or a list | at most 8 | `listen`, or the machine's IP address | the addresses at which other peers reach this one, in order of preference",
         api: "table | | | the HTTP API",
@@ -188,7 +188,7 @@ settings! {
         per_tenant: "number | 1 to 1000 | 16 | the most that one tenant has",
     }
     NETWORK "network" for c: NetworkConfig {
-        udp: "true or false | | `true` | with `false`, this peer [carries its links over outbound TCP](../how-to/sites-without-udp.md), through the proxy in `HTTPS_PROXY` if there is one",
+        udp: "true or false | | `true` | with `false`, this peer [carries its links over outbound TCP](../how-to/join-and-remove-peers.md#join-without-udp), through the proxy in `HTTPS_PROXY` if there is one",
     }
     NODE_POOLS "node_pools.NAME" for c: NodePool {
         label(format!("{}={}", c.label.0, c.label.1)): "text | `key=value` | required | the node label that selects the pool",
@@ -274,8 +274,8 @@ settings! {
         grace: "duration | 1 s to 30 days; at least 3 `renew_every` + `margin` | 2 min | the default for a job's `on_lost_contact.grace`",
         rehome_after: "duration | 1 s to 30 days | 10 min | how long a peer must be lost before its records are re-replicated to other peers",
         grant_for: "duration | 1 s to 10 min | 5 s | how long a capacity offer (\"grant\") stays valid",
-        gossip_interval: "duration | 50 ms to 60 s | 1 s | the interval between gossip rounds in a quiet mesh, at least 15 ms per member",
-        gossip_interval_busy: "duration | 20 ms to `gossip_interval` | 200 ms | the interval while there are changes to spread, at least 5 ms per member",
+        gossip_interval: "duration | 50 ms to 60 s | 1 s | the interval between gossip rounds in a quiet mesh, at least 15 ms per peer",
+        gossip_interval_busy: "duration | 20 ms to `gossip_interval` | 200 ms | the interval while there are changes to spread, at least 5 ms per peer",
         probe_every(or(c.probe_every, "never")): "duration or `never` | 1 s to 30 days | 5 min | the shortest interval between bandwidth probes of a link; longer in a mesh of more than 16 peers",
         probe_share(milli(c.probe_share_milli)): "fraction | 0 to 0.1 | 0.005 | the fraction of a link's time that probes may use",
     }

@@ -3,7 +3,7 @@
 //! Files are stored as immutable, content-addressed trees outside the record; the record only names them. Every copy
 //! is first entered in the record under a number that is never reused, then pinned and stored by its holder, and then
 //! confirmed by a change that requires the entry. A holder unpins only after it has seen its number dropped, so a late
-//! confirmation can never name deleted bytes. docs/explanation/files.md explains the protocol.
+//! confirmation can never name deleted bytes. docs/development/files.md explains the protocol.
 
 mod change;
 mod checkpoint;

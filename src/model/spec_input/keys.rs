@@ -57,7 +57,7 @@ job_keys! {
         placement(mapping("placement")): "mapping | | anywhere | where the job may run",
         preemptible(flag()): "true or false | | `true` with a `checkpoint` or below priority 50, else `false` | whether a job of higher priority may [preempt](scheduling.md#preemption) this one, which is then warned, stopped and queued again",
         warn(mapping("warn")): "mapping | | SIGTERM | how the job is warned before it is stopped",
-        hold(flag()): "true or false | | `false` | stores the job without starting it until `starling job ID release`; applies to a whole array or job with groups",
+        hold(flag()): "true or false | | `false` | stores the job without starting it until `starling job release ID`; applies to a whole array or job with groups",
         start_by(text()): "duration, or time with an offset | at most 30 days, or such as `2030-06-01T08:00:00+02:00` | none | lets the job [wait for cheaper or cleaner electricity](capacity.md#let-a-job-wait) until then; a duration counts from the submission",
         volumes(list(LIST_MAX)): "name or list | at most 32 | none | volumes to mount, from those that a [Kubernetes cluster offers](config.md#kubernetesvolumesname); the job runs only at a cluster that offers all of them to its tenant",
         mounts(entries("mounts")): "list | at most 64 | none | files that appear at paths of the job's choice; see [`mounts`](#mounts)",
@@ -77,7 +77,7 @@ job_keys! {
         traffic(entries("traffic")): "list | at most 1024 | none | the expected traffic between groups",
         array(of(&["integer", "string"])): "count, or index list | at most 10000 indices; `%K`: 1 to 1000 | none; all, at most 1000 at a time | makes a [job array](../how-to/distributed-training.md#job-arrays): `100` (indices 0 to 99), `1,5,10-20:2`, or `0-499%50` (at most 50 unfinished at a time)",
         after(one_or_more("after")): "job id, `any:ID`, mapping, or a list | at most 32 | none | dependencies: jobs that must finish first; see [`after`](#after)",
-        connect(map_of(text())): "mapping of variables to `JOB:PORT` | at most 8 | none | each variable holds a local address that [leads to that port](../how-to/connect-jobs.md) of another job of the same submitter; `.GROUP:PORT` names a group of this job",
+        connect(map_of(text())): "mapping of variables to `JOB:PORT` | at most 8 | none | each variable holds a local address that [leads to that port](../how-to/distributed-training.md#connect-jobs) of another job of the same submitter; `.GROUP:PORT` names a group of this job",
         reservation: "name | | | *later*: run inside a reservation",
         quota: "name | | | *later*: account to a quota",
         service: "mapping | | | makes the file an [inference service](../how-to/services.md), which `starling service apply` takes and `submit` refuses",
@@ -102,10 +102,10 @@ job_keys! {
         every(text()): "duration or `auto` | 1 s to 10 years | 5 min, or none with storage of your own | the intended interval between checkpoints, passed in seconds as `STARLING_CHECKPOINT_EVERY`. Starling takes a snapshot this often if the job has finished a new save. With `auto`, Starling [chooses the interval](checkpoints.md#let-starling-choose-the-interval)",
         copies(count(1, CHECKPOINT_COPIES_MAX)): "number | 1 to 3 | 2 | how many clusters store each checkpoint; not with storage of your own",
         keep(count(1, CHECKPOINTS_KEPT_MAX)): "number | 1 to 8 | 3 | how many durable checkpoints are kept, besides the last committed one; not with storage of your own. With 1, there is none to fall back to",
-        to(text()): "`s3://BUCKET/PREFIX` | a prefix of at most 768 bytes | none | also [export](data.md#export-outputs-and-checkpoints) them to `PREFIX/JOB/EPOCH/checkpoint-N/`; not with storage of your own",
+        to(text()): "`s3://BUCKET/PREFIX` | a prefix of at most 768 bytes | none | also [export](data.md#export-outputs-and-checkpoints) them to `PREFIX/JOB/ATTEMPT/checkpoint-N/`; not with storage of your own",
     }
     LOST_CONTACT "on_lost_contact" {
-        grace(text()): "duration or `never` | 1 s to 30 days | the peer's `timing.grace`, 2 min, which [can be extended](../explanation/guarantees.md#when-a-peer-is-absent) | how long the attempt may keep running after its cluster last renewed its lease. With `never`, it keeps running, and only `starling job ID confirm-lost` starts another attempt",
+        grace(text()): "duration or `never` | 1 s to 30 days | the peer's `timing.grace`, 2 min, which [can be extended](../explanation/guarantees.md#when-a-peer-is-absent) | how long the attempt may keep running after its cluster last renewed its lease. With `never`, it keeps running, and only `starling job confirm-lost ID` starts another attempt",
         then(words(&["restart", "fail"])): "word | `restart`, `fail` | `restart` | whether the job then restarts on another cluster or fails",
     }
     WARN "warn" {
@@ -121,7 +121,7 @@ job_keys! {
     }
     OUTPUTS "outputs" {
         paths(list(LIST_MAX)): "path or list | at most 64, of 1024 bytes each | the new and changed files of an uploaded folder | files and folders to keep",
-        to(text()): "`s3://BUCKET/PREFIX` | a prefix of at most 768 bytes | none | also [export](data.md#export-outputs-and-checkpoints) them to `PREFIX/JOB/EPOCH/`",
+        to(text()): "`s3://BUCKET/PREFIX` | a prefix of at most 768 bytes | none | also [export](data.md#export-outputs-and-checkpoints) them to `PREFIX/JOB/ATTEMPT/`",
     }
     MOUNTS "mounts" {
         at(text()): "path | at most 1024 bytes; no `..`; not in `/proc`, `/sys` or `/dev` | required | the destination: absolute, below `~`, or relative to the working folder",

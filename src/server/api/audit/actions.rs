@@ -1,4 +1,4 @@
-//! The stable action name of each call that the audit log records. docs/how-to/audit.md lists them.
+//! The stable action name of each call that the audit log records. docs/reference/audit.md lists them.
 
 use axum::http::{Method, Uri};
 

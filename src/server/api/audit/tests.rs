@@ -50,7 +50,7 @@ fn every_change_has_an_action_that_the_manual_lists() {
             route.path
         );
     }
-    let manual = include_str!("../../../../docs/how-to/audit.md");
+    let manual = include_str!("../../../../docs/reference/audit.md");
     for action in ROUTES.iter().filter_map(|route| route.action) {
         assert!(manual.contains(&format!("`{action}`")), "audit.md lacks {action}");
     }
