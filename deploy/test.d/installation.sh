@@ -97,7 +97,8 @@ with_python_tools() {
 stage_python_client() { with_python_tools python python_client.py; }
 
 # Real programs that drive Slurm use a mesh of three clusters through the shims.
-stage_slurm_clients() { with_python_tools slurm-clients slurm_clients.py submitit dask parsl; }
+stage_slurm_clients() { with_python_tools slurm-clients slurm_clients.py submitit dask; }
+stage_parsl() { with_python_tools parsl slurm_clients.py parsl; }
 stage_snakemake() { with_python_tools snakemake slurm_clients.py snakemake; }
 
 # llama.cpp serves a real model, which OpenAI's client calls during a rolling update and while a cluster is killed.

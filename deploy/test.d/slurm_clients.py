@@ -1,6 +1,6 @@
 """Lets real Slurm clients submit, follow, collect and cancel jobs over a mesh of three clusters, through the shims.
 
-Usage: slurm_clients.py STARLING_BINARY CLIENT..., where each client is submitit, dask or snakemake.
+Usage: slurm_clients.py STARLING_BINARY CLIENT..., where each client is submitit, dask, parsl or snakemake.
 """
 
 import json
@@ -59,7 +59,8 @@ def has_unfinished_jobs() -> bool:
 @contextmanager
 def peer(name: str, *flags: str) -> Iterator[None]:
     # Declared nodes, so that the jobs fit on a small machine.
-    Path(f"{name}.toml").write_text('[api]\nlisten = "off"\n[[nodes]]\nname = "node"\ncpus = 8\nmemory = "16G"\n')
+    node = f'[[nodes]]\nname = "node"\ncpus = {8 + CLUSTERS.index(name)}\nmemory = "16G"\n'
+    Path(f"{name}.toml").write_text(f'[api]\nlisten = "off"\n{node}')
     command = [os.environ["STARLING"], "up", "--name", name, "--state", name, "--config", f"{name}.toml", *flags]
     log = Path(f"{name}.log")
     with log.open("w") as file:
@@ -158,6 +159,36 @@ def check_dask() -> None:
     until("the workers have ended", lambda: not has_unfinished_jobs())
 
 
+def check_parsl() -> None:
+    import parsl
+    from parsl.jobs.states import JobState
+    from parsl.launchers import SrunLauncher
+    from parsl.providers import SlurmProvider
+
+    def executor(label: str, **settings: Any) -> parsl.HighThroughputExecutor:
+        provider = SlurmProvider(init_blocks=1, cmd_timeout=PATIENCE_SECONDS, **settings)
+        return parsl.HighThroughputExecutor(label=label, address="127.0.0.1", max_workers_per_node=1, provider=provider)
+
+    def job_number() -> str:
+        import os
+
+        return os.environ["SLURM_JOB_ID"]
+
+    def check(pool: parsl.HighThroughputExecutor) -> str:
+        number: str = parsl.python_app(job_number, executors=[pool.label])().result(PATIENCE_SECONDS)
+        until(f"Parsl sees {number} run", lambda: pool.provider.status([number])[0].state == JobState.RUNNING)
+        return number
+
+    # By default, a block takes a whole node, so each needs a cluster of its own.
+    pools = [executor("plain", partition="oslo"), executor("steps", partition="paris", launcher=SrunLauncher())]
+    with parsl.load(parsl.Config(executors=pools, strategy="none", strategy_period=0.5, usage_tracking=0)):
+        numbers = [check(pool) for pool in pools]
+        assert [starling("job", number)["cluster"] for number in numbers] == ["oslo", "paris"]
+    for number in numbers:
+        assert starling("job", number)["cancelled_by"], f"Parsl did not cancel {number}"
+    until("the workers have ended", lambda: not has_unfinished_jobs())
+
+
 def check_snakemake() -> None:
     Path("Snakefile").write_text(SNAKEFILE % (CLUSTERS,))
     command = [sys.executable, "-m", "snakemake", "--executor", "slurm", "--jobs", "3"]
@@ -179,7 +210,7 @@ def check_snakemake() -> None:
 
 
 def main(binary: str, *clients: str) -> None:
-    checks = {"submitit": check_submitit, "dask": check_dask, "snakemake": check_snakemake}
+    checks = {"submitit": check_submitit, "dask": check_dask, "parsl": check_parsl, "snakemake": check_snakemake}
     # A background stage inherits an ignored SIGINT, and Snakemake would inherit that in turn.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with tempfile.TemporaryDirectory() as folder:

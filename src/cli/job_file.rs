@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use starling_base::decode;
 use starling_host::say;
-use starling_import::Format;
+use starling_import::sbatch::{convert_with_options, convert_with_overrides};
+use starling_import::{Format, Overrides, summarise};
 use starling_model::input::{self, Mistake, pasted, show};
 use starling_model::sbatch::{CommandLine, batch_script};
 use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
@@ -23,7 +24,8 @@ use super::{Asking, Failure, alternatives, mounts, plain, sbatch};
 pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Draft, Failure> {
     let env: BTreeMap<String, String> = args.env.iter().cloned().collect();
     let (text, warnings) = read(file)?;
-    let (format, made) = draft(file, &text, args.format, args.no_upload, &env);
+    let (format, made) =
+        draft(file, &text, args.format, args.no_upload, &env, &args.overrides.clone().into());
     // A service's file is loaded here too, but is not among `files`.
     if !args.files.is_empty() {
         let article = if format == Format::Sbatch { "an" } else { "a" };
@@ -47,6 +49,9 @@ pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Dra
     alternatives::choose(asking, &mut draft)
         .await
         .or_else(|failure| args.dry_run.then_some(()).ok_or(failure))?;
+    if format == Format::SkyPilot {
+        alternatives::give_cores(asking, &mut draft).await?;
+    }
     if let Some(folder) = &args.upload {
         if matches!(draft.folder, Some((_, Reason::Named | Reason::Task))) {
             let text = format!("{}: its workdir already names a folder to upload", file.display());
@@ -68,7 +73,8 @@ pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Dra
 }
 
 /// The job that an sbatch command line names: a script with the line's options and arguments, or a job file.
-pub async fn from_sbatch(asking: &Asking, mut line: CommandLine, dry_run: bool) -> Result<Draft, Failure> {
+/// [`spread`] completes it.
+pub fn from_sbatch(mut line: CommandLine) -> Result<Draft, Failure> {
     let (wrap, no_upload) = (line.take("wrap"), line.take("no-upload").is_some());
     let file = match (&wrap, line.rest.is_empty()) {
         (Some(_), false) => {
@@ -90,15 +96,15 @@ pub async fn from_sbatch(asking: &Asking, mut line: CommandLine, dry_run: bool) 
         None => read(&file)?,
     };
     let mut draft = match line.options.is_empty() && line.rest.is_empty() {
-        true => draft(&file, &text, None, no_upload, &BTreeMap::new()).1?,
+        true => draft(&file, &text, None, no_upload, &BTreeMap::new(), &Overrides::default()).1?,
         false => with_command_line(&file, &text, &line, no_upload)?,
     };
     draft.notes.extend(warnings);
-    spread(asking, draft, dry_run).await
+    Ok(draft)
 }
 
 /// Settles what a job leaves to the mesh and the context. A dry run goes on if the mesh cannot be asked.
-async fn spread(asking: &Asking, mut draft: Draft, dry_run: bool) -> Result<Draft, Failure> {
+pub async fn spread(asking: &Asking, mut draft: Draft, dry_run: bool) -> Result<Draft, Failure> {
     draft.folder.take_if(|(_, reason)| dry_run && *reason == Reason::Empty);
     match sbatch::spread(asking, draft.clone()).await {
         Err(failure) if dry_run => {
@@ -126,23 +132,10 @@ fn with_command_line(file: &Path, text: &str, line: &CommandLine, no_upload: boo
             "put these settings in the job file; see docs/reference/spec.md",
         ));
     }
-    let (text, first) =
-        line.into_script(text).map_err(|e| Failure::usage(e, "write the option's value on one line"))?;
-    let said = |mut all: Vec<String>| {
-        for n in 0..line.options.len() {
-            let at = format!("line {}: ", first + n);
-            all.iter_mut()
-                .filter(|t| t.starts_with(&at))
-                .for_each(|t| *t = t.replacen(&at, "command line: ", 1));
-        }
-        all
-    };
-    let mut made =
-        sbatch::convert_file(&text, &current_folder()?, file).map_err(|wrong| refused(file, said(wrong)))?;
-    if let Some(run) = made.document.get_mut("run").and_then(Value::as_array_mut) {
-        run.extend(line.rest.iter().map(|a| json!(a)));
-    }
-    Ok(script(file, &made.document, said(made.notes), no_upload))
+    let made =
+        sbatch::convert_file(&current_folder()?, file, |caller| convert_with_options(text, line, caller));
+    let made = made.map_err(|wrong| refused(file, wrong))?;
+    Ok(script(file, &made.document, made.notes, no_upload))
 }
 
 /// The format in which a text is read, and its job with the folder that it takes along.
@@ -152,17 +145,20 @@ fn draft(
     format: Option<Format>,
     no_upload: bool,
     env: &BTreeMap<String, String>,
+    overrides: &Overrides,
 ) -> (Format, Result<Draft, Failure>) {
     let folder = match current_folder() {
         Ok(folder) => folder,
         Err(failure) => return (Format::Job, Err(failure)),
     };
     if format.map_or_else(|| sbatch::is_script(text.as_bytes()), |format| format == Format::Sbatch) {
-        let made = sbatch::convert_file(text, &folder, file).map_err(|wrong| refused(file, wrong));
+        let made =
+            sbatch::convert_file(&folder, file, |caller| convert_with_overrides(text, overrides, caller))
+                .map_err(|wrong| refused(file, wrong));
         return (Format::Sbatch, made.map(|made| script(file, &made.document, made.notes, no_upload)));
     }
     let lines = |list: &[Mistake]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
-    match starling_import::import_as(text, &folder.display().to_string(), env, format) {
+    match starling_import::import_as(text, &folder.display().to_string(), env, format, overrides) {
         Some(Ok(mut made)) => {
             let workdir = if no_upload { None } else { made.take_workdir() };
             // A dry run fills in the path of the folder, which need not be the current one.
@@ -183,7 +179,14 @@ fn draft(
             say_notes(file, &lines(&why.notes));
             (why.kind.into(), Err(refused(file, lines(&why.lines))))
         }
-        None => (Format::Job, native(text, no_upload)),
+        None => {
+            let unusable =
+                |why| Failure::usage(format!("{}: the flags cannot override it: {why}", file.display()), "");
+            (
+                Format::Job,
+                overrides.job_file(text).map_err(unusable).and_then(|text| native(&text, no_upload)),
+            )
+        }
     }
 }
 
@@ -228,7 +231,7 @@ fn script(file: &Path, job: &Value, notes: Vec<String>, no_upload: bool) -> Draf
 }
 
 fn say_notes(file: &Path, notes: &[String]) {
-    for note in notes {
+    for note in &summarise(notes) {
         say!("starling: {}: {}", file.display(), plain(&without_credentials(note)));
     }
 }

@@ -13,6 +13,8 @@ mod batch;
 mod bundle;
 mod cancel;
 mod checkpoint;
+mod config_check;
+mod confirm;
 mod connect;
 mod data;
 mod dry_run;
@@ -20,6 +22,7 @@ mod enter;
 mod events;
 pub mod exit;
 mod get;
+mod grammar;
 mod help;
 mod image;
 mod incidents;
@@ -28,6 +31,7 @@ mod jobs;
 mod join;
 mod login;
 mod logs;
+mod lookup;
 mod membership;
 mod mesh;
 mod mounts;
@@ -54,6 +58,7 @@ mod storage;
 mod submit;
 mod sweep;
 mod tenants;
+mod times;
 mod top;
 mod trace;
 mod transfers;
@@ -85,12 +90,13 @@ pub use args::{
 };
 use args::{Action, ConfigCommand, Invocation};
 pub use exit::{EXIT_CODES, Failure, UP_EXIT_CODES};
+pub use grammar::check_spelling;
+use grammar::parse;
 pub use output::{Style, Table, brief, plain};
 pub use page::page_link;
 use serde::Serialize;
 use serde_json::Value;
 use starling_client::client::Client;
-use starling_history::time_zone::TimeZone;
 use starling_host::{GuardEntry, say};
 pub use version::describe_build;
 
@@ -201,7 +207,7 @@ pub fn run(
         Command::Audit(args) if args.files && args.word == Some(args::AuditWord::Verify) => {
             show(&global, audit::verify_files(&state_folder(global.state.as_deref())))
         }
-        Command::Config(ConfigCommand::Check { file }) => show(&global, config_check(&file)),
+        Command::Config(ConfigCommand::Check { file }) => show(&global, config_check::check(&file)),
         Command::Plan(ref args @ plan::PlanArgs { file: Some(ref file), .. }) => {
             show(&global, plan::of_file(Style::new(global.color), file, args))
         }
@@ -215,19 +221,6 @@ pub fn run(
     }
 }
 
-fn parse(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Invocation, clap::Error> {
-    let command = help::command().version(version::text());
-    let line = states::respell_filter(&command, line.into_iter().map(Into::into).collect());
-    let parsed = command.try_get_matches_from(&line).and_then(|matches| Invocation::read(&matches));
-    // A line that is valid without the verbs `rm` and `keep` has its released meaning, in which they name a job.
-    if matches!(parsed, Err(_) | Ok(Invocation { action: Action::Job(_), .. }))
-        && let Ok(args::Cli { global, command: job @ Command::Job(_) }) = clap::Parser::try_parse_from(&line)
-    {
-        return Ok(Invocation { global, action: Action::Released(job) });
-    }
-    parsed
-}
-
 fn ask(global: &Global, action: Action) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -238,6 +231,7 @@ fn ask(global: &Global, action: Action) -> ExitCode {
             Action::Released(Command::Login(args)) => login::login(global, args).await,
             Action::Released(Command::Logout) => login::logout(global.context.as_deref()).await,
             Action::Released(Command::Context(command)) => login::context(global, command).await,
+            Action::Lookup(lookup::Lookup::Context { name }) => lookup::context(global, name),
             other if other.is_session() => {
                 Ok(connect::run(global, other).await.unwrap_or_else(enter::report))
             }
@@ -260,6 +254,16 @@ pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
         Action::SetTenant(args, idle) => return Box::pin(tenants::set(asking, &args, Some(&idle))).await,
         Action::Enter(command) => return Box::pin(enter::perform(asking, command)).await,
         Action::Shell(args, flags) => return Box::pin(enter::shell(asking, args, flags)).await,
+        Action::Lookup(what) => {
+            return Box::pin(lookup::perform(asking, what)).await.map_err(Failure::of_a_read);
+        }
+        Action::MoveAnywhere(id) => {
+            return Box::pin(operator::move_job(asking, &names::resolve(asking, &id).await?, None)).await;
+        }
+        Action::JobsUnlessNamed(name, args) => match Box::pin(lookup::job_named(asking, &name)).await {
+            Some(job) => return Ok(job),
+            None => Command::Jobs(args),
+        },
         Action::SshConfig | Action::Agent(_) => {
             return Err(Failure::usage("this command does not connect to a peer", ""));
         }
@@ -287,7 +291,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Submit(args) => submit::submit(asking, args).await,
         Command::Jobs(args) => jobs::list(asking, args).await,
         Command::Job(args) => operator::job(asking, args).await,
-        Command::Move(args) => operator::move_job(asking, args).await,
+        Command::Move(args) => operator::move_job(asking, &args.id, Some(args.cluster)).await,
         Command::Logs(args) => logs::logs(asking, args).await,
         Command::Get(args) => get::get(asking, args).await,
         Command::Data(command) => data::data(asking, command).await,
@@ -367,28 +371,6 @@ pub fn state_folder(given: Option<&Path>) -> PathBuf {
     let set = |name: &str| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
     let base = set("XDG_STATE_HOME").or_else(|| set("HOME").map(|home| home.join(".local/state")));
     base.unwrap_or_else(|| PathBuf::from("/var/lib")).join("starling")
-}
-
-fn config_check(file: &Path) -> CommandResult {
-    let text = starling_host::read_text(file).map_err(|e| {
-        let is_there = matches!(e.kind(), std::io::ErrorKind::InvalidData | std::io::ErrorKind::FileTooLarge);
-        let hint = if is_there { "" } else { "check the path of the configuration file" };
-        Failure::usage(format!("{}: {e}", file.display()), hint)
-    })?;
-    let checked = match starling_model::config::Config::check(&text) {
-        Ok(config) => {
-            TimeZone::find(&config.energy.time_zone).map_err(|why| vec![format!("energy.time_zone: {why}")])
-        }
-        Err(mistakes) => Err(mistakes.iter().map(ToString::to_string).collect()),
-    };
-    match checked {
-        Ok(_) => Ok(Reply::new(&serde_json::json!({ "ok": true, "mistakes": [] }), "ok\n".into())),
-        Err(mistakes) => {
-            let text: String = mistakes.iter().map(|m| format!("{}: {m}\n", file.display())).collect();
-            Ok(Reply::new(&serde_json::json!({ "ok": false, "mistakes": mistakes }), text)
-                .with_code(exit::USAGE))
-        }
-    }
 }
 
 fn show(global: &Global, reply: CommandResult) -> ExitCode {

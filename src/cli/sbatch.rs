@@ -26,14 +26,27 @@ pub fn is_script(text: &[u8]) -> bool {
 }
 
 /// Converts the script in `file`, which is submitted from `folder`. The error names every line that is refused.
-pub fn convert_file(text: &str, folder: &Path, file: &Path) -> Result<Converted, Vec<String>> {
+pub fn convert_file(
+    folder: &Path,
+    file: &Path,
+    convert: impl FnOnce(&Caller<'_>) -> Result<Converted, Vec<String>>,
+) -> Result<Converted, Vec<String>> {
     let caller = Caller {
         folder,
         file_name: file.file_name().and_then(|name| name.to_str()).filter(|name| *name != "-"),
         variable: &|name| std::env::var(name).ok(),
         read: &read_named_file,
     };
-    let mut made = sbatch::convert(text, &caller)?;
+    let mut made = convert(&caller)?;
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let mut ignored: Vec<String> = names.filter(|name| name.starts_with("SBATCH_")).collect();
+    if !ignored.is_empty() {
+        ignored.sort();
+        made.notes.push(format!(
+            "unlike sbatch, Starling does not read {} from your environment; use an option or an #SBATCH line",
+            ignored.join(", ")
+        ));
+    }
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let umask = status.lines().find_map(|line| line.strip_prefix("Umask:"));
     let host = rustix::system::uname();

@@ -9,6 +9,8 @@
 mod format;
 mod instance_types;
 mod kubernetes;
+mod notes;
+mod overrides;
 mod quantity;
 pub mod replay_trace;
 pub mod sbatch;
@@ -30,6 +32,8 @@ use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
 use starling_model::spec_input::{SpecErrors, job_before_upload};
 
 pub use self::format::Format;
+pub use self::notes::summarise;
+pub use self::overrides::Overrides;
 
 /// Documents of one file that are looked at.
 const DOCUMENTS_MAX: usize = 64;
@@ -101,7 +105,7 @@ pub fn bring(bytes: &[u8], folder: &str) -> Option<Result<Brought, Refused>> {
 
 /// As [`bring`], for decoded text and with the variables that the command line sets.
 pub fn import(text: &str, folder: &str, env: &BTreeMap<String, String>) -> Option<Result<Brought, Refused>> {
-    import_as(text, folder, env, None)
+    import_as(text, folder, env, None, &Overrides::default())
 }
 
 /// As [`import`], in the given format if there is one. It returns None for job files and sbatch scripts.
@@ -110,6 +114,7 @@ pub fn import_as(
     folder: &str,
     env: &BTreeMap<String, String>,
     format: Option<Format>,
+    overrides: &Overrides,
 ) -> Option<Result<Brought, Refused>> {
     let mut all = trees(text)?;
     let forced = match format {
@@ -122,7 +127,10 @@ pub fn import_as(
     all.iter_mut().for_each(|(kind, _)| *kind = forced.or(*kind));
     let mut said = Said::default();
     let (kind, document) = if all.iter().any(|(kind, _)| *kind == Some(Kind::Kubernetes)) {
-        (Kind::Kubernetes, kubernetes::job(all.into_iter().map(|(_, node)| node).collect(), &mut said))
+        (
+            Kind::Kubernetes,
+            kubernetes::job(all.into_iter().map(|(_, node)| node).collect(), overrides, &mut said),
+        )
     } else {
         let (_, node) = all.remove(all.iter().position(|(kind, _)| kind.is_some())?);
         for (_, other) in all {
@@ -132,7 +140,10 @@ pub fn import_as(
             said.add(Mistake { key: String::new(), line: other.line, value, want: want.into() });
         }
         let root = Keys::open(Field { path: String::new(), node }, &mut said);
-        (Kind::SkyPilot, root.map(|root| skypilot::task(root, folder, env, &mut said)).unwrap_or_default())
+        (
+            Kind::SkyPilot,
+            root.map(|root| skypilot::task(root, folder, env, overrides, &mut said)).unwrap_or_default(),
+        )
     };
     let document = Json::Object(document);
     if said.wrong.is_empty()
@@ -140,7 +151,8 @@ pub fn import_as(
     {
         said.as_a_job(why);
     }
-    let notes = said.notes.into_vec();
+    let mut notes = said.notes.into_vec();
+    notes.retain(|note| !overrides.outdates(note));
     Some(if said.wrong.is_empty() {
         Ok(Brought { kind, document, notes, alternatives: said.alternatives })
     } else {
@@ -225,11 +237,23 @@ impl Said {
     }
     /// It is no harm, and is not done, or in another way.
     fn note(&mut self, field: &Field, why: &str) {
-        field.wrong(&mut self.notes, format!("is not carried over: {why}"));
+        self.tell(field, format!("{}{why}", notes::NO_EFFECT));
+    }
+    /// It is not done, and the job may behave differently for that.
+    fn warn(&mut self, field: &Field, why: &str) {
+        self.tell(field, format!("is ignored: {why}"));
+    }
+    /// The command line asks for something that this file cannot be given.
+    fn refuse_flags(&mut self, want: String) {
+        self.add(Mistake { key: "command line".into(), line: None, value: None, want });
     }
     /// It is done, with something to know about it.
     fn tell(&mut self, field: &Field, what: impl Into<String>) {
-        field.wrong(&mut self.notes, what);
+        match &field.node.value {
+            Value::Map(_) | Value::List(_) => self.tell_of(&field.path, field.node.line, what),
+            Value::Text(text) if text.contains('\n') => self.tell_of(&field.path, field.node.line, what),
+            _ => field.wrong(&mut self.notes, what),
+        }
     }
     /// About something that is not there.
     fn tell_of(&mut self, key: &str, line: Option<u32>, what: impl Into<String>) {
@@ -259,10 +283,12 @@ impl Said {
 enum Left {
     /// It is no harm.
     Note,
+    /// The job may behave differently without it.
+    Warn,
     /// It would change what is run.
     Refuse,
 }
-use Left::{Note, Refuse};
+use Left::{Note, Refuse, Warn};
 
 type Table = [(&'static str, Left, &'static str)];
 
@@ -312,6 +338,7 @@ impl Keys {
         for (key, field) in self.entries.into_iter().filter(|(_, f)| !empty(f)) {
             match table.iter().find(|(name, ..)| *name == key) {
                 Some((_, Note, why)) => said.note(&field, why),
+                Some((_, Warn, why)) => said.warn(&field, why),
                 Some((_, Refuse, why)) => said.refuse(&field, why),
                 None => said.refuse(&field, "this key is not supported; remove it"),
             }

@@ -118,10 +118,20 @@ pub enum TraceError {
 
 /// Reads a trace: a header line, then one job a row, in any order. Bad rows are left out and named.
 pub fn read_trace(input: impl Read) -> Result<Trace, TraceError> {
+    read_with_warnings(input).map(|(trace, _)| trace)
+}
+
+/// As [`read_trace`], and says what was ignored or guessed.
+pub fn read_with_warnings(input: impl Read) -> Result<(Trace, Vec<String>), TraceError> {
     read_up_to(input, BYTES_MAX)
 }
 
-fn read_up_to(input: impl Read, bytes_max: u64) -> Result<Trace, TraceError> {
+/// The milliseconds of a time that is a number. As seconds, one above 10^11 would lie after the year 5000.
+pub fn milliseconds(time: f64) -> Option<u64> {
+    (0.0..1e13).contains(&time).then_some(if time > 1e11 { time } else { time * 1e3 } as u64)
+}
+
+fn read_up_to(input: impl Read, bytes_max: u64) -> Result<(Trace, Vec<String>), TraceError> {
     let mut bytes = Vec::new();
     if input.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)? as u64 > bytes_max {
         return Err(TraceError::TooLarge);
@@ -157,7 +167,7 @@ fn read_up_to(input: impl Read, bytes_max: u64) -> Result<Trace, TraceError> {
         .into_iter()
         .map(|(at, job)| TraceJob { at: Span::millis(u64::try_from(at - first).unwrap_or(0)), ..job })
         .collect();
-    Ok(trace)
+    Ok((trace, table.ignored(&columns).into_iter().chain(numbers.doubt(&table, &columns[..3])).collect()))
 }
 
 fn unreadable(why: String) -> TraceError {
@@ -221,9 +231,8 @@ fn job(row: &Row, columns: &[usize; 4], values: [Option<f64>; 3]) -> Result<(i64
     let [at, duration, gpus] = values;
 
     let text = cell(0)?;
-    let seconds = |n: f64| (0.0..=1e11).contains(&n).then_some((n * 1e3) as i64);
-    let dated = timestamp::parse(text).and_then(|at| i64::try_from(at.0).ok());
-    let at = dated.or_else(|| at.and_then(seconds));
+    let dated = timestamp::parse_local(text, &|_| 0).map(|[at, _]| at.0);
+    let at = dated.or_else(|| at.and_then(milliseconds)).and_then(|ms| i64::try_from(ms).ok());
     let at = at.ok_or_else(|| wrong(0, text, "must be a date such as 2017-10-09 07:01:55, or seconds"))?;
 
     let text = cell(1)?;

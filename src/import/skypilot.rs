@@ -15,7 +15,7 @@ use starling_model::spec_input::{JOB, is_relative};
 
 use self::files::Workdir;
 use self::script::Scripts;
-use super::{Keys, Note, Refuse, Said, Table, child, name, pairs, scalar, text, wish};
+use super::{Keys, Note, Overrides, Refuse, Said, Table, Warn, child, name, pairs, scalar, text, wish};
 
 /// Keys at the top that only SkyPilot has.
 const ITS_TOP: &[&str] = &[
@@ -33,8 +33,8 @@ const ITS_TOP: &[&str] = &[
 const SHARED: &[&str] =
     &["name", "workdir", "resources", "setup", "run", "outputs", "secrets", "service", "volumes"];
 const LEFT: &Table = &[
-    ("event_callback", Note, "follow the job with `starling events` or `starling wait`"),
-    ("api_server_access", Note, "there is no SkyPilot API server, so `sky` commands in the task fail"),
+    ("event_callback", Warn, "follow the job with `starling events` or `starling wait`"),
+    ("api_server_access", Warn, "there is no SkyPilot API server, so `sky` commands in the task fail"),
     ("pool", Refuse, "there are no pools; submit the jobs themselves, and they queue at every cluster"),
     ("inputs", Note, "it does not affect what runs"),
 ];
@@ -109,6 +109,7 @@ pub(super) fn task(
     mut root: Keys,
     folder: &str,
     given: &BTreeMap<String, String>,
+    overrides: &Overrides,
     said: &mut Said,
 ) -> Map<String, Json> {
     let (mut out, line) = (Map::new(), root.line);
@@ -121,11 +122,11 @@ pub(super) fn task(
     let nodes = root.take("num_nodes");
     let nodes =
         nodes.and_then(|field| field.whole32(&mut said.wrong, 1..=starling_model::spec::limits::NODES_MAX));
-    let nodes = nodes.unwrap_or(1);
+    let nodes = overrides.nodes.or(nodes).unwrap_or(1);
     out.insert("nodes".into(), json!(nodes));
     let resources = root.take("resources");
     let at = resources.as_ref().and_then(|field| field.node.line).or(line);
-    let mut choices = wish::resources(resources, at, said);
+    let mut choices = wish::resources(resources, at, overrides, said);
     let has_image = choices.iter().all(|choice| !choice["image"].is_null());
 
     let variables = variables::read(&mut root, given, said);

@@ -267,10 +267,20 @@ fn a_file_with_only_shared_keys_is_a_job_file_unless_the_user_says_otherwise() {
         assert_eq!(bring(text.as_bytes(), "/w"), None, "{text}");
         let said = format_hint(text).unwrap_or_default();
         assert!(said.contains(hint) && said.is_empty() == hint.is_empty(), "{text}: {said}");
-        let forced = import_as(text, "/w", &BTreeMap::new(), "skypilot".parse().ok());
+        let forced =
+            import_as(text, "/w", &BTreeMap::new(), "skypilot".parse().ok(), &crate::Overrides::default());
         assert!(matches!(forced, Some(Ok(Brought { kind: Kind::SkyPilot, .. }))), "{forced:?}");
     }
-    assert_eq!(import_as("num_nodes: 1\nrun: x", "/w", &BTreeMap::new(), Some(Format::Job)), None);
+    assert_eq!(
+        import_as(
+            "num_nodes: 1\nrun: x",
+            "/w",
+            &BTreeMap::new(),
+            Some(Format::Job),
+            &crate::Overrides::default()
+        ),
+        None
+    );
     for task in ["workdir: ~/p", "volumes: {/a: b}", "secrets: ['secrets:A']"] {
         made(&format!("{task}\nrun: x\n"));
     }

@@ -339,7 +339,7 @@ fn other_objects_and_other_documents_are_named() {
         [("CronJob", "batch/v1"), ("Pod", "v1"), ("Job", "batch/v1beta1"), ("MPIJob", "kubeflow.org/v1")]
     {
         let text = format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: x}}\nspec: {{}}\n");
-        assert!(refused(&text)[0].contains("is not a job"), "{kind}");
+        assert!(refused(&text)[0].contains("The kinds that become a job"), "{kind}");
     }
     let json = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}, "spec": {"backoffLimit": 0, "template": {"spec": {
         "containers": [{"name": "c", "image": "i", "command": ["x"]}]}}}});

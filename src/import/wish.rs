@@ -7,7 +7,7 @@ use starling_model::gpu;
 use starling_model::gpu_share::{self, GpuShare};
 use starling_model::input::{Field, Value};
 
-use super::{Keys, Note, Refuse, Said, Table, child, instance_types, items, quantity, text};
+use super::{Keys, Note, Overrides, Refuse, Said, Table, child, instance_types, items, quantity, text};
 
 /// The most combinations of resources that a task may allow.
 const WISHES_MAX: usize = 256;
@@ -78,7 +78,12 @@ struct Candidate {
 
 /// Reads `resources` as the keys of a job document, where null stands for a key that is left out. There is one such
 /// object for each choice that a single job cannot leave open, in the task's order.
-pub(super) fn resources(field: Option<Field>, line: Option<u32>, said: &mut Said) -> Vec<Json> {
+pub(super) fn resources(
+    field: Option<Field>,
+    line: Option<u32>,
+    overrides: &Overrides,
+    said: &mut Said,
+) -> Vec<Json> {
     let mut keys = Keys::open_some(field, said);
     let (any, ordered) = (keys.take("any_of"), keys.take("ordered"));
     if let (Some(field), Some(_)) = (&ordered, &any) {
@@ -92,6 +97,10 @@ pub(super) fn resources(field: Option<Field>, line: Option<u32>, said: &mut Said
     }
     if candidates.is_empty() {
         candidates.push(base);
+    }
+    // The memory may depend on the CPUs.
+    if let Some(cpus) = overrides.cpus {
+        candidates.iter_mut().for_each(|candidate| candidate.wish.fixed.milli_cpus = Some(cpus.0));
     }
     let wishes: Vec<Wish> = candidates.iter().flat_map(Candidate::wishes).take(WISHES_MAX + 1).collect();
     let mut choices: Vec<Wish> = Vec::new();
@@ -125,7 +134,10 @@ pub(super) fn resources(field: Option<Field>, line: Option<u32>, said: &mut Said
             "among alternatives of one size, clusters are weighed by time and cost, not by this order",
         );
     }
-    if choices.len() > 1 {
+    let mut jobs: Vec<Json> = choices.iter().chain(&fallbacks).map(Wish::keys).collect();
+    jobs.iter_mut().try_for_each(|job| overrides.apply(job)).unwrap_or_else(|why| said.refuse_flags(why));
+    jobs.dedup();
+    if choices.len().min(jobs.len()) > 1 {
         let what = format!(
             "its alternatives come to {} different jobs; the first that a cluster can run is submitted, and waits if that \
              cluster is busy",
@@ -133,11 +145,13 @@ pub(super) fn resources(field: Option<Field>, line: Option<u32>, said: &mut Said
         );
         said.tell_of("resources", line, what);
     }
-    if choices.iter().any(|choice| choice.fixed.milli_cpus.is_none()) {
+    // With GPUs, the cores depend on the mesh's nodes.
+    let lacks = |job: &Json, key: &str| job["resources"][key].is_null() || job["resources"][key] == 0;
+    if jobs.iter().any(|job| lacks(job, "cpus") && lacks(job, "gpus")) {
         let what = "is not given: it gets 1 core a node, where SkyPilot would give it a whole machine";
         said.tell_of("resources.cpus", line, what);
     }
-    choices.iter().chain(&fallbacks).map(Wish::keys).collect()
+    jobs
 }
 
 impl Candidate {
@@ -339,7 +353,7 @@ fn image(field: Field, said: &mut Said) -> Option<(String, bool)> {
     let shown = field.clone();
     let image = text(field, said)?.trim().to_owned();
     if image.starts_with("skypilot:") {
-        said.note(&shown, "in place of SkyPilot's stock image, the task has the cluster's own software");
+        said.warn(&shown, "in place of SkyPilot's stock image, the task has the cluster's own software");
         return None;
     }
     Some(image.strip_prefix("docker:").map_or_else(|| (image.clone(), false), |name| (name.to_owned(), true)))
@@ -388,7 +402,9 @@ fn cloud_label(name: &str, field: &Field, said: &mut Said) -> Option<(String, St
             return None;
         }
         other => {
-            let what = format!("the task runs only at clusters whose peer has the label cloud = {other:?}");
+            let what = format!(
+                "the task runs only at clusters whose peer has the label cloud = {other:?}, unless you submit it with --anywhere"
+            );
             said.tell(field, what);
             ("cloud", other)
         }

@@ -9,8 +9,8 @@ mod variables;
 
 use starling_base::Span;
 
-pub use self::options::Treatment;
 use self::options::{Argument, Definition, EXCLUSIVE};
+pub use self::options::{Treatment, known_options};
 pub use self::output_files::{OutputFiles, UPLOADED_FOLDER_VARIABLE, file_name};
 pub use self::resources::{Request, Share, may_take_unstated_gpus, task_count};
 pub use self::script::{SCRIPT_FOLDER_VARIABLE, Script};
@@ -112,17 +112,12 @@ impl CommandLine {
     /// first of those lines.
     pub fn into_script(&self, script: &str) -> Result<(String, usize), String> {
         let head = header(script).count();
-        let mut lines: Vec<String> = header(script).map(str::to_owned).collect();
-        let (own, unread) = directives(script);
         let is_replaced = |d: &Directive| {
             let rivals = EXCLUSIVE.iter().filter(|set| set.contains(&d.name.as_str())).flat_map(|set| *set);
             rivals.filter(|name| **name != d.name).any(|name| last(&self.options, name).is_some())
         };
-        // A line with a mistake stays as it is, so that the mistake is reported.
-        for d in own.iter().filter(|d| is_replaced(d) && unread.iter().all(|(line, _)| *line != d.line)) {
-            let kept = own.iter().filter(|other| other.line == d.line && !is_replaced(other));
-            lines[d.line - 1] = kept.fold("#SBATCH".to_owned(), |line, d| line + " " + &d.escaped());
-        }
+        let mut lines: Vec<String> =
+            header(&without_options(script, is_replaced)).map(str::to_owned).collect();
         for d in &self.options {
             if d.value.contains(['\n', '\r', '\0']) {
                 return Err(format!("--{}: its value has more than one line", d.name));
@@ -132,6 +127,18 @@ impl CommandLine {
         lines.extend(script.lines().skip(head).map(str::to_owned));
         Ok((lines.join("\n") + "\n", head + 1))
     }
+}
+
+/// The script without some of its options. Its lines keep their numbers.
+pub fn without_options(script: &str, is_removed: impl Fn(&Directive) -> bool) -> String {
+    let mut lines: Vec<String> = script.lines().map(str::to_owned).collect();
+    let (own, unread) = directives(script);
+    // A line with a mistake stays as it is, so that the mistake is reported.
+    for d in own.iter().filter(|d| is_removed(d) && unread.iter().all(|(line, _)| *line != d.line)) {
+        let kept = own.iter().filter(|other| other.line == d.line && !is_removed(other));
+        lines[d.line - 1] = kept.fold("#SBATCH".to_owned(), |line, d| line + " " + &d.escaped());
+    }
+    lines.into_iter().map(|line| line + "\n").collect()
 }
 
 /// Options of `#SBATCH` lines in order, as sbatch reads them: up to the first line that is no comment.

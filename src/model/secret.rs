@@ -180,18 +180,33 @@ impl JobSpec {
     }
 }
 
+/// Whether a value has the form of a token of GitHub, GitLab, Slack, Starling, Hugging Face, OpenAI or AWS.
+fn is_token(value: &str) -> bool {
+    const DISTINCT: [&str; 4] = ["github_pat_", "glpat-", "xoxb-", "stl1-"];
+    /// Names begin with these too, but they consist of short words or have a file's ending.
+    const COMMON: [&str; 6] = ["hf_", "ghp_", "gho_", "sk-", "AKIA", "stu_"];
+    let is_random = |rest: &str| {
+        let is_ending =
+            |end: &str| (1..=11).contains(&end.len()) && end.bytes().all(|b| b.is_ascii_alphanumeric());
+        let is_mixed = rest.bytes().filter(u8::is_ascii_uppercase).count() * 5 >= rest.len();
+        (is_mixed || rest.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word.len() >= 16))
+            && !rest
+                .rsplit_once('.')
+                .is_some_and(|(name, end)| is_ending(end) && !name.contains(['>', '|', '&', '@']))
+    };
+    value.len() >= 20
+        && !value.contains([' ', '/'])
+        && (DISTINCT.iter().any(|prefix| value.starts_with(prefix))
+            || COMMON.iter().filter_map(|prefix| value.strip_prefix(prefix)).any(is_random))
+}
+
 pub(crate) fn looks_like_credential(name: &str, value: &str) -> bool {
-    /// The prefixes that Hugging Face, GitHub, GitLab, OpenAI, Slack, AWS and Starling give their tokens.
-    const TOKENS: [&str; 10] =
-        ["hf_", "ghp_", "gho_", "github_pat_", "glpat-", "sk-", "xoxb-", "AKIA", "stl1-", "stu_"];
     const ENDINGS: [&str; 5] = ["TOKEN", "SECRET", "CREDENTIAL", "CREDENTIALS", "APIKEY"];
     const KEYS: [&str; 6] = ["API_KEY", "ACCESS_KEY", "SECRET_KEY", "PRIVATE_KEY", "AUTH_KEY", "ACCOUNT_KEY"];
     let name = name.to_ascii_uppercase();
-    let is_token =
-        value.len() >= 20 && !value.contains([' ', '/']) && TOKENS.iter().any(|t| value.starts_with(t));
     let authority = value.split_once("://").and_then(|(_, rest)| rest.split('/').next());
     let has_password = authority.and_then(|a| a.rsplit_once('@')).is_some_and(|(user, _)| user.contains(':'));
-    if is_token || has_password || value.contains("PRIVATE KEY-----") {
+    if is_token(value) || has_password || value.contains("PRIVATE KEY-----") {
         return true;
     }
     // A path names a credential without being one, and `EOS_TOKEN=</s>` belongs to a tokenizer.
@@ -256,6 +271,9 @@ mod tests {
             ("GOOGLE_APPLICATION_CREDENTIALS", "/etc/key.json"),
             ("REPOSITORY", "ssh://git@host:22/a"),
             ("CACHE_KEY", "v2"),
+            ("OUT", "hf_results_small_run2.txt"),
+            ("OUT", "hf_Llama3InstructResults.json"),
+            ("RUN", "sk-learn-baseline-run-12"),
         ] {
             assert_eq!(warning(name, value), None);
         }

@@ -23,7 +23,7 @@ pub fn parse(text: &str) -> Option<WallTime> {
     let (date, rest) = text.split_at_checked(10)?;
     let rest = rest.strip_prefix(['T', 't', ' '])?;
     let (clock, rest) = rest.split_at_checked(8)?;
-    let [year, month, day] = numbers(date, '-', [4, 2, 2])?;
+    let [year, month, day] = numbers(date, '-', [4, 2, 2]).or_else(|| numbers(date, '/', [4, 2, 2]))?;
     let [hour, minute, second] = numbers(clock, ':', [2, 2, 2])?;
     let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
     let date = Date::from_calendar_date(i32::try_from(year).ok()?, month, u8::try_from(day).ok()?).ok()?;
@@ -40,9 +40,11 @@ pub fn parse(text: &str) -> Option<WallTime> {
 /// Gives the seconds by which local clocks are ahead of UTC at a time.
 pub type OffsetAt<'a> = &'a dyn Fn(WallTime) -> i32;
 
-/// Whether a time that [`parse`] reads ends in `Z` or an offset.
+/// Whether a time that [`parse`] reads ends in `Z`, `UTC` or an offset.
 pub fn has_offset(text: &str) -> bool {
-    text.trim().get(11..).is_some_and(|clock| clock.contains(['Z', 'z', '+', '-']))
+    text.trim()
+        .get(11..)
+        .is_some_and(|clock| clock.contains(|c: char| c.is_ascii_alphabetic() || "+-".contains(c)))
 }
 
 /// Like [`parse`], but the seconds may be left out, and a time without an offset is local. Returns the first and the last
@@ -90,11 +92,14 @@ fn fraction(text: &str) -> Option<(u64, &str)> {
 }
 
 fn offset_seconds(text: &str) -> Option<i64> {
-    if text.is_empty() || text == "Z" || text == "z" {
+    let text = text.trim_start();
+    if ["", "Z", "UTC", "GMT"].iter().any(|name| name.eq_ignore_ascii_case(text)) {
         return Some(0);
     }
     let sign = if text.starts_with('-') { -1 } else { 1 };
-    let [hours, minutes] = numbers(text.strip_prefix(['+', '-'])?, ':', [2, 2])?;
+    let (hours, minutes) = text.strip_prefix(['+', '-'])?.split_at_checked(2)?;
+    let minutes = if minutes.is_empty() { "00" } else { minutes.strip_prefix(':').unwrap_or(minutes) };
+    let (hours, minutes) = (digits(hours)?, digits(minutes).filter(|_| minutes.len() == 2)?);
     (hours <= 23 && minutes <= 59).then(|| sign * i64::from(hours * 3_600 + minutes * 60))
 }
 
@@ -109,6 +114,9 @@ mod tests {
             ("2025-06-01T12:00:00Z", 1_748_779_200_000),
             ("2025-06-01 12:00:00", 1_748_779_200_000),
             ("2025-06-01T14:00:00+02:00", 1_748_779_200_000),
+            ("2025-06-01 13:30:00 +0130", 1_748_779_200_000),
+            ("2025-06-01 11:00:00-01", 1_748_779_200_000),
+            ("2025/06/01 12:00:00 UTC", 1_748_779_200_000),
             ("2025-06-01T12:00:00.5Z", 1_748_779_200_500),
             ("2024-02-29T00:00:00.123456Z", 1_709_164_800_123),
         ] {
@@ -131,6 +139,8 @@ mod tests {
             "２025-06-01T12:00:00Z",
             "+025-06-01T12:00:00Z",
             "2025-06-01T12:00:00X",
+            "2025-06-01T12:00:00+013",
+            "2025-06-01 12:00:00 CST",
             "2025-06-01T12:00:99Z",
         ] {
             assert_eq!(parse(bad), None, "{bad}");

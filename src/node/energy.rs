@@ -118,7 +118,13 @@ impl Source {
         });
         let capped = self.apply_power_cap(now);
         let cap_problem = capped.as_ref().err().map(|why| format!("The power cap cannot be set: {why}"));
-        let problems = file_problem.iter().chain(&cap_problem).map(|text| words(text, PROBLEM_BYTES_MAX));
+        let ignored =
+            self.file.as_ref().and_then(RateFile::warning).map(|why| format!("In the file of rates, {why}"));
+        let problems = file_problem
+            .iter()
+            .chain(&ignored)
+            .chain(&cap_problem)
+            .map(|text| words(text, PROBLEM_BYTES_MAX));
         EnergyReport { power_cap: capped.ok().flatten(), problems: problems.collect(), ..self.rates(now) }
     }
 

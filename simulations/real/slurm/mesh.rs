@@ -125,7 +125,7 @@ pub fn an_sbatch_file_runs_as_it_is(ground: &mut Ground) {
     fs::write(&file, text).expect("written");
     let taken = cli(&mesh.loc.state, &["submit", file.to_str().expect("a path"), "--wait"]);
     assert_eq!(taken.code, 0, "{taken:?}");
-    for named in ["line 5", "--mail-type", "grace: never"] {
+    for named in ["--mail-type", "grace: never"] {
         assert!(taken.err.contains(named), "{named} is named: {taken:?}");
     }
     let list = cli(&mesh.loc.state, &["jobs", "--json"]).ok().json();
@@ -140,6 +140,13 @@ pub fn an_sbatch_file_runs_as_it_is(ground: &mut Ground) {
     let id = job["id"].as_str().expect("an id");
     let results = super::round_trip::fetch(&folder, &mesh.loc.state, id);
     assert!(lines(&results.join("train.out")).contains(&"task 1 0,1".to_owned()), "{logs}");
+
+    // Slurm gives what the flags ask for, and not what the script's lines do.
+    for flags in ["--nodes 1 --gpus 3 --cpus 2", "--nodes 1 --gpus 3 --gpu H100"] {
+        let line = ["submit", file.to_str().expect("a path"), "--follow"].into_iter().chain(flags.split(' '));
+        let logs = cli(&mesh.loc.state, &line.collect::<Vec<_>>()).ok().out;
+        assert!(logs.contains("1 main bash") && logs.contains("task 0 0,1,2\n"), "{flags}: {logs}");
+    }
 
     // Each job of an array is a batch job of its own; what its steps read is as Slurm's own arrays have it.
     let seen = folder.join("seen");

@@ -19,7 +19,7 @@ fn wanted() -> BTreeMap<&'static str, Vec<&'static str>> {
             "indexed-job.yaml",
             vec![
                 "line 6: spec.completions: 100 completions are an array",
-                "line 14: spec.template.spec.containers[0]: a mapping of 4 keys: starts in its image's working",
+                "line 14: spec.template.spec.containers[0]: starts in its image's working",
                 "line 18: spec.template.spec.containers[0].resources.limits.nvidia.com/gpu: \"1\": no product is named",
             ],
         ),
@@ -30,13 +30,11 @@ fn wanted() -> BTreeMap<&'static str, Vec<&'static str>> {
         (
             "train-job.yaml",
             vec![
-                "line 6: metadata.labels: ",
                 "line 9: spec.activeDeadlineSeconds: 86400: holds for each attempt",
-                "line 10: spec.ttlSecondsAfterFinished: 3600: is not carried over",
-                "line 16: spec.template.spec.tolerations: ",
+                "not used here: labels, ttlSecondsAfterFinished, tolerations",
             ],
         ),
-        ("train.sbatch", vec!["line 5: --partition"]),
+        ("train.sbatch", vec!["used only on Slurm clusters: --partition"]),
     ])
 }
 
@@ -100,4 +98,114 @@ fn the_examples_of_other_tools_are_taken_as_they_are() {
             && d[0].as_str().is_some_and(|t| t.starts_with("line 23: ") && t.contains("zzz"))),
         "{details:#}"
     );
+}
+
+#[test]
+fn flags_override_the_resources_and_placement_of_every_format() {
+    let tables = "[[nodes]]\nname = 'n'\ncount = 3\ngpu = 'L4'\ngpus = 8\ncpus = 64\nmemory = '1T'\n".into();
+    let mesh = Mesh::start([Plan { tables, ..Plan::new("alpha") }]);
+    let file = mesh.folder.path().join("job");
+    let dry_run = |text: &str, flags: &str| {
+        fs::write(&file, text).expect("written");
+        let line = ["--json", "submit", "--dry-run", file.to_str().expect("a path")];
+        cli(mesh.state("alpha"), &line.into_iter().chain(flags.split_whitespace()).collect::<Vec<_>>()).json()
+    };
+    let job = |text: &str, flags: &str| {
+        let mut answer = dry_run(text, flags);
+        assert!(answer["error"].is_null(), "{text}: {answer:#}");
+        answer["reading"]["job"].take()
+    };
+    let pod =
+        "template: {spec: {nodeSelector: {team: a}, containers: [{name: pytorch, image: i, command: [x]}]}}";
+    let manifest = |version: &str, kind: &str, spec: &str| {
+        format!(
+            "apiVersion: {version}\nkind: {kind}\nmetadata: {{name: m}}\nspec: {}",
+            spec.replace("POD", pod)
+        )
+    };
+    let task = "resources: {cloud: aws, accelerators: 'A100:4'}\nrun: x";
+    let script =
+        "#!/bin/sh\n#SBATCH -p big --ntasks-per-node=2 --gres=gpu:a100:4 --mem-per-cpu=9G\nmpirun x\n";
+    let flags = "--gpus 2 --gpu L4 --cpus 6 --memory 3Gi --nodes 3 --priority low --anywhere --cluster alpha";
+    for (text, follows) in [
+        ("run: x\nresources: {gpus: 'A100:4'}\nplacement: {regions: us}\n---\n".to_owned(), "x"),
+        ("run: x\ngpu: {count: 4, model: A100}".into(), "x"),
+        (task.into(), "_gpus=2 _nodes=3"),
+        (script.into(), "--cpus-per-task=3"),
+        (manifest("batch/v1", "Job", "{POD}"), "JOB_COMPLETION_INDEX"),
+        (
+            manifest(
+                "kubeflow.org/v1",
+                "PyTorchJob",
+                "{pytorchReplicaSpecs: {Master: {POD}, Worker: {POD}}}",
+            ),
+            r#""PET_NNODES":"3""#,
+        ),
+        (
+            manifest(
+                "trainer.kubeflow.org/v1alpha1",
+                "TrainJob",
+                "{runtimeRef: {name: torch}, trainer: {image: i, command: [x]}}",
+            ),
+            r#""PET_NNODES":"3""#,
+        ),
+        (
+            manifest(
+                "jobset.x-k8s.io/v1alpha2",
+                "JobSet",
+                "{replicatedJobs: [{name: w, template: {spec: {POD}}}]}",
+            ),
+            r#""size":3"#,
+        ),
+        (manifest("batch.volcano.sh/v1alpha1", "Job", "{tasks: [{name: w, replicas: 1, POD}]}"), "x"),
+    ] {
+        let job = job(&text, flags).to_string();
+        let spec = starling::model::spec_input::parse_spec(job.as_bytes()).expect(&job).spec;
+        let (each, place) = (spec.resources, spec.placement);
+        assert_eq!(
+            (spec.nodes, spec.priority, each.gpus, each.cpus.0, each.memory.0),
+            (3, 25, 2, 6_000, 3 << 30),
+            "{job}"
+        );
+        assert_eq!((each.gpu, place.clusters[0].as_str()), (vec!["L4".to_owned()], "alpha"), "{job}");
+        assert!(place.regions.is_empty() && place.labels.len() == usize::from(text == script), "{job}");
+        assert!(job.contains(follows) && !job.to_lowercase().contains("a100"), "{job}");
+    }
+    assert_eq!(job(task, "--gpu L4 --anywhere")["resources"]["cpus"], 24);
+    let smaller = job(script, "--gpus 1 --max-runtime 2h");
+    assert!(
+        ["--gres=gpu:a100:1", "--time=120", "scheduler"]
+            .iter()
+            .all(|part| smaller.to_string().contains(part)),
+        "{smaller}"
+    );
+    assert!(job(script, "--anywhere")["placement"].is_null());
+    for (text, flags, cause) in [
+        (script.to_owned(), "--cpus 3", "a multiple of 2"),
+        (manifest("batch/v1", "Job", "{completions: 9, POD}"), "--nodes 2", "which of its pods"),
+        ("run: x\ngroups: [{name: a}]".into(), "--gpus 1", "has groups"),
+        (format!("#!/bin/sh\n{}", "true long\n".repeat(3_500)), "", "is too long"),
+    ] {
+        let answer = dry_run(&text, flags);
+        assert!(answer["error"].to_string().contains(cause), "{answer:#}");
+    }
+}
+
+#[test]
+fn config_check_reads_the_rates_and_apply_stops_after_a_hundred_mistakes() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let save = |name: &str, text: &str| {
+        fs::write(folder.path().join(name), text).expect("written");
+        folder.path().join(name).display().to_string()
+    };
+    for (rates, code, said) in [
+        ("<html>", 2, "needs a header"),
+        ("time,price,carbon_per_kwh\n08:00,1,2", 0, "\"price\" is not used"),
+    ] {
+        let config = save("peer.toml", &format!("[energy]\nfile = '{}'", save("rates.csv", rates)));
+        let out = cli(folder.path(), &["config", "check", &config]);
+        assert!(out.code == code && format!("{}{}", out.out, out.err).contains(said), "{out:?}");
+    }
+    let out = cli(folder.path(), &["apply", "-f", &save("many.yaml", &"a: *b\n---\n".repeat(21_000))]);
+    assert!(out.err.contains("more than 100 mistakes"), "{out:?}");
 }

@@ -37,6 +37,16 @@ fn programs_submit_follow_and_cancel_jobs_by_number() {
     };
     let read = |name: &str| fs::read_to_string(folder.join(name)).expect(name);
 
+    // The environment overrules the guess that a script needs Slurm, and what is not read from it is named.
+    for (variable, command, code, said) in [
+        ("", "mpirun x", 2, "set STARLING_NEEDS_SLURM=no"),
+        ("STARLING_NEEDS_SLURM=yes", "x", 2, "Slurm clusters only"),
+        ("STARLING_NEEDS_SLURM=no SBATCH_GRES=gpu:2", "mpirun x", 0, "does not read SBATCH_GRES"),
+    ] {
+        let tried = shell(&mesh, "alpha", &format!("{variable} sbatch --test-only --wrap '{command}' 2>&1"));
+        assert!(tried.0 == Some(code) && tried.1.contains(said), "{tried:?}");
+    }
+
     // Nextflow's three commands.
     fs::write(folder.join(".command.run"), NEXTFLOW.replace("WORK", &folder.display().to_string()))
         .expect("written");

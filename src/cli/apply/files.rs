@@ -85,7 +85,7 @@ pub fn read(paths: &[PathBuf], recursive: bool) -> Result<Vec<Declared>, Failure
     let (mut objects, mut mistakes, mut uploaded) = (Vec::new(), Vec::new(), BTreeSet::new());
     // A folder's files come before its subfolders, so that it is known which of those hold code or data.
     let (mut queue, mut seen, mut has_files) = (VecDeque::from(paths.to_vec()), 0, false);
-    while let Some(file) = queue.pop_front() {
+    'files: while let Some(file) = queue.pop_front() {
         seen += 1;
         if seen > FILES_MAX {
             return Err(Failure::usage(
@@ -113,7 +113,9 @@ pub fn read(paths: &[PathBuf], recursive: bool) -> Result<Vec<Declared>, Failure
                 }
                 Err(found) => mistakes.extend(found.iter().map(|one| format!("{}: {one}", file.display()))),
             }
-            if objects.len() + mistakes.len() > OBJECTS_MAX {
+            if mistakes.len() > MISTAKES_SHOWN {
+                break 'files;
+            } else if objects.len() > OBJECTS_MAX {
                 let message = format!("the files have more than {OBJECTS_MAX} objects");
                 return Err(Failure::usage(message, "apply them in several runs"));
             }
@@ -121,7 +123,9 @@ pub fn read(paths: &[PathBuf], recursive: bool) -> Result<Vec<Declared>, Failure
     }
     mistakes.extend(duplicates(&objects));
     if !mistakes.is_empty() {
-        let message = format!("the files have {}, so nothing was changed", count(mistakes.len(), "mistake"));
+        let more = if mistakes.len() > MISTAKES_SHOWN { "more than " } else { "" };
+        let found = count(mistakes.len().min(MISTAKES_SHOWN), "mistake");
+        let message = format!("the files have {more}{found}, so nothing was changed");
         let hint = "correct them; docs/reference/objects.md lists the keys of each kind";
         mistakes.truncate(MISTAKES_SHOWN);
         return Err(Failure::Lines(message, hint.into(), mistakes));

@@ -43,6 +43,8 @@ pub struct SubmitArgs {
     /// Read the files in this format (default: decide by their content, and say so)
     #[arg(long, value_parser = PossibleValuesParser::new(["job", "sbatch", "kubernetes", "skypilot"]).try_map(|word| word.parse::<Format>()))]
     pub format: Option<Format>,
+    #[command(flatten)]
+    pub(crate) overrides: super::overrides::OverrideArgs,
 }
 
 /// Reads `NAME=VALUE`, or `NAME` with the value that it has in this process.
@@ -70,7 +72,7 @@ pub struct GetArgs {
     /// Download the job's newest checkpoint instead of its outputs (default folder: checkpoint-ID)
     #[arg(long)]
     pub checkpoint: bool,
-    /// Download the checkpoint with this name, such as 2.14; `starling job ID` lists them
+    /// Download the checkpoint with this name, such as 2.14; `starling job show ID` lists them
     #[arg(long, value_name = "NAME")]
     pub from_checkpoint: Option<String>,
     /// Download only this file or folder, also while the job runs; . stands for all (repeatable)
@@ -171,8 +173,8 @@ pub struct RunArgs {
     /// Time limit for each attempt, such as 2h
     #[arg(long, value_name = "TIME")]
     pub max_runtime: Option<String>,
-    /// Let the job wait for cheaper or cleaner electricity, for a duration such as 12h or until a time
-    #[arg(long, value_name = "TIME")]
+    /// Let the job wait for cheaper or cleaner electricity, for a duration such as 12h or until a date or a time with its offset
+    #[arg(long, value_name = "WHEN", value_parser = crate::times::with_midnight)]
     pub start_by: Option<String>,
     /// How often to retry the job if it fails
     #[arg(long, value_name = "N")]
@@ -198,7 +200,7 @@ pub struct RunArgs {
     /// Also write the outputs to object storage, below s3://BUCKET/PREFIX
     #[arg(long, value_name = "URL")]
     pub output_to: Option<starling_model::files::S3Address>,
-    /// Hold the job until `starling job ID release`
+    /// Hold the job until `starling job release ID`
     #[arg(long)]
     pub hold: bool,
     /// Idempotency key: submitting again with the same key returns the same job
@@ -230,7 +232,7 @@ pub struct JobsArgs {
     /// Only jobs that you submitted
     #[arg(long, conflicts_with = "user")]
     pub mine: bool,
-    /// Only jobs in these states, such as pending,running; `--state running` works too
+    /// Only jobs in these states, such as pending,running
     #[arg(long, value_parser = states::parse)]
     pub states: Option<String>,
     /// Only jobs with one of these names, separated by commas
@@ -239,7 +241,7 @@ pub struct JobsArgs {
     /// Only jobs that run, or last ran, on this cluster
     #[arg(long, value_name = "NAME")]
     pub cluster: Option<PeerName>,
-    /// Only jobs submitted since this time: a date (2026-06-01T12:00:00Z) or an age (2h)
+    /// Only jobs submitted since this time: an age (2h), a date (2026-06-01) or a full time
     #[arg(long, value_name = "WHEN")]
     pub since: Option<String>,
     /// Only jobs submitted before this time
@@ -264,8 +266,7 @@ pub struct JobsArgs {
 
 /// `starling cancel`.
 #[derive(Debug, Clone, Args)]
-#[command(after_help = "With filters, only unfinished jobs that match all of them are cancelled.")]
-#[command(group = clap::ArgGroup::new("which").required(true).multiple(true).args(["id", "tenant", "states", "name", "cluster"]))]
+#[command(group = clap::ArgGroup::new("which").required(true).multiple(true).args(["id", "tenant", "user", "mine", "states", "name", "cluster"]))]
 pub struct CancelArgs {
     /// Job id (at least its first 4 characters) or the name of one unfinished job
     // A plain `String`, as released. The default is not "", which an unset shell variable would give too.
@@ -277,7 +278,13 @@ pub struct CancelArgs {
     /// All jobs of this tenant
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     pub tenant: Option<String>,
-    /// All jobs in these states, such as pending,placed; `--state pending` works too
+    /// All jobs that this user submitted, except services' replicas
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub user: Option<String>,
+    /// All jobs that you submitted, except services' replicas
+    #[arg(long, conflicts_with = "user")]
+    pub mine: bool,
+    /// All jobs in these states, such as pending,placed
     #[arg(long, value_parser = states::parse)]
     pub states: Option<String>,
     /// All jobs with one of these names, separated by commas
@@ -286,6 +293,9 @@ pub struct CancelArgs {
     /// All jobs that run, or last ran, on this cluster
     #[arg(long, value_name = "NAME")]
     pub cluster: Option<PeerName>,
+    /// Do not ask before cancelling other people's jobs or services' replicas
+    #[arg(long, short)]
+    pub yes: bool,
     /// List the jobs that would be cancelled, without cancelling them
     #[arg(long)]
     pub dry_run: bool,
@@ -316,7 +326,7 @@ pub struct WatchArgs {
     pub timeout: Option<Span>,
 }
 
-/// `starling trace`.
+/// `starling job trace`.
 #[derive(Debug, Clone, Args)]
 pub struct TraceArgs {
     /// Job id (at least its first 4 characters) or job name
@@ -334,10 +344,10 @@ pub struct JobArgs {
     /// Action to take; omit it to show the job
     #[arg(value_enum)]
     pub word: Option<JobWord>,
-    /// For confirm-lost: the attempt number, required for any attempt after the first
-    #[arg(long)]
+    /// The attempt's number, required for any attempt after the first
+    #[arg(long = "attempt", alias = "epoch", value_name = "N")]
     pub epoch: Option<u64>,
-    /// For confirm-lost: accept the risk that the job runs twice
+    /// Accept the risk that the job runs twice
     #[arg(long)]
     pub yes: bool,
 }
@@ -356,7 +366,7 @@ pub enum JobWord {
 pub struct MoveArgs {
     /// Job id (at least its first 4 characters) or job name
     pub id: String,
-    /// The cluster to move it to
+    /// The cluster to move it to (default: the best other one)
     pub cluster: PeerName,
 }
 
@@ -381,7 +391,7 @@ pub struct LogsArgs {
     #[arg(long, value_name = "N")]
     pub tail: Option<u64>,
     /// Only the attempt with this number
-    #[arg(long, visible_alias = "attempt")]
+    #[arg(long = "attempt", alias = "epoch", value_name = "N")]
     pub epoch: Option<u64>,
 }
 

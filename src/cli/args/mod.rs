@@ -6,6 +6,7 @@ mod clusters;
 mod invocation;
 mod jobs;
 mod lab;
+mod overrides;
 
 use std::path::PathBuf;
 
@@ -45,7 +46,7 @@ pub struct Global {
     #[arg(long, global = true, env = "STARLING_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
     /// State folder of the peer on this machine (default: ~/.local/state/starling)
-    #[arg(long, global = true, env = "STARLING_STATE", value_name = "DIR")]
+    #[arg(long = "state-dir", alias = "state", global = true, env = "STARLING_STATE", value_name = "DIR")]
     pub state: Option<PathBuf>,
     /// Saved login to use, or to create with `login` (default: the current one)
     #[arg(long, global = true, env = "STARLING_CONTEXT", value_name = "NAME")]
@@ -83,7 +84,7 @@ pub enum Command {
     /// Submit a command as a job
     Run(RunArgs),
     /// List the jobs of all clusters
-    #[command(visible_alias = "queue")]
+    #[command(alias = "queue")]
     Jobs(JobsArgs),
     /// Show a job, release it from hold, or confirm that its attempt is lost
     Job(JobArgs),
@@ -163,9 +164,9 @@ pub enum Command {
     /// Create tokens with which new peers join the mesh, or replace this peer's API token
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Reconnect this peer to its mesh through a member whose address has changed
+    /// Reconnect this peer to its mesh through another whose address has changed
     Join(crate::join::JoinArgs),
-    /// Manage the members of the mesh
+    /// Manage the peers of the mesh
     #[command(subcommand)]
     Member(MemberCommand),
     /// Show or rotate the mesh's trust root

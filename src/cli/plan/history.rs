@@ -112,7 +112,7 @@ impl History {
             history.loads.push(load);
         }
         let ordinary = uses.iter().filter(|one| has_jobs && !is_urgent(one.is_inference, &one.priority));
-        history.largest_job = ordinary.map(|one| one.gpus).fold(0.0, f64::max);
+        history.largest_job = ordinary.filter_map(|one| one.job_gpus).fold(0.0, f64::max);
         let count = uses.iter().filter(|one| one.was_lost && one.end <= until).count() as u64;
         let gpu_hours = history.models.values().flatten().sum();
         history.failures = has_states.then_some(Failures { count, gpu_hours });
@@ -163,7 +163,8 @@ impl History {
 
     fn load(&self, uses: &[&Use], has_jobs: bool) -> Load {
         let (hourly, peak) = self.integrate(&self.changes(uses));
-        let jobs: Vec<&&Use> = uses.iter().filter(|one| has_jobs && one.start >= self.from).collect();
+        let jobs: Vec<&&Use> =
+            uses.iter().filter(|one| has_jobs && one.job_gpus.is_some() && one.start >= self.from).collect();
         let runs: Vec<f64> = jobs.iter().map(|one| (one.end.0 - one.start.0) as f64).collect();
         let waits: Vec<f64> = jobs.iter().filter_map(|one| one.wait_ms).map(|ms| ms as f64).collect();
         let run = |share| (!runs.is_empty()).then(|| quantile(&runs, share) as u64);

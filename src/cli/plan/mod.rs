@@ -5,6 +5,7 @@ mod forecast;
 mod history;
 mod import;
 mod mesh;
+mod rows;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -29,10 +30,10 @@ pub struct PlanArgs {
     /// A CSV trace or the output of `sacct -P`, for which no peer is needed (default: the mesh's own history)
     pub file: Option<PathBuf>,
     /// Start of the history: a date, or a duration before its end (default: 90d, or the whole file)
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "WHEN")]
     pub since: Option<String>,
-    /// End of the history, as a date (default: now, or the file's last start)
-    #[arg(long, value_name = "TIME")]
+    /// End of the history, as a date or an age (default: now, or the file's last start)
+    #[arg(long, value_name = "WHEN")]
     pub until: Option<String>,
     /// How many weeks to forecast
     #[arg(long, default_value_t = 4, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=26))]
@@ -46,6 +47,9 @@ pub struct PlanArgs {
     /// Time zone of the days, and of times without an offset, such as Europe/Berlin
     #[arg(long, default_value = "UTC", value_name = "ZONE", value_parser = TimeZone::find)]
     pub time_zone: TimeZone,
+    /// The file's partitions or kinds that are inference, or none (default: guess from their names, and say so)
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub inference: Vec<String>,
     /// How long a job stops for a checkpoint, such as 45s (default: as measured by the mesh, or else 30s)
     #[arg(long, value_name = "TIME")]
     pub checkpoint_cost: Option<Span>,
@@ -90,7 +94,11 @@ impl PlanArgs {
             let hint = format!("give a date such as 2030-06-01 or 2030-06-01T08:00:00Z{or}");
             Failure::usage(format!("--{flag}: {text:?} is not a time"), hint)
         };
-        let until = self.until.as_deref().map(|text| date(text).ok_or_else(|| wrong("until", text, "")));
+        let until = self.until.as_deref().map(|text| {
+            let age = if text == "now" { Some(Span::ZERO) } else { text.parse().ok() };
+            let until = age.map(|age| WallTime(end.0.saturating_sub(age.as_millis()))).or_else(|| date(text));
+            until.ok_or_else(|| wrong("until", text, ", or an age such as 7d"))
+        });
         let until = until.transpose()?.map_or(end, |until| until.min(end));
         let since = self.since.as_deref().map(|text| {
             let before = |span: Span| WallTime(until.0.saturating_sub(span.as_millis()));
@@ -162,6 +170,12 @@ impl Plan {
 
 /// Plans from the mesh's own history.
 pub(crate) async fn of_mesh(asking: &Asking, args: &PlanArgs) -> CommandResult {
+    if !args.inference.is_empty() {
+        return Err(Failure::usage(
+            "--inference applies only to a file",
+            "leave it out: the mesh knows its services",
+        ));
+    }
     let history = crate::progress::announced("reading the history", mesh::read(asking, args)).await?;
     Ok(Plan::of(history, args)?.reply(asking.style))
 }
@@ -174,7 +188,7 @@ pub(crate) fn of_file(style: Style, path: &std::path::Path, args: &PlanArgs) -> 
         Failure::usage(format!("{}: {why}", path.display()), hint)
     };
     let text = import::read_text(path).map_err(wrong)?;
-    let trace = import::parse(&text, &args.time_zone, wall_now()).map_err(wrong)?;
+    let trace = import::parse(&text, args, wall_now()).map_err(wrong)?;
     let (since, until) = args.period(trace.end)?;
     Ok(Plan::of(History::of_trace(trace, since, until, args.tenant.as_deref()), args)?.reply(style))
 }

@@ -189,3 +189,63 @@ fn the_range_of_a_noisy_week_covers_weekdays_and_weekends() {
         ["low", "high"].map(|key| plan["forecasts"][0]["weeks"][0][key].as_f64().expect("GPUs"));
     assert!((5.0..20.0).contains(&low) && (80.0..100.0).contains(&high), "{low} to {high}");
 }
+
+/// A table with rows for each of 28 days, in which `@` stands for the day of the month.
+fn daily(header: &str, rows: &str) -> String {
+    (1..=28).fold(format!("{header}\n"), |text, day| text + &rows.replace('@', &format!("{day:02}")) + "\n")
+}
+
+#[test]
+fn an_export_gives_the_same_baseline_however_it_was_saved() {
+    let baseline =
+        |row| plan(&daily("JobID|JobName|Start|ElapsedRaw|AllocTRES", row), &[])["baseline"].take();
+    let clean = baseline("1@|a|2024-01-@T01:00:00|17143|gres/gpu=8");
+    assert_eq!((&clean[0]["jobs"], &clean[0]["median_run_ms"]), (&json!(28), &json!(17_143_000)));
+    for row in [
+        "1@|\"big|2024-01-@T01:00:00|17143|gres/gpu=8",
+        "1@.0|a|2024/01/@ 01:00:00 UTC|17.143|gres/gpu=8",
+        "1@|a|2024-01-@T02:00:00+0100|17143.0|gres/gpu=8\n1@.0|a|2024-01-@T01:00:01|9|gres/gpu=8",
+        "1@|a|2024-01-@T02:00+01|17,143|gres/gpu:a100=7,gres/gpu:v100=1,gres/gpu=8",
+    ] {
+        assert_eq!(baseline(row), clean, "{row}");
+    }
+    let mixed = plan(
+        &daily("StartTime|Elapsed|Alloc TRES", "2024-01-@ 00:00|86400|gres/gpu:a100=7,gres/gpu:v100=1"),
+        &[],
+    );
+    assert_eq!(json!([0, 1].map(|at| &mixed["forecasts"][at]["weeks"][0]["gpus"])), json!([7.0, 1.0]));
+    assert_eq!(plan("time,duration,gpus\n1704067200000,60,1\n", &[])["from_ms"], 1_704_067_200_000_u64);
+    for (row, cause) in
+        [("1,1,1,\"a\n2,1,1,\"b".to_owned(), "quote is not closed"), (",".repeat(2 << 20), "1 MiB")]
+    {
+        let failure = reply(&format!("time,duration,gpus,name\n{row}\n3,1,1,c\n"), &[]).err().expect(cause);
+        assert!(failure.to_string().contains(cause), "{failure}");
+    }
+}
+
+#[test]
+fn what_is_guessed_or_left_out_is_named() {
+    for (header, rows, peak, warning) in [
+        ("start,end,gpus,state", "@0,@5,8,DONE\n@1,,8,FAILED", 8.0, "28 rows that cannot be read"),
+        ("start,end,gpus", "@0,,1", 27.0, "28 jobs without an end"),
+        ("time,partition,running_gpus,x", "@,a,50,1\n@,b,10,1", 60.0, "the column \"x\" is not used"),
+        ("time,rack,running_gpus", "@,a,50\n@,b,10", 10.0, "line 3 has another number of GPUs"),
+        ("time,duration,gpus", "@0,1.200,2", 2.0, "if it means 1200"),
+        ("time,duration,gpus,partition", "@0,1,2,ml-service", 2.0, "took \"ml-service\" for inference"),
+    ] {
+        let reply = reply(&daily(header, rows), &[]).expect(header);
+        assert!(
+            reply.document["baseline"][0]["peak_gpus"] == peak && reply.text.contains(warning),
+            "{}",
+            reply.text
+        );
+    }
+    for (partition, flags, kind) in [
+        ("self-service", &[][..], "training"),
+        ("ml-service", &["--inference", "none"], "training"),
+        ("web", &["--inference", "web"], "inference"),
+    ] {
+        let text = daily("time,duration,gpus,partition", &format!("@0,1,2,{partition}"));
+        assert_eq!(plan(&text, flags)["baseline"][0]["kind"], kind);
+    }
+}

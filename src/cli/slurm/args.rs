@@ -34,7 +34,7 @@ pub struct SqueueArgs {
     /// Only jobs of these tenants, separated by commas
     #[arg(short = 'A', long, alias = "accounts")]
     pub account: Option<String>,
-    /// Only jobs in these states, separated by commas, or `all`; `--state` works too
+    /// Only jobs in these states, separated by commas, or `all`
     #[arg(short = 't', long, value_parser = states::parse_slurm)]
     pub states: Option<String>,
     /// Only jobs of these users or tenants; your login name means your own jobs
@@ -61,6 +61,21 @@ pub struct SqueueArgs {
     /// Output format as in Slurm, such as "%.10i %.9P %.20j %.2t %M %R"
     #[arg(short = 'o', long)]
     pub format: Option<String>,
+    /// Output format by names, such as JobID,Name:30,TimeLeft
+    #[arg(short = 'O', long = "Format", conflicts_with = "format")]
+    pub fields: Option<String>,
+    /// Also print the time limit, and states in full
+    #[arg(short = 'l', long)]
+    pub long: bool,
+    /// List pending jobs with their reasons; their start time is N/A
+    #[arg(long)]
+    pub start: bool,
+    /// Accepted for compatibility; memory is always in megabytes
+    #[arg(long)]
+    pub noconvert: bool,
+    /// Accepted for compatibility; no cluster is hidden
+    #[arg(short = 'a', long)]
+    pub all: bool,
     /// Do not print the header
     #[arg(short = 'h', long)]
     pub noheader: bool,
@@ -82,6 +97,15 @@ pub struct SinfoArgs {
     /// Accepted for compatibility; the output is always complete
     #[arg(short = 'l', long)]
     pub long: bool,
+    /// Print one line for each cluster
+    #[arg(short = 's', long)]
+    pub summarize: bool,
+    /// Accepted for compatibility; memory is always in megabytes
+    #[arg(long)]
+    pub noconvert: bool,
+    /// Accepted for compatibility; no cluster is hidden
+    #[arg(short = 'a', long)]
+    pub all: bool,
     /// Output format as in Slurm, such as "%P %a %D %G"
     #[arg(short = 'o', long)]
     pub format: Option<String>,
@@ -117,7 +141,7 @@ pub struct ScancelArgs {
     /// All jobs with one of these names, separated by commas
     #[arg(short = 'n', long, alias = "jobname")]
     pub name: Option<String>,
-    /// Only jobs in this state: PENDING or RUNNING; `--state` works too
+    /// Only jobs in this state: PENDING or RUNNING
     #[arg(short = 't', long = "states", value_name = "STATE")]
     pub only: Option<String>,
     /// Only jobs at these clusters, or `all`
@@ -155,7 +179,7 @@ pub struct SacctArgs {
     /// Only jobs at these clusters, or `all`
     #[arg(short = 'M', long, alias = "cluster")]
     pub clusters: Option<String>,
-    /// Only jobs in these states, separated by commas; `--state` works too
+    /// Only jobs in these states, separated by commas
     #[arg(short = 's', long, value_parser = states::parse_slurm)]
     pub states: Option<String>,
     /// Omit jobs that ended before this time: 2026-06-01, 2026-06-01T12:00:00 (UTC) or now-2days
@@ -179,6 +203,9 @@ pub struct SacctArgs {
     /// Accepted for compatibility; Starling has no job steps
     #[arg(short = 'X', long)]
     pub allocations: bool,
+    /// Accepted for compatibility; memory is always in megabytes
+    #[arg(long)]
+    pub noconvert: bool,
     /// Do not print the header
     #[arg(short = 'n', long)]
     pub noheader: bool,
@@ -190,7 +217,7 @@ pub struct ScontrolArgs {
     /// Print each job or partition on one line
     #[arg(short = 'o', long)]
     pub oneliner: bool,
-    /// show job [ID], show partition [CLUSTER], show config, show hostnames [LIST], release ID, or requeue ID
+    /// show job [ID], show partition [CLUSTER], show node [NAME], show config, show hostnames [LIST], release ID, or requeue ID
     #[arg(required = true, value_name = "COMMAND")]
     pub words: Vec<String>,
 }

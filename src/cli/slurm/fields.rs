@@ -4,7 +4,7 @@ use starling_base::WallTime;
 use starling_client::documents::{JobDocument, wall_now};
 use starling_model::sbatch;
 use starling_model::timestamp::to_rfc3339;
-use starling_model::{JobState, Outcome};
+use starling_model::{JobSpec, JobState, Outcome};
 
 use crate::plain;
 
@@ -51,6 +51,13 @@ pub enum Field {
     Cpus,
     Memory,
     TimeLimit,
+    TimeLeft,
+    /// The GPUs of each node.
+    Gres,
+    RequestedTres,
+    /// Empty until the job has started.
+    AllocatedTres,
+    Qos,
     WorkDir,
     Comment,
     /// Usage that Starling does not record. Slurm also leaves such fields empty.
@@ -61,6 +68,10 @@ impl Field {
     /// Whether the value is in the job's spec, which lists leave out.
     pub fn needs_spec(self) -> bool {
         matches!(self, Self::Cpus | Self::Memory | Self::TimeLimit | Self::WorkDir | Self::Comment)
+            || matches!(
+                self,
+                Self::TimeLeft | Self::Gres | Self::RequestedTres | Self::AllocatedTres | Self::Qos
+            )
     }
 }
 
@@ -104,6 +115,7 @@ impl Row {
             Field::Reason => plain(&job.summary()),
             Field::Priority => job.priority.to_string(),
             Field::Submitted => time(Some(job.submitted_at_ms)),
+            Field::Started if word(job).1 == "PD" => time(None),
             Field::Started => time(attempt.and_then(|attempt| attempt.started_at_ms)),
             Field::Ended => time(job.finished_at_ms),
             Field::ExitCode => match attempt.and_then(|attempt| attempt.outcome.as_ref()) {
@@ -123,13 +135,44 @@ impl Row {
                 let limit = spec.and_then(|spec| spec.max_runtime);
                 limit.map_or_else(|| "UNLIMITED".into(), |limit| duration(limit.as_millis(), 2))
             }
+            Field::TimeLeft => {
+                let used = if word(job).1 == "PD" { 0 } else { ran(job) };
+                let limit = spec.and_then(|spec| spec.max_runtime);
+                limit.map_or_else(
+                    || "UNLIMITED".into(),
+                    |limit| duration(limit.as_millis().saturating_sub(used), 1),
+                )
+            }
+            Field::Gres => {
+                let gpus = spec.map(|spec| spec.resources.gpus).filter(|gpus| *gpus > 0);
+                gpus.map_or_else(|| "N/A".into(), |gpus| format!("gres/gpu:{gpus}"))
+            }
+            Field::AllocatedTres if attempt.is_none() || word(job).1 == "PD" => String::new(),
+            Field::RequestedTres | Field::AllocatedTres => spec.map(tres).unwrap_or_default(),
             Field::WorkDir => spec.and_then(|spec| spec.workdir.as_deref()).map(plain).unwrap_or_default(),
-            Field::Comment => {
+            Field::Comment | Field::Qos => {
+                let name = if field == Field::Qos { "qos" } else { "comment" };
                 let script = spec.and_then(|spec| sbatch::batch_script(&spec.run));
-                script.and_then(|script| option(script, "comment")).as_deref().map(plain).unwrap_or_default()
+                script.and_then(|script| option(script, name)).as_deref().map(plain).unwrap_or_default()
             }
         }
     }
+}
+
+/// What all of a job's nodes have together.
+fn tres(spec: &JobSpec) -> String {
+    let own = [(spec.nodes, &spec.resources)].into_iter().filter(|_| spec.groups.list.is_empty());
+    let (mut cpus, mut gpus, mut megabytes, mut nodes) = (0, 0, 0, 0);
+    for (count, each) in own.chain(spec.groups.list.iter().map(|group| (group.nodes, &group.resources))) {
+        let count = u64::from(count);
+        cpus += count * each.cpus.0.div_ceil(1_000);
+        gpus += count * u64::from(each.gpus);
+        megabytes += count * (each.memory.0 >> 20);
+        nodes += count;
+    }
+    let all = [("cpu", cpus, ""), ("gres/gpu", gpus, ""), ("mem", megabytes, "M"), ("node", nodes, "")];
+    let all = all.iter().filter(|(_, amount, _)| *amount > 0);
+    all.map(|(name, amount, unit)| format!("{name}={amount}{unit}")).collect::<Vec<_>>().join(",")
 }
 
 /// The value that a script's `#SBATCH` lines give to an option.

@@ -19,7 +19,7 @@ const SLURM_DEFAULT: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,Exi
 const BRIEF: &str = "JobID,State,ExitCode";
 
 /// Each field's name and default width.
-const FIELDS: [(&str, usize, Field); 30] = [
+pub const FIELDS: [(&str, usize, Field); 33] = [
     ("JobID", 20, Field::Id),
     ("JobIDRaw", 20, Field::RawId),
     ("JobName", 10, Field::Name),
@@ -44,6 +44,9 @@ const FIELDS: [(&str, usize, Field); 30] = [
     ("AllocCPUS", 10, Field::Cpus),
     ("ReqCPUS", 8, Field::Cpus),
     ("AllocGPUs", 9, Field::Gpus),
+    ("AllocTRES", 10, Field::AllocatedTres),
+    ("ReqTRES", 10, Field::RequestedTres),
+    ("QOS", 10, Field::Qos),
     ("ReqMem", 10, Field::Memory),
     ("WorkDir", 20, Field::WorkDir),
     ("Comment", 14, Field::Comment),
@@ -210,6 +213,9 @@ fn since(text: &str, now: u64) -> Option<u64> {
             now.saturating_sub(number.parse::<u64>().ok()?.checked_mul(seconds)?.checked_mul(1_000)?),
         );
     }
+    // Slurm also takes a hyphen between the date and the time.
+    let parts = text.split_at_checked(10).and_then(|(date, rest)| Some((date, rest.strip_prefix('-')?)));
+    let text = &parts.map_or_else(|| text.to_owned(), |(date, clock)| format!("{date}T{clock}"));
     let whole = match text.len() {
         10 => format!("{text}T00:00:00"),
         16 => format!("{text}:00"),
@@ -229,6 +235,7 @@ mod tests {
         assert_eq!(since("now", now), Some(now));
         assert_eq!(since("2025-06-01", now), Some(1_748_736_000_000));
         assert_eq!(since("2025-06-01T12:00", now), Some(now));
+        assert_eq!(since("1970-01-01-00:00:01", now), Some(1_000));
         for bad in ["yesterday", "now-", "now-1fortnight", "now+1hour", "0601"] {
             assert_eq!(since(bad, now), None, "{bad}");
         }

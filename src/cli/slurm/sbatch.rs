@@ -29,13 +29,15 @@ pub async fn sbatch(asking: &Asking, words: &[String], shims: Option<&Path>) -> 
         // Programs look for a job's results in the folder that they submitted it from, so it must run in place.
         line.options.push(Directive { line: 0, name: "no-upload".into(), value: String::new() });
     }
-    let mut draft = job_file::from_sbatch(asking, line, dry_run).await?;
+    let mut draft = job_file::from_sbatch(line)?;
     if let (Some(shims), Ok(mut job)) = (shims, serde_json::from_slice::<Value>(&draft.document))
         && job["env"].get(SHIMS_MARKER).is_some()
     {
         adapt(asking, &mut job, shims).await?;
         draft.document = job.to_string().into_bytes();
     }
+    // The size of a whole node depends on the clusters that the partition has named.
+    let draft = job_file::spread(asking, draft, dry_run).await?;
     let reply = submit::draft(asking, draft, dry_run).await?;
     let id = reply.document["id"].as_str().and_then(|id| id.parse::<JobId>().ok());
     let Some(id) = id.filter(|_| !dry_run) else { return Ok(reply) };

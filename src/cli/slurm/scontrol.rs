@@ -102,6 +102,27 @@ pub async fn scontrol(asking: &Asking, args: &ScontrolArgs) -> CommandResult {
                 list.clusters.iter().map(|cluster| record(partition_lines(cluster))).collect(),
             ))
         }
+        ["show", "node" | "nodes", names @ ..] => {
+            let mut list: ClusterList = asking.client.get("/v1/clusters").await?;
+            let names: Vec<&str> = names.iter().flat_map(|list| list.split(',')).collect();
+            list.clusters.retain_mut(|cluster| {
+                cluster.nodes.retain(|group| names.is_empty() || names.contains(&group.name.as_str()));
+                !cluster.witness && !cluster.nodes.is_empty()
+            });
+            let groups = || {
+                list.clusters
+                    .iter()
+                    .flat_map(|cluster| cluster.nodes.iter().map(move |group| (cluster, group)))
+            };
+            if let Some(name) = names.iter().find(|name| groups().all(|(_, group)| group.name != **name)) {
+                let hint = "identical nodes share one name, which `sinfo` lists";
+                return Err(Failure::usage(format!("scontrol: node {name} not found"), hint));
+            }
+            Ok(Reply::new(
+                &list,
+                groups().map(|(cluster, group)| record(sinfo::node_lines(cluster, group))).collect(),
+            ))
+        }
         ["release", _, ..] => {
             let mut released: Vec<JobDocument> = Vec::new();
             for id in items(&args.words[1..]) {
@@ -113,7 +134,7 @@ pub async fn scontrol(asking: &Asking, args: &ScontrolArgs) -> CommandResult {
         other => locally(args).unwrap_or_else(|| {
             Err(Failure::usage(
                 format!("scontrol {}: not supported", other.join(" ")),
-                "use show job, show partition, show config, show hostnames or release",
+                "use show job, show partition, show node, show config, show hostnames or release",
             ))
         }),
     }

@@ -2,7 +2,7 @@
 
 use starling_client::documents::{ClusterDocument, ClusterList};
 use starling_host::say;
-use starling_model::report::NodeCapacity;
+use starling_model::report::{NodeCapacity, NodeTotals};
 
 use super::args::SinfoArgs;
 use super::format::{Format, Letter};
@@ -10,7 +10,7 @@ use crate::output::{Style, Table, fit, plain};
 use crate::{Asking, CommandResult, Failure, Reply};
 
 #[derive(Clone, Copy)]
-enum Field {
+pub enum Field {
     Cluster,
     Available,
     Nodes,
@@ -22,7 +22,7 @@ enum Field {
     NodeList,
 }
 
-const LETTERS: [Letter<Field>; 10] = [
+pub const LETTERS: [Letter<Field>; 10] = [
     ('P', "PARTITION", Field::Cluster),
     ('R', "PARTITION", Field::Cluster),
     ('a', "AVAIL", Field::Available),
@@ -81,6 +81,16 @@ fn value(cluster: &ClusterDocument, group: &NodeCapacity, field: Field) -> Strin
     }
 }
 
+/// What `scontrol show node` prints for a group of identical nodes.
+pub fn node_lines(cluster: &ClusterDocument, group: &NodeCapacity) -> Vec<String> {
+    let of = |field| value(cluster, group, field);
+    vec![
+        format!("NodeName={} NodeCount={}", of(Field::NodeList), group.count),
+        format!("CPUTot={} RealMemory={} Gres={}", of(Field::Cpus), of(Field::Memory), of(Field::Gres)),
+        format!("Partitions={}", cluster.name),
+    ]
+}
+
 pub async fn sinfo(asking: &Asking, args: SinfoArgs) -> CommandResult {
     let format = args.format.as_deref().map(|text| Format::read(text, &LETTERS)).transpose();
     let format = format
@@ -93,6 +103,22 @@ pub async fn sinfo(asking: &Asking, args: SinfoArgs) -> CommandResult {
         say!("starling: sinfo --Node: identical nodes share one line, under the name of the first");
     }
     let clusters = list.clusters.iter().filter(|cluster| !cluster.witness);
+    if args.summarize && format.is_none() {
+        let headings = ["PARTITION", "AVAIL", "NODES", "CPUS", "GPUS"];
+        let mut table = Table::new(Style { colour: false }, if args.noheader { &[] } else { &headings });
+        for cluster in clusters {
+            let NodeTotals { nodes, gpus, cpus, .. } = NodeTotals::of(&cluster.nodes, cluster.nodes_repeated);
+            let available = if is_up(cluster) { "up" } else { "down" }.to_owned();
+            table.row([
+                cluster.name.to_string(),
+                available,
+                nodes.to_string(),
+                (cpus.0 / 1_000).to_string(),
+                gpus.to_string(),
+            ]);
+        }
+        return Ok(Reply::new(&list, table.render()));
+    }
     let groups = clusters.flat_map(|cluster| cluster.nodes.iter().map(move |group| (cluster, group)));
     let Some(format) = format else {
         let headings = DEFAULT.map(|(heading, _)| heading);

@@ -16,8 +16,16 @@ pub const MIN_JOB_AGE_SECONDS: u64 = 3_600;
 
 /// Slurm's default format, which the shims print.
 const SLURM_DEFAULT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
+const LONG: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.11l %.6D %R";
+const START: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %R";
 
-const LETTERS: [Letter<Field>; 24] = [
+/// The names that `--Format` has for the letters.
+const NAMES: &str = "JobID=A JobArrayID=i ArrayJobID=F ArrayTaskID=K Partition=P Cluster=P Name=j UserName=u Account=a \
+                     StateCompact=t State=T TimeUsed=M TimeLimit=l TimeLeft=L NumNodes=D NumCPUs=C MinMemory=m NodeList=N \
+                     ReasonList=R Reason=r Priority=p PriorityLong=Q SubmitTime=V StartTime=S EndTime=e WorkDir=Z \
+                     Comment=k QOS=q Gres=b tres-per-node=b";
+
+pub const LETTERS: [Letter<Field>; 28] = [
     ('i', "JOBID", Field::Id),
     ('A', "JOBID", Field::RawId),
     ('F', "ARRAY_JOB_ID", Field::ArrayId),
@@ -30,6 +38,10 @@ const LETTERS: [Letter<Field>; 24] = [
     ('T', "STATE", Field::State),
     ('M', "TIME", Field::Time),
     ('l', "TIME_LIMIT", Field::TimeLimit),
+    ('L', "TIME_LEFT", Field::TimeLeft),
+    ('b', "TRES_PER_NODE", Field::Gres),
+    ('e', "END_TIME", Field::Ended),
+    ('q', "QOS", Field::Qos),
     ('D', "NODES", Field::Nodes),
     ('C', "CPUS", Field::Cpus),
     ('m', "MIN_MEMORY", Field::Memory),
@@ -49,8 +61,25 @@ pub fn is_recent(job: &JobDocument) -> bool {
     job.finished_at_ms.is_none_or(|at| wall_now().0.saturating_sub(at) < MIN_JOB_AGE_SECONDS * 1_000)
 }
 
+/// Turns an item of `--Format`, `NAME[:[.][WIDTH][SUFFIX]]`, into one of `--format`.
+fn with_letter(item: &str) -> Result<String, Failure> {
+    let (name, layout) = item.split_once(':').unwrap_or((item, "20"));
+    let known = || NAMES.split(' ').filter_map(|pair| pair.split_once('='));
+    let Some((_, letter)) = known().find(|(known, _)| known.eq_ignore_ascii_case(name)) else {
+        let hint = format!("the fields are {}", known().map(|(name, _)| name).collect::<Vec<_>>().join(", "));
+        return Err(Failure::usage(format!("squeue: --Format: {name} is not supported"), hint));
+    };
+    let suffix = layout.strip_prefix('.').unwrap_or(layout).trim_start_matches(|c: char| c.is_ascii_digit());
+    Ok(format!("%{}{letter}{}", &layout[..layout.len() - suffix.len()], suffix.replace('%', "%%")))
+}
+
 pub async fn squeue(asking: &Asking, args: SqueueArgs, numeric: bool) -> CommandResult {
-    let format = args.format.as_deref().or(numeric.then_some(SLURM_DEFAULT));
+    let named =
+        args.fields.as_ref().map(|list| list.split(',').map(with_letter).collect::<Result<String, _>>());
+    let named = named.transpose()?;
+    let default =
+        args.start.then_some(START).or(args.long.then_some(LONG)).or(numeric.then_some(SLURM_DEFAULT));
+    let format = args.format.as_deref().or(named.as_deref()).or(default);
     let format = format.map(|text| Format::read(text, &LETTERS)).transpose();
     let format = format
         .map_err(|e| Failure::usage(format!("squeue: --format: {e}"), "see starling slurm squeue --help"))?;
@@ -63,6 +92,9 @@ pub async fn squeue(asking: &Asking, args: SqueueArgs, numeric: bool) -> Command
         states: items(&args.states),
         clusters: Filter::clusters(args.clusters.as_ref()),
     };
+    if args.start && filter.states.is_empty() {
+        filter.states = vec!["PENDING".into()];
+    }
     // Scripts wait for a job to disappear from `squeue -j`.
     if filter.states.is_empty() && (ids.is_empty() || numeric) {
         filter.states = vec!["PENDING".into(), "RUNNING".into()];

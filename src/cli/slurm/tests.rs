@@ -164,3 +164,30 @@ async fn a_number_names_its_job_everywhere() {
     );
     peer.end().await;
 }
+
+#[tokio::test]
+async fn everyday_options_print_what_a_job_asks_for() {
+    let fake = Fake::new("a");
+    let peer = peer(fake.clone());
+    let keys = "nodes: 2, max_runtime: 2h, resources: {gpus: 4, cpus: 3, memory: 1GiB}";
+    put(&fake, "ada", &format!("name: waits, {keys}"));
+    fake.place(put(&fake, "ada", &format!("name: runs, {keys}")), "a");
+    for (line, wanted) in [
+        ("squeue --start -h -o %j,%L,%b,%S", "waits,2:00:00,gres/gpu:4,N/A\n"),
+        ("squeue -h -n runs -O name:.6|,NumNodes:;,State", "  runs|2;RUNNING\n"),
+        ("sacct -Pn --name runs -o AllocTRES", "cpu=6,gres/gpu=8,mem=2048M,node=2\n"),
+        ("sacct -Pn --name waits -o AllocTRES,ReqTRES", "|cpu=6,gres/gpu=8,mem=2048M,node=2\n"),
+        ("sinfo -h --noconvert -o %P,%m", "a,65536\n"),
+    ] {
+        assert_eq!(printed(&peer, line).await, wanted, "{line}");
+    }
+    for (line, part) in [
+        ("squeue -l", "02:00:00"),
+        ("sinfo -s", "GPUS\na "),
+        ("scontrol show node", "CPUTot=8 RealMemory=65536"),
+    ] {
+        assert!(printed(&peer, line).await.contains(part), "{line}");
+    }
+    assert_eq!(code(shim(&peer, &["scontrol", "show", "node", "absent"]).await), exit::USAGE);
+    peer.end().await;
+}

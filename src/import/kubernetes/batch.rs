@@ -6,7 +6,7 @@ use starling_model::spec::limits::{NODES_MAX, RETRIES_MAX};
 
 use super::role::Role;
 use super::{
-    Context, Keys, Note, Refuse, Said, Table, Workload, count, items, missing, seconds, suspended, text,
+    Context, Keys, Note, Refuse, Said, Table, Warn, Workload, count, items, missing, seconds, suspended, text,
 };
 
 /// The `backoffLimit` of a Job that states none.
@@ -21,7 +21,7 @@ pub(super) const LEFT: &Table = &[
     ("podReplacementPolicy", Note, "an attempt never starts before the one before it has ended"),
     (
         "podFailurePolicy",
-        Note,
+        Warn,
         "every exit code other than 0 uses a retry while there is one, and a disruption uses none",
     ),
     (

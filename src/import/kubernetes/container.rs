@@ -10,7 +10,7 @@ use super::resources::Resources;
 use super::role::Role;
 use super::word::{Piece, Word};
 use super::{
-    Context, Keys, Note, Refuse, Said, Table, empty, flag, items, missing, passed, push, text, text_at,
+    Context, Keys, Note, Refuse, Said, Table, Warn, empty, flag, items, missing, passed, push, text, text_at,
     volumes,
 };
 use crate::quantity;
@@ -18,7 +18,7 @@ use crate::quantity;
 const LEFT: &Table = &[
     ("imagePullPolicy", Note, "the cluster decides when to pull"),
     ("ports", Note, "nothing leads to it from outside"),
-    ("livenessProbe", Note, "an attempt is bounded by max_runtime, and ended by its own exit"),
+    ("livenessProbe", Warn, "an attempt is bounded by max_runtime, and ended by its own exit"),
     ("readinessProbe", Note, "nothing is served"),
     ("startupProbe", Note, "nothing waits for a container to become ready"),
     ("stdin", Note, "it reads nothing from standard input"),
@@ -164,7 +164,7 @@ impl Container {
     fn set(&mut self, name: &str, value: Word, shown: &Field, said: &mut Said) {
         let size: usize = self.program.env.iter().map(|(_, value)| value.size()).sum();
         let why = if GPU_VARIABLES.contains(&name) {
-            return said.note(shown, &format!("{name} follows from the GPUs that the job gets"));
+            return said.warn(shown, &format!("{name} follows from the GPUs that the job gets"));
         } else if !words::env_name(name) {
             "a variable's name must be letters, digits and '_', and not start with a digit".into()
         } else if name.to_ascii_uppercase().starts_with("STARLING_") {
@@ -191,7 +191,7 @@ impl Container {
             match format!("{prefix}{key}") {
                 name if words::env_name(&name) => self.set(&name, Word::plain(value), &source, said),
                 name => said
-                    .note(&source, &format!("{} is no variable's name", starling_model::input::show(&name))),
+                    .warn(&source, &format!("{} is no variable's name", starling_model::input::show(&name))),
             }
         }
     }
@@ -283,6 +283,6 @@ pub(super) fn security(field: Option<Field>, of_pod: bool, out: &mut Json, said:
         out["securityContext"]["privileged"] = true.into();
     }
     for (_, field) in capabilities.entries.iter().chain(&keys.entries).filter(|(_, field)| !empty(field)) {
-        said.note(field, "the cluster decides how its containers are confined");
+        said.warn(field, "the cluster decides how its containers are confined");
     }
 }

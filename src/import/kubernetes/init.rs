@@ -34,7 +34,7 @@ fn waits_for_a_pod(container: &Container, hosts: &Hosts) -> bool {
 fn merged(first: &Container, pods: &[Pod], hosts: &Hosts, said: &mut Said) -> Option<Json> {
     if waits_for_a_pod(first, hosts) {
         match first.passed["volumeMounts"].is_null() {
-            true => said.note(&first.shown, "it waits for another pod, and Starling starts all ranks together"),
+            true => said.warn(&first.shown, "it waits for another pod, and Starling starts all ranks together"),
             false => said.refuse(&first.shown, "it waits for another pod, but no rank starts before all init containers have ended; wait in the main container"),
         }
         return None;

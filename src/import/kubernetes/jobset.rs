@@ -7,7 +7,7 @@ use super::batch::{self, Pods};
 use super::role::Role;
 use super::word::Piece;
 use super::{
-    Context, Keys, META, Note, Refuse, Said, Table, Workload, count, flag, items, missing, seconds,
+    Context, Keys, META, Note, Refuse, Said, Table, Warn, Workload, count, flag, items, missing, seconds,
     suspended, text, text_at,
 };
 
@@ -17,11 +17,11 @@ const TOGETHER: &str = "all pods start together";
 pub(super) const LEFT: &Table = &[
     ("ttlSecondsAfterFinished", Note, "how long a finished job is kept is the mesh's retention"),
     ("managedBy", Note, "Starling drives the job"),
-    ("startupPolicy", Note, TOGETHER),
+    ("startupPolicy", Warn, TOGETHER),
     ("volumeClaimPolicies", Refuse, "Starling creates no claims; create them, and name them under volumes"),
 ];
 const FAILURE: &Table = &[
-    ("rules", Note, "any failure restarts all pods while there is a retry, and a disruption uses none"),
+    ("rules", Warn, "any failure restarts all pods while there is a retry, and a disruption uses none"),
     ("restartStrategy", Note, "an attempt never starts before the one before it has ended"),
 ];
 
@@ -90,7 +90,7 @@ fn replicated(field: Field, said: &mut Said) -> Replicated {
     let groups = count(keys.take("replicas"), said).unwrap_or(1);
     for dependency in items(keys.take("dependsOn"), said) {
         match text_at(&dependency.node, &["status"]).as_deref() {
-            Some("Ready") => said.note(&dependency, TOGETHER),
+            Some("Ready") => said.warn(&dependency, TOGETHER),
             _ => said.refuse(&dependency, "all pods start together; submit each stage as a job of its own"),
         }
     }

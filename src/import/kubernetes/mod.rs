@@ -15,6 +15,7 @@ mod objects;
 mod place;
 mod pod;
 mod pytorch;
+mod resize;
 mod resources;
 mod role;
 mod train_job;
@@ -33,7 +34,7 @@ use starling_model::pod::shape::{self, Shape};
 
 use self::objects::Objects;
 use self::role::Role;
-use super::{Keys, Note, Refuse, Said, Table, child, empty, items, pairs, scalar, text};
+use super::{Keys, Note, Overrides, Refuse, Said, Table, Warn, child, empty, items, pairs, scalar, text};
 
 /// The most of anything that a manifest counts.
 const COUNT_MAX: u32 = 1_000_000;
@@ -117,16 +118,19 @@ fn reader(node: &Node) -> Option<Reader> {
 }
 
 /// Reads all documents of a file.
-pub(super) fn job(documents: Vec<Node>, said: &mut Said) -> Map<String, Json> {
+pub(super) fn job(documents: Vec<Node>, overrides: &Overrides, said: &mut Said) -> Map<String, Json> {
     let mut all = objects::unlisted(documents);
     let Some((at, read)) = all.iter().enumerate().find_map(|(at, node)| Some((at, reader(node)?))) else {
-        let why = "is not a job. The kinds that become one are Job of batch/v1, JobSet, PyTorchJob, TrainJob and Volcano's Job";
+        let why = "is not supported. The kinds that become a job are Job of batch/v1, JobSet, PyTorchJob, TrainJob and Volcano's Job";
         let shown = all.iter().find(|node| objects::runs_pods(node)).or(all.first());
         let value = shown.and_then(|node| scalar(node, "kind")).map(starling_model::input::show);
         said.add(Mistake { value, ..missing("kind", shown.and_then(|node| node.line), why) });
         return Map::new();
     };
-    let node = all.remove(at);
+    let mut node = all.remove(at);
+    if let Some(nodes) = overrides.nodes {
+        resize::to_nodes(&mut node, nodes);
+    }
     let objects = Objects::read(all, said);
     let mut root = Keys::open_some(Some(Field { path: String::new(), node }), said);
     root.pull("apiVersion");
@@ -152,7 +156,15 @@ pub(super) fn job(documents: Vec<Node>, said: &mut Said) -> Map<String, Json> {
     if workload.roles.is_empty() && said.wrong.is_empty() {
         said.add(missing("spec", line, "has no pods, so there is nothing to submit"));
     }
-    gang::document(workload, &context, said)
+    if overrides.nodes.is_some_and(|nodes| nodes != workload.nodes()) {
+        said.refuse_flags("--nodes cannot tell which of its pods to add or remove; change the file".into());
+    } else if overrides.nodes.is_some() || overrides.milli_gpus.is_some() {
+        let what = "a number of nodes or processes in its commands, variables or nprocPerNode stays as it is written";
+        said.tell_of("command line", None, what);
+    }
+    let mut job = Json::Object(gang::document(workload, &context, said));
+    overrides.apply(&mut job).unwrap_or_else(|why| said.refuse_flags(why));
+    job.as_object_mut().map(std::mem::take).unwrap_or_default()
 }
 
 fn missing(key: &str, line: Option<u32>, want: &str) -> Mistake {
@@ -233,7 +245,7 @@ fn suspended(field: Option<Field>, context: &Context, said: &mut Said) -> bool {
     let Some(field) = field.filter(|field| flag(Some(field.clone()), said)) else { return false };
     match context.queued {
         true => said.note(&field, "Kueue would let it start; here the mesh's queue does"),
-        false => said.note(&field, "it waits for `starling job ID release`"),
+        false => said.tell(&field, "it waits for `starling job release ID`"),
     }
     !context.queued
 }

@@ -7,8 +7,8 @@ use super::container::{self, Container, Scope};
 use super::place::{self, Place};
 use super::role::Role;
 use super::{
-    Context, Keys, META, Note, Refuse, Said, Table, flag, items, missing, passed, push, seconds, text_at,
-    texts_at, volumes,
+    Context, Keys, META, Note, Refuse, Said, Table, Warn, flag, items, missing, passed, push, seconds,
+    text_at, texts_at, volumes,
 };
 
 const LEFT: &Table = &[
@@ -22,21 +22,21 @@ const LEFT: &Table = &[
     ("priority", Note, "it is that cluster's: give priority: in a job file"),
     ("preemptionPolicy", Note, "it is that cluster's: give preemptible: in a job file"),
     ("schedulerName", Note, "Starling and the cluster's peer schedule it"),
-    ("terminationGracePeriodSeconds", Note, "how long it has after the notice is the cluster's setting"),
+    ("terminationGracePeriodSeconds", Warn, "how long it has after the notice is the cluster's setting"),
     ("topologySpreadConstraints", Note, "how its nodes are spread in a cluster is the cluster's own matter"),
     ("runtimeClassName", Note, "the cluster knows how it runs containers with GPUs"),
     ("dnsPolicy", Note, "names are resolved as at the cluster"),
-    ("dnsConfig", Note, "names are resolved as at the cluster"),
+    ("dnsConfig", Warn, "names are resolved as at the cluster"),
     ("hostname", Note, "ranks meet at MASTER_ADDR"),
     ("subdomain", Note, "ranks meet at MASTER_ADDR"),
     ("setHostnameAsFQDN", Note, "ranks meet at MASTER_ADDR"),
     ("enableServiceLinks", Note, "there are no services of one cluster here"),
-    ("shareProcessNamespace", Note, "each container has its own processes"),
+    ("shareProcessNamespace", Warn, "each container has its own processes"),
     ("readinessGates", Note, "nothing is served"),
     ("overhead", Note, "the cluster reckons with it"),
     ("hostUsers", Note, "the user that it runs as is the cluster's"),
     ("os", Note, "every cluster runs Linux"),
-    ("schedulingGates", Note, "the job waits in the mesh's queue, and for nothing else"),
+    ("schedulingGates", Warn, "the job waits in the mesh's queue, and for nothing else"),
     ("ephemeralContainers", Refuse, "they are for debugging a running pod; remove them"),
     ("resourceClaims", Refuse, "ask for GPUs with limits: nvidia.com/gpu and the like"),
     ("resources", Refuse, "ask for them in the container's resources"),

@@ -8,7 +8,7 @@ use starling_model::input::Field;
 use super::role::Role;
 use super::word::{Piece, Word};
 use super::{
-    Context, Keys, Note, Refuse, Said, Table, Workload, batch, count, items, list_at, spelling, text_at,
+    Context, Keys, Note, Refuse, Said, Table, Warn, Workload, batch, count, items, list_at, spelling, text_at,
 };
 use crate::KEYS_MAX;
 
@@ -24,8 +24,8 @@ const LEFT: &Table = &[
     ("networkTopology", Note, "how its nodes are spread in a cluster is the cluster's own matter"),
 ];
 const TASK: &Table = &[
-    ("minAvailable", Note, "all pods start together, and all of them must succeed"),
-    ("dependsOn", Note, TOGETHER),
+    ("minAvailable", Warn, "all pods start together, and all of them must succeed"),
+    ("dependsOn", Warn, TOGETHER),
     ("maxRetry", Note, "the job's own maxRetry decides"),
     ("topologyPolicy", Note, "the cluster decides which CPUs a pod gets"),
     ("partitionPolicy", Note, "how its nodes are spread in a cluster is the cluster's own matter"),
@@ -99,7 +99,7 @@ pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Worklo
     if let Some(field) =
         spec.take("minAvailable").filter(|field| count(Some(field.clone()), said) != Some(nodes))
     {
-        said.note(&field, &format!("all {nodes} pods start together, and all of them must succeed"));
+        said.warn(&field, &format!("all {nodes} pods start together, and all of them must succeed"));
     }
     if let Some(field) = spec.take("minSuccess") {
         match count(Some(field.clone()), said) {

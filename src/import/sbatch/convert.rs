@@ -15,6 +15,8 @@ use starling_model::spec::WarnSignal;
 
 use super::slurm_commands::first_use;
 
+/// With `yes` or `no`, it replaces the guess whether a script needs Slurm.
+pub(super) const NEEDS_SLURM_VARIABLE: &str = "STARLING_NEEDS_SLURM";
 const ON_SLURM: &str = "so the job runs on Slurm clusters only";
 const MAIL_TYPES: &str = "NONE BEGIN END FAIL REQUEUE ALL INVALID_DEPEND STAGE_OUT TIME_LIMIT TIME_LIMIT_90 \
                           TIME_LIMIT_80 TIME_LIMIT_50 ARRAY_TASKS";
@@ -73,11 +75,18 @@ pub fn convert(text: &str, caller: &Caller<'_>) -> Result<Converted, Vec<String>
     for d in all.iter().filter(|d| last(&all, &d.name).is_some_and(|counts| std::ptr::eq(counts, *d))) {
         wrong.extend(made.apply(d).err().map(|why| d.says(&format!(": {why}"))));
     }
+    let needs_slurm =
+        match (caller.variable)(NEEDS_SLURM_VARIABLE).unwrap_or_default().to_lowercase().as_str() {
+            "" => None,
+            "yes" | "true" | "1" => Some(true),
+            "no" | "false" | "0" => Some(false),
+            _ => return Err(vec![format!("{NEEDS_SLURM_VARIABLE} must be yes or no")]),
+        };
     if !wrong.is_empty() {
         wrong.sort_by_key(|text| text.split([' ', ':']).nth(1).and_then(|line| line.parse::<usize>().ok()));
         return Err(wrong);
     }
-    made.place(text, &request);
+    made.place(text, &request, needs_slurm);
     made.note_defaults();
     Ok(Converted { document: made.job, notes: made.notes })
 }
@@ -105,7 +114,7 @@ pub(super) fn on_several_nodes(job: &mut Value, notes: &mut Vec<String>) {
     notes.push(format!(
         "the script has several nodes, {ON_SLURM}. Its steps on other nodes have no supervisor, so it keeps running \
          if its cluster is cut off, and restarts elsewhere only after you confirm that it has stopped \
-         (on_lost_contact: {{grace: never}}; starling job ID confirm-lost)"
+         (on_lost_contact: {{grace: never}}; starling job confirm-lost ID)"
     ));
 }
 
@@ -117,9 +126,7 @@ impl Conversion<'_> {
             Some(Treatment::Refused(advice)) => return Err(format!("it is not supported here; {advice}")),
             Some(Treatment::Ignored(why)) => self.notes.push(d.says(&format!(" is ignored: {why}"))),
             Some(Treatment::NeedsSlurm | Treatment::Container) => self.needs_slurm(d.says("")),
-            Some(Treatment::Passed) => {
-                self.notes.push(d.says(" applies on Slurm clusters and is ignored elsewhere"))
-            }
+            Some(Treatment::Passed) => self.notes.push(d.says(crate::notes::ONLY_SLURM)),
             Some(Treatment::Resource | Treatment::Converted) | None => {}
         }
         let is_path = ["chdir", "output", "error", "input"].contains(&d.name.as_str());
@@ -144,7 +151,7 @@ impl Conversion<'_> {
                 let names: Vec<String> =
                     value.split(',').map(|name| name.to_ascii_lowercase().replace('_', "-")).collect();
                 if names.iter().any(|name| PeerName::new(name).is_err()) {
-                    return Err("name clusters of this mesh, as `starling clusters` lists them".into());
+                    return Err("name clusters of this mesh, as `starling cluster list` lists them".into());
                 }
                 self.job["placement"]["clusters"] = json!(names);
                 self.notes.push(d.says(" is taken to name clusters of this mesh"));
@@ -153,7 +160,7 @@ impl Conversion<'_> {
             "export" => self.export(d)?,
             "hold" => {
                 self.job["hold"] = json!(true);
-                self.notes.push(d.says(": the job waits for `starling job ID release`"));
+                self.notes.push(d.says(": the job waits for `starling job release ID`"));
             }
             "mail-type" => {
                 let is_known =
@@ -201,16 +208,14 @@ impl Conversion<'_> {
     }
 
     /// Keeps the job on Slurm clusters if it would not work elsewhere.
-    fn place(&mut self, text: &str, request: &Request) {
+    fn place(&mut self, text: &str, request: &Request, needs_slurm: Option<bool>) {
         let shims = (self.caller.variable)(SHIMS_VARIABLE).filter(|value| !value.is_empty());
         if let Some(value) = &shims {
             self.job["env"][SHIMS_MARKER] = json!(value);
         }
         let folder = PathBuf::from(self.job["workdir"].as_str().unwrap_or_default());
-        let read = |name: &str| (self.caller.read)(&folder.join(name));
-        if let Some(what) = first_use(text, shims.is_some(), &read) {
-            self.needs_slurm(what);
-        }
+        let caller = self.caller;
+        let read = |name: &str| (caller.read)(&folder.join(name));
         for d in &request.uncounted {
             self.needs_slurm(d.says(""));
         }
@@ -221,8 +226,18 @@ impl Conversion<'_> {
         // Some sites give GPUs to every job of such a partition.
         let for_gpus =
             |d: &&Directive| d.value.to_ascii_lowercase().contains("gpu") && !has_gpus && shims.is_none();
-        if let Some(d) = last(self.all, "partition").filter(for_gpus) {
-            self.needs_slurm(d.says(" without a number of GPUs"));
+        let partition =
+            last(self.all, "partition").filter(for_gpus).map(|d| d.says(" without a number of GPUs"));
+        for sign in first_use(text, shims.is_some(), &read).into_iter().chain(partition) {
+            if needs_slurm.is_none() {
+                keep_on_slurm(&mut self.job);
+                self.notes.push(format!(
+                    "{sign} seems to need Slurm, {ON_SLURM}; if it does not, set {NEEDS_SLURM_VARIABLE}=no"
+                ));
+            }
+        }
+        if needs_slurm == Some(true) {
+            self.needs_slurm(format!("{NEEDS_SLURM_VARIABLE} says that the script"));
         }
         let nodes = request.least_nodes;
         if let Some(d) =

@@ -1,7 +1,7 @@
 //! Finds what a script uses that only a Slurm cluster has: commands, environment modules and variables.
 //!
-//! The script is not parsed. A command counts wherever its name stands outside a comment, because it may be run through
-//! a variable, a quoted string or another language's `system()`. A false alarm only narrows where the job runs.
+//! The script is not parsed. A name counts unless it clearly is no command, because it may be run through a wrapper, a
+//! variable, a quoted string or another language's `system()`.
 
 use starling_model::sbatch::is_provided;
 
@@ -31,6 +31,8 @@ const MODULE_VERBS: [&str; 16] = [
 ];
 /// The variables in which many sites' profiles name their storage.
 const SITE_VARIABLES: &str = "SCRATCH WORK STORE PSCRATCH CFS MYSCRATCH LOCAL_SCRATCH VSC_SCRATCH VSC_DATA";
+/// Commands that do not run their arguments.
+const INERT: &str = "echo printf print logger cat grep cd ls mkdir touch rm cp mv tee pkill pgrep";
 /// The most files that are searched beside the script.
 const FILES_MAX: usize = 16;
 
@@ -62,7 +64,7 @@ pub(super) fn first_use(
 
 fn search(text: &str, has_shims: bool) -> Option<(usize, String)> {
     commands(text).find_map(|(line, command)| {
-        let words = words(command);
+        let words: Vec<&str> = simple_commands(command).into_iter().flat_map(runnable).collect();
         let found = words.iter().enumerate().find_map(|(at, word)| {
             // The name may follow a folder, or be a default as in `${LAUNCHER:-srun}`.
             let name = word.rsplit('/').next().unwrap_or(word);
@@ -75,11 +77,55 @@ fn search(text: &str, has_shims: bool) -> Option<(usize, String)> {
         });
         let is_ml =
             |part: &str| part.trim_start().strip_prefix("ml ").is_some_and(|rest| !rest.starts_with('='));
-        let found = found.or_else(|| command.split([';', '&', '|']).any(is_ml).then(|| "ml".to_owned()));
+        let found =
+            found.or_else(|| simple_commands(command).into_iter().any(is_ml).then(|| "ml".to_owned()));
         let variable =
             || missing_variable(command, text).filter(|_| !has_shims).map(|name| format!("${name}"));
         found.or_else(variable).map(|what| (line, what))
     })
+}
+
+/// The parts of a line between its operators, without those that only print or name their arguments.
+fn simple_commands(line: &str) -> Vec<&str> {
+    let is_shell = |word: &&str| ["sh", "bash", "sbatch", "parallel"].contains(word) || word.ends_with(".sh");
+    let prints_a_script =
+        line.split_once(['|', '>']).is_some_and(|(_, rest)| words(rest).iter().any(is_shell));
+    let mut quote = None;
+    let parts = line.split(|c: char| {
+        quote = after(quote, c);
+        quote.is_none() && ";&|".contains(c)
+    });
+    let active = parts.filter_map(|part| {
+        let mut names = part.split([' ', '\t', '(', '{']);
+        let program = names.find(|word| !["", "if", "then", "else", "do"].contains(word))?;
+        if prints_a_script || INERT.split(' ').all(|inert| inert != program) {
+            return Some(part);
+        }
+        ["$(", "<(", "`"].iter().filter_map(|start| part.find(start)).min().map(|at| &part[at..])
+    });
+    active.collect()
+}
+
+/// The words of a command, without the values of its options.
+fn runnable(command: &str) -> Vec<&str> {
+    let all: Vec<&str> = command.split_whitespace().collect();
+    let is_option = |word: &str| word.len() > 2 && word.starts_with("--");
+    let is_value = |at: usize| {
+        let follows_option = at > 0 && is_option(all[at - 1]) && !all[at - 1].contains('=');
+        let stands_alone = all.get(at + 1).is_none_or(|next| is_option(next) || *next == "\\");
+        let is_one_word = all[at].chars().fold(None, after).is_none() && !all[at].contains(['(', '`']);
+        is_one_word
+            && (is_option(all[at]) || follows_option && stands_alone && !MODULE_VERBS.contains(&all[at]))
+    };
+    (0..all.len()).filter(|at| !is_value(*at)).flat_map(|at| words(all[at])).collect()
+}
+
+/// The quote that is open after a character.
+fn after(quote: Option<char>, c: char) -> Option<char> {
+    match quote {
+        None => ['"', '\''].contains(&c).then_some(c),
+        open => open.filter(|open| *open != c),
+    }
 }
 
 /// A variable in this command that only a Slurm site would set, unless the script sets it itself.
@@ -100,10 +146,7 @@ fn commands(text: &str) -> impl Iterator<Item = (usize, &str)> {
         let end = line.find(|c: char| {
             let is_comment = c == '#' && quote.is_none() && after_blank;
             after_blank = c.is_whitespace();
-            quote = match quote {
-                None => ['"', '\''].contains(&c).then_some(c),
-                open => open.filter(|open| *open != c),
-            };
+            quote = after(quote, c);
             is_comment
         });
         (number, &line[..end.unwrap_or(line.len())])
@@ -134,6 +177,13 @@ mod tests {
             ("cp a ${SCRATCH}/b", Some("$SCRATCH")),
             ("WORK=/w; cd $WORK; echo FROM SCRATCH", None),
             ("source env/setup.sh", Some("module in line 2 of env/setup.sh")),
+            ("pool.py --mpi-launcher=mpiexec --launcher srun --debug", None),
+            ("echo \"see module list; srun too\" && mkdir out/srun", None),
+            ("echo \"on $(srun hostname)\"", Some("srun")),
+            ("echo 'srun x' | bash", Some("srun")),
+            ("go --master=$(scontrol show hostnames)", Some("scontrol")),
+            ("go --with=\"mpirun -n 2\"", Some("mpirun")),
+            ("perf stat --all-cpus mpirun x", Some("mpirun")),
             ("x # then srun y", None),
             ("conda activate ml; python -m module --use-srun cpu_srun.py", None),
             ("export SLURM_CPU_BIND=none; echo $SLURM_JOB_ID $SLURM_CPU_BIND; env | grep SLURM_", None),

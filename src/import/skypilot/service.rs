@@ -3,7 +3,7 @@
 use serde_json::{Map, Value as Json, json};
 use starling_model::input::{Field, Node, Value};
 
-use super::super::{Keys, Note, Refuse, Said, Table, text};
+use super::super::{Keys, Note, Refuse, Said, Table, Warn, text};
 
 /// SkyPilot sends a replica any number of requests. This is a usual batch size of model servers.
 const SLOTS: u64 = 32;
@@ -14,13 +14,13 @@ const NUMBER_MAX: u64 = 1_000_000;
 
 const SERVICE: &Table = &[
     ("load_balancing_policy", Note, "a request goes to the nearest cluster with a free slot"),
-    ("tls", Note, "each peer's [ingress] section has the certificate"),
+    ("tls", Warn, "each peer's [ingress] section has the certificate"),
 ];
 const PROBE: &Table =
     &[("headers", Refuse, "probes send no headers; probe a path that needs none, such as /health")];
 const ON_DEMAND: &str = "replicas run on whatever GPUs the mesh has";
 const POLICY: &Table = &[
-    ("target_qps_per_replica", Note, "replicas follow the number of open requests; see service.slots"),
+    ("target_qps_per_replica", Warn, "replicas follow the number of open requests; see service.slots"),
     ("upscale_delay_seconds", Note, "replicas are added as soon as demand has risen"),
     ("num_overprovision", Note, "replicas are kept about 70 % busy instead"),
     ("dynamic_ondemand_fallback", Note, ON_DEMAND),
@@ -74,7 +74,7 @@ fn read_probe(probe: Field, out: &mut Map<String, Json>, said: &mut Said) {
         timeout = number(&mut keys, "timeout_seconds", said).unwrap_or(timeout);
         match keys.take("post_data") {
             Some(body) if path.as_ref().is_some_and(|path| path.starts_with("/v1/")) => {
-                said.note(&body, "probes are GET requests, so /v1/models is asked instead");
+                said.warn(&body, "probes are GET requests, so /v1/models is asked instead");
                 path = Some("/v1/models".into());
             }
             Some(body) => said.refuse(&body, "probes are GET requests; probe a path such as /health"),

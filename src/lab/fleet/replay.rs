@@ -11,7 +11,7 @@ use starling_base::{Bytes, MilliCpu, Span};
 use starling_cli::ReplayArgs;
 use starling_client::documents::JobDocument;
 use starling_host::say;
-use starling_import::replay_trace::{TraceJob, generate, read_trace};
+use starling_import::replay_trace::{TraceJob, generate, read_with_warnings};
 use starling_model::NodeCapacity;
 use starling_model::spec::{JobSpec, Resources, Run};
 use starling_model::spec_input::parse_spec;
@@ -96,8 +96,9 @@ fn load(args: &ReplayArgs) -> Result<(Vec<TraceJob>, u64), FleetError> {
     let file = std::fs::File::open(&args.trace).map_err(|e| {
         FleetError::Invalid(format!("{}: {e}; or give `{GENERATED}` for made-up jobs", args.trace.display()))
     })?;
-    let trace =
-        read_trace(file).map_err(|e| FleetError::Invalid(format!("{}: {e}", args.trace.display())))?;
+    let (trace, warnings) = read_with_warnings(file)
+        .map_err(|e| FleetError::Invalid(format!("{}: {e}", args.trace.display())))?;
+    warnings.iter().for_each(|warning| say!("{}: {warning}", args.trace.display()));
     for bad in trace.bad.iter().take(5) {
         say!("{} line {} left out: {}", args.trace.display(), bad.line, bad.reason);
     }

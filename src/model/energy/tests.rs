@@ -152,3 +152,27 @@ fn reports_and_start_times_keep_their_formats() {
         assert!(format!("{error:?}").contains(cause), "{error:?}");
     }
 }
+
+#[test]
+fn every_column_of_a_file_is_honoured_or_named() {
+    for file in [
+        "from,to,price_per_kwh\n17:00,20:00,0.9\n",
+        "start,end,price_per_kwh\n2030-01-07 17:00,2030-01-07 20:00,0.9\n",
+        "days,from,to,price_per_kwh\nmon-fri,17:00,20:00,0.9\nsat-sun,16:00,06:00,0.5\n",
+    ] {
+        let terms = terms("tariff_per_kwh = 0.1", Some(file), "2030-01-07T00:00:00Z");
+        let prices =
+            ["15:59", "16:00", "18:59", "19:00"].map(|t| price(&terms, &format!("2030-01-07T{t}:00Z")));
+        assert_eq!(prices, [0.1, 0.9, 0.9, 0.1], "{file}");
+        assert_eq!(RateFile::parse(file, &berlin).map(|file| file.warning()), Ok(None));
+    }
+    let file = RateFile::parse("time,price,carbon_per_kwh,,\n08:00,1,2,,x\n", &berlin).expect("a file");
+    assert!(file.warning().is_some_and(|said| said.starts_with("the columns \"price\", number 5 are not")));
+    for rows in [
+        "22:00,06:00,1\n05:00,07:00,2",
+        "2030-01-07 01:00,2030-01-07 09:00,1\n2030-01-07 02:00,2030-01-07 03:00,2",
+    ] {
+        let read = RateFile::parse(&format!("from,to,price_per_kwh\n{rows}"), &berlin);
+        assert!(read.is_err_and(|why| why.contains("different rates")), "{rows}");
+    }
+}

@@ -8,7 +8,7 @@ use serde_saphyr::options::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 use serde_saphyr::{Location, Spanned};
 use toml::de::{DeTable, DeValue};
 
-use super::{json, pasted};
+use super::{documents, json, pasted};
 
 /// One value of a document.
 #[derive(Debug, Clone)]
@@ -207,6 +207,30 @@ pub fn from_yaml(text: &str) -> Result<Node, SyntaxError> {
     if let Some(error) = json::comment_error(text) {
         return Err(error);
     }
+    one_document(text).or_else(|error| match &documents(text)[..] {
+        // The other documents are empty, as after a final `---`.
+        [(before, only)] if error.message.starts_with(SEVERAL) => {
+            one_document(&("\n".repeat(*before) + only))
+        }
+        _ => Err(error),
+    })
+}
+
+const SEVERAL: &str = "the file has several documents; put each into a file of its own";
+
+/// The parser names a limit as its source code does.
+fn in_plain_words(message: &str) -> &str {
+    let Some((_, limit)) = message.split_once("budget breached: ") else { return message };
+    match limit.split(|c: char| !c.is_ascii_alphabetic()).next().unwrap_or_default() {
+        "Documents" => SEVERAL,
+        "Depth" => "it is nested more than 24 levels deep; check its brackets and indentation",
+        "Aliases" | "Anchors" => "it has more than 64 anchors or aliases; write some values out",
+        "MergeKeys" => "it has more than 16 merge keys (<<); write some values out",
+        _ => "it is too large: with its aliases written out, it may have 10,000 values and 256 KiB of text",
+    }
+}
+
+fn one_document(text: &str) -> Result<Node, SyntaxError> {
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_depth: 24,
@@ -238,7 +262,7 @@ pub fn from_yaml(text: &str) -> Result<Node, SyntaxError> {
     };
     let tree: Spanned<Tree<true>> = serde_saphyr::from_str_with_options(text, options).map_err(|e| {
         let line = e.location().and_then(|l| u32::try_from(l.line()).ok()).filter(|n| *n > 0);
-        SyntaxError::new(text, line, &e.to_string())
+        SyntaxError::new(text, line, in_plain_words(&e.to_string()))
     })?;
     let mut node = placed(tree);
     node.spell(text);
@@ -392,7 +416,9 @@ mod tests {
             from_yaml(&(0..2_000).map(|i| format!("{}a:\n", " ".repeat(i))).collect::<String>()).is_err()
         );
         assert!(from_json(&"[".repeat(5_000)).is_err());
-        assert!(from_yaml("a: 1\n---\nb: 2\n").is_err(), "one document only");
+        assert_eq!(from_yaml("a: 1\n---\nb: 2\n").expect_err("two documents").message, SEVERAL);
+        let node = from_yaml("---\n---\na: 1\n---\n# end\n").expect("one document");
+        assert_eq!(child(&node, "a").line, Some(3));
     }
 
     #[test]

@@ -1,6 +1,12 @@
 //! Reads tables as programs and spreadsheets export them: with any usual separator, title rows above the header, and
 //! numbers with a decimal point or comma.
 
+use std::io::Read;
+
+use super::show;
+
+/// A row needs several times its size in memory.
+const ROW_BYTES_MAX: u64 = 1 << 20;
 /// The separators that are tried, in order of preference.
 const SEPARATORS: [u8; 4] = *b",;\t|";
 /// The header must be among this many first lines.
@@ -16,6 +22,8 @@ pub struct Table<'a> {
     /// The number of cells in the header.
     width: usize,
     separator: u8,
+    /// Whether a cell may be in quotes. `sacct -P` writes quotes as they are.
+    quoting: bool,
     /// The text below the header, and the number of lines above that text.
     body: (&'a str, u64),
 }
@@ -43,53 +51,105 @@ fn clean(cell: &str) -> &str {
     cell.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(cell)
 }
 
-fn records(text: &str, separator: u8) -> impl Iterator<Item = csv::StringRecord> {
+/// `Alloc TRES` means `alloctres`, and `StartTime` means `start_time`.
+fn is_named(name: &str, wanted: &str) -> bool {
+    name.bytes().filter(|byte| *byte != b'_').eq(wanted.bytes().filter(|byte| *byte != b'_'))
+}
+
+/// A parser that sees the end of the text after `ROW_BYTES_MAX`, unless that limit is renewed.
+fn parser(text: &str, separator: u8, quoting: bool) -> csv::Reader<std::io::Take<&[u8]>> {
     let mut builder = csv::ReaderBuilder::new();
-    builder.has_headers(false).flexible(true).delimiter(separator);
-    // Reading cannot fail, because the text is valid UTF-8 in memory and rows may have any length.
-    builder.from_reader(text.as_bytes()).into_records().map_while(Result::ok)
+    builder.has_headers(false).flexible(true).delimiter(separator).quoting(quoting);
+    builder.from_reader(Read::take(text.as_bytes(), ROW_BYTES_MAX))
 }
 
 impl<'a> Table<'a> {
     /// Takes as the header the first line that has the most `known` column names, with the separator that shows them.
     pub fn find(text: &'a str, known: &[&str]) -> Self {
-        let mut best = Self { names: Vec::new(), width: 0, separator: b',', body: ("", 0) };
+        let mut best = Self { names: Vec::new(), width: 0, separator: b',', quoting: true, body: ("", 0) };
         let (mut most, mut end) = (None, 0);
         for (index, line) in text.split_inclusive('\n').take(HEADER_LINES_MAX).enumerate() {
             end += line.len();
             for separator in SEPARATORS {
-                let Some(cells) = records(line, separator).next() else { continue };
+                let quoting = separator != b'|' || line.contains('"');
+                let Some(Ok(cells)) = parser(line, separator, quoting).into_records().next() else {
+                    continue;
+                };
                 let name = |cell| clean(cell).to_lowercase().replace([' ', '-', '\u{a0}'], "_");
                 let names: Vec<String> = cells.iter().take(COLUMNS_MAX).map(name).collect();
                 let count =
-                    Some(known.iter().filter(|known| names.iter().any(|name| name == *known)).count());
+                    Some(known.iter().filter(|known| names.iter().any(|name| is_named(name, known))).count());
                 if count > most {
                     most = count;
-                    best =
-                        Self { names, width: cells.len(), separator, body: (&text[end..], index as u64 + 1) };
+                    let body = (&text[end..], index as u64 + 1);
+                    best = Self { names, width: cells.len(), separator, quoting, body };
                 }
             }
         }
         best
     }
 
+    /// A warning that names the columns other than these. One without a name counts only if it has values.
+    #[doc(hidden)]
+    pub fn ignored(&self, used: &[usize]) -> Option<String> {
+        const NAMED_MAX: usize = 24;
+        let name = |at: usize| self.names.get(at).filter(|name| !name.is_empty());
+        let (mut others, unnamed): (Vec<usize>, Vec<usize>) =
+            (0..self.width).filter(|at| !used.contains(at)).partition(|at| name(*at).is_some());
+        if !unnamed.is_empty() {
+            let mut has_values = vec![false; self.width];
+            for row in self.rows().flatten() {
+                has_values.iter_mut().zip(&row.cells).for_each(|(has, cell)| *has |= !clean(cell).is_empty());
+            }
+            others.extend(unnamed.into_iter().filter(|at| has_values[*at]));
+        }
+        let shown = |at: &usize| match name(*at) {
+            Some(own) if self.column(&[own.as_str()]) == Some(*at) => show(own),
+            _ => format!("number {}", at + 1),
+        };
+        let list = others.iter().take(NAMED_MAX).map(shown).collect::<Vec<_>>().join(", ");
+        match others.len() {
+            0 => None,
+            1 => Some(format!("the column {list} is not used")),
+            2..=NAMED_MAX => Some(format!("the columns {list} are not used")),
+            all => Some(format!("the columns {list} and {} more are not used", all - NAMED_MAX)),
+        }
+    }
+
     /// The column with the first of these names that the table has.
     pub fn column(&self, names: &[&str]) -> Option<usize> {
-        names.iter().find_map(|wanted| self.names.iter().position(|name| name == wanted))
+        names.iter().find_map(|wanted| self.names.iter().position(|name| is_named(name, wanted)))
     }
 
     /// The rows below the header. A quote that is never closed is an error, because it would swallow the following rows.
     pub fn rows(&self) -> impl Iterator<Item = Result<Row, String>> {
         let ((body, above), width) = (self.body, self.width);
-        let mut all = records(body, self.separator).peekable();
+        let (separator, mut parser) =
+            (char::from(self.separator), parser(body, self.separator, self.quoting));
+        let mut has_failed = false;
         let rows = std::iter::from_fn(move || {
-            let cells = all.next()?;
-            let position = cells.position()?;
-            let rest = body.get(usize::try_from(position.byte()).ok()?..)?;
+            if has_failed {
+                return None;
+            }
+            let (start, mut cells) = (parser.position().clone(), csv::StringRecord::new());
+            parser.get_mut().set_limit(ROW_BYTES_MAX);
+            // The text is valid UTF-8 in memory, so reading fails only where the limit cuts a character.
+            let found = parser.read_record(&mut cells).unwrap_or(false);
+            let text = body.get(start.byte() as usize..parser.position().byte() as usize).unwrap_or_default();
             // The parser places a record at the empty lines before it.
-            let line =
-                above + position.line() + rest.bytes().take_while(|byte| *byte == b'\n').count() as u64;
-            if all.peek().is_none() && rest.trim().contains('\n') && rest.matches('"').count() % 2 == 1 {
+            let line = above + start.line() + text.bytes().take_while(|byte| *byte == b'\n').count() as u64;
+            if parser.get_ref().limit() == 0 {
+                has_failed = true;
+                return Some(Err(format!(
+                    "line {line}: the row has more than 1 MiB, or a quote is not closed"
+                )));
+            } else if !found {
+                return None;
+            }
+            // A second stray quote closes the first, and then the lines between them are whole rows.
+            let is_row = |line: &str| line.is_empty() || line.matches(separator).count() + 1 >= width;
+            if text.trim().contains('\n') && (text.matches('"').count() % 2 == 1 || text.lines().all(is_row))
+            {
                 return Some(Err(format!("line {line}: a quote is not closed")));
             }
             let overflows = cells.iter().skip(width).any(|cell| !clean(cell).is_empty());
@@ -125,6 +185,29 @@ pub struct Numbers {
 }
 
 impl Numbers {
+    /// The number in a column that has no fractions, where `17.143` can only be 17143.
+    #[doc(hidden)]
+    pub fn whole(self, cell: &str) -> Option<f64> {
+        let read = |mark: char| with_mark(cell, mark).filter(|n| n.fract() == 0.0);
+        self.mark.and_then(read).or_else(|| ['.', ','].into_iter().filter_map(read).reduce(f64::max))
+    }
+
+    /// A warning if these columns have a number such as `1.200`, and nothing shows that its point is a decimal one.
+    #[doc(hidden)]
+    pub fn doubt(self, table: &Table<'_>, columns: &[usize]) -> Option<String> {
+        if self.mark.is_some() || !self.expects_point || columns.is_empty() {
+            return None;
+        }
+        table.rows().flatten().find_map(|row| {
+            let mut cells = columns.iter().filter_map(|at| row.get(*at)).filter(|cell| cell.contains('.'));
+            let (cell, other) = cells.find_map(|cell| with_mark(cell, '.').and(Some(cell)).zip(with_mark(cell, ',')))?;
+            Some(format!(
+                "line {}: {cell} is read with a decimal point; if it means {other}, remove the thousands separators",
+                row.line
+            ))
+        })
+    }
+
     /// A cell's number, or `None` if it holds something else. The error explains a number with two meanings.
     pub fn read(self, cell: &str) -> Result<Option<f64>, String> {
         match (with_mark(cell, '.'), with_mark(cell, ','), self.mark) {

@@ -219,6 +219,11 @@ fn all() -> impl Iterator<Item = &'static Definition> {
     ESTABLISHED.iter().chain(ADDITIONAL)
 }
 
+/// Every option's name, short form and treatment, for the manual.
+pub fn known_options() -> impl Iterator<Item = (&'static str, Option<char>, Treatment)> {
+    all().map(|option| (option.name, (option.short != ' ').then_some(option.short), option.treatment))
+}
+
 /// The option with this full name.
 pub(super) fn named(name: &str) -> Option<&'static Definition> {
     all().find(|option| option.name == name)

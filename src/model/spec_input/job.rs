@@ -24,7 +24,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     if !fields.has("apiVersion")
         && let Some(kind) = fields.take("kind", m)
     {
-        let want = "must be TrainingJob in a job file; other kinds are for `starling apply -f FILE`";
+        let want = "must be TrainingJob in a job file; other kinds are for `starling apply FILE`";
         kind.read(m, want, |text| (text == "TrainingJob").then_some(()));
     }
     let job_id = fields.has("job_id");
@@ -245,8 +245,13 @@ fn argv(field: Field, m: &mut Mistakes) -> Option<Run> {
         && bytes <= limits::RUN_BYTES_MAX
         && !args.iter().any(|a| a.contains('\0'));
     if !good {
-        let want =
-            format!("must name a program first, with no NUL, in at most {} bytes", limits::RUN_BYTES_MAX);
+        let want = match bytes > limits::RUN_BYTES_MAX {
+            true => format!(
+                "is too long, because a job's commands may have at most {} bytes; move them into a file in the job's folder, and call that",
+                limits::RUN_BYTES_MAX
+            ),
+            false => "must name a program first, with no NUL".to_owned(),
+        };
         let value = Some(format!("{count} arguments, {bytes} bytes"));
         m.add(crate::input::Mistake { key: path, line, value, want });
     }

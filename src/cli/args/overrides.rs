@@ -1,0 +1,71 @@
+//! The flags with which `starling submit` overrides a file. They are spelled as those of `starling run`.
+
+use clap::Args;
+use starling_base::{Bytes, MilliCpu, PeerName, Span};
+use starling_import::Overrides;
+use starling_model::JobSpec;
+use starling_model::spec_input::{SpecErrors, parse_spec, quoted};
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct OverrideArgs {
+    /// GPUs per node, or a share of one GPU such as 0.25, overriding the file
+    #[arg(long, value_name = "N", value_parser = |text: &str| read("resources: {gpus: %}", text).map(|job| job.gpus_milli()))]
+    gpus: Option<u64>,
+    /// Acceptable GPU model, overriding the file (repeatable)
+    #[arg(long, value_name = "MODEL")]
+    gpu: Vec<String>,
+    /// CPUs per node, such as 4 or 500m, overriding the file
+    #[arg(long, value_name = "N", value_parser = |text: &str| read("resources: {cpus: %}", text).map(|job| job.resources.cpus))]
+    cpus: Option<MilliCpu>,
+    /// Memory per node, such as 16G, overriding the file
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| read("resources: {memory: %}", text).map(|job| job.resources.memory))]
+    memory: Option<Bytes>,
+    /// Number of nodes, overriding the file
+    #[arg(long, value_name = "N", value_parser = |text: &str| read("nodes: %", text).map(|job| job.nodes))]
+    nodes: Option<u32>,
+    /// Priority, overriding the file: low, normal, high or 0 to 100
+    #[arg(long, value_parser = |text: &str| read("priority: %", text).map(|job| job.priority))]
+    priority: Option<u8>,
+    /// Time limit for each attempt, such as 2h, overriding the file
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| read("max_runtime: %", text).map(|job| job.max_runtime.unwrap_or(Span::ZERO)))]
+    max_runtime: Option<Span>,
+    /// Run only in this region, in place of the file's regions and zones (repeatable)
+    #[arg(long)]
+    region: Vec<String>,
+    /// Run only on this cluster, in place of the file's clusters (repeatable)
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    cluster: Vec<PeerName>,
+    /// Ignore the file's cloud, regions, clusters, labels and partition, and the guess that a script needs Slurm
+    #[arg(long)]
+    anywhere: bool,
+}
+
+/// Reads a value as a job file does, in place of the `%` of `line`.
+fn read(line: &str, text: &str) -> Result<JobSpec, String> {
+    let is_number = text.parse::<f64>().is_ok();
+    if line.contains("gpus") && !is_number {
+        return Err("must be a number; name the model with --gpu".into());
+    }
+    let line = line.replace('%', &if is_number { text.to_owned() } else { quoted(text) });
+    parse_spec(format!("run: x\n{line}").as_bytes()).map(|job| job.spec).map_err(|error| match error {
+        SpecErrors::Mistakes(all) => all.into_iter().map(|one| one.want).collect::<Vec<_>>().join("; "),
+        other => other.to_string(),
+    })
+}
+
+impl From<OverrideArgs> for Overrides {
+    fn from(args: OverrideArgs) -> Self {
+        Self {
+            milli_gpus: args.gpus,
+            models: args.gpu,
+            cpus: args.cpus,
+            memory: args.memory,
+            nodes: args.nodes,
+            priority: args.priority,
+            max_runtime: args.max_runtime,
+            regions: args.region,
+            clusters: args.cluster,
+            anywhere: args.anywhere,
+        }
+    }
+}
