@@ -88,7 +88,22 @@ stage_baseline() {
 
 stage_format() { cargo fmt --all --check; }
 stage_lint() { cargo clippy --locked --workspace --all-targets -- -D warnings; }
-stage_docs() { RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps; }
+stage_docs() {
+    RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+    stage_site
+}
+
+# Builds the manual as a site. mdBook only warns of text that it takes for an HTML tag and hides.
+stage_site() {
+    local version=0.5.2 program said
+    program=$(command -v mdbook || realpath -m "$target/mdbook-$version/bin/mdbook")
+    if [[ ! -x $program ]]; then
+        command -v micromamba >/dev/null || { skip "mdbook is not installed (cargo install mdbook)"; return; }
+        micromamba create -q -y -p "${program%/bin/mdbook}" -c conda-forge "mdbook=$version"
+    fi
+    said=$("$program" build docs 2>&1) || fail "$said"
+    [[ $said != *WARN* ]] || fail "$said"
+}
 
 stage_scripts() {
     deploy/test.d/self-test.sh
@@ -197,6 +212,10 @@ stage_smoke() { suite system one_peer:: three_peers::; }
 stage_faults() { suite chaos; }
 stage_faults_long() { suite chaos --ignored; }
 stage_proxy() { suite system --ignored proxied::; }
+stage_reflinks() {
+    command -v mkfs.xfs >/dev/null || install_packages xfsprogs
+    suite system --ignored reflinks::
+}
 stage_slurm() { suite slurm --run; }
 stage_kubernetes() { suite kubernetes --run; }
 stage_kubernetes_long() { suite kubernetes --run --ignored --skip pytorch::; }

@@ -1,5 +1,7 @@
 //! Checks that every relative link in the documentation, and every page that the source names, exists with its anchor.
 
+mod manual;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 

@@ -31,7 +31,7 @@ pub(crate) fn text(parts: &NodeParts) -> String {
         family
     };
     let phi = parts.mesh.phi(super::now().mono).into_iter().map(|(peer, phi)| (peer.to_string(), phi));
-    let help = "Time since a member's last gossip heartbeat, in multiples of its average interval";
+    let help = "Time since a peer's last gossip heartbeat, in multiples of its average interval";
     registry.register("starling_phi", help, gauges("peer", phi.collect()));
     let fills = parts.mesh.fills().into_iter().chain([("core", parts.core.fill())]);
     let fills = gauges("channel", fills.map(|(channel, fill)| (channel.to_owned(), fill)).collect());

@@ -36,7 +36,7 @@ const CORE_GAUGES: [&str; 6] = [
 ];
 
 /// The core's counters that are exported from startup, so that alert rules see their first increase, with their help.
-const CORE_ALWAYS: [(&str, &str); 22] = [
+const CORE_ALWAYS: [(&str, &str); 25] = [
     ("register_commits", "Record changes that this peer committed on a majority of replicas."),
     ("register_fast_commits", "Record changes that were committed in one round trip."),
     ("register_conflicts", "Record changes that conflicted with another proposer."),
@@ -59,6 +59,9 @@ const CORE_ALWAYS: [(&str, &str); 22] = [
     ("keys_undecided", "Idempotency key lookups left undecided because peers did not respond."),
     ("files_only_here", "Jobs whose code or outputs are stored only on this peer."),
     ("files_orphaned", "Jobs whose files this peer stores although their record cannot be found."),
+    ("jobs_dormant", "Jobs among this peer's records that wait behind equal jobs."),
+    ("jobs_loading", "1 while this peer still reads its waiting jobs after a start."),
+    ("queue_pauses", "Times that this cluster waited for the requests of dormant jobs."),
 ];
 
 /// The same for kinds of events: what begins with 1 has never increased.
@@ -186,7 +189,7 @@ fn peer(out: &mut Encoder<'_>, api: &Api) -> fmt::Result {
     let members = [Liveness::Alive, Liveness::Suspect, Liveness::Lost].map(|liveness| {
         ([("liveness", liveness.as_str())], view.members.values().filter(|m| m.liveness == liveness).count())
     });
-    out.gauges("members", "Members of the mesh by liveness, as this peer sees them.", members)?;
+    out.gauges("members", "Peers of the mesh by liveness, as this peer sees them.", members)?;
     out.gauge("isolated", "1 if this peer cannot reach any other peer.", u32::from(view.isolated))?;
     out.gauge("draining", "1 if this cluster is drained or draining.", u32::from(about.draining))?;
     let age = now.saturating_sub(about.certificate.0.0) as f64 / 1e3;
@@ -198,7 +201,7 @@ fn peer(out: &mut Encoder<'_>, api: &Api) -> fmt::Result {
     let boot = boottime_now();
     let others = view.members.values().filter(|m| m.liveness == Liveness::Alive && m.peer != about.name);
     let oldest = others.filter_map(|m| m.report.as_ref()).map(|r| boot.since(r.heard_at)).max();
-    let help = "Longest time since the report of another live member changed.";
+    let help = "Longest time since the report of another live peer changed.";
     out.gauge("report_oldest_seconds", help, oldest.unwrap_or_default().as_secs_f64())?;
     let requests = api.limits.answered().into_iter();
     let requests =
