@@ -19,7 +19,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: One job in twenty waits more than 10 s for a placement.
-          do: "`starling why ID` of a job that waits; the clusters may be full (`starling view`), or peers may not hear each other (`starling links`)."
+          do: "`starling why ID` of a job that waits; the clusters may be full (`starling mesh capacity`), or peers may not hear each other (`starling mesh links`)."
       - alert: StarlingStartSlow
         expr: starling:start_seconds:p95 > 300
         for: 15m
@@ -46,7 +46,7 @@ groups:
         for: 30m
         labels: {severity: info}
         annotations:
-          summary: "Less than 30 % of the GPUs at {{ $labels.instance }} are used while claims wait there."
+          summary: "Less than 30 % of the GPUs at {{ $labels.instance }} are used while jobs wait there."
           do: "`starling why ID` of a claim that waits says what it lacks."
   - name: starling-mesh
     rules:
@@ -63,14 +63,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Some peer sees a member as lost.
-          do: "`starling clusters` at several peers: is it gone, or only out of reach from some?"
+          do: "`starling cluster list` at several peers: is it gone, or only out of reach from some?"
       - alert: StarlingIsolated
         expr: starling_isolated == 1
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} reaches no other peer."
-          do: "Its own network is the likely fault: `starling links`, UDP, firewalls."
+          do: "Its own network is the likely fault: `starling mesh links`, UDP, firewalls."
       - alert: StarlingReportsOld
         expr: starling_report_oldest_seconds > 600
         for: 5m
@@ -84,14 +84,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The contact of {{ $labels.instance }} was last renewed 30 s ago: its attempts stop when their grace is over."
-          do: "Too few homes of its contact answer: `starling clusters`, `starling links` there."
+          do: "Too few homes of its contact answer: `starling cluster list`, `starling mesh links` there."
       - alert: StarlingRegisterTimeouts
         expr: rate(starling_core_register_timeouts_total[5m]) > 0.05
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Changes of records at {{ $labels.instance }} find no majority in time."
-          do: "Homes are away or slow: `starling clusters`; disks: the next alert."
+          do: "Homes are away or slow: `starling cluster list`; disks: the next alert."
       - alert: StarlingDiskSlow
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(starling_store_commit_seconds_bucket[5m]))) > 0.5
         for: 10m
@@ -111,7 +111,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Stored files have no intact copy, as {{ $labels.instance }} reports."
-          do: "`starling storage` lists them."
+          do: "`starling storage show` lists them."
       - alert: StarlingCertificateEnds
         expr: starling_certificate_left_seconds < 3 * 86400
         for: 10m
@@ -152,7 +152,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Service {{ $labels.service }} has fewer ready replicas than its minimum."
-          do: "`starling service status {{ $labels.service }}` says why replicas wait or have failed."
+          do: "`starling service show {{ $labels.service }}` says why replicas wait or have failed."
       - alert: StarlingServiceUpdateHalted
         expr: max by (service) (starling_service_halted) == 1
         for: 30s
@@ -166,4 +166,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "More than 5 % of the requests for service {{ $labels.service }} fail or are rejected."
-          do: "`starling service status {{ $labels.service }}` shows errors and rejections by cluster."
+          do: "`starling service show {{ $labels.service }}` shows errors and rejections by cluster."

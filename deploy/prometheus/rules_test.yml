@@ -33,7 +33,7 @@ tests:
           - exp_labels: {severity: critical, instance: "a:1", job: starling}
             exp_annotations:
               summary: "a:1 reaches no other peer."
-              do: "Its own network is the likely fault: `starling links`, UDP, firewalls."
+              do: "Its own network is the likely fault: `starling mesh links`, UDP, firewalls."
       - eval_time: 2m
         alertname: StarlingMemberLost
       - eval_time: 5m
@@ -42,7 +42,7 @@ tests:
           - exp_labels: {severity: critical, job: starling}
             exp_annotations:
               summary: Some peer sees a member as lost.
-              do: "`starling clusters` at several peers: is it gone, or only out of reach from some?"
+              do: "`starling cluster list` at several peers: is it gone, or only out of reach from some?"
       - eval_time: 1m30s
         alertname: StarlingContactOld
       - eval_time: 3m
@@ -51,7 +51,7 @@ tests:
           - exp_labels: {severity: critical, instance: "a:1", job: starling}
             exp_annotations:
               summary: "The contact of a:1 was last renewed 30 s ago: its attempts stop when their grace is over."
-              do: "Too few homes of its contact answer: `starling clusters`, `starling links` there."
+              do: "Too few homes of its contact answer: `starling cluster list`, `starling mesh links` there."
       - eval_time: 1m45s
         alertname: StarlingPeerDown
       - eval_time: 5m
@@ -84,7 +84,7 @@ tests:
           - exp_labels: {severity: critical, instance: "a:1", job: starling, fault: lost}
             exp_annotations:
               summary: "Stored files have no intact copy, as a:1 reports."
-              do: "`starling storage` lists them."
+              do: "`starling storage show` lists them."
   # A member that is only suspect, or that comes back within two minutes.
   - interval: 15s
     input_series:
@@ -155,7 +155,7 @@ tests:
           - exp_labels: {severity: warning, instance: "a:1", job: starling}
             exp_annotations:
               summary: "Changes of records at a:1 find no majority in time."
-              do: "Homes are away or slow: `starling clusters`; disks: the next alert."
+              do: "Homes are away or slow: `starling cluster list`; disks: the next alert."
       - eval_time: 20m
         alertname: StarlingEventsDropped
       - eval_time: 22m
@@ -272,7 +272,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: info, instance: "a:1"}
             exp_annotations:
-              summary: "Less than 30 % of the GPUs at a:1 are used while claims wait there."
+              summary: "Less than 30 % of the GPUs at a:1 are used while jobs wait there."
               do: "`starling why ID` of a claim that waits says what it lacks."
       - eval_time: 15m
         alertname: StarlingStartSlow
@@ -316,7 +316,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: One job in twenty waits more than 10 s for a placement.
-              do: "`starling why ID` of a job that waits; the clusters may be full (`starling view`), or peers may not hear each other (`starling links`)."
+              do: "`starling why ID` of a job that waits; the clusters may be full (`starling mesh capacity`), or peers may not hear each other (`starling mesh links`)."
       - eval_time: 4m
         alertname: StarlingAttemptsLost
       - eval_time: 90m
@@ -383,7 +383,7 @@ tests:
           - exp_labels: {severity: warning, service: a}
             exp_annotations:
               summary: "Service a has fewer ready replicas than its minimum."
-              do: "`starling service status a` says why replicas wait or have failed."
+              do: "`starling service show a` says why replicas wait or have failed."
       - eval_time: 1m30s
         alertname: StarlingServiceUpdateHalted
       - eval_time: 2m
@@ -401,4 +401,4 @@ tests:
           - exp_labels: {severity: warning, service: a}
             exp_annotations:
               summary: "More than 5 % of the requests for service a fail or are rejected."
-              do: "`starling service status a` shows errors and rejections by cluster."
+              do: "`starling service show a` shows errors and rejections by cluster."

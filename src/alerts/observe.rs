@@ -34,7 +34,7 @@ pub fn of_members(view: &View, me: &PeerName, own: &[Alert]) -> Vec<Seen> {
     let isolated = view.isolated.then(|| incident_id(AlertKind::Isolated, me.as_str()));
     let mut out: Vec<Seen> = Vec::new();
     if view.isolated {
-        let text = format!("{me} cannot reach any other member, so its view of them is out of date");
+        let text = format!("{me} cannot reach any other peer, so its view of them is out of date");
         let alert = alert(AlertKind::Isolated, me.as_str(), Severity::Critical, text);
         out.push(Seen { alert, under: None });
     }

@@ -21,7 +21,7 @@ use crate::secrets::{SecretSource, memory_file};
 /// Is told how far a pull has come, whenever the runtime prints something.
 pub type PullProgress<'a> = &'a (dyn Fn(&PullWords) + Send + Sync);
 
-/// Lists a pull in `starling transfers` until the result is dropped. `track` takes the pull's flow and its registry.
+/// Lists a pull in `starling mesh transfers` until the result is dropped. `track` takes the pull's flow and its registry.
 pub fn list(
     class: Class,
     image: &str,

@@ -17,7 +17,7 @@ pub async fn history(asking: &Asking, args: EventsArgs) -> CommandResult {
     for (name, age) in [("since_ms", args.since), ("until_ms", args.until)] {
         if let Some(age) = age {
             // The API takes zero for no time at all.
-            path.push_str(&format!("&{name}={}", wall_now().0.saturating_sub(age.as_millis()).max(1)));
+            path.push_str(&format!("&{name}={}", super::times::ago(age).max(1)));
         }
     }
     for (name, value) in [("job", &args.job), ("kind", &args.kind), ("tenant", &args.tenant)] {

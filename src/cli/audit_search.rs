@@ -10,8 +10,8 @@ use starling_host::say;
 use starling_model::timestamp::to_rfc3339;
 
 use super::args::{AuditArgs, AuditSearchArgs};
-use super::jobs::moment;
 use super::output::{Table, fit, incomplete, plain};
+use super::times::moment;
 use super::{Asking, CommandResult, Failure, Reply, exit};
 
 /// Entries that one request asks for.

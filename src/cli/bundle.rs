@@ -1,4 +1,4 @@
-//! `starling support-bundle`: collects diagnostics for troubleshooting into one `.tar.zst`, without credentials.
+//! `starling mesh support-bundle`: collects diagnostics for troubleshooting into one `.tar.zst`, without credentials.
 //!
 //! The bundle never includes a job's environment, script or command; of each record it holds only what `starling jobs`
 //! shows. The peer supplies its configuration without secrets. As a further precaution, all text passes through [`scrub`].
@@ -33,7 +33,7 @@ const DOCUMENTS: [(&str, &str); 11] = [
     ("events.json", "/v1/history?limit=5000"),
 ];
 
-/// `starling support-bundle [--out FILE]`
+/// `starling mesh support-bundle [--out FILE]`
 pub async fn bundle(asking: &Asking, args: BundleArgs) -> CommandResult {
     let about: PeerDocument = asking.client.get("/v1/peer").await?;
     let secrets: Vec<String> =

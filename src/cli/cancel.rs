@@ -1,6 +1,6 @@
 //! `starling cancel`: cancels the jobs that are named, or all unfinished jobs that match the filters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::Method;
 use indicatif::ProgressBar;
@@ -8,17 +8,24 @@ use serde_json::{Value, json};
 use starling_base::PeerName;
 use starling_base::text::names;
 use starling_client::client::{ClientFailure, escape};
-use starling_client::documents::{CancelDocument, JobDocument, JobList};
+use starling_client::documents::{CancelDocument, JobDetails, JobDetailsList, WhoAmI};
 use starling_host::say;
 use starling_model::JobState;
 
 use super::args::CancelArgs;
-use super::{Asking, CommandResult, Failure, Reply, exit, names, plain, resume};
+use super::output::count;
+use super::{Asking, CommandResult, Failure, Reply, confirm, exit, names, plain, resume};
 
 /// `starling cancel [ID…] [FILTERS]`
-pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
-    let filtered =
-        args.tenant.is_some() || args.states.is_some() || args.name.is_some() || args.cluster.is_some();
+pub async fn cancel(asking: &Asking, mut args: CancelArgs) -> CommandResult {
+    if args.mine {
+        args.user = Some(own_name(asking).await?);
+    }
+    let filtered = args.tenant.is_some()
+        || args.user.is_some()
+        || args.states.is_some()
+        || args.name.is_some()
+        || args.cluster.is_some();
     let named: Vec<String> =
         std::iter::once(&args.id).chain(&args.more).filter(|id| *id != CancelArgs::ANY).cloned().collect();
     if named.is_empty() && !filtered {
@@ -39,11 +46,19 @@ pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
     }
     jobs.retain(|job| matches(job, &args));
     let (mut document, mut text) = if args.dry_run {
-        let line = |job: &JobDocument| {
+        let line = |job: &JobDetails| {
             format!("would cancel job {} ({}, {})\n", job.id.short(), plain(&job.name), job.state.as_str())
         };
         (json!({ "would_cancel": jobs }), jobs.iter().map(line).collect::<String>())
     } else {
+        if named.is_empty() && !args.yes && confirm::is_watched(asking) {
+            // If the peer cannot say who asks, any job may be somebody else's.
+            let me = own_name(asking).await.unwrap_or_default();
+            if let Some(question) = question(&jobs, &me) {
+                confirm::ask(&question, "--mine selects only your own jobs, and --dry-run lists them")
+                    .await?;
+            }
+        }
         let ids = if filtered { jobs.iter().map(|job| job.id.to_string()).collect() } else { named };
         let (mut done, progress) = (Vec::new(), ProgressBar::new(ids.len() as u64));
         for id in &ids {
@@ -78,6 +93,27 @@ pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
     Ok(Reply::new(&document, text).with_code(code))
 }
 
+async fn own_name(asking: &Asking) -> Result<String, ClientFailure> {
+    Ok(asking.client.get::<WhoAmI>("/v1/whoami").await?.name)
+}
+
+/// What to ask first, if some of the jobs are other people's or services' replicas.
+fn question(jobs: &[JobDetails], me: &str) -> Option<String> {
+    let mut others = BTreeMap::<_, usize>::new();
+    for job in jobs {
+        let whose = match (&job.service, &job.submitted_by) {
+            (Some(service), _) => ("replica", format!("service {service}")),
+            (None, Some(user)) if user != me => ("job", user.clone()),
+            _ => continue,
+        };
+        *others.entry(whose).or_default() += 1;
+    }
+    let lines: String =
+        others.iter().map(|((noun, of), n)| format!("  {} of {}\n", count(n, noun), plain(of))).collect();
+    let all = count(jobs.len(), "job");
+    (!others.is_empty()).then(|| format!("The filter matches {all}, including:\n{lines}Cancel {all}?"))
+}
+
 /// The jobs that could not be read or cancelled. One of them is no reason to leave the others running.
 #[derive(Default)]
 struct Failures {
@@ -98,8 +134,8 @@ impl Failures {
     }
 }
 
-async fn fetch(asking: &Asking, id: &str) -> Result<JobDocument, ClientFailure> {
-    Ok(resume::latest(asking, &names::resolve(asking, id).await?).await?.job)
+async fn fetch(asking: &Asking, id: &str) -> Result<JobDetails, ClientFailure> {
+    resume::latest(asking, &names::resolve(asking, id).await?).await
 }
 
 /// Cancels a job or, if it has been resumed, the job that continues it.
@@ -127,13 +163,13 @@ fn changes(args: &CancelArgs) -> bool {
 async fn unfinished(
     asking: &Asking,
     args: &CancelArgs,
-) -> Result<(Vec<JobDocument>, BTreeSet<PeerName>), Failure> {
+) -> Result<(Vec<JobDetails>, BTreeSet<PeerName>), Failure> {
     let tenant = args.tenant.as_ref().map(|tenant| format!("&tenant={}", escape(tenant))).unwrap_or_default();
     let (mut jobs, mut silent) = (Vec::new(), BTreeSet::new());
     let mut lists = vec![(tenant, String::new())];
     while let Some((only, before)) = lists.pop() {
         let path = format!("/v1/jobs?limit=1000&state=pending,placed,running{only}{before}");
-        let page: JobList = asking.client.get(&path).await?;
+        let page: JobDetailsList = asking.client.get(&path).await?;
         for job in page.jobs {
             // A started array has no one state or cluster, so those filters apply to each of its jobs.
             match job.array.is_some() && job.state == JobState::Running && changes(args) {
@@ -147,7 +183,7 @@ async fn unfinished(
     Ok((jobs, silent))
 }
 
-fn matches(job: &JobDocument, args: &CancelArgs) -> bool {
+fn matches(job: &JobDetails, args: &CancelArgs) -> bool {
     let among = |list: &Option<String>, value: &str| {
         list.as_ref().is_none_or(|list| list.split(',').any(|item| item == value))
     };
@@ -155,6 +191,7 @@ fn matches(job: &JobDocument, args: &CancelArgs) -> bool {
     !job.done
         && among(&args.states, job.state.as_str())
         && among(&args.name, &job.name)
+        && (args.user.is_none() || (args.user == job.submitted_by && job.service.is_none()))
         && args.tenant.as_ref().is_none_or(|tenant| *tenant == job.tenant)
         && args.cluster.as_ref().is_none_or(|wanted| Some(wanted) == cluster)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use starling_client::client::{Client, ClientFailure, Target};
 use starling_client::documents::{EndpointDetails, wall_now};
-use starling_client::expected::WRONG_PEER;
+use starling_client::expected::{NO_CA_KEY, WRONG_PEER};
 
 use crate::args::{Action, TokenCommand};
 use crate::data::DataCommand;
@@ -64,15 +64,14 @@ pub async fn run(global: &Global, command: Action) -> CommandResult {
         perform(&asking(client.clone(), token), command).await
     };
     result.await.map_err(|failure| match failure {
-        Failure::Client(ClientFailure::Untrusted(_, ref why)) if !why.starts_with(WRONG_PEER) => {
+        Failure::Client(ClientFailure::Untrusted(_, ref why))
+            if !why.starts_with(WRONG_PEER) && why != NO_CA_KEY =>
+        {
             let mut error = failure.document().error;
             error.hint =
                 "the mesh's trust root may have been rotated: run `starling login` with the new --ca or \
                           --fingerprint, which `starling trust show` prints on any peer"
                     .into();
-            if context.admin {
-                error.hint.insert_str(0, "ask a peer that holds the CA key. If this one does, ");
-            }
             ClientFailure::Api(502, error).into()
         }
         other => other,

@@ -2,14 +2,14 @@
 
 use starling_client::client::{ClientFailure, Target};
 use starling_client::documents::{ErrorBody, ErrorDocument};
-use starling_client::expected::WRONG_PEER;
+use starling_client::expected::{NO_CA_KEY, WRONG_PEER};
 
 /// The codes with their meaning, as docs/reference/cli.md lists them.
 pub const EXIT_CODES: &[(u8, &str)] = &[
     (OK, "Success. For `wait` and `--wait`, every job succeeded"),
     (JOB_FAILED, "A job that the command waited for failed or was cancelled"),
     (USAGE, "The command line, the job file or the configuration is invalid. Nothing was changed"),
-    (NOT_FOUND, "The job, reservation, incident, cluster, member, log or output does not exist"),
+    (NOT_FOUND, "The job, reservation, incident, cluster, peer, log or output does not exist"),
     (
         UNREACHABLE,
         "No peer answers at the address, its certificate does not match `--ca`, or the cluster that has the answer is unreachable",
@@ -109,9 +109,10 @@ impl Failure {
             }
             _ => return self,
         }
-        error.hint = "`starling clusters` shows which peers are down; try again when they are back, and see \
+        error.hint =
+            "`starling cluster list` shows which peers are down; try again when they are back, and see \
                       `starling doctor` if they are gone for good"
-            .into();
+                .into();
         ClientFailure::Api(504, error).into()
     }
 
@@ -137,7 +138,7 @@ impl Failure {
             ),
             Self::Client(ClientFailure::Unreachable(..)) => (
                 "unreachable",
-                "check the address (it is that peer's api.listen; `starling peer` there shows it) and the firewall, or choose another peer with --peer or STARLING_PEER"
+                "check the address (it is that peer's api.listen; `starling peer show` there shows it) and the firewall, or choose another peer with --peer or STARLING_PEER"
                     .to_owned(),
             ),
             Self::Client(ClientFailure::Untrusted(target, why)) if why.starts_with(WRONG_PEER) => {
@@ -145,6 +146,11 @@ impl Failure {
                     "no token was sent. If the peer was replaced, ask an administrator for its key (`starling trust show`), and run `starling login {target}#KEY`"
                 );
                 let (code, message) = ("untrusted".into(), format!("at {target}, {why}"));
+                return ErrorDocument { error: ErrorBody { code, message, hint, details: Vec::new() } };
+            }
+            Self::Client(ClientFailure::Untrusted(target, why)) if why == NO_CA_KEY => {
+                let hint = "use a peer that holds the key; `starling peer list` shows which do".into();
+                let (code, message) = ("untrusted".into(), format!("{target}: {why}"));
                 return ErrorDocument { error: ErrorBody { code, message, hint, details: Vec::new() } };
             }
             Self::Client(ClientFailure::Untrusted(..)) => (
@@ -156,7 +162,7 @@ impl Failure {
                 ("outcome_unknown", "it is safe to retry with the same idempotency key or id, at any peer".to_owned())
             }
             Self::Client(ClientFailure::Protocol(..)) => {
-                ("protocol", "check with `starling peer` that this is a Starling peer of a compatible version".to_owned())
+                ("protocol", "check with `starling peer show` that this is a Starling peer of a compatible version".to_owned())
             }
             Self::Client(ClientFailure::Setup(_)) => ("usage", "see `starling --help`".to_owned()),
             Self::Usage(_, hint) | Self::Lines(_, hint, _) => ("usage", hint.clone()),
@@ -186,7 +192,7 @@ impl From<starling_data::Error> for Failure {
             Kind::Corrupt => (
                 500,
                 "corrupt",
-                "run the command again for another copy; `starling storage` lists what has no intact one",
+                "run the command again for another copy; `starling storage show` lists what has no intact one",
             ),
             Kind::Io => (409, "io", ""),
         };

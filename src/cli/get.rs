@@ -128,7 +128,7 @@ async fn get_checkpoint(asking: &Asking, job: JobDetails, args: GetArgs) -> Comm
     let Some(mut kept) = readable_checkpoints(&job).find(is_wanted) else {
         let names: Vec<&str> = readable_checkpoints(&job).map(|kept| kept.name.as_str()).collect();
         let (which, hint) = match names.is_empty() {
-            true if checkpoints(&job).is_some() => ("", format!("no finished save was found in its checkpoint folder; see `starling job {id}` and `starling logs {id}`")),
+            true if checkpoints(&job).is_some() => ("", format!("no finished save was found in its checkpoint folder; see `starling job show {id}` and `starling logs {id}`")),
             true => ("", "a job needs `--checkpoint FOLDER` or `--checkpoint auto`, and must have saved there; in an array or a job with groups, name one job, as ID.INDEX or ID.GROUP".into()),
             false => (" of that name", format!("it has {}", names.join(", "))),
         };

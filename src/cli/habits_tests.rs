@@ -176,7 +176,10 @@ async fn a_read_without_a_majority_gets_no_advice_about_submitting() {
             Some(ClientError::Unknown { answered: 1, needed: 2, job: None });
         let failure = peer.does(&[command, &id]).await.err().expect(command);
         let text = error_text(&failure.document().error);
-        assert!(failure.code() == exit::UNKNOWN && text.contains("starling clusters"), "{command}: {text}");
+        assert!(
+            failure.code() == exit::UNKNOWN && text.contains("starling cluster list"),
+            "{command}: {text}"
+        );
         assert!(!text.contains("key") && !text.contains("outcome"), "{command}: {text}");
     }
     peer.end().await;

@@ -1,4 +1,4 @@
-//! `starling incidents` and `starling silence`: show incidents, and mute their notifications for a time.
+//! `starling incident list` and `starling silence`: show incidents, and mute their notifications for a time.
 
 use axum::http::Method;
 use serde_json::{Value, json};
@@ -111,7 +111,10 @@ fn jobs(style: Style, list: &TouchedList, most: usize) -> String {
     }
     let shown = list.jobs.len().min(most) as u64;
     if list.total > shown {
-        text.push_str(&format!("  and {} more; `starling incidents ID` lists them\n", list.total - shown));
+        text.push_str(&format!(
+            "  and {} more; `starling incident show ID` lists them\n",
+            list.total - shown
+        ));
     }
     if !list.unanswered.is_empty() {
         let names: Vec<&str> = list.unanswered.iter().map(|n| n.as_str()).collect();
@@ -137,7 +140,7 @@ pub async fn silence(asking: &Asking, args: SilenceArgs) -> CommandResult {
         (Some(span), _) => span.as_millis(),
         (None, true) => 0,
         (None, false) => {
-            let hint = format!("starling silence {what} --for 2h, or --end");
+            let hint = format!("starling silence add {what} --for 2h");
             return Err(Failure::usage("the silence needs a duration", hint));
         }
     };

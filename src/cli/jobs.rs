@@ -13,6 +13,7 @@ use starling_model::{JobSpec, Outcome};
 use super::args::JobsArgs;
 use super::dry_run::shell_word;
 use super::output::{Table, brief, count, fit, incomplete, plain, shorten};
+use super::times::moment;
 use super::{Asking, CommandResult, Reply, exit, resume, sweep};
 
 /// How much of a command or script is shown. `--json` has all of it.
@@ -48,8 +49,10 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
     }
     let list: JobDetailsList = asking.client.get(&path).await?;
     let style = asking.style;
-    let headings =
-        ["ID", "NAME", "STATE", "TENANT", "CLUSTER", "GPUS", "MODEL", "ATTEMPT", "RUNTIME", "AGE", "REASON"];
+    let headings = [
+        "ID", "NAME", "STATE", "TENANT", "USER", "CLUSTER", "GPUS", "MODEL", "ATTEMPT", "RUNTIME", "AGE",
+        "REASON",
+    ];
     let mut table = Table::new(style, &headings);
     let now = wall_now().0;
     for job in &list.jobs {
@@ -58,6 +61,7 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
             fit(&job.name, 32),
             style.state(job.state_word()) + if job.no_majority && !job.done { "?" } else { "" },
             fit(&job.tenant, 16),
+            fit(job.submitted_by.as_deref().unwrap_or("-"), 16),
             last_cluster(job),
             job.gpu_amount().to_string(),
             fit(&gpu_model(job), 20),
@@ -89,7 +93,7 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
     Ok(reply)
 }
 
-/// `starling queue --at CLUSTER`
+/// `starling jobs --at CLUSTER`
 async fn queue(asking: &Asking, cluster: &PeerName, limit: usize) -> CommandResult {
     let limit = limit.clamp(1, CLAIMS_MAX);
     let uri = format!("/v1/clusters/{cluster}/queue?limit={limit}");
@@ -121,13 +125,6 @@ async fn queue(asking: &Asking, cluster: &PeerName, limit: usize) -> CommandResu
     Ok(Reply::new(&queue, text))
 }
 
-/// A length of time means so long ago; whether another text is a date, the peer says.
-pub fn moment(text: &Option<String>) -> Option<String> {
-    let text = text.as_ref()?;
-    let ago = text.parse::<starling_base::Span>().ok();
-    Some(ago.map_or_else(|| text.clone(), |ago| wall_now().0.saturating_sub(ago.as_millis()).to_string()))
-}
-
 /// The GPU models that the job accepts.
 fn gpu_model(job: &JobDocument) -> String {
     match (job.gpus, job.gpu.is_empty()) {
@@ -148,7 +145,7 @@ fn last_cluster(job: &JobDocument) -> String {
     job.cluster.as_ref().or(last).map_or_else(|| "-".into(), ToString::to_string)
 }
 
-/// `starling job ID`
+/// `starling job show ID`
 pub async fn show(asking: &Asking, id: &str) -> CommandResult {
     let job: JobDetails = asking.client.get(&format!("/v1/jobs/{}", escape(id))).await?;
     let (usage, usage_error) = match super::samples::fetch(asking, &job).await {
@@ -185,12 +182,12 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
         ),
         ("submitted", age(job.submitted_at_ms)),
         ("number", job.id.number().to_string()),
-        ("replicas", homes.join(", ")),
+        ("recorded at", homes.join(", ")),
     ];
     rows.extend(why.map(|why| ("why", why)));
     let options = job.options.clone().unwrap_or_default();
     if !job.groups.is_empty() && options.groups.values().any(|own| own.run.is_some() || own.image.is_some()) {
-        rows.push(("command", format!("differs by group; see `starling job {}.GROUP`", job.id.short())));
+        rows.push(("command", format!("differs by group; see `starling job show {}.GROUP`", job.id.short())));
     } else {
         rows.extend(job.spec.iter().flat_map(command_rows));
     }

@@ -38,7 +38,7 @@ pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
     }
     if let ([.., earlier, last], None) = (&job.attempts[..], args.epoch) {
         say!(
-            "starling: this is the log of attempt {}; --epoch {} prints the one before",
+            "starling: this is the log of attempt {}; --attempt {} prints the one before",
             last.epoch,
             earlier.epoch
         );

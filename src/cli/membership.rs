@@ -23,10 +23,10 @@ const WAIT: &str = "3s";
 const PATIENCE: Duration = Duration::from_secs(180);
 const ROWS_MAX: usize = 50;
 
-/// `starling recover`.
+/// `starling mesh recover`.
 #[derive(Debug, Clone, Args)]
 pub struct RecoverArgs {
-    /// Remove the unreachable members permanently, and rebuild the stranded records
+    /// Remove the unreachable peers permanently, and rebuild the stranded records
     #[arg(long)]
     pub yes: bool,
 }
@@ -50,7 +50,7 @@ impl Progress {
     }
 }
 
-/// `starling member remove NAME`
+/// `starling peer rm NAME`
 pub async fn remove(asking: &Asking, name: PeerName, force: bool) -> CommandResult {
     let path = format!("/v1/members/{name}");
     super::reserve::warn_of_removal(asking, std::slice::from_ref(&name)).await;
@@ -66,7 +66,7 @@ pub async fn remove(asking: &Asking, name: PeerName, force: bool) -> CommandResu
     } else {
         evacuate(asking, &name, &path).await?
     };
-    Ok(Reply::new(&removed, format!("{name} is no longer a member\n")))
+    Ok(Reply::new(&removed, format!("{name} is no longer in the mesh\n")))
 }
 
 fn cost_text(cost: &RemovalDocument) -> String {
@@ -81,7 +81,7 @@ fn cost_text(cost: &RemovalDocument) -> String {
         text.push_str(" There may be more that could not be counted.");
     }
     if cost.stranded > 0 || cost.incomplete {
-        text.push_str(" Run `starling recover` afterwards to rebuild those that have a surviving copy.");
+        text.push_str(" Run `starling mesh recover` afterwards to rebuild those that have a surviving copy.");
     }
     text
 }
@@ -99,11 +99,11 @@ async fn evacuate(asking: &Asking, name: &PeerName, path: &str) -> Result<Remove
         let counts = error.details.iter().filter_map(|detail| detail.split(' ').next()?.parse::<u64>().ok());
         if progress.has_stalled(counts.sum()) && !is_moving_large_tree(asking).await {
             error.message = format!(
-                "nothing has moved off {name} for 3 minutes, so it stays a member, drained if it is up"
+                "nothing has moved off {name} for 3 minutes, so it stays in the mesh, drained if it is up"
             );
             error.hint = format!(
-                "`starling doctor` and `starling storage` show whether the other members are up and have room. Repeat \
-                 the command, keep the member with `starling undrain {name}`, or add --force"
+                "`starling doctor` and `starling storage show` show whether the other peers are up and have room. Repeat \
+                 the command, keep the peer with `starling cluster undrain {name}`, or add --force"
             );
             return Err(ClientFailure::Api(409, error));
         }
@@ -118,7 +118,7 @@ async fn is_moving_large_tree(asking: &Asking) -> bool {
     list.transfers.iter().any(|transfer| transfer.elapsed_ms >= 10_000 && transfer.bytes_per_second > 0)
 }
 
-/// `starling recover [--yes]`
+/// `starling mesh recover [--yes]`
 pub async fn recover(asking: &Asking, args: RecoverArgs) -> CommandResult {
     let plan: RecoveryPlan = asking.client.get("/v1/recovery").await?;
     if plan.stranded == 0 && (plan.rebuilding == 0 || !plan.lost.is_empty()) {
@@ -135,7 +135,7 @@ pub async fn recover(asking: &Asking, args: RecoverArgs) -> CommandResult {
     if !args.yes {
         return Ok(Reply::new(
             &plan,
-            text + "\nNothing was changed. To go ahead, run `starling recover --yes`.\n",
+            text + "\nNothing was changed. To go ahead, run `starling mesh recover --yes`.\n",
         ));
     }
     say!("{text}");
@@ -161,14 +161,12 @@ fn nothing_text(plan: &RecoveryPlan) -> String {
     let mut text = "No record is stranded, so there is nothing to recover.\n".to_owned();
     if !plan.lost.is_empty() {
         text.push_str(&format!(
-            "These members do not answer: {}. Remove one that is gone for good with `starling member remove NAME`.\n",
+            "These peers do not answer: {}. Remove one that is gone for good with `starling peer rm NAME`.\n",
             names(&plan.lost)
         ));
     }
     if plan.incomplete {
-        text.push_str(
-            "Records that only the members that were not counted store cannot be seen from here.\n",
-        );
+        text.push_str("Records that only the peers that were not counted store cannot be seen from here.\n");
     }
     text
 }
@@ -195,7 +193,7 @@ fn plan_text(style: Style, plan: &RecoveryPlan) -> String {
     }
     text.push('\n');
     if !plan.lost.is_empty() {
-        text.push_str(&format!("Recovery first removes these members permanently: {}.\n", names(&plan.lost)));
+        text.push_str(&format!("Recovery first removes these peers permanently: {}.\n", names(&plan.lost)));
     }
     text.push_str("It rebuilds each record from its newest surviving copy, and holds every unfinished job. The risks:\n");
     text.extend(plan.risks.iter().map(|risk| format!("  - {}\n", plain(risk))));
@@ -210,7 +208,7 @@ fn result_text(result: &RecoveryDocument, deleted: &[&StrandedRecord]) -> String
     if !result.done {
         return text
             + "The recovery has made no progress for 3 minutes. See `starling doctor`, then run \
-               `starling recover --yes` again.\n";
+               `starling mesh recover --yes` again.\n";
     }
     if !deleted.is_empty() {
         text += &format!(
@@ -223,8 +221,8 @@ fn result_text(result: &RecoveryDocument, deleted: &[&StrandedRecord]) -> String
         }
     }
     text + &format!(
-        "Rebuilt {} record(s). The unfinished jobs among them are held, with their epoch raised by a million.\n\
-         Check each in `starling jobs`, then run `starling job ID release` or `starling cancel ID`.\n",
+        "Rebuilt {} record(s). The unfinished jobs among them are held, with their attempt number raised by a million.\n\
+         Check each in `starling jobs`, then run `starling job release ID` or `starling cancel ID`.\n",
         result.found.saturating_sub(deleted.len() as u64)
     )
 }

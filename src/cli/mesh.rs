@@ -193,13 +193,13 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
         text.push('\n');
         text.push_str(&table.render());
         if c.reservations_more > 0 {
-            text.push_str(&format!("and {} more: starling reservations\n", c.reservations_more));
+            text.push_str(&format!("and {} more: starling reservation list\n", c.reservations_more));
         }
     }
     text
 }
 
-/// `starling links`: rows measure, columns are measured.
+/// `starling mesh links`: rows measure, columns are measured.
 pub async fn links(asking: &Asking) -> CommandResult {
     let list: LinkDetailsList = asking.client.get("/v1/links").await?;
     Ok(Reply::new(&list, links_text(asking.style, &list)))
@@ -266,7 +266,7 @@ fn link_text(link: &LinkDocument) -> String {
     text
 }
 
-/// `starling view`
+/// `starling mesh capacity`
 pub async fn view(asking: &Asking) -> CommandResult {
     let view: ViewDocument = asking.client.get("/v1/view").await?;
     let mut text = String::new();
@@ -291,7 +291,7 @@ fn branch(style: Style, node: &ViewNode, lead: &str, indent: &str, out: &mut Str
     }
 }
 
-/// `starling peer`
+/// `starling peer show`
 pub async fn peer(asking: &Asking) -> CommandResult {
     let peer: PeerDocument = asking.client.get("/v1/peer").await?;
     let now = wall_now().0;
@@ -299,7 +299,7 @@ pub async fn peer(asking: &Asking) -> CommandResult {
     let rows = [
         ("peer", peer.name.to_string()),
         ("mesh", plain(&peer.mesh)),
-        ("members", members.join(", ")),
+        ("peers", members.join(", ")),
         ("listening", plain(&peer.listen)),
         ("API", peer.api.as_deref().map_or_else(|| "unix socket only".into(), plain)),
         ("version", plain(&peer.version)),
@@ -340,7 +340,9 @@ pub async fn doctor(asking: &Asking) -> CommandResult {
             Weight::Warn => asking.style.state_as("suspect", "warn"),
             Weight::Bad => asking.style.state_as("lost", "BAD "),
         };
-        text.push_str(&format!("{word}  {:<13} {}\n", plain(&f.about), plain(&f.text)));
+        // Scripts know this check by its older name.
+        let about = if f.about == "members" { "peers" } else { &f.about };
+        text.push_str(&format!("{word}  {:<13} {}\n", plain(about), plain(&f.text)));
         if !f.todo.is_empty() {
             text.push_str(&format!("{:>20} {}\n", "->", plain(&f.todo)));
         }
@@ -354,7 +356,7 @@ pub async fn doctor(asking: &Asking) -> CommandResult {
     Ok(Reply::new(&found, text).with_code(code))
 }
 
-/// `starling token create`
+/// `starling peer token`
 pub async fn token(asking: &Asking, command: TokenCommand) -> CommandResult {
     let TokenCommand::Create { ttl, no_admit } = command else {
         return super::users::rotate_api_token(asking).await;
@@ -390,12 +392,12 @@ fn eprintln_unless(quiet: bool, text: &str) {
     }
 }
 
-/// `starling member list`, `starling member remove NAME`
+/// `starling peer list`, `starling peer rm NAME`
 pub async fn member(asking: &Asking, command: MemberCommand) -> CommandResult {
     match command {
         MemberCommand::List => {
             let list: MemberList = asking.client.get("/v1/members").await?;
-            let mut table = Table::new(asking.style, &["MEMBER", "STATE", "ROLE", "CA KEY", "ADDRESSES"]);
+            let mut table = Table::new(asking.style, &["PEER", "STATE", "ROLE", "CA KEY", "ADDRESSES"]);
             for m in &list.members {
                 let role = if m.witness { "witness" } else { "cluster" };
                 let state = asking.style.state(&m.liveness);
@@ -414,7 +416,7 @@ pub async fn member(asking: &Asking, command: MemberCommand) -> CommandResult {
     }
 }
 
-/// `starling drain`, `starling undrain`
+/// `starling cluster drain`, `starling cluster undrain`
 pub async fn drain(asking: &Asking, cluster: Option<PeerName>, draining: bool) -> CommandResult {
     let verb = if draining { "drain" } else { "undrain" };
     let query = cluster.map_or_else(String::new, |c| format!("?cluster={c}"));

@@ -1,21 +1,22 @@
-//! The commands with which an operator intervenes in a job: `move`, `checkpoint reject`, `job ID confirm-lost` and `job ID release`.
+//! The commands with which an operator intervenes in a job: `move`, `checkpoint rm`, `job confirm-lost` and `job release`.
 
 use axum::http::Method;
 use serde_json::{Value, json};
+use starling_base::PeerName;
 use starling_client::client::{Payload, escape};
 use starling_client::documents::JobDetails;
 use starling_host::say;
 
-use super::args::{JobArgs, JobWord, MoveArgs};
+use super::args::{JobArgs, JobWord};
 use super::output::plain;
 use super::{Asking, CommandResult, Failure, Reply, jobs};
 
-/// `starling job ID [confirm-lost|release]`
+/// `starling job show|confirm-lost|release ID`
 pub async fn job(asking: &Asking, args: JobArgs) -> CommandResult {
     match args.word {
         None if args.epoch.is_some() || args.yes => Err(Failure::usage(
-            "--epoch and --yes can only be used with confirm-lost",
-            "starling job ID confirm-lost",
+            "--attempt and --yes can only be used with confirm-lost",
+            "starling job confirm-lost ID",
         )),
         None => jobs::show(asking, &args.id).await,
         Some(JobWord::ConfirmLost) => confirm_lost(asking, args).await,
@@ -33,7 +34,7 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
     let job: JobDetails = asking.client.get(&path).await?;
     let Some(cluster) = job.cluster.as_ref() else {
         let text = format!("job {} is not running at any cluster: {}", job.id.short(), plain(&job.reason));
-        return Err(Failure::usage(text, format!("starling job {}", job.id.short())));
+        return Err(Failure::usage(text, format!("starling job show {}", job.id.short())));
     };
     let epoch = args.epoch.unwrap_or(job.epoch);
     // A command that is repeated must not speak of the attempt that it has caused itself.
@@ -44,7 +45,7 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
              processes gone",
             job.id.short()
         );
-        let hint = format!("starling job {} confirm-lost --epoch {epoch} --yes", job.id.short());
+        let hint = format!("starling job confirm-lost {} --attempt {epoch} --yes", job.id.short());
         return Err(Failure::usage(text, hint));
     }
     let path = format!("/v1/jobs/{}/confirm-lost", job.id);
@@ -52,10 +53,10 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
     Ok(said(&job))
 }
 
-/// `starling move ID CLUSTER`
-pub async fn move_job(asking: &Asking, args: MoveArgs) -> CommandResult {
-    let path = format!("/v1/jobs/{}/move", super::resume::latest(asking, &args.id).await?.id);
-    let to = json!({ "to": args.cluster });
+/// `starling move ID [CLUSTER]`
+pub async fn move_job(asking: &Asking, id: &str, cluster: Option<PeerName>) -> CommandResult {
+    let path = format!("/v1/jobs/{}/move", super::resume::latest(asking, id).await?.id);
+    let to = cluster.map_or_else(|| json!({}), |cluster| json!({ "to": cluster }));
     let job: JobDetails = asking.client.send(Method::POST, &path, body(&to)).await?;
     if let Some(warning) = job.spec.as_ref().and_then(|spec| spec.checkpoint_warning()) {
         say!("starling: warning: {}", plain(&warning));
@@ -63,7 +64,7 @@ pub async fn move_job(asking: &Asking, args: MoveArgs) -> CommandResult {
     Ok(said(&job))
 }
 
-/// `starling checkpoint reject ID [NAME]`
+/// `starling checkpoint rm ID [NAME]`
 pub async fn reject_checkpoint(asking: &Asking, id: &str, name: Option<String>) -> CommandResult {
     let path = format!("/v1/jobs/{}/checkpoints/reject", escape(id));
     let job: JobDetails =

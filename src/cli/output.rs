@@ -56,9 +56,14 @@ impl Style {
     }
 }
 
-/// Without what could steer a terminal.
+/// Without what could steer a terminal, or make one text look like another.
 pub fn plain(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+    text.replace(|c: char| c.is_control() || reorders(c), "\u{fffd}")
+}
+
+/// Whether it is a line separator or a bidirectional embedding, override or isolate.
+fn reorders(c: char) -> bool {
+    matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// A table cell of at most `width` columns on a terminal. A pipe or a file gets the whole text.
@@ -175,6 +180,7 @@ mod tests {
     #[test]
     fn nothing_steers_the_terminal() {
         assert_eq!(plain("a\x1b[2Jb\n"), "a\u{fffd}[2Jb\u{fffd}");
+        assert_eq!(plain("a\u{202e}b\u{2067}שלום"), "a\u{fffd}b\u{fffd}שלום");
     }
 
     #[test]

@@ -14,7 +14,7 @@ use starling_model::timestamp::to_rfc3339;
 use super::output::{Style, Table, brief, count, plain};
 use super::{Asking, CommandResult, Reply, exit};
 
-/// `starling reserve`.
+/// `starling reservation add`.
 #[derive(Debug, Clone, Args)]
 pub struct ReserveArgs {
     /// Tenant whose jobs may use the GPUs (default: your only tenant, or else `default`)
@@ -32,8 +32,8 @@ pub struct ReserveArgs {
     /// Reserve on K clusters that Starling chooses (default: 1)
     #[arg(long, value_name = "K")]
     pub clusters: Option<u32>,
-    /// Start time: now, or a date such as 2026-12-24T08:00:00Z
-    #[arg(long, value_name = "TIME", default_value = "now")]
+    /// The start: now, a date (2026-12-24) or a full time (2026-12-24T08:00:00Z)
+    #[arg(long, default_value = "now", value_name = "WHEN", value_parser = crate::times::with_midnight)]
     pub from: String,
     /// Duration, such as 4h or 2d
     #[arg(long = "for", value_name = "TIME")]
@@ -49,10 +49,10 @@ pub struct ReserveArgs {
     pub no_wait: bool,
 }
 
-/// `starling reservations`.
+/// `starling reservation list`.
 #[derive(Debug, Clone, Args)]
 pub struct ReservationsArgs {
-    /// Show only this reservation: its id, or at least the first 4 characters
+    /// Reservation id, or at least its first 4 characters
     pub id: Option<String>,
     /// Include expired, refused and cancelled reservations
     #[arg(long)]
@@ -62,7 +62,7 @@ pub struct ReservationsArgs {
     pub tenant: Option<String>,
 }
 
-/// `starling unreserve`.
+/// `starling reservation rm`.
 #[derive(Debug, Clone, Args)]
 pub struct UnreserveArgs {
     /// Reservation id, or at least its first 4 characters
@@ -102,7 +102,7 @@ fn body(args: &ReserveArgs) -> Value {
     body
 }
 
-/// `starling reserve …`
+/// `starling reservation add …`
 pub async fn reserve(asking: &Asking, args: ReserveArgs) -> CommandResult {
     let found = request(asking, &body(&args), args.key.clone(), !args.no_wait).await?;
     let code = match found.state {
@@ -163,7 +163,7 @@ pub async fn reservations(asking: &Asking, args: ReservationsArgs) -> CommandRes
         table.row(row(style, r, now));
     }
     let mut text = match list.reservations.is_empty() {
-        true => "there are no reservations; see starling reserve --help\n".into(),
+        true => "there are no reservations; see starling reservation add --help\n".into(),
         false => table.render(),
     };
     if !list.unanswered.is_empty() {
@@ -173,7 +173,7 @@ pub async fn reservations(asking: &Asking, args: ReservationsArgs) -> CommandRes
     Ok(Reply::new(&list, text))
 }
 
-/// `starling unreserve ID`
+/// `starling reservation rm ID`
 pub async fn unreserve(asking: &Asking, id: &str) -> CommandResult {
     let path = format!("/v1/reservations/{}", escape(id));
     let found: ReservationDocument = asking.client.send(Method::DELETE, &path, None).await?;

@@ -1,4 +1,4 @@
-//! The part of `starling job ID` that shows what the job's newest attempt uses and reports.
+//! The part of `starling job show ID` that shows what the job's newest attempt uses and reports.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::{Asking, Failure};
 /// The job is shown without its samples if its cluster does not answer by then.
 const WITHIN: Duration = Duration::from_secs(2);
 
-/// What `starling job ID --json` prints.
+/// What `starling job show ID --json` prints.
 #[derive(Serialize)]
 pub struct SampledJob<'a> {
     #[serde(flatten)]
@@ -33,7 +33,7 @@ pub async fn fetch(asking: &Asking, job: &JobDetails) -> Result<Option<SamplesWi
     let answer = tokio::time::timeout(WITHIN, asking.client.get(&path)).await.map_err(|_| ErrorBody {
         code: "timeout".into(),
         message: "the job's cluster did not send its samples in time".into(),
-        hint: "`starling clusters` shows which peers are down".into(),
+        hint: "`starling cluster list` shows which peers are down".into(),
         details: Vec::new(),
     })?;
     let document: SamplesWithNotices =

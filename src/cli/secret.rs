@@ -12,7 +12,7 @@ use starling_host::say;
 use starling_model::secret::{VALUE_BYTES_MAX, check_name, check_value};
 
 use super::output::{Table, brief, count};
-use super::{Asking, CommandResult, Failure, Reply, exit, plain};
+use super::{Asking, CommandResult, Failure, Reply, confirm, exit, plain};
 
 const HOW: &str = "give the value on standard input, as in `starling secret set NAME < FILE`";
 
@@ -43,7 +43,7 @@ pub enum SecretCommand {
         /// Its tenant (default: your only tenant, or `default`)
         #[arg(long)]
         tenant: Option<String>,
-        /// Remove it even if services or unfinished jobs use it
+        /// Do not ask, even if services or unfinished jobs use it
         #[arg(long)]
         force: bool,
     },
@@ -74,11 +74,10 @@ pub async fn secret(asking: &Asking, command: SecretCommand) -> CommandResult {
     }
 }
 
-/// A person is stopped before the value is gone. A script is stopped only by a service, and is warned of jobs.
+/// If the secret is in use, a person is asked first, and a script is warned afterwards.
 async fn remove(asking: &Asking, name: &str, tenant: Option<&str>, force: bool) -> CommandResult {
     let path = path_of(name, tenant)?;
-    let is_watched = std::io::stdin().is_terminal() && std::io::stdout().is_terminal() && !asking.json;
-    let check = match (!force, tenant) {
+    let check = match (!force && confirm::is_watched(asking), tenant) {
         (false, _) => "",
         (true, None) => "?if_unused=true",
         (true, Some(_)) => "&if_unused=true",
@@ -89,7 +88,9 @@ async fn remove(asking: &Asking, name: &str, tenant: Option<&str>, force: bool) 
         Err(ClientFailure::Api(400, _)) if !check.is_empty() => {
             asking.client.send(Method::DELETE, &path, None).await
         }
-        Err(ClientFailure::Api(409, why)) if !is_watched && !why.message.starts_with("service ") => {
+        Err(ClientFailure::Api(409, why)) if !check.is_empty() => {
+            let question = format!("{}\nWhat uses it cannot start again. Remove it?", plain(&why.message));
+            confirm::ask(&question, "`starling secret set` replaces its value").await?;
             asking.client.send(Method::DELETE, &path, None).await
         }
         answer => answer,

@@ -42,6 +42,7 @@ pub enum ServiceCommand {
     /// Print a new key for the service's callers, or revoke one
     Key {
         /// The service's name
+        #[arg(value_name = "SERVICE")]
         name: String,
         /// What to call the new key
         #[arg(long = "name", value_name = "KEY")]
@@ -52,7 +53,7 @@ pub enum ServiceCommand {
         /// Limit the key to this many requests a minute at each peer
         #[arg(long, value_name = "N", conflicts_with = "revoke")]
         per_minute: Option<u32>,
-        /// Revoke the key with this name instead, for all of its services
+        /// Name of the key to revoke
         #[arg(long, value_name = "KEY", conflicts_with = "called")]
         revoke: Option<String>,
     },
@@ -103,7 +104,11 @@ pub enum ServiceCommand {
 #[derive(Debug, Clone, Args)]
 pub struct ApplyArgs {
     /// A job file with a `service` key, or a SkyPilot service; - reads standard input
-    file: PathBuf,
+    #[arg(required_unless_present = "flagged")]
+    file: Option<PathBuf>,
+    /// The same as FILE
+    #[arg(long = "file", short, value_name = "FILE", conflicts_with = "file")]
+    flagged: Option<PathBuf>,
     /// The service's name, overriding the file
     #[arg(long, short)]
     name: Option<String>,
@@ -191,7 +196,7 @@ async fn post<T: DeserializeOwned>(
     Ok(asking.client.send(Method::POST, &format!("{}/{part}", path(name)), body).await?)
 }
 
-/// `starling service status NAME`, and `starling why NAME` for a service.
+/// `starling service show NAME`, and `starling why NAME` for a service.
 pub async fn status(asking: &Asking, name: &str) -> CommandResult {
     let details: ServiceDetails = asking.client.get(&path(name)).await?;
     let mut reply = Reply::new(&details, service_text::status(asking.style, &details));
@@ -242,8 +247,9 @@ pub async fn send(asking: &Asking, file: &Path, draft: Draft) -> Result<ServiceA
 
 async fn apply(
     asking: &Asking,
-    ApplyArgs { file, name, tenant, env, wait, dry_run }: ApplyArgs,
+    ApplyArgs { file, flagged, name, tenant, env, wait, dry_run }: ApplyArgs,
 ) -> CommandResult {
+    let file = file.or(flagged).unwrap_or_default();
     let mut draft =
         job_file::load(asking, &file, &SubmitArgs { env, tenant, ..SubmitArgs::default() }).await?;
     if let Some(name) = name {
@@ -262,13 +268,13 @@ async fn apply(
         }
         ServiceChange::Updating => format!("service {name} is being updated to revision {revision}\n"),
     };
-    let mut next = Vec::from_iter(keys.is_empty().then(|| format!("  starling service key {name}\n")));
+    let mut next = Vec::from_iter(keys.is_empty().then(|| format!("  starling key add {name}\n")));
     let mut code = exit::OK;
     if wait {
         say!("{}", text.trim_end());
         (applied.service, text, code) = settled(asking, applied.service).await?;
     } else {
-        next.push(format!("  starling service status {name}\n"));
+        next.push(format!("  starling service show {name}\n"));
     }
     if !next.is_empty() {
         text += &format!("{}\n{}", asking.style.dim("next:"), next.concat());
@@ -371,7 +377,7 @@ fn job_of(service: &ServiceDocument, number: Option<u64>) -> Result<String, Fail
         (_, Some(number)) => Ok(format!("{name}-{number}")),
         _ => Err(Failure::usage(
             format!("no replica of service {name} has started"),
-            format!("see `starling service status {name}`; --replica N also reads a replica that has ended"),
+            format!("see `starling service show {name}`; --replica N also reads a replica that has ended"),
         )),
     }
 }

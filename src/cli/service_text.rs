@@ -46,12 +46,12 @@ pub fn status(style: Style, details: &ServiceDetails) -> String {
         (style.bold(&plain(&service.name)), plain(&service.tenant), service.condition());
     let mut text = format!("service {name} of tenant {tenant} is {state} at revision {revision}\n");
     let wanted = if min == max { min.to_string() } else { format!("{min} to {max}") };
-    text += &format!("replicas:  {ready} ready; it should have {wanted}\n");
+    text += &format!("replicas:  {ready} ready, {wanted} configured\n");
     let revisions: Vec<String> = service.revisions.iter().map(|r| r.number.to_string()).collect();
     text += &format!("revisions: {}\n", revisions.join(", "));
     text += &match service.keys.is_empty() {
         true if details.public => "keys:      none\n".to_owned(),
-        true => format!("keys:      none, so nobody can call it; run `starling service key {name}`\n"),
+        true => format!("keys:      none, so nobody can call it; run `starling key add {name}`\n"),
         false => format!("keys:      {}\n", plain(&service.keys.join(", "))),
     };
     text += &match &service.url {

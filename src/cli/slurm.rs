@@ -76,3 +76,14 @@ fn items<'a>(options: impl IntoIterator<Item = &'a String>) -> Vec<String> {
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
+
+/// What the `--format` of a command takes, for its help.
+pub fn format_help(command: &str) -> Option<String> {
+    let (form, fields) = match command {
+        "slurm squeue" => ("%[[.]WIDTH]LETTER", squeue::LETTERS.map(|letter| letter.0.to_string()).join(" ")),
+        "slurm sinfo" => ("%[[.]WIDTH]LETTER", sinfo::LETTERS.map(|letter| letter.0.to_string()).join(" ")),
+        "slurm sacct" => ("NAME[%[-]WIDTH]", sacct::FIELDS.map(|field| field.0).join(" ")),
+        _ => return None,
+    };
+    Some(format!("A field of --format is `{form}`, with one of `{fields}`."))
+}

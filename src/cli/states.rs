@@ -1,6 +1,7 @@
-//! Reads job states on the command line, and tells the filter `--state running` from the global `--state FOLDER`.
+//! Reads job states on the command line, and tells the filter `--state running` from the older spelling of `--state-dir FOLDER`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 /// Each state with Slurm's long and short word for it.
@@ -28,7 +29,7 @@ fn meaning(word: &str) -> Vec<&'static str> {
 }
 
 fn unknown(word: &str, known: &str) -> String {
-    format!("{word:?} is not a job state; use {known}. For a state folder, write a path: --state ./{word}")
+    format!("{word:?} is not a job state; use {known}. For a state folder, write --state-dir {word}")
 }
 
 /// Reads a list of states in any case, and spells it as the API does.
@@ -60,29 +61,37 @@ fn is_folder(value: &str) -> bool {
     value.contains('/') || if is_state { path.join("identity").is_dir() } else { path.is_dir() }
 }
 
-/// Rewrites `--state STATES` to `--states STATES` after a command that has that filter.
-pub fn respell_filter(root: &clap::Command, mut line: Vec<OsString>) -> Vec<OsString> {
-    let (mut command, mut at) = (root, 1);
+/// Rewrites `--state` to `--states` or `--state-dir` after a command that has that filter. Also returns how many words
+/// name the command.
+pub fn respell_filter(root: &clap::Command, mut line: Vec<OsString>) -> (Vec<OsString>, usize) {
+    let (mut command, mut at, mut depth) = (root, 1, 0);
     while let Some(word) =
         line.get(at).map(|word| word.to_string_lossy().into_owned()).filter(|word| word != "--")
     {
         let flag = |name: &str| {
-            command.get_arguments().chain(root.get_arguments()).find(|flag| flag.get_long() == Some(name))
+            command.get_arguments().chain(root.get_arguments()).find(|flag| {
+                flag.get_long() == Some(name) || flag.get_all_aliases().is_some_and(|all| all.contains(&name))
+            })
         };
         let Some(long) = word.strip_prefix("--") else {
-            command = command.find_subcommand(&word).unwrap_or(command);
+            if let Some(inner) = command.find_subcommand(&word) {
+                (command, depth) = (inner, depth + 1);
+            }
             at += 1;
             continue;
         };
         let value = match long {
-            "state" => line.get(at + 1).and_then(|value| value.to_str()),
-            _ => long.strip_prefix("state="),
+            "state" => line.get(at + 1).map(|value| value.to_string_lossy()),
+            _ => long.strip_prefix("state=").map(Into::into),
         };
-        if flag("states").is_some() && value.is_some_and(|value| !is_folder(value)) {
-            line[at] = word.replacen("--state", "--states", 1).into();
+        if let Some(value) = value.filter(|_| flag("states").is_some()) {
+            let meant = if is_folder(&value) { "--state-dir" } else { "--states" };
+            let mut respelt = OsString::from(meant);
+            respelt.push(OsStr::from_bytes(&line[at].as_bytes()["--state".len()..]));
+            line[at] = respelt;
         }
         // A flag's value is skipped, because it may be spelt like a command.
         at += if flag(long).is_some_and(|flag| flag.get_action().takes_values()) { 2 } else { 1 };
     }
-    line
+    (line, depth)
 }

@@ -1,4 +1,4 @@
-//! `starling storage`: shows what takes the disks' space and which files lack copies, and verifies all copies.
+//! `starling storage show`: shows what takes the disks' space and which files lack copies, and verifies all copies.
 
 use std::time::Duration;
 
@@ -117,7 +117,7 @@ async fn verify(asking: &Asking) -> CommandResult {
     let outcome = match (corrupt, report.faults.counts.is_empty()) {
         _ if left > 0 => format!(
             "Corrupt copies that could not be repaired: {left}. Those of logs and of ended jobs' code are not listed; \
-             `starling job ID` shows a job's copies."
+             `starling job show ID` shows a job's copies."
         ),
         (0, _) => "No further copy was found to be corrupt.".to_owned(),
         (_, true) => format!("Corrupt copies found and repaired: {corrupt}."),

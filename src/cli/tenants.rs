@@ -13,7 +13,7 @@ use super::{Asking, CommandResult, Failure, Reply};
 /// `starling tenant`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum TenantCommand {
-    /// List the tenants that have a quota
+    /// List the tenants that have a quota or files, with their usage
     List,
     /// Show a tenant's quota, and each cluster's share and usage of it
     Show {
@@ -113,6 +113,13 @@ fn body(args: &SetArgs) -> Result<Map<String, Value>, Failure> {
         [("cpus", &args.cpus), ("memory", &args.memory), ("storage", &args.storage), ("grace", &args.grace)]
     {
         if let Some(text) = text {
+            if matches!(key, "memory" | "storage")
+                && text.parse().is_ok_and(|bytes: u64| (1..1 << 20).contains(&bytes))
+            {
+                starling_host::say!(
+                    "starling: warning: --{key} {text} means {text} bytes; add a unit, as in {text}G"
+                );
+            }
             let lifted = text == "none" && key != "grace";
             body.insert(key.into(), if lifted { Value::Null } else { json!(text) });
         }

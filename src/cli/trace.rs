@@ -1,4 +1,4 @@
-//! `starling trace`: shows a job's trace as a waterfall chart.
+//! `starling job trace`: shows a job's trace as a waterfall chart.
 
 use starling_client::client::escape;
 use starling_client::documents::{SpanDocument, TraceDocument};
@@ -14,7 +14,7 @@ const WIDTH: usize = 100;
 const BAR_MIN: usize = 16;
 const LABEL_MAX: usize = 34;
 
-/// `starling trace ID`
+/// `starling job trace ID`
 pub async fn trace(asking: &Asking, args: TraceArgs) -> CommandResult {
     let found: TraceDocument = asking.client.get(&format!("/v1/jobs/{}/trace", escape(&args.id))).await?;
     let width = console::Term::stdout().size_checked().map_or(WIDTH, |(_, columns)| usize::from(columns));

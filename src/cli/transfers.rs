@@ -1,4 +1,4 @@
-//! `starling transfers`: shows the running transfers of files in the whole mesh.
+//! `starling mesh transfers`: shows the running transfers of files in the whole mesh.
 
 use starling_base::Bytes;
 use starling_client::documents::TransferList;
@@ -7,7 +7,7 @@ use starling_model::transfer::Bottleneck;
 use super::output::{Style, Table, brief, incomplete, plain};
 use super::{Asking, CommandResult, Reply};
 
-/// `starling transfers`
+/// `starling mesh transfers`
 pub async fn transfers(asking: &Asking) -> CommandResult {
     let list: TransferList = asking.client.get("/v1/transfers").await?;
     Ok(Reply::new(&list, text(asking.style, &list)))

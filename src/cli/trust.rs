@@ -12,7 +12,7 @@ use super::{Asking, CommandResult, Failure, Reply, progress};
 /// `starling trust`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum TrustCommand {
-    /// Show the trust root, who holds its key, and which root each member uses
+    /// Show the trust root, who holds its key, and which root each peer uses
     Show {
         /// Print only the root certificate, for --ca
         #[arg(long)]
@@ -20,10 +20,10 @@ pub enum TrustCommand {
     },
     /// Replace the trust root and the CA key. Without --confirm, only show what would be done
     Rotate {
-        /// The members that get the new key (default: those that hold the current one)
+        /// The peers that get the new key (default: those that hold the current one)
         #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
         holders: Vec<PeerName>,
-        /// Go ahead, if the member list still has the digest that was shown
+        /// Go ahead, if the peer list still has the digest that was shown
         #[arg(long, value_name = "DIGEST")]
         confirm: Option<String>,
     },
@@ -54,7 +54,7 @@ pub async fn trust(asking: &Asking, command: TrustCommand) -> CommandResult {
                 body["holders"] = json!(holders);
             }
             let now =
-                post(asking, "rotate", body, "Waiting for the members to endorse and adopt the root").await?;
+                post(asking, "rotate", body, "Waiting for the peers to endorse and adopt the root").await?;
             let secrets =
                 now.secrets.as_ref().map(|done| format!("\nSecrets: {}", super::secret::rotated(done)));
             let text = status(asking.style, &now)
@@ -65,7 +65,7 @@ pub async fn trust(asking: &Asking, command: TrustCommand) -> CommandResult {
         }
         TrustCommand::Accept { fingerprint } => {
             let body = json!({ "fingerprint": fingerprint });
-            let now = post(asking, "accept", body, "Waiting for a member to supply the root").await?;
+            let now = post(asking, "accept", body, "Waiting for a peer to supply the root").await?;
             let text = format!("{} now uses trust root {}.\n", now.peer, now.root);
             (now, text)
         }
@@ -91,7 +91,7 @@ fn names<'a>(names: impl IntoIterator<Item = &'a PeerName>) -> String {
 }
 
 fn status(style: Style, now: &TrustDocument) -> String {
-    let mut table = Table::new(style, &["MEMBER", "PEER KEY", "CA KEY", "ROOT", "CERTIFICATE EXPIRES"]);
+    let mut table = Table::new(style, &["PEER", "PEER KEY", "CA KEY", "ROOT", "CERTIFICATE EXPIRES"]);
     for member in &now.members {
         let root = member.root.map_or_else(|| "no answer".into(), |number| number.to_string());
         let expires = match member.certificate_until_ms.map(|until| until.checked_sub(wall_now().0)) {
@@ -111,7 +111,7 @@ fn status(style: Style, now: &TrustDocument) -> String {
         names(now.members.iter().filter(|m| m.root.is_none_or(|root| root < now.root)).map(|m| &m.name));
     if now.root > 0 && !behind.is_empty() {
         text.push_str(&format!(
-            "\nThese members may still trust an earlier key, until they can reach a key holder: {behind}.\n"
+            "\nThese peers may still trust an earlier key, until they can reach a key holder: {behind}.\n"
         ));
     }
     if let Some(problem) = &now.problem {
@@ -122,8 +122,8 @@ fn status(style: Style, now: &TrustDocument) -> String {
 
 fn plan(style: Style, now: &TrustDocument, chosen: &[PeerName]) -> Result<String, Failure> {
     if let Some(unknown) = chosen.iter().find(|name| now.members.iter().all(|member| member.name != **name)) {
-        let message = format!("--holders: {unknown} is not a member");
-        return Err(Failure::usage(message, "`starling member list` shows the members"));
+        let message = format!("--holders: {unknown} is not in the mesh");
+        return Err(Failure::usage(message, "`starling peer list` shows the peers"));
     }
     let gets_key = |member: &TrustedMember| {
         if chosen.is_empty() { member.can_admit } else { chosen.contains(&member.name) }
@@ -132,11 +132,11 @@ fn plan(style: Style, now: &TrustDocument, chosen: &[PeerName]) -> Result<String
         now.members.iter().filter(|m| m.can_admit && gets_key(m)).map(|m| &m.name).collect();
     if leaders.is_empty() {
         let message =
-            "--holders must name a member that holds the current key, because that member makes the new one";
-        return Err(Failure::usage(message, "`starling member list` shows who holds the key"));
+            "--holders must name a peer that holds the current key, because that peer makes the new one";
+        return Err(Failure::usage(message, "`starling peer list` shows who holds the key"));
     }
     let mut table =
-        Table::new(style, &["MEMBER", "PEER KEY", "ANSWERS", "CA KEY NOW", "NEW CA KEY", "ADDRESSES"]);
+        Table::new(style, &["PEER", "PEER KEY", "ANSWERS", "CA KEY NOW", "NEW CA KEY", "ADDRESSES"]);
     for m in &now.members {
         let [answers, holds, gets] = [m.root.is_some(), m.can_admit, gets_key(m)].map(yes_or_no);
         table.row([m.name.to_string(), short_key(m), answers, holds, gets, plain(&m.addresses.join(" "))]);
@@ -145,10 +145,10 @@ fn plan(style: Style, now: &TrustDocument, chosen: &[PeerName]) -> Result<String
     let place =
         if leaders.contains(&&now.peer) { String::new() } else { format!(" on one of {}", names(leaders)) };
     Ok(format!(
-        "A rotation carries these members over to the new trust root:\n\n{}\n\
-         Whoever has the old key can add members, so check the list, and remove any that you do not know.\n\
-         Peer keys do not change. First remove every member whose state folder or backup has leaked, or the thief follows too.\n\
-         {} of the {} members must answer. Nothing was changed. To go ahead, run this{place}:\n\n    \
+        "A rotation carries these peers over to the new trust root:\n\n{}\n\
+         Whoever has the old key can add peers, so check the list, and remove any that you do not know.\n\
+         Peer keys do not change. First remove every peer whose state folder or backup has leaked, or the thief follows too.\n\
+         {} of the {} peers must answer. Nothing was changed. To go ahead, run this{place}:\n\n    \
          starling trust rotate{holders} --confirm {}\n",
         table.render(),
         now.members.len() / 2 + 1,

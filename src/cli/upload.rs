@@ -344,7 +344,7 @@ pub fn invalid(errors: SpecErrors) -> Failure {
         details.push(errors.to_string());
     }
     let message = format!("the spec has {} mistake(s)", details.len());
-    let hint = "correct the fields named in details; docs/reference/spec.md lists all".into();
+    let hint = "correct these keys and try again; docs/reference/spec.md describes every key".into();
     ClientFailure::Api(422, ErrorBody { code: "invalid_spec".into(), message, hint, details }).into()
 }
 

@@ -65,8 +65,8 @@ pub async fn usage(asking: &Asking, args: UsageArgs) -> CommandResult {
         return Err(Failure::usage(format!("{text} has no unit"), "write an age such as 30d, or a date"));
     }
     let query = UsageQuery {
-        since: args.since,
-        until: args.until.unwrap_or_default(),
+        since: super::times::absolute(&args.since),
+        until: super::times::absolute(&args.until.unwrap_or_default()),
         by: args.by.join(","),
         tenant: args.tenant.unwrap_or_default(),
         step: args.step.unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! `starling user`, which manages users and their tokens, and `starling token rotate`.
+//! `starling user`, which manages users and their tokens, and `starling peer rotate-token`.
 
 use axum::http::Method;
 use clap::{Args, Subcommand};
@@ -42,7 +42,7 @@ pub enum UserCommand {
         /// How long the token is valid (at most 366d)
         #[arg(long, default_value = "30d", value_name = "TIME")]
         ttl: Span,
-        /// Let the user extend it with `starling user renew`, for this long from now (at most 366d)
+        /// Let the user extend it with `starling token renew`, for this long from now (at most 366d)
         #[arg(long, value_name = "TIME")]
         renew_for: Option<Span>,
     },
@@ -57,7 +57,7 @@ pub enum UserCommand {
     Revoke {
         /// Name of the user
         name: String,
-        /// Id of the token, as `starling user tokens` shows it
+        /// Id of the token, as `starling token list` shows it
         #[arg(required_unless_present = "all", conflicts_with = "all")]
         id: Option<String>,
         /// Revoke all of the user's tokens
@@ -116,7 +116,7 @@ pub async fn user(asking: &Asking, command: UserCommand) -> CommandResult {
     match command {
         UserCommand::Add(args) => {
             let user = add(asking, &args).await?;
-            let next = format!("Create a token with `starling user token {}`.\n", plain(&user.name));
+            let next = format!("Create a token with `starling token add {}`.\n", plain(&user.name));
             Ok(Reply::new(&user, users_text(asking, std::slice::from_ref(&user)) + &next))
         }
         UserCommand::Invite(args) => invite(asking, &args).await,
@@ -173,7 +173,7 @@ pub async fn user(asking: &Asking, command: UserCommand) -> CommandResult {
         UserCommand::Revoke { name, id, .. } => {
             // A path is written to the audit log, so a token's text must not be sent in it.
             if id.as_ref().is_some_and(|id| id.len() != 16 || !id.bytes().all(|b| b.is_ascii_hexdigit())) {
-                let hint = "`starling user tokens NAME` lists the ids";
+                let hint = "`starling token list NAME` lists the ids";
                 return Err(Failure::usage("a token's id has 16 hexadecimal digits", hint));
             }
             let rest = id.map_or_else(|| "/tokens".into(), |id| format!("/tokens/{id}"));
@@ -224,7 +224,7 @@ async fn renew(asking: &Asking) -> CommandResult {
         plain(&issued.id)
     );
     if before.expires_at_ms == Some(issued.expires_at_ms) {
-        note += " It was not extended; an administrator can allow that with `starling user token NAME --renew-for TIME`.";
+        note += " It was not extended; an administrator can allow that with `starling token add NAME --renew-for TIME`.";
     }
     let is_old = |context: &Context| context.token.is_some() && context.token == asking.token;
     let replace = |all: &mut Contexts| {
@@ -245,7 +245,7 @@ async fn renew(asking: &Asking) -> CommandResult {
     Ok(Reply::new(&issued, format!("{}\n", plain(&issued.token))))
 }
 
-/// `starling token rotate`
+/// `starling peer rotate-token`
 pub async fn rotate_api_token(asking: &Asking) -> CommandResult {
     let made: ApiTokenDocument = send(asking, Method::POST, "/v1/api-token/rotate", Value::Null).await?;
     let text = format!(

@@ -147,6 +147,11 @@ pub(crate) fn failure(target: &Target, error: starling_http::Error) -> ClientFai
         Error::Setup(_) => ClientFailure::Setup(text),
         Error::NotSent(_) => ClientFailure::Unreachable(target, text),
         Error::Untrusted(_) => ClientFailure::Untrusted(target, text),
+        // A TLS server answers plain HTTP with an alert, and has not read the request.
+        Error::Unknown(_) if matches!(target, Target::Plain(..)) && text.contains("invalid HTTP version") => {
+            let secure = target.to_string().replacen("http", "https", 1);
+            ClientFailure::Unreachable(target, format!("that port does not speak plain HTTP; try {secure}"))
+        }
         Error::Unknown(_) => ClientFailure::Broken(target, text),
         Error::TooLarge(_) => ClientFailure::Protocol(target, text),
     }

@@ -11,6 +11,8 @@ use crate::tls;
 
 /// The reason for distrust begins like this if the server belongs to the mesh, but is not the expected peer.
 pub const WRONG_PEER: &str = "another peer than expected answers";
+/// The reason for distrust if an administrator's token would go to a peer without the CA key.
+pub const NO_CA_KEY: &str = "this peer does not hold the CA key, so it is not sent an administrator's token";
 const NEEDS_ROOT: &str = "TLS needs the mesh's certificate: copy identity/ca.pem from a peer's state folder and give --ca FILE, or run `starling login`";
 
 /// What a server must prove besides that the mesh's root has signed its certificate. The default is nothing.
@@ -30,12 +32,10 @@ impl ExpectedPeer {
     /// Judges a server with this key.
     pub fn check(&self, key: &str, holds_ca_key: bool) -> Result<(), String> {
         if self.only_key_holder && !holds_ca_key {
-            return Err(
-                "this peer does not hold the CA key, so it is not sent an administrator's token".into()
-            );
+            return Err(NO_CA_KEY.into());
         }
         if self.removed.contains(key) {
-            return Err(format!("{WRONG_PEER}: its key {key:.16} is that of a removed member"));
+            return Err(format!("{WRONG_PEER}: its key {key:.16} is that of a removed peer"));
         }
         match &self.key {
             Some(wanted) if !(key.starts_with(wanted) || self.or_key_holder && holds_ca_key) => {

@@ -22,13 +22,13 @@ pub enum Error {
     #[error("{0}")]
     InvalidSpec(String),
     /// The mesh has never had this member.
-    #[error("no member {0}")]
+    #[error("no peer {0}")]
     NoMember(PeerName),
     /// The present state does not allow it.
     #[error("{0}")]
     Conflict(String),
     /// A removal ran out of time, with this much left to move.
-    #[error("{0} is still a member, because not everything has moved off it yet")]
+    #[error("{0} is still in the mesh, because not everything has moved off it yet")]
     StillHome(PeerName, Box<Census>),
     /// Too many tasks are running.
     #[error("this peer is handling too many requests")]

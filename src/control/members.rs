@@ -22,9 +22,9 @@ pub const WAIT_DEFAULT: Span = Span::secs(20);
 const ASKED_AT_ONCE: usize = 64;
 const SHOWN_MAX: usize = 1_000;
 const RISKS: [&str; 5] = [
-    "If a lost member is still running, its jobs can run twice.",
+    "If a lost peer is still running, its jobs can run twice.",
     "A service may be unavailable until it has replaced the replicas whose records were stranded or lost.",
-    "Changes that only the lost members had are gone, so a job that has ended may look unfinished.",
+    "Changes that only the lost peers had are gone, so a job that has ended may look unfinished.",
     "A stranded job that runs on a surviving cluster is stopped, and held like the others.",
     "A job with no surviving copy cannot be listed or rebuilt.",
 ];
@@ -122,9 +122,9 @@ fn check_remover(cx: &dyn Context, name: &PeerName) -> Result<()> {
     let holders: Vec<_> = members.iter().filter(|m| m.can_admit && !m.removed).map(|m| &m.name).collect();
     if holders == [name] && members.iter().any(|m| !m.can_admit && !m.removed) {
         return Err(refused(
-            format!("{name} is the last member that holds the mesh's CA key, so it cannot be removed"),
+            format!("{name} is the last peer that holds the mesh's CA key, so it cannot be removed"),
             &format!(
-                "first give the key to another member: run `starling trust rotate --holders {name},OTHER` on {name}"
+                "first give the key to another peer: run `starling trust rotate --holders {name},OTHER` on {name}"
             ),
         ));
     }
@@ -146,7 +146,7 @@ pub fn check_authority(cx: &dyn Context) -> Result<()> {
     let holders = members.iter().filter(|m| m.can_admit && !m.removed).map(|m| &m.name);
     Err(refused(
         "this peer does not have the mesh's CA key, so it cannot change who belongs to the mesh".into(),
-        &format!("run the command on a member that holds the key: {}", names(holders)),
+        &format!("run the command on a peer that holds the key: {}", names(holders)),
     ))
 }
 
@@ -175,7 +175,7 @@ pub async fn recovery_plan(cx: &dyn Context) -> Result<RecoveryPlan> {
     }
     if most.files > 0 {
         risks.push(format!(
-            "The lost members have the only copy of the files of {}.",
+            "The lost peers have the only copy of the files of {}.",
             census::jobs(most.files, &most)
         ));
     }
@@ -212,7 +212,7 @@ pub(super) async fn rebuild_quota(cx: &dyn Context, quota: &Card) -> Result<()> 
         None => Ok(()),
         Some(_) => Err(refused(
             format!("the quota of {} lost most of its replicas, and has not been rebuilt yet", quota.tenant),
-            "try again; `starling recover` shows what is stranded and which members do not answer",
+            "try again; `starling mesh recover` shows what is stranded and which peers do not answer",
         )),
     }
 }

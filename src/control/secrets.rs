@@ -45,8 +45,8 @@ fn keyring(peer: &dyn PeerHandle) -> Result<Arc<Keyring>> {
 pub fn require_upgraded(peer: &dyn PeerHandle) -> Result<()> {
     let view = peer.view();
     let Some(older) = view.members.values().find(|member| member.predates_secrets()) else { return Ok(()) };
-    let message = format!("secrets cannot be used until every member is upgraded, and {} is not", older.peer);
-    let hint = "upgrade or remove that member; `starling doctor` compares the members' versions";
+    let message = format!("secrets cannot be used until every peer is upgraded, and {} is not", older.peer);
+    let hint = "upgrade or remove that peer; `starling doctor` compares the peers' versions";
     Err(refused(message, hint))
 }
 
@@ -191,7 +191,7 @@ async fn add_key(peer: &dyn PeerHandle, rotating: bool) -> Result<String> {
     let members = 1 + others.len();
     if 2 * holders <= members {
         return Err(unavailable(format!(
-            "a majority of the members must store a new key for secrets, and only {holders} of {members} did"
+            "a majority of the peers must store a new key for secrets, and only {holders} of {members} did"
         )));
     }
     let add = |current: Option<&Object<SecretKeys>>| {
@@ -235,7 +235,7 @@ async fn with_keys(peer: &dyn PeerHandle, ids: &[String]) -> Result<Arc<Keyring>
         }
     }
     Err(unavailable(
-        "no member that answers has the key of the secrets. If its holders are lost for good, run `starling secret \
+        "no peer that answers has the key of the secrets. If its holders are lost for good, run `starling secret \
          rotate-key` and set the secrets again"
             .into(),
     ))

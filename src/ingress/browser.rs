@@ -139,7 +139,7 @@ pub fn ask_for_key(head: &Parts, is_signed_in: bool) -> Response<Reply> {
 fn form(back: &str, remark: &str) -> Response<Reply> {
     let back = utf8_percent_encode(back, NON_ALPHANUMERIC);
     page(&format!(
-        "<p>{remark} <code>starling service key NAME</code> makes one.<form method=post action=\"{SIGN_IN}?{back}\">\
+        "<p>{remark} <code>starling key add NAME</code> makes one.<form method=post action=\"{SIGN_IN}?{back}\">\
          <label>Key <input name=key type=password size=32 required autofocus></label> <button>Open</button></form>"
     ))
 }

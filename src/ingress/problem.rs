@@ -42,7 +42,7 @@ impl Problem {
             Self::WrongKey => (
                 401,
                 "invalid_api_key",
-                "Send a key of this service as `Authorization: Bearer KEY`. `starling service key NAME` makes one.",
+                "Send a key of this service as `Authorization: Bearer KEY`. `starling key add NAME` makes one.",
             ),
             Self::NoService => (
                 404,
@@ -76,7 +76,7 @@ impl Problem {
                 502,
                 "replica_failed",
                 "The replica ended, closed the connection, or sent an invalid response or over 4 KiB of headers. It may \
-                 have begun the request. `starling service status NAME` says if it was replaced, as for `dead_after`.",
+                 have begun the request. `starling service show NAME` says if it was replaced, as for `dead_after`.",
             ),
             Self::ClusterLost => (
                 502,

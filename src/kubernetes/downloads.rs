@@ -1,4 +1,4 @@
-//! Lists what pods download from the peer in `starling transfers`.
+//! Lists what pods download from the peer in `starling mesh transfers`.
 
 use starling_backend::hold::open;
 use starling_base::{Instant, Span};

@@ -162,7 +162,7 @@ impl Backend for KubernetesBackend {
             notes.push(
                 "pods have no supervisor (kubernetes.guard_image is not set): only jobs with \
                  on_lost_contact: {grace: never} are accepted, and they run again only after `starling \
-                 job ID confirm-lost`"
+                 job confirm-lost ID`"
                     .into(),
             );
         }

@@ -31,7 +31,7 @@ pub(crate) enum WorkError {
     #[error("told to stop after step {0}")]
     Stopped(u64),
     /// A newer epoch wrote the checkpoint; it was left alone.
-    #[error("epoch {theirs} owns the checkpoint and this is epoch {ours}: it was not touched")]
+    #[error("attempt {theirs} owns the checkpoint and this is attempt {ours}: it was not touched")]
     Fenced { ours: u64, theirs: u64 },
     /// The checkpoint is not one of this work.
     #[error("the checkpoint at {0} cannot be used: {1}")]

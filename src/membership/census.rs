@@ -84,10 +84,10 @@ impl Round {
         }
         Err(refused(
             format!(
-                "these members look alive, but did not answer or have an outdated member list: {}",
+                "these peers look alive, but did not answer or have an outdated peer list: {}",
                 names(&self.late)
             ),
-            "try again in a few seconds; `starling member list` shows which members are up",
+            "try again in a few seconds; `starling peer list` shows which peers are up",
         ))
     }
 

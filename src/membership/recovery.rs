@@ -31,7 +31,7 @@ impl Procedure for Survey {
             }
             Some(lost) if lost == without => Ok(Output::Done),
             Some(_) => Err(refused(
-                "a member went down or came back while the records were counted".into(),
+                "a peer went down or came back while the records were counted".into(),
                 "try again in a few seconds",
             )),
         }
@@ -120,11 +120,11 @@ fn check_lost(mesh: &Mesh, round: &Round, lost: &BTreeSet<PeerName>) -> Result<(
         let list = |peers: &BTreeSet<PeerName>| if peers.is_empty() { "none".into() } else { names(peers) };
         return Err(refused(
             format!(
-                "the unreachable members ({}) are not those named as lost ({})",
+                "the unreachable peers ({}) are not those named as lost ({})",
                 list(&round.down),
                 list(lost)
             ),
-            "run `starling recover` again to see what is lost now",
+            "run `starling mesh recover` again to see what is lost now",
         ));
     }
     if !lost.is_empty() && mesh.up_for < STARTED_AT_LEAST {
@@ -144,10 +144,7 @@ fn check_versions(round: &Round) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(refused(
-        format!(
-            "records cannot be rebuilt while these members run an older version: {}",
-            names(&round.older)
-        ),
+        format!("records cannot be rebuilt while these peers run an older version: {}", names(&round.older)),
         "upgrade them, and try again",
     ))
 }

@@ -94,7 +94,7 @@ impl Assessment {
             if !(down.is_empty() && left.members.len() > 2 && left.replicas >= 3 && left.endangered == 0) {
                 return Err(refused(
                     format!(
-                        "cannot tell whether every record keeps a majority without {name}, because these members \
+                        "cannot tell whether every record keeps a majority without {name}, because these peers \
                          run an older version: {}",
                         names(&round.older)
                     ),
@@ -115,26 +115,26 @@ impl Assessment {
                 let harm = format!("removing {name} would leave {count} record(s) without a live majority");
                 match (self.down.is_empty(), self.alive) {
                     (false, true) => (
-                        format!("{harm}, because these members are down: {down}"),
-                        "start those members again, or remove them first".to_owned(),
+                        format!("{harm}, because these peers are down: {down}"),
+                        "start those peers again, or remove them first".to_owned(),
                     ),
                     (true, true) => (
-                        format!("{harm}, because no other member can take them: each is draining or full"),
-                        "run `starling undrain` on a member that stays, free disk space there, or add a peer"
+                        format!("{harm}, because no other peer can take them: each is draining or full"),
+                        "run `starling cluster undrain` on a peer that stays, free disk space there, or add a peer"
                             .to_owned(),
                     ),
                     (_, false) => (
-                        format!("{harm}, because these members are down: {}", self.all_down(name)),
-                        "start them again; if they are gone for good, run `starling recover`".to_owned(),
+                        format!("{harm}, because these peers are down: {}", self.all_down(name)),
+                        "start them again; if they are gone for good, run `starling mesh recover`".to_owned(),
                     ),
                 }
             }
             Removal::LosesFiles(count) if self.alive && !self.left.objects_of.is_empty() => (
-                format!("no other member may store the files of {}", census::jobs(count, &self.left)),
-                "pin a copy at a member that may store it, or save the files and delete them from the mesh".to_owned(),
+                format!("no other peer may store the files of {}", census::jobs(count, &self.left)),
+                "pin a copy at a peer that may store it, or save the files and delete them from the mesh".to_owned(),
             ),
             Removal::LosesFiles(jobs) if self.alive => (
-                format!("no other member may store the code, outputs or logs of {}", census::jobs(jobs, &self.left)),
+                format!("no other peer may store the code, outputs or logs of {}", census::jobs(jobs, &self.left)),
                 "add a peer in those jobs' region, or save their files with `starling get` and `starling logs`".to_owned(),
             ),
             Removal::LosesFiles(jobs) => (
@@ -145,15 +145,15 @@ impl Assessment {
             ),
             Removal::Unknown => (
                 format!(
-                    "a record may have all its replicas on the members that are down: {}",
+                    "a record may have all its replicas on the peers that are down: {}",
                     self.all_down(name)
                 ),
-                "start them again; if they are gone for good, run `starling recover`".to_owned(),
+                "start them again; if they are gone for good, run `starling mesh recover`".to_owned(),
             ),
         };
         let drained = drained || mesh.view.members.get(name).is_some_and(|member| member.draining);
         let state =
-            if drained { format!("{name} stays a drained member") } else { "Nothing was changed".into() };
+            if drained { format!("{name} stays in the mesh, drained") } else { "Nothing was changed".into() };
         Some(refused(format!("{cause}. {state}"), format!("{way_out}. --force removes it regardless")))
     }
 

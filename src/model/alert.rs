@@ -173,56 +173,58 @@ impl AlertKind {
                 "Check whether the other peers are running. If they are, check this peer's network and its `advertise` setting."
             }
             Self::Cluster => {
-                "Check that machine. Its jobs may keep running for their grace period and then restart elsewhere. If it is gone for good, run `starling member remove NAME`."
+                "Check that machine. Its jobs may keep running for their grace period and then restart elsewhere. If it is gone for good, run `starling peer rm NAME`."
             }
             Self::RecordsStranded => {
-                "Restart any peers that the alert names as down. If there are none, or they are gone for good, `starling recover` shows how to rebuild the records."
+                "Restart any peers that the alert names as down. If there are none, or they are gone for good, `starling mesh recover` shows how to rebuild the records."
             }
             Self::Contact => {
-                "Too few replicas of the cluster's lease respond, so its jobs stop when their grace period ends. Run `starling clusters` and `starling links` on that peer."
+                "Too few replicas of the cluster's lease respond, so its jobs stop when their grace period ends. Run `starling cluster list` and `starling mesh links` on that peer."
             }
             Self::Invariant => {
                 "This is a bug in Starling. Keep the state folder, and report it with the output of `starling events --past --kind invariant`."
             }
             Self::Disk => {
-                "Free space on the disk that holds the state folder: `starling storage` shows what takes it, and `starling job rm ID` deletes an ended job with its files. The peer then recovers by itself."
+                "Free space on the disk that holds the state folder: `starling storage show` shows what takes it, and `starling job rm ID` deletes an ended job with its files. The peer then recovers by itself."
             }
             Self::AttemptsLost => {
                 "`starling events --past --kind job.lost --since 1h` lists the lost attempts and their clusters."
             }
             Self::BackendClosed => {
-                "Check the cluster's own scheduler (Slurm or Kubernetes) and its nodes. `starling clusters NAME` shows the last error."
+                "Check the cluster's nodes, and its own scheduler or agents if it has any. `starling cluster show NAME` shows the last error."
             }
             Self::StartFailing => {
-                "`starling job ID` shows the error of each attempt. Fix the cause, or end the job with `starling cancel ID`."
+                "`starling job show ID` shows the error of each attempt. Fix the cause, or end the job with `starling cancel ID`."
             }
             Self::GpuUnavailable => {
-                "`starling clusters NAME` lists the GPUs and the reasons. Reset or replace a failed GPU, or end the program that uses it. Jobs get it again once it is healthy and free."
+                "`starling cluster show NAME` lists the GPUs and the reasons. Reset or replace a failed GPU, or end the program that uses it. Jobs get it again once it is healthy and free."
             }
             Self::AttemptUnreachable => {
-                "Check that node. A job with a grace period restarts by itself. For one with `grace: never`, make sure that the node is off, and run `starling job ID confirm-lost`."
+                "Check that node. A job with a grace period restarts by itself. For one with `grace: never`, make sure that the node is off, and run `starling job confirm-lost ID`."
             }
             Self::ServiceReplicas => {
-                "`starling service status NAME` says why replicas wait or have failed, and `starling service logs NAME` shows their output."
+                "`starling service show NAME` says why replicas wait or have failed, and `starling service logs NAME` shows their output."
             }
             Self::ServiceHalted => {
                 "The earlier revision still serves. Apply a corrected file, or run `starling service rollback NAME`."
             }
             Self::ServiceErrors => {
-                "Run `starling service status NAME`. If requests are rejected, the service needs more replicas or slots. If they fail, read `starling service logs NAME`."
+                "Run `starling service show NAME`. If requests are rejected, the service needs more replicas or slots. If they fail, read `starling service logs NAME`."
             }
             Self::Link => {
-                "Check that UDP passes in both directions and that the path is not overloaded. `starling links` shows the measurements."
+                "Check that UDP passes in both directions and that the path is not overloaded. `starling mesh links` shows the measurements."
             }
             Self::LinkBusy => "Lower `timing.probe_share`, or transfer less data.",
             Self::DiskSlow => "Move the state folder to a faster or dedicated disk.",
-            Self::Commits => "Some replicas are down or slow. Run `starling clusters` and `starling doctor`.",
-            Self::Certificate => "Make sure that this peer can reach a member that holds the mesh's CA key.",
+            Self::Commits => {
+                "Some replicas are down or slow. Run `starling cluster list` and `starling doctor`."
+            }
+            Self::Certificate => "Make sure that this peer can reach a peer that holds the mesh's CA key.",
             Self::Quota => {
                 "`starling tenant show NAME` shows the usage. Raise the quota, or let the jobs wait."
             }
             Self::ScheduleSlow => {
-                "Run `starling why ID` for a waiting job. `starling view` shows the free capacity."
+                "Run `starling why ID` for a waiting job. `starling mesh capacity` shows the free capacity."
             }
             Self::StartSlow => {
                 "Image pulls and data transfers are the usual causes. Run `starling events --past --job ID` for a slow job."
@@ -239,7 +241,7 @@ impl AlertKind {
                 "Run the command in `health.command` by hand, with STARLING_NODE set. Until it gives a result, nodes keep their last state."
             }
             Self::JobIdle => {
-                "`starling job ID` shows what the job uses. Ask for fewer GPUs, or end the job with `starling cancel ID`."
+                "`starling job show ID` shows what the job uses. Ask for fewer GPUs, or end the job with `starling cancel ID`."
             }
             Self::Other => "",
         }

@@ -52,17 +52,17 @@ impl CopyFault {
     pub fn todo(self) -> &'static str {
         match self {
             Self::Lost => {
-                "`starling storage` lists them. Put a dataset again, or copy what a lost peer had in trees/complete into that \
-                 folder of a member, and restart it. For a job that waits, `starling why ID` says how it can go on. \
+                "`starling storage show` lists them. Put a dataset again, or copy what a lost peer had in trees/complete into that \
+                 folder of a peer, and restart it. For a job that waits, `starling why ID` says how it can go on. \
                  Otherwise remove the dataset or job."
             }
             Self::Outside => {
-                "`starling storage` lists them. Give a cluster its earlier `region` and `compliance` again, and restart its peer."
+                "`starling storage show` lists them. Give a cluster its earlier `region` and `compliance` again, and restart its peer."
             }
-            Self::Unreachable => "Start the peers that hold them. `starling storage` names those peers.",
+            Self::Unreachable => "Start the peers that hold them. `starling storage show` names those peers.",
             Self::Short => {
                 "New copies are made by themselves, for a peer that is down after `timing.rehome_after`. If this lasts, \
-                 `starling storage` shows why, and how much space is free."
+                 `starling storage show` shows why, and how much space is free."
             }
         }
     }
@@ -91,18 +91,18 @@ impl NoRoom {
         let (name, todo) = match self {
             Self::Outputs => (
                 "outputs-unstored",
-                "`starling job ID` gives the whole reason. Free space at that cluster, or raise the limit and restart its \
+                "`starling job show ID` gives the whole reason. Free space at that cluster, or raise the limit and restart its \
                  peer. It then stores them by itself.",
             ),
             Self::DiskShare => (
                 "disk-share",
-                "`starling storage` shows what takes the space. Delete ended jobs of the tenant with \
+                "`starling storage show` shows what takes the space. Delete ended jobs of the tenant with \
                  `starling job rm ID`, remove some of its datasets, or add disk space.",
             ),
             Self::NameShare => (
                 "name-share",
                 "Remove datasets, secrets or services of the tenant. Their names are freed within minutes while all \
-                 members are up.",
+                 peers are up.",
             ),
             Self::JobShare => (
                 "job-share",

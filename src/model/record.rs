@@ -401,10 +401,10 @@ pub enum Refused {
     #[error("the job has ended as {}", .0.as_str())]
     Final(JobState),
     /// Another executor holds the job.
-    #[error("the job is placed at {0} under epoch {1}")]
+    #[error("the job is placed at {0} as attempt {1}")]
     Placed(PeerName, Epoch),
     /// The change names an attempt that is no longer the newest.
-    #[error("epoch {0} is not the job's present attempt")]
+    #[error("attempt {0} is not the job's present one")]
     Stale(Epoch),
     /// A cancel came first.
     #[error("the job was cancelled")]
@@ -413,7 +413,7 @@ pub enum Refused {
     #[error("the attempt is no longer bound as stated")]
     Unbound,
     /// The checkpoint's epoch is older than the published one.
-    #[error("a checkpoint of epoch {0} is published already")]
+    #[error("a checkpoint of attempt {0} is published already")]
     OldCheckpoint(Epoch),
     /// Its home set is being moved; the change belongs into the next generation.
     #[error("the record moves to other replicas after generation {0}")]
@@ -970,7 +970,7 @@ impl JobRecord {
                 let n = self.losses_in_a_row;
                 let why =
                     format!("{n} clusters in a row were lost while they ran it, the last was {cluster}");
-                self.reason = format!("held: {why}; starling job ID release lets it run again");
+                self.reason = format!("held: {why}; starling job release ID lets it run again");
                 self.held = Some(why);
             }
             Outcome::Lost => {
@@ -1029,7 +1029,18 @@ impl JobRecord {
 
     /// Where its next attempt begins, in words.
     fn goes_on_from(&self) -> &'static str {
-        if self.saves() { "its checkpoint" } else { "the beginning, since it has no checkpoint" }
+        // Starling does not see into a job's own storage, and a stopped attempt may still hand over a snapshot.
+        let knows_all = self.spec.checkpointing().is_some()
+            && self.spec.workdir.is_none()
+            && !self.files.checkpoints_lost()
+            && self.attempts.last().is_some_and(|last| last.outcome == Some(Outcome::Lost));
+        if self.checkpoint.is_some() || self.files.checkpoints().next().is_some() {
+            "its checkpoint"
+        } else if !self.saves() || knows_all {
+            "the beginning, since it has no checkpoint"
+        } else {
+            "its checkpoint, if it has one"
+        }
     }
 
     pub(super) fn finish(&mut self, state: JobState, reason: String, at: WallTime) {

@@ -293,7 +293,11 @@ fn a_job_that_is_interrupted_says_where_it_begins_again() {
     for ends in [vec![free(1)], vec![stopped()], vec![Change::Move { intent }, stopped()]] {
         for (spec, from) in [
             ("run: x", "from the beginning, since it has no checkpoint"),
-            ("{run: x, checkpoint: {path: /c}}", "from its checkpoint"),
+            ("{run: x, checkpoint: {path: /c}}", "from its checkpoint, if it has one"),
+            (
+                "{run: x, checkpoint: auto}",
+                if ends == [free(1)] { "has no checkpoint" } else { "if it has one" },
+            ),
         ] {
             let reason = after(after(record(spec), &[place(1)]), &ends).reason;
             assert!(reason.ends_with(from), "{reason}");

@@ -136,7 +136,7 @@ impl JobRecord {
 
     pub(crate) fn note_recovered(&mut self) {
         self.held = Some(RECOVERED.into());
-        self.reason = format!("held: {RECOVERED}; `starling job ID release` lets it run again");
+        self.reason = format!("held: {RECOVERED}; `starling job release ID` lets it run again");
     }
 
     /// Whether a recovery holds it.

@@ -72,7 +72,7 @@ impl JobRecord {
             return self.delay_restart(Span::ZERO, 0);
         }
         let why = format!("{stops} attempts in a row were stopped early, the last at {cluster} ({why})");
-        self.reason = format!("held: {why}; starling job ID release lets it run again");
+        self.reason = format!("held: {why}; starling job release ID lets it run again");
         self.held = Some(why);
     }
 }

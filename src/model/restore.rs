@@ -41,7 +41,7 @@ pub fn restored(
     if record.held_by_recovery() {
         record.reason =
             "held: it was restored from a backup, and may have run or ended since that was taken; \
-                         `starling job ID release` lets it run again"
+                         `starling job release ID` lets it run again"
                 .into();
     }
     let is_checkpoint = |stored: &StoredTree| matches!(stored.role, Role::Checkpoint(_));

@@ -165,7 +165,7 @@ fn banner(settings: &Settings, running: &Running) {
     let starling = match &settings.unix {
         Some(socket) => format!("starling --peer unix:{}", quoted(socket)),
         None if settings.state == state_folder(None) => "starling".to_owned(),
-        None => format!("starling --state {}", quoted(&settings.state)),
+        None => format!("starling --state-dir {}", quoted(&settings.state)),
     };
     if let Some(link) = links.first() {
         say!("  Web UI   {link} (`{starling} page` prints a link with the access token)");

@@ -34,7 +34,7 @@ pub enum UpError {
     #[error("cannot read {0}; repair the file, or delete it to discard the decision that it holds")]
     Decision(io::Error),
     /// The keys of the secrets cannot be read.
-    #[error("cannot read {0}; restore the file, or delete it to fetch the keys from another member")]
+    #[error("cannot read {0}; restore the file, or delete it to fetch the keys from another peer")]
     Keyring(io::Error),
     /// The thread of commits.
     #[error("cannot start threads: {0}")]

@@ -51,12 +51,12 @@ pub enum OpenError {
     JoinAddress(AddressError),
     /// A first start has an address to join at, but no token.
     #[error(
-        "cannot join without a token, because the state folder {0} belongs to no mesh yet. Run `starling token create` on a member, and use --join TOKEN@HOST:PORT"
+        "cannot join without a token, because the state folder {0} belongs to no mesh yet. Run `starling peer token` on a peer of the mesh, and use --join TOKEN@HOST:PORT"
     )]
     NoToken(PathBuf),
     /// The state folder belongs to another mesh than the token does.
     #[error(
-        "cannot join: the token in --join was issued by another mesh than the one that the state folder {0} belongs to. To join that mesh, use an empty folder with --state. To stay in the current one, leave out --join"
+        "cannot join: the token in --join was issued by another mesh than the one that the state folder {0} belongs to. To join that mesh, use an empty folder with --state-dir. To stay in the current one, leave out --join"
     )]
     OtherMesh(PathBuf),
     /// This peer's socket cannot send to the address in `--join`.
@@ -80,7 +80,7 @@ pub enum OpenError {
     )]
     JoinInterrupted(JoinError),
     /// The member list.
-    #[error("cannot update the member list: {0}")]
+    #[error("cannot update the peer list: {0}")]
     Members(#[from] MembersError),
     /// Rows that cannot be read.
     #[error("cannot read the store: {0}")]
@@ -89,17 +89,17 @@ pub enum OpenError {
     #[error("cannot use the backend: {0:#}")]
     Whereabouts(anyhow::Error),
     /// The folder belongs to a peer of another name.
-    #[error("this state folder belongs to {0}, not to {1}. Give each peer its own folder with --state")]
+    #[error("this state folder belongs to {0}, not to {1}. Give each peer its own folder with --state-dir")]
     Name(PeerName, PeerName),
     /// Keys without a store: the disk with the records was lost. A new store under the old name would be a mesh
     /// of its own that no other member talks to, and nobody would be told.
     #[error(
-        "the state folder has the keys of {0} but no store, so its records are lost. Run `starling member remove --force {0}` on another peer, then join again with an empty state folder and --join"
+        "the state folder has the keys of {0} but no store, so its records are lost. Run `starling peer rm --force {0}` on another peer, then join again with an empty state folder and --join"
     )]
     StoreLost(PeerName),
     /// The store is an older copy of itself, and this peer may not sign a line for a new one.
     #[error(
-        "{1}. The store was not changed. {0} does not have the mesh's CA key, so it cannot register a new store by itself. Run `starling member remove --force {0}` on another peer, then join again with an empty state folder and --join"
+        "{1}. The store was not changed. {0} does not have the mesh's CA key, so it cannot register a new store by itself. Run `starling peer rm --force {0}` on another peer, then join again with an empty state folder and --join"
     )]
     RolledBack(PeerName, String),
     /// Numbers of starts are used up.

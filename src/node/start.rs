@@ -209,7 +209,9 @@ impl Startup<'_> {
             // This is the core's first input, so it offers no capacity before it.
             let outputs = core.0.step(now(), Input::Drain(true));
             core.1.extend(outputs);
-            tracing::warn!("{name} is still drained and takes no jobs; run `starling undrain` to end that");
+            tracing::warn!(
+                "{name} is still drained and takes no jobs; run `starling cluster undrain` to end that"
+            );
         }
         let pinned = core.0.pinned_trees();
         let replicas = replicas::Replicas::new(ingress.clone(), backend.clone());

@@ -271,7 +271,7 @@ pub async fn incoming(
             None => break,
             // A valid certificate of somebody whom no list names yet (or any more) is not enough here.
             Some(Incoming::Core { from, .. }) if mesh.members().list().member(&from).is_none() => {
-                tracing::debug!(%from, "not on the member list: messages dropped");
+                tracing::debug!(%from, "not on the peer list: messages dropped");
             }
             Some(Incoming::Core { from, messages, .. }) => {
                 for message in messages {

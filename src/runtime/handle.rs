@@ -54,7 +54,7 @@ pub struct ProxyResponse {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// Not a member.
-    #[error("{0} is not a member of this mesh")]
+    #[error("{0} is not a peer of this mesh")]
     NoSuchPeer(PeerName),
     /// Neither straight nor through another peer.
     #[error("{0} cannot be reached from {1}, either directly or through another peer")]

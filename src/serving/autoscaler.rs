@@ -80,7 +80,7 @@ impl Autoscaler {
         let wanted = self.peak().clamp(scaling.min, scaling.max);
 
         let mut why = format!(
-            "Demand over the last {}s is {demand:.1} requests at once, and a replica should take {each:.1} of them",
+            "Demand over the last {}s is {demand:.1} concurrent requests, and the target is {each:.1} per replica",
             over.as_millis() / 1_000
         );
         why += &if scaling.min == scaling.max {

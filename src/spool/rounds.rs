@@ -118,7 +118,7 @@ impl Spool {
             return Ok(Look::HeldBack(cause));
         } else if has_changed {
             return Ok(Look::HeldBack(
-                "the job was saving whenever its pods were to take a snapshot together".into(),
+                "the job was saving whenever its nodes were to take a snapshot together".into(),
             ));
         }
         let (_lock, began) = (spool.lock()?, clock::now());

@@ -65,7 +65,7 @@ pub enum StoreError {
     /// place, and this disk is left for good.
     #[error(
         "the store in the state folder is damaged ({0}): do not restore it from a backup; remove this \
-         member at another peer (`starling member remove --force NAME`), then start with an empty state \
+         peer at another peer (`starling peer rm --force NAME`), then start with an empty state \
          folder and --join; keep the damaged one until you know the cause (docs/how-to/recover.md)"
     )]
     Corrupt(Arc<str>),

@@ -391,7 +391,7 @@ fn a_log_that_is_lost_or_has_no_header_is_damage_and_not_an_empty_store() {
         assert!(matches!(error, StoreError::Corrupt(_)), "{what}: {error}");
         let text = error.to_string();
         assert!(
-            text.contains("store.0.log") && text.contains("member remove") && text.contains("do not restore"),
+            text.contains("store.0.log") && text.contains("peer rm") && text.contains("do not restore"),
             "{text}"
         );
         fs::write(&database, &rows_before).expect("writes");

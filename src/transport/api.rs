@@ -221,7 +221,7 @@ pub enum NetError {
     Timeout(Span),
     /// The server is not of the mesh whose fingerprint the token holds.
     #[error(
-        "the peer at {} belongs to a different mesh than the one that issued this token, or its trust root has been rotated since. Check the address, or run `starling token create` on that peer",
+        "the peer at {} belongs to a different mesh than the one that issued this token, or its trust root has been rotated since. Check the address, or run `starling peer token` on that peer",
         named(*.0)
     )]
     WrongMesh(SocketAddr),

@@ -62,7 +62,7 @@ async fn one(shared: Arc<Shared>, due: Due, slots: Arc<Semaphore>) {
         shared.counters.dial_failures.add(1);
         // Said once, as it is a word about this peer and no trouble of the network.
         if why.contains(greet::REFUSES) && shared.pool.trouble(&due.peer).as_ref() != Some(why) {
-            warn!(peer = %due.peer, why, "another member refuses connections from this peer");
+            warn!(peer = %due.peer, why, "another peer refuses connections from this peer");
         }
         debug!(peer = %due.peer, why, "dial failed");
     }

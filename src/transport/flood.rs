@@ -39,7 +39,7 @@ pub(super) fn receive(shared: &Arc<Shared>, link: &Link, flood: Flood) -> Result
     }
     let key = shared.admission.key_of(&frame.origin);
     if !key.is_some_and(|key| key.verify_bytes(CONTEXT, &flood.body, &flood.signature)) {
-        relay::refuse(shared, link, &frame.origin, &"a flash is not signed by a member");
+        relay::refuse(shared, link, &frame.origin, &"a flash is not signed by a peer of the mesh");
         return Ok(());
     }
     let now = shared.clock_ms();

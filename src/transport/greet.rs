@@ -63,7 +63,7 @@ impl Failed {
         match self {
             Self::Stranger => "the other side does not belong to this mesh".into(),
             Self::Refused(why) => format!("this peer refuses the connection: {why}"),
-            Self::Misdialled(other) => format!("another member, {other}, answers at this address"),
+            Self::Misdialled(other) => format!("another peer, {other}, answers at this address"),
             Self::Broken(why) => why,
         }
     }

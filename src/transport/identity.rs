@@ -46,7 +46,7 @@ pub enum IdentityError {
     #[error("{0} is damaged or belongs to another mesh: {1}")]
     Bad(&'static str, String),
     /// This peer does not hold the mesh's key.
-    #[error("this peer does not have the mesh's CA key. Run the command on a member that has it")]
+    #[error("this peer does not have the mesh's CA key. Run the command on a peer that has it")]
     NoCaKey,
     /// There is no identity, or only a part of one.
     #[error("{0} does not contain a complete set of keys and certificates. Start a new mesh, or join one")]
@@ -168,7 +168,7 @@ impl Identity {
     ) -> Result<Self, IdentityError> {
         let lost = |file: &str| {
             let why = "it is missing or unusable, but the state folder belongs to a mesh. Restore the identity folder \
-                       from a backup, or remove this member at another peer and join with an empty state folder";
+                       from a backup, or remove this peer at another one and join with an empty state folder";
             IdentityError::Io(folder.join(file), std::io::Error::other(why))
         };
         let read = |file: &str| read_optional(&folder.join(file))?.ok_or_else(|| lost(file));

@@ -46,7 +46,7 @@ struct Expected(Vec<u8>);
 
 impl Expected {
     fn member(shared: &Shared, peer: &PeerName) -> io::Result<Arc<Self>> {
-        let key = shared.admission.key_of(peer).ok_or_else(|| io::Error::other("it is not a member"))?;
+        let key = shared.admission.key_of(peer).ok_or_else(|| io::Error::other("it is not in the mesh"))?;
         Ok(Arc::new(Self(key_info(key))))
     }
 

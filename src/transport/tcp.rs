@@ -203,7 +203,7 @@ impl Net {
         let peer = &proven.name;
         self.shared.check_key(peer, &proven.key).map_err(refused)?;
         if !self.is_member(peer) || self.shared.pool.blocked(peer) {
-            return Err(refused(format!("{peer} is not a member")));
+            return Err(refused(format!("{peer} is not in the mesh")));
         }
         self.shared.admission.admitted(peer, store).map_err(refused)
     }

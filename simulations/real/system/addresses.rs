@@ -96,7 +96,7 @@ fn a_failed_join_changes_nothing_and_says_what_to_fix() {
     for (flags, advice) in [
         (["--name", "beta", "--join", &format!("{token}@[::1]:7420")], "--listen '[::]'"),
         (["--name", "beta", "--join", &format!("{token}@{}", other.about("listen"))], "different mesh"),
-        (["--name", "beta", "--join", &at], "starling token create"),
+        (["--name", "beta", "--join", &at], "starling peer token"),
         (["--name", "alpha", "--join", &good], "--name"),
         (["--listen", &taken_udp, "--join", &good], "--listen"),
         (["--api", &taken_tcp, "--join", &good], "--api"),

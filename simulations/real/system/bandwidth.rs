@@ -1,4 +1,4 @@
-//! A bandwidth quota from the configuration file, as `starling transfers` shows it at any peer.
+//! A bandwidth quota from the configuration file, as `starling mesh transfers` shows it at any peer.
 
 use serde_json::json;
 

@@ -106,7 +106,7 @@ fn a_store_that_lost_a_part_is_refused_in_words() {
         fs::write(&database, database_bytes).expect("written");
         let out = cli(&state, &["up"]);
         assert_eq!(out.code, 74, "{what}: {out:?}");
-        assert!(out.err.contains("is damaged") && out.err.contains("member remove"), "{what}: {out:?}");
+        assert!(out.err.contains("is damaged") && out.err.contains("peer rm"), "{what}: {out:?}");
         assert!(!out.err.contains("panicked") && !out.err.contains("backtrace"), "{what}: {out:?}");
     }
     fs::write(&log, &whole).expect("written");

@@ -134,7 +134,7 @@ fn a_job_without_a_grace_runs_again_on_an_operators_word_alone() {
     });
     let warned = cli(other, &["job", &id, "confirm-lost"]);
     assert!(warned.code == 2 && warned.err.contains("two copies run at once"), "{warned:?}");
-    assert!(warned.err.contains("confirm-lost --epoch 1 --yes"), "{warned:?}");
+    assert!(warned.err.contains("--attempt 1 --yes"), "{warned:?}");
     assert_eq!(job_state(other, &id), "running");
     cli(other, &["job", &id, "confirm-lost", "--epoch", "1", "--yes"]).ok();
     assert_eq!(of_attempts(&succeeded(other, &id), "epoch"), [json!(1), json!(2)]);

@@ -196,6 +196,8 @@ fn join_tokens_and_an_administrators_token_go_only_to_key_holders() {
         laptop.run(&[&["login", peer, "--token", &ada.token, "--fingerprint", &root][..], more].concat())
     };
     fails(&login(&keyless, &["--admin"]), 4, "does not hold the CA key");
+    fails(&login(&keyless, &["--admin"]), 4, "hint: use a peer that holds the key");
+    fails(&login(holder.trim_start_matches("https://"), &[]), 4, &format!("try {holder}"));
     login(&holder, &["--admin"]).ok();
     // Without the flag, the context is protected once the role is known.
     login(&format!("{keyless},{holder}"), &[]).ok();

@@ -153,7 +153,7 @@ fn every_command_that_a_hint_names_runs() {
     assert!(commands.len() >= 20, "{commands:?}");
     // Changes of membership come last, because other commands need the lost member.
     let (changes, others): (Vec<_>, Vec<_>) =
-        commands.iter().partition(|c| c.starts_with("member remove") || c.starts_with("up "));
+        commands.iter().partition(|c| c.starts_with("peer rm") || c.starts_with("up "));
     for command in others.into_iter().chain(changes) {
         let held = submit(&alpha, "{run: 'true', hold: true}");
         if command.starts_with("job rm") {
@@ -163,11 +163,11 @@ fn every_command_that_a_hint_names_runs() {
         let token = mesh.peer("alpha").token();
         let words: Vec<&str> = command.split(' ').collect();
         let filled = words.iter().map(|word| match (*word, words[0]) {
-            ("ID", "incidents") => incident["id"].as_str().expect("an id"),
-            ("ID" | "{short}", _) if command.ends_with("confirm-lost") => &on_gamma,
+            ("ID", "incident") => incident["id"].as_str().expect("an id"),
+            ("ID" | "{short}", _) if command.contains("confirm-lost") => &on_gamma,
             ("ID" | "{short}", _) => &held,
             ("NAME", "tenant") => "blue",
-            ("NAME", "member") => "gamma",
+            ("NAME", "peer") => "gamma",
             ("NAME" | "{name}", "service") => "chat",
             ("NAME" | "{name}", _) => "beta",
             ("NODE", _) => "pool",
@@ -183,7 +183,7 @@ fn every_command_that_a_hint_names_runs() {
         let worked = match args[0] {
             "doctor" => out.out.contains("gamma is"),
             // It states the risk and names the command that goes ahead.
-            "job" if command.ends_with("confirm-lost") => out.code == USAGE && out.err.contains("--yes"),
+            "job" if command.contains("confirm-lost") => out.code == USAGE && out.err.contains("--yes"),
             _ => out.code == 0,
         };
         assert!(worked, "starling {command}: {out:?}");

@@ -91,7 +91,10 @@ fn a_live_member_stays_while_another_is_down_and_force_says_what_it_strands() {
 
     assert!(cli(&alpha, &["member", "remove", "--force", "gamma"]).ok().err.contains("strands 0 record"));
     let forced = cli(&alpha, &["--json", "member", "remove", "--force", "beta"]).ok();
-    assert!(forced.err.contains("strands 1 record") && forced.err.contains("starling recover"), "{forced:?}");
+    assert!(
+        forced.err.contains("strands 1 record") && forced.err.contains("starling mesh recover"),
+        "{forced:?}"
+    );
     assert_eq!(forced.json()["stranded"], 1);
     cli(&alpha, &["recover", "--yes"]).ok();
     assert_eq!(job_state(&alpha, &id), "pending");

@@ -183,9 +183,8 @@ fn the_weights_and_secrets_of_a_service_without_replicas_are_not_removed() {
     assert!(set.expect("it runs").status.success());
     let keys = "data: [weights]\nsecrets: [TOKEN]\nservice: {ready: /health, replicas: {min: 0, max: 1}}";
     apply(alpha, folder.path(), SERVE, keys).ok();
-    let refused = cli(alpha, &["secret", "rm", "TOKEN"]);
-    assert!(refused.code == 5 && refused.err.contains("service chat uses the secret"), "{refused:?}");
-    cli(alpha, &["secret", "rm", "TOKEN", "--force"]).ok();
+    let warned = cli(alpha, &["secret", "rm", "TOKEN"]).ok();
+    assert!(warned.err.contains("warning: service chat uses the secret"), "{warned:?}");
     let refused = cli(alpha, &["data", "rm", "weights"]);
     assert!(refused.code == 5 && refused.err.contains("revision 1 of service chat uses"), "{refused:?}");
     cli(alpha, &["service", "delete", "chat", "--wait"]).ok();
@@ -238,7 +237,9 @@ fn a_file_that_cannot_serve_is_refused_with_its_cause() {
 fn a_service_that_does_not_start_says_why() {
     let (mesh, folder) = (Mesh::start([Plan::new("alpha")]), tempfile::tempdir().expect("a folder"));
     let (alpha, file) = (mesh.state("alpha"), folder.path().join("chat.yaml"));
-    for (script, cause) in [("exec sleep 600", "does not listen on"), (SERVE, "answered with status 404")] {
+    for (script, cause) in
+        [("exec sleep 600", "waiting for its program to listen"), (SERVE, "answered with status 404")]
+    {
         apply(alpha, folder.path(), script, "service: {ready: /nothing}").ok();
         wait_for(alpha, cause, |service| service["plan"]["replicas"].to_string().contains(cause));
     }

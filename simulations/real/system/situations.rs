@@ -68,12 +68,12 @@ const ROWS: &[Row] = &[
             let mut scene = Scene::three("").job("hold: true");
             scene.mesh.peer_mut("beta").kill();
             let scene = scene.remove_gamma();
-            scene.says("member remove --force beta", &["no longer a member"]);
+            scene.says("peer rm --force beta", &["no longer in the mesh"]);
             Some(scene)
         },
-        operator: &["have no majority", "disks", "starling recover"],
+        operator: &["have no majority", "disks", "starling mesh recover"],
         incidents: &["records-stranded"],
-        user: &["no majority", "disks that have left the mesh", "starling recover"],
+        user: &["no majority", "disks that have left the mesh", "starling mesh recover"],
         remedy: |scene| scene.all(&["recover --yes", RELEASE, WAIT]),
     },
     Row {
@@ -158,9 +158,9 @@ const ROWS: &[Row] = &[
             scene.says("why $JOB", &["but not now: is draining"]);
             Some(scene.corrupt().then("undrain alpha"))
         },
-        operator: &["all of its checkpoints are lost", "starling checkpoint reject $JOB"],
+        operator: &["all of its checkpoints are lost", "starling checkpoint rm $JOB"],
         incidents: &["start-failing"],
-        user: &["all of its checkpoints are lost", "starling checkpoint reject $JOB"],
+        user: &["all of its checkpoints are lost", "starling checkpoint rm $JOB"],
         remedy: |scene| scene.all(&["checkpoint reject $JOB", WAIT]),
     },
     Row {
@@ -211,7 +211,7 @@ const ROWS: &[Row] = &[
         },
         operator: &[],
         incidents: &[],
-        user: &["its last checkpoint cannot be reached", "starling checkpoint reject $JOB 1.2"],
+        user: &["its last checkpoint cannot be reached", "starling checkpoint rm $JOB 1.2"],
         remedy: |scene| scene.all(&["checkpoint reject $JOB 1.2", "get $JOB again --checkpoint"]),
     },
     Row {
@@ -676,7 +676,7 @@ impl Scene {
 
     fn remove_gamma(mut self) -> Self {
         self.mesh.peer_mut("gamma").kill();
-        self.says("member remove --force gamma", &["no longer a member"]);
+        self.says("peer rm --force gamma", &["no longer in the mesh"]);
         self
     }
 

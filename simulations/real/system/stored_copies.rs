@@ -123,7 +123,7 @@ fn trees_that_are_copied_from_a_lost_peer_are_adopted() {
     let alpha = mesh.state("alpha").to_owned();
     put(&mesh, "gamma", "corpus", &["--copies", "1"]);
     mesh.peer_mut("gamma").kill();
-    shows(&alpha, &["member", "remove", "--force", "gamma"], &["no longer a member"]);
+    shows(&alpha, &["member", "remove", "--force", "gamma"], &["no longer in the mesh"]);
     shows(&alpha, &["data", "show", "corpus"], &[" lost "]);
     mesh.peer_mut("beta").kill();
     for tree in fs::read_dir(mesh.state("gamma").join("trees/complete")).expect("its trees").flatten() {

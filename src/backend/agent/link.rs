@@ -77,7 +77,7 @@ fn parse_join(text: &str) -> Result<(String, String), String> {
         token.strip_prefix(TOKEN_PREFIX).is_some_and(|rest| rest.len() == 2 * PIN_LENGTH && rest.is_ascii())
     };
     let (token, peer) = text.trim().split_once('@').filter(|(token, _)| is_token(token)).ok_or(
-        "--join needs the whole TOKEN@HOST:PORT that `starling node token` prints. Those of `starling token create` are for peers",
+        "--join needs the whole TOKEN@HOST:PORT that `starling node token` prints. Those of `starling peer token` are for peers",
     )?;
     let peer: Address = peer.parse().map_err(|error| format!("--join: {error}"))?;
     Ok((token.into(), peer.or_port(MachinesConfig::PORT).to_string()))

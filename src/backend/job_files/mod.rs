@@ -88,7 +88,7 @@ pub trait Trees: Send + Sync + 'static {
     async fn newest(&self, _name: &str, _flow: &Flow) -> Option<DatasetUse> {
         None
     }
-    /// Lists work with a bucket or a registry in `starling transfers` until the returned function, which takes its progress,
+    /// Lists work with a bucket or a registry in `starling mesh transfers` until the returned function, which takes its progress,
     /// is dropped. An empty `from` or `to` means this cluster.
     fn track(&self, _flow: &Flow, _from: &str, _to: &str) -> Box<dyn Fn(Progress) + Send + Sync> {
         Box::new(|_| {})

@@ -39,8 +39,11 @@ use crate::{Asking, CommandResult, Failure, Reply, data, error_text, exit, plain
 /// `starling apply`.
 #[derive(Debug, Clone, Args)]
 pub struct ApplyArgs {
-    /// A YAML file, or a folder of them; - reads standard input (repeatable)
-    #[arg(long = "file", short, value_name = "PATH", required = true)]
+    /// A YAML file, or a folder of them; - reads standard input
+    #[arg(value_name = "PATH", required_unless_present = "files")]
+    paths: Vec<PathBuf>,
+    /// The same as PATH (repeatable)
+    #[arg(long = "file", short, value_name = "PATH")]
     files: Vec<PathBuf>,
     /// Also read the files in subfolders, except those that objects upload
     #[arg(long, short = 'R')]
@@ -51,7 +54,7 @@ pub struct ApplyArgs {
 }
 
 pub async fn apply(asking: &Asking, args: ApplyArgs) -> CommandResult {
-    let objects = files::read(&args.files, args.recursive)?;
+    let objects = files::read(&[args.files, args.paths].concat(), args.recursive)?;
     if args.dry_run {
         let changes = Box::pin(plan::plan(asking, &objects)).await.map_err(Failure::of_a_read)?;
         return Ok(report(asking, &changes, true));

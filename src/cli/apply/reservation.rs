@@ -22,7 +22,7 @@ use crate::{Asking, Failure, reserve};
 
 pub const KIND: &str = "Reservation";
 pub const KEYS: &[&str] = &["name", "tenant", "gpus", "gpu", "cluster", "clusters", "from", "until", "for"];
-/// The name that `starling reserve` gives by default. Such reservations are unrelated, so none replaces another.
+/// The name that `starling reservation add` gives by default. Such reservations are unrelated, so none replaces another.
 const UNNAMED: &str = "reservation";
 
 #[derive(Clone, PartialEq)]
@@ -167,7 +167,7 @@ pub async fn plan(
         let message = "it may exist already, because the list of reservations is incomplete".to_owned();
         return Err(refusal(
             message,
-            "look at `starling reservations`, and try again when the peers are back",
+            "look at `starling reservation list`, and try again when the peers are back",
             Vec::new(),
         ));
     }
@@ -227,7 +227,7 @@ async fn check(
     let able = clusters.iter().filter(is_able).count();
     if able < wanted.at.count() {
         let message = format!("too few clusters have {} such GPUs", wanted.gpus);
-        return Err(Failure::usage(message, "`starling clusters` shows the names and the GPUs"));
+        return Err(Failure::usage(message, "`starling cluster list` shows the names and the GPUs"));
     }
     Ok(())
 }
@@ -236,10 +236,10 @@ async fn check(
 pub async fn replace(asking: &Asking, body: &Value, key: String, old: Option<JobId>) -> Result<(), Failure> {
     let hint = match old {
         Some(old) => format!(
-            "the old reservation stays; if it is in the way, run `starling unreserve {}` first",
+            "the old reservation stays; if it is in the way, run `starling reservation rm {}` first",
             old.short()
         ),
-        None => "`starling reservations` shows what is reserved".into(),
+        None => "`starling reservation list` shows what is reserved".into(),
     };
     let new = reserve::request(asking, body, Some(key), true).await?;
     if new.state != JobState::Running {

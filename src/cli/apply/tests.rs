@@ -180,7 +180,7 @@ async fn submit_takes_a_training_job_and_service_errors_name_their_own_page() {
     let path = |name: &str| files.path().join(name).display().to_string();
     peer.does(&["submit", &path("job")]).await.expect("a job");
     let error = peer.does(&["submit", &path("tenant")]).await.err().expect("no job").document().error;
-    assert!(error.details.concat().contains("starling apply -f"), "{error:?}");
+    assert!(error.details.concat().contains("starling apply"), "{error:?}");
     let failure = peer.does(&["submit", &path("manifest")]).await.err().expect("no job");
     assert!(failure.to_string().contains("a TrainingJob has no apiVersion"), "{failure}");
     for name in ["service", "uploading"] {

@@ -17,7 +17,7 @@ use crate::Failure;
 pub const KIND: &str = "User";
 pub const KEYS: &[&str] = &["name", "role", "tenants", "priority_max"];
 const FAMILIAR: &[(&str, &str)] =
-    &[("token", "tokens do not belong in files; make one with `starling user token`")];
+    &[("token", "tokens do not belong in files; make one with `starling token add`")];
 
 pub struct User {
     pub name: String,

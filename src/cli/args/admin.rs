@@ -18,8 +18,8 @@ pub struct UpArgs {
     /// Name of this peer and its cluster (default: the host name)
     #[arg(long)]
     pub name: Option<PeerName>,
-    /// Join a mesh with a token from `starling token create`. For a peer that is a member already, the token is
-    /// optional and the address is where to look for the other members
+    /// Join a mesh with a token from `starling peer token`. For a peer that has joined already, the token is
+    /// optional and the address is where to look for the other peers
     #[arg(long, env = "STARLING_JOIN", value_name = "[TOKEN@]HOST[:PORT]", hide_env_values = true)]
     pub join: Option<String>,
     /// Address on which to listen for other peers, over UDP and TCP, such as 0.0.0.0 or `[::]:7420`. The port defaults
@@ -93,10 +93,10 @@ fn key_value(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// `starling incidents`.
+/// `starling incident list`.
 #[derive(Debug, Clone, Args)]
 pub struct IncidentsArgs {
-    /// Show only this incident: its id, or at least the first 4 characters
+    /// Incident id, or at least its first 4 characters
     pub id: Option<String>,
     /// Include resolved incidents
     #[arg(long)]
@@ -106,7 +106,7 @@ pub struct IncidentsArgs {
 /// `starling silence`.
 #[derive(Debug, Clone, Args)]
 pub struct SilenceArgs {
-    /// An incident's id, a kind such as link, or KIND:SUBJECT; omit it to list the silences
+    /// An incident's id, a kind such as link, or KIND:SUBJECT
     pub what: Option<String>,
     /// How long to mute it, such as 2h (at most 30d)
     #[arg(long = "for", value_name = "TIME", requires = "what")]
@@ -116,7 +116,7 @@ pub struct SilenceArgs {
     pub end: bool,
 }
 
-/// `starling support-bundle`.
+/// `starling mesh support-bundle`.
 #[derive(Debug, Clone, Args)]
 pub struct BundleArgs {
     /// File to write (default: starling-support-PEER.tar.zst)
@@ -156,7 +156,7 @@ pub struct AuditSearchArgs {
     /// Only entries whose object starts with this text, such as a job's id
     #[arg(long, value_name = "TEXT")]
     pub object: Option<String>,
-    /// Only entries since this time: a date (2026-06-01T12:00:00Z) or an age (2h)
+    /// Only entries since this time: an age (2h), a date (2026-06-01) or a full time
     #[arg(long, value_name = "WHEN")]
     pub since: Option<String>,
     /// Only entries before this time
@@ -185,12 +185,12 @@ pub enum AuditWord {
 /// `starling token`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum TokenCommand {
-    /// Create a single-use join token
+    /// Create a single-use token with which a new peer joins the mesh
     Create {
         /// How long the token is valid (at most 1h)
         #[arg(long, default_value = "15m", value_name = "TIME")]
         ttl: Span,
-        /// Withhold the mesh's CA key, so that the new peer cannot admit or remove members
+        /// Withhold the mesh's CA key, so that the new peer cannot admit or remove peers
         #[arg(long)]
         no_admit: bool,
     },
@@ -201,11 +201,11 @@ pub enum TokenCommand {
 /// `starling member`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum MemberCommand {
-    /// List the members
+    /// List the peers of the mesh, and which of them hold the CA key
     List,
-    /// Move everything off a member, and remove it permanently
+    /// Move everything off a peer, and remove it permanently
     Remove {
-        /// Name of the member
+        /// Name of the peer
         name: PeerName,
         /// Remove it at once, even if that leaves records without a majority
         #[arg(long)]

@@ -30,17 +30,17 @@ pub enum TopView {
     Services,
 }
 
-/// `starling clusters`.
+/// `starling cluster list`.
 #[derive(Debug, Clone, Args)]
 pub struct ClustersArgs {
-    /// Show this cluster in detail
+    /// Name of the cluster
     pub name: Option<PeerName>,
     /// Print the cluster's full status report as JSON
     #[arg(long, requires = "name")]
     pub report: bool,
 }
 
-/// `starling view`.
+/// `starling mesh capacity`.
 #[derive(Debug, Clone, Args)]
 pub struct ViewArgs {
     /// Show a tree (the default)
@@ -63,11 +63,11 @@ pub struct EventsArgs {
     /// List past events from all reachable peers, and exit
     #[arg(long)]
     pub past: bool,
-    /// List the past events of this period, such as 2h
-    #[arg(long, value_name = "TIME")]
+    /// List the past events since this time: an age (2h), a date (2026-06-01) or a full time
+    #[arg(long, value_name = "WHEN", value_parser = crate::times::age)]
     pub since: Option<Span>,
-    /// List the past events that are older than this, such as 60d
-    #[arg(long, value_name = "TIME")]
+    /// List the past events before this time
+    #[arg(long, value_name = "WHEN", value_parser = crate::times::age)]
     pub until: Option<Span>,
     /// List the past events of this tenant's jobs
     #[arg(long, conflicts_with = "count")]

@@ -8,9 +8,10 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches, Subcommand};
 
 use super::agent::{AgentArgs, MACHINES_MARK};
-use super::{ChaosArgs, Cli, Command, Global, RunArgs};
+use super::{ChaosArgs, Cli, Command, Global, JobsArgs, RunArgs};
 use crate::backup::{BackupArgs, RestoreArgs};
 use crate::enter::{EnterCommand, shell_command};
+use crate::lookup::Lookup;
 use crate::storage::StorageArgs;
 use crate::tenants::SetArgs;
 
@@ -34,6 +35,11 @@ pub enum Action {
     Enter(EnterCommand),
     Shell(RunArgs, RunFlags),
     SshConfig,
+    Lookup(Lookup),
+    /// `starling move` without a cluster.
+    MoveAnywhere(String),
+    /// A bare `starling job list`, whose verb may also be the name of a job.
+    JobsUnlessNamed(String, JobsArgs),
     Agent(AgentArgs),
     /// `starling tenant set`, with the value of `--stop-when-idle`.
     SetTenant(SetArgs, String),
@@ -43,7 +49,7 @@ pub enum Action {
     Released(Command),
 }
 
-/// Every command and flag. Parsing, help, completions and man pages all derive from this.
+/// The commands and flags under their first names, which keep working. The grammar that users see rearranges these.
 pub fn command_line() -> clap::Command {
     let run = |run: clap::Command| {
         // Adding a struct's flags also replaces the description by its comment.
@@ -61,6 +67,7 @@ pub fn command_line() -> clap::Command {
         .help("Test stored files instead: a greedy tenant, flipped bits, replaced peers and a backup");
     Cli::command()
         .mut_subcommand("run", run)
+        .mut_subcommand("move", |command| command.mut_arg("cluster", |cluster| cluster.required(false)))
         .mut_subcommand("tenant", |tenant| tenant.mut_subcommand("set", |set| set.arg(idle)))
         .mut_subcommand("chaos", |chaos| chaos.arg(storage))
         .subcommand(BackupArgs::augment_args(clap::Command::new("backup")))
@@ -100,6 +107,13 @@ impl Invocation {
                 }
             }
             Some(("agent", own)) => Action::Agent(AgentArgs::from_arg_matches(own)?),
+            Some(("lookup", own)) => match Lookup::from_arg_matches(own)? {
+                Lookup::Peer { name: None } => Action::Released(Command::Peer),
+                other => Action::Lookup(other),
+            },
+            Some(("move", own)) if !own.contains_id("cluster") => {
+                Action::MoveAnywhere(own.get_one("id").cloned().unwrap_or_default())
+            }
             Some(("ssh-config", _)) => Action::SshConfig,
             Some((name, _)) if EnterCommand::has_subcommand(name) => {
                 Action::Enter(EnterCommand::from_arg_matches(matches)?)
@@ -133,6 +147,9 @@ impl Action {
             Self::Run(args, _) | Self::Shell(args, _) => args.dry_run,
             Self::Enter(_)
             | Self::SshConfig
+            | Self::Lookup(_)
+            | Self::MoveAnywhere(_)
+            | Self::JobsUnlessNamed(..)
             | Self::Agent(_)
             | Self::Resume(_)
             | Self::Job(_)

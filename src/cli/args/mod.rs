@@ -54,8 +54,8 @@ pub struct Global {
     /// Print the result as JSON
     #[arg(long, global = true)]
     pub json: bool,
-    /// When to use colours
-    #[arg(long, global = true, value_enum, default_value = "auto", value_name = "WHEN")]
+    /// When to use colours; auto heeds NO_COLOR
+    #[arg(long, global = true, value_enum, default_value = "auto", value_name = "MODE")]
     pub color: When,
 }
 

@@ -1,4 +1,4 @@
-//! `starling backup` and `starling restore`, which save a mesh and load it into a new one.
+//! `starling mesh backup` and `starling mesh restore`, which save a mesh and load it into a new one.
 //!
 //! A backup is a list of items and the trees that they name. `vault` stores its objects, and `format` says what they are.
 //! `config` handles the items that `starling export` and `starling apply` know, and the peer handles the others.
@@ -53,7 +53,7 @@ pub struct BackupArgs {
 /// Load a backup into a new mesh, with its unfinished jobs held
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// The folder or the s3:// address that was given to `starling backup`
+    /// The folder or the s3:// address that was given to `starling mesh backup`
     #[arg(value_name = "DIR|s3://…")]
     place: PathBuf,
     /// The file that the backup's secrets are encrypted under

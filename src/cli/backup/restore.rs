@@ -1,4 +1,4 @@
-//! `starling restore`: creates what the mesh lacks of a backup, and waits until all of it has its copies.
+//! `starling mesh restore`: creates what the mesh lacks of a backup, and waits until all of it has its copies.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -91,7 +91,7 @@ async fn choose(session: &Session, args: &RestoreArgs) -> Result<(u64, Index), F
     Err(match (all.last(), args.number) {
         (None, _) => Failure::usage(
             format!("{place} holds no finished backup"),
-            "name the place that `starling backup` was given",
+            "name the place that `starling mesh backup` was given",
         ),
         (Some((newest, _)), Some(number)) if wanted.is_empty() => {
             Failure::usage(format!("{place} has no backup {number}"), format!("the newest is {newest}"))
@@ -128,7 +128,7 @@ fn decrypt(items: &mut Vec<BackupItem>, index: &Index, args: &RestoreArgs) -> Re
     for item in items.iter_mut().filter(|item| item.kind == BackupKind::Secret) {
         let value = key.decrypt(&item.name, item.body.as_str().unwrap_or_default()).ok_or_else(|| {
             let message = format!("{} is not the key of this backup, so nothing was changed", path.display());
-            Failure::usage(message, "give the file that `starling backup` was given, or leave out --key-file to restore all but the secrets")
+            Failure::usage(message, "give the file that `starling mesh backup` was given, or leave out --key-file to restore all but the secrets")
         })?;
         item.body = value.into();
     }
@@ -314,7 +314,7 @@ fn report(number: u64, index: &Index, mut outcome: Outcome) -> Reply {
         );
     }
     if created.0.contains_key(&BackupKind::User) {
-        text += "users need new tokens: `starling user token NAME`\n";
+        text += "users need new tokens: `starling token add NAME`\n";
     }
     text += &omissions_text("not restored", &outcome.failed);
     text += &omissions_text("not in the backup", &index.left_out);

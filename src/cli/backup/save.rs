@@ -1,4 +1,4 @@
-//! `starling backup`: reads every item from the peer, saves its trees, and then writes the backup's index.
+//! `starling mesh backup`: reads every item from the peer, saves its trees, and then writes the backup's index.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

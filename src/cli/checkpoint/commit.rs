@@ -48,7 +48,7 @@ pub(crate) fn commit(args: &CommitArgs) -> CommandResult {
         let body = ErrorBody {
             code: "timeout".into(),
             message: format!("checkpoint {id} is committed, but not durable yet"),
-            hint: "its replication goes on; `starling job ID` shows its copies".into(),
+            hint: "its replication goes on; `starling job show ID` shows its copies".into(),
             details: Vec::new(),
         };
         return Err(ClientFailure::Api(504, body).into());

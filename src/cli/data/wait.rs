@@ -41,7 +41,7 @@ pub(crate) fn wait(args: &WaitArgs) -> CommandResult {
                     504,
                     "timeout",
                     message,
-                    "the stream goes on; `starling transfers` shows it",
+                    "the stream goes on; `starling mesh transfers` shows it",
                 ));
             }
             if clock::now().since(said) >= PROGRESS_EVERY {

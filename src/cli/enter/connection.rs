@@ -69,7 +69,7 @@ impl Carrier {
         let id = self.opened.job.short();
         let unknown = |_| format!("job {id} closed the connection, and may be ending or moving");
         let message = timeout(NEWS_WITHIN, news).await.unwrap_or_else(unknown);
-        let hint = format!("a session ends with its attempt; see `starling job {id}`");
+        let hint = format!("a session ends with its attempt; see `starling job show {id}`");
         ClientFailure::Api(409, ErrorBody { code: "not_running".into(), message, hint, details: Vec::new() })
             .into()
     }

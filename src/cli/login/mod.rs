@@ -114,7 +114,7 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
             let offer: SsoOfferDetails = context.client(targets.clone(), None)?.get("/v1/sso").await?;
             if !offer.offer.enabled {
                 let hint =
-                    "ask an administrator for a token (`starling user token NAME`), and give it with --token";
+                    "ask an administrator for a token (`starling token add NAME`), and give it with --token";
                 return Err(Failure::usage("this mesh has no single sign-on", hint));
             }
             let (token, renewal) = provider::sign_in(&offer).await?;
@@ -202,7 +202,7 @@ pub async fn whoami(asking: &Asking) -> CommandResult {
         "socket" => "the local socket",
         "api_token" => "the peer's api.token",
         "user_token" => "a user token",
-        "certificate" => "a member's certificate",
+        "certificate" => "a peer's certificate",
         "sso" => "single sign-on",
         other => other,
     };
@@ -259,7 +259,8 @@ pub async fn context(global: &Global, command: ContextCommand) -> CommandResult 
     }
 }
 
-fn list(style: Style) -> CommandResult {
+/// `starling context list`
+pub fn list(style: Style) -> CommandResult {
     let all = contexts::load()?;
     let (mut table, mut entries) =
         (Table::new(style, &["CURRENT", "NAME", "USER", "PEERS"]), Vec::<Value>::new());

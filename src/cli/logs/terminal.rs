@@ -13,8 +13,10 @@ pub fn disarm(bytes: &[u8]) -> Vec<u8> {
                 out.push(ESCAPE);
                 after
             }
-            // The second pattern is a C1 control character in UTF-8.
-            [ESCAPE, after @ ..] | [0xc2, 0x80..=0x9f, after @ ..] => {
+            // The other patterns are C1 control characters and bidirectional overrides in UTF-8.
+            [ESCAPE, after @ ..]
+            | [0xc2, 0x80..=0x9f, after @ ..]
+            | [0xe2, 0x80, 0xad | 0xae, after @ ..] => {
                 out.extend_from_slice("\u{fffd}".as_bytes());
                 after
             }
@@ -41,6 +43,7 @@ mod tests {
     fn colours_and_progress_bars_pass_and_titles_do_not() {
         let bar = "\x1b[?25l\x1b[1;32m50 %\x1b[0m é\r\x1b[A\x1b[2K\n";
         assert_eq!(disarm(bar.as_bytes()), bar.as_bytes());
+        assert_eq!(disarm("a\u{202e}b".as_bytes()), "a\u{fffd}b".as_bytes());
         let rude = disarm("\x1b]0;title\x07\x1b[6n\u{9d}52\x1b".as_bytes());
         assert_eq!(String::from_utf8_lossy(&rude), "\u{fffd}]0;title\x07\u{fffd}[6n\u{fffd}52\u{fffd}");
     }

@@ -1,4 +1,4 @@
-//! The documents of `starling backup` and `starling restore`.
+//! The documents of `starling mesh backup` and `starling mesh restore`.
 
 use std::fmt;
 

@@ -129,7 +129,7 @@ impl JobDetails {
             let id = record.id().short();
             self.result = Some(ResultState::Incomplete);
             self.result_problem = Some(format!(
-                "the only cluster that has its last checkpoint cannot be reached; `starling checkpoint reject {id} {name}` gives that checkpoint up"
+                "the only cluster that has its last checkpoint cannot be reached; `starling checkpoint rm {id} {name}` gives that checkpoint up"
             ));
         } else if !awaited.is_empty()
             && awaited.iter().all(|copy| copy.problem.is_none() && view.is_live(&copy.holder))
@@ -328,6 +328,6 @@ mod tests {
         };
         assert_eq!(seen_with(&["a", "b"]).result, Some(ResultState::Pending));
         assert_eq!(seen_with(&["a"]).result, Some(ResultState::Complete));
-        assert!(seen_with(&["b"]).result_problem.is_some_and(|why| why.contains("checkpoint reject")));
+        assert!(seen_with(&["b"]).result_problem.is_some_and(|why| why.contains("checkpoint rm")));
     }
 }

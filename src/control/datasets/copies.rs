@@ -45,7 +45,7 @@ fn check_clusters(cx: &dyn Context, dataset: &Object<Dataset>, clusters: &BTreeS
             Some(true) if member.keeps_objects() == Some(false) => "runs a version without datasets",
             _ => "has not reported yet",
         };
-        return Err(refused(format!("{cluster} {why}"), "see `starling clusters`, and name another one"));
+        return Err(refused(format!("{cluster} {why}"), "see `starling cluster list`, and name another one"));
     }
     Ok(())
 }

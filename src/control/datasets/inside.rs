@@ -54,7 +54,8 @@ pub fn outside(view: &View, cluster: &PeerName, restriction: &Restriction, what:
         "{what} is restricted to {restriction}, and {cluster} is outside; {}",
         suggestion(view, restriction)
     );
-    let hint = "`starling clusters` shows each cluster's region, and --peer sends a command to another peer";
+    let hint =
+        "`starling cluster list` shows each cluster's region, and --peer sends a command to another peer";
     error(Code::Restricted, message, hint)
 }
 

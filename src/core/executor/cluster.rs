@@ -82,7 +82,7 @@ impl Executor {
         let drain =
             attempt.row.spec.requirements.replica.as_ref().map_or(Span::ZERO, |replica| replica.drain);
         attempt.row.preempted = Some(why.clone());
-        let text = format!("epoch {} is stopped: {why}", key.epoch);
+        let text = format!("attempt {} is stopped: {why}", key.epoch);
         cx.emit(self.job_event("attempt.evicted", key.job, text, Vec::new()));
         self.save(cx, key);
         self.stop_within(cx, key, StopReason::Drain, self.sched.config().notice + drain);

@@ -22,7 +22,7 @@ impl Executor {
         let before = held_at(attempt);
         attempt.staging = Some(staging.bounded());
         if before.is_none() && held_at(attempt).is_some() {
-            let text = format!("epoch {} holds its GPUs while its pods fetch its files", key.epoch);
+            let text = format!("attempt {} holds its GPUs while its pods fetch its files", key.epoch);
             cx.emit(Event {
                 usage: self.usage(key),
                 ..self.job_event("attempt.fetching", key.job, text, Vec::new())

@@ -566,7 +566,7 @@ impl Peer {
             }
             (ClientRequest::Publish { epoch, uri, .. }, None) => {
                 let span = SpanNote::new(trace::CHECKPOINT, epoch, begun, self.now.wall).note(uri.as_str());
-                let text = format!("epoch {epoch} published {uri}");
+                let text = format!("attempt {epoch} published {uri}");
                 self.event("job.checkpoint", job, text, vec![span]);
                 ClientResponse::Published
             }

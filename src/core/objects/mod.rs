@@ -217,7 +217,7 @@ impl Objects {
         let older = cx.view.members.values().filter(|member| member.keeps_objects() == Some(false));
         let older: Vec<&PeerName> = older.map(|member| &member.peer).collect();
         if !older.is_empty() && 2 * older.len() >= cx.view.members.len() {
-            let why = format!("{name} needs a majority of upgraded members: upgrade {}", names(older));
+            let why = format!("{name} needs a majority of upgraded peers: upgrade {}", names(older));
             return Err(ObjectError::Unavailable(why));
         }
         if self.searches.len() >= SEARCHES_MAX {
@@ -260,8 +260,8 @@ impl Objects {
             Found::Nothing => Ok(ObjectResponse::Record(None)),
             Found::Failed(_) if self.catalog.index().retired.contains(&search.name) => {
                 Err(ObjectError::Unavailable(format!(
-                    "{} was removed, and its name is being freed, which needs every member: start, upgrade or remove \
-                     those that `starling member list` shows as down or older, or use another name",
+                    "{} was removed, and its name is being freed, which needs every peer: start, upgrade or remove \
+                     those that `starling peer list` shows as down or older, or use another name",
                     search.name
                 )))
             }

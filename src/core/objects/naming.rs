@@ -189,7 +189,7 @@ impl Search {
             return format!("cannot look up {name}: other requests for that name kept interrupting this one");
         };
         format!(
-            "cannot look up {name}: that needs {} of the {} members, and no answer came from {}",
+            "cannot look up {name}: that needs {} of the {} peers, and no answer came from {}",
             members.len() / 2 + 1,
             members.len(),
             names(members.keys().filter(|peer| !round.votes.contains_key(*peer)))

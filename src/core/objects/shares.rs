@@ -117,7 +117,7 @@ impl Usage {
         (is_shared && weight(new.body.len()).saturating_sub(had) > room).then(|| {
             format!(
                 "tenant {tenant} has {own} of the mesh's {NAMES_MAX} names, which is its whole share: reuse a name, or \
-                 remove some. Removed names are freed within minutes while all members are up"
+                 remove some. Removed names are freed within minutes while all peers are up"
             )
         })
     }

@@ -181,7 +181,7 @@ impl<P: Requester> Handler<'_, P> {
         }
         self.past.confirmed = true;
         if !(alone || all) {
-            let text = format!("not all members have said what they saw of disk {}", self.cx.cfg.store);
+            let text = format!("not all peers have said what they saw of disk {}", self.cx.cfg.store);
             self.cx.event("disk.unconfirmed", None, text);
         }
         self.resume_operations();

@@ -123,9 +123,9 @@ pub(super) async fn finish(fleet: Fleet, keep: bool, keep_files: bool) {
 fn left_running(name: &PeerName, dir: &Path, up: bool) -> String {
     let state = dir.join("state");
     match up {
-        true => format!("{name:<4} starling --state {} clusters", state.display()),
+        true => format!("{name:<4} starling --state-dir {} cluster list", state.display()),
         false => format!(
-            "{name:<4} was killed; to start it again: starling up --config {} --state {}",
+            "{name:<4} was killed; to start it again: starling up --config {} --state-dir {}",
             dir.join("starling.toml").display(),
             state.display()
         ),
@@ -285,9 +285,12 @@ mod tests {
     #[test]
     fn a_killed_peer_is_not_offered_to_be_asked() {
         let (name, dir) = (PeerName::new("c2").expect("a name"), Path::new("/d/c2"));
-        assert_eq!(left_running(&name, dir, true), "c2   starling --state /d/c2/state clusters");
+        assert_eq!(left_running(&name, dir, true), "c2   starling --state-dir /d/c2/state cluster list");
         let killed = left_running(&name, dir, false);
         assert!(killed.contains("was killed") && !killed.contains("clusters"), "{killed}");
-        assert!(killed.ends_with("starling up --config /d/c2/starling.toml --state /d/c2/state"), "{killed}");
+        assert!(
+            killed.ends_with("starling up --config /d/c2/starling.toml --state-dir /d/c2/state"),
+            "{killed}"
+        );
     }
 }

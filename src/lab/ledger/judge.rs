@@ -174,7 +174,8 @@ fn ran_twice(job: &str, rank: u32, lives: &Lives, verdict: &mut Verdict) -> bool
             twice = true;
             verdict.overlaps += 1;
             let both = earlier.to_us.min(life.to_us) - life.from_us;
-            verdict.note(format!("{job}/{rank}: epochs {} and {} ran at once for {both} us", other.0, key.0));
+            verdict
+                .note(format!("{job}/{rank}: attempts {} and {} ran at once for {both} us", other.0, key.0));
         }
         if latest.is_none_or(|(_, l)| life.to_us >= l.to_us) {
             latest = Some((key, life));
@@ -187,14 +188,15 @@ fn ran_twice(job: &str, rank: u32, lives: &Lives, verdict: &mut Verdict) -> bool
             twice = true;
             verdict.stale_writes += 1;
             let late = life.to_us - begun;
-            verdict
-                .note(format!("{job}/{rank}: epoch {epoch} wrote {late} us after epoch {other} had begun"));
+            verdict.note(format!(
+                "{job}/{rank}: attempt {epoch} wrote {late} us after attempt {other} had begun"
+            ));
         }
     }
     for ((epoch, _), (next, _)) in lives.keys().zip(lives.keys().skip(1)) {
         if epoch == next {
             twice = true;
-            verdict.note(format!("{job}/{rank}: epoch {epoch} was started twice"));
+            verdict.note(format!("{job}/{rank}: attempt {epoch} was started twice"));
         }
     }
     let all = lives.values().flat_map(|l| &l.entries);
@@ -218,7 +220,7 @@ fn check_restores(job: &str, rank: u32, lives: &Lives, verdict: &mut Verdict) {
                 *if step == 0 { &mut verdict.checkpoints_lost } else { &mut verdict.stale_restores } += 1;
                 let epoch = entry.epoch;
                 verdict.note(format!(
-                    "{job}/{rank}: epoch {epoch} began at step {step}, but {durable} was durable"
+                    "{job}/{rank}: attempt {epoch} began at step {step}, but {durable} was durable"
                 ));
             }
             (Kind::Begin, Some(1..)) => {
@@ -247,11 +249,12 @@ fn steps_hold(job: &str, rank: u32, lives: &Lives, verdict: &mut Verdict) -> boo
                     let (low, high) = expect.map_or((kept, next.max(kept)), |e| (e, e));
                     if step < low {
                         repeats += 1;
-                        verdict
-                            .note(format!("{job}/{rank}: epoch {epoch} repeats step {step}, {low} was due"));
+                        verdict.note(format!(
+                            "{job}/{rank}: attempt {epoch} repeats step {step}, {low} was due"
+                        ));
                     } else if step > high {
                         gaps += step - high;
-                        verdict.note(format!("{job}/{rank}: epoch {epoch} skips from {high} to {step}"));
+                        verdict.note(format!("{job}/{rank}: attempt {epoch} skips from {high} to {step}"));
                     }
                     expect = Some(expect.unwrap_or(0).max(step + 1));
                     next = next.max(step + 1);

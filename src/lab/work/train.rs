@@ -93,7 +93,7 @@ pub async fn train(
         next = saved.next;
         model.0.iter_mut().zip(&saved.weights).for_each(|(w, bits)| *w = f64::from_bits(*bits));
         if next > 0 {
-            say(&format!("epoch {} goes on from step {next} loss {:.6}", identity.epoch, model.loss()));
+            say(&format!("attempt {} goes on from step {next} loss {:.6}", identity.epoch, model.loss()));
         }
     }
     notes.add(Kind::Begin, Some(next), Some(plan.steps), boottime_now().0)?;

@@ -150,7 +150,7 @@ impl JobRecord {
             return Some(format!("{cluster} is storing the {what} of attempt {epoch}"));
         }
         self.spec.checkpointing()?;
-        let reject = format!("starling checkpoint reject {}", self.id().short());
+        let reject = format!("starling checkpoint rm {}", self.id().short());
         if self.files.checkpoints_lost() {
             return Some(format!(
                 "all of its checkpoints are lost; `{reject}` lets it start from the beginning"

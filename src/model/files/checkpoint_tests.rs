@@ -116,7 +116,7 @@ fn a_job_waits_for_its_newest_checkpoint_while_no_holder_can_be_reached() {
             .contains("checkpoint 1.1 can be reached (it was stored at a, b)")
     );
     let why = record.checkpoint_wait(&view(&[("c", "r", Liveness::Alive, WIRE_DATA)])).unwrap();
-    assert!(why.starts_with("its checkpoint 1.1 is lost") && why.contains("checkpoint reject"), "{why}");
+    assert!(why.starts_with("its checkpoint 1.1 is lost") && why.contains("checkpoint rm"), "{why}");
 }
 
 #[test]

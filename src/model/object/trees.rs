@@ -76,7 +76,7 @@ fn check_holder<'v>(
     restriction: &Restriction,
     peer: &PeerName,
 ) -> Result<&'v MemberView, String> {
-    let member = view.members.get(peer).ok_or_else(|| format!("{peer} is not a member of the mesh"))?;
+    let member = view.members.get(peer).ok_or_else(|| format!("{peer} is not a peer of the mesh"))?;
     match may_hold(member, restriction) {
         Some(true) => Ok(member),
         None => Err(format!("{peer} has not been heard from yet, so try again when it is up")),

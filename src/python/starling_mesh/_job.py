@@ -79,7 +79,7 @@ class Job:
             raise JobFailed(f"job_{job.state}", message, hint, document=job.document)
         if check and code:
             message = f"the result of job {job.id} is incomplete or was not exported: {job.reason}"
-            raise IncompleteResult("incomplete_result", message, f"see `starling job {job.id}`", document=job.document)
+            raise IncompleteResult("incomplete_result", message, f"see `starling job show {job.id}`", document=job.document)
         return job
 
     def logs(self, *, follow: bool = False, **options: Option) -> Iterator[str]:
@@ -117,7 +117,7 @@ class Job:
             parts = document.get("jobs", [document])
             notes = [note for part in parts if (note := part.get("note") or part.get("error", {}).get("message"))]
             message = f"{document['folder']} has {'only a part' if code == PARTIAL else 'none'} of the outputs"
-            raise IncompleteResult("incomplete_result", message, f"see `starling job {self.id}`", notes, document)
+            raise IncompleteResult("incomplete_result", message, f"see `starling job show {self.id}`", notes, document)
         return Path(document["folder"]).absolute()
 
     def cancel(self) -> None:

@@ -84,7 +84,7 @@ class Sweep(Job):
                 break
         if silent and len(listed) < len(self.parameters):
             message = f"trials may be missing, because these peers did not answer: {', '.join(sorted(silent))}"
-            raise IncompleteResult("incomplete_result", message, "`starling clusters` shows which peers are down")
+            raise IncompleteResult("incomplete_result", message, "`starling cluster list` shows which peers are down")
         return listed
 
 

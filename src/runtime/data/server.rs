@@ -131,7 +131,7 @@ impl Server {
         let served = starling_data::serve(stream, |request| async move {
             // Checked for every request, because a connection can outlive a membership.
             if !self.routes.net.is_member(peer) {
-                return Error::new(ErrorKind::Denied, format!("{peer} is not a member any more")).response();
+                return Error::new(ErrorKind::Denied, format!("{peer} is no longer in the mesh")).response();
             }
             match Route::parse(request.method(), request.uri().path()) {
                 Ok(route) => {

@@ -27,35 +27,33 @@ use starling_base::PeerName;
 #[derive(Debug, thiserror::Error)]
 pub enum MembersError {
     /// A member of this name exists.
-    #[error(
-        "a member named {0} exists already. Choose another name with --name, or remove that member first"
-    )]
+    #[error("a peer named {0} exists already. Choose another name with --name, or remove that peer first")]
     NameTaken(PeerName),
     /// Not a member, or removed already.
-    #[error("{0} is not a member. Run `starling member list` to see the members")]
+    #[error("{0} is not in the mesh. Run `starling peer list` to see the peers")]
     NoSuchMember(PeerName),
     /// The list is full.
     #[error(
-        "the member list is full: it has {0} names, including removed members. Reuse the name of a removed member"
+        "the peer list is full: it has {0} names, including removed peers. Reuse the name of a removed peer"
     )]
     Full(usize),
     /// Gossip could not carry one more.
     #[error(
-        "the mesh is too large for its older peers: the members' names would take {0} bytes in a gossip message, and their limit is {1}. Upgrade every peer, use a shorter name, or remove a member"
+        "the mesh is too large for its older peers: the peers' names would take {0} bytes in a gossip message, and their limit is {1}. Upgrade every peer, use a shorter name, or remove a peer"
     )]
     DigestFull(usize, usize),
     /// The text is not a signed entry.
-    #[error("malformed member entry: {0}")]
+    #[error("malformed peer entry: {0}")]
     Malformed(String),
     /// The signature is not of this mesh's CA key.
     #[error("the entry for {0} is not signed by this mesh's CA, so it was ignored")]
     BadSignature(PeerName),
     /// This peer does not hold the CA key.
     #[error(
-        "this peer does not have the mesh's CA key, so it cannot add or remove members. Run the command on another peer"
+        "this peer does not have the mesh's CA key, so it cannot add or remove peers. Run the command on another peer"
     )]
     NoCaKey,
     /// The store refused; the list in memory is as before.
-    #[error("cannot write the member list, so nothing was changed: {0}")]
+    #[error("cannot write the peer list, so nothing was changed: {0}")]
     Store(#[from] std::io::Error),
 }

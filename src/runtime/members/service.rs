@@ -81,7 +81,7 @@ impl Members {
                 Ok(line) => drop(list.merge(line)),
                 Err(_) if rotated => {}
                 Err(e) => {
-                    tracing::error!(key = %String::from_utf8_lossy(&key), "skipped an invalid member entry in the store: {e}")
+                    tracing::error!(key = %String::from_utf8_lossy(&key), "skipped an invalid peer entry in the store: {e}")
                 }
             }
         }
@@ -128,7 +128,7 @@ impl Members {
         commit()?;
         if let Err(error) = replace_rows(&*self.kv, &list) {
             tracing::error!(
-                "cannot store the new trust root's member list; the next start will do it: {error}"
+                "cannot store the new trust root's peer list; the next start will do it: {error}"
             );
         }
         self.ca.store(Arc::new(ca));
@@ -267,7 +267,7 @@ impl Members {
                 },
                 Err(e) => {
                     offer.refused += 1;
-                    tracing::warn!("ignored an invalid member entry from another peer: {e}");
+                    tracing::warn!("ignored an invalid peer entry from another peer: {e}");
                 }
             }
         }

@@ -144,7 +144,7 @@ impl AddressBook {
         match found {
             Ok(records) => drop(known.records.insert(address, records)),
             Err(error) if !known.records.contains_key(&address) => {
-                tracing::warn!("cannot resolve the member address {address}, and will keep trying: {error}");
+                tracing::warn!("cannot resolve the peer address {address}, and will keep trying: {error}");
                 known.records.insert(address, Vec::new());
             }
             Err(error) => tracing::debug!(%address, %error, "a look-up failed"),

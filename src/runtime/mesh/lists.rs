@@ -90,9 +90,7 @@ impl Task {
         (self.lists.hash, self.lists.changed_at) = (self.list.hash(), now);
         self.say_hash();
         if self.list.entry(&self.me).is_some_and(|e| e.removed) {
-            tracing::error!(
-                "this peer was removed from the mesh, so the other members refuse its connections"
-            );
+            tracing::error!("this peer was removed from the mesh, so the other peers refuse its connections");
         }
     }
 
@@ -152,7 +150,7 @@ impl Task {
             return;
         }
         if let Err(e) = self.gossip.publish(&Facet::Members(self.lists.hash.clone())) {
-            tracing::error!("cannot publish the member list's hash: {e}");
+            tracing::error!("cannot publish the peer list's hash: {e}");
         }
         self.lists.said = Some((self.lists.hash.clone(), now));
     }
@@ -185,8 +183,8 @@ impl Task {
                     self.parts.link.send_gossip(&from, Exchange::Pull(Some(last)).write());
                 }
             }
-            Ok((Err(e), _)) => tracing::error!("cannot store member entries from another peer: {e}"),
-            Err(e) => tracing::error!("cannot store member entries from another peer: {e}"),
+            Ok((Err(e), _)) => tracing::error!("cannot store peer entries from another peer: {e}"),
+            Err(e) => tracing::error!("cannot store peer entries from another peer: {e}"),
         }
     }
 

@@ -19,7 +19,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReconnectError {
     /// No member of this mesh answered. A later attempt may succeed.
-    #[error("cannot reach a member of this mesh at {0}: {1}")]
+    #[error("cannot reach a peer of this mesh at {0}: {1}")]
     Unreachable(Address, String),
     /// The address could not be stored.
     #[error("cannot store the address: {0}")]

@@ -47,7 +47,7 @@ impl Admission for Roster {
                 "{name} was removed from this mesh. Join again with a new token and an empty state folder"
             )),
             Some(entry) if entry.store != *store => Err(format!(
-                "{name} was admitted with another disk. Remove the member, then join again with a new token"
+                "{name} was admitted with another disk. Remove the peer, then join again with a new token"
             )),
             Some(_) | None => Ok(()),
         }
@@ -73,7 +73,7 @@ impl Admission for Roster {
         // It writes to the disk; this call must not wait for it.
         tokio::task::spawn_blocking(move || {
             if let Err(error) = members.offer(vec![line]) {
-                tracing::error!("cannot store a member's updated entry: {error}");
+                tracing::error!("cannot store a peer's updated entry: {error}");
             }
         });
         Ok(())

@@ -37,14 +37,14 @@ pub enum TokenError {
     TooMany,
     /// Not of this peer, never made, long over, or the secret is wrong: it is not said which.
     #[error(
-        "{NOT_VALID_HERE}. A token works only at the peer that created it, so run `starling token create` on the peer that you join"
+        "{NOT_VALID_HERE}. A token works only at the peer that created it, so run `starling peer token` on the peer that you join"
     )]
     Unknown,
     /// Its time is over.
-    #[error("the token has expired. Create a new one with `starling token create`")]
+    #[error("the token has expired. Create a new one with `starling peer token`")]
     Expired,
     /// It was spent by somebody else.
-    #[error("the token has been used already. Create a new one with `starling token create`")]
+    #[error("the token has been used already. Create a new one with `starling peer token`")]
     Used,
     /// Too many wrong ones came.
     #[error("the peer has received too many invalid tokens. Try again in a minute")]

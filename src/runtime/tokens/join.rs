@@ -200,7 +200,7 @@ impl IssuerParts {
             self.book.withholds_key(&token) || self.members.list().members().any(|e| !e.can_admit);
         if !Feature::Access.comes_with(request.wire) && (self.identity.root().number > 0 || has_keyless) {
             return Err(JoinError::Refused(
-                "the new peer's version of Starling supports neither a rotated trust root nor members without the CA key. Upgrade it, and join again with the same token".into(),
+                "the new peer's version of Starling supports neither a rotated trust root nor peers without the CA key. Upgrade it, and join again with the same token".into(),
             ));
         }
         // A token is known only to its issuer, so the newcomer should go on to its next address.
@@ -461,7 +461,7 @@ mod tests {
         let (one, two) = (one.expect("a token"), two.expect("a token"));
         assert!(matches!(ask(&i.issuer, &one, "x", 1).await, Answer::Welcome(_)));
         match ask(&i.issuer, &two, "x", 2).await {
-            Answer::Refused(why) => assert!(why.contains("a member named x exists"), "{why}"),
+            Answer::Refused(why) => assert!(why.contains("a peer named x exists"), "{why}"),
             other => panic!("{other:?}"),
         }
         assert!(matches!(ask(&i.issuer, &two, "y", 2).await, Answer::Welcome(_)));

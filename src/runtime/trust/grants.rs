@@ -125,7 +125,7 @@ impl Trust {
         // A grant that was made for a peer on this root already has only that peer's entry.
         let me = self.identity().name();
         if lines.iter().all(|line| line.claimed_name().as_ref() == Some(me)) {
-            return Err(TrustError::Malformed("the grant lacks the member list".into()));
+            return Err(TrustError::Malformed("the grant lacks the peer list".into()));
         }
         let key = key.map(|sealed| self.unseal(&sealed)).transpose()?;
         self.switch(&NewRoot { certificate, key, issued }, &endorsements, |_| Ok(lines))

@@ -41,7 +41,7 @@ pub enum TrustError {
     #[error("{0} refused: {1}")]
     Refused(PeerName, String),
     /// The signature is not that of any member.
-    #[error("{0} is not on the member list, or has another key there")]
+    #[error("{0} is not on the peer list, or has another key there")]
     Unknown(PeerName),
     /// The signature is that of a removed member.
     #[error("{0} was removed from this mesh")]
@@ -176,7 +176,7 @@ impl Trust {
     /// Who answered, and what.
     fn read_answer(&self, question: &[u8], answer: &[u8]) -> Result<(PeerName, Answer), TrustError> {
         if answer.is_empty() {
-            let why = "the other peer does not have this one on its member list, or runs an older version";
+            let why = "the other peer does not have this one on its peer list, or runs an older version";
             return Err(TrustError::Invalid(why.into()));
         }
         let signed: Signed = decode(answer)?;

@@ -125,12 +125,12 @@ impl Trust {
             return Ok(endorsements);
         }
         if list.member(&me).is_none_or(|entry| entry.public_key != self.identity().public()) {
-            reasons.insert(0, format!("the member list does not have {me}'s own key"));
+            reasons.insert(0, format!("the peer list does not have {me}'s own key"));
         }
         reasons.truncate(8);
         let (needed, all) = (voters.len() / 2 + 1, voters.len());
         invalid(format!(
-            "a rotation needs the endorsement of {needed} of the {all} members, including {me}, but {}",
+            "a rotation needs the endorsement of {needed} of the {all} peers, including {me}, but {}",
             reasons.join("; ")
         ))
     }
@@ -162,10 +162,10 @@ fn check_plan(
     members: &str,
 ) -> Result<(), TrustError> {
     if members != members_digest(list) {
-        return invalid("the member list is not the one that was reviewed");
+        return invalid("the peer list is not the one that was reviewed");
     }
     if let Some(unknown) = holders.iter().find(|name| list.member(name).is_none()) {
-        return invalid(format!("{unknown} is not a member, so it cannot hold the new key"));
+        return invalid(format!("{unknown} is not in the mesh, so it cannot hold the new key"));
     }
     if !holders.contains(me) {
         return invalid(format!("{me} makes the new key, so it must be one of the holders"));
@@ -173,7 +173,7 @@ fn check_plan(
     let bytes: usize = list.lines_after(None).map(|line| line.body().len() + LINE_OVERHEAD).sum();
     if bytes > LIST_BYTES_MAX {
         return invalid(format!(
-            "the member list takes {bytes} bytes, and a rotation can carry {LIST_BYTES_MAX}"
+            "the peer list takes {bytes} bytes, and a rotation can carry {LIST_BYTES_MAX}"
         ));
     }
     Ok(())

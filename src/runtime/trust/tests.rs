@@ -150,10 +150,10 @@ async fn the_new_key_reaches_only_the_chosen_holders_and_the_old_one_signs_nothi
     assert!(!c.vouches_for(&old_certificate));
     assert!(share_list(&b, &c) >= intruders.len());
     assert_eq!(c.members(), a.members());
-    says(a.grant(&intruders[0].need().expect("a need")), "x is not on the member list");
+    says(a.grant(&intruders[0].need().expect("a need")), "x is not on the peer list");
 
     // b did not vote and has two more members on its list, so it needs its operator.
-    says(catch_up(&b, &c), "only 2 of the 5 members");
+    says(catch_up(&b, &c), "only 2 of the 5 peers");
     lock(&b.state).accepted = Some(root.fingerprint);
     catch_up(&b, &c).expect("adopted");
     assert_eq!((b.identity().root(), b.identity().ca_key(), b.members()), (root, None, a.members()));
@@ -172,9 +172,9 @@ async fn the_old_key_and_a_minority_cannot_rotate() {
     // Members that b admits in secret are on nobody else's list.
     let (x, y) = (admit(&b, "x", true), admit(&b, "y", true));
     share_list(&b, &x);
-    says(c.endorse(&name("b"), &propose(&b, 1).1), "different member list");
+    says(c.endorse(&name("b"), &propose(&b, 1).1), "different peer list");
     rotate(&b, 1, &[&b, &x, &y], &["b"]);
-    says(catch_up(&a, &b), "only 1 of the 3 members");
+    says(catch_up(&a, &b), "only 1 of the 3 peers");
 
     let mut forged: Grant =
         decode(&b.grant(&c.need().expect("a need")).expect("granted").body).expect("a grant");
@@ -182,7 +182,7 @@ async fn the_old_key_and_a_minority_cannot_rotate() {
     let body = encode(&forged).expect("encodes");
     says(c.take(&SignedGrant { body: body.clone(), signature: vec![0; 64] }), "not signed by its root");
     let signature = b.identity().ca_sign_bytes(messages::GRANT, &body).expect("signed");
-    says(c.take(&SignedGrant { body, signature }), "only 1 of the 3 members");
+    says(c.take(&SignedGrant { body, signature }), "only 1 of the 3 peers");
     assert_eq!((a.identity().root().number, c.identity().root().number), (0, 0));
 }
 

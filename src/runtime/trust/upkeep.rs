@@ -131,10 +131,7 @@ impl Trust {
         let list = self.members();
         let holders: Vec<_> =
             list.members().filter(|e| e.can_admit).map(|e| e.name.as_str()).take(8).collect();
-        TrustError::Invalid(format!(
-            "no member that holds the CA key can be reached ({})",
-            holders.join(", ")
-        ))
+        TrustError::Invalid(format!("no peer that holds the CA key can be reached ({})", holders.join(", ")))
     }
 
     /// A failure needs no retry here: the transport reports the member again after its next dial.
@@ -184,7 +181,7 @@ impl Trust {
             return self.blocking(settled).await;
         }
         Err(TrustError::Invalid(
-            "no member that this peer can reach has supplied a later trust root with this fingerprint".into(),
+            "no peer that this peer can reach has supplied a later trust root with this fingerprint".into(),
         ))
     }
 }

@@ -64,10 +64,10 @@ pub(super) fn check_majority(
     let (endorsed, members, number) = (endorsers.len(), voters.len(), root.number);
     let why = if 2 * endorsed <= members {
         format!(
-            "only {endorsed} of the {members} members that this peer knows have endorsed trust root {number}"
+            "only {endorsed} of the {members} peers that this peer knows have endorsed trust root {number}"
         )
     } else if !endorsers.into_iter().any(is_holder) {
-        format!("no member that this peer knows as a holder of the CA key has endorsed trust root {number}")
+        format!("no peer that this peer knows as a holder of the CA key has endorsed trust root {number}")
     } else {
         return Ok(());
     };
@@ -113,7 +113,7 @@ pub(super) fn endorse(
         return refuse("the proposed root is not valid for this mesh");
     }
     if proposal.members != members_digest(list) {
-        return refuse("it has a different member list");
+        return refuse("it has a different peer list");
     }
     if root.number <= promised(identity, kv)? {
         return refuse("it has endorsed another rotation");

@@ -135,9 +135,9 @@ impl fmt::Display for Reason {
             Self::Closed { why } => write!(f, "takes no new jobs: {why}"),
             Self::Stale { age } => write!(f, "its report is {age} old"),
             Self::GpusBusy { wanted, free, queued } => {
-                write!(f, "{free} of {wanted} GPUs wanted are free; {queued} jobs wait there")
+                write!(f, "{free} of {wanted} GPUs wanted are free; {}", jobs_waiting(queued))
             }
-            Self::ShareBusy { wanted, queued } => write!(f, "no GPU has {wanted} free; {queued} jobs wait there"),
+            Self::ShareBusy { wanted, queued } => write!(f, "no GPU has {wanted} free; {}", jobs_waiting(queued)),
             Self::GpusApart { nodes, each, free } => {
                 write!(f, "{free} GPUs are free, but not {each} together on {nodes} of its nodes")
             }
@@ -166,7 +166,8 @@ impl fmt::Display for Reason {
                 "it is first in line, but no nodes are held for it while other clusters hold nodes for \
                  older jobs",
             ),
-            Self::ClaimStands { ahead: Some(n) } => write!(f, "queued there, {n} ahead of it"),
+            Self::ClaimStands { ahead: Some(0) } => f.write_str("this job is first in the queue"),
+            Self::ClaimStands { ahead: Some(n) } => write!(f, "this job is queued behind {n} more"),
             Self::ClaimStands { ahead: None } => {
                 f.write_str("a placement request was sent there, no answer yet")
             }
@@ -181,4 +182,12 @@ pub fn reserved_words(gpus: u32, tenant: &str, from: WallTime, until: WallTime) 
         to_rfc3339(from),
         to_rfc3339(until)
     )
+}
+
+fn jobs_waiting(queued: &u32) -> String {
+    match queued {
+        0 => "no job waits there".into(),
+        1 => "1 job waits there".into(),
+        _ => format!("{queued} jobs wait there"),
+    }
 }

@@ -114,7 +114,7 @@ impl From<Error> for ApiError {
         match error {
             Error::BadRequest(text) => Self::BadRequest(text),
             Error::InvalidSpec(mistake) => Self::InvalidSpec(vec![mistake]),
-            Error::NoMember(name) => Self::NotFound(format!("member {name}")),
+            Error::NoMember(name) => Self::NotFound(format!("peer {name}")),
             Error::Conflict(text) => Self::Conflict(text),
             Error::StillHome(ref name, ref left) => still_home(error.to_string(), name, left),
             Error::Overloaded => Self::Overloaded,
@@ -161,7 +161,9 @@ fn still_home(message: String, name: &PeerName, left: &Census) -> ApiError {
     let body = ErrorBody {
         code: "still_home".into(),
         message,
-        hint: format!("repeat the request to go on; to keep a live member, run `starling undrain {name}`"),
+        hint: format!(
+            "repeat the request to go on; to keep a live peer, run `starling cluster undrain {name}`"
+        ),
         details: left.map(|(count, what)| format!("{count} {what}")).collect(),
     };
     ApiError::Passed(StatusCode::CONFLICT, body)

@@ -165,7 +165,7 @@ async fn broken_reservations(api: &Api) -> Option<Finding> {
             reservation.part.clusters.iter().find_map(|kept| Some((&kept.cluster, kept.lost.as_ref()?)))?;
         Some(format!("reservation {} is broken at {cluster}: {why}", reservation.id.short()))
     }));
-    let todo = "`starling reservations` lists them. Cancel each one, and reserve the GPUs again.";
+    let todo = "`starling reservation list` lists them. Cancel each one, and reserve the GPUs again.";
     (!text.is_empty()).then(|| finding(Weight::Warn, "reservations", text, todo))
 }
 
@@ -204,50 +204,50 @@ fn refused(me: &PeerName, told: &[(PeerName, String)]) -> Option<Finding> {
         Weight::Bad,
         "refused",
         format!("{peer} refuses connections from this peer: {why}"),
-        "Run `starling member list` on that peer. A removed peer can join again with a new token and an empty state folder.",
+        "Run `starling peer list` on that peer. A removed peer can join again with a new token and an empty state folder.",
     ))
 }
 
 fn members(clusters: &[ClusterDocument], isolated: bool, me: &PeerName, refused: bool) -> Finding {
     if isolated {
         let todo = match refused {
-            true => "Other members refuse this peer; see the finding about that.",
+            true => "Other peers refuse this peer; see the finding about that.",
             false => AlertKind::Isolated.todo(),
         };
-        return finding(Weight::Bad, "members", format!("{me} cannot reach any other member"), todo);
+        return finding(Weight::Bad, "members", format!("{me} cannot reach any other peer"), todo);
     }
     let away: Vec<_> = clusters.iter().filter(|c| c.liveness != "alive").collect();
     if away.is_empty() {
-        return ok("members", format!("all {} member(s) are alive", clusters.len()));
+        return ok("members", format!("all {} peer(s) are alive", clusters.len()));
     }
     finding(
         Weight::Bad,
         "members",
         few(away.iter().map(|c| format!("{} is {}", c.name, c.liveness))),
-        "Check whether these peers are running. Remove one that is gone for good with `starling member remove NAME`.",
+        "Check whether these peers are running. Remove one that is gone for good with `starling peer rm NAME`.",
     )
 }
 
 fn size(members: usize, replicas: usize) -> Finding {
-    let add = "Add a peer, or a witness that only stores records: run `starling token create` here, and \
+    let add = "Add a peer, or a witness that only stores records: run `starling peer token` here, and \
                `starling up --witness --join TOKEN@HOST:PORT` on the new machine.";
     match (members, replicas) {
         (..=1, _) => finding(
             Weight::Note,
             "size",
-            "the mesh has one member, whose disk holds the only copy of every record",
+            "the mesh has one peer, whose disk holds the only copy of every record",
             add,
         ),
         (_, ..=1) => finding(
             Weight::Note,
             "size",
-            "each record has one replica, as configured, so a member's records are unavailable while it is down",
-            "To tolerate the failure of a member, set `replicas = 3` on at least three peers.",
+            "each record has one replica, as configured, so a peer's records are unavailable while it is down",
+            "To tolerate the failure of a peer, set `replicas = 3` on at least three peers.",
         ),
         (2, _) => finding(
             Weight::Warn,
             "size",
-            "the mesh has two members and needs both, so it tolerates no failure",
+            "the mesh has two peers and needs both, so it tolerates no failure",
             add,
         ),
         _ => {
@@ -256,7 +256,7 @@ fn size(members: usize, replicas: usize) -> Finding {
             ok(
                 "size",
                 format!(
-                    "{members} members; a record has {copies} replicas and tolerates {failures} failure(s)"
+                    "{members} peers; a record has {copies} replicas and tolerates {failures} failure(s)"
                 ),
             )
         }
@@ -271,8 +271,8 @@ fn versions(clusters: &[ClusterDocument]) -> Finding {
         }
     }
     if of.len() <= 1 {
-        let text = of.keys().next().map(|version| format!("all live members run {version}"));
-        return ok("versions", text.unwrap_or_else(|| "no member has reported its version yet".into()));
+        let text = of.keys().next().map(|version| format!("all live peers run {version}"));
+        return ok("versions", text.unwrap_or_else(|| "no peer has reported its version yet".into()));
     }
     let list = few(of.iter().map(|(version, names)| format!("{version} at {}", names.join(", "))));
     finding(
@@ -295,14 +295,18 @@ fn closed(member: &MemberView, me: &PeerName, own: Option<&Diagnosis>) -> Option
     let (weight, why, todo) = if member.disk_full() {
         (Weight::Bad, "its disk is nearly full", AlertKind::Disk.todo().to_owned())
     } else if member.draining {
-        (Weight::Note, "it is drained", format!("To let it take jobs again, run `starling undrain {name}`."))
+        (
+            Weight::Note,
+            "it is drained",
+            format!("To let it take jobs again, run `starling cluster undrain {name}`."),
+        )
     } else if backend_closed {
         (Weight::Bad, why?, AlertKind::BackendClosed.todo().to_owned())
     } else {
         (
             Weight::Note,
             why?,
-            format!("If this lasts, run `starling clusters {name}` and read that peer's log."),
+            format!("If this lasts, run `starling cluster show {name}` and read that peer's log."),
         )
     };
     Some(finding(weight, "clusters", format!("{name} takes no new jobs: {why}"), todo))

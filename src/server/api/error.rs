@@ -128,23 +128,25 @@ impl ApiError {
             Self::NoReservation(_) => (
                 S::NOT_FOUND,
                 "no_such_reservation",
-                "list them with `starling reservations --all`; past reservations are deleted after \
+                "list them with `starling reservation list --all`; past reservations are deleted after \
                  `limits.retain`",
             ),
             Self::NoIncident(_) => {
-                (S::NOT_FOUND, "no_such_incident", "list them with `starling incidents --past`")
+                (S::NOT_FOUND, "no_such_incident", "list them with `starling incident list --past`")
             }
             Self::NoNode(_) => (S::NOT_FOUND, "not_found", "list them with `starling node list`"),
             Self::NotFound(_) => (
                 S::NOT_FOUND,
                 "not_found",
-                "list clusters with `starling clusters`, attempts with `starling job ID`",
+                "list clusters with `starling cluster list`, attempts with `starling job show ID`",
             ),
-            Self::Conflict(_) => (S::CONFLICT, "refused", "see `starling job ID` and `starling clusters`"),
+            Self::Conflict(_) => {
+                (S::CONFLICT, "refused", "see `starling job show ID` and `starling cluster list`")
+            }
             Self::StillHome(..) => (
                 S::CONFLICT,
                 "still_home",
-                "`starling drain NAME` moves them to others; ask again when it holds none, or add --force",
+                "`starling cluster drain NAME` moves them to others; ask again when it holds none, or add --force",
             ),
             Self::Ambiguous { .. } => (S::CONFLICT, "ambiguous", "give more characters of the id"),
             Self::TooLarge(_) => (
@@ -155,7 +157,7 @@ impl ApiError {
             Self::InvalidSpec(_) => (
                 S::UNPROCESSABLE_ENTITY,
                 "invalid_spec",
-                "correct the fields named in details; docs/reference/spec.md lists all",
+                "correct these keys and try again; docs/reference/spec.md describes every key",
             ),
             Self::Overloaded => {
                 (S::SERVICE_UNAVAILABLE, "overloaded", "try again shortly, or at another peer")
@@ -215,7 +217,7 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
         ClientError::FitsNowhere { .. } => (
             S::UNPROCESSABLE_ENTITY,
             "fits_nowhere",
-            "change what the job asks for; `starling clusters` shows the GPUs and regions, and `starling data list` the datasets and their restrictions",
+            "change what the job asks for; `starling cluster list` shows the GPUs and regions, and `starling data list` the datasets and their restrictions",
         ),
         ClientError::Unknown { .. } | ClientError::Undecided { .. } => (
             S::GATEWAY_TIMEOUT,
@@ -236,11 +238,13 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
             "refused",
             "the quota was not changed; limits that you do not name keep the values in `starling tenant list`",
         ),
-        ClientError::Refused(_) => (S::CONFLICT, "refused", "see `starling job ID` for its present state"),
+        ClientError::Refused(_) => {
+            (S::CONFLICT, "refused", "see `starling job show ID` for its present state")
+        }
         ClientError::NoHomes { .. } => (
             S::SERVICE_UNAVAILABLE,
             "no_homes",
-            "see `starling clusters` for who is alive; try at a peer on the other side",
+            "see `starling cluster list` for who is alive; try at a peer on the other side",
         ),
         ClientError::GroupsFitNowhere(_) => (
             S::UNPROCESSABLE_ENTITY,
@@ -255,13 +259,13 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
         ClientError::NoReservation(_) => (
             S::UNPROCESSABLE_ENTITY,
             "no_reservation",
-            "see `starling clusters` for the capacity, and `starling reservations` for what is already \
+            "see `starling cluster list` for the capacity, and `starling reservation list` for what is already \
              reserved",
         ),
         ClientError::NoStorage(_) => (
             S::UNPROCESSABLE_ENTITY,
             "no_storage",
-            "see `starling clusters` for each cluster's version, region and state",
+            "see `starling cluster list` for each cluster's version, region and state",
         ),
         ClientError::Object(ObjectError::Conflict(_) | ObjectError::Exists(_)) => {
             (S::CONFLICT, "conflict", "look at its present state, then try again or use another name")
@@ -274,7 +278,7 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
         ClientError::Object(ObjectError::Unavailable(_)) => (
             S::SERVICE_UNAVAILABLE,
             "no_homes",
-            "nothing was changed; see `starling clusters` for each member's state and version",
+            "nothing was changed; see `starling cluster list` for each peer's state and version",
         ),
         ClientError::Object(ObjectError::Unknown(..)) => {
             (S::GATEWAY_TIMEOUT, "outcome_unknown", "look at its present state before you try again")
@@ -303,10 +307,14 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
 fn call_parts(error: &CallError) -> (StatusCode, &'static str, &'static str) {
     use StatusCode as S;
     match error {
-        CallError::NoSuchPeer(_) => (S::NOT_FOUND, "no_such_peer", "see `starling clusters` for the names"),
-        CallError::Unreachable(..) => {
-            (S::SERVICE_UNAVAILABLE, "unreachable", "see `starling links`; try again, or at another peer")
+        CallError::NoSuchPeer(_) => {
+            (S::NOT_FOUND, "no_such_peer", "see `starling cluster list` for the names")
         }
+        CallError::Unreachable(..) => (
+            S::SERVICE_UNAVAILABLE,
+            "unreachable",
+            "see `starling mesh links`; try again, or at another peer",
+        ),
         CallError::Timeout(..) => (
             S::GATEWAY_TIMEOUT,
             "timeout",

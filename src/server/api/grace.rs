@@ -43,7 +43,7 @@ pub(super) fn explain(api: &Api, record: &JobRecord) -> Option<String> {
     };
     Some(format!(
         "that peer {peer}. The job may keep running there {why}; if you are sure that it has stopped, run \
-         `starling job {} confirm-lost`",
+         `starling job confirm-lost {}`",
         record.id().short()
     ))
 }

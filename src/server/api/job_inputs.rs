@@ -106,12 +106,12 @@ fn check(api: &Api, source: &JobRecord) -> Result<(), String> {
         }
         _ if job.is_incomplete() => {
             format!(
-                "has an incomplete result; `starling job {id}` says what is missing. To use it as it is, download it with \
+                "has an incomplete result; `starling job show {id}` says what is missing. To use it as it is, download it with \
              `starling get {id}` and store it with `starling data put`"
             )
         }
         OutputsState::Empty if job.is_settled() => {
-            format!("has ended without outputs; see `starling job {id}`")
+            format!("has ended without outputs; see `starling job show {id}`")
         }
         _ => return Ok(()),
     })

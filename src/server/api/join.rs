@@ -52,7 +52,7 @@ fn command(token: &str, address: &Address, listens_on_ipv6: bool, free_name: &st
     let flags = match (address.is_loopback(), ipv6) {
         (true, _) => {
             let listen = if ipv6 { " --listen '[::1]:0'" } else { "" };
-            format!("--name {free_name} --state ~/.local/state/starling-{free_name}{listen}")
+            format!("--name {free_name} --state-dir ~/.local/state/starling-{free_name}{listen}")
         }
         (false, true) => format!("--listen '[::]:{LISTEN_PORT}'"),
         (false, false) => format!("--listen 0.0.0.0:{LISTEN_PORT}"),

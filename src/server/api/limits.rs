@@ -234,7 +234,7 @@ async fn admitted(api: &Api, route: &str, mut request: Request, next: Next) -> A
     if let Some(Caller::Member(name)) = request.extensions().get::<Caller>()
         && !api.handle.members().iter().any(|m| m.name == *name && !m.removed)
     {
-        return Err(ApiError::Forbidden(format!("{name} is not a member of this mesh")));
+        return Err(ApiError::Forbidden(format!("{name} is not a peer of this mesh")));
     }
     // The steps of a transfer also take a stream permit themselves.
     if is_long(route) || route.ends_with("/{tree}/{action}") {

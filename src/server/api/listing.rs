@@ -129,9 +129,9 @@ pub async fn explain_timeout(api: &Api, error: ApiError) -> ApiError {
             .is_some_and(|m| m.liveness != Liveness::Alive || found.unanswered.contains(peer))
     };
     let hint = if job.homes.iter().any(is_down) {
-        "restart the missing peers, which `starling doctor` names; if they are gone for good, see `starling recover`"
+        "restart the missing peers, which `starling doctor` names; if they are gone for good, see `starling mesh recover`"
     } else {
-        "its other replicas were on disks that have left the mesh; see `starling recover`"
+        "its other replicas were on disks that have left the mesh; see `starling mesh recover`"
     };
     body.hint = hint.into();
     ApiError::Passed(status, body)

@@ -167,7 +167,7 @@ pub(super) const AUDIT_SEARCH: &[Parameter] = &[
     ("limit", LIMIT, "The most entries to return. The default is 200."),
 ];
 
-pub(super) const REPORT: &[Parameter] = &[("report", Flag, "Return the member's status report instead.")];
+pub(super) const REPORT: &[Parameter] = &[("report", Flag, "Return the peer's status report instead.")];
 pub(super) const QUEUE: &[Parameter] =
     &[("limit", Integer(1, CLAIMS_MAX as u64), "The most entries to return. The default is 1000.")];
 pub(super) const INSPECT: &[Parameter] = &[
@@ -197,10 +197,8 @@ const PATIENCE: Parameter = (
     Pattern("(1?[0-9]|2[0-5])s?|[0-9]{1,4}ms", "10s"),
     "How long to wait for the work to finish. The default is `20s`, and the maximum is `25s`.",
 );
-pub(super) const REMOVE: &[Parameter] = &[
-    ("force", Flag, "Remove the member at once, even if that leaves records without a majority."),
-    PATIENCE,
-];
+pub(super) const REMOVE: &[Parameter] =
+    &[("force", Flag, "Remove the peer at once, even if that leaves records without a majority."), PATIENCE];
 pub(super) const REMOVE_JOB: &[Parameter] = &[(
     "from",
     Integer(0, u32::MAX as u64),

@@ -151,7 +151,7 @@ async fn identify(State(gate): State<Gate>, mut request: Request, next: Next) ->
     // It hears of no revoked token any more, and could only mislead a user.
     let is_user = matches!(request.extensions().get(), Some(Caller::User(_)));
     let mut response = if is_user && !["/healthz", "/metrics", "/v1/doctor"].contains(&request.uri().path()) {
-        let message = format!("{} reaches no other member, and {peer} refuses it: {why}", api.name);
+        let message = format!("{} reaches no other peer, and {peer} refuses it: {why}", api.name);
         let hint = "nothing was changed; ask another peer";
         super::files::error(StatusCode::SERVICE_UNAVAILABLE, "shut_out", message, hint).into_response()
     } else {

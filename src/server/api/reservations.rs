@@ -139,8 +139,8 @@ pub async fn reserve(State(api): State<Api>, headers: HeaderMap, body: Bounded) 
     match api.call(request).await? {
         ClientResponse::Submitted { job, homes, existed } => {
             let hints = vec![
-                format!("starling reservations {}", job.short()),
-                format!("starling unreserve {}", job.short()),
+                format!("starling reservation show {}", job.short()),
+                format!("starling reservation rm {}", job.short()),
             ];
             let homes = homes.into_iter().map(|home| home.peer).collect();
             let document = SubmitDocument { id: job, homes, existed, hints, warnings: Vec::new() };

@@ -116,7 +116,7 @@ pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
     let unopened = held_from_birth && !record.state.is_final();
     match rank.and_then(|rank| record.child_birth(rank)) {
         Some(_) if unopened => Err(ApiError::Conflict(format!(
-            "{array} is held, and its parts are made after `starling job {array} release`"
+            "{array} is held, and its parts are made after `starling job release {array}`"
         ))),
         Some(_) if due.is_some_and(|(array, rank)| rank >= array.opened) => {
             Err(ApiError::NotMadeYet(text.to_owned()))

@@ -104,7 +104,7 @@ async fn submit(
         return Err(error(StatusCode::CONFLICT, "outputs_not_ready", message, "try again in a moment"));
     };
     let mut spec = old.resumed_spec().map_err(|why| {
-        let hint = format!("`starling job {short}` shows its state and its checkpoints");
+        let hint = format!("`starling job show {short}` shows its state and its checkpoints");
         error(StatusCode::CONFLICT, "refused", why, &hint)
     })?;
     apply(api, changes, &mut spec)?;

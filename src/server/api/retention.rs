@@ -57,7 +57,7 @@ async fn controlled(api: &Api, id: &str) -> ApiResult<JobRecord> {
     api.require_control_of(&record)?;
     if record.is_reservation() {
         let message = format!("{} is a reservation", record.id().short());
-        return Err(refused(message, "`starling unreserve` ends it"));
+        return Err(refused(message, "`starling reservation rm` ends it"));
     }
     // It would delete a kept job when that expires, and would keep a deleted one.
     let view = api.handle.view();

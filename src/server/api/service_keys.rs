@@ -93,7 +93,7 @@ pub async fn revoke(
             StatusCode::NOT_FOUND,
             "not_found",
             message,
-            "`starling service status NAME` lists its keys",
+            "`starling service show NAME` lists its keys",
         ));
     };
     let revoke = |service: &mut Service| {

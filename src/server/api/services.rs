@@ -36,7 +36,7 @@ fn no_service(name: &str) -> ApiError {
 }
 
 pub(super) fn refused(why: String) -> ApiError {
-    error(StatusCode::CONFLICT, "refused", why, "see `starling service status NAME`")
+    error(StatusCode::CONFLICT, "refused", why, "see `starling service show NAME`")
 }
 
 /// Another tenant's service is answered like one that does not exist.
@@ -204,7 +204,7 @@ pub(super) async fn require_a_cluster(api: &Api, job: &JobSpec, ignore_quota: bo
                  or has not reported its version yet"
             .into(),
     };
-    let hint = "`starling clusters` shows what each cluster has, and which version it runs";
+    let hint = "`starling cluster list` shows what each cluster has, and which version it runs";
     Err(error(StatusCode::UNPROCESSABLE_ENTITY, "fits_nowhere", message, hint))
 }
 

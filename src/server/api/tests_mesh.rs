@@ -148,7 +148,7 @@ async fn a_member_that_holds_records_is_not_removed_by_mistake() {
 
     // A member that looks alive and does not answer may hold anything.
     a.knows("c", None);
-    assert!(refusal("/v1/members/b").await.to_string().contains("outdated member list: c"));
+    assert!(refusal("/v1/members/b").await.to_string().contains("outdated peer list: c"));
     assert!(a.state.lock().expect("state").removed.is_empty());
     let (status, answer) = json_of(&app, "DELETE", "/v1/members/b?force=true", "").await;
     assert_eq!((status, &answer["stranded"]), (200, &json!(2)));

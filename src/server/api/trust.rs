@@ -88,7 +88,7 @@ pub async fn rotate(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Tru
     let root = trust.rotate(holders, members_digest).await.map_err(|error| {
         refused(
             format!("the trust root was not changed: {error}"),
-            "run `starling trust rotate` to review the members, and try again",
+            "run `starling trust rotate` to review the peers, and try again",
         )
     })?;
     let deadline = Instant::now() + FOLLOWED_WITHIN;
@@ -114,7 +114,7 @@ pub async fn accept(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Tru
     trust.accept(fingerprint).await.map_err(|error| {
         refused(
             error.to_string(),
-            "compare the fingerprint with `starling trust show` on another peer. If the members have moved, run `starling join HOST:PORT` next",
+            "compare the fingerprint with `starling trust show` on another peer. If the peers have moved, run `starling peer connect HOST:PORT` next",
         )
     })?;
     document(&trust).await.map(Json)
@@ -141,7 +141,7 @@ fn check_versions(api: &Api, what: &str) -> ApiResult<()> {
         return Ok(());
     }
     Err(refused(
-        format!("these members run an older version, which does not support {what}: {older}"),
+        format!("these peers run an older version, which does not support {what}: {older}"),
         "upgrade or remove them first",
     ))
 }
@@ -162,9 +162,9 @@ pub(super) async fn check_keyless_join(api: &Api) -> ApiResult<()> {
             let unknown = names(unknown.iter());
             return Err(refused(
                 format!(
-                    "a peer without the CA key needs every member upgraded, and the versions of these are not known: {unknown}"
+                    "a peer without the CA key needs every peer upgraded, and the versions of these are not known: {unknown}"
                 ),
-                "start them, or remove them with `starling member remove`",
+                "start them, or remove them with `starling peer rm`",
             ));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -38,7 +38,7 @@ pub(super) async fn explain(api: &Api, record: &JobRecord) -> Option<String> {
     }
     let Unreachable { why, partly } = ask(api, record, cluster, EXPLAINED_WITHIN).await.ok()??;
     let confirm = format!(
-        "if you are sure that it has stopped, run `starling job {} confirm-lost`",
+        "if you are sure that it has stopped, run `starling job confirm-lost {}`",
         record.id().short()
     );
     Some(match record.spec.on_lost_contact.grace {

@@ -32,7 +32,7 @@ const NO_STORE: [(&str, &str); 1] = [("cache-control", "no-store")];
 
 impl From<DirectoryError> for ApiError {
     fn from(failure: DirectoryError) -> Self {
-        let list = "see `starling user tokens NAME`, or as an administrator `starling user list`";
+        let list = "see `starling token list NAME`, or as an administrator `starling user list`";
         match failure {
             DirectoryError::Invalid(text) => Self::BadRequest(text),
             DirectoryError::NotFound(text) => error(StatusCode::NOT_FOUND, "not_found", text, list),
@@ -71,10 +71,10 @@ fn require_upgraded(handle: &dyn PeerHandle) -> ApiResult<()> {
     }
     Err(refused(
         format!(
-            "users and single sign-on need every member to run a version that checks roles. {}",
+            "users and single sign-on need every peer to run a version that checks roles. {}",
             lacking.join(". ")
         ),
-        "upgrade and start these peers, or remove them with `starling member remove`",
+        "upgrade and start these peers, or remove them with `starling peer rm`",
     ))
 }
 
@@ -222,7 +222,7 @@ pub async fn issue(State(api): State<Api>, Segment(user): Segment, body: Bounded
 pub async fn renew(State(api): State<Api>, headers: HeaderMap, _: NoBody) -> ApiResult<Response> {
     let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.split_once(' '));
     let Some(id) = bearer.and_then(|(_, token)| TokenHash::parse(token.trim())).map(|hash| hash.id()) else {
-        let hint = "single sign-on renews by itself, and `starling token rotate` replaces api.token";
+        let hint = "single sign-on renews by itself, and `starling peer rotate-token` replaces api.token";
         return Err(refused("only a user's token can be renewed, and this request has none".into(), hint));
     };
     let user = api.principal().name.clone();

@@ -27,7 +27,7 @@ impl Desk {
             let file = DecisionFile::<Kept>::new(state, "incidents");
             // The other members gossip their copies back, so this is no reason not to start.
             let kept = file.load().unwrap_or_else(|error| {
-                tracing::error!("cannot read {error}; silences that no other member knows are lost");
+                tracing::error!("cannot read {error}; silences that no other peer knows are lost");
                 Kept::default()
             });
             let mut held = self.held();

@@ -166,19 +166,19 @@ fn told(
         _ if record.state.is_final() => (Doing::Ended, format!("has ended: {}", record.reason)),
         _ if record.held.is_some() => {
             let why = record.held.as_deref().unwrap_or_default();
-            (Doing::Held, format!("held: {why}; run `starling job {short} release` to let it run again"))
+            (Doing::Held, format!("held: {why}; run `starling job release {short}` to let it run again"))
         }
         Some(placement) if placement.cluster == *lost => {
             match starling_model::grace::awaited(record).or(record.spec.on_lost_contact.grace) {
                 Some(Span::FOREVER) => {
                     let text = format!(
-                        "may keep running at {lost}, because no other cluster could run it; if those machines are off, run `starling job {short} confirm-lost`"
+                        "may keep running at {lost}, because no other cluster could run it; if those machines are off, run `starling job confirm-lost {short}`"
                     );
                     (Doing::Held, text)
                 }
                 None => {
                     let text = format!(
-                        "may still be running at {lost} and never restarts by itself (grace: never); once those machines are off, run `starling job {short} confirm-lost`"
+                        "may still be running at {lost} and never restarts by itself (grace: never); once those machines are off, run `starling job confirm-lost {short}`"
                     );
                     (Doing::Held, text)
                 }

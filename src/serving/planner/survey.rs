@@ -167,6 +167,9 @@ pub(super) fn survey(
             _ if overdue => (Phase::Failed, Some("its job runs, but its cluster does not report it")),
             (Some(JobState::Waiting(why)), _) => (Phase::Waiting, Some(why.as_str())),
             (None, None) => (Phase::Waiting, Some("its job is being created")),
+            _ if report.is_some_and(|(_, report)| report.miss == Some(crate::report::Miss::NoConnection)) => {
+                (Phase::Starting, Some("waiting for its program to listen on 127.0.0.1:$PORT"))
+            }
             _ => (Phase::Starting, miss.as_deref()),
         };
         let changed = phase != memory.phase;

@@ -1,4 +1,4 @@
-//! `starling shell` and `exec` on a pseudo-terminal.
+//! `starling shell`, `exec` and the commands that ask first, on a pseudo-terminal.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -10,7 +10,7 @@ use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
 use super::Scene;
-use crate::harness::{ended, starling_exe, until};
+use crate::harness::{ended, starling_exe, submit, until};
 use crate::laptop::fails;
 
 struct Terminal {
@@ -137,4 +137,42 @@ fn the_edits_in_a_shell_follow_it_to_another_cluster() {
     assert_eq!(shell.ends_restored(), 0);
     scene.run("get shell out").ok();
     assert_eq!(scene.script("", "cat out/server.py"), "first\nattempt 2\n");
+}
+
+#[test]
+fn a_person_is_asked_before_others_are_harmed() {
+    let scene = Scene::of([super::plan("alpha")]);
+    let state = scene.mesh.state("alpha");
+    scene.start("secret set KEY", "", "hush-hush").end().ok();
+    let service = "{name: chat, run: sleep 600, secrets: [KEY], service: {ready: /}}";
+    scene.start("service apply -f -", "", service).end().ok();
+    let (mine, theirs) =
+        (scene.submit("--hold", "true"), submit(state, "{run: x, hold: true, tenant: vision}"));
+    until("the service has a replica", || {
+        let list = scene.run("--json cancel --tenant vision --dry-run").ok().json();
+        if list["would_cancel"][2].is_object() { Ok(()) } else { Err(list.to_string()) }
+    });
+    let answer = |line: &str, question: &str, answer: &str| {
+        let mut terminal = Terminal::start(&scene, line);
+        terminal.shows(question);
+        terminal.shows("[y/N]");
+        writeln!(terminal.master, "{answer}").expect("typed");
+        terminal.ends_restored()
+    };
+    assert_eq!(answer("cancel --tenant vision", "1 replica of service chat", ""), 5);
+    let own = scene.run("--json cancel --user ada --dry-run").ok().json();
+    assert!(own["would_cancel"][0]["id"] == *mine && own["would_cancel"][1].is_null(), "{own}");
+    assert_eq!(Terminal::start(&scene, "cancel --mine").ends_restored(), 0);
+    assert_eq!(ended(state, &mine)["state"], "cancelled");
+    assert_eq!(answer("cancel --tenant vision", "1 job of ", "y"), 0);
+    assert_eq!(ended(state, &theirs)["state"], "cancelled");
+    let another = submit(state, "{run: x, hold: true, tenant: vision, name: other}");
+    assert_eq!(Terminal::start(&scene, "cancel --name other --yes").ends_restored(), 0);
+    assert_eq!(ended(state, &another)["state"], "cancelled");
+
+    assert_eq!(answer("secret rm KEY", "service chat uses", "n"), 5);
+    assert_eq!(scene.run("--json secret show KEY").ok().json()["set_by"], "ada");
+    assert_eq!(answer("secret rm KEY", "service chat uses", "yes"), 0);
+    fails(&scene.run("secret show KEY"), 3, "no secret KEY");
+    assert_eq!(scene.run("--json context show").ok().json()["user"], "ada");
 }

@@ -334,7 +334,7 @@ impl Coordinator {
                     let gpus = gpus.map_or(0, |g| u64::from(g.resources.gpus) * u64::from(g.nodes));
                     self.placer.give(cluster, gpus, cx.now.mono);
                 }
-                let text = format!("{} as epoch {}", record.reason, record.epoch);
+                let text = format!("{} as attempt {}", record.reason, record.epoch);
                 emit_placed(cx, job, text, Vec::new());
             }
         } else {

@@ -62,7 +62,7 @@ pub fn page(story: &Story<'_>) -> String {
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
          <title>{title}</title><style>{}</style></head><body><main>\n<h1>{title}</h1>\n\
          <p>{} peers, {} minutes of faults, {:.0} s in all. The promise <b class=\"{}\">{verdict}</b>: each answered job once, \
-         no two attempts at a time, no older epoch after a newer one.</p>\n",
+         no two attempts at a time, no older attempt after a newer one.</p>\n",
         css(),
         s.peers,
         s.minutes,
@@ -182,7 +182,7 @@ fn timeline(out: &mut String, story: &Story<'_>) {
     for i in 0..peers {
         let _ = write!(out, "<span><i class=\"k{}\"></i>attempt at c{}</span>", i % CLUSTERS.len(), i + 1);
     }
-    out.push_str("<span>a number in a bar is its epoch</span></div>\n<div class=\"wide\">");
+    out.push_str("<span>a number in a bar is its attempt</span></div>\n<div class=\"wide\">");
     let _ = write!(out, "<svg viewBox=\"0 0 {WIDTH} {height:.0}\" role=\"img\" aria-label=\"time line\">");
     // Round steps, about twelve of them.
     let seconds = length as f64 / 1e6;
@@ -251,7 +251,7 @@ fn attempt(out: &mut String, bar: &Bar<'_>, x: &impl Fn(u64) -> f64, y: f64) {
     };
     let _ = write!(
         out,
-        "<rect class=\"k{}\" x=\"{:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"{}\" rx=\"1.5\"><title>epoch {} at {}: {} steps, {how}</title></rect>",
+        "<rect class=\"k{}\" x=\"{:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"{}\" rx=\"1.5\"><title>attempt {} at {}: {} steps, {how}</title></rect>",
         place(bar.cluster) % CLUSTERS.len(),
         x(bar.from),
         y + 1.5,
@@ -340,8 +340,8 @@ mod tests {
             "does not hold",
             "&lt;script&gt;",
             "cut &amp; run",
-            "epoch 1 at c2: 1 steps, killed",
-            "epoch 2 at c3: 0 steps, done",
+            "attempt 1 at c2: 1 steps, killed",
+            "attempt 2 at c3: 0 steps, done",
             "color-scheme:light dark",
         ] {
             assert!(text.contains(part), "{part}: {text}");

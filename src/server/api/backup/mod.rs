@@ -1,4 +1,4 @@
-//! The peer's part of `starling backup` and `starling restore`.
+//! The peer's part of `starling mesh backup` and `starling mesh restore`.
 //!
 //! The command drives both, an item at a time. `save` describes what the mesh has, `restore` creates it in another mesh,
 //! `spread` divides its files among the disks, `usage` gathers the clusters' histories, and `bucket` gives the command this

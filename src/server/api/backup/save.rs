@@ -72,7 +72,7 @@ async fn names<K: Kind>(api: &Api, after: Option<String>) -> ApiResult<BackupLis
     let later = all.into_keys().filter(|name| Some(name) > after.as_ref());
     let names: Vec<String> = later.take(NAMES_PER_PAGE).collect();
     let next = names.last().filter(|_| names.len() == NAMES_PER_PAGE).cloned();
-    let problem = || format!("{} has not learned all names from the other members yet", api.name);
+    let problem = || format!("{} has not learned all names from the other peers yet", api.name);
     Ok(BackupList { names, next, problems: Vec::from_iter((!loaded).then(problem)) })
 }
 

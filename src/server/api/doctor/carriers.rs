@@ -24,7 +24,7 @@ pub(super) fn check(net: &Net, network: &Network) -> Vec<Finding> {
     let failed = few(net.troubles().iter().map(|(peer, why)| format!("{peer} ({why})")));
     if !carrier::uses_udp(net) && !failed.is_empty() {
         let weight = if connected.len() < 2 { Weight::Warn } else { Weight::Note };
-        let todo = "This peer should reach at least two members, which relay for the others. Check HTTPS_PROXY, and that they advertise a TCP port that this site allows.";
+        let todo = "This peer should reach at least two others, which relay for the rest. Check HTTPS_PROXY, and that they advertise a TCP port that this site allows.";
         found.push(finding(weight, ABOUT, format!("TCP does not reach {failed}"), todo));
     }
     found

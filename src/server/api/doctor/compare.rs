@@ -71,9 +71,8 @@ pub async fn ports(
     let mut wrong = Vec::new();
     let bound: Option<SocketAddr> = listen.parse().ok().filter(|_| cut_off);
     if bound.is_some_and(|at| at.ip().is_loopback()) && members.iter().any(|m| elsewhere(&m)) {
-        wrong.push(format!(
-            "{me} listens on loopback only ({listen}), and other members are on other machines"
-        ));
+        wrong
+            .push(format!("{me} listens on loopback only ({listen}), and other peers are on other machines"));
     }
     let mut seen: BTreeMap<&str, Vec<&PeerName>> = BTreeMap::new();
     for m in &members {
@@ -83,7 +82,7 @@ pub async fn ports(
     }
     let twice = seen.iter().filter(|(_, names)| names.len() > 1 && !names.iter().all(|name| alive(name)));
     wrong.extend(
-        twice.map(|(address, names)| format!("{address} is advertised by several members ({})", few(names))),
+        twice.map(|(address, names)| format!("{address} is advertised by several peers ({})", few(names))),
     );
     let told = members.iter().find(|m| m.name == *me).and_then(|m| m.addresses.first());
     if let (Some(told), Some(bound)) = (told, bound)
@@ -115,7 +114,7 @@ pub async fn ports(
         return ok(
             "ports",
             format!(
-                "this peer listens on UDP {listen}, and no address of the {} member(s) looks wrong",
+                "this peer listens on UDP {listen}, and no address of the {} peer(s) looks wrong",
                 members.len()
             ),
         );
@@ -124,7 +123,7 @@ pub async fn ports(
         Weight::Warn,
         "ports",
         few(&wrong),
-        "Correct `listen` and `advertise` on these peers. Every advertised name must resolve on every member.",
+        "Correct `listen` and `advertise` on these peers. Every advertised name must resolve on every peer.",
     )
 }
 
@@ -184,7 +183,7 @@ mod tests {
         assert_eq!(ports(&well, &me, "127.0.0.1:7", |_| false).await.weight, Weight::Ok);
         for (own, other, listen, text) in [
             ("127.0.0.1:7", "10.0.0.1:8", "127.0.0.1:7", "loopback only"),
-            ("10.0.0.1:7", "10.0.0.1:7", "0.0.0.0:7", "10.0.0.1:7 is advertised by several members (a; b)"),
+            ("10.0.0.1:7", "10.0.0.1:7", "0.0.0.0:7", "10.0.0.1:7 is advertised by several peers (a; b)"),
             ("10.0.0.1:7", "10.0.0.2:7", "0.0.0.0:9", "listens on UDP port 9"),
         ] {
             let members = [member("a", own), member("b", other)];

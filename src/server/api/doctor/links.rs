@@ -95,7 +95,7 @@ pub(super) fn check(network: &Network, links: &[LinkDocument]) -> Vec<Finding> {
             lossy,
             Weight::Warn,
             "more than 5 % of packets are lost",
-            "The path is overloaded or faulty. `starling links` shows the measurements.",
+            "The path is overloaded or faulty. `starling mesh links` shows the measurements.",
         ),
         (
             unmeasured,

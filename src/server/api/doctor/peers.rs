@@ -92,7 +92,7 @@ fn certificates(documents: &[PeerDocument], now_ms: u64) -> Finding {
         Weight::Bad,
         "certificates",
         format!("these certificates were not renewed and will expire: {}", few(overdue)),
-        "Make sure that these peers can reach a member that holds the mesh's CA key. They then renew by themselves.",
+        "Make sure that these peers can reach a peer that holds the mesh's CA key. They then renew by themselves.",
     )
 }
 

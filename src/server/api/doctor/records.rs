@@ -8,10 +8,9 @@ use starling_protocol::diagnosis::{Diagnosis, take_departed};
 
 use super::{alerts_elsewhere, few, finding, ok};
 
-const RESTART_TODO: &str = "Restart the peers that are down. If they are gone for good, `starling recover` lists the records \
+const RESTART_TODO: &str = "Restart the peers that are down. If they are gone for good, `starling mesh recover` lists the records \
                             and shows how to rebuild them.";
-const RECOVER_TODO: &str =
-    "No restart brings those disks back. `starling recover` lists the records and shows how to rebuild them.";
+const RECOVER_TODO: &str = "No restart brings those disks back. `starling mesh recover` lists the records and shows how to rebuild them.";
 
 /// Judges this peer's own records, and what the other members gossip about theirs.
 pub(super) fn check(view: &View, me: &PeerName, own: Option<&Diagnosis>) -> Vec<Finding> {
@@ -81,6 +80,6 @@ fn replicas(own: &Diagnosis) -> Finding {
         .iter()
         .map(|(peer, n)| format!("{n} unfinished job(s) are missing their replica at {peer}")));
     let todo = "One more failure may block these jobs. A replica that stays down is replaced after `timing.rehome_after`, \
-                if another member can take it.";
+                if another peer can take it.";
     finding(Weight::Warn, "homes", text, todo)
 }

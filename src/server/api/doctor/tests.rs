@@ -210,7 +210,7 @@ fn the_hint_for_a_closed_cluster_fits_the_cause() {
 #[test]
 fn the_size_is_judged_with_the_number_of_replicas() {
     for (members, replicas, weight, text) in [
-        (1, 3, Weight::Note, "one member"),
+        (1, 3, Weight::Note, "one peer"),
         (2, 3, Weight::Warn, "no failure"),
         (2, 1, Weight::Note, "one replica"),
         (9, 1, Weight::Note, "one replica"),
@@ -244,7 +244,7 @@ async fn members_that_are_away_are_named() {
     fake.state.lock().expect("state").away.insert(name("b"), Liveness::Suspect);
     assert_eq!(says(&fake, "members").await, ("bad".into(), "b is suspect".into()));
     fake.state.lock().expect("state").isolated = true;
-    assert_eq!(says(&fake, "members").await, ("bad".into(), "a cannot reach any other member".into()));
+    assert_eq!(says(&fake, "members").await, ("bad".into(), "a cannot reach any other peer".into()));
     assert!(!members(&[], true, &name("a"), true).todo.contains("network"), "it was refused");
 }
 

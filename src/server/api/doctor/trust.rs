@@ -11,14 +11,13 @@ pub(super) fn holders(members: &[MemberInfo], alive: impl Fn(&PeerName) -> bool)
     let members: Vec<_> = members.iter().filter(|member| !member.removed).collect();
     let holders: Vec<_> =
         members.iter().filter(|member| member.can_admit).map(|member| &member.name).collect();
-    let count =
-        format!("{} of {} member(s) hold the CA key: {}", holders.len(), members.len(), few(&holders));
+    let count = format!("{} of {} peer(s) hold the CA key: {}", holders.len(), members.len(), few(&holders));
     if !holders.iter().copied().any(alive) {
         return finding(
             Weight::Bad,
             "ca key",
             format!("{count}, and none of them can be reached"),
-            "Start or reconnect one of them. Until then no member can join or be removed, and the other members' \
+            "Start or reconnect one of them. Until then no peer can join or be removed, and the other peers' \
              certificates are not renewed. `starling trust show` says when those expire.",
         );
     }
@@ -27,7 +26,7 @@ pub(super) fn holders(members: &[MemberInfo], alive: impl Fn(&PeerName) -> bool)
             Weight::Warn,
             "ca key",
             format!("{count}. If its disk is lost, no certificate can be renewed"),
-            "Give the key to a second member: run `starling trust rotate` on the holder, and name both with --holders.",
+            "Give the key to a second peer: run `starling trust rotate` on the holder, and name both with --holders.",
         );
     }
     ok("ca key", count)
@@ -40,7 +39,7 @@ pub(super) fn older_beside_keyless(members: &[MemberInfo], older: &[PeerName]) -
         finding(
             Weight::Bad,
             "ca key",
-            format!("these members run an older version, which treats members without the CA key as administrators: {}", few(older)),
+            format!("these peers run an older version, which treats peers without the CA key as administrators: {}", few(older)),
             "Upgrade or remove them.",
         )
     })
@@ -52,7 +51,7 @@ pub(super) fn waiting(problem: String) -> Finding {
         Weight::Warn,
         "trust",
         format!("this peer cannot update its certificate, addresses or trust root: {problem}"),
-        "The peer keeps trying. `starling trust show` says when its certificate expires, and which members hold the key.",
+        "The peer keeps trying. `starling trust show` says when its certificate expires, and which peers hold the key.",
     )
 }
 
@@ -84,7 +83,7 @@ mod tests {
             older_beside_keyless(&mesh, &[]).is_none() && older_beside_keyless(&mesh[..2], &older).is_none()
         );
         let well = holders(&mesh, |name| name.as_str() == "b");
-        assert_eq!((well.weight, well.text.as_str()), (Weight::Ok, "2 of 3 member(s) hold the CA key: a; b"));
+        assert_eq!((well.weight, well.text.as_str()), (Weight::Ok, "2 of 3 peer(s) hold the CA key: a; b"));
         assert_eq!(holders(&mesh, |name| name.as_str() == "c").weight, Weight::Bad);
     }
 }

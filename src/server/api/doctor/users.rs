@@ -13,13 +13,11 @@ pub(super) fn check(handle: &dyn PeerHandle) -> Option<Finding> {
     let view = handle.view();
     let older = view.members.values().filter(|member| checks_roles(member) == Some(false));
     Some(match few(older.map(|member| &member.peer)).as_str() {
-        "" => ok("users", "the mesh has users, and no member runs a version that ignores roles"),
+        "" => ok("users", "the mesh has users, and no peer runs a version that ignores roles"),
         older => finding(
             Weight::Bad,
             "users",
-            format!(
-                "the mesh has users, but these members run an older version that checks no roles: {older}"
-            ),
+            format!("the mesh has users, but these peers run an older version that checks no roles: {older}"),
             "Upgrade or remove them. Until then they refuse users' tokens, and do not keep jobs away from their keys.",
         ),
     })

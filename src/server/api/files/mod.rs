@@ -64,7 +64,7 @@ fn no_storage(why: String) -> ApiError {
 }
 
 pub(super) fn unreadable(cause: starling_data::Error) -> ApiError {
-    let hint = "`starling storage` lists the files that lack copies, and `starling clusters` shows which clusters are up";
+    let hint = "`starling storage show` lists the files that lack copies, and `starling cluster list` shows which clusters are up";
     error(StatusCode::SERVICE_UNAVAILABLE, "unreachable", format!("the files cannot be read: {cause}"), hint)
 }
 

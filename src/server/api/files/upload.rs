@@ -217,6 +217,6 @@ fn verdict(record: &JobRecord) -> ApiResult<()> {
 
 fn unknown(job: JobId, cause: &ApiError) -> ApiError {
     let message = format!("job {job} was recorded, but it is unknown whether its code is stored: {cause}");
-    let hint = "look at it with `starling job ID` at any peer before you submit it again";
+    let hint = "look at it with `starling job show ID` at any peer before you submit it again";
     error(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", message, hint)
 }

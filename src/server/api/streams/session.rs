@@ -61,7 +61,7 @@ impl Handover {
                 error(StatusCode::SERVICE_UNAVAILABLE, "stopping", format!("the peer {} is stopping", api.name), hint)
             }
             refusal = revoked => refusal.into(),
-            peer = removed(&api, caller.as_ref()) => ApiError::Forbidden(format!("{peer} is not a member any more")),
+            peer = removed(&api, caller.as_ref()) => ApiError::Forbidden(format!("{peer} is no longer in the mesh")),
             carried = carry(&mut user, job_side, opened) => match carried {
                 Ok(()) => return,
                 Err(why) => why,

@@ -119,7 +119,7 @@ fn what_is_submitted_held_starts_when_it_is_released_and_can_be_cancelled() {
         solo.pass(120);
         assert_eq!(solo.running.len(), 0, "{shape}");
         let ClientResponse::Why(why) = solo.ask(ClientRequest::Why { job }) else { panic!("no why") };
-        assert!(why.summary.contains(&format!("starling job {} release", job.short())), "{}", why.summary);
+        assert!(why.summary.contains(&format!("starling job release {}", job.short())), "{}", why.summary);
         solo.ask(ClientRequest::Cancel { job: dropped, by: "me".into() });
         solo.ask(ClientRequest::Release { job, by: "me".into() });
         solo.pass(3);
