@@ -16,6 +16,8 @@ pub fn label(span: &SpanDocument, trace: &TraceDocument) -> String {
     match (span.name.as_str(), span.epoch) {
         (trace::JOB, _) => trace.name.clone(),
         (trace::ATTEMPT, Some(epoch)) => format!("attempt {epoch}"),
+        (trace::CLAIM, _) => "request".into(),
+        (trace::GRANT, _) => "offer".into(),
         (name, _) => name.to_owned(),
     }
 }

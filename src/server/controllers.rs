@@ -7,10 +7,12 @@ use starling_runtime::PeerHandle;
 
 use crate::api::{Api, Watched};
 
-/// Controls this peer's share of the services, until the future is dropped.
+/// Controls this peer's share of the services and samples the traffic of all, until the future is dropped.
 pub async fn control_services(handle: Arc<dyn PeerHandle>, watched: Watched, traffic: Traffic) {
     let board = watched.services.clone();
-    starling_control::services::control(Arc::new(Api::new(handle, watched)), board, traffic).await;
+    let api = Api::new(handle, watched);
+    let control = starling_control::services::control(Arc::new(api.clone()), board, traffic);
+    tokio::join!(control, crate::memory::traffic::watch(&api));
 }
 
 /// Keeps the pool's quotas at their percentages whenever it is this peer's turn, until the future is dropped.

@@ -2,10 +2,12 @@
 
 use maud::{Markup, html};
 
-use super::html::{clock, cut, remark, tenths};
+use super::html::{clock, cut, exact, number, remark, tenths};
 
 /// The stylesheet has this many colours, and later series share the last one.
 pub const COLOURS: usize = 9;
+/// Curves that can be told apart: eight colours, each solid, dashed and dotted.
+pub(crate) const CURVES_MAX: usize = 24;
 const WIDTH: f64 = 1_000.0;
 const HEIGHT: f64 = 100.0;
 
@@ -24,7 +26,30 @@ impl Series {
     }
 }
 
+/// What the first number of a point is.
+#[derive(Clone, Copy)]
+pub(crate) enum Across {
+    /// Milliseconds since 1970.
+    Clock,
+    /// Milliseconds since an attempt's start.
+    Elapsed,
+    /// A training step.
+    Steps,
+}
+
+impl Across {
+    fn label(self, at: u64) -> String {
+        match self {
+            Self::Clock => clock(at),
+            Self::Elapsed if at == 0 => "start".into(),
+            Self::Elapsed => format!("after {}", exact(at)),
+            Self::Steps => format!("step {}", number(at)),
+        }
+    }
+}
+
 struct Axes {
+    across: Across,
     time: (u64, u64),
     value: (f64, f64),
 }
@@ -39,7 +64,18 @@ impl Axes {
         }
         let (first, last) = time?;
         let high = if low == high { 1.0 } else { round_up(high) };
-        Some(Self { time: (first, last.saturating_add(width_ms)), value: (0.0 - round_up(-low), high) })
+        Some(Self {
+            across: Across::Clock,
+            time: (first, last.saturating_add(width_ms)),
+            value: (0.0 - round_up(-low), high),
+        })
+    }
+
+    /// The points of a line. The first is repeated, so that a single one shows as a dot.
+    fn line(&self, series: &Series) -> Option<String> {
+        let points: Vec<String> =
+            series.finite().map(|(at, value)| format!("{:.1},{:.1}", self.x(at), self.y(value))).collect();
+        Some(format!("{} {}", points.first()?, points.join(" ")))
     }
 
     fn x(&self, at: u64) -> f64 {
@@ -80,16 +116,50 @@ pub fn lines(title: &str, unit: &str, series: &[Series]) -> Markup {
     let Some(axes) = Axes::around(series.iter().flat_map(Series::finite), 0) else { return empty() };
     let marks = html! {
         @for (n, one) in series.iter().enumerate() {
-            @let points: Vec<String> =
-                one.finite().map(|(at, value)| format!("{:.1},{:.1}", axes.x(at), axes.y(value))).collect();
-            // The first point is repeated, so that a single one shows as a dot.
-            @if let Some(first) = points.first() {
-                polyline class={ "a" (n.min(COLOURS - 1)) } points={ (first) " " (points.join(" ")) } fill="none"
+            @if let Some(points) = axes.line(one) {
+                polyline class={ "a" (n.min(COLOURS - 1)) } points=(points) fill="none"
                     stroke-width="2" stroke-linejoin="round" stroke-linecap="round" vector-effect="non-scaling-stroke" {}
             }
         }
     };
     frame(title, unit, &axes, series, marks)
+}
+
+fn curve_class(n: usize) -> String {
+    format!("curve a{} dash{}", n % (COLOURS - 1), n / (COLOURS - 1))
+}
+
+/// A piece of the `n`th of the [`curves`], for a legend.
+pub(crate) fn swatch(n: usize) -> Markup {
+    html! { svg.swatch viewBox="0 0 24 10" aria-hidden="true" { path class=(curve_class(n)) d="M1 5H23" {} } }
+}
+
+/// Like [`lines`], without a legend, and on a scale that fits the values: a loss may move only in its second decimal.
+pub(crate) fn curves(title: &str, across: Across, series: &[Series]) -> Markup {
+    let points = || series.iter().flat_map(Series::finite);
+    let Some(mut axes) = Axes::around(points(), 0) else { return empty() };
+    let (low, high) =
+        points().fold((f64::MAX, f64::MIN), |(low, high), (_, value)| (low.min(value), high.max(value)));
+    // Labels have three digits, so a finer unit would give them all the same text.
+    let unit = 2.0 * 10_f64.powf(((high - low) / 4.0).max(low.abs().max(high.abs()) / 100.0).log10().floor());
+    let fitted = ((low / unit).floor() * unit, (high / unit).ceil() * unit + 0.0);
+    axes.across = across;
+    if low < high && fitted.0 < fitted.1 {
+        axes.value = fitted;
+    }
+    let marks = html! {
+        @for (n, one) in series.iter().enumerate() {
+            @if let Some(points) = axes.line(one) {
+                polyline class={ (curve_class(n)) @if one.points.len() == 1 { " single" } } points=(points) { title { (cut(&one.name, 48)) } }
+            }
+        }
+    };
+    frame(title, "", &axes, &[], marks)
+}
+
+/// One of several charts in a panel.
+pub(crate) fn titled(title: &str, note: &str, chart: Markup) -> Markup {
+    html! { div { h3 { (title) " " span.note { (note) } } (chart) } }
 }
 
 /// A bar from each point's time to `step_ms` later, with the series stacked. Negative values count as zero.
@@ -133,7 +203,7 @@ fn frame(title: &str, unit: &str, axes: &Axes, series: &[Series], marks: Markup)
                 @for y in ["0", "50"] { line x1="0" y1=(y) x2="1000" y2=(y) {} }
                 (marks)
             }
-            div.x { span { (clock(first)) } span { (clock(last)) } }
+            div.x { span { (axes.across.label(first)) } span { (axes.across.label(last)) } }
         }
         @if series.len() > 1 {
             p.key {

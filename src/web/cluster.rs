@@ -268,7 +268,11 @@ fn nodes(c: &ClusterDocument) -> Markup {
             @if !named.is_empty() { p.soft { (title) ": " (named.join(", ")) } }
         }
     };
-    panel("Nodes", html! { "identical nodes are grouped; " (reported([c])) }, body)
+    panel(
+        "Nodes",
+        html! { "identical nodes are grouped (" a href={ "/nodes?cluster=" (c.name.as_str()) } { "list each" } "); " (reported([c])) },
+        body,
+    )
 }
 
 /// A panel with these rows and the number of those that are left out, or with a remark if there are none.

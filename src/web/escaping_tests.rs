@@ -148,6 +148,29 @@ async fn in_datasets() {
 }
 
 #[test]
+fn in_nodes_users_storage_and_secrets() {
+    fn of<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
+        serde_json::from_value(value).expect("a document")
+    }
+    let node = of(
+        json!({ "cluster": "a", "name": hostile("name"), "state": "degraded", "reason": hostile("reason"),
+        "gpus": 1, "attempts": 0, "failed_gpus": [hostile("gpu")], "check_problem": hostile("check") }),
+    );
+    stays_text(&admin::nodes::row(&node, true).0, "name reason gpu check");
+    assert!(!admin::nodes::row(&node, false).0.contains("data-act"));
+    let user = json!({ "name": hostile("name"), "role": "member", "tenants": [hostile("tenant")], "priority_max": 1,
+        "created_at_ms": 0 });
+    stays_text(&admin::users::row(&of(user)).0, "name tenant");
+    let disk = json!({ "name": "a", "total_bytes": 0, "free_bytes": 9, "partial": false, "unverified": 0, "boot": 1,
+        "corrupt_found": 0, "uses": [{ "tenant": hostile("tenant"), "kind": hostile("kind"), "bytes": 1 }] });
+    let tree = json!({ "fault": "lost", "what": hostile("what"), "tenant": hostile("owner"), "cause": hostile("cause") });
+    let report = json!({ "clusters": [disk], "faults": { "counts": { "lost": 1 }, "named": [tree] }, "unanswered": [] });
+    stays_text(&admin::storage::render(&of(report)).0, "tenant kind what owner cause");
+    let secret = json!({ "name": hostile("name"), "tenant": hostile("tenant"), "set_at_ms": 0, "set_by": hostile("user"), "key": "" });
+    stays_text(&secrets::table(&of(json!({ "secrets": [secret], "complete": true }))).0, "name tenant user");
+}
+
+#[test]
 fn in_services() {
     let mut s = starling_server::fake::services::document();
     (s.name, s.tenant, s.url) = (hostile("name"), hostile("tenant"), Some(hostile("url")));
@@ -158,16 +181,20 @@ fn in_services() {
     let replica = &mut plan.replicas[0];
     (replica.state, replica.class, replica.note) =
         (hostile("state"), hostile("class"), Some(hostile("note")));
-    stays_text(&services::render(&s.clone().into()).0, "name tenant url key user reason state class note");
+    stays_text(
+        &services::render(&s.clone().into(), &[], true).0,
+        "name tenant url key user reason state class note",
+    );
     s.plan = None;
-    stays_text(&services::render(&s.clone().into()).0, "halted");
+    stays_text(&services::render(&s.clone().into(), &[], true).0, "halted");
     stays_text(&services::table(&ServiceList { services: vec![s], complete: true }).0, "name tenant");
 }
 
 #[tokio::test]
 async fn in_addresses() {
     let a = Fake::new("a");
-    hostile_job(&a);
+    let id = hostile_job(&a);
+    a.place(id, "a");
     let text = escape(&hostile("asked"));
     for start in [
         "/jobs?q=",
@@ -176,6 +203,12 @@ async fn in_addresses() {
         "/jobs?cluster=",
         "/jobs?sort=",
         "/events?q=",
+        "/jobs?user=",
+        "/nodes?q=",
+        "/users?q=",
+        "/audit?object=",
+        "/audit?until=",
+        &format!("/jobs/{id}?q="),
         "/ring?region=",
     ] {
         stays_text(&page(&a, &format!("{start}{text}")).await, "asked");

@@ -43,7 +43,7 @@ pub(super) async fn files(api: &Api, record: &JobRecord, job: &JobDocument) -> M
     };
     let fetchable = is_stored || files.outputs_state == OutputsState::InParts;
     let note = html! { @if fetchable { code { "starling get " (job.id.short()) } " downloads all outputs" } };
-    panel("Files", note, body)
+    panel("Results", note, body)
 }
 
 pub(super) fn table(list: &OutputList) -> Markup {

@@ -1,6 +1,8 @@
 //! Formats values and builds the fragments that several views share. Functions that return a `String` return plain
 //! text, which `maud` escapes where a template uses it.
 
+use std::collections::BTreeSet;
+
 use maud::{Markup, Render, html};
 pub use starling_base::text::names;
 use starling_base::{JobId, PeerName};
@@ -9,6 +11,9 @@ use starling_server::memory::Gpus;
 
 /// Shown in place of a figure that is not known, which is different from zero.
 pub const UNKNOWN: &str = "–";
+
+/// Options in a filter's drop-down list.
+const OPTIONS_MAX: usize = 500;
 
 /// Shortens a text to at most `most` characters, and marks the cut.
 pub fn cut(text: &str, most: usize) -> String {
@@ -240,7 +245,7 @@ pub fn panel(heading: &str, note: impl Render, body: Markup) -> Markup {
 }
 
 /// A column's heading and CSS classes: `n` aligns it right, and `opt` hides it on narrow screens.
-pub type Column = (&'static str, &'static str);
+pub type Column<'a> = (&'a str, &'static str);
 
 fn head(columns: &[Column]) -> Markup {
     html! { thead { tr { @for (heading, class) in columns { th scope="col" class=(class) { (heading) } } } } }
@@ -254,6 +259,72 @@ pub fn table(columns: &[Column], rows: Markup) -> Markup {
 /// A table whose rows wrap on narrow screens.
 pub fn wrapping_table(columns: &[Column], rows: Markup) -> Markup {
     html! { table.rows { (head(columns)) tbody { (rows) } } }
+}
+
+/// A drop-down filter. It always offers the current value, so that the next search keeps it.
+pub fn select<'a>(name: &str, values: impl Iterator<Item = &'a str>, current: &'a str) -> Markup {
+    let values: BTreeSet<&str> = values.collect();
+    let values: BTreeSet<&str> =
+        values.into_iter().take(OPTIONS_MAX).chain([current]).filter(|value| !value.is_empty()).collect();
+    html! {
+        select name=(name) aria-label={ "Filter by " (name) } {
+            option value="" { "All " (name) "s" }
+            @for value in values { option value=(value) selected[value == current] { (value) } }
+        }
+    }
+}
+
+/// A bar that shows how much of a limit is used. It is red once nothing is left.
+pub fn gauge(used: f64, limit: Option<f64>, what: &str) -> Markup {
+    let Some(limit) = limit else { return Markup::default() };
+    let share = if limit > 0.0 { (used / limit).min(1.0) } else { 1.0 };
+    html! {
+        svg.bar viewBox="0 0 200 10" preserveAspectRatio="none" role="img"
+            aria-label={ (percent(share)) " of the " (what) " is used" } {
+            rect.f-free width="200" height="10" {}
+            rect.f-used[share < 1.0].f-down[share >= 1.0] width=(tenths(200.0 * share)) height="10" {}
+        }
+    }
+}
+
+/// A text filter.
+pub fn search(name: &str, value: &str, label: &str) -> Markup {
+    html! { input type="search" name=(name) value=(value) aria-label=(label) placeholder=(label) maxlength="100" autocomplete="off"; }
+}
+
+/// Says which of `found` rows a page has, and links to the pages beside it.
+pub fn pages(page: usize, per_page: usize, found: usize, link: impl Fn(usize) -> String) -> Markup {
+    let (first, last) = (page.saturating_mul(per_page), found.div_ceil(per_page).saturating_sub(1));
+    let position = |offset: usize| number(first.saturating_add(offset).min(found) as u64);
+    html! {
+        div.pages {
+            @if found > 0 { span { (position(1)) " to " (position(per_page)) " of " (number(found as u64)) } }
+            @if page > 0 { a rel="prev" href=(link(page.min(last + 1) - 1)) { "‹ Previous" } }
+            @if page < last { a rel="next" href=(link(page + 1)) { "Next ›" } }
+        }
+    }
+}
+
+/// A panel that shows only its heading until it is opened.
+pub fn folded(heading: &str, note: impl Render, body: Markup) -> Markup {
+    html! { section.panel.fold data-key=(heading) { details { summary { h2 { (heading) " " span.note { (note) } } } (body) } } }
+}
+
+/// JSON for an attribute. The page replaces deceptive characters, so escapes carry them.
+pub fn json(value: &serde_json::Value) -> String {
+    let carried =
+        |c: char| if crate::layout::is_deceptive(c) { format!("\\u{:04x}", u32::from(c)) } else { c.into() };
+    value.to_string().chars().map(carried).collect()
+}
+
+/// For how many milliseconds the attempts in a job's record have run, if any has started.
+pub fn run_time(job: &JobDetails, now_ms: u64) -> Option<u64> {
+    let end = job.finished_at_ms.unwrap_or(now_ms);
+    let each = job
+        .attempts
+        .iter()
+        .filter_map(|a| Some(a.ended_at_ms.unwrap_or(end).saturating_sub(a.started_at_ms?)));
+    each.reduce(u64::saturating_add)
 }
 
 /// A dimmed paragraph.

@@ -107,7 +107,7 @@ fn affected(incident: &IncidentDocument, list: &TouchedList) -> Markup {
         p { "This incident affects " (html::count(list.total, "job")) "." }
         @if !list.jobs.is_empty() { (html::wrapping_table(&columns, rows)) }
         @if list.total > list.jobs.len().min(JOBS_SHOWN) as u64 {
-            p.soft { code { "starling incidents " (incident.id) } " lists more of them." }
+            p.soft { code { "starling incident show " (incident.id) } " lists more of them." }
         }
         @if !list.unanswered.is_empty() {
             p.late { "More jobs may be affected. These peers did not respond: " (html::names(&list.unanswered)) "." }

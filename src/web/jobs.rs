@@ -1,7 +1,7 @@
 //! Renders `GET /jobs` and `GET /my-jobs`. The server searches, sorts and paginates the list, so the page stays small for any number of
 //! jobs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use axum::extract::State;
 use axum::response::Response;
@@ -9,31 +9,32 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use starling_client::documents::{JobDetails, wall_now};
 use starling_model::JobState;
+use starling_model::report::View;
 use starling_protocol::api::JobFilter;
 use starling_server::api::input::Q;
 use starling_server::api::permission::Permission;
 use starling_server::api::resolve::LIST_MAX;
-use starling_server::api::{Api, ApiError, escape};
+use starling_server::api::views::address;
+use starling_server::api::{Api, ApiError};
 use starling_server::memory::listing::{self, Listing, STATES};
 
-use super::html::{self, cut, number};
+use super::html::{self, cut, number, select};
 use super::layout::{Page, answer};
 use super::{MY_JOBS, check_filters, notices};
 
 /// Jobs on one page.
 const PER_PAGE: usize = 50;
-/// Options in a filter's drop-down list.
-const OPTIONS_MAX: usize = 500;
 /// Columns that sort: key, heading, class.
-const COLUMNS: [(&str, &str, &str); 9] = [
+const COLUMNS: [(&str, &str, &str); 10] = [
     ("id", "ID", "tight"),
     ("name", "Name", ""),
     ("state", "State", "tight"),
     ("cluster", "Cluster", "tight"),
     ("age", "Age", "n"),
+    ("ran", "Ran", "n opt"),
     ("tenant", "Tenant", "tight opt"),
     ("user", "User", "tight opt"),
-    ("gpus", "GPUs", "n opt"),
+    ("gpus", "GPUs", "tight opt"),
     ("tries", "Attempts", "n opt"),
 ];
 
@@ -43,6 +44,7 @@ pub struct JobsQuery {
     q: String,
     state: String,
     tenant: String,
+    user: String,
     cluster: String,
     sort: String,
     page: usize,
@@ -61,7 +63,7 @@ impl JobsQuery {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         JobFilter {
             tenant: given(&self.tenant),
-            user: self.me.clone(),
+            user: self.me.clone().or_else(|| given(&self.user)),
             cluster: given(&self.cluster),
             text: given(self.q.trim()),
             ..JobFilter::default()
@@ -70,23 +72,29 @@ impl JobsQuery {
 
     /// The address of the same list with one thing changed; a change of anything but the page begins at the first.
     fn with(&self, key: &str, value: &str) -> String {
-        let page = self.page.to_string();
-        let mut out = String::from(self.path());
-        for (name, now) in [
+        let all = [
             ("q", self.q.as_str()),
             ("state", &self.state),
             ("tenant", &self.tenant),
+            ("user", &self.user),
             ("cluster", &self.cluster),
             ("sort", &self.sort),
-            ("page", if key == "page" { &page } else { "" }),
-        ] {
-            let value = if name == key { value } else { now };
-            if !value.is_empty() {
-                out.push(if out.contains('?') { '&' } else { '?' });
-                out.push_str(&format!("{name}={}", escape(value)));
-            }
-        }
-        out
+            ("page", ""),
+        ];
+        address(self.path(), &all.map(|(name, now)| (name, if name == key { value } else { now })))
+    }
+}
+
+/// The only GPU model that the job can have got at its cluster, or else those that it accepts. No record names it.
+fn gpu_model(job: &JobDetails, view: &View) -> String {
+    let report =
+        job.listed().cluster.and_then(|cluster| view.members.get(cluster)?.report.as_ref()?.queue.as_ref());
+    let models: Vec<&String> = report.iter().flat_map(|queue| queue.gpus_total.keys()).collect();
+    match models[..] {
+        _ if job.gpus == 0 => String::new(),
+        [only] => only.clone(),
+        _ if job.gpu.is_empty() => "any".into(),
+        _ => job.gpu.join(" or "),
     }
 }
 
@@ -96,6 +104,7 @@ fn last_cluster(job: &JobDetails) -> &str {
 
 fn sort(jobs: &mut [&JobDetails], by: &str) {
     let (key, down) = by.strip_prefix('-').map_or((by, false), |key| (key, true));
+    let now = wall_now().0;
     jobs.sort_by(|a, b| {
         let order = match key {
             "id" => a.id.cmp(&b.id),
@@ -105,6 +114,7 @@ fn sort(jobs: &mut [&JobDetails], by: &str) {
             "tenant" => a.tenant.cmp(&b.tenant),
             "user" => a.submitted_by.cmp(&b.submitted_by),
             "gpus" => a.gpu_amount().total_cmp(&b.gpu_amount()),
+            "ran" => html::run_time(a, now).cmp(&html::run_time(b, now)),
             "tries" => a.epoch.cmp(&b.epoch),
             _ => b.submitted_at_ms.cmp(&a.submitted_at_ms),
         };
@@ -142,7 +152,7 @@ async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String
     let (menu, title) = if me.is_some() { (MY_JOBS, "My jobs") } else { ("/jobs", "Jobs") };
     let page = async {
         let query = JobsQuery { me, ..query?.0 };
-        check_filters(&[&query.q, &query.state, &query.tenant, &query.cluster, &query.sort])?;
+        check_filters(&[&query.q, &query.state, &query.tenant, &query.user, &query.cluster, &query.sort])?;
         let filter = query.filter();
         let all = listing::jobs(&api, JobFilter::default()).await?;
         // A complete list serves every filter. Otherwise a match may be among the jobs that it leaves out.
@@ -171,9 +181,9 @@ async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String
                 } @else if shown.is_empty() {
                     p { "No jobs match these filters." }
                 } @else {
-                    (table(&query, &shown, &folded))
+                    (table(&query, &shown, &folded, &api.handle.view()))
                 }
-                (pages(&query, shown.len()))
+                (html::pages(query.page, PER_PAGE, shown.len(), |page| query.with("page", &page.to_string())))
             }
             @if list.capped.iter().any(|state| in_tab(*state)) {
                 p.soft {
@@ -206,25 +216,13 @@ fn tabs(query: &JobsQuery, list: &Listing, found: &[&JobDetails]) -> Markup {
     }
 }
 
-/// A drop-down filter. It always offers the current value, so that the next search keeps it.
-fn select<'a>(name: &str, values: impl Iterator<Item = &'a str>, current: &'a str) -> Markup {
-    let values: BTreeSet<&str> = values.collect();
-    let values: BTreeSet<&str> =
-        values.into_iter().take(OPTIONS_MAX).chain([current]).filter(|value| !value.is_empty()).collect();
-    html! {
-        select name=(name) aria-label={ "Filter by " (name) } {
-            option value="" { "All " (name) "s" }
-            @for value in values { option value=(value) selected[value == current] { (value) } }
-        }
-    }
-}
-
 fn search(query: &JobsQuery, jobs: &[JobDetails]) -> Markup {
     html! {
         form.find action=(query.path()) role="search" {
             input type="search" name="q" value=(query.q) aria-label="Search by id, name, tenant, cluster or reason"
                 placeholder="Search by id, name, cluster or reason" maxlength="100" autocomplete="off";
             (select("tenant", jobs.iter().map(|job| job.tenant.as_str()), &query.tenant))
+            @if query.me.is_none() { (select("user", jobs.iter().filter_map(|job| job.submitted_by.as_deref()), &query.user)) }
             (select("cluster", jobs.iter().map(last_cluster), &query.cluster))
             input type="hidden" name="state" value=(query.state);
             input type="hidden" name="sort" value=(query.sort);
@@ -243,10 +241,10 @@ fn heading(query: &JobsQuery, (key, heading, class): (&str, &str, &str)) -> Mark
     html! { th scope="col" class=(class) aria-sort=[sorted] { a href=(query.with("sort", &next)) { (heading) (mark) } } }
 }
 
-fn table(query: &JobsQuery, shown: &[&JobDetails], folded: &Folded) -> Markup {
+fn table(query: &JobsQuery, shown: &[&JobDetails], folded: &Folded, view: &View) -> Markup {
     let now = wall_now().0;
     html! {
-        table.rows {
+        table.rows.jobs {
             thead { tr { @for column in COLUMNS { (heading(query, column)) } th scope="col" { "Reason" } } }
             tbody {
                 @for job in shown.iter().skip(query.page.saturating_mul(PER_PAGE)).take(PER_PAGE) {
@@ -264,27 +262,18 @@ fn table(query: &JobsQuery, shown: &[&JobDetails], folded: &Folded) -> Markup {
                         td.tight { (html::job_state(job)) }
                         td.tight.wide { @if cluster.is_empty() { span.soft { (html::UNKNOWN) } } @else { (cluster) } }
                         td.n { (html::lasting(now.saturating_sub(job.submitted_at_ms))) }
+                        td.n.opt { (html::run_time(job, now).map_or_else(|| html::UNKNOWN.into(), html::brief)) }
                         td.tight.opt { (cut(&job.tenant, 24)) }
                         td.tight.opt { (cut(job.submitted_by.as_deref().unwrap_or(html::UNKNOWN), 24)) }
-                        td.n.opt { (job.gpu_share.map_or_else(|| number(job.gpus), |share| share.to_string())) }
+                        td.tight.opt {
+                            (job.gpu_share.map_or_else(|| number(job.gpus), |share| share.to_string()))
+                            " " span.soft { (cut(&gpu_model(job, view), 20)) }
+                        }
                         td.n.opt { (job.epoch) }
                         td.why { (cut(&job.summary(), 140)) }
                     }
                 }
             }
-        }
-    }
-}
-
-fn pages(query: &JobsQuery, found: usize) -> Markup {
-    let (first, last) = (query.page.saturating_mul(PER_PAGE), found.div_ceil(PER_PAGE).saturating_sub(1));
-    let position = |offset: usize| number(first.saturating_add(offset).min(found) as u64);
-    let page = |n: usize| query.with("page", &n.to_string());
-    html! {
-        div.pages {
-            @if found > 0 { span { (position(1)) " to " (position(PER_PAGE)) " of " (number(found as u64)) } }
-            @if query.page > 0 { a rel="prev" href=(page(query.page.min(last + 1) - 1)) { "‹ Previous" } }
-            @if query.page < last { a rel="next" href=(page(query.page + 1)) { "Next ›" } }
         }
     }
 }

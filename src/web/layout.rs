@@ -4,10 +4,11 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use starling_client::documents::wall_now;
+use starling_server::api::permission::Permission;
 use starling_server::api::{Api, ApiError};
 
 use super::html::{clock, cut, sentence};
-use super::{ICON, MY_JOBS, VIEWS};
+use super::{ADMIN_VIEWS, ICON, MY_JOBS, VIEWS};
 
 /// A rendered view.
 pub struct Page {
@@ -25,15 +26,15 @@ pub fn answer(api: &Api, menu: &str, page: Result<Page, ApiError>) -> Response {
     let about = api.handle.about();
     let peer = about.name.as_str();
     let mesh: String = about.mesh.chars().take(8).collect();
-    // Without users, a job's submitter says only which way it came in.
-    let views =
-        VIEWS.into_iter().filter(|(path, _)| *path != MY_JOBS || *path == menu || api.handle.has_users());
+    let administers = api.allows(Permission::AdministerCluster);
+    let in_admin = ADMIN_VIEWS.iter().any(|(path, _)| *path == menu);
     let body = html! {
         a.skip href="#main" { "Skip to content" }
         header.top {
             a.brand href="/" aria-label="Starling overview" { (PreEscaped(ICON)) span { "Starling" } }
             nav aria-label="Views" {
-                @for (path, name) in views { a href=(path) aria-current=[(path == menu).then_some("page")] { (name) } }
+                (links(api, &VIEWS, menu))
+                @if administers { a href=(ADMIN_VIEWS[0].0) aria-current=[in_admin.then_some("true")] { "Admin" } }
             }
             div.who {
                 span { "peer " (peer) span.mesh { " · mesh " (mesh) } }
@@ -44,16 +45,32 @@ pub fn answer(api: &Api, menu: &str, page: Result<Page, ApiError>) -> Response {
             }
         }
         main id="main" tabindex="-1" data-view=(page.title) data-live=(page.live) {
+            @if administers && in_admin { nav.tabs aria-label="Administration" { (links(api, &ADMIN_VIEWS, menu)) } }
             (page.body)
             p.foot {
                 "As seen by peer " (peer) " at " (clock(wall_now().0)) ". Every peer serves this web UI. Press "
                 kbd { "?" } " for keyboard shortcuts."
             }
         }
-        (dialogs())
+        (dialogs(administers))
         div id="toast" role="status" {}
     };
     (status, document(&format!("{} · Starling {peer}", page.title), false, body)).into_response()
+}
+
+fn links(api: &Api, views: &[(&str, &str)], current: &str) -> Markup {
+    let is_offered = |path: &str| match path {
+        // Without users, a job's submitter says only which way it came in.
+        MY_JOBS => path == current || api.handle.has_users(),
+        "/secrets" => api.allows(Permission::Use),
+        "/users" => api.allows(Permission::Administer),
+        _ => true,
+    };
+    html! {
+        @for (path, name) in views.iter().filter(|(path, _)| is_offered(path)) {
+            a href=(path) aria-current=[(*path == current).then_some("page")] { (name) }
+        }
+    }
 }
 
 fn signed_in(api: &Api) -> Markup {
@@ -109,7 +126,7 @@ pub fn sign_in() -> Response {
                     p { label { input id="remember" type="checkbox"; " Remember in this browser" } }
                     p { button { "Sign in with the token" } }
                     p.soft {
-                        "An administrator creates your token with " code { "starling user token NAME" } ". "
+                        "An administrator creates your token with " code { "starling token add NAME" } ". "
                         "On the peer's own machine, " code { "starling page" } " prints a link that signs in its administrator."
                     }
                 }
@@ -145,7 +162,7 @@ pub fn is_deceptive(c: char) -> bool {
         || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-fn dialogs() -> Markup {
+fn dialogs(administers: bool) -> Markup {
     let shortcuts = [
         ("g o", "Go to the overview"),
         ("g j", "Go to jobs"),
@@ -155,22 +172,30 @@ fn dialogs() -> Markup {
         ("g u", "Go to usage"),
         ("g d", "Go to datasets"),
         ("g c", "Go to clusters"),
-        ("g l", "Go to links"),
-        ("g t", "Go to transfers"),
-        ("g r", "Go to the ring"),
         ("g e", "Go to events"),
         ("/", "Search"),
         ("j k", "Select the next or previous row"),
         ("Enter", "Open the selected row"),
         ("n p", "Show the next or previous page"),
     ];
+    let internals = [("g l", "Go to links"), ("g t", "Go to transfers"), ("g r", "Go to the ring")];
+    let shortcuts = shortcuts.into_iter().chain(internals.into_iter().filter(|_| administers));
     html! {
         dialog id="ask" aria-labelledby="ask-title" {
             form method="dialog" {
                 h2 id="ask-title" {}
                 p id="ask-text" {}
-                p { select id="ask-choice" aria-label="Destination cluster" hidden {} }
-                div.acts { button value="no" { "Go back" } button.main id="ask-go" value="go" { "Confirm" } }
+                div id="ask-fields" {}
+                p.late id="ask-error" role="alert" {}
+                div.acts { button type="button" value="no" { "Go back" } button.main id="ask-go" value="go" { "Confirm" } }
+            }
+        }
+        dialog id="issued" aria-labelledby="issued-title" {
+            form method="dialog" {
+                h2 id="issued-title" { "Copy the token now" }
+                p { code {} }
+                p.soft { "No peer keeps its text, so it cannot be shown again." }
+                div.acts { button.main { "Close" } }
             }
         }
         dialog id="keys" aria-labelledby="keys-title" {

@@ -5,10 +5,11 @@
 //! One plain script follows links without reloading, fetches the view again when
 //! `/page/live` reports a change, and makes ordinary API calls. There is no build step, and the content security policy
 //! forbids external resources. The server refuses requests from other sites, and every view shows only what the caller's
-//! `Api` sees. `session.js` signs in.
+//! `Api` sees. `session.js` signs in, and `logs.js` shows logs.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+mod admin;
 pub mod chart;
 mod cluster;
 mod datasets;
@@ -25,6 +26,7 @@ mod notices;
 mod overview;
 mod ring;
 mod samples;
+mod secrets;
 mod serve;
 mod services;
 mod tenants;
@@ -34,6 +36,8 @@ mod waterfall;
 
 #[cfg(test)]
 mod escaping_tests;
+#[cfg(test)]
+mod job_tests;
 #[cfg(test)]
 mod scope_tests;
 #[cfg(test)]
@@ -53,7 +57,12 @@ use starling_server::api::permission::{Permission, Routes};
 use starling_server::api::{Api, ApiError, Watched};
 
 const STYLE: &str = include_str!("style.css");
-const SCRIPT: &str = concat!(include_str!("session.js"), include_str!("script.js"));
+const SCRIPT: &str = concat!(
+    include_str!("session.js"),
+    include_str!("terminal.js"),
+    include_str!("logs.js"),
+    include_str!("script.js")
+);
 const ICON: &str = include_str!("icon.svg");
 
 /// Nothing from elsewhere, nothing inline, in nobody's frame.
@@ -63,19 +72,28 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const MY_JOBS: &str = "/my-jobs";
 
 /// Views in the order of the menu: address, name.
-const VIEWS: [(&str, &str); 12] = [
+const VIEWS: [(&str, &str); 10] = [
     ("/", "Overview"),
-    ("/jobs", "Jobs"),
     (MY_JOBS, "My jobs"),
+    ("/jobs", "Jobs"),
     ("/services", "Services"),
+    ("/datasets", "Datasets"),
+    ("/secrets", "Secrets"),
     ("/tenants", "Tenants"),
     ("/usage", "Usage"),
-    ("/datasets", "Datasets"),
     ("/clusters", "Clusters"),
+    ("/events", "Events"),
+];
+
+/// The views behind the menu's entry for administrators. Who may open each is decided by its route, as for the API.
+const ADMIN_VIEWS: [(&str, &str); 7] = [
+    ("/nodes", "Nodes"),
+    ("/users", "Users"),
+    ("/storage", "Storage"),
+    ("/audit", "Audit log"),
     ("/links", "Links"),
     ("/transfers", "Transfers"),
     ("/ring", "Ring"),
-    ("/events", "Events"),
 ];
 
 /// The API and the web UI of one peer.
@@ -108,6 +126,11 @@ fn routes() -> Routes {
         .get("/transfers", Permission::View, transfers::transfers)
         .get("/ring", Permission::View, ring::ring)
         .get("/events", Permission::View, events::events)
+        .get("/secrets", Permission::Use, secrets::secrets)
+        .get("/nodes", Permission::View, admin::nodes::nodes)
+        .get("/users", Permission::Administer, admin::users::users)
+        .get("/storage", Permission::View, admin::storage::storage)
+        .get("/audit", Permission::Use, admin::audit::audit)
         .get("/page/live", Permission::View, live::live)
         .get("/page/style.css", Permission::Public, || async { asset("/page/style.css") })
         .get("/page/script.js", Permission::Public, || async { asset("/page/script.js") })
@@ -157,7 +180,7 @@ fn before_token(request: &Request<axum::body::Body>) -> Option<Response> {
         "/page/style.css" | "/page/script.js" | "/page/icon.svg" | "/favicon.ico" => asset(path),
         _ => {
             let wants = request.headers().get(header::ACCEPT).and_then(|v| v.to_str().ok());
-            let of_the_page = VIEWS.iter().any(|(view, _)| *view == path)
+            let of_the_page = VIEWS.iter().chain(&ADMIN_VIEWS).any(|(view, _)| *view == path)
                 || ["/jobs/", "/services/", "/tenants/", "/datasets/", "/clusters/"]
                     .iter()
                     .any(|start| path.starts_with(start));

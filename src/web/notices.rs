@@ -63,7 +63,7 @@ pub fn reachability(list: &ClusterList) -> Markup {
                 }
             }
         } @else if all == 1 {
-            div.notice { "This peer is the only member of its mesh." }
+            div.notice { "This peer is the only one in its mesh." }
         } @else {
             div.notice { "All " (all) " peers are reachable." }
         }
@@ -73,6 +73,15 @@ pub fn reachability(list: &ClusterList) -> Markup {
 /// Tells a caller who does not see every tenant that a view's jobs are only a part of the whole.
 pub fn own_tenants_only(api: &Api) -> Markup {
     html! { @if !api.principal().sees_all() { p.soft { "Only your tenants' jobs are listed and counted below." } } }
+}
+
+/// A warning if a view lacks `what` of some peers.
+pub fn missing(what: &str, unanswered: &[PeerName]) -> Markup {
+    html! {
+        @if !unanswered.is_empty() {
+            div.notice.warn { "There was no complete answer from " (html::names(unanswered)) ", so some " (what) " may be missing." }
+        }
+    }
 }
 
 /// A warning if some peers did not contribute to a job list.

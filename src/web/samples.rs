@@ -1,55 +1,140 @@
-//! Charts what a job's newest attempt uses, and the metrics that it reports.
+//! Charts the metrics that jobs report, and what an attempt uses.
+
+use std::collections::BTreeSet;
 
 use maud::{Markup, html};
 use starling_client::documents::SamplesWithNotices;
-use starling_model::samples::{self, CPU, GPU_POWER, GPU_UTILIZATION, RESOURCES, Samples, Series};
+use starling_model::samples::{self, CPU, GPU_POWER, GPU_UTILIZATION, METRICS_MAX, RESOURCES, Samples};
 
-use super::chart;
-use super::html::{count, cut, panel, remark, sentence};
+use super::chart::{self, Across, Series};
+use super::html::{and_more, count, cut, panel, sentence};
 
-fn plot(all: &Samples, title: &str, series: &Series, (unit, scale): (&str, f64), note: String) -> Markup {
-    let points = all.timed(series).map(|(at, value)| (at, value * scale)).collect();
-    panel(title, note, chart::lines(title, unit, &[chart::Series { name: title.into(), points }]))
+/// The metric against which the others are drawn.
+const STEP: &str = "step";
+
+/// The samples of one attempt, and its name in a legend.
+pub(super) struct Run {
+    pub name: String,
+    pub samples: Samples,
 }
 
-pub(super) fn charts(document: &SamplesWithNotices) -> Markup {
-    let notices = html! {
-        @for notice in document.idle.iter().chain(&document.notices) { section.panel { p.late { (sentence(notice)) } } }
+/// A metric by step, unless some value has no step or the steps do not grow.
+fn by_step(all: &Samples, metric: &str) -> Option<Vec<(u64, f64)>> {
+    let Some(series) = all.metrics.get(metric) else { return Some(Vec::new()) };
+    let steps = &all.metrics.get(STEP)?.points;
+    let values = series.points.iter().enumerate().filter_map(|(n, value)| Some((n, f64::from((*value)?))));
+    let step = |n: usize| steps.get(n).copied().flatten().filter(|step| *step >= 0.0);
+    let points: Vec<_> =
+        values.map(|(n, value)| Some((step(n)?.round() as u64, value))).collect::<Option<_>>()?;
+    points.is_sorted_by_key(|(step, _)| *step).then_some(points)
+}
+
+fn curve(runs: &[Run], metric: &str, in_sequence: bool) -> Markup {
+    let by_time = |Run { samples, .. }: &Run| -> Vec<(u64, f64)> {
+        let start = if in_sequence { 0 } else { samples.started_at_ms };
+        let points = samples.metrics.get(metric).into_iter().flat_map(|series| samples.timed(series));
+        points.map(|(at, value)| (at.saturating_sub(start), value)).collect()
     };
-    let Some(all) = &document.samples else { return notices };
-    let unit = |resource: &str| match resource {
-        GPU_UTILIZATION => ("%", 100.0),
-        GPU_POWER => ("W", 1.0),
-        CPU => ("cores", 1.0),
-        _ => ("GiB", 1.0 / f64::from(1 << 30)),
+    let stepped: Option<Vec<_>> = runs.iter().map(|run| by_step(&run.samples, metric)).collect();
+    let (across, points) = match stepped.filter(|_| metric != STEP) {
+        Some(points) => (Across::Steps, points),
+        None => {
+            (if in_sequence { Across::Clock } else { Across::Elapsed }, runs.iter().map(by_time).collect())
+        }
     };
-    let measured = RESOURCES.iter().filter_map(|(resource, title)| {
-        let series = all.resources.get(*resource)?;
-        let energy = all
-            .energy_joules
-            .filter(|_| *resource == GPU_POWER)
-            .map(|joules| format!(", {} in all", samples::energy(joules)));
-        let note = format!(
-            "attempt {}: {}{}",
-            document.epoch,
-            samples::summary(resource, series),
-            energy.unwrap_or_default()
-        );
-        Some(plot(all, title, series, unit(resource), note))
-    });
-    let reported = all.metrics.iter().map(|(name, series)| {
-        let note = format!(
-            "reported by attempt {}, last {}",
-            document.epoch,
-            samples::number(series.newest().unwrap_or(f64::NAN))
-        );
-        plot(all, &cut(name, samples::NAME_MAX), series, ("", 1.0), note)
-    });
+    let series: Vec<_> =
+        runs.iter().zip(points).map(|(run, points)| Series { name: run.name.clone(), points }).collect();
+    let newest = runs.iter().rev().find_map(|run| run.samples.metrics.get(metric)).filter(|_| in_sequence);
+    let last = newest.map(|series| format!("last {}", samples::number(series.newest().unwrap_or(f64::NAN))));
+    let title = cut(metric, samples::NAME_MAX);
+    chart::titled(&title, &last.unwrap_or_default(), chart::curves(&title, across, &series))
+}
+
+/// A chart for each reported metric, with a line for each run. Runs `in_sequence` are the attempts of one job.
+pub(super) fn curves(runs: &[Run], in_sequence: bool, note: &str) -> Markup {
+    let mut metrics: BTreeSet<&str> =
+        runs.iter().flat_map(|run| run.samples.metrics.keys()).map(String::as_str).collect();
+    let is_by_step =
+        |metric: &&str| *metric != STEP && runs.iter().all(|run| by_step(&run.samples, metric).is_some());
+    if metrics.iter().any(is_by_step) {
+        metrics.remove(STEP);
+    }
+    let body = html! {
+        div.charts { @for metric in metrics.iter().take(METRICS_MAX) { (curve(runs, metric, in_sequence)) } }
+        (and_more(metrics.len().saturating_sub(METRICS_MAX) as u64))
+        @if runs.len() > 1 {
+            p.key {
+                @for (n, run) in runs.iter().enumerate().filter(|(_, run)| !run.samples.metrics.is_empty()) {
+                    span { (chart::swatch(n)) (cut(&run.name, 48)) }
+                }
+            }
+        }
+    };
+    html! { @if !metrics.is_empty() { (panel("Curves", note, body)) } }
+}
+
+/// What the owner of an attempt should know.
+pub(super) fn notices(document: &SamplesWithNotices) -> Markup {
+    let ignored = document.samples.as_ref().and_then(|all| Some((all.ignored, all.ignored_why.as_ref()?)));
     html! {
-        (notices)
-        div.pair { @for chart in reported.chain(measured) { (chart) } }
-        @if let Some(why) = &all.ignored_why {
-            (remark(&format!("Ignored: {} among the reported metrics. The last: {why}.", count(all.ignored, "value"))))
+        @for notice in document.idle.iter().chain(&document.notices) { div.notice.warn { (sentence(notice)) } }
+        @if let Some((n, why)) = ignored {
+            div.notice.warn { "Ignored: " (count(n, "value")) " among the reported metrics. The last: " (why) "." }
+        }
+    }
+}
+
+/// What an attempt uses.
+pub(super) fn resources(document: &SamplesWithNotices) -> Markup {
+    let Some(all) = document.samples.as_ref().filter(|all| !all.resources.is_empty()) else {
+        return Markup::default();
+    };
+    let charts = RESOURCES.iter().filter_map(|&(resource, title)| {
+        let series = all.resources.get(resource)?;
+        let (unit, scale) = match resource {
+            GPU_UTILIZATION => ("%", 100.0),
+            GPU_POWER => ("W", 1.0),
+            CPU => ("cores", 1.0),
+            _ if series.peak < f64::from(1 << 30) => ("MiB", 1.0 / f64::from(1 << 20)),
+            _ => ("GiB", 1.0 / f64::from(1 << 30)),
+        };
+        let mut note = samples::summary(resource, series);
+        let energy = all.energy_joules.filter(|_| resource == GPU_POWER);
+        note.extend(energy.map(|joules| format!(", {} in all", samples::energy(joules))));
+        let points = all.timed(series).map(|(at, value)| (at, value * scale)).collect();
+        Some(chart::titled(title, &note, chart::lines(title, unit, &[Series { name: title.into(), points }])))
+    });
+    panel(
+        "Resource use",
+        format!("attempt {}", document.epoch),
+        html! { div.charts { @for chart in charts { (chart) } } },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::Span;
+
+    use super::*;
+
+    fn run(started_at_ms: u64, lines: [&str; 2]) -> Run {
+        let mut samples = Samples::new(started_at_ms, Span::secs(10));
+        samples.report(Span::secs(1), lines[0]);
+        samples.report(Span::secs(11), lines[1]);
+        Run { name: "<b>".into(), samples }
+    }
+
+    #[test]
+    fn runs_are_overlaid_by_step_or_else_from_their_own_starts() {
+        let first = || run(0, ["step=100 loss=2.4", "step=200 loss=2.2"]);
+        let stepped =
+            curves(&[first(), run(9_000_000, ["step=200 loss=2.2", "step=300 loss=2.1"])], false, "").0;
+        assert_eq!(stepped.matches("<polyline").count(), 2, "{stepped}");
+        assert!(stepped.contains(">step 100<") && stepped.contains(">step 300<"), "{stepped}");
+        assert!(stepped.contains("on a scale from 2") && !stepped.contains("<b>"), "{stepped}");
+        for lines in [["loss=1", "loss=2"], ["step=9 loss=1", "step=1 loss=2"]] {
+            let timed = curves(&[first(), run(9_000_000, lines)], false, "").0;
+            assert!(timed.contains(">after 10.0 s<") && !timed.contains(">step 100<"), "{timed}");
         }
     }
 }

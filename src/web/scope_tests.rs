@@ -13,7 +13,7 @@ use starling_model::dataset::{Dataset, StorageQuota, Version};
 use starling_model::files::Tree;
 use starling_model::object::{Draft, TreeEdit};
 use starling_protocol::api::{AttemptView, ClaimView, Event};
-use starling_runtime::eventlog::EventLog;
+use starling_runtime::eventlog::{AuditNote, EventLog};
 use starling_server::api::Caller;
 use starling_server::fake::{Fake, name};
 use tower::ServiceExt;
@@ -42,6 +42,19 @@ async fn fill(fake: &Fake, log: &EventLog, tenant: &str, user: &str) -> JobId {
         let event = Event::new(kind, Some(job), format!("{tenant}-event"));
         log.event(Event { tenant: Some(tenant.into()), ..event }, wall_now());
     }
+    log.audit(AuditNote {
+        at_ms: wall_now().0,
+        who: user.into(),
+        from: "192.0.2.7".into(),
+        what: "POST /v1/jobs".into(),
+        action: "job.submit".into(),
+        tenant: Some(tenant.into()),
+        object: "<i>".into(),
+        before: "<i>".into(),
+        after: "<i>".into(),
+        status: 201,
+    });
+    log.flushed().await;
     let version = Version { number: 1, created_at: WallTime(9), source: None };
     let mut draft =
         Draft::new(tenant, Dataset { copies: 1, last: 1, versions: vec![version], removed: false });
@@ -127,15 +140,24 @@ fn main_of(page: &str) -> &str {
 async fn no_view_shows_another_tenant_even_after_an_administrator_filled_the_caches() {
     let scene = scene().await;
     let [own, other] = scene.jobs;
-    let with_tenants =
-        ["/jobs", "/services", "/tenants", "/datasets", "/clusters/a", "/clusters/b", "/ring", "/events"];
+    let with_tenants = [
+        "/jobs",
+        "/services",
+        "/tenants",
+        "/datasets",
+        "/clusters/a",
+        "/clusters/b",
+        "/ring",
+        "/events",
+        "/audit",
+    ];
     let others = [
         format!("/jobs/{own}"),
         "/tenants/vision".into(),
         "/datasets/vision-data".into(),
         "/services/vision-chat".into(),
     ];
-    let menu = VIEWS.iter().map(|(path, _)| *path);
+    let menu = VIEWS.iter().chain(&ADMIN_VIEWS).map(|(path, _)| *path).filter(|path| *path != "/users");
     for path in menu.chain(with_tenants).chain(others.iter().map(String::as_str)) {
         let (all, part) = (scene.page(Role::Admin, path).await, scene.page(Role::Member, path).await);
         assert!(!part.contains("speech") && !part.contains(&other.short()), "{path}: {part}");
@@ -170,10 +192,46 @@ async fn buttons_follow_the_role() {
     {
         assert_eq!(scene.page(role, &job).await.contains("data-act"), cancels, "{role}");
         assert_eq!(scene.page(role, "/clusters/b").await.contains("data-act"), drains, "{role}");
+        assert_eq!(scene.page(role, "/storage").await.contains("data-act"), drains, "{role}");
+        assert_eq!(scene.page(role, "/services/vision-chat").await.contains("data-act"), cancels, "{role}");
     }
     scene.fake.close(scene.jobs[0], 0);
     assert!(!scene.page(Role::Viewer, &job).await.contains("data-act"));
     assert!(scene.page(Role::Member, &job).await.contains("Run again"));
+}
+
+#[tokio::test]
+async fn pages_admit_whom_the_api_admits_and_only_administrators_have_internals_in_the_menu() {
+    let scene = scene().await;
+    for role in [Role::Viewer, Role::Member, Role::Admin] {
+        for (page, rest) in
+            [("/nodes", ""), ("/users", ""), ("/storage", ""), ("/secrets", ""), ("/audit", "/search")]
+        {
+            let api = scene.ask(role, &format!("/v1{page}{rest}")).await.status();
+            assert_eq!(scene.ask(role, page).await.status(), api, "{role} at {page}");
+        }
+        let page = scene.page(role, "/nodes").await;
+        for (path, _) in ADMIN_VIEWS {
+            assert_eq!(page.contains(&format!("href=\"{path}\"")), role == Role::Admin, "{role}: {path}");
+        }
+        assert_eq!(page.contains("href=\"/secrets\""), role != Role::Viewer);
+    }
+}
+
+#[tokio::test]
+async fn the_audit_log_has_reads_and_refusals_of_pages_and_shows_addresses_only_to_administrators() {
+    let scene = scene().await;
+    scene.page(Role::Member, "/secrets").await;
+    scene.ask(Role::Member, "/users").await;
+    scene.fake.log().expect("a log").flushed().await;
+    let all = scene.page(Role::Admin, "/audit?user=ada").await;
+    for part in ["<code>secret.list", "GET /users", ">refused<", "192.0.2.7", "&lt;i&gt;"] {
+        assert!(all.contains(part), "{part}: {all}");
+    }
+    assert!(!all.contains("speech") && !all.contains("<i>"), "{all}");
+    let own = scene.page(Role::Member, "/audit").await;
+    assert!(own.contains("<code>job.submit") && !own.contains("192.0.2.7"), "{own}");
+    assert!(scene.page(Role::Admin, "/audit?until=2001-01-01").await.contains("No entries match"));
 }
 
 #[tokio::test]

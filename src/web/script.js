@@ -1,4 +1,4 @@
-// Follows links without reloading, keeps what is shown up to date, and asks before it acts. It is served after session.js.
+// Follows links without reloading, keeps what is shown up to date, and asks before it acts. It is served after the other scripts.
 (() => {
   const $ = (s, root = document) => root.querySelector(s);
   const $$ = (s, root = document) => [...root.querySelectorAll(s)];
@@ -33,7 +33,8 @@
       if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
       return;
     }
-    for (const { name } of [...old.attributes]) if (!fresh.hasAttribute(name) && !(name === "open" && old.nodeName === "DETAILS")) old.removeAttribute(name);
+    if (old.nodeName === "DETAILS") fresh.open = old.open;
+    for (const { name } of [...old.attributes]) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
     for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
     if (old.dataset.keep !== undefined) return;
     if (old === document.activeElement && ["INPUT", "SELECT"].includes(old.nodeName)) return;
@@ -71,7 +72,13 @@
       return;
     }
     if (mine !== generation) return;
-    if (!response.headers.get("Content-Type")?.startsWith("text/html")) { complain(await session.reason(response)); return; }
+    if (!response.headers.get("Content-Type")?.startsWith("text/html")) {
+      const why = await session.reason(response);
+      // A view that the user may not see, or no longer may, gives way to the overview.
+      if (response.status === 403 && !push && url !== "/") { history.replaceState(null, "", "/"); await load("/"); }
+      complain(why);
+      return;
+    }
     const text = await response.text();
     const fresh = new DOMParser().parseFromString(text, "text/html");
     if (fresh.body.dataset.shell !== undefined) { if (!session.onSignInPage()) location.reload(); return; }
@@ -92,15 +99,25 @@
     $("#signout").hidden = !session.hasToken();
     shownAt = performance.now();
     ages();
-    logs();
+    logViewer.update();
     if (here) { if (push) { scrollTo(0, 0); $("main")?.focus({ preventScroll: true }); } }
   }
 
-  let again = 0;
-  function refresh() {
-    const wait = document.hidden ? 5000 : 120;
-    if (again) return;
-    again = setTimeout(async () => { again = 0; await load(location.pathname + location.search, { quiet: true }); }, wait);
+  // One refresh runs at a time, and a view that is slow to make is fetched less often.
+  let refreshing = false, outdated = false;
+  const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+  async function refresh() {
+    outdated = true;
+    if (refreshing) return;
+    refreshing = true;
+    while (outdated) {
+      await sleep(120);
+      outdated = false;
+      const begun = performance.now();
+      await load(location.pathname + location.search, { quiet: true }).catch(() => live("off", "disconnected"));
+      await sleep(Math.min(3 * (performance.now() - begun), 4000));
+    }
+    refreshing = false;
   }
 
   function complain(text) {
@@ -124,13 +141,17 @@
       yield* parts;
     }
   }
-  let following = false;
+  // A browser opens only six connections to a peer, so hidden tabs give theirs up.
+  let following = false, listening = null;
+  document.addEventListener("visibilitychange", () => { if (document.hidden) listening?.abort(); logViewer.update(); });
   async function follow() {
     if (following) return;
     following = true;
     for (let pause = 500; ; pause = Math.min(pause * 2, 8000)) {
+      while (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+      listening = new AbortController();
       try {
-        const response = await ask("/page/live");
+        const response = await ask("/page/live", { signal: listening.signal });
         if (response.ok) {
           live("on", "live");
           pause = 500;
@@ -144,67 +165,7 @@
         }
       } catch { /* shown below */ }
       live("off", "disconnected");
-      await new Promise((r) => setTimeout(r, pause));
-    }
-  }
-
-  // ---- logs ----
-  const LOG_CHARS_MAX = 1 << 20;
-  // Returns a function that appends text to `pre`. As in a terminal, a carriage return starts its line again.
-  function logView(pre) {
-    const [note, done, current] = ["", "", ""].map((text) => document.createTextNode(text));
-    pre.replaceChildren(note, done, current);
-    const redrawn = (line) => line.split("\r").findLast((part) => part !== "") ?? "";
-    let line = "", dropped = 0, lines = 0;
-    const tail = Number(new URL(pre.dataset.src, location.href).searchParams.get("tail") ?? Infinity);
-    return (text) => {
-      const atEnd = pre.scrollHeight - pre.scrollTop - pre.clientHeight < 40;
-      const parts = (line + text).split("\n");
-      const rest = parts.pop();
-      lines += parts.length;
-      done.appendData(parts.map((part) => `${redrawn(part)}\n`).join(""));
-      const shown = redrawn(rest);
-      current.data = shown.slice(-LOG_CHARS_MAX);
-      line = current.data + (rest.endsWith("\r") ? "\r" : "");
-      const excess = Math.max(0, done.length + current.length - LOG_CHARS_MAX);
-      done.deleteData(0, excess);
-      dropped += excess + shown.length - current.length;
-      if (dropped > 0) note.data = `[This view has dropped ${dropped} earlier characters. Run starling logs for the whole log.]\n`;
-      else if (lines >= tail) note.data = `[This view starts at the last ${tail} lines. Run starling logs for the whole log.]\n`;
-      if (atEnd) pre.scrollTop = pre.scrollHeight;
-    };
-  }
-  let reading = null;
-  async function logs() {
-    const pre = $("pre.logs");
-    const key = pre ? pre.dataset.src : "";
-    if (reading?.key === key && (!pre || reading.pre === pre)) return;
-    reading?.stop.abort();
-    reading = null;
-    if (!pre || !key) return;
-    const stop = new AbortController();
-    reading = { key, pre, stop };
-    pre.textContent = "";
-    // Each connection starts the view afresh, so nothing is shown twice. What is there stays until then.
-    let append = null, trouble = "";
-    while (!stop.signal.aborted) {
-      try {
-        const response = await ask(key, { signal: stop.signal });
-        if (response.ok) {
-          append = logView(pre);
-          trouble = "";
-          const decoder = response.body.pipeThrough(new TextDecoderStream()).getReader();
-          for (let next = await decoder.read(); !next.done; next = await decoder.read()) append(next.value);
-          if (!pre.textContent) pre.textContent = "(The job wrote no output.)";
-          return;
-        }
-        const body = await response.json().catch(() => null);
-        if (!append) pre.textContent = body?.error?.message ?? `The peer answered with status ${response.status}.`;
-      } catch {
-        if (stop.signal.aborted) return;
-        if (!trouble) pre.append(trouble = "\n[The connection broke, so later output is missing. Reconnecting…]\n");
-      }
-      await new Promise((resolve) => setTimeout(resolve, 2000));
+      await sleep(pause);
     }
   }
 
@@ -217,41 +178,74 @@
     clearTimeout(toast.timer);
     toast.timer = setTimeout(() => { e.textContent = ""; }, bad ? 12000 : 5000);
   }
-  function confirmed(button) {
-    const dialog = $("#ask");
-    $("#ask-title").textContent = button.dataset.ask;
-    $("#ask-text").textContent = button.dataset.risk ?? "";
-    const go = $("#ask-go");
-    go.textContent = button.dataset.verb ?? button.textContent.replace("…", "");
-    go.classList.toggle("danger", button.classList.contains("danger"));
-    const select = $("#ask-choice");
-    const choices = button.dataset.choices ? button.dataset.choices.split(" ") : [];
-    select.hidden = choices.length === 0;
-    select.replaceChildren(...choices.map((c) => new Option(c, c)));
+  function field({ name, label, choices, value, hint = "", required = false }) {
+    const input = Object.assign(document.createElement(choices ? "select" : "input"), { name, required });
+    if (choices) input.append(...choices.map((choice) => new Option(choice, choice, false, choice === value)));
+    else Object.assign(input, { value: value ?? "", placeholder: hint, maxLength: 4096, autocomplete: "off" });
+    const row = document.createElement("label");
+    row.append(label, input);
+    return row;
+  }
+  const closed = (dialog) => new Promise((resolve) => {
     dialog.returnValue = "";
     dialog.showModal();
-    return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue === "go"), { once: true }));
+    dialog.addEventListener("close", () => resolve(dialog.returnValue), { once: true });
+  });
+  // Adds what was entered to the request. An empty field is left out, unless it is a list.
+  function filled(body, fields) {
+    const all = JSON.parse(body ?? "{}");
+    for (const { name, list } of fields) {
+      const text = $(`#ask-fields [name=${name}]`).value.trim();
+      if (list) all[name] = text.split(/[\s,]+/).filter(Boolean); else if (text) all[name] = text;
+    }
+    return JSON.stringify(all);
   }
+  let newestAction = null;
   async function act(button) {
-    if (!(await confirmed(button))) return;
-    const [method, url] = button.dataset.act.split(" ");
-    const choice = $("#ask-choice").value;
-    const body = button.dataset.choices ? JSON.stringify({ to: choice }) : button.dataset.body;
+    // A refresh may give the button another meaning while the dialog is open.
+    const action = { ...button.dataset }, fields = JSON.parse(action.fields ?? "[]");
+    newestAction = action;
+    $("#ask-title").textContent = action.ask;
+    $("#ask-text").textContent = action.risk ?? "";
+    $("#ask-error").textContent = "";
+    $("#ask-fields").replaceChildren(...fields.map(field));
+    $("#ask-go").textContent = action.verb ?? button.textContent.replace("…", "");
+    $("#ask-go").classList.toggle("danger", button.classList.contains("danger"));
+    while ((await closed($("#ask"))) === "go") {
+      const refusal = await send(action, fields.length > 0 ? filled(action.body, fields) : action.body);
+      refresh();
+      if (!refusal) return;
+      // The dialog opens again for a correction, unless another action has taken it since.
+      if (fields.length === 0 || newestAction !== action) { toast(refusal, true); return; }
+      $("#ask-error").textContent = refusal;
+    }
+  }
+  // Returns why the action failed, if it did.
+  async function send(action, body) {
+    const [method, url] = action.act.split(" ");
     const headers = { "X-Starling-Page": "1" };
     if (body) headers["Content-Type"] = "application/json";
-    try {
-      const response = await ask(url, { method, headers, body });
-      const answer = await response.json().catch(() => null);
-      if (!response.ok) toast([answer?.error?.message ?? `status ${response.status}`, answer?.error?.hint].filter(Boolean).join(": "), true);
-      else if (button.dataset.goto && answer?.id) { await load(button.dataset.goto + answer.id, { push: true }); toast("The job was submitted again with a new id."); }
-      else toast(answer?.state ? `Done. The job is ${answer.state}.` : "Done.");
-    } catch { toast("The peer did not respond, so the outcome is unknown. Check the current state before you try again.", true); }
-    refresh();
+    toast("Working…");
+    const response = await ask(url, { method, headers, body }).catch(() => null);
+    const answer = await response?.json().catch(() => null);
+    toast("");
+    if (!response) return "The peer did not respond, so the outcome is unknown. Check the current state before you try again.";
+    if (answer?.error?.code === "invalid_spec") return answer.error.details.join("; ");
+    if (!response.ok) return [answer?.error?.message ?? `status ${response.status}`, answer?.error?.hint].filter(Boolean).join(": ");
+    if (action.goto) await load(action.goto + (answer?.id ?? ""), { push: true });
+    if (answer?.token) {
+      $("#issued code").textContent = answer.token;
+      await closed($("#issued"));
+      $("#issued code").textContent = "";
+    } else toast([action.done ?? "Done.", ...(answer?.warnings ?? [])].join(" "));
+    return "";
   }
 
   // A plain link cannot carry the token, so the file is fetched first and then handed to the browser.
+  const DOWNLOAD_GIB_MAX = 2;
   async function download(link) {
     const name = link.download;
+    let why = "failed";
     toast(`Downloading ${name}…`);
     try {
       const response = await ask(link.getAttribute("href"));
@@ -264,7 +258,8 @@
       let done = 0;
       const count = new TransformStream({ transform(chunk, out) {
         done += chunk.length;
-        toast(`Downloading ${name}: ${Math.floor((100 * done) / total)} %`);
+        if (Math.max(done, total) > DOWNLOAD_GIB_MAX * 2 ** 30) { why = `is larger than ${DOWNLOAD_GIB_MAX} GiB`; throw new RangeError(why); }
+        toast(`Downloading ${name}: ${total ? `${Math.floor((100 * done) / total)} %` : `${Math.floor(done / 2 ** 20)} MiB`}`);
         out.enqueue(chunk);
       } });
       const blob = await new Response(response.body.pipeThrough(count), { headers: { "Content-Type": "application/octet-stream" } }).blob();
@@ -272,13 +267,14 @@
       save.click();
       setTimeout(() => URL.revokeObjectURL(save.href), 60000);
       toast(`Downloaded ${name}.`);
-    } catch { toast(`The download of ${name} failed. Try again, or use starling get, which resumes.`, true); }
+    } catch { toast(`The download of ${name} ${why}. Use starling get for outputs, and starling logs for logs.`, true); }
   }
 
   // ---- listening ----
   document.addEventListener("click", (e) => {
     const button = e.target.closest("button[data-act]");
     if (button) { act(button); return; }
+    if (e.target.closest("#ask button[value=no]")) { $("#ask").close(); return; }
     if (e.target.closest("#theme")) { theme(true); return; }
     if (e.target.closest("#signout")) { session.signOut(); return; }
     const file = e.target.closest("a[download]");
@@ -294,19 +290,22 @@
     const form = e.target.closest("form.find");
     if (!form) return;
     e.preventDefault();
-    find(form, true);
+    clearTimeout(typing);
+    find(form);
   });
   let typing = 0;
-  function find(form, push) {
+  function find(form) {
     const query = new URLSearchParams([...new FormData(form)].filter(([, v]) => v !== ""));
     const url = `${form.getAttribute("action")}?${query}`;
-    if (push) load(url, { push }); else { history.replaceState(null, "", url); load(url, { quiet: true }); }
+    history.replaceState(null, "", url);
+    load(url, { quiet: true });
   }
   document.addEventListener("input", (e) => {
     const form = e.target.closest("form.find");
-    if (!form) return;
+    // A costly search waits for the Enter key.
+    if (!form || ("enter" in form.dataset && e.target.type === "search" && e.target.value)) return;
     clearTimeout(typing);
-    typing = setTimeout(() => find(form, false), 250);
+    typing = setTimeout(() => find(form), 250);
   });
   addEventListener("popstate", () => load(location.pathname + location.search));
 
@@ -345,8 +344,8 @@
   session.start({
     signedIn: () => load(location.pathname + location.search),
     // The peer ends a followed log when its token expires.
-    renewed() { reading?.stop.abort(); reading = null; logs(); },
+    renewed: () => logViewer.update({ reconnect: true }),
   });
-  if (!session.onSignInPage()) { ages(); logs(); follow(); }
+  if (!session.onSignInPage()) { ages(); logViewer.update(); follow(); }
   new MutationObserver(() => theme(false)).observe(document.body, { childList: true });
 })();

@@ -131,7 +131,7 @@ async fn jobs_ring_and_events_say_how_old_their_figures_are() {
 
     let text = page(&a, &format!("/jobs/{job}")).await;
     assert!(ages(part(&text, "Candidate clusters")).len() >= 2, "asked when, and from figures how old");
-    assert!(part(&text, "Details").contains("generation") && ages(part(&text, "Details")).contains(&0));
+    assert!(part(&text, "Record").contains("generation") && ages(part(&text, "Details")).contains(&0));
     assert!(part(&text, "Events").contains("no response from"), "{text}");
 
     let text = page(&a, "/ring").await;

@@ -43,6 +43,39 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn another_site_can_neither_read_an_administrators_pages_nor_act() {
+        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = tcp.local_addr().unwrap();
+        let listeners = ApiListeners { loopback: Some((tcp, "secret".into())), ..ApiListeners::default() };
+        tokio::spawn(serve(
+            listeners,
+            crate::router(starling_server::fake::Fake::new("a")),
+            CancellationToken::new(),
+        ));
+        for call in [
+            "GET /nodes",
+            "GET /users",
+            "GET /storage",
+            "GET /audit",
+            "GET /secrets",
+            "POST /v1/users",
+            "POST /v1/cordon",
+        ] {
+            for (origin, is_refused) in [(address.to_string(), false), ("other.example".into(), true)] {
+                let (mut stream, mut answer) = (TcpStream::connect(address).await.unwrap(), String::new());
+                let head =
+                    format!("Host: {address}\r\nOrigin: http://{origin}\r\nAuthorization: Bearer secret");
+                stream
+                    .write_all(format!("{call} HTTP/1.1\r\n{head}\r\nConnection: close\r\n\r\n").as_bytes())
+                    .await
+                    .unwrap();
+                stream.read_to_string(&mut answer).await.unwrap();
+                assert_eq!(answer.starts_with("HTTP/1.1 403"), is_refused, "{call}: {answer}");
+            }
+        }
+    }
+
+    #[tokio::test]
     async fn a_program_with_its_own_router_gets_the_sign_in_page() {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = tcp.local_addr().unwrap();

@@ -4,11 +4,14 @@ use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
 use starling_client::documents::{
-    ServiceClusterDocument, ServiceDetails, ServiceDocument, ServiceList, ServicePlanDocument, wall_now,
+    ServiceClusterDocument, ServiceDetails, ServiceDocument, ServiceList, ServicePlanDocument, ServiceState,
+    wall_now,
 };
 use starling_server::api::input::Segment;
 use starling_server::api::{self, Api, ApiError, escape};
+use starling_server::memory::traffic::{self, SERVICES_MAX, TrafficSample};
 
+use super::chart::{self, Series};
 use super::html::{self, UNKNOWN, ago, count, cut, panel, sentence};
 use super::layout::{Page, answer};
 use super::notices::{fetched_now, isolated};
@@ -28,7 +31,9 @@ pub async fn services(State(api): State<Api>) -> Response {
 pub async fn service(State(api): State<Api>, name: Result<Segment, ApiError>) -> Response {
     let page = async {
         let service = api::services::show(State(api.clone()), name?).await?.0;
-        let body = html! { (isolated(&api)) (render(&service)) };
+        let may_change = api.require_control(&service.service.tenant).is_ok();
+        let body =
+            html! { (isolated(&api)) (render(&service, &traffic::of(&api, &service.service), may_change)) };
         Ok(Page { title: format!("Service {}", service.service.name), live: "tick", body })
     };
     answer(&api, "/services", page.await)
@@ -93,23 +98,61 @@ pub(super) fn table(list: &ServiceList) -> Markup {
     panel("Services", html! { (count(list.services.len() as u64, "service")) "; " (fetched_now()) }, body)
 }
 
-pub(super) fn render(all: &ServiceDetails) -> Markup {
+pub(super) fn render(all: &ServiceDetails, history: &[TrafficSample], may_change: bool) -> Markup {
     let service = &all.service;
     html! {
-        (heading(service))
+        (heading(service, may_change))
         (tiles(service))
+        (charts(history))
         (clusters(&service.clusters))
         div.pair.wide { (replicas(service.plan.as_ref())) (details(all)) }
     }
 }
 
-fn heading(service: &ServiceDocument) -> Markup {
+fn charts(history: &[TrafficSample]) -> Markup {
+    let series = |name: &str, value: fn(&TrafficSample) -> f64| Series {
+        name: name.into(),
+        points: history.iter().map(|sample| (sample.at_ms, value(sample))).collect(),
+    };
+    let plot = |title: &str, unit: &str, series: &[Series]| {
+        chart::titled(title, "", chart::lines(title, unit, series))
+    };
+    let body = html! {
+        @if history.is_empty() {
+            p.soft { "There are no samples yet. A peer takes one every 10 s, of at most " (SERVICES_MAX) " services." }
+        } @else {
+            div.charts {
+                (plot("Requests per second", "", &[series("all", |s| s.requests), series("failed or rejected", |s| s.failures)]))
+                (plot("First byte p99", "ms", &[series("p99", |s| s.first_byte_ms.map_or(f64::NAN, |ms| ms as f64))]))
+                (plot("Ready replicas", "", &[series("ready", |s| s.ready as f64)]))
+            }
+        }
+    };
+    panel("Traffic", "up to an hour, since this peer started", body)
+}
+
+fn actions(service: &ServiceDocument) -> Markup {
+    let (name, path) = (cut(&service.name, 48), format!("/v1/services/{}", escape(&service.name)));
+    html! {
+        button type="button" data-act={ "POST " (path) "/restart" } data-ask={ "Restart " (name) "?" }
+            data-risk="Its replicas are replaced one at a time." { "Restart…" }
+        @if service.revisions.len() > 1 {
+            button type="button" data-act={ "POST " (path) "/rollback" } data-body="{}" data-ask={ "Roll " (name) " back?" }
+                data-risk="Its replicas are replaced with those of the last revision that served." { "Roll back…" }
+        }
+        button.danger type="button" data-act={ "DELETE " (path) } data-goto="/services" data-ask={ "Remove " (name) "?" }
+            data-risk="This cannot be undone. Its replicas stop, and its keys stop working." { "Remove…" }
+    }
+}
+
+fn heading(service: &ServiceDocument, may_change: bool) -> Markup {
     html! {
         section.panel {
             div.head {
                 h1 { (cut(&service.name, 80)) }
                 span.state.big.(service.condition()) { (service.condition()) }
                 span.soft { "revision " (service.revision) }
+                span.acts { @if may_change && service.state != ServiceState::Deleting { (actions(service)) } }
             }
             @if let Some(last) = service.failure() {
                 p.late {

@@ -15,9 +15,10 @@ use starling_server::api::{self, Api, ApiError, escape};
 use starling_server::memory::listing::{self, Listing};
 use starling_server::memory::usage::{self, TenantUsage, Usage};
 
-use super::html::{self, UNKNOWN, ago, cell, cut, number, panel, remark, tenths};
+use super::html::{self, UNKNOWN, ago, cell, cut, gauge, number, panel, remark, tenths};
 use super::layout::{Page, answer};
 use super::notices::isolated;
+use super::usage_history::week_of;
 
 const ROWS_MAX: usize = 500;
 const NO_LIMIT: &str = "no limit";
@@ -76,12 +77,12 @@ fn row(name: &str, quota: Option<&TenantDocument>, usage: &TenantUsage, jobs: Op
     html! {
         tr data-key={ "t-" (name) } data-href={ "/tenants/" (escape(name)) } {
             th.tight scope="row" { (html::tenant_link(name)) }
-            td.opt { (gauge(running.gpus_milli as f64 / 1e3, gpus.map(|n| n as f64))) }
-            (html::gpus_cell(running.gpus_milli))
+            td.opt { (gauge(usage.held_milli() as f64 / 1e3, gpus.map(|n| n as f64), "quota")) }
+            (html::gpus_cell(usage.held_milli()))
             td.n.zero[gpus.is_none()] { (gpus.map_or_else(|| NO_LIMIT.into(), number)) }
             td.n.opt { (number(running.attempts)) }
             td.n.opt { (pending(name, jobs)) }
-            td.opt { (gauge(usage.storage.0 as f64, storage.map(|n| n as f64))) }
+            td.opt { (gauge(usage.storage.0 as f64, storage.map(|n| n as f64), "quota")) }
             td.n { (usage.storage) }
             td.n.zero[storage.is_none()] { (storage.map_or_else(|| NO_LIMIT.into(), |n| Bytes(n).to_string())) }
         }
@@ -97,19 +98,6 @@ fn pending(tenant: &str, jobs: Option<&Listing>) -> String {
     let Some(list) = jobs else { return UNKNOWN.into() };
     let waiting = list.jobs.iter().filter(|job| job.tenant == tenant && job.state == JobState::Pending);
     number(waiting.count() as u64) + if list.capped.contains(&JobState::Pending) { "+" } else { "" }
-}
-
-/// A bar that shows how much of a limit is used. It is red once nothing is left.
-fn gauge(used: f64, limit: Option<f64>) -> Markup {
-    let Some(limit) = limit else { return Markup::default() };
-    let share = if limit > 0.0 { (used / limit).min(1.0) } else { 1.0 };
-    html! {
-        svg.bar viewBox="0 0 200 10" preserveAspectRatio="none" role="img"
-            aria-label={ (html::percent(share)) " of the quota is used" } {
-            rect.f-free width="200" height="10" {}
-            rect.f-used[share < 1.0].f-down[share >= 1.0] width=(tenths(200.0 * share)) height="10" {}
-        }
-    }
 }
 
 fn gaps(usage: &Usage) -> Markup {
@@ -130,8 +118,12 @@ pub async fn tenant(State(api): State<Api>, name: Result<Segment, ApiError>) -> 
         if !words::name(&name) || !api.sees_shared(&name) {
             return Err(ApiError::NotFound("tenant of this name among yours".into()));
         }
-        let (quota, all, jobs) =
-            tokio::join!(quota_of(&api, &name), usage::of_caller(&api), listing::unfinished(&api));
+        let (quota, all, jobs, week) = tokio::join!(
+            quota_of(&api, &name),
+            usage::of_caller(&api),
+            listing::unfinished(&api),
+            week_of(&api, &name)
+        );
         let (quota, usage) = (quota?, all.tenants.get(&name).cloned().unwrap_or_default());
         let counted = html! { "counted " (ago(all.age_ms)) };
         let body = html! {
@@ -139,7 +131,7 @@ pub async fn tenant(State(api): State<Api>, name: Result<Segment, ApiError>) -> 
             (isolated(&api))
             (gaps(&all))
             (oversized(&name, quota.as_ref(), jobs.as_deref()))
-            (tiles(&name, quota.as_ref(), &usage, jobs.as_deref()))
+            (tiles(&name, quota.as_ref(), &usage, jobs.as_deref(), week))
             div.pair {
                 (panel("Quota", &counted, resources(quota.as_ref(), &usage)))
                 (panel("Clusters", &counted, clusters(quota.as_ref(), &usage)))
@@ -176,18 +168,28 @@ fn oversized(name: &str, quota: Option<&TenantDocument>, jobs: Option<&Listing>)
     }
 }
 
-fn tiles(name: &str, quota: Option<&TenantDocument>, usage: &TenantUsage, jobs: Option<&Listing>) -> Markup {
+fn tiles(
+    name: &str,
+    quota: Option<&TenantDocument>,
+    usage: &TenantUsage,
+    jobs: Option<&Listing>,
+    week: String,
+) -> Markup {
     let (gpus, storage) = limits(quota);
     let jobs_in = |state: &str| format!("/jobs?tenant={}&state={state}", escape(name));
     let tiles = [
         (
             jobs_in("running"),
-            html::gpus(usage.running().gpus_milli),
+            html::gpus(usage.held_milli()),
             gpus.map(number),
-            "GPUs in use".to_owned(),
+            match usage.reserved_gpus {
+                0 => "GPUs in use".to_owned(),
+                idle => format!("GPUs held, {idle} of them reserved and idle"),
+            },
         ),
         (jobs_in("running"), number(usage.running().attempts), None, "jobs running".into()),
         (jobs_in("pending"), pending(name, jobs), None, "jobs pending".into()),
+        ("/usage".into(), week, None, "GPU-hours in the last 7 days".into()),
         (
             "/datasets".into(),
             usage.storage.to_string(),
@@ -216,17 +218,20 @@ fn resources(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
         html! {
             tr data-key=(label) {
                 th.tight scope="row" { (label) }
-                td { @if let Some(used) = used { (gauge(used, limit)) } }
+                td { @if let Some(used) = used { (gauge(used, limit, "quota")) } }
                 td.n { (used.map_or_else(|| UNKNOWN.into(), text)) }
                 td.n.zero[limit.is_none()] { (limit.map_or_else(|| NO_LIMIT.into(), text)) }
             }
         }
     };
+    let set_aside = reported(|used| used.gpu_hours).unwrap_or_default();
     let bytes = |n: f64| Bytes(n as u64).to_string();
     let rows = html! {
-        (line("GPUs", Some(usage.running().gpus_milli as f64 / 1e3), gpus.map(|n| n as f64), |n| html::gpus((n * 1e3).round() as u64)))
+        (line("GPUs", Some(usage.held_milli() as f64 / 1e3), gpus.map(|n| n as f64), |n| html::gpus((n * 1e3).round() as u64)))
         @if let Some((quota, limits)) = quota.zip(limits) {
-            (line("GPU-hours", Some(quota.spent_gpu_hours), limits.gpu_hours, tenths))
+            @if limits.gpu_hours.is_some() {
+                (line("GPU-hour budget", Some(quota.spent_gpu_hours + set_aside), limits.gpu_hours, tenths))
+            }
             (line("CPUs", reported(|used| used.cpus), limits.cpus, tenths))
             (line("Memory", reported(|used| used.memory_bytes as f64), limits.memory_bytes.map(|n| n as f64), bytes))
         }
@@ -238,7 +243,11 @@ fn resources(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
             p.soft {
                 "The tenant is guaranteed " (html::count(limits.guaranteed, "GPU"))
                 @if let Some(borrow) = limits.borrow { ", may borrow " (number(borrow)) " more," }
-                " and has a fair-share weight of " (limits.weight) ". GPU-hours are as the clusters last reported them."
+                " and has a fair-share weight of " (limits.weight) "."
+                @if limits.gpu_hours.is_some() {
+                    " The budget counts ended attempts since its last reset, and " (tenths(set_aside))
+                    " GPU-hours that are set aside for the time limits of running jobs."
+                }
             }
         } @else if storage.is_none() {
             p.soft { "This tenant has no quota. An administrator sets one with " code { "starling tenant set" } "." }

@@ -28,7 +28,7 @@ async fn every_view_is_whole_and_sealed() {
     let job = fake.put(spec);
     let id = job.to_string();
     fake.place(job, "a");
-    for path in VIEWS.iter().map(|(path, _)| (*path).to_owned()).chain([
+    for path in VIEWS.iter().chain(&ADMIN_VIEWS).map(|(path, _)| (*path).to_owned()).chain([
         format!("/jobs/{id}"),
         format!("/jobs/{}", &id[..6]),
         "/clusters/a".into(),
@@ -179,7 +179,7 @@ async fn a_job_without_a_majority_is_not_shown_as_running() {
 #[test]
 fn a_service_shows_its_totals_its_clusters_and_its_reasons() {
     let mut service = starling_server::fake::services::document();
-    let page = services::render(&service.clone().into()).0;
+    let page = services::render(&service.clone().into(), &[], true).0;
     let job = service.plan.as_ref().and_then(|plan| plan.replicas[0].job);
     let last = starling_client::documents::FailedStartDocument {
         replica: 11,
@@ -189,7 +189,7 @@ fn a_service_shows_its_totals_its_clusters_and_its_reasons() {
         in_a_row: 9,
     };
     service.plan.as_mut().expect("a plan").last_failure = Some(last);
-    let failing = services::render(&service.into()).0;
+    let failing = services::render(&service.into(), &[], true).0;
     assert!(
         failing.contains(">failing<")
             && failing.contains("Read the log of replica 11")
@@ -210,7 +210,7 @@ fn a_service_shows_its_totals_its_clusters_and_its_reasons() {
 }
 
 #[tokio::test]
-async fn strangers_get_only_assets_and_the_sign_in_page_and_viewers_get_every_view() {
+async fn strangers_get_only_assets_and_the_sign_in_page_and_viewers_what_the_api_gives_them() {
     use starling_model::access::{Principal, Role};
     use starling_server::api::Caller;
     use starling_server::auth::Refusal;
@@ -225,7 +225,8 @@ async fn strangers_get_only_assets_and_the_sign_in_page_and_viewers_get_every_vi
         };
         let public = ["/page/style.css", "/page/script.js", "/page/icon.svg", "/favicon.ico"].contains(&path);
         assert_eq!(ask(&Caller::Anonymous, "*/*").await.status(), if public { 200 } else { 401 }, "{path}");
-        assert!(!matches!(ask(&viewer, "*/*").await.status().as_u16(), 401 | 403), "{path}");
+        let is_refused = matches!(ask(&viewer, "*/*").await.status().as_u16(), 401 | 403);
+        assert_eq!(is_refused, ["/secrets", "/users", "/audit"].contains(&path), "{path}");
         if !public && path != "/page/live" {
             let page = ask(&Caller::Anonymous, "text/html").await.into_body();
             let page = axum::body::to_bytes(page, usize::MAX).await.unwrap();

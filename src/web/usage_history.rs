@@ -40,10 +40,9 @@ pub async fn usage(State(api): State<Api>, choice: Result<Q<Choice>, ApiError>) 
         let Some((_, _, hours, steps)) = PERIODS.into_iter().find(|period| period.0 == since) else {
             return Err(ApiError::BadRequest("since: must be 24h, 7d, 30d, 90d or 365d".into()));
         };
-        // Steps begin at round times in UTC, so that a bar is the same on every visit.
-        let start_ms = (wall_now().0 / (hours * HOUR_MS) + 1).saturating_sub(steps) * hours * HOUR_MS;
         let (step, by) = (format!("{hours}h"), by.to_owned());
-        let query = UsageQuery { since: start_ms.to_string(), by, step, ..UsageQuery::default() };
+        let query =
+            UsageQuery { since: start_ms(hours, steps).to_string(), by, step, ..UsageQuery::default() };
         let usage = api::usage::report(&api, &query).await?;
         let body = html! {
             div.head { h1 { "Usage" } }
@@ -67,6 +66,18 @@ pub async fn usage(State(api): State<Api>, choice: Result<Q<Choice>, ApiError>) 
         Ok(Page { title: "Usage".into(), live: "", body })
     };
     answer(&api, "/usage", page.await)
+}
+
+/// Steps begin at round times in UTC, so that a bar is the same on every visit.
+fn start_ms(hours: u64, steps: u64) -> u64 {
+    (wall_now().0 / (hours * HOUR_MS) + 1).saturating_sub(steps) * hours * HOUR_MS
+}
+
+/// A tenant's GPU-hours of the last 7 days, as this view shows them.
+pub(super) async fn week_of(api: &Api, tenant: &str) -> String {
+    let (_, _, hours, steps) = PERIODS[1];
+    let sum = starling_server::memory::usage::gpu_hours(api, tenant, start_ms(hours, steps)).await;
+    sum.map_or_else(|| UNKNOWN.into(), |(hours, is_whole)| amount(hours) + if is_whole { "" } else { "+" })
 }
 
 fn form(since: &str, by: &str) -> Markup {

@@ -6,7 +6,7 @@ use starling_client::documents::{SpanDocument, TraceDocument};
 use starling_client::spans::{extent, label};
 use starling_model::trace;
 
-use super::html::{self, cut, exact, panel};
+use super::html::{self, cut, exact, folded};
 
 /// Rows of one page; a job with more is looked at in the terminal.
 const ROWS_MAX: usize = 120;
@@ -22,10 +22,10 @@ pub fn waterfall(trace: &TraceDocument) -> Markup {
         }
         div.spans { (html::table(&columns, rows)) }
         @if trace.spans.len() > ROWS_MAX {
-            p.soft { code { "starling trace " (trace.id.short()) } " shows all " (trace.spans.len()) " spans." }
+            p.soft { code { "starling job trace " (trace.id.short()) } " shows all " (trace.spans.len()) " spans." }
         }
     };
-    panel("Trace", html! { span.id { (trace.trace) } ", started " (html::clock(axis.0)) }, body)
+    folded("Trace", html! { span.id { (trace.trace) } ", started " (html::clock(axis.0)) }, body)
 }
 
 fn row(trace: &TraceDocument, span: &SpanDocument, axis: (u64, u64)) -> Markup {

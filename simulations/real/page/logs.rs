@@ -18,6 +18,10 @@ pub fn show_progress_bars_and_say_what_is_left_out(scene: &Scene) {
     browser.until("an unfinished line, as text", &format!("{text} === 'first\\ndone\\n\\ufffd<b>'"));
     std::fs::write(folder.path().join("2"), "").expect("writes");
     browser.until("the last line", &format!("{text}.endsWith('020000\\nlast\\n')"));
-    browser.until("a note on the rest", &format!("/^.This view has dropped \\d+ earlier/.test({text})"));
+    browser.until(
+        "a note on the rest",
+        "document.querySelector('#logs .note').textContent.includes('left out')",
+    );
+    assert_eq!(browser.run(&format!("return {text}.length <= 1 << 20")), true);
     scene.mark();
 }

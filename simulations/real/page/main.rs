@@ -2,6 +2,7 @@
 //! or where STARLING_PICTURES says.
 #![allow(clippy::disallowed_methods, reason = "starts real processes and bounds real time")]
 
+mod daily;
 mod driver;
 mod logs;
 mod outputs;
@@ -178,13 +179,14 @@ fn views(scene: &Scene) {
         browser.keys(&format!("g{key}"));
         browser.until(view, &format!("document.querySelector('main').dataset.view === '{view}'"));
     }
+    browser.click("nav a[href='/nodes']");
     browser.click("nav a[href='/links']");
     browser.until("all links are measured", "document.querySelectorAll('.heat td[class^=h]').length === 6");
     scene.looks_right("links");
     browser.click("nav a[href='/clusters']");
     browser.until("the clusters", "document.querySelectorAll('main tbody tr').length === 3");
     scene.looks_right("clusters");
-    browser.click("nav a[href='/ring']");
+    browser.keys("gr");
     browser.until("the ring", "document.querySelectorAll('path.share').length > 30");
     scene.looks_right("ring");
     browser.click("nav a[href='/jobs']");

@@ -12,13 +12,13 @@ pub fn are_listed_and_downloaded(scene: &Scene) {
          echo '<script>window.starlingMark = 2</script>' >a.html; echo odd >'b <img src=x> \"1\".txt'\n",
     );
     browser.open(&format!("{}/jobs/{id}", scene.origin));
-    browser.until("the outputs are listed", "document.querySelectorAll('a[download]').length === 2");
+    browser.until("the outputs are listed", "document.querySelectorAll('td a[download]').length === 2");
     scene.mark();
     let shown = browser.run("return document.querySelector('main').textContent").to_string();
     for part in ["out/b <img src=x>", "links to a.html", "does not exist"] {
         assert!(shown.contains(part), "{part}: {shown}");
     }
-    browser.run("document.querySelector('a[download]').scrollIntoView({block: 'center'})");
+    browser.run("document.querySelector('td a[download]').scrollIntoView({block: 'center'})");
     scene.looks_right("outputs");
     browser.click("a[download='a.html']");
     let begun = std::time::Instant::now();

@@ -36,6 +36,10 @@ pub fn are_shown_with_their_traffic(scene: &Scene) {
     view_is("Job ");
     browser.click("main a[href='/services/chat']");
     view_is("Service chat");
+    browser.until("its traffic is charted", "document.querySelector('.charts polyline')");
+    browser.click("[data-act$=restart]");
+    browser.click("#ask-go");
+    browser.until("a new revision", "document.querySelector('[data-act$=rollback]')");
     assert!(scene.marked(), "the page was not loaded anew");
     cli(&state, &["service", "delete", "chat", "--wait"]).ok();
 }

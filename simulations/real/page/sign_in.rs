@@ -19,16 +19,16 @@ fn looks_right(browser: &Browser, name: &str) {
 }
 
 /// One peer with both kinds of listener, and a browser.
-struct Scene {
-    browser: Browser,
-    peer: Process,
-    plain: String,
+pub struct Scene {
+    pub browser: Browser,
+    pub peer: Process,
+    pub plain: String,
     tls: String,
-    folder: tempfile::TempDir,
+    pub folder: tempfile::TempDir,
 }
 
 impl Scene {
-    fn start() -> Option<Self> {
+    pub fn start() -> Option<Self> {
         let Some(browser) = Browser::start() else {
             println!("not tried: the page in a browser: no chromium with chromedriver here");
             return None;
@@ -48,7 +48,7 @@ impl Scene {
         Some(scene)
     }
 
-    fn run(&self, line: &str) -> String {
+    pub fn run(&self, line: &str) -> String {
         cli(&self.peer.state, &line.split(' ').collect::<Vec<_>>()).ok().out.trim().to_owned()
     }
 
@@ -56,14 +56,11 @@ impl Scene {
         let spec = format!(
             "name: {name}\ntenant: {tenant}\nresources: {{gpus: 2}}\nmax_runtime: 10m\nrun: echo started; sleep 600\n"
         );
-        let bearer = format!("Bearer {token}");
-        let taken = ask(
-            &self.peer.state,
-            Method::POST,
-            "/v1/jobs",
-            Some(spec.as_bytes()),
-            &[("authorization", &bearer)],
-        );
+        self.post(&spec, &[("authorization", &format!("Bearer {token}"))])
+    }
+
+    pub fn post(&self, spec: &str, headers: &[(&'static str, &str)]) -> String {
+        let taken = ask(&self.peer.state, Method::POST, "/v1/jobs", Some(spec.as_bytes()), headers);
         taken.expect("accepted")["id"].as_str().expect("an id").to_owned()
     }
 
@@ -75,12 +72,12 @@ impl Scene {
     }
 
     /// Waits until the element has this in its text.
-    fn shows(&self, selector: &str, text: &str) {
+    pub fn shows(&self, selector: &str, text: &str) {
         let script = format!("document.querySelector({selector:?})?.textContent.includes({text:?})");
         self.browser.until(&format!("{selector} shows {text}"), &script);
     }
 
-    fn lacks(&self, text: &str) {
+    pub fn lacks(&self, text: &str) {
         let page = self.browser.run("return document.documentElement.outerHTML").to_string();
         assert!(!page.contains(text), "{text}: {page}");
     }
@@ -100,7 +97,7 @@ impl Scene {
         self.browser.click("button[type=submit]");
     }
 
-    fn no_script_failed(&self) {
+    pub fn no_script_failed(&self) {
         let log = self.browser.log("browser");
         let faults: Vec<_> =
             log.iter().filter(|line| line["source"] != "network" && line["level"] == "SEVERE").collect();

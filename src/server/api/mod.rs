@@ -64,6 +64,7 @@ mod trust;
 mod unreachable;
 pub mod usage;
 pub(crate) mod users;
+pub mod views;
 mod why;
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use axum::extract::State;
 use serde::Deserialize;
 use starling_base::{Epoch, JobId};
 use starling_client::documents::{SamplesDocument, SamplesWithNotices};
-use starling_model::JobRecord;
 use starling_model::report::Liveness;
+use starling_model::{AttemptSummary, JobRecord};
 use starling_protocol::api::AttemptKey;
 
 use super::input::{Q, Segment};
@@ -37,6 +37,11 @@ pub async fn get(
 /// Those of the job's newest attempt that has run, if its cluster is alive and answers at once.
 pub async fn newest(api: &Api, record: &JobRecord) -> Option<SamplesWithNotices> {
     let attempt = record.attempts.iter().rfind(|attempt| attempt.started_at.is_some())?;
+    promptly(api, record, attempt).await
+}
+
+/// Those of one attempt, if its cluster is alive and answers at once.
+pub async fn promptly(api: &Api, record: &JobRecord, attempt: &AttemptSummary) -> Option<SamplesWithNotices> {
     api.handle.view().members.get(&attempt.cluster).filter(|member| member.liveness == Liveness::Alive)?;
     tokio::time::timeout(SHOWN_WITHIN, of(api, record, Some(attempt.epoch))).await.ok()?.ok()
 }

@@ -180,7 +180,7 @@ pub async fn report(api: &Api, query: &UsageQuery) -> ApiResult<UsageDocument> {
 }
 
 /// The same of the clusters that answer within this time.
-pub(super) async fn report_within(
+pub(crate) async fn report_within(
     api: &Api,
     query: &UsageQuery,
     within: Duration,

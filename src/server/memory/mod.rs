@@ -2,6 +2,7 @@
 //! is lost when the process exits, which the UI points out.
 
 pub mod listing;
+pub mod traffic;
 pub mod usage;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -85,6 +86,8 @@ pub struct Memory {
     samples: Mutex<VecDeque<Sample>>,
     jobs: listing::Cache,
     usage: usage::Cache,
+    hours: usage::HoursCache,
+    traffic: traffic::History,
 }
 
 impl Memory {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use starling_base::{Bytes, PeerName};
+use starling_client::documents::{ClusterDocument, UsageDocument, UsageQuery, wall_now};
 use starling_control::objects;
 use starling_model::dataset::{self, Dataset};
 use starling_model::report::Liveness;
@@ -16,6 +17,11 @@ use crate::api::{Api, local, round};
 
 /// A count is reused for at least this long.
 const FRESH_MIN: Duration = Duration::from_secs(1);
+/// A sum of GPU-hours is reused for this long, because every cluster reads its history for it.
+const HOURS_FRESH: Duration = Duration::from_secs(15);
+const HOURS_WITHIN: Duration = Duration::from_secs(2);
+/// A reservation counts against a quota from this long before its start.
+const RESERVED_AHEAD_MS: u64 = 60_000;
 const ASKED_AT_ONCE: usize = 64;
 
 /// What a tenant holds on one cluster.
@@ -32,6 +38,8 @@ pub struct Running {
 pub struct TenantUsage {
     /// What it holds on each cluster.
     pub clusters: BTreeMap<PeerName, Running>,
+    /// Its reserved GPUs that no job uses. They count against its quota too.
+    pub reserved_gpus: u64,
     /// How many datasets it has.
     pub datasets: u64,
     /// Their size.
@@ -39,6 +47,11 @@ pub struct TenantUsage {
 }
 
 impl TenantUsage {
+    /// The thousandths of a GPU that count against its quota.
+    pub fn held_milli(&self) -> u64 {
+        self.running().gpus_milli.saturating_add(self.reserved_gpus.saturating_mul(1_000))
+    }
+
     /// The sum over all clusters.
     pub fn running(&self) -> Running {
         let add = |sum: Running, at: &Running| Running {
@@ -86,12 +99,37 @@ pub async fn of_caller(api: &Api) -> Usage {
     }
 }
 
+/// The last sum of all tenants' usage, and when it was made.
+#[derive(Default)]
+pub struct HoursCache(tokio::sync::Mutex<Option<(Instant, Option<UsageDocument>)>>);
+
+/// A tenant's GPU-hours in the usage history, and whether every cluster is counted. All callers must ask for one period.
+pub async fn gpu_hours(api: &Api, tenant: &str, since_ms: u64) -> Option<(f64, bool)> {
+    let mut cache = api.memory.hours.0.lock().await;
+    if cache.as_ref().is_none_or(|(made, _)| made.elapsed() >= HOURS_FRESH) {
+        let query = UsageQuery { since: since_ms.to_string(), ..UsageQuery::default() };
+        let sum = crate::api::usage::report_within(&api.as_peer(), &query, HOURS_WITHIN).await;
+        *cache = Some((Instant::now(), sum.ok()));
+    }
+    // The administrator of one cluster may read only that cluster's history.
+    let sum = cache.as_ref()?.1.as_ref().filter(|_| api.sees(tenant))?;
+    let row = sum.rows.iter().find(|row| row.group.get("tenant").is_some_and(|name| name == tenant));
+    Some((row.map_or(0.0, |row| row.gpu_hours), sum.unanswered.is_empty()))
+}
+
 async fn count(api: &Api) -> Usage {
     let mut usage = Usage::default();
     let mut asked = Vec::new();
     for member in api.handle.view().members.values().filter(|member| !member.witness) {
         let list = if member.liveness == Liveness::Lost { &mut usage.unanswered } else { &mut asked };
         list.push(member.peer.clone());
+        for reserved in ClusterDocument::new(member, None).reservations {
+            let counts = reserved.from_ms.saturating_sub(RESERVED_AHEAD_MS)..reserved.until_ms;
+            if member.liveness != Liveness::Lost && reserved.confirmed && counts.contains(&wall_now().0) {
+                usage.tenants.entry(reserved.tenant).or_default().reserved_gpus +=
+                    u64::from(reserved.gpus.saturating_sub(reserved.used));
+            }
+        }
     }
     let deadline = Instant::now() + round::WITHIN;
     let mut reports = futures::stream::iter(asked)

@@ -1,65 +1,145 @@
-//! Renders `GET /jobs/{id}`: a job's state and the reason for it, a timeline of its attempts, the clusters that could
-//! run it, and its logs.
+//! Renders `GET /jobs/{id}`. A job's state, logs, curves and results come first, and how it was scheduled is folded away.
+
+mod actions;
+mod logs;
+mod parts;
 
 use axum::extract::State;
 use axum::response::Response;
+use futures::future::join_all;
 use maud::{Markup, html};
-use serde_json::json;
+use serde::Deserialize;
 use starling_client::documents::{
-    AttemptDocument, CandidateDocument, JobDetails, TraceDocument, WhyDocument, wall_now,
+    AttemptDocument, CandidateDocument, JobDetails, SamplesWithNotices, TraceDocument, WhyDocument, wall_now,
 };
+use starling_client::logs::Source;
 use starling_model::spec_input::render_spec;
 use starling_model::staging::{PartState, Staging};
 use starling_model::stop_cause::StopCause;
-use starling_model::{JobRecord, Outcome};
-use starling_server::api::input::Segment;
+use starling_model::{JobRecord, JobState, Outcome};
+use starling_server::api::input::{Q, Segment};
 use starling_server::api::{Api, ApiError, jobs, resolve, samples, trace};
 
-use super::html::{self, UNKNOWN, ago, clock, count, cut, exact, panel, sentence};
-use super::layout::{Page, answer, is_deceptive};
+use super::html::{self, UNKNOWN, ago, clock, count, cut, exact, folded, panel, sentence};
+use super::layout::{Page, answer};
 use super::notices::{fetched_now, isolated};
+use super::samples::{Run, curves, notices, resources};
 use super::waterfall::waterfall;
 
 /// Events that the page shows and makes its trace of.
 const EVENTS_MAX: usize = 200;
+/// The newest attempts whose curves are drawn.
+const ATTEMPTS_CHARTED: usize = 8;
+/// Clusters whose obstacles a waiting job's page names outside the folded table.
+const OBSTACLES_MAX: usize = 5;
+const SEARCH_CHARS_MAX: usize = 100;
+
+/// Which logs to show, or which of an array's jobs.
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct JobQuery {
+    q: String,
+    attempt: Option<u64>,
+    rank: Option<u32>,
+    stream: Option<Source>,
+    /// A longer tail, or the lines around each match.
+    more: bool,
+    state: Option<JobState>,
+    page: usize,
+}
 
 /// The view.
-pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Response {
+pub async fn job(
+    State(api): State<Api>,
+    id: Result<Segment, ApiError>,
+    query: Result<Q<JobQuery>, ApiError>,
+) -> Response {
     let page = async {
-        let id = resolve::resolve(&api, &id?.0).await?;
-        let record = resolve::get(&api, id).await?;
-        let staging = jobs::staging(&api, &record).await;
-        let mut job = starling_server::api::files::download::shown(&api, &record).await;
-        job.staging = staging;
-        let why = if job.done {
-            None
-        } else {
-            jobs::why(State(api.clone()), Segment(id.to_string())).await.ok().map(|w| w.0)
-        };
-        let files = super::files::files(&api, &record, &job).await;
-        let trace = trace::of(&api, &record, EVENTS_MAX).await;
-        let sampled = samples::newest(&api, &record).await;
-        let body = html! {
-            (isolated(&api))
-            (heading(&api, &record, &job, why.as_ref()))
-            @if let Some(staging) = &job.staging { (preparation(staging)) }
-            (timeline(&job))
-            @if let Some(sampled) = &sampled { (super::samples::charts(sampled)) }
-            (super::datasets::of_job(&job))
-            (files)
-            div.pair.wide { (logs(&job)) (details(&record, &job)) }
-            @if let Some(why) = &why { (candidates(why)) }
-            (waterfall(&trace))
-            (events(trace))
-            section.panel { details { summary { "Job file" } pre.spec { (render_spec(&record.spec)) } } }
-        };
-        let live = if job.is_settled() { "" } else { "jobs tick" };
-        Ok(Page { title: format!("Job {}", id.short()), live, body })
+        let Q(query) = query?;
+        if query.q.chars().count() > SEARCH_CHARS_MAX {
+            return Err(ApiError::BadRequest(format!(
+                "the search is longer than {SEARCH_CHARS_MAX} characters; shorten it"
+            )));
+        }
+        let record = resolve::get(&api, resolve::resolve(&api, &id?.0).await?).await?;
+        Box::pin(render(&api, &record, &query)).await
     };
     answer(&api, "/jobs", page.await)
 }
 
-fn heading(api: &Api, record: &JobRecord, job: &JobDetails, why: Option<&WhyDocument>) -> Markup {
+async fn render(api: &Api, record: &JobRecord, query: &JobQuery) -> Result<Page, ApiError> {
+    let staging = jobs::staging(api, record).await;
+    let job = starling_server::api::files::download::shown(api, record).await;
+    let why = match job.done || job.array.is_some() {
+        true => None,
+        false => jobs::why(State(api.clone()), Segment(job.id.to_string())).await.ok().map(|why| why.0),
+    };
+    let array = match job.array_of.as_ref().filter(|_| job.done) {
+        Some(of) => resolve::get(api, of.id).await.ok(),
+        None => None,
+    };
+    let mut sampled = None;
+    let (lead, is_final) = match &job.array {
+        Some(array) => parts::of_array(api, record, array, query).await?,
+        None if !job.groups.is_empty() => parts::of_groups(api, &job).await,
+        None => {
+            let (charts, has_all);
+            (charts, sampled, has_all) = attempts_compared(api, record).await;
+            (html! { (logs::logs(&job, query)) div.slot { (charts) } }, has_all)
+        }
+    };
+    let files = super::files::files(api, record, &job).await;
+    let trace = trace::of(api, record, EVENTS_MAX).await;
+    // What comes and goes has a slot, so that a refresh leaves the logs and the open folds as they are.
+    let body = html! {
+        div.slot { (isolated(api)) }
+        (heading(record, &job, why.as_ref(), actions::actions(api, record, &job, why.as_ref(), array.as_ref())))
+        div.slot {
+            @if let Some(sampled) = &sampled { (notices(sampled)) }
+            @if let Some(staging) = &staging { (preparation(staging)) }
+        }
+        (lead)
+        div.slot { (files) @if let Some(sampled) = &sampled { (resources(sampled)) } (super::datasets::of_job(&job)) }
+        @if job.array.is_some() { (details(record, &job)) } @else { div.pair.wide { (timeline(&job)) (details(record, &job)) } }
+        (folded("Job file", "", html! { pre.spec { (render_spec(&record.spec)) } }))
+        div.slot { @if let Some(why) = &why { (candidates(why)) } }
+        (waterfall(&trace))
+        div.slot { (events(trace)) }
+        (stored(record, &job))
+    };
+    let live = if job.is_settled() && is_final { "" } else { "jobs tick" };
+    Ok(Page { title: format!("Job {} ({})", cut(&job.name, 40), job.id.short()), live, body })
+}
+
+/// The curves of a job's attempts, the samples of the newest that has run, and whether all could be fetched.
+async fn attempts_compared(api: &Api, record: &JobRecord) -> (Markup, Option<SamplesWithNotices>, bool) {
+    let started: Vec<_> = record.attempts.iter().filter(|attempt| attempt.started_at.is_some()).collect();
+    let charted = &started[started.len().saturating_sub(ATTEMPTS_CHARTED)..];
+    let mut fetched = join_all(charted.iter().map(|attempt| samples::promptly(api, record, attempt))).await;
+    let (mut runs, mut missing) = (Vec::new(), Vec::new());
+    for (attempt, document) in charted.iter().zip(&fetched) {
+        let name = format!("attempt {} on {}", attempt.epoch, attempt.cluster);
+        missing.extend(document.is_none().then(|| name.clone()));
+        runs.push(Run {
+            name,
+            samples: document.as_ref().and_then(|document| document.samples.clone()).unwrap_or_default(),
+        });
+    }
+    let note = if charted.len() < started.len() {
+        format!("the last {ATTEMPTS_CHARTED} attempts")
+    } else {
+        String::new()
+    };
+    let charts = html! {
+        (curves(&runs, true, &note))
+        @if !missing.is_empty() { p.soft { "The metrics of " (missing.join(", ")) " cannot be fetched at the moment." } }
+    };
+    (charts, fetched.pop().flatten(), missing.is_empty())
+}
+
+fn heading(record: &JobRecord, job: &JobDetails, why: Option<&WhyDocument>, actions: Markup) -> Markup {
+    let asked = why.iter().filter(|_| job.state == JobState::Pending).flat_map(|why| &why.clusters);
+    let obstacles = asked.filter(|c| !c.reasons.is_empty()).take(OBSTACLES_MAX);
     let summary = why.map_or_else(|| job.summary(), |w| w.summary.clone());
     html! {
         section.panel {
@@ -67,14 +147,19 @@ fn heading(api: &Api, record: &JobRecord, job: &JobDetails, why: Option<&WhyDocu
                 h1 { (cut(&job.name, 80)) }
                 span.state.big.(job.state_word()) { (job.state_word()) }
                 span.id.soft { (job.id) }
-                span.acts { (actions(api, record, job, why)) }
+                span.acts { (actions) }
             }
-            p.says { (sentence(&summary)) }
+            p.says {
+                (html::with_commands(&sentence(&summary)))
+                @if let Some(ms) = html::run_time(job, wall_now().0) { " " span.soft { "Run time: " (exact(ms)) "." } }
+            }
+            @for c in obstacles { p.soft { (html::cluster_link(&c.cluster)) ": " (cut(&c.reasons.join("; "), 300)) } }
+            @if let Some(of) = &job.array_of { p { "This job has the index " (of.index) " in the array " (html::job_link(of.id)) "." } }
             @if let Some(of) = &record.spec.requirements.replica {
                 p { "This job is replica " (of.number) " of the service " (super::services::link(&of.service)) ", at revision " (of.revision) "." }
             }
             @if let Some(why) = &job.result_problem { p.late { "The result is incomplete: " (why) } }
-            @for (words, other) in [("This job continues ", job.resumes), ("This job was resumed as ", job.resumed_as)] {
+            @for (words, other) in [("This is a group of the job ", job.group_of), ("This job continues ", job.resumes), ("This job was resumed as ", job.resumed_as)] {
                 @if let Some(other) = other { p { (words) a.id href={ "/jobs/" (other) } { (other.short()) } "." } }
             }
             @if let Some(reason) = &record.held { p.late { "Held: " (reason) } }
@@ -98,56 +183,6 @@ pub(super) fn preparation(staging: &Staging) -> Markup {
         }
     };
     panel("Preparing to start", html! { "updated " (ago(now.0.saturating_sub(staging.at.0))) }, list)
-}
-
-/// The request that submits the job again. The page replaces deceptive characters, so JSON escapes carry them.
-fn resubmission(record: &JobRecord) -> String {
-    let body = json!({ "spec": render_spec(&record.spec.as_submitted()) }).to_string();
-    body.chars()
-        .map(|c| if is_deceptive(c) { format!("\\u{:04x}", u32::from(c)) } else { c.into() })
-        .collect()
-}
-
-fn actions(api: &Api, record: &JobRecord, job: &JobDetails, why: Option<&WhyDocument>) -> Markup {
-    let name = cut(&job.name, 40);
-    let post = |action: &str| format!("POST /v1/jobs/{}/{action}", job.id);
-    let elsewhere: Vec<&str> = why
-        .iter()
-        .flat_map(|w| &w.clusters)
-        .filter(|c| c.fits_ever && Some(&c.cluster) != job.cluster.as_ref())
-        .map(|c| c.cluster.as_str())
-        .collect();
-    let controls = api.require_control_of(record).is_ok();
-    html! {
-        @if job.done && controls {
-            @if job.suggests_resume() {
-                button type="button" data-act=(post("resume")) data-goto="/jobs/" data-ask={ "Resume " (name) "?" }
-                    data-risk="This submits a new job with the same code, which starts from this job's last checkpoint."
-                    { "Resume…" }
-            }
-            button type="button" data-act="POST /v1/jobs" data-goto="/jobs/" data-body=(resubmission(record))
-                data-ask={ "Run " (name) " again?" }
-                data-risk="This submits a new job with the same job file. The finished job is not changed."
-                { "Run again…" }
-        // A cluster's administrator may cancel every job that it sees.
-        } @else if !job.done && (controls || api.own_cluster().is_some()) {
-            @if let Some(reason) = record.held.as_ref().filter(|_| controls) {
-                button type="button" data-act=(post("release")) data-ask={ "Release " (name) "?" }
-                    data-risk={ "The job can be scheduled once it is released. It is held because: " (reason) "." }
-                    { "Release…" }
-            }
-            @if controls && job.cluster.is_some() && !elsewhere.is_empty() {
-                button type="button" data-act=(post("move")) data-choices=(elsewhere.join(" "))
-                    data-ask={ "Move " (name) " to another cluster?" }
-                    data-risk="The job is stopped and resumes there from its last checkpoint. Without one, it starts over."
-                    { "Move…" }
-            }
-            button.danger type="button" data-act=(post("cancel")) data-verb="Cancel the job"
-                data-ask={ "Cancel " (name) "?" }
-                data-risk="This cannot be undone. A running program gets SIGTERM, and SIGKILL after its notice period."
-                { "Cancel…" }
-        }
-    }
 }
 
 /// How an attempt ended, and the CSS class of its bar.
@@ -233,7 +268,7 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
             }
             dt { "Submitted" } dd { (time(job.submitted_at_ms)) }
             @if let Some(at) = job.finished_at_ms { dt { "Finished" } dd { (time(at)) } }
-            @if let Some(expiry) = job.expiry_words() { dt { "Expires" } dd { (expiry) } }
+            @if let Some(expiry) = job.expires_at_ms.map(clock).or_else(|| job.expiry_words()) { dt { "Expires" } dd { (expiry) } }
             @if let Some(cancel) = &record.cancel { dt { "Cancelled by" } dd { (cancel.by) } }
             @if let Some(moving) = &record.moving {
                 dt { "Moving to" } dd { (moving.to.as_str()) ", requested by " (moving.by) }
@@ -251,23 +286,22 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
             }
             @if job.failures > 0 { dt { "Failed attempts" } dd { (job.failures) } }
             @if job.losses > 0 { dt { "Attempts lost with a cluster" } dd { (job.losses) } }
-            dt { "Replicas" } dd { (html::names(&job.homes)) }
-            dt { "Record" } dd { "version " (job.version) ", replica set generation " (record.generation) }
+            @for after in &job.after {
+                dt { "After" } dd { (html::job_link(after.id)) " (" (after.on) @if !after.met { ", not met" } ")" }
+            }
         }
     };
     panel("Details", fetched_now(), list)
 }
 
-fn logs(job: &JobDetails) -> Markup {
-    let Some(last) = job.attempts.last() else {
-        return panel("Logs", "", html::remark("There are no logs because the job has not started."));
+fn stored(record: &JobRecord, job: &JobDetails) -> Markup {
+    let list = html! {
+        dl.facts {
+            dt { "Stored at" } dd { (html::names(&job.homes)) }
+            dt { "Version" } dd { (job.version) ", replica set generation " (record.generation) }
+        }
     };
-    let src = format!("/v1/jobs/{}/logs?follow=true&tail=500&epoch={}", job.id, last.epoch);
-    let note = format!("attempt {} on {}, starting with the last 500 lines", last.epoch, last.cluster);
-    let viewer = html! {
-        pre.logs data-keep data-src=(src) tabindex="0" role="log" aria-label={ "Logs of attempt " (last.epoch) } {}
-    };
-    panel("Logs", note, viewer)
+    folded("Record", "", list)
 }
 
 fn candidates(why: &WhyDocument) -> Markup {
@@ -284,7 +318,7 @@ fn candidates(why: &WhyDocument) -> Markup {
         @if let Some(owner) = &why.owner { "scored by the job's coordinator, " (owner.as_str()) "; " }
         "a lower score is better; " (fetched_now())
     };
-    panel(
+    folded(
         "Candidate clusters",
         note,
         html::table(&columns, html! { @for c in &why.clusters { (candidate(c)) } }),
@@ -323,5 +357,5 @@ fn events(mut trace: TraceDocument) -> Markup {
         "newest first"
         @if !trace.unanswered.is_empty() { "; no response from " (html::names(&trace.unanswered)) }
     };
-    panel("Events", note, super::events::table(&trace.events, false))
+    folded("Events", note, super::events::table(&trace.events, false))
 }

@@ -1,0 +1,109 @@
+//! Renders `GET /storage`: how full each peer's disk is, what takes the space, and which files lack copies.
+
+use std::cmp::Reverse;
+
+use axum::extract::State;
+use axum::response::Response;
+use maud::{Markup, html};
+use starling_base::Bytes;
+use starling_client::documents::{ClusterStorage, StorageReport};
+use starling_server::api::permission::Permission;
+use starling_server::api::{Api, views};
+
+use super::PER_PAGE;
+use crate::html::{self, UNKNOWN, cut, panel, sentence};
+use crate::layout::{Page, answer};
+use crate::notices;
+
+/// The view. It does not refresh by itself, because every peer walks its folders for it.
+pub async fn storage(State(api): State<Api>) -> Response {
+    let page = views::storage(&api).await.map(|report| {
+        let body = html! {
+            div.head {
+                h1 { "Storage" }
+                span.acts {
+                    a.button href="/storage" { "Measure again" }
+                    @if api.allows(Permission::Administer) {
+                        button type="button" data-act="POST /v1/storage/verify" data-ask="Verify all stored copies?"
+                            data-risk="Every peer reads its copies back and repairs those that are corrupt. This keeps the disks busy."
+                            data-done="The verification has begun." { "Verify…" }
+                    }
+                }
+            }
+            (notices::isolated(&api))
+            (render(&report))
+        };
+        Page { title: "Storage".into(), live: "", body }
+    });
+    answer(&api, "/storage", page)
+}
+
+pub(crate) fn render(report: &StorageReport) -> Markup {
+    let columns = [("Cluster", ""), ("Used", ""), ("Free", "n"), ("Size", "n"), ("Note", "")];
+    let disks = html::table(&columns, html! { @for cluster in &report.clusters { (disk(cluster)) } });
+    html! {
+        (notices::missing("disks", &report.unanswered))
+        (faults(report))
+        (panel("Disks", html! { "of the peers' state folders; " (notices::fetched_now()) }, disks))
+        (uses(report))
+    }
+}
+
+fn disk(cluster: &ClusterStorage) -> Markup {
+    let (free, total) = (cluster.free_bytes, cluster.total_bytes);
+    html! {
+        tr data-key=(cluster.name.as_str()) {
+            th.tight scope="row" { (html::cluster_link(&cluster.name)) }
+            td { (html::gauge(total.saturating_sub(free) as f64, (total > 0).then_some(total as f64), "disk")) }
+            @for bytes in [free, total] { td.n.fit { @if total > 0 { (Bytes(bytes)) } @else { (UNKNOWN) } } }
+            td.soft {
+                @if cluster.corrupt_left > 0 { span.late { "Corrupt copies: " (cluster.corrupt_left) ". " } }
+                @if cluster.corrupt_found > 0 { "Found corrupt since the peer started: " (cluster.corrupt_found) ". " }
+                @if cluster.unverified > 0 { "Copies left to verify: " (cluster.unverified) ". " }
+                @if cluster.partial { "It has too many files to count them all." }
+            }
+        }
+    }
+}
+
+fn faults(StorageReport { faults, .. }: &StorageReport) -> Markup {
+    let total = faults.counts.values().fold(0_u64, |sum, n| sum.saturating_add(*n));
+    if total == 0 {
+        return html! { div.notice { "No peer reports files that lack copies." } };
+    }
+    let rows = html! {
+        @for tree in faults.named.iter().take(PER_PAGE) {
+            tr { td { (cut(&tree.what, 120)) } td { (html::tenant_link(&tree.tenant)) } td.why { (cut(&tree.cause, 300)) } }
+        }
+    };
+    let table = html! {
+        (html::table(&[("Files", ""), ("Tenant", ""), ("Cause", "")], rows))
+        (html::and_more(total.saturating_sub(faults.named.len().min(PER_PAGE) as u64)))
+    };
+    html! {
+        div.notice.bad { @for (_, text) in faults.sentences() { p { (sentence(&cut(&text, 400))) } } }
+        (panel("Files that lack copies", "the worst first", table))
+    }
+}
+
+fn uses(report: &StorageReport) -> Markup {
+    let all =
+        report.clusters.iter().flat_map(|cluster| cluster.uses.iter().map(move |used| (&cluster.name, used)));
+    let mut all: Vec<_> = all.filter(|(_, used)| used.bytes > 0).collect();
+    all.sort_by_key(|(_, used)| Reverse(used.bytes));
+    let rows = html! {
+        @for (cluster, used) in all.iter().take(PER_PAGE) {
+            tr {
+                td { (cluster.as_str()) }
+                td { @if let Some(tenant) = &used.tenant { (html::tenant_link(tenant)) } @else { span.soft { "none" } } }
+                td { (cut(&used.kind, 32)) }
+                td.n { (Bytes(used.bytes)) }
+            }
+        }
+    };
+    let table = html! {
+        (html::table(&[("Cluster", ""), ("Tenant", ""), ("Kind", ""), ("Size", "n")], rows))
+        (html::and_more(all.len().saturating_sub(PER_PAGE) as u64))
+    };
+    panel("What takes the space", "the largest first", table)
+}

@@ -1,0 +1,98 @@
+//! The buttons of a job's page. Each names an ordinary API call, which the script makes once it is confirmed.
+
+use maud::{Markup, html};
+use serde_json::json;
+use starling_client::documents::{JobDetails, WhyDocument};
+use starling_model::array::{RANGES_MAX, Range};
+use starling_model::spec_input::render_spec;
+use starling_model::{JobRecord, JobSpec, JobState};
+use starling_server::api::Api;
+
+use crate::html::{self, cut};
+
+/// What to submit so that a job starts from the beginning.
+fn afresh(record: &JobRecord) -> JobSpec {
+    let mut spec = record.spec.as_submitted();
+    spec.after.retain(|after| !record.resumes(after));
+    spec
+}
+
+fn rerun(spec: &JobSpec, label: &str, risk: &str) -> Markup {
+    html! {
+        button type="button" data-act="POST /v1/jobs" data-goto="/jobs/" data-body=(html::json(&json!({ "spec": render_spec(spec) })))
+            data-ask={ "Run " (cut(&spec.name, 40)) " again?" } data-risk=(risk) data-done="This is the new job." { (label) }
+    }
+}
+
+/// A button that submits an array again with only these ascending indices, if one array can name them.
+pub(super) fn rerun_indices(api: &Api, array: &JobRecord, indices: &[u32], label: &str) -> Markup {
+    let runs = indices.chunk_by(|a, b| a.checked_add(1) == Some(*b));
+    let ranges: Vec<Range> =
+        runs.filter_map(|run| Some(Range { from: *run.first()?, to: *run.last()?, step: 1 })).collect();
+    let is_possible = (1..=RANGES_MAX).contains(&ranges.len()) && api.require_control_of(array).is_ok();
+    let mut spec = afresh(array);
+    let Some(part) = spec.array.as_mut().filter(|_| is_possible) else { return Markup::default() };
+    part.ranges = ranges;
+    let risk = format!(
+        "This submits a new array with the indices {}. Its jobs see STARLING_ARRAY_COUNT={}, so do not use this if they divide their work by that number.",
+        cut(&indices.iter().map(u32::to_string).collect::<Vec<_>>().join(", "), 200),
+        indices.len()
+    );
+    rerun(&spec, label, &risk)
+}
+
+/// The buttons that the caller may use. `array` is the one that an ended job belongs to.
+pub(super) fn actions(
+    api: &Api,
+    record: &JobRecord,
+    job: &JobDetails,
+    why: Option<&WhyDocument>,
+    array: Option<&JobRecord>,
+) -> Markup {
+    let name = cut(&job.name, 40);
+    let post = |action: &str| format!("POST /v1/jobs/{}/{action}", job.id);
+    let elsewhere: Vec<&str> = why
+        .iter()
+        .flat_map(|w| &w.clusters)
+        .filter(|c| c.fits_ever && Some(&c.cluster) != job.cluster.as_ref())
+        .map(|c| c.cluster.as_str())
+        .collect();
+    let changes = json!([
+        { "name": "max_runtime", "label": "New time limit, such as 12h", "hint": "unchanged" },
+        { "name": "memory", "label": "New memory per node, such as 64Gi", "hint": "unchanged" },
+    ]);
+    let controls = api.require_control_of(record).is_ok();
+    html! {
+        @if job.done && controls {
+            @if job.state != JobState::Succeeded && job.resumed_as.is_none() && record.resumed_spec().is_ok() {
+                button.main type="button" data-act=(post("resume")) data-goto="/jobs/" data-ask={ "Resume " (name) "?" }
+                    data-risk="This submits a new job with the same code, which starts from this job's last checkpoint."
+                    data-fields=(changes) data-done="This is the new job." { "Resume…" }
+            }
+            @if let Some(of) = &job.array_of {
+                @if let Some(array) = array { (rerun_indices(api, array, &[of.index], "Run again…")) }
+            // A group or a replica cannot run by itself.
+            } @else if job.group_of.is_none() && job.service.is_none() && job.reserve.is_none() {
+                (rerun(&afresh(record), "Run again…", "This submits a new job with the same job file and code. The ended job is not changed."))
+            }
+        // A cluster's administrator may cancel every job that it sees.
+        } @else if !job.done && (controls || api.own_cluster().is_some()) {
+            @if let Some(reason) = record.held.as_ref().filter(|_| controls) {
+                button type="button" data-act=(post("release")) data-ask={ "Release " (name) "?" }
+                    data-risk={ "The job can be scheduled once it is released. It is held because: " (reason) "." }
+                    { "Release…" }
+            }
+            @if controls && job.cluster.is_some() && !elsewhere.is_empty() {
+                button type="button" data-act=(post("move"))
+                    data-fields=(json!([{ "name": "to", "label": "Destination", "choices": elsewhere }]))
+                    data-ask={ "Move " (name) " to another cluster?" }
+                    data-risk="The job is stopped and resumes there from its last checkpoint. Without one, it starts over."
+                    { "Move…" }
+            }
+            button.danger type="button" data-act=(post("cancel")) data-verb="Cancel the job"
+                data-ask={ "Cancel " (name) "?" }
+                data-risk="This cannot be undone. A running program gets SIGTERM, and SIGKILL after its notice period."
+                { "Cancel…" }
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Lists the jobs of an array or the groups of a job, and overlays their curves.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use maud::{Markup, html};
+use starling_base::JobId;
+use starling_client::documents::{ArrayDocument, JobDetails, JobDocument, wall_now};
+use starling_model::samples::{Samples, number};
+use starling_model::{JobRecord, JobState};
+use starling_protocol::api::JobFilter;
+use starling_server::api::views::address;
+use starling_server::api::{Api, ApiError, resolve, samples};
+use starling_server::memory::listing::{self, STATES};
+
+use super::{JobQuery, actions};
+use crate::chart::{self, CURVES_MAX};
+use crate::html::{self, UNKNOWN, cut, panel};
+use crate::notices::missing_jobs;
+use crate::samples::{Run, curves};
+
+/// Metrics whose last values have a column.
+const COLUMNS_MAX: usize = 4;
+const READ_WITHIN: Duration = Duration::from_secs(2);
+
+async fn read(api: &Api, id: JobId) -> Option<JobRecord> {
+    tokio::time::timeout(READ_WITHIN, resolve::get(api, id)).await.ok()?.ok()
+}
+
+/// The panels, and whether they are final. Lists are cached, so this one may lag behind the array's own record.
+pub(super) async fn of_array(
+    api: &Api,
+    record: &JobRecord,
+    array: &ArrayDocument,
+    query: &JobQuery,
+) -> Result<(Markup, bool), ApiError> {
+    let id = record.id();
+    let list = listing::jobs(api, JobFilter { array: Some(id), ..JobFilter::default() }).await?;
+    let mut all: Vec<(u32, &JobDetails)> =
+        list.jobs.iter().filter_map(|job| Some((job.array_of.as_ref()?.index, job))).collect();
+    all.sort_by_key(|(index, _)| *index);
+    let found: Vec<_> =
+        all.iter().filter(|(_, job)| query.state.is_none_or(|state| job.state == state)).collect();
+    let shown = found.iter().skip(query.page.saturating_mul(CURVES_MAX)).take(CURVES_MAX);
+    let shown: Vec<_> = shown.map(|(index, job)| (index.to_string(), *job)).collect();
+    let (table, charts, has_all) = compared(api, "Index", &shown).await;
+    let link = |state: Option<JobState>, page: &str| {
+        address(
+            &format!("/jobs/{id}"),
+            &[("state", state.map_or("", |state| state.as_str())), ("page", page)],
+        )
+    };
+    let in_state =
+        |state: JobState| all.iter().filter(move |(_, job)| job.state == state).map(|(index, _)| *index);
+    let failed: Vec<u32> = in_state(JobState::Failed).collect();
+    let unlisted = u64::from(array.size).saturating_sub(all.len() as u64);
+    let body = html! {
+        nav.tabs aria-label="Filter by state" {
+            a href=(link(None, "")) aria-current=[query.state.is_none().then_some("true")] { "all " b { (all.len()) } }
+            @for state in STATES.into_iter().filter(|state| in_state(*state).next().is_some()) {
+                a href=(link(Some(state), "")) aria-current=[(query.state == Some(state)).then_some("true")] {
+                    (html::state(state.as_str())) " " b { (in_state(state).count()) }
+                }
+            }
+            @if record.state.is_final() && failed.len() == array.failed as usize {
+                (actions::rerun_indices(api, record, &failed, "Run the failed jobs again…"))
+            }
+        }
+        (table)
+        (html::pages(query.page, CURVES_MAX, found.len(), |page| link(query.state, &page.to_string())))
+        @if unlisted > 0 { p.soft { "Not created, or already deleted: " (html::count(unlisted, "job")) "." } }
+    };
+    let indices = if array.at_once < array.size {
+        &array.indices
+    } else {
+        array.indices.split('%').next().unwrap_or_default()
+    };
+    let note = html! { "indices " (cut(indices, 80)) "; updated " (html::ago(list.age_ms())) };
+    let is_final = has_all
+        && all.iter().all(|(_, job)| job.is_settled())
+        && all.len() >= array.succeeded.saturating_add(array.failed) as usize;
+    Ok((
+        html! { div.slot { (missing_jobs(&list.unanswered)) (charts) } (panel("Jobs", note, body)) },
+        is_final,
+    ))
+}
+
+/// The same for a job with groups.
+pub(super) async fn of_groups(api: &Api, job: &JobDetails) -> (Markup, bool) {
+    let records = join_all(job.groups.iter().map(|group| read(api, group.id))).await;
+    let describe = |record: &JobRecord| JobDetails::new(JobDocument::new(record, false), record);
+    let groups: Vec<_> = job
+        .groups
+        .iter()
+        .zip(&records)
+        .map(|(group, record)| (group, record.as_ref().map(describe)))
+        .collect();
+    let shown: Vec<_> =
+        groups.iter().filter_map(|(group, job)| Some((group.name.clone(), job.as_ref()?))).collect();
+    let (table, charts, has_all) = compared(api, "Group", &shown).await;
+    let body = html! {
+        (table)
+        @for (group, _) in groups.iter().filter(|(_, job)| job.is_none()) {
+            p.soft {
+                "The group " (cut(&group.name, 64))
+                @if group.cluster.is_some() { " cannot be read at the moment." } @else { " has not been placed." }
+            }
+        }
+    };
+    let is_final = has_all && shown.iter().all(|(_, job)| job.done);
+    (html! { div.slot { (charts) } (panel("Groups", "each has its own logs and outputs", body)) }, is_final)
+}
+
+/// The samples of a job's newest attempt, or none if they cannot be fetched.
+async fn sampled(api: &Api, job: &JobDetails) -> Option<Samples> {
+    if job.attempts.iter().all(|attempt| attempt.started_at_ms.is_none()) {
+        return Some(Samples::default());
+    }
+    Some(samples::newest(api, &read(api, job.id).await?).await?.sampled.samples.unwrap_or_default())
+}
+
+/// A table of named jobs, their curves, and whether all samples could be fetched.
+async fn compared(api: &Api, heading: &str, jobs: &[(String, &JobDetails)]) -> (Markup, Markup, bool) {
+    let fetched = join_all(jobs.iter().map(|(_, job)| sampled(api, job))).await;
+    let missing = fetched.iter().filter(|samples| samples.is_none()).count() as u64;
+    let runs: Vec<Run> = std::iter::zip(jobs, fetched)
+        .map(|((name, _), samples)| Run { name: name.clone(), samples: samples.unwrap_or_default() })
+        .collect();
+    let metrics: BTreeSet<&str> =
+        runs.iter().flat_map(|run| run.samples.metrics.keys()).map(String::as_str).collect();
+    let metrics: Vec<&str> = metrics.into_iter().take(COLUMNS_MAX).collect();
+    let mut columns = vec![(heading, ""), ("Job", ""), ("State", ""), ("Cluster", "opt"), ("Ran", "n opt")];
+    columns.extend(metrics.iter().map(|name| (*name, "n")).chain([("Reason", "opt")]));
+    let rows = html! {
+        @for (n, ((name, job), run)) in jobs.iter().zip(&runs).enumerate() {
+            tr data-key=(job.id) data-href={ "/jobs/" (job.id) } {
+                th.tight scope="row" { (cut(name, 32)) @if !run.samples.metrics.is_empty() { " " (chart::swatch(n)) } }
+                td.tight { (html::job_link(job.id)) }
+                td.tight { (html::job_state(job)) }
+                td.tight.opt { (job.listed().cluster.map_or(UNKNOWN, |cluster| cluster.as_str())) }
+                td.n.fit.opt { (html::run_time(job, wall_now().0).map_or_else(|| UNKNOWN.into(), html::brief)) }
+                @for metric in &metrics {
+                    @let last = run.samples.metrics.get(*metric).map(|series| series.newest().unwrap_or(f64::NAN));
+                    td.n.fit { (last.map_or_else(|| UNKNOWN.into(), number)) }
+                }
+                td.why.opt { (cut(&job.summary(), 140)) }
+            }
+        }
+    };
+    let table = html! {
+        @if jobs.is_empty() { (html::remark("There are none to show.")) } @else { (html::table(&columns, rows)) }
+        @if missing > 0 { p.late { "The metrics of " (html::count(missing, "job")) " cannot be fetched at the moment." } }
+    };
+    (table, curves(&runs, false, "the newest attempt of each row below"), missing == 0)
+}
