@@ -33,6 +33,7 @@ pub struct RateFile {
     /// In place of `rows`, those that begin and end at a time of day. They do not overlap.
     periods: Vec<(Hours, Values)>,
     ignored: Option<String>,
+    doubt: Option<String>,
 }
 
 /// One row of the file. Its times are sort keys.
@@ -56,6 +57,9 @@ impl RateFile {
         let (to, days) = (table.column(TO), table.column(DAYS));
         let mut used: Vec<usize> = price.iter().chain(&carbon).map(|(at, _)| *at).collect();
         let numbers = table.numbers(&used);
+        // No price of a kWh has thousands.
+        let large = price.iter().chain(&carbon).filter(|(_, scale)| *scale == 1.0);
+        let doubt = numbers.doubt(&table, &large.map(|(at, _)| *at).collect::<Vec<_>>());
         let number = |row: &Row, column: Option<(usize, f64)>, low: f64, high: f64| {
             let Some((at, scale)) = column else { return Ok(None) };
             let cell = row.get(at).unwrap_or_default();
@@ -96,15 +100,15 @@ impl RateFile {
         used.extend([Some(time), to, days.filter(|_| has_periods)].into_iter().flatten());
         let (rows, periods) =
             if has_periods { (Vec::new(), periods(&entries)?) } else { (steps(&entries)?, Vec::new()) };
-        Ok(Self { daily, rows, periods, ignored: table.ignored(&used) })
+        Ok(Self { daily, rows, periods, ignored: table.ignored(&used), doubt })
     }
 
-    /// A warning about the columns that were not read.
+    /// A warning about the columns that were not read, or else about a number with two meanings.
     #[doc(hidden)]
     pub fn warning(&self) -> Option<String> {
         let known =
             "from, to, days (with times of day in both), price_per_kwh or price_per_mwh, and carbon_per_kwh";
-        self.ignored.as_ref().map(|ignored| format!("{ignored}; keep only {known}"))
+        self.ignored.as_ref().map(|ignored| format!("{ignored}; keep only {known}")).or(self.doubt.clone())
     }
 
     /// When the last row runs out. Without an end, it holds as long as the one before it, or for an hour. None if the rows repeat daily.

@@ -166,6 +166,8 @@ fn every_column_of_a_file_is_honoured_or_named() {
         assert_eq!(prices, [0.1, 0.9, 0.9, 0.1], "{file}");
         assert_eq!(RateFile::parse(file, &berlin).map(|file| file.warning()), Ok(None));
     }
+    let file = RateFile::parse("time,carbon_per_kwh\n08:00,1.200\n", &berlin).expect("a file");
+    assert!(file.warning().is_some_and(|said| said.contains("if it means 1200")));
     let file = RateFile::parse("time,price,carbon_per_kwh,,\n08:00,1,2,,x\n", &berlin).expect("a file");
     assert!(file.warning().is_some_and(|said| said.starts_with("the columns \"price\", number 5 are not")));
     for rows in [

@@ -124,7 +124,7 @@ struct Shared {
     /// The boot number times 65,536, plus the lives of chitchat in this boot. The overlay signs with it too.
     generation: AtomicU64,
     paused: watch::Sender<bool>,
-    /// Time from learning that a member has newer gossip state until receiving that state.
+    /// Time from learning that a peer has newer gossip state until receiving that state.
     lag: Histogram,
     /// Of each other member: when its heartbeat moved last, and seconds between its heartbeats on average.
     beats: Mutex<BTreeMap<PeerName, (Instant, f64)>>,
@@ -279,7 +279,7 @@ impl Gossip {
 
     /// Offers what is no counter, and how full the queue of received messages is.
     pub fn register(&self, registry: &mut Registry) {
-        let help = "Time from learning that a member has newer gossip state until receiving that state";
+        let help = "Time from learning that a peer has newer gossip state until receiving that state";
         registry.register_with_unit("starling_gossip_lag", help, Unit::Seconds, self.shared.lag.clone());
     }
 

@@ -36,7 +36,7 @@ const SEARCH_CHARS_MAX: usize = 100;
 
 /// Which logs to show, or which of an array's jobs.
 #[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
+#[serde(default)]
 pub struct JobQuery {
     q: String,
     attempt: Option<u64>,
