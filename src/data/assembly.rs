@@ -27,6 +27,9 @@ const SYNC_SINGLY_MAX: usize = 128;
 /// A large file is flushed at this interval, so that other programs' fsyncs never wait behind all of it.
 const FLUSH_BYTES: u64 = 32 << 20;
 
+/// A smaller file is copied as fast as a reflink of it is made.
+const REFLINK_BYTES_MIN: u64 = 1 << 20;
+
 /// A tree under construction.
 pub(crate) struct Assembly {
     pub manifest: Arc<Manifest>,
@@ -227,6 +230,31 @@ impl Assembly {
         }
     }
 
+    /// Makes reflinks of the large files of another copy of this tree, where the file system has them. They share the
+    /// source's blocks until either side is written to. What fails is simply left missing.
+    pub fn reflink_from(&mut self, source: &mut Reader) {
+        let (None, Files::Folder(from)) = (&self.encrypted, &mut source.files) else { return };
+        let (manifest, mut buffer) = (self.manifest.clone(), Vec::new());
+        for entry in manifest.entries().filter(|entry| entry.kind.size().bytes >= REFLINK_BYTES_MIN) {
+            if self.have[span(&entry)].contains(&true) {
+                continue;
+            }
+            let mut clone = || {
+                let target = self.folder.write(&entry.path, entry.kind.is_executable())?;
+                reflink(&from.read(&entry.path)?, &target)?;
+                target.set_len(entry.kind.size().bytes)?;
+                // The reflink is checked rather than the source, which may change at any time.
+                io::Result::Ok(holds_all(&self.folder.read(&entry.path)?, &manifest, &entry, &mut buffer))
+            };
+            if !clone().unwrap_or(false) {
+                // If the file stays, all of its chunks are written over it.
+                let _ = self.folder.remove(&entry.path);
+                return;
+            }
+            self.have[span(&entry)].fill(true);
+        }
+    }
+
     /// Hard-links the missing files from a folder that holds the tree. What fails is simply left missing.
     pub fn take_from(&mut self, donor: &mut Folder) {
         let (manifest, mut buffer) = (self.manifest.clone(), Vec::new());
@@ -296,6 +324,16 @@ impl Assembly {
             None => Ok(()),
         }
     }
+}
+
+#[cfg(target_os = "linux")]
+fn reflink(source: &File, target: &File) -> io::Result<()> {
+    Ok(rustix::fs::ioctl_ficlone(target, source)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn reflink(_source: &File, _target: &File) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Makes the files of a tree below a folder durable.

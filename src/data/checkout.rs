@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind, Result, blocking, lock};
 use crate::folder::{Folder, file_type, is_executable, try_lock};
 use crate::manifest::{Entry, Kind, Manifest};
 use crate::progress::Meter;
-use crate::reader::holds_all;
+use crate::reader::{Reader, holds_all};
 
 /// The start of the name of a staging folder.
 pub(crate) const STAGING_PREFIX: &str = ".starling-partial-";
@@ -83,6 +83,16 @@ return Err(Error::new(ErrorKind::InTheWay, message));
             })?;
             target.require_space(assembly.unwritten())?;
             Ok(Self(Arc::new(Mutex::new(State { assembly, target, steps, durable, _lock: lock }))))
+        })
+        .await
+    }
+
+    /// Makes reflinks of what it can, and returns the reader for the rest.
+    pub async fn reflink_from(&self, mut source: Reader) -> Result<Reader> {
+        let state = self.0.clone();
+        blocking(move || {
+            lock(&state).assembly.reflink_from(&mut source);
+            Ok(source)
         })
         .await
     }

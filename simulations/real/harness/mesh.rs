@@ -254,6 +254,15 @@ impl SmallDisk {
         let done = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(at).output();
         done.is_ok_and(|d| d.status.success()).then(|| Self(at.to_owned()))
     }
+
+    /// A file system with reflinks, in a sparse image beside `at`.
+    pub fn xfs(at: &Path, mebibytes: u32) -> Self {
+        let script = r#"mkdir "$0" && truncate -s "$1"M "$0.img" && mkfs.xfs -q "$0.img" && mount -o loop "$0.img" "$0""#;
+        let done =
+            Command::new("sh").args(["-c", script]).arg(at).arg(mebibytes.to_string()).output().expect("sh");
+        assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        Self(at.to_owned())
+    }
 }
 
 impl Drop for SmallDisk {

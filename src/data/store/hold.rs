@@ -74,6 +74,7 @@ impl Hold {
     pub async fn checkout(&self, folder: &Path) -> Result<()> {
         let reader = self.reader().await?;
         let checkout = Checkout::begin(reader.manifest.clone(), folder, false).await?;
+        let reader = checkout.reflink_from(reader).await?;
         let batches = reader.stream(checkout.missing().await?).map_ok(|batch| batch.bytes);
         checkout.write(batches, &Meter::new(|_| {})).await?;
         checkout.finish().await

@@ -60,6 +60,8 @@ pub(crate) struct Receiver {
     stage: Arc<Mutex<Stage>>,
     /// A folder whose files may be linked into the tree.
     donor: Option<Arc<Path>>,
+    /// The tree's files on this machine, of which reflinks may be made.
+    local: Option<Scan>,
 }
 
 impl Store {
@@ -76,7 +78,7 @@ impl Store {
     }
 
     async fn import_through(&self, receiver: Receiver, scan: &Scan) -> Result<Hold> {
-        let meter = Meter::new(|_| {});
+        let (receiver, meter) = (Receiver { local: Some(scan.clone()), ..receiver }, Meter::new(|_| {}));
         loop {
             receiver.seed(scan.manifest().clone(), &[]).await?;
             match receiver.advance(Vec::new()).await? {
@@ -109,7 +111,14 @@ impl Store {
             let idle = || Session { stage: Arc::new(Mutex::new(Stage::Idle)), used: now() };
             let session = sessions.entry(tree).or_insert_with(idle);
             session.used = now();
-            Ok(Receiver { store: store.clone(), tree, limits, stage: session.stage.clone(), donor: None })
+            Ok(Receiver {
+                store: store.clone(),
+                tree,
+                limits,
+                stage: session.stage.clone(),
+                donor: None,
+                local: None,
+            })
         })
         .await
     }
@@ -263,6 +272,8 @@ impl Receiver {
     /// Stages what an earlier try and the stored trees provide.
     fn begin(&self, manifest: Arc<Manifest>, given: Vec<Hold>) -> Result<Stage> {
         let mut assembly = self.resume(&manifest)?;
+        let mut local =
+            self.local.as_ref().filter(|_| self.donor.is_none()).and_then(|scan| scan.reader().ok());
         let mut tried = Vec::new();
         // A damaged copy of the same tree, or its folder in place, is the best source.
         let mut sources: Vec<Hold> = self.store.peek(self.tree).into_iter().chain(given).collect();
@@ -277,11 +288,14 @@ impl Receiver {
             tried.push(source.id());
             let Ok(mut source) = source.open_reader() else { continue };
             assembly.link_from(&mut source);
+            // An unchanged file is best shared with its earlier version. For the others, a reflink beats a copy.
+            local.take().iter_mut().for_each(|local| assembly.reflink_from(local));
             if self.donor.is_none() {
                 let _claim = self.claim(&assembly)?;
                 assembly.copy_from(&mut source)?;
             }
         }
+        local.iter_mut().for_each(|local| assembly.reflink_from(local));
         // It comes last, because a file that is shared with a stored tree takes no room once the folder is gone.
         if let Some(mut donor) = self.donor.as_ref().and_then(|path| Folder::open(path).ok()) {
             assembly.take_from(&mut donor);
