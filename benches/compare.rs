@@ -1,8 +1,10 @@
-//! Starling beside Nomad, Slurm and Serf, in one run and one table. docs/development/benchmarks.md has the method.
+//! Starling beside Nomad, Slurm, HyperQueue and Serf, in one run and one table. docs/development/benchmarks.md has the method.
 //!
 //! The schedulers take their loads one after the other. Failure detection mostly waits, so all systems then do it at once.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
+#[path = "compare/hyperqueue.rs"]
+mod hyperqueue;
 #[path = "compare/mesh.rs"]
 mod mesh;
 #[path = "compare/nomad.rs"]
@@ -33,23 +35,25 @@ use tokio::task::block_in_place;
 use workload::{Api, NODES, Workload};
 
 const HELP: &str =
-    "compare: Starling beside Nomad, Slurm and Serf (needs root, iproute2, python3 and those systems)
+    "compare: Starling beside Nomad, Slurm, HyperQueue and Serf (needs root, iproute2, python3 and those systems)
   --only LIST           systems, rows or both; all of a kind if none of it is named
-                        systems: starling, starling-40ms, starling-150ms, nomad, slurm, serf
-                        rows: start, jobs, submits, failure
+                        systems: starling, starling-40ms, starling-150ms, nomad, slurm, hyperqueue, serf
+                        rows: start, jobs, array, submits, failure
   --binary PATH         the peers; else those built with the bench
   --nomad PATH          Nomad; else `nomad` in PATH
   --nomad-schedulers 1  scheduler threads of each Nomad server
+  --python PATH         the absolute path of a Python that has HyperQueue; else `python3` in PATH
   --starts 15           single jobs whose start is timed
   --jobs 300            short jobs
   --seconds 5           of submits, for each number of clients
   --faults 3            of each kind
   --json                one JSON document";
-const OPTIONS: [&str; 9] = [
+const OPTIONS: [&str; 10] = [
     "--only",
     "--binary",
     "--nomad",
     "--nomad-schedulers",
+    "--python",
     "--starts",
     "--jobs",
     "--seconds",
@@ -59,7 +63,8 @@ const OPTIONS: [&str; 9] = [
 
 /// Set for the process that runs inside the namespaces.
 const INSIDE: &str = "STARLING_BENCH_INSIDE";
-const GROUPS: [&str; 4] = ["start", "jobs", "submits", "failure"];
+const GROUPS: [&str; 5] = ["start", "jobs", "array", "submits", "failure"];
+const NOT_MEASURED: Cell = Cell::NotApplicable("not measured");
 const CLIENTS: [usize; 2] = [8, 64];
 
 #[derive(Clone, Copy, PartialEq)]
@@ -67,15 +72,17 @@ enum System {
     Starling { round_trip_ms: u64 },
     Nomad,
     Slurm,
+    HyperQueue,
     Serf,
 }
 
-const SYSTEMS: [(&str, System); 6] = [
+const SYSTEMS: [(&str, System); 7] = [
     ("starling", System::Starling { round_trip_ms: 0 }),
     ("starling-40ms", System::Starling { round_trip_ms: 40 }),
     ("starling-150ms", System::Starling { round_trip_ms: 150 }),
     ("nomad", System::Nomad),
     ("slurm", System::Slurm),
+    ("hyperqueue", System::HyperQueue),
     ("serf", System::Serf),
 ];
 
@@ -85,6 +92,7 @@ struct Plan {
     groups: Vec<&'static str>,
     binary: String,
     nomad: String,
+    python: String,
     nomad_schedulers: u64,
     starts: usize,
     jobs: usize,
@@ -111,6 +119,7 @@ impl Plan {
             groups: if groups.is_empty() { GROUPS.to_vec() } else { groups },
             binary: args.text("--binary").unwrap_or(starling_exe()).into(),
             nomad: args.text("--nomad").unwrap_or("nomad").into(),
+            python: args.text("--python").unwrap_or("python3").into(),
             nomad_schedulers: count("--nomad-schedulers", 1, common::cores() as u64)?,
             starts: count("--starts", 15, 200)?.try_into()?,
             jobs: count("--jobs", 300, 5_000)?.try_into()?,
@@ -124,6 +133,7 @@ impl Plan {
         let rows = |group: &&str| match *group {
             "start" => vec![Row::Start],
             "jobs" => vec![Row::ShortJobs(self.jobs)],
+            "array" => vec![Row::Array],
             "submits" => CLIENTS.map(Row::Submits).to_vec(),
             _ => vec![Row::Killed, Row::Silent],
         };
@@ -142,6 +152,7 @@ impl Plan {
             }
             System::Nomad => nomad::version(&self.nomad),
             System::Slurm => slurm::version(),
+            System::HyperQueue => hyperqueue::version(&self.python),
             System::Serf => serf::version(),
         }
     }
@@ -216,6 +227,10 @@ async fn schedule(
             cells.push(match row {
                 Row::Start => Cell::Median(workload.starts(&api, plan.starts).await?),
                 Row::ShortJobs(count) => Cell::Value(workload.short_jobs(&api, count).await?),
+                Row::Array if matches!(system, System::Starling { .. }) => {
+                    Cell::Value(workload.starling_array(&api).await?)
+                }
+                Row::Array => NOT_MEASURED,
                 Row::Submits(clients) => {
                     if clients == CLIENTS[0] {
                         workload.occupy_slots(&api).await?;
@@ -242,6 +257,17 @@ async fn schedule(
             let slurm = block_in_place(Slurm::start)?;
             measure(slurm.api()?, &|| slurm.tune_for_submits()).await
         }
+        System::HyperQueue => {
+            let mut cells = Vec::new();
+            for row in rows {
+                cells.push(match row {
+                    Row::Array => Cell::Value(hyperqueue::array(&plan.python, &workload).await?),
+                    _ => NOT_MEASURED,
+                });
+                progress.inc(1);
+            }
+            Ok(cells)
+        }
         System::Serf => {
             progress.inc(rows.len() as u64);
             Ok(rows.iter().map(|_| Cell::NotApplicable("runs no jobs")).collect())
@@ -267,6 +293,7 @@ async fn detect(plan: &Plan, system: System) -> anyhow::Result<[Cell; 2]> {
                 .detection()
                 .await?
         }
+        System::HyperQueue => return Ok([NOT_MEASURED; 2]),
         // A measurement would only read back SlurmdTimeout, and take longer than everything else.
         System::Slurm => return Ok([(); 2].map(|()| Cell::NotApplicable("a timeout, 300 s by default"))),
     };

@@ -19,6 +19,7 @@ use starling_harness::starling_exe;
 
 const HELP: &str = "cargo bench --bench queue -- [OPTIONS]
   --waiting 0,3000,30000,100000  waiting jobs, each number on a fresh mesh; 1000000 takes about 10 minutes more
+  --sweep         the waiting jobs all differ in memory and time limit
   --binary PATH   the peers; else those built with the bench
   --settle 30     seconds between the last submit and the idle measurement
   --seconds 20    length of the idle measurement
@@ -38,7 +39,7 @@ const BATCHES_AT_ONCE: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(300);
 
 fn main() -> ExitCode {
-    let args = Args::read(HELP, &["--waiting", "--binary", "--settle", "--seconds", "--json"]);
+    let args = Args::read(HELP, &["--waiting", "--sweep", "--binary", "--settle", "--seconds", "--json"]);
     common::run(Duration::from_secs(7_200), bench(args))
 }
 
@@ -79,7 +80,8 @@ async fn measure(args: &Args, waiting: usize) -> Result<Value> {
     for peer in &fleet.peers {
         running.push(occupy(peer).await?);
     }
-    let submit_s = fill(&clients, waiting).await?;
+    let submit_s =
+        fill(&clients, waiting, if args.has("--sweep") { sweep_job } else { waiting_job }).await?;
 
     pause(args.number("--settle", 30), "settling").await;
     let queued = inspect(&clients[0]).await?["queue_total"].as_u64().context("no length of the queue")?;
@@ -161,13 +163,21 @@ fn waiting_job(n: usize) -> Value {
     spec
 }
 
+/// The same with a random amount of memory and a random time limit.
+fn sweep_job(n: usize) -> Value {
+    let (mut spec, mut rng) = (waiting_job(n), starling_base::Rng::new(n as u64));
+    spec["resources"]["memory"] = json!(format!("{}MiB", 1_024 + rng.below(64_000)));
+    spec["max_runtime"] = json!(format!("{}s", 7_200 + rng.below(80_000)));
+    spec
+}
+
 /// Submits the waiting jobs through all peers, and returns how many seconds that took.
-async fn fill(clients: &[Client], waiting: usize) -> Result<f64> {
+async fn fill(clients: &[Client], waiting: usize, spec: fn(usize) -> Value) -> Result<f64> {
     let (progress, begun) = (common::bar(waiting as u64, "submitting"), Instant::now());
     let batches = futures::stream::iter((0..waiting).step_by(BATCH)).map(|first| {
         let (client, progress) = (&clients[first / BATCH % PEERS], &progress);
         async move {
-            let jobs: Vec<Value> = (first..waiting.min(first + BATCH)).map(waiting_job).collect();
+            let jobs: Vec<Value> = (first..waiting.min(first + BATCH)).map(spec).collect();
             let answer = post(client, "/v1/submissions", Some(&json!({ "jobs": jobs }).to_string())).await?;
             for taken in answer["jobs"].as_array().context("no list of jobs")? {
                 text(taken, "id")?;

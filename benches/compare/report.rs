@@ -4,13 +4,14 @@ use serde_json::{Value, json};
 
 use crate::common::http::Load;
 use crate::common::{Args, Sample, cores, load, table};
-use crate::workload::SLOTS;
+use crate::workload::{ARRAY_JOBS, SLOTS};
 
 #[derive(Clone, Copy)]
 pub enum Row {
     Start,
     /// With the number of jobs.
     ShortJobs(usize),
+    Array,
     /// With the number of clients.
     Submits(usize),
     Killed,
@@ -25,6 +26,7 @@ impl Row {
             Self::ShortJobs(jobs) => {
                 (format!("short_jobs_{jobs}_s"), format!("{jobs} short jobs on {SLOTS} slots, s"))
             }
+            Self::Array => ("array_s".into(), format!("An array of {ARRAY_JOBS} short jobs, s")),
             Self::Submits(clients) => {
                 (format!("submits_{clients}_per_s"), format!("Submits per second, {clients} clients"))
             }

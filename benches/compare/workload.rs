@@ -18,6 +18,7 @@ use crate::common::http::{Connection, Headers, Load};
 pub const NODES: usize = 3;
 pub const SLOTS_PER_NODE: usize = 8;
 pub const SLOTS: usize = NODES * SLOTS_PER_NODE;
+pub const ARRAY_JOBS: usize = 1_000;
 /// The connections that submit a fixed number of jobs.
 const CLIENTS: usize = 8;
 /// No divisor of a second, so that starts meet every phase of a scheduler's cycle.
@@ -96,7 +97,7 @@ impl Workload {
         Ok(Self { _gate: gate, dir })
     }
 
-    fn dir(&self) -> String {
+    pub fn dir(&self) -> String {
         self.dir.path().display().to_string()
     }
 
@@ -179,6 +180,25 @@ impl Workload {
         self.submit(api, CLIENTS, "short", "", move |n| n < count).await?;
         let last = self.until_started("short", count).await?.into_values().fold(begun, f64::max);
         Ok((last - begun) / 1e3)
+    }
+
+    /// The command of an array's jobs, which find their index in this variable.
+    pub fn array_command(&self, variable: &str) -> String {
+        report_start(&self.dir(), &format!("array-'${variable}'"))
+    }
+
+    /// Seconds from this wall-clock time in milliseconds until the array's last job has run.
+    pub async fn array_done(&self, begun: f64) -> anyhow::Result<f64> {
+        Ok((self.until_started("array", ARRAY_JOBS).await?.into_values().fold(begun, f64::max) - begun) / 1e3)
+    }
+
+    /// Seconds from one request to Starling until the last job of its array has run.
+    pub async fn starling_array(&self, api: &Api) -> anyhow::Result<f64> {
+        let mut job = (api.job)("array", &self.array_command("STARLING_ARRAY_INDEX"));
+        job["spec"]["array"] = ARRAY_JOBS.into();
+        let (mut connection, begun) = (api.endpoints[0].connect().await?, wall_ms());
+        api.check(&connection.post(&api.path, job.to_string().into()).await?)?;
+        self.array_done(begun).await
     }
 
     /// Takes every slot until this value is dropped.
