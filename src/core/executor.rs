@@ -18,6 +18,7 @@ mod lines;
 mod native_queue;
 mod nodes;
 mod prefetch;
+mod prestaging;
 mod queries;
 mod queue;
 mod quota;
@@ -281,6 +282,10 @@ impl Executor {
 
     fn stop_within(&mut self, cx: &mut Context, key: AttemptKey, reason: StopReason, notice: Span) {
         let Some(attempt) = self.attempts.get_mut(&key).filter(|a| a.phase != Phase::Closed) else { return };
+        let has_files = attempt.row.spec.files.is_some() || attempt.row.spec.image.is_some();
+        if reason == StopReason::Drain && attempt.phase == Phase::Running && has_files {
+            prestaging::announce_notice(cx, key, &attempt.row.birth);
+        }
         // If it is still starting, the backend either prevents the start or reports the end.
         attempt.phase = Phase::Stopping;
         self.sched.stops(&key, cx.now.mono + notice);
@@ -348,9 +353,10 @@ impl Executor {
                 // After a restart of this peer it has run for a while already.
                 let ran = Span::millis(cx.now.wall.0.saturating_sub(at.0));
                 self.sched.begins(&key, cx.now.mono - ran);
+                self.prestaged.release(cx, Some(key.job));
                 let spans = self.started_spans(cx, &key, at);
                 let event =
-                    self.job_event("attempt.started", key.job, format!("epoch {} runs", key.epoch), spans);
+                    self.job_event("attempt.started", key.job, format!("attempt {} runs", key.epoch), spans);
                 cx.emit(Event { took: self.age_of(&key.job, cx.now.mono), usage: self.usage(key), ..event });
                 self.sync_record(cx, key);
             }
@@ -416,7 +422,7 @@ impl Executor {
         }
         let note = attempt.note.clone();
         let words = note.as_ref().map_or_else(String::new, |note| format!(" ({note})"));
-        let text = format!("epoch {} ended: {outcome:?}{words}", key.epoch);
+        let text = format!("attempt {} ended: {outcome}{words}", key.epoch);
         let started_at = started_at.or(attempt.started_at);
         let nodes = attempt.nodes.clone();
         attempt.row.closed = Some(Closed { outcome, started_at, at, note, nodes });
@@ -544,7 +550,7 @@ impl Executor {
                 }
                 if let Some(why) = refused {
                     cx.count("closes_refused");
-                    let text = format!("epoch {}: {why}", key.epoch);
+                    let text = format!("attempt {}: {why}", key.epoch);
                     cx.emit(self.job_event("attempt.superseded", key.job, text, Vec::new()));
                 } else {
                     let telling = self.attempts.get(&key).map_or(cx.now.wall, |a| a.telling);

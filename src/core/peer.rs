@@ -338,6 +338,14 @@ impl Peer {
                     let Ok(key) = serde_json::from_value(body) else { return };
                     self.with(|parts, cx| parts.executor.on_permit(cx, &from, key));
                 }
+                ObjectMessage::Named { name, body } if name == starling_protocol::prefetch::NOTICE => {
+                    let Ok(key) = serde_json::from_value(body) else { return };
+                    self.with(|parts, cx| parts.coordinator.on_notice(cx, key));
+                }
+                ObjectMessage::Named { name, body } if name == starling_protocol::prefetch::PRESTAGE => {
+                    let Ok(message) = serde_json::from_value(body) else { return };
+                    self.with(|parts, cx| parts.executor.on_prestage(cx, &parts.quota, message));
+                }
                 ObjectMessage::Named { name, body } if name == WANTED => {
                     let Ok(wanted) = serde_json::from_value(body) else { return };
                     self.with(|parts, cx| parts.files.on_wanted(cx, wanted));

@@ -106,6 +106,8 @@ features! {
     Connect = "connect", None;
     /// Task groups with their own command, image or variables.
     GroupPrograms = "group-programs", None;
+    /// Fetches the files of a job that is about to leave another cluster.
+    Prestaging = "prestaging", None;
 }
 
 impl Feature {

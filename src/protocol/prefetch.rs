@@ -63,6 +63,39 @@ pub enum Prefetch {
     Image(String),
     /// Copies of a dataset in the caches of nodes. They are made once the dataset is at the cluster.
     OnNodes(NodeCopies),
+    /// Code or a checkpoint. It is protected from eviction until it is released, and its progress is not reported.
+    Tree(TreeFetch),
+}
+
+/// A tree, and where to get it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TreeFetch {
+    /// The tree.
+    pub tree: starling_base::TreeId,
+    /// The peers to ask, in this order.
+    pub from: Vec<starling_base::PeerName>,
+    /// What the transfer is for.
+    pub flow: Flow,
+}
+
+/// The name of the message in which a cluster tells a job's replicas that it is stopping this attempt.
+pub const NOTICE: &str = "notice";
+/// The name of the message that carries a [`Prestage`].
+pub const PRESTAGE: &str = "prestage";
+
+/// Asks a cluster to fetch what a job's next attempt needs. It is a hint, and reserves no capacity.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Prestage {
+    /// The job.
+    pub job: starling_base::JobId,
+    /// Its tenant.
+    pub tenant: String,
+    /// Its datasets and image.
+    pub needs: Option<Box<Needs>>,
+    /// Its code.
+    pub code: Option<TreeFetch>,
+    /// Its newest checkpoint that can be reached.
+    pub checkpoint: Option<TreeFetch>,
 }
 
 /// A dataset, and the job whose nodes should have it.

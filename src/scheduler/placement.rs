@@ -5,6 +5,7 @@
 //!   and kWh, and `score` weighs them.
 //! - `index` caches these results between decisions. `groups` places task groups using the matrix of links.
 
+pub mod affinity;
 #[cfg(test)]
 mod energy_tests;
 pub mod estimate;

@@ -52,11 +52,13 @@ fn an_unmodified_script_resumes_after_a_move_a_drain_and_a_preemption() {
     let id = submit(state, &spec("priority: low", COUNTER));
     said(state, &id, "saved 1");
     let second = elsewhere(&mesh, &id);
-    cli(state, &["move", &id, second]).ok();
+    cli(state, &["move", &id]).ok();
     said(state, &id, &format!("saved 2 at {second}"));
     let third = elsewhere(&mesh, &id);
     cli(state, &["drain", second]).ok();
     said(state, &id, &format!("saved 3 at {third}"));
+    let refused = cli(state, &["move", &id]);
+    assert!(refused.err.contains(&format!("so it stays at {third}")), "{}", refused.err);
     succeeded(state, &submit(state, "priority: high\nresources: {gpus: 4}\nrun: 'true'\n"));
     said(state, &id, "saved 4");
     cli(state, &["cancel", &id]).ok();

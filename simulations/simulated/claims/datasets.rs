@@ -34,7 +34,7 @@ impl Net {
                 let (state, takes) = match *what {
                     Prefetch::Dataset { dataset, .. } if self.stores(at, &dataset) => (PartState::There, 1),
                     Prefetch::Dataset { fetch: false, .. } => (PartState::Waits, 1),
-                    Prefetch::OnNodes(_) => (PartState::There, 1),
+                    Prefetch::OnNodes(_) | Prefetch::Tree(_) => (PartState::There, 1),
                     _ if failing => (PartState::Fails, 1),
                     Prefetch::Dataset { dataset, .. } => {
                         self.services.begun.push((at.to_string(), dataset.name));

@@ -252,6 +252,11 @@ impl Fixed {
     }
 }
 
+/// Whether the jobs of this seed's backlog all differ in memory. More of them are then needed for some to be dormant.
+pub(super) fn is_sweep(seed: u64) -> bool {
+    seed % 5 == 3
+}
+
 impl Scenario {
     /// The run of one seed.
     pub fn draw(seed: u64, fixed: &Fixed) -> Self {
@@ -269,7 +274,9 @@ impl Scenario {
         // A queue that is only drawn must cost less. It has just enough equal jobs for some to be dormant at each owner.
         let (jobs, backlog) = match mix.has(Form::Queue) {
             true if fixed.forced.has(Form::Queue) => (jobs * 20, 0),
-            true if fixed.jobs.is_none() => (jobs * 3, 16 * peers.clamp(2, 5)),
+            true if fixed.jobs.is_none() => {
+                (jobs * 3, if is_sweep(seed) { 36 } else { 16 } * peers.clamp(2, 5))
+            }
             _ => (jobs, 0),
         };
         // What came later is drawn apart, so that seeds of before stay what they were.

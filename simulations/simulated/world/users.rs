@@ -301,6 +301,9 @@ impl World {
             let mut spec =
                 Box::new(shapes::spec(&format!("job-{n}"), shapes::GPUS, Some(self.scenario.grace)));
             spec.placement.clusters = vec![self.machines[0].name.clone()];
+            if super::scenario::is_sweep(self.scenario.seed) {
+                spec.resources.memory = starling_base::Bytes::gib(1 + n as u64 % 500);
+            }
             self.users.jobs[n].spec = Some(spec.clone());
             return self.ask(i, n, Ask::Submit, ClientRequest::Submit { spec, key: None }, false);
         }

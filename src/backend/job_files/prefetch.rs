@@ -24,6 +24,11 @@ impl JobFiles {
         self.spawn(&task, async move {
             match what {
                 Prefetch::Image(image) => this.prefetch_image(ticket, &image).await,
+                Prefetch::Tree(wanted) => {
+                    // After a failure, the attempt's own staging fetches the tree and reports why it cannot.
+                    let _hold = this.trees.fetch(wanted.tree, &wanted.from, &wanted.flow).await;
+                    std::future::pending().await
+                }
                 Prefetch::OnNodes(copies) => this.prefetch_to_nodes(ticket, &copies).await,
                 Prefetch::Dataset { dataset, flow, fetch } => {
                     this.prefetch_dataset(ticket, &dataset, &flow, fetch).await;

@@ -15,7 +15,7 @@ use starling_model::staging::{Part, PartKind, PartState, Staging};
 use starling_protocol::api::Output;
 use starling_protocol::data::DataCommand;
 use starling_protocol::message::{Claim, Terms};
-use starling_protocol::prefetch::{NodeCopies, Prefetch};
+use starling_protocol::prefetch::{Needs, NodeCopies, Prefetch};
 
 use super::Context;
 
@@ -25,7 +25,8 @@ const IMAGE_WAIT_MAX: Span = Span::secs(300);
 const PARTS_TOLD_MAX: usize = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Key {
+pub(super) enum Key {
+    Tree(TreeId),
     Dataset(String, TreeId),
     /// Each job needs nodes of its own.
     OnNodes(TreeId, JobId),
@@ -71,7 +72,7 @@ pub(super) struct Prefetches {
 impl Prefetches {
     /// Takes what a request needs, in place of what the job's previous request needed.
     pub fn want(&mut self, cx: &mut Context, job: JobId, claim: &Claim, terms: &Terms) {
-        let mut wanted = requests_of(&claim.birth.tenant, terms);
+        let mut wanted = requests_of(&claim.birth.tenant, terms.needs.as_deref(), terms.lean);
         wanted.extend(node_copies(cx, job, claim, terms).into_iter().flatten());
         let (now, out) = (cx.now.mono, &mut *cx.out);
         let before = self.jobs.remove(&job).unwrap_or_default();
@@ -92,6 +93,12 @@ impl Prefetches {
             };
             self.ask(&key, out);
         }
+    }
+
+    /// A ticket for a request that is tracked elsewhere. Answers to it are ignored.
+    pub fn untracked_ticket(&mut self) -> u64 {
+        self.next_ticket += 1;
+        self.next_ticket
     }
 
     /// Sends a request that is new, or that must begin or stop fetching.
@@ -195,9 +202,14 @@ impl Prefetches {
     }
 }
 
-fn requests_of(tenant: &str, terms: &Terms) -> BTreeMap<Key, (Prefetch, Part)> {
+/// The datasets and the image that a job needs. A secondary (`lean`) request pulls no image.
+pub(super) fn requests_of(
+    tenant: &str,
+    needs: Option<&Needs>,
+    lean: bool,
+) -> BTreeMap<Key, (Prefetch, Part)> {
     let mut requests = BTreeMap::new();
-    let Some(needs) = &terms.needs else { return requests };
+    let Some(needs) = needs else { return requests };
     for dataset in needs.datasets.iter().take(LIST_MAX) {
         let label = dataset.label();
         let flow = Flow {
@@ -209,7 +221,7 @@ fn requests_of(tenant: &str, terms: &Terms) -> BTreeMap<Key, (Prefetch, Part)> {
         let what = Prefetch::Dataset { dataset: dataset.clone(), flow, fetch: false };
         requests.insert(Key::Dataset(dataset.name.clone(), dataset.tree.id), (what, part));
     }
-    if let Some(image) = needs.image.as_ref().filter(|_| !terms.lean) {
+    if let Some(image) = needs.image.as_ref().filter(|_| !lean) {
         let part = Part::needed(PartKind::Image, image);
         requests.insert(Key::Image(image.clone()), (Prefetch::Image(image.clone()), part));
     }

@@ -444,6 +444,7 @@ impl Executor {
             cx.write_meta(USAGE_KEY.to_vec(), Some(row));
         }
         self.drop_expired(cx);
+        self.prestaged.release(cx, None);
         let overdue = self.prefetches.expire(cx.now.mono);
         self.fetched.extend(overdue.into_iter().map(|job| (job, None)));
         self.work_off_requests(cx, gates);
@@ -634,7 +635,7 @@ impl Executor {
     pub fn preempt_attempts(&mut self, cx: &mut Context, victims: Vec<AttemptKey>, why: &str) {
         for victim in victims {
             cx.count("preemptions");
-            let text = format!("epoch {} is {why}", victim.epoch);
+            let text = format!("attempt {} is {why}", victim.epoch);
             cx.emit(self.job_event("attempt.preempted", victim.job, text, Vec::new()));
             let Some(attempt) = self.attempts.get_mut(&victim) else {
                 // The victim is only an offer. Its coordinator is not told, and admission checks a late placement.

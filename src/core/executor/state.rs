@@ -44,6 +44,7 @@ pub(crate) struct Executor {
     pub(super) offers: BTreeMap<JobId, HeldOffer>,
     pub(super) allocations: Allocations,
     pub(super) prefetches: prefetch::Prefetches,
+    pub(super) prestaged: super::prestaging::Prestaged,
     /// While the cluster drains: when the replicas of services are stopped too.
     pub(super) handover_until: Option<Instant>,
     /// Offers were taken back, so another scheduling pass is due.

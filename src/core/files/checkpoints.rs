@@ -50,6 +50,8 @@ struct Attempt {
     under_way: BTreeSet<Step>,
     /// The holder of each copy of a checkpoint, as last read, so that it can be told when the copy is dropped.
     copies: BTreeMap<u64, PeerName>,
+    /// The cluster to which the job is being moved.
+    destination: Option<PeerName>,
 }
 
 /// The attempts here that report snapshots.
@@ -78,13 +80,22 @@ fn add(
     reporter: &Reporter,
     snapshot: Snapshot,
     unsaved: Option<Unsaved>,
+    destination: Option<&PeerName>,
 ) -> Option<Task> {
     let (placement, me) = (&reporter.placement, &cx.cfg.name);
     // Just after a start this peer may not have heard its own report, and would leave itself out.
     holders::may_store(cx.view.members.get(me)?, placement)?;
     let view = cx.crowding.view_for(cx.view, &reporter.birth.tenant, placement, reporter.copies);
-    let plan =
+    let mut plan =
         holders::first_plan_with_target(&view, placement, &rendezvous_key(key.job), me, reporter.copies);
+    // The destination needs the snapshot anyway, so one transfer serves both the move and the second copy.
+    if let Some(to) = destination.filter(|to| plan.add.iter().all(|home| home.peer != **to))
+        && let [_, .., last] = plan.add.as_mut_slice()
+        && let Some(member) = holders::candidates(&view, placement, &snapshot.tree.id, to).first()
+        && member.peer == *to
+    {
+        *last = member.home();
+    }
     let epoch = key.epoch;
     (!plan.add.is_empty()).then(|| match unsaved {
         Some(unsaved) => {
@@ -110,7 +121,8 @@ impl Checkpoints {
         let Some(reporter) = reporter else { return fence(cx, key) };
         let (step, task) = match event {
             DataEvent::Snapshot { snapshot, unsaved_outputs, .. } => {
-                let Some(task) = add(cx, key, &reporter, snapshot, unsaved_outputs) else { return };
+                let to = self.0.get(&key).and_then(|attempt| attempt.destination.as_ref());
+                let Some(task) = add(cx, key, &reporter, snapshot, unsaved_outputs, to) else { return };
                 (Step::Add(snapshot.sequence), task)
             }
             DataEvent::CheckpointCorrupt { checkpoint, why, .. } => {
@@ -180,6 +192,7 @@ impl Checkpoints {
     /// Tells the holders of copies that the record has dropped, so that they free the space now and not at their next check.
     pub fn hint_dropped(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) {
         let Some(attempt) = self.0.get_mut(&key) else { return };
+        attempt.destination = record.moving.as_ref().map(|intent| intent.to.clone());
         let before = std::mem::replace(&mut attempt.copies, copies_of(record));
         let gone = before.into_iter().filter(|(number, _)| record.files.dropped(*number));
         for peer in gone.map(|(_, peer)| peer).collect::<BTreeSet<_>>() {

@@ -346,7 +346,7 @@ fn however_many_a_limit_holds_back_each_says_so() {
     solo.submit("{run: x, tenant: other, resources: {gpus: 4}}");
     for n in 1..=40 {
         // Each differs, so that none is dormant.
-        solo.submit(&FOUR.replace("gpus: 4", &format!("gpus: 4, memory: {n}MiB")));
+        solo.submit(&FOUR.replace("gpus: 4", &format!("gpus: 4, cpus: 0.{n:03}")));
     }
     assert_eq!(solo.running.len(), 2);
     // The cluster is full too, but free GPUs would not help them.

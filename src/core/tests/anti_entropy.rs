@@ -72,7 +72,8 @@ fn of_many_jobs_a_word_holds_so_many() {
     mesh.drop = |_, _, m| matches!(m, Message::Homes(_));
     for n in 0..JOBS as u64 {
         // At one instant: no time passes. Each differs, so that none is dormant.
-        let spec = Box::new(starling_model::JobSpec { max_runtime: Some(Span::secs(60 + n)), ..spec() });
+        let mut spec = Box::new(spec());
+        spec.resources.cpus.0 += n;
         mesh.ask("a", ClientRequest::Submit { spec, key: None });
     }
     mesh.sent.clear();

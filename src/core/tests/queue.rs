@@ -32,6 +32,7 @@ mod membership;
 mod names;
 mod objects;
 mod places;
+mod prestaging;
 mod reserve;
 mod shares;
 mod why;

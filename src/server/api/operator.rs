@@ -8,11 +8,13 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_base::{Epoch, JobId, PeerName};
 use starling_client::documents::JobDetails;
-use starling_model::JobState;
 use starling_model::recovery::JUMP;
 use starling_model::report::Liveness;
+use starling_model::{JobRecord, JobState};
 use starling_protocol::api::JobFilter;
 use starling_protocol::{ClientRequest, ClientResponse};
+use starling_scheduler::placement::Candidate;
+use starling_scheduler::placement::affinity::checkpoint_advantage;
 
 use super::input::{Bounded, NoBody, Segment};
 use super::limits::Caller;
@@ -34,7 +36,25 @@ async fn changed(api: &Api, request: ClientRequest) -> ApiResult<Json<JobDetails
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct MoveBody {
-    to: PeerName,
+    /// The cluster. Without one, the best other cluster that has room is chosen.
+    to: Option<PeerName>,
+}
+
+/// The best other cluster that could start the job now. A running job is not stopped only to wait in a queue.
+fn destination(record: &JobRecord, clusters: &[Candidate]) -> ApiResult<PeerName> {
+    let Some(here) = record.placement.as_ref().map(|placement| &placement.cluster) else {
+        return Err(ApiError::Conflict(format!(
+            "the job is {} and has no cluster of its own to leave. Name the cluster that it should go to",
+            record.state.as_str()
+        )));
+    };
+    let open = clusters.iter().filter(|row| row.fits_now && row.cluster != *here);
+    let scored = open.filter_map(|row| Some((row.score? - checkpoint_advantage(record, &row.cluster), row)));
+    scored.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, row)| row.cluster.clone()).ok_or_else(|| {
+        ApiError::Conflict(format!(
+            "no other cluster can start the job now, so it stays at {here}. Name a cluster to make it wait there"
+        ))
+    })
 }
 
 /// `POST /v1/jobs/{id}/move`: stop with notice where it runs, and go on at another cluster.
@@ -52,6 +72,7 @@ pub async fn move_job(
     else {
         return Err(ApiError::Internal("why"));
     };
+    let to = to.map_or_else(|| destination(&record, &why.clusters), Ok)?;
     // A running job is not stopped for a cluster that can never take it.
     match why.clusters.iter().find(|c| c.cluster == to) {
         None => return Err(ApiError::NotFound(format!("cluster {to}"))),
@@ -126,7 +147,7 @@ pub async fn reject_checkpoint(
         None if files.checkpoints_lost() => None,
         None => {
             return Err(ApiError::Conflict(format!(
-                "job {0} has not lost its checkpoints, so name the one to reject; `starling job {0}` shows the newest",
+                "job {0} has not lost its checkpoints, so name the one to reject; `starling job show {0}` shows the newest",
                 job.short()
             )));
         }

@@ -2,12 +2,14 @@
 
 use ring::digest;
 use serde::Serialize;
-use starling_base::{Epoch, Home, PeerName, WallTime};
+use starling_base::{Bytes, Epoch, Home, PeerName, WallTime};
 use starling_model::feature::Feature;
 use starling_model::partition_limits::placement_script;
 use starling_model::spec::{JobSpec, Resources, Run};
 use starling_model::{JobRecord, JobState, architecture};
 use starling_scheduler::placement::{Deferral, START_MARGIN};
+
+use super::similar::{Kind, Size};
 
 /// What the jobs of one line have in common.
 #[derive(Serialize)]
@@ -43,7 +45,7 @@ pub(super) fn line_of(
     stranded: bool,
     lacks_code: Option<&str>,
     deferral: Option<&Deferral>,
-) -> Option<u64> {
+) -> Option<Kind> {
     if !is_plain(record) {
         return None;
     }
@@ -64,7 +66,19 @@ pub(super) fn line_of(
     let homes = record.homes();
     let passed_over =
         homes.iter().position(|replica| Some(&replica.peer) == coordinator).unwrap_or(homes.len());
-    let bytes = serde_json::to_vec(&(class, &homes[..passed_over], coordinator)).ok()?;
+    let family = hash(&(&class, &homes[..passed_over], coordinator))?;
+    let size = Size { memory: spec.resources.memory.0, runtime: spec.max_runtime.map_or(0, |limit| limit.0) };
+    Some(match class {
+        Class::Capacity(_) => Kind {
+            line: hash(&(family, size.memory, size.runtime))?,
+            family: spec.groups.list.is_empty().then_some((family, size, record.submitted_at)),
+        },
+        _ => Kind { line: family, family: None },
+    })
+}
+
+fn hash(value: &impl Serialize) -> Option<u64> {
+    let bytes = serde_json::to_vec(value).ok()?;
     // Cryptographic, so that no tenant can put its jobs in front of another's.
     digest::digest(&digest::SHA256, &bytes).as_ref().first_chunk().map(|head| u64::from_be_bytes(*head))
 }
@@ -82,7 +96,8 @@ pub(super) fn is_plain(record: &JobRecord) -> bool {
         && !record.files.awaits_code()
 }
 
-/// The parts of a spec that decide where and when it starts. Every field is named, so that a new one must be sorted in.
+/// The parts of a spec that decide where and when it starts, apart from its [`Size`].
+/// Every field is named, so that a new one must be sorted in.
 fn request(spec: &JobSpec) -> impl Serialize + '_ {
     let JobSpec {
         tenant,
@@ -119,6 +134,9 @@ fn request(spec: &JobSpec) -> impl Serialize + '_ {
     } = spec;
     let program = (*run == Run::Image, placement_script(run), image, image_digest);
     let files = files.as_ref().map(|f| (&f.datasets, &f.stage, &f.restricted));
+    // A job that states no memory or time limit gets a default, so it cannot be compared with one that does.
+    let resources = Resources { memory: Bytes(resources.memory.0.min(1)), ..resources.clone() };
+    let max_runtime = max_runtime.is_some();
     let size = (resources, nodes, groups, communication, max_runtime, spec.outlasts_site_limits());
     let mut features: Vec<&str> = spec.features().map(Feature::name).collect();
     features.extend(architecture::of_image(spec));

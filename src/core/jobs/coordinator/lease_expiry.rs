@@ -97,6 +97,11 @@ impl Coordinator {
         }
     }
 
+    /// For how long no new renewal of a placement's lease has been seen.
+    pub(super) fn lease_age(&self, placement: &Placement, now: Instant) -> Span {
+        self.observed.get(&placement.contact).map_or(Span::ZERO, |seen| now.since(seen.first_seen))
+    }
+
     /// Frees the job once its cluster's lease has expired. Returns when to look again.
     pub(super) fn watch_lease(
         &mut self,

@@ -13,8 +13,10 @@ mod lease_expiry;
 mod lines;
 mod offers;
 mod permits;
+mod prestaging;
 mod primary_request;
 mod requests;
+mod similar;
 mod state;
 mod why;
 
@@ -23,7 +25,7 @@ use std::collections::BTreeMap;
 use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, work};
 use starling_model::policy::Policies;
 use starling_model::record::Change;
-use starling_model::report::View;
+use starling_model::report::{MemberView, View};
 use starling_model::trace::{self, SpanNote};
 use starling_model::{JobRecord, JobState, Placement};
 use starling_protocol::api::Event;
@@ -71,7 +73,9 @@ impl Coordinator {
             // Who acts as a job's coordinator may have changed.
             self.drive_all();
         }
-        if self.deferrals.are_outdated(cx.view) {
+        // Without this, a cluster that takes jobs again would idle until their requests are next repeated.
+        let has_opened = pairs().any(|(a, b)| !is_open(a.1) && is_open(b.1));
+        if self.deferrals.are_outdated(cx.view) || has_opened {
             self.agenda.look_at_waiting();
         }
         same
@@ -134,6 +138,7 @@ impl Coordinator {
         let live = cx.acceptor.job_shared(&job).filter(|r| !r.state.is_final() && r.sealed.is_none());
         let Some(record) = live else {
             self.deferrals.remove(&job);
+            self.choose_line(job, None, cx.now.mono);
             self.leave_line(&job, cx.now.mono);
             return self.forget_job(cx, gatherings, job);
         };
@@ -144,6 +149,7 @@ impl Coordinator {
         let (coordinator, lacks_code) = (cx.members().coordinator_of(&record), lacks_code(cx, &record));
         let line =
             class::line_of(&record, coordinator.as_ref(), stranded, lacks_code.as_deref(), deferral.as_ref());
+        let line = self.choose_line(job, line, cx.now.mono);
         if !self.line_up(job, &record, line, acts, cx.now) {
             return self.forget_job(cx, gatherings, job);
         }
@@ -159,6 +165,7 @@ impl Coordinator {
             return self.idle(cx, job, &record);
         }
         self.drive_checkpoint(cx, job, &record);
+        self.prestage(cx, job, &record);
         match record.placement.clone() {
             None if record.files.awaits_code() && record.cancel.is_none() => {
                 self.drive_upload(cx, job, &record)
@@ -335,7 +342,7 @@ impl Coordinator {
                 self.withdraw_all(cx, job, Some(&cluster));
                 let commit = SpanNote::new(trace::COMMIT, record.epoch, placement.at, cx.now.wall);
                 spans.push(commit.under(trace::ATTEMPT).note("placement"));
-                let text = format!("placed at {cluster} as epoch {}", record.epoch);
+                let text = format!("placed at {cluster} as attempt {}", record.epoch);
                 emit_placed(cx, job, text, spans);
                 cx.prompt(cluster, &record);
                 if let Some(awake) = self.jobs.get_mut(&job) {
@@ -371,6 +378,12 @@ impl Coordinator {
         }
         self.drive_at(job, next);
     }
+}
+
+/// Whether a cluster says that it takes new jobs.
+fn is_open(member: &MemberView) -> bool {
+    let queue = member.report.as_ref().and_then(|report| report.queue.as_ref());
+    !member.draining && queue.is_some_and(|queue| queue.closed.is_none())
 }
 
 /// Whether the record is known to have been created at a majority of its replicas.

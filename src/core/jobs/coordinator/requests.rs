@@ -183,7 +183,13 @@ impl Coordinator {
         let waited = seen.map_or(Span::ZERO, |(_, at)| now.since(at));
         let told = self.told(&job);
         self.placer.update(cx.view);
-        self.placer.best(&record.spec, &Ask { now, most, salt, waited, told: &told })
+        if record.epoch == Epoch(0) && record.files.checkpoints().next().is_none() {
+            return self.placer.best(&record.spec, &Ask { now, most, salt, waited, told: &told });
+        }
+        let mut picks = self.placer.best(&record.spec, &Ask { now, most: 256, salt, waited, told: &told });
+        self.prefer_staged(&job, record, &mut picks);
+        picks.truncate(most);
+        picks
     }
 
     /// When the job would start at each cluster that queues it, as these said last.

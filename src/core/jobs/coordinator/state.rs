@@ -18,6 +18,7 @@ use super::groups::{Gangs, turns::Turns};
 use super::lease_expiry::Observed;
 use super::lines::{HEAD, HEAD_BESIDE_OLDER, Lines};
 use super::requests::{Offer, SentRequest, Strikes};
+use super::similar::{Families, Kind};
 use crate::register::acceptor::Acceptor;
 
 /// Clusters hear within this time that a line has grown or shrunk.
@@ -36,6 +37,9 @@ pub(crate) struct AwakeJob {
     /// The trace spans of the wait, which are emitted once the placement succeeds.
     pub(super) waited: Vec<SpanNote>,
     pub(super) freeing: bool,
+    /// The last attempt that its cluster has told to stop.
+    pub(super) under_notice: Option<Epoch>,
+    pub(super) successor: Option<super::prestaging::Successor>,
     /// The line in whose head it was last seen.
     line: Option<u64>,
     pub(super) looked_at: Option<Instant>,
@@ -61,6 +65,13 @@ pub(crate) struct Idle {
 }
 
 impl AwakeJob {
+    /// Whether it has an offer, or a place in a cluster's own queue, which it would lose by becoming dormant.
+    fn is_starting(&self) -> bool {
+        self.placing.is_some()
+            || !self.offers.is_empty()
+            || self.requests.values().any(|sent| sent.is_queued() || sent.wants_permit())
+    }
+
     /// When this peer first saw this version of the record.
     pub(super) fn since(&mut self, record: &JobRecord, now: Instant) -> Instant {
         let from = match self.held_from {
@@ -84,6 +95,7 @@ pub(crate) struct Coordinator {
     pub(crate) jobs: BTreeMap<JobId, Box<AwakeJob>>,
     pub(crate) agenda: Agenda,
     pub(crate) lines: Lines,
+    pub(super) families: Families,
     /// The jobs that wait for cheaper or cleaner electricity.
     pub(crate) deferrals: Deferrals,
     /// When this peer started.
@@ -113,6 +125,7 @@ impl Coordinator {
             jobs: BTreeMap::new(),
             agenda,
             lines: Lines::default(),
+            families: Families::default(),
             deferrals: Deferrals::default(),
             started,
             budget: 0,
@@ -133,6 +146,19 @@ impl Coordinator {
         std::mem::replace(&mut self.beside_older, older) != older
     }
 
+    /// The line for a job of this kind. A job without a kind stands in none.
+    pub(super) fn choose_line(&mut self, job: JobId, kind: Option<Kind>, now: Instant) -> Option<u64> {
+        for uncovered in self.families.leave_unless(&job, kind.as_ref()) {
+            self.agenda.look_at(uncovered, now);
+        }
+        let (kind, current) = (kind?, self.lines.of(&job));
+        let is_starting = self.jobs.get(&job).is_some_and(|awake| awake.is_starting());
+        match current {
+            Some(line) if is_starting && line == kind.line => current,
+            _ => Some(self.families.line_for(job, &kind)),
+        }
+    }
+
     /// Puts a job in this line, or in none. True if it is awake, in which case it has an entry in `jobs`.
     pub(super) fn line_up(
         &mut self,
@@ -151,12 +177,7 @@ impl Coordinator {
             return true;
         };
         let awake = self.jobs.get(&job);
-        let is_starting = |job: &AwakeJob| {
-            job.placing.is_some()
-                || !job.offers.is_empty()
-                || job.requests.values().any(|sent| sent.is_queued() || sent.wants_permit())
-        };
-        let starts = before == Some(id) && awake.is_some_and(|job| is_starting(job));
+        let starts = before == Some(id) && awake.is_some_and(|job| job.is_starting());
         let head = if acts && self.beside_older { HEAD_BESIDE_OLDER } else { HEAD };
         if !starts {
             self.lines.enter(id, (record.submitted_at, job), head, now.mono);
@@ -181,6 +202,9 @@ impl Coordinator {
 
     pub(super) fn leave_line(&mut self, job: &JobId, now: Instant) {
         if let Some(id) = self.lines.leave(job) {
+            if self.lines.tail(id).is_none() && self.lines.rest(id).is_none() {
+                self.families.line_ended(id);
+            }
             self.refill(id, now);
         }
     }

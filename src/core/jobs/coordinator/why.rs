@@ -83,7 +83,7 @@ impl Coordinator {
             }
             (None, JobState::Running | JobState::Placed) => record.reason.clone(),
             (None, _) if record.group_of.is_some() => record.reason.clone(),
-            (Some(placement), _) => format!("runs at {} as epoch {}", placement.cluster, record.epoch),
+            (Some(placement), _) => format!("runs at {} as attempt {}", placement.cluster, record.epoch),
             (None, _) => {
                 let deferred = self.deferral_text(record);
                 let for_capacity = deferred.is_none() && obstacle.is_none();
@@ -97,7 +97,10 @@ impl Coordinator {
                 };
                 let why = match self.lines.behind(&record.id()).filter(|_| for_capacity) {
                     Some(behind) => {
-                        format!("{why}; it is behind at least {} equal jobs", behind.awake + behind.rank)
+                        let is_shared =
+                            self.lines.of(&record.id()).is_some_and(|line| self.families.is_shared(line));
+                        let alike = if is_shared { "similar" } else { "equal" };
+                        format!("{why}; it is behind at least {} {alike} jobs", behind.awake + behind.rank)
                     }
                     None => why,
                 };
@@ -243,7 +246,7 @@ fn obstacle(cx: &Context, quota: &Quota, record: &JobRecord) -> Option<String> {
     if record.state != JobState::Pending {
         return None;
     }
-    let release = |_| format!("it waits for `starling job {} release`", record.id().short());
+    let release = |_| format!("it waits for `starling job release {}`", record.id().short());
     let dependency =
         |(_, after): (u32, &After)| format!("it waits for job {} to end", after.birth.id().short());
     quota

@@ -230,3 +230,64 @@ fn jobs_without_a_majority_request_nothing_until_it_returns() {
     mesh.run(Span::secs(60));
     assert_eq!(started(&mesh, &jobs), jobs.len());
 }
+
+/// Jobs of one GPU that all differ. Each needs more than half of a node's memory.
+fn submit_sweep(mesh: &mut Mesh, count: usize) -> Vec<JobId> {
+    let (mut rng, half) = (starling_base::Rng::new(1), nodes(8)[0].memory.0 / 2);
+    let mut one = |_| {
+        let mut spec = JobSpec { max_runtime: Some(Span::secs(3_600 + rng.below(3_600))), ..job(1, 50) };
+        spec.resources.memory = Bytes(half + 1 + rng.below(half / 2));
+        mesh.now = mesh.now + Span::millis(1);
+        mesh.submit("a", spec)
+    };
+    let jobs = (0..count).map(&mut one).collect();
+    mesh.now = Instant(mesh.now.0.next_multiple_of(100_000));
+    jobs
+}
+
+#[test]
+fn a_sweep_of_different_jobs_is_mostly_dormant_and_starts_in_order() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    let jobs = submit_sweep(&mut mesh, 600);
+    mesh.run(Span::secs(60));
+    assert!(awake(&mesh) < 45, "{} are awake", awake(&mesh));
+    assert_eq!(queued(&mesh, "a").0, 599);
+    assert!(why(&mut mesh, jobs[500]).summary.ends_with("similar jobs"));
+    for done in 1..60 {
+        assert_eq!((started(&mesh, &jobs[..done]), started(&mesh, &jobs[done..])), (done, 0));
+        mesh.finish(jobs[done - 1]);
+        mesh.run(Span::secs(2));
+    }
+}
+
+#[test]
+fn small_jobs_pass_a_sweep_of_larger_ones_that_do_not_fit() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    submit_sweep(&mut mesh, 100);
+    let mut small = JobSpec { max_runtime: Some(Span::secs(60)), ..job(1, 50) };
+    small.resources.memory = Bytes(1_000);
+    let small = submit_many(&mut mesh, &small, 20);
+    mesh.run(Span::secs(5));
+    assert_eq!(started(&mesh, &small), 7);
+    small.iter().for_each(|job| mesh.finish(*job));
+    mesh.run(Span::secs(5));
+    assert_eq!(started(&mesh, &small), 14);
+}
+
+#[test]
+fn a_cluster_gets_the_waiting_jobs_as_soon_as_its_drain_ends() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8)]);
+    let drain = |mesh: &mut Mesh, draining| {
+        mesh.sites.get_mut(&name("b")).unwrap().draining = draining;
+        mesh.input(&name("b"), Input::Drain(draining));
+    };
+    drain(&mut mesh, true);
+    mesh.place("a", job(8, 100));
+    let mut waiting = submit_many(&mut mesh, &job(1, 50), 4);
+    mesh.run(Span::secs(7));
+    waiting.extend(submit_many(&mut mesh, &job(1, 50), 4));
+    mesh.run(Span::secs(100));
+    drain(&mut mesh, false);
+    mesh.run(Span::secs(1));
+    assert_eq!(started(&mesh, &waiting), 8);
+}

@@ -16,7 +16,7 @@ fn with_code() -> JobSpec {
 
 impl Mesh {
     /// Answers the fetches that were asked for so far, and returns the peers that asked.
-    fn end_fetches(&mut self, problem: Option<&str>) -> Vec<PeerName> {
+    pub(super) fn end_fetches(&mut self, problem: Option<&str>) -> Vec<PeerName> {
         let mut asked = Vec::new();
         for (peer, command) in std::mem::take(&mut self.data) {
             if let DataCommand::Fetch { tree, .. } = command {

@@ -2,6 +2,13 @@
 
 use super::*;
 
+/// Each differs in its CPUs, so that none is dormant.
+fn distinct(n: u64) -> JobSpec {
+    let mut spec = JobSpec { max_runtime: Some(Span::secs(3_600)), ..job(8, 50) };
+    spec.resources.cpus.0 += n;
+    spec
+}
+
 fn made(mesh: &Mesh) -> u64 {
     mesh.sites[&name("a")].core.counters().get("places_made").copied().unwrap_or(0)
 }
@@ -11,9 +18,7 @@ fn made(mesh: &Mesh) -> u64 {
 fn places_are_made_anew_when_the_queue_has_changed_and_not_when_a_claim_is_repeated() {
     let mut mesh = Mesh::new(&[("a", 8)]);
     let runs = mesh.place("a", job(8, 50));
-    // Each differs, so that none is dormant.
-    let own = |n: u64| JobSpec { max_runtime: Some(Span::secs(3_600 + n)), ..job(8, 50) };
-    let waits: Vec<JobId> = (0..60).map(|n| mesh.submit("a", own(n))).collect();
+    let waits: Vec<JobId> = (0..60).map(|n| mesh.submit("a", distinct(n))).collect();
     mesh.run(Span::secs(60));
     let before = made(&mesh);
     let claims = mesh.claims;
@@ -171,7 +176,7 @@ fn jobs_of_the_same_second_start_in_the_order_of_their_submits() {
     let mut running = mesh.place("a", job(8, 50));
     let submit = |n: u64| {
         mesh.run(Span::millis(50));
-        mesh.submit("a", JobSpec { max_runtime: Some(Span::secs(3_600 + n)), ..job(8, 50) })
+        mesh.submit("a", distinct(n))
     };
     for next in (0..8).map(submit).collect::<Vec<_>>() {
         mesh.finish(running);

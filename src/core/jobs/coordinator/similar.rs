@@ -1,0 +1,166 @@
+//! Lets jobs that differ only in memory and time limit share a line, so that a sweep costs little more than equal jobs.
+//!
+//! Such jobs are a *family*. Its first few sizes get lines of their own, and the others share one. The head of that line
+//! may be too large to start while a job behind it would fit. The smallest jobs (the Pareto front) therefore stand apart:
+//! for every dormant job, one that asks for no more memory and no more time is awake.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_base::{JobId, WallTime};
+
+/// So many sizes of a family have lines of their own, which keeps the order of a short queue exact.
+const OWN_LINES_MAX: usize = 16;
+
+/// What may differ within a family.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Size {
+    pub memory: u64,
+    pub runtime: u64,
+}
+
+/// The lines in which a waiting job may stand.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Kind {
+    /// The line of the jobs that equal it.
+    pub line: u64,
+    /// Its family's line, its size, and when it was submitted.
+    pub family: Option<(u64, Size, WallTime)>,
+}
+
+type Entry = (Size, WallTime, JobId);
+
+/// The jobs of one family whose size has no line of its own.
+#[derive(Debug, Default)]
+struct Shared {
+    all: BTreeSet<Entry>,
+    /// Those that are shorter than every entry before them.
+    front: BTreeSet<Entry>,
+}
+
+impl Shared {
+    fn is_covered(&self, entry: &Entry) -> bool {
+        self.front.range(..entry).next_back().is_some_and(|before| before.0.runtime <= entry.0.runtime)
+    }
+
+    fn insert(&mut self, entry: Entry) {
+        if self.all.insert(entry) && !self.is_covered(&entry) {
+            while let Some(&next) =
+                self.front.range(entry..).next().filter(|next| next.0.runtime >= entry.0.runtime)
+            {
+                self.front.remove(&next);
+            }
+            self.front.insert(entry);
+        }
+    }
+
+    /// Returns the jobs that take its place in the front.
+    fn remove(&mut self, entry: &Entry) -> Vec<JobId> {
+        self.all.remove(entry);
+        let mut uncovered = Vec::new();
+        if !self.front.remove(entry) {
+            return uncovered;
+        }
+        let mut from = *entry;
+        while let Some(&next) = self.all.range(from..).next().filter(|next| !self.front.contains(next)) {
+            if !self.is_covered(&next) {
+                self.front.insert(next);
+                uncovered.push(next.2);
+            }
+            // One that is as short covers all that the removed job covered. Of equal memories, only the first counts.
+            match next.0.memory.checked_add(1).filter(|_| next.0.runtime > entry.0.runtime) {
+                Some(memory) => from = (Size { memory, runtime: 0 }, WallTime(0), JobId([0; 20])),
+                None => break,
+            }
+        }
+        uncovered
+    }
+}
+
+/// The families of all waiting jobs of which this peer is a replica.
+#[derive(Debug, Default)]
+pub(super) struct Families {
+    /// The family of each size's own line, and the number of such lines in each family.
+    own_lines: BTreeMap<u64, u64>,
+    own_counts: BTreeMap<u64, usize>,
+    shared: BTreeMap<u64, Shared>,
+    jobs: BTreeMap<JobId, (u64, Size, WallTime)>,
+}
+
+impl Families {
+    /// The line into which the caller must put this job.
+    pub fn line_for(&mut self, job: JobId, kind: &Kind) -> u64 {
+        let Some((family, size, since)) = kind.family else { return kind.line };
+        if !self.jobs.contains_key(&job) {
+            if self.own_lines.contains_key(&kind.line) {
+                return kind.line;
+            }
+            let count = self.own_counts.entry(family).or_default();
+            if *count < OWN_LINES_MAX {
+                *count += 1;
+                self.own_lines.insert(kind.line, family);
+                return kind.line;
+            }
+            self.jobs.insert(job, (family, size, since));
+        }
+        let (shared, entry) = (self.shared.entry(family).or_default(), (size, since, job));
+        shared.insert(entry);
+        if shared.front.contains(&entry) { kind.line } else { family }
+    }
+
+    /// Whether this is the line that the jobs of a family share.
+    pub fn is_shared(&self, line: u64) -> bool {
+        self.shared.contains_key(&line)
+    }
+
+    /// Takes a job out of its family, unless it is still of that kind. Returns the jobs that must now stand apart.
+    pub fn leave_unless(&mut self, job: &JobId, kind: Option<&Kind>) -> Vec<JobId> {
+        let has_changed = |before: &&_| kind.and_then(|kind| kind.family) != Some(**before);
+        let Some(&(family, size, since)) = self.jobs.get(job).filter(has_changed) else { return Vec::new() };
+        self.jobs.remove(job);
+        let shared = self.shared.entry(family).or_default();
+        let uncovered = shared.remove(&(size, since, *job));
+        if shared.all.is_empty() {
+            self.shared.remove(&family);
+        }
+        uncovered
+    }
+
+    /// The last job has left this line.
+    pub fn line_ended(&mut self, line: u64) {
+        let Some(family) = self.own_lines.remove(&line) else { return };
+        match self.own_counts.get_mut(&family) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = self.own_counts.remove(&family),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_front_is_exactly_the_jobs_that_no_other_undercuts() {
+        let (mut rng, mut shared) = (starling_base::Rng::new(1), Shared::default());
+        for step in 0..5_000 {
+            if rng.chance(0.55) {
+                let size = Size { memory: rng.below(20), runtime: rng.below(20) };
+                shared.insert((size, WallTime(step), JobId([step as u8; 20])));
+            } else if let Some(&entry) =
+                [&shared.all, &shared.front][step as usize % 2].iter().nth(rng.below(3) as usize)
+            {
+                let before = shared.front.clone();
+                let uncovered = shared.remove(&entry);
+                assert_eq!(uncovered, Vec::from_iter(shared.front.difference(&before).map(|entry| entry.2)));
+            }
+            let mut shortest = u64::MAX;
+            let mut expected = shared.all.clone();
+            expected.retain(|(size, ..)| {
+                let is_shorter = size.runtime < shortest;
+                shortest = shortest.min(size.runtime);
+                is_shorter
+            });
+            assert_eq!(shared.front, expected);
+        }
+    }
+}
