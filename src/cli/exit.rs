@@ -24,7 +24,7 @@ pub const EXIT_CODES: &[(u8, &str)] = &[
     ),
     (
         PARTIAL,
-        "Partial result: some peers did not answer (`jobs --complete`), only some jobs were handled (`submit`, `cancel`, `slurm scancel`), or a job's result is incomplete (`get`, `wait`) or could not be exported (`wait`)",
+        "Partial result: some peers did not answer (`jobs --complete`, `cancel` with filters), only some jobs were handled (`submit`, `cancel`, `slurm scancel`), or a job's result is incomplete (`get`, `wait`) or could not be exported (`wait`)",
     ),
     (FAULT, "An internal error, or a fault of this machine. Please report it"),
 ];

@@ -138,8 +138,11 @@ async fn flags_add_variables_clusters_and_arrays() {
         ("#!/bin/sh\n#SBATCH --export=LR=2\nx\n", Some("2")),
     ] {
         std::fs::write(&file, text).expect("written");
-        let line = ["submit", file.to_str().expect("a path"), "--env", "A=b: \"c\"", "-e", "PATH"];
+        let line =
+            ["submit", file.to_str().expect("a path"), "--env", "A=b: \"c\"", "-e", "PATH", "--name", "n"];
         let spec = spec_of(peer.does(&line).await.expect(text));
+        assert_eq!(spec.name, "n", "{text}");
+        assert_eq!(spec.env.get("SLURM_JOB_NAME").map(String::as_str), text.starts_with('#').then_some("n"));
         assert_eq!((&*spec.env["A"], &spec.env["PATH"]), ("b: \"c\"", &path), "{text}");
         assert_eq!(spec.env.get("LR").map(String::as_str), kept, "{text}");
     }
@@ -148,6 +151,13 @@ async fn flags_add_variables_clusters_and_arrays() {
     let unset = parse(words("starling run -e STARLING_NEVER_SET -- true")).expect_err("not set");
     assert!(unset.to_string().contains("is not set in your environment"), "{unset}");
     peer.end().await;
+}
+
+#[test]
+fn a_new_record_is_claimed_only_for_a_majority_of_its_homes() {
+    let homes = ["a", "b", "c"].map(|name| starling_base::PeerName::new(name).expect("a name"));
+    assert_eq!(submit::written_to(&homes), "at least 2 of a, b, c");
+    assert_eq!(submit::written_to(&homes[..2]), "a, b");
 }
 
 #[test]

@@ -55,7 +55,11 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
     ];
     let mut table = Table::new(style, &headings);
     let now = wall_now().0;
-    for job in &list.jobs {
+    let mut jobs: Vec<_> = list.jobs.iter().collect();
+    if args.array.is_some() {
+        jobs.sort_by_key(|job| job.array_of.as_ref().map(|of| of.index));
+    }
+    for job in jobs {
         table.row([
             job.id.short(),
             fit(&job.name, 32),

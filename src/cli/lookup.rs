@@ -4,7 +4,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use starling_base::WallTime;
 use starling_client::client::{ClientFailure, escape};
-use starling_client::documents::{ErrorBody, JobDetails, ServiceDocument, wall_now};
+use starling_client::documents::{ErrorBody, JobDetails, ServiceDocument, StoredDocument, wall_now};
 use starling_host::say;
 use starling_model::timestamp::to_rfc3339;
 
@@ -43,6 +43,32 @@ pub enum Lookup {
         /// Job id (at least its first 4 characters) or job name
         id: String,
     },
+    /// Show a stored checkpoint and its copies
+    Checkpoint {
+        /// Job id (at least its first 4 characters) or job name
+        id: String,
+        /// Name of the checkpoint, such as 2.14 (default: the newest)
+        name: Option<String>,
+    },
+    /// Show that a service has a key, but not its value
+    Key {
+        /// The service's name
+        service: String,
+        /// Name of the key
+        key: String,
+    },
+    /// Show when a token was issued and when it expires
+    Token {
+        /// Name of the user, or else the id of one of your own tokens
+        name: String,
+        /// Id of the token, as `starling token list` shows it
+        id: Option<String>,
+    },
+    /// Show who set a silence and when it ends
+    Silence {
+        /// What is silenced, as `starling silence list` shows it
+        what: String,
+    },
     /// List the names of a service's keys
     Keys {
         /// The service's name
@@ -71,6 +97,30 @@ pub async fn perform(asking: &Asking, what: Lookup) -> CommandResult {
             pick(asking.style, &asking.client.get("/v1/members").await?, ("peer", "members"), &name, "")
         }
         Lookup::Checkpoints { id } => checkpoints(asking, &id).await,
+        Lookup::Checkpoint { id, name } => {
+            let list = checkpoints(asking, &id).await?.document;
+            let name = name.as_deref().or(list["checkpoints"][0]["name"].as_str()).unwrap_or("is stored");
+            let found = pick(asking.style, &list, ("checkpoint", "checkpoints"), name, "")?;
+            let mut shown = found.document.clone();
+            shown["stored"] = json!(
+                serde_json::from_value(shown["stored"].take()).ok().as_ref().map(StoredDocument::words)
+            );
+            Ok(Reply { text: fields(asking.style, &shown), ..found })
+        }
+        Lookup::Key { service, key } => {
+            let ServiceDocument { name, keys, .. } =
+                asking.client.get(&format!("/v1/services/{}", escape(&service))).await?;
+            let keys: Value = keys.iter().map(|key| json!({ "name": key, "service": name })).collect();
+            pick(asking.style, &json!({ "keys": keys }), ("key", "keys"), &key, "")
+        }
+        Lookup::Token { name, id } => {
+            let (user, id) = crate::users::named_token(asking, name, id).await?;
+            let list = asking.client.get(&format!("/v1/users/{}/tokens", escape(&user))).await?;
+            pick(asking.style, &list, ("token", "tokens"), &id, "")
+        }
+        Lookup::Silence { what } => {
+            pick(asking.style, &asking.client.get("/v1/silences").await?, ("silence", "silences"), &what, "")
+        }
         Lookup::Keys { service } => {
             let ServiceDocument { name, keys, .. } =
                 asking.client.get(&format!("/v1/services/{}", escape(&service))).await?;
@@ -83,7 +133,10 @@ pub async fn perform(asking: &Asking, what: Lookup) -> CommandResult {
 /// `starling context show`
 pub fn context(global: &Global, name: Option<String>) -> CommandResult {
     let style = Style::new(global.color);
-    let (name, _) = login::contexts::load()?.pick(name.as_deref().or(global.context.as_deref()))?;
+    let name = match name {
+        Some(name) => name,
+        None => login::contexts::load()?.pick(global.context.as_deref())?.0,
+    };
     pick(style, &login::list(style)?.document, ("context", "contexts"), &name, "")
 }
 
@@ -114,8 +167,13 @@ fn lines(lines: &[String], none: &str) -> String {
 
 /// Shows the one entry of `list[field]` with this name. `narrow` says how to choose among several.
 fn pick(style: Style, list: &Value, (noun, field): (&str, &str), name: &str, narrow: &str) -> CommandResult {
+    let key = match noun {
+        "token" => "id",
+        "silence" => "what",
+        _ => "name",
+    };
     let found: Vec<&Value> =
-        list[field].as_array().into_iter().flatten().filter(|entry| entry["name"] == name).collect();
+        list[field].as_array().into_iter().flatten().filter(|entry| entry[key] == name).collect();
     let is_partial =
         list["complete"] == false || !list["unanswered"][0].is_null() || list["more"].as_u64() > Some(0);
     let see_list = format!("see `starling {noun} list`");
@@ -147,7 +205,9 @@ fn fields(style: Style, entry: &Value) -> String {
     let mut table = Table::new(style, &[]);
     for (key, value) in all {
         let (key, text) = match key.strip_suffix("_ms").zip(value.as_u64()) {
-            Some((key @ ("since" | "set_at"), at)) => (key, to_rfc3339(WallTime(at))),
+            Some((key, at)) if matches!(key, "since" | "until") || key.ends_with("_at") => {
+                (key, to_rfc3339(WallTime(at)))
+            }
             _ => (key.as_str(), words(value)),
         };
         if !text.is_empty() {

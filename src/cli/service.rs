@@ -273,6 +273,11 @@ async fn apply(
     if wait {
         say!("{}", text.trim_end());
         (applied.service, text, code) = settled(asking, applied.service).await?;
+        if code != exit::OK {
+            next = ["logs", "show"]
+                .map(|verb| format!("  starling service {verb} {}\n", applied.service.name))
+                .into();
+        }
     } else {
         next.push(format!("  starling service show {name}\n"));
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::http::Method;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use starling_base::JobId;
+use starling_base::{JobId, PeerName};
 use starling_client::client::{ClientFailure, Payload};
 use starling_client::documents::{JobDocument, SubmitDocument};
 use starling_client::limits::copy_allowance;
@@ -97,7 +97,8 @@ pub async fn run_in(
         say!("{NO_FOLDER}");
     }
     let reply = send(asking, Draft { folder, ..Draft::new(document) }, after).await?;
-    if may_miss_folder && !at_once && reply.code == exit::JOB_FAILED {
+    let is_explained = reply.text.contains("job isolation hides");
+    if may_miss_folder && !at_once && reply.code == exit::JOB_FAILED && !is_explained {
         say!("{NO_FOLDER}");
     }
     Ok(reply)
@@ -301,17 +302,22 @@ pub fn announce(text: &str, for_scripts: Option<String>) {
 }
 
 fn text(asking: &Asking, taken: &SubmitDocument) -> String {
-    let homes: Vec<&str> = taken.homes.iter().map(|h| h.as_str()).collect();
     let head = if taken.existed {
         format!("job {} already exists with this key\n", asking.style.bold(&taken.id.to_string()))
     } else {
         format!(
             "job {} was submitted; its record is replicated on {}\n",
             asking.style.bold(&taken.id.to_string()),
-            homes.join(", ")
+            written_to(&taken.homes)
         )
     };
     head + &next_steps(asking, taken)
+}
+
+/// Who is known to have a record that was just written. The answer does not say which of its homes were down.
+pub fn written_to(homes: &[PeerName]) -> String {
+    let names = homes.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ");
+    if homes.len() > 2 { format!("at least {} of {names}", homes.len() / 2 + 1) } else { names }
 }
 
 /// The commands that are useful after a submission.

@@ -152,7 +152,7 @@ pub(crate) async fn set(asking: &Asking, args: &SetArgs, idle: Option<&str>) -> 
         let name = plain(&document.tenant);
         text += &format!(
             "the quota of {name} is replicated on {}; each cluster enforces it as soon as it learns of it, see: starling tenant show {name}\n",
-            document.homes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+            super::submit::written_to(&document.homes)
         );
     }
     Ok(Reply::new(&document, text))

@@ -55,10 +55,10 @@ pub enum UserCommand {
     },
     /// Revoke one of a user's tokens, or all of them
     Revoke {
-        /// Name of the user
+        /// Name of the user, or else the id of one of your own tokens
         name: String,
         /// Id of the token, as `starling token list` shows it
-        #[arg(required_unless_present = "all", conflicts_with = "all")]
+        #[arg(conflicts_with = "all")]
         id: Option<String>,
         /// Revoke all of the user's tokens
         #[arg(long)]
@@ -170,18 +170,36 @@ pub async fn user(asking: &Asking, command: UserCommand) -> CommandResult {
             let list: UserTokenList = asking.client.get(&path(&name, "/tokens")).await?;
             Ok(Reply::new(&list, tokens_text(asking, &list)))
         }
-        UserCommand::Revoke { name, id, .. } => {
-            // A path is written to the audit log, so a token's text must not be sent in it.
-            if id.as_ref().is_some_and(|id| id.len() != 16 || !id.bytes().all(|b| b.is_ascii_hexdigit())) {
-                let hint = "`starling token list NAME` lists the ids";
-                return Err(Failure::usage("a token's id has 16 hexadecimal digits", hint));
-            }
-            let rest = id.map_or_else(|| "/tokens".into(), |id| format!("/tokens/{id}"));
+        UserCommand::Revoke { name, id, all } => {
+            let (name, rest) = match all {
+                true => (name, "/tokens".into()),
+                false => {
+                    named_token(asking, name, id).await.map(|(name, id)| (name, format!("/tokens/{id}")))?
+                }
+            };
             let list: UserTokenList = send(asking, Method::DELETE, &path(&name, &rest), Value::Null).await?;
             let text = format!("Revoked {} of {}.\n", count(list.tokens.len(), "token"), plain(&list.user));
             Ok(Reply::new(&list, text))
         }
     }
+}
+
+/// The user and the token's id in the arguments `[USER] ID`.
+pub async fn named_token(
+    asking: &Asking,
+    first: String,
+    second: Option<String>,
+) -> Result<(String, String), Failure> {
+    let id = second.as_ref().unwrap_or(&first);
+    // A path is written to the audit log, so a token's text must not be sent in it.
+    if id.len() != 16 || !id.bytes().all(|b| b.is_ascii_hexdigit()) {
+        let hint = "`starling token list NAME` lists the ids";
+        return Err(Failure::usage("a token's id has 16 hexadecimal digits", hint));
+    }
+    Ok(match second {
+        Some(id) => (first, id),
+        None => (asking.client.get::<WhoAmI>("/v1/whoami").await?.name, first),
+    })
 }
 
 async fn add(asking: &Asking, args: &UserArgs) -> Result<UserDocument, Failure> {

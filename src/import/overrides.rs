@@ -13,6 +13,8 @@ const KEYS: [&str; 7] =
 /// What is absent or empty stays as the file has it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Overrides {
+    /// The job's name.
+    pub name: Option<String>,
     /// Thousandths of a GPU on each node.
     pub milli_gpus: Option<u64>,
     /// The acceptable GPU models.
@@ -51,7 +53,11 @@ impl Overrides {
             return Err("its run has #SBATCH lines; submit the script itself with these flags".into());
         }
         self.apply(&mut job)?;
-        let changed: Json = KEYS.into_iter().map(|key| (key, job[key].clone())).collect();
+        let changed: Json = KEYS
+            .into_iter()
+            .chain(self.name.as_ref().map(|_| "name"))
+            .map(|key| (key, job[key].clone()))
+            .collect();
         with_keys(text.as_bytes(), &changed).map_err(|error| error.to_string())
     }
 
@@ -74,6 +80,9 @@ impl Overrides {
         }
         self.set_gpus(job);
         self.set_placement(job);
+        if let Some(name) = &self.name {
+            job["name"] = json!(name);
+        }
         if let Some(cpus) = self.cpus {
             job["resources"]["cpus"] = number(cpus.0);
         }

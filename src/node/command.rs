@@ -182,7 +182,7 @@ fn banner(settings: &Settings, running: &Running) {
         say!("To add a node:  {starling} node token");
     }
     say!("To run a job:   {starling} run{image} --wait -- echo hello");
-    say!("To add a peer:  {starling} token create");
+    say!("To add a peer:  {starling} peer token");
 }
 
 /// SIGHUP: the placement weights are read again; everything else needs a restart. A file with a mistake changes nothing.

@@ -62,6 +62,7 @@ pub(super) fn curves(runs: &[Run], in_sequence: bool, note: &str) -> Markup {
     let body = html! {
         div.charts { @for metric in metrics.iter().take(METRICS_MAX) { (curve(runs, metric, in_sequence)) } }
         (and_more(metrics.len().saturating_sub(METRICS_MAX) as u64))
+        p.key { "Each point is the mean of the reports in its interval, so a curve may not end on the last value." }
         @if runs.len() > 1 {
             p.key {
                 @for (n, run) in runs.iter().enumerate().filter(|(_, run)| !run.samples.metrics.is_empty()) {
@@ -132,6 +133,7 @@ mod tests {
         assert_eq!(stepped.matches("<polyline").count(), 2, "{stepped}");
         assert!(stepped.contains(">step 100<") && stepped.contains(">step 300<"), "{stepped}");
         assert!(stepped.contains("on a scale from 2") && !stepped.contains("<b>"), "{stepped}");
+        assert!(stepped.contains("Each point is the mean"), "{stepped}");
         for lines in [["loss=1", "loss=2"], ["step=9 loss=1", "step=1 loss=2"]] {
             let timed = curves(&[first(), run(9_000_000, lines)], false, "").0;
             assert!(timed.contains(">after 10.0 s<") && !timed.contains(">step 100<"), "{timed}");

@@ -327,6 +327,7 @@ fn a_bad_put_stores_nothing_and_says_why() {
         (&[&empty], "usage", "has no files"),
         (&[&state], "usage", "state folder"),
         (&["gs://a/b"], "usage", "cannot read"),
+        (&["job:train"], "usage", "downloaded first"),
         (&[&good, "--copies", "9"], "bad_request", "from 1 to 4"),
         (&[&good, "--region", "e u"], "bad_request", "regions"),
         (&[&good, "--tenant", "a/b"], "bad_request", "tenant"),

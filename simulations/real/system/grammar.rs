@@ -27,6 +27,15 @@ fn nouns_share_their_verbs_times_and_files() {
         run(line).ok();
     }
     assert_eq!(run("key ls chat").ok().json()["keys"], json!(["b"]));
+    assert!(run("checkpoint show train").ok().json()["name"].is_string());
+    assert_eq!(run("key show chat b").ok().json()["name"], "b");
+    assert_eq!(run("silence show link").ok().json()["what"], "link");
+    for line in ["checkpoint show train 9.9", "key show chat a", "silence show abcd", "context show abcd"] {
+        assert_eq!(run(line).code, 3, "{line}");
+    }
+    let reads_job = service.replace("run: x", "run: x, data: ['job:train']");
+    let refused = cli_with_input(state, &["service", "apply", "-"], &reads_job);
+    assert!(refused.err.contains("`starling get train outputs`"), "{refused:?}");
     for noun in "job data secret service reservation cluster node peer tenant user incident".split(' ') {
         run(&format!("{noun} ls")).ok();
         assert_eq!(run(&format!("{noun} show abcd")).code, 3, "{noun}");

@@ -317,6 +317,16 @@ fn namespaces_keep_jobs_out(user: Option<u32>, tenants: &str) {
         ["mounted"]
     );
     site.collects_nothing_of(&["auth.json", "tenants/b/mine"]);
+    let id = site.submit("a", "", json!({ "run": ["/tmp/venv/bin/python"] }));
+    until("the hidden program is explained", || {
+        let job = site.peer.get(&format!("/v1/jobs/{id}")).to_string();
+        if job.contains("host's /tmp; see the peer's `isolation.read_only_paths`") {
+            Ok(())
+        } else {
+            Err(job)
+        }
+    });
+    cli(&site.peer.state, &["cancel", &id]);
     site.jobs_still_work(true);
     if peer_is_root {
         let id = site.submit("c", "id -un", json!({}));

@@ -247,6 +247,10 @@ fn a_service_that_does_not_start_says_why() {
         .expect("written");
     let waited = cli(alpha, &["service", "apply", file.to_str().expect("a path"), "--wait"]);
     assert!(waited.code == 1 && waited.out.contains("failed in a row"), "{waited:?}");
+    assert!(
+        waited.out.contains("next:\n  starling service logs") && !waited.out.contains("key add"),
+        "{waited:?}"
+    );
     until("the status calls it failing, with its log", || {
         let status = cli(alpha, &["service", "status", "chat"]).out;
         if status.contains(" is failing ") && status.contains("  out of memory") {

@@ -193,6 +193,19 @@ fn a_sweep_is_compared_and_one_of_its_jobs_is_resumed() {
 }
 
 #[test]
+fn an_array_is_listed_by_index() {
+    let project = Project::on([Plan::new("alpha")]);
+    let id = project.submit("run --array 6 -- true");
+    project.expect(&format!("wait {id}"), 0, "succeeded");
+    let table = project.run(&format!("jobs --array {id}")).ok().out;
+    let row = |index| {
+        let job = project.run(&format!("--json job show {id}.{index}")).ok().json();
+        table.find(&job["id"].as_str().expect("an id")[..8]).expect("a row")
+    };
+    assert!((0..6).map(row).is_sorted(), "{table}");
+}
+
+#[test]
 fn an_incomplete_result_is_never_a_plain_success() {
     let project =
         Project::on([Plan { tables: "[data]\noutput_bytes = \"1KiB\"\n".into(), ..Plan::new("alpha") }]);

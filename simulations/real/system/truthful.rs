@@ -135,7 +135,10 @@ fn a_user_manages_only_its_own_tokens_and_a_keyless_administrator_is_told_to_sig
     ] {
         assert_ne!(ada.run(alpha, &[&["user"], line].concat()).code, 0, "{line:?}");
     }
-    bob.run(alpha, &["user", "revoke", "bob", &his]).ok();
+    assert!(bob.run(alpha, &["tenant", "show", "zzzz"]).err.contains("starling whoami"));
+    assert_eq!(bob.run(alpha, &["token", "rm", "bob"]).code, 2);
+    assert!(bob.run(alpha, &["token", "show", &his]).ok().out.contains("expires at"));
+    bob.run(alpha, &["token", "rm", &his]).ok();
     let renewed = User { token: ada.run(alpha, &["user", "renew"]).ok().out.trim().into() };
     for old in [&ada, &bob] {
         assert!(old.run(alpha, &["whoami"]).err.contains("revoked"));

@@ -216,6 +216,8 @@ fn try_become(
     if creates_files || is_warning && paths.is_in_container() {
         paths = StablePaths::default();
     }
+    let program = spec.ranks.get(index).and_then(|rank| rank.argv.first());
+    let hidden = program.and_then(|program| confinement.as_ref()?.why_hidden(Path::new(program)));
     if let Some(confinement) = confinement {
         let may_mount = spec.ranks.get(index).is_some_and(view::needs_namespace);
         confinement.enter_holding(datasets.as_deref_mut().unwrap_or_default(), may_mount, &mut paths)?;
@@ -230,7 +232,10 @@ fn try_become(
         output_files::create(&spec).map_err(|e| e.to_string())?;
         std::process::exit(0);
     }
-    exec(&spec, index, tell.as_ref(), is_visit)
+    exec(&spec, index, tell.as_ref(), is_visit).map_err(|error| match hidden {
+        Some(why) => format!("{error}; {why}"),
+        None => error,
+    })
 }
 
 /// For work that may take longer than the guard waits for a start.

@@ -41,6 +41,27 @@ pub struct Layers {
     pub list: Vec<Layer>,
 }
 
+impl Confinement {
+    /// Explains why the job cannot see this path of the host, without revealing whether it exists. Call it from outside.
+    pub(crate) fn why_hidden(&self, path: &Path) -> Option<String> {
+        let temporary = TEMPORARY.iter().filter(|_| self.tenancy.is_some()).map(Path::new);
+        let hidden = self.hidden.iter().map(PathBuf::as_path).chain(temporary).map(|at| (at, true));
+        let shown = self.read_only.iter().chain(&self.writable).map(|at| (at.as_path(), false));
+        let covering = |path: &Path| {
+            let deepest = hidden
+                .clone()
+                .chain(shown.clone())
+                .filter(|(at, _)| path.starts_with(at))
+                .max_by_key(|(at, _)| *at);
+            deepest.and_then(|(at, is_hidden)| is_hidden.then_some(at))
+        };
+        let path = Some(path).filter(|path| path.is_absolute())?;
+        let folder = covering(path).or_else(|| covering(&super::real(path)))?;
+        let key = if self.tenancy.is_some() { "read_only_paths" } else { "hide" };
+        Some(format!("job isolation hides the host's {}; see the peer's `isolation.{key}`", folder.display()))
+    }
+}
+
 impl Layers {
     /// Leaves out the paths that do not exist.
     pub fn of(confinement: &Confinement) -> anyhow::Result<Self> {

@@ -4,10 +4,14 @@ use clap::Args;
 use starling_base::{Bytes, MilliCpu, PeerName, Span};
 use starling_import::Overrides;
 use starling_model::JobSpec;
+use starling_model::input::words;
 use starling_model::spec_input::{SpecErrors, parse_spec, quoted};
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct OverrideArgs {
+    /// Name of the job, overriding the file's `name`
+    #[arg(long, value_parser = |text: &str| words::name(text).then(|| text.to_owned()).ok_or(words::NAME))]
+    name: Option<String>,
     /// GPUs per node, or a share of one GPU such as 0.25, overriding the file
     #[arg(long, value_name = "N", value_parser = |text: &str| read("resources: {gpus: %}", text).map(|job| job.gpus_milli()))]
     gpus: Option<u64>,
@@ -56,6 +60,7 @@ fn read(line: &str, text: &str) -> Result<JobSpec, String> {
 impl From<OverrideArgs> for Overrides {
     fn from(args: OverrideArgs) -> Self {
         Self {
+            name: args.name,
             milli_gpus: args.gpus,
             models: args.gpu,
             cpus: args.cpus,

@@ -309,7 +309,7 @@ fn report(number: u64, index: &Index, mut outcome: Outcome) -> Reply {
     }
     if held > 0 {
         text += &format!(
-            "held: {}; see `starling jobs --states pending,running`, and release or cancel each\n",
+            "held: {}; see `starling jobs --state pending,running`, and release or cancel each\n",
             count(held, "unfinished job")
         );
     }

@@ -53,6 +53,11 @@ fn name(text: &str) -> Result<String, String> {
 
 pub(crate) async fn put(asking: &Asking, args: PutArgs) -> CommandResult {
     let PutArgs { name, source, in_place, follow_links, tenant, region: regions, compliance, copies } = args;
+    if let Some(job) = source.to_str().and_then(|text| text.strip_prefix("job:")).filter(|_| !source.exists())
+    {
+        let hint = format!("run `starling get {job} outputs` and `starling data put {name} outputs`");
+        return Err(Failure::usage("a job's outputs must be downloaded first", hint));
+    }
     let mut request = PutRequest { tenant, regions, compliance, copies, ..PutRequest::default() };
     let mut sent_bytes = None;
     // Only the peer that has the upload can store it, and only that one knows of the put.

@@ -59,7 +59,8 @@ pub const NOUNS: &[(&str, &str, &[Verb])] = &[
             .only("<id> epoch yes", "Confirm that an unreachable attempt has stopped, so that the job can run again"),
     ]),
     ("checkpoint", "Jobs' saved progress", &[
-        from("list", "lookup checkpoints"), from("rm", "checkpoint reject"), own("commit"),
+        from("list", "lookup checkpoints"), from("show", "lookup checkpoint"),
+        from("rm", "checkpoint reject"), own("commit"),
     ]),
     ("data", "Datasets", &[
         own("list"), own("show"), own("rm"), own("put"), own("get"), own("prefetch"), own("pin"), own("unpin"), own("wait"),
@@ -72,7 +73,7 @@ pub const NOUNS: &[(&str, &str, &[Verb])] = &[
         own("apply"), own("logs"), own("restart"), own("rollback"),
     ]),
     ("key", "Keys to call services", &[
-        from("list", "lookup keys"),
+        from("list", "lookup keys"), from("show", "lookup key"),
         from("rm", "service key").only("<name> <revoke>", "Revoke a key, for all of its services"),
         from("add", "service key").only("<name> called also per_minute", "Print a new key for a service's callers"),
     ]),
@@ -98,7 +99,8 @@ pub const NOUNS: &[(&str, &str, &[Verb])] = &[
     ]),
     ("user", "People and their roles", &[own("list"), own("show"), own("rm"), own("add"), own("set"), own("invite")]),
     ("token", "Users' API tokens", &[
-        from("list", "user tokens"), from("rm", "user revoke"), from("add", "user token"), from("renew", "user renew"),
+        from("list", "user tokens"), from("show", "lookup token"),
+        from("rm", "user revoke"), from("add", "user token"), from("renew", "user renew"),
     ]),
     ("context", "Your saved logins", &[own("list"), from("show", "lookup context"), own("rm"), own("use")]),
     ("incident", "What has gone wrong", &[
@@ -106,7 +108,7 @@ pub const NOUNS: &[(&str, &str, &[Verb])] = &[
         from("show", "incidents").only("<id>", "Show an incident and the jobs that it affects"),
     ]),
     ("silence", "Muted alerts", &[
-        from("list", "silence").only("", "List the silences"),
+        from("list", "silence").only("", "List the silences"), from("show", "lookup silence"),
         from("rm", "silence").with("--end").only("<what>", "End a silence"),
         from("add", "silence").only("<what> span!", "Mute the alerts for an incident or a kind, in the whole mesh"),
     ]),

@@ -23,7 +23,8 @@ pub const NOTES: &[(&str, &str)] = &[
     ("cancel", "Filters select the unfinished jobs that match all of them, among the given ids or else in \
         the whole mesh. On a terminal, it asks before filters alone cancel other people's jobs or a service's \
         replicas. --state and --cluster apply to each job of a started array. It carries on after a job that it \
-        cannot cancel, and then exits with 7."),
+        cannot cancel, and then exits with 7. Filters alone also exit with 7 if any peer did not answer, even if \
+        every job that was found is cancelled."),
     ("watch", "In a pipe it prints one line per change. Its exit codes are those of `wait`."),
     ("move", "After 60 s the job may run anywhere, unless it waits in that cluster's own queue. Without a \
         cluster, it exits with 5 if no other one has room."),

@@ -102,6 +102,9 @@ impl Edit {
         let mut edit = Self::default();
         edit.removed.extend(PLACES.into_iter().filter(|_| given.anywhere));
         edit.removed.extend((!given.clusters.is_empty()).then_some("clusters"));
+        if let Some(name) = &given.name {
+            edit.add("job-name", name);
+        }
         if let Some(nodes) = given.nodes {
             edit.add("nodes", nodes);
         }

@@ -135,6 +135,9 @@ impl ApiError {
                 (S::NOT_FOUND, "no_such_incident", "list them with `starling incident list --past`")
             }
             Self::NoNode(_) => (S::NOT_FOUND, "not_found", "list them with `starling node list`"),
+            Self::NotFound(what) if what.starts_with("tenant ") => {
+                (S::NOT_FOUND, "not_found", "`starling whoami` shows your tenants")
+            }
             Self::NotFound(_) => (
                 S::NOT_FOUND,
                 "not_found",

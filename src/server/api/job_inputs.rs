@@ -78,12 +78,13 @@ pub(super) fn wait_for(api: &Api, spec: &mut JobSpec, parent: &JobRecord, on: On
 /// Refuses entries that have not been through [`resolve`], as those of a service have not.
 pub(super) fn require_resolved(spec: &JobSpec) -> ApiResult<()> {
     let is_awaited = |id: &str| spec.after.iter().any(|after| after.birth.id().to_string() == id);
-    if spec.data.iter().filter_map(|entry| source_of(entry)).all(is_awaited) {
+    let Some(job) = spec.data.iter().filter_map(|entry| source_of(entry)).find(|job| !is_awaited(job)) else {
         return Ok(());
-    }
-    let mistake =
-        "data: only a job can read another job's outputs; store them with `starling data put` first";
-    Err(ApiError::InvalidSpec(vec![mistake.into()]))
+    };
+    Err(ApiError::InvalidSpec(vec![format!(
+        "data: only a job can read another job's outputs; run `starling get {job} outputs` and \
+         `starling data put model outputs`, and write `data: [model]`"
+    )]))
 }
 
 fn rename<T>(map: &mut BTreeMap<String, T>, from: &str, to: &str) {
