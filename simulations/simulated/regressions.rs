@@ -29,3 +29,8 @@ fn a_deletion_may_be_answered_after_the_creation_that_followed_it() {
 fn an_allocation_that_was_admitted_before_a_crash_frees_its_slot() {
     holds(&run(4_400_012_839, &Fixed::default()));
 }
+
+#[test]
+fn a_job_whose_dependency_is_deleted_during_its_submit_may_be_cancelled() {
+    holds(&run(4_600_003_725, &Fixed::default()));
+}

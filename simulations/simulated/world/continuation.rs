@@ -111,7 +111,9 @@ impl World {
     pub(super) fn may_end_early(&self, spec: &JobSpec, job: JobId, record: Option<&JobRecord>) -> bool {
         let unmet = |after: &After| {
             let (other, options) = (after.birth.id(), spec.options());
-            let failed = self.newest(&other).is_none_or(|other| other.state != JobState::Succeeded);
+            let failed = self
+                .newest(&other)
+                .is_none_or(|other| other.state != JobState::Succeeded || other.is_removed());
             options.resumes.is_some()
                 || options.reads_outputs
                 || (after.on == On::Ok && (failed || self.recovers() || self.result_in_doubt(other)))

@@ -459,6 +459,10 @@ impl Holder {
             followed.reminded = Some(cx.now.mono);
             record.hint_holders(cx);
         }
+        if followed.short {
+            // A peer that seems absent now may be back before the next tick, which would then see no change.
+            self.review.note_view(cx, &self.leaving, self.records.len());
+        }
         self.pause(cx, key, settled && !has_spare);
     }
 

@@ -34,6 +34,13 @@ impl Review {
         self.left += usize::from(self.left > 0);
     }
 
+    /// Begins a round over so many records if the members have changed since the last call.
+    pub fn note_view(&mut self, cx: &Context, leaving: &BTreeSet<PeerName>, records: usize) {
+        if self.note_members(cx, leaving) {
+            self.left = records;
+        }
+    }
+
     /// Those of the next records that a change concerns. `is_concerned` gets a record and the members that moved.
     pub fn next<R>(
         &mut self,
@@ -42,9 +49,7 @@ impl Review {
         records: &BTreeMap<RecordKey, R>,
         is_concerned: impl Fn(&R, &BTreeSet<PeerName>) -> bool,
     ) -> Vec<RecordKey> {
-        if self.note_members(cx, leaving) {
-            self.left = records.len();
-        }
+        self.note_view(cx, leaving, records.len());
         let Self { moved, cursor, left, .. } = self;
         let all = moved.contains(&cx.cfg.name);
         let from = cursor.map_or(Unbounded, Excluded);

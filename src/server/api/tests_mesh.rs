@@ -155,7 +155,7 @@ async fn a_member_that_holds_records_is_not_removed_by_mistake() {
 }
 
 #[tokio::test]
-async fn beside_an_older_member_a_removal_needs_every_other_member_alive() {
+async fn beside_an_older_member_a_removal_needs_every_member_alive() {
     let a = Fake::new("a");
     let error = json!({ "error": { "code": "forbidden", "message": "no such route", "hint": "" } });
     let older =
@@ -168,8 +168,10 @@ async fn beside_an_older_member_a_removal_needs_every_other_member_alive() {
     assert_eq!(json_of(&app, "DELETE", "/v1/members/b", "").await.0, 200);
     a.state.lock().expect("state").away.insert(name("d"), starling_model::report::Liveness::Lost);
     a.knows("d", None);
-    let (status, answer) = json_of(&app, "DELETE", "/v1/members/c", "").await;
-    assert!(status == 409 && answer.to_string().contains("older version: older"), "{answer}");
+    for path in ["/v1/members/c", "/v1/members/d"] {
+        let (status, answer) = json_of(&app, "DELETE", path, "").await;
+        assert!(status == 409 && answer.to_string().contains("older version: older"), "{answer}");
+    }
     let (status, answer) = json_of(&app, "POST", "/v1/recovery", r#"{"lost": ["d"]}"#).await;
     assert!(status == 409 && answer.to_string().contains("older version: older"), "{answer}");
 }

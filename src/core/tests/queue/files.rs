@@ -169,3 +169,23 @@ fn a_job_whose_code_has_left_the_mesh_is_told_so_and_gets_no_estimate() {
     assert!(why.summary.contains("its code is lost (stored only at"), "{}", why.summary);
     assert!(why.clusters.iter().all(|row| !row.fits_now && row.estimate.is_none()), "{why:#?}");
 }
+
+#[test]
+fn a_peer_that_was_suspected_only_between_two_ticks_still_gets_the_second_copy() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1)]);
+    mesh.sites.get_mut(&name("b")).unwrap().draining = true;
+    mesh.tell_views();
+    let job = mesh.submit("a", JobSpec { hold: true, ..with_code() });
+    mesh.sites.get_mut(&name("b")).unwrap().draining = false;
+    mesh.run(Span::secs(3));
+    mesh.others_seem = Liveness::Suspect;
+    mesh.tell_views();
+    mesh.input(&name("a"), Input::Data(DataEvent::Fetched { tree: CODE.id, problem: None }));
+    mesh.settle();
+    assert_eq!(mesh.holders(job), [name("a")]);
+    mesh.others_seem = Liveness::Alive;
+    mesh.tell_views();
+    mesh.run(Span::secs(3));
+    mesh.end_fetches(None);
+    assert_eq!(mesh.holders(job).len(), 2);
+}
