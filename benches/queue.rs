@@ -80,8 +80,7 @@ async fn measure(args: &Args, waiting: usize) -> Result<Value> {
     for peer in &fleet.peers {
         running.push(occupy(peer).await?);
     }
-    let submit_s =
-        fill(&clients, waiting, if args.has("--sweep") { sweep_job } else { waiting_job }).await?;
+    let submit_s = fill(&clients, waiting, if args.has("--sweep") { sweep_job } else { waiting_job }).await?;
 
     pause(args.number("--settle", 30), "settling").await;
     let queued = inspect(&clients[0]).await?["queue_total"].as_u64().context("no length of the queue")?;

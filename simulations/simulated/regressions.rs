@@ -34,3 +34,8 @@ fn an_allocation_that_was_admitted_before_a_crash_frees_its_slot() {
 fn a_job_whose_dependency_is_deleted_during_its_submit_may_be_cancelled() {
     holds(&run(4_600_003_725, &Fixed::default()));
 }
+
+#[test]
+fn a_removal_waits_for_a_tombstone_that_only_the_leaving_peer_has() {
+    holds(&run(4_600_010_618, &Fixed::default()));
+}

@@ -92,7 +92,11 @@ impl Assessment {
         if others_are_older {
             // Their records cannot be counted, so go on only if every possible replica set keeps a live majority.
             // The member must be up too: a record from when the mesh was smaller may be on it and one older peer alone.
-            if !(round.down.is_empty() && left.members.len() > 2 && left.replicas >= 3 && left.endangered == 0) {
+            if !(round.down.is_empty()
+                && left.members.len() > 2
+                && left.replicas >= 3
+                && left.endangered == 0)
+            {
                 return Err(refused(
                     format!(
                         "cannot tell whether every record keeps a majority without {name}, because these peers \

@@ -92,7 +92,8 @@ impl Shell {
         for line in &started {
             let name = value_of("--name", line).expect("a name");
             let default = self.home.path().join(".local/state/starling");
-            self.peers.insert(name.clone(), value_of("--state-dir", line).map_or(default, |s| folder.join(s)));
+            self.peers
+                .insert(name.clone(), value_of("--state-dir", line).map_or(default, |s| folder.join(s)));
             self.listeners.extend(value_of("--listen", line).map(|address| (address, name)));
         }
         if !started.is_empty() {

@@ -39,9 +39,13 @@ impl Executor {
         if !state.degraded.is_empty() {
             self.restrict_nodes(cx, &[], &state.degraded);
         }
-        for (key, attempt) in self.attempts.iter_mut().filter(|(_, a)| a.phase != Phase::Closed) {
-            if let Some(held) = self.sched.running().get(key) {
+        for key in self.attempts_where(|a| a.phase != Phase::Closed) {
+            if let (Some(attempt), Some(held)) = (self.attempts.get_mut(&key), self.sched.running().get(&key))
+                && attempt.row.shares != held.shares
+            {
                 attempt.row.shares.clone_from(&held.shares);
+                // After a restart, its old GPUs could be another attempt's too.
+                self.save(cx, key);
             }
         }
         keeping.repin(cx, &mut self.sched);

@@ -409,6 +409,8 @@ impl<P> Counter<'_, P> {
         if held || !stranded(&self.rest, &homes) {
             return;
         }
+        // The card may be outdated, and the leaving member the last that could correct it.
+        self.found.census.leases += u64::from(card.retired.is_none() && self.names(&card.homes));
         let state = card.exists.then_some(starling_model::JobState::Failed);
         self.list(|| StrandedRecord { state, ..describe_object(&card.origin.object(), None) });
         let first = self.rest.members.values().find(|member| member.keeps_objects() != Some(false));

@@ -195,7 +195,13 @@ impl<K: Copy + Ord> Scheduler<K> {
         let of = |group: &String| self.config.topologies.get(group).cloned().unwrap_or_default();
         self.topologies = books.groups().iter().map(of).collect();
         others.iter().for_each(|held| books.hold(held));
-        for (key, r) in &mut self.running {
+        // If not all fit, those that really have nodes must get the GPUs. Otherwise these would seem free once an offer lapses.
+        let mut holders: Vec<_> = self.running.iter_mut().collect();
+        holders.sort_by_cached_key(|(key, r)| {
+            let is_short = r.shares.iter().any(|share| share.gpus.len() < r.request.need.gpus as usize);
+            (!placed.contains_key(key), is_short)
+        });
+        for (key, r) in holders {
             if let Some(at) = placed.get(key).filter(|at| at.len() == r.shares.len()) {
                 r.shares.iter_mut().zip(at).for_each(|(share, node)| share.node = *node);
             }

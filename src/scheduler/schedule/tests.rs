@@ -560,3 +560,15 @@ fn a_lean_request_keeps_nothing_and_nobody_behind_it_does() {
     assert_eq!(sent_away(&s.decide(at(60), &all)).len(), 1);
     assert_eq!(s.reservations().first().map(|r| r.key), Some(30));
 }
+
+#[test]
+fn a_job_that_the_cluster_has_started_keeps_its_gpus_when_an_offer_lapses() {
+    let mut s = S::new(&nodes(1, 8), Config::default());
+    s.join(1, ask(&s, 1, 8, None), at(0));
+    assert_eq!(granted(&s.decide(at(0), &all)), [1]);
+    s.start(2, ask(&s, 1, 2, None), vec![NodeShare { node: 0, gpus: Vec::new() }], at(0));
+    s.renew(&nodes(1, 8), &[], &[(2, vec![0])].into());
+    s.renew(&nodes(1, 8), &[], &Default::default());
+    s.end(&1, at(1));
+    assert_eq!(s.books().free_milli(), 6_000);
+}

@@ -42,3 +42,27 @@ fn an_attempt_keeps_its_gpus_when_the_nodes_are_edited() {
     assert_eq!(free, [8], "its node is gone");
     assert_eq!(restart_with(&[twin, old], &kept).0, [8, 0], "and is back");
 }
+
+#[test]
+fn the_gpus_that_a_clusters_report_gives_an_attempt_are_stored() {
+    let (mut peer, key, _) = peer();
+    let report = |peer: &mut Peer| {
+        let nodes = vec![crate::tests::mesh::node(8)];
+        let state = Box::new(starling_protocol::api::ClusterState { nodes, ..Default::default() });
+        peer.on_backend(BackendEvent::Cluster(state));
+        std::mem::take(&mut peer.out).into_iter().find_map(|output| match output {
+            Output::Write(Write { table: Table::Attempts, value, .. }) => {
+                serde_json::from_slice::<Row>(&value?).ok()
+            }
+            _ => None,
+        })
+    };
+    report(&mut peer);
+    let executor = &mut peer.parts.executor;
+    let mut row = executor.attempts[&key].row.clone();
+    (row.closed, row.shares, row.spec.resources.gpus) = (None, vec![NodeShare { node: 0, gpus: vec![] }], 2);
+    executor.book(key, executor.request_of(&row.spec, &row.birth, Instant(1)), &row, Instant(1));
+    executor.attempts.insert(key, Attempt::new(row, Now::default()));
+    assert_eq!(report(&mut peer).expect("it is saved").shares[0].gpus, [0, 1]);
+    assert!(report(&mut peer).is_none());
+}
