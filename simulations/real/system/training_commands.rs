@@ -195,7 +195,8 @@ fn a_sweep_is_compared_and_one_of_its_jobs_is_resumed() {
 #[test]
 fn an_array_is_listed_by_index() {
     let project = Project::on([Plan::new("alpha")]);
-    let id = project.submit("run --array 6 -- true");
+    project.write("train.sh", "true");
+    let id = project.submit("run --array 6 -- sh train.sh");
     project.expect(&format!("wait {id}"), 0, "succeeded");
     let table = project.run(&format!("jobs --array {id}")).ok().out;
     let row = |index| {
