@@ -25,6 +25,7 @@ pub async fn array(python: &str, workload: &Workload) -> anyhow::Result<f64> {
     let mut command = Command::new(python);
     command.args(["-c", include_str!("hyperqueue_array.py")]).current_dir(workload.dir());
     command.args([NODES, SLOTS_PER_NODE, ARRAY_JOBS].map(|n| n.to_string()));
-    let begun = tokio::task::block_in_place(|| output(command.arg(workload.array_command("HQ_TASK_ID"))))?;
+    tokio::task::block_in_place(|| output(command.arg(workload.array_command("HQ_TASK_ID"))))?;
+    let begun = std::fs::read_to_string(format!("{}/submitted", workload.dir()))?;
     workload.array_done(begun.parse()?).await
 }

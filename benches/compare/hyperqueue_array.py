@@ -1,10 +1,11 @@
-"""Runs a shell command as the tasks of one HyperQueue job, and prints when it was submitted, in milliseconds.
+"""Runs a shell command as the tasks of one HyperQueue job. The file `submitted` gets the time in milliseconds.
 
 Usage: hyperqueue_array.py WORKERS SLOTS_EACH TASKS COMMAND
 """
 
 import sys
 import time
+from pathlib import Path
 
 from hyperqueue import Job, LocalCluster
 from hyperqueue.cluster import WorkerConfig
@@ -24,5 +25,5 @@ with LocalCluster() as cluster:
     client = cluster.client()
     client.wait_for_jobs([client.submit(array(workers * slots, "sleep 1"))])
     measured = array(tasks, sys.argv[4])
-    print(time.time() * 1e3)
+    Path("submitted").write_text(str(time.time() * 1e3))
     client.wait_for_jobs([client.submit(measured)])
