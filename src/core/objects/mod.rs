@@ -12,6 +12,7 @@ mod index;
 mod messages;
 mod naming;
 mod outcome;
+mod postponed;
 mod reclamation;
 mod shares;
 mod sync;
@@ -22,7 +23,7 @@ use std::collections::BTreeMap;
 use catalog::Catalog;
 use epoch::CatalogEpoch;
 use naming::{Found, Search};
-use outcome::outcome;
+use outcome::{not_loaded, outcome};
 use reclamation::Reclamation;
 use ring::digest;
 use starling_base::text::names;
@@ -46,7 +47,7 @@ pub(crate) use upkeep::replica_view;
 
 use crate::completion::Purpose;
 use crate::context::Context;
-use crate::register::proposer::{Fresh, OpResult, Task};
+use crate::register::proposer::{Fresh, OpResult, PATIENCE, Task};
 
 /// The most requests that wait for the members' answer about a name.
 const SEARCHES_MAX: usize = 1_024;
@@ -80,6 +81,8 @@ pub(crate) struct Objects {
     catalog: Catalog,
     sync: Sync,
     searches: Vec<Search>,
+    /// Reads that are repeated once the catalog is loaded, each with its deadline.
+    postponed: Vec<(ObjectName, Request, Instant)>,
     upkeep: Upkeep,
     reclamation: Reclamation,
     compare_at: Instant,
@@ -97,6 +100,7 @@ impl Objects {
             catalog: Catalog::recover(meta)?,
             sync: Sync::recover(meta),
             searches: Vec::new(),
+            postponed: Vec::new(),
             upkeep: Upkeep::default(),
             reclamation: Reclamation::default(),
             compare_at: Instant(0),
@@ -340,11 +344,10 @@ impl Objects {
                 if self.catalog.may_be_reclaimed(&origin)
                     || (!self.sync.loaded() && request.write.is_none()) =>
             {
-                let why = format!(
-                    "cannot look up {} until this peer has loaded the catalog of names: try again",
-                    origin.object()
-                );
-                return reply(cx, request.token, Err(ObjectError::Unavailable(why)));
+                if request.write.is_none() && self.postponed.len() < SEARCHES_MAX {
+                    return self.postponed.push((origin.object(), request, cx.now.mono + PATIENCE));
+                }
+                return reply(cx, request.token, Err(not_loaded(&origin.object())));
             }
             (ObjectPurpose::Request(origin, request), OpResult::Missing)
                 if request.write.as_ref().is_some_and(|write| write.based_on == 0) =>
@@ -366,6 +369,7 @@ impl Objects {
     /// The periodic work. It does nothing in a mesh that has never used objects.
     pub fn tick(&mut self, cx: &mut Context) {
         self.sync.tick(cx, self.catalog.epoch());
+        self.resume_postponed(cx);
         if cx.now.mono < self.compare_at {
             return;
         }

@@ -50,3 +50,9 @@ pub(super) fn outcome(
         None => ObjectError::Unavailable(format!("cannot read {name}: {why}")),
     })
 }
+
+pub(super) fn not_loaded(name: &ObjectName) -> ObjectError {
+    ObjectError::Unavailable(format!(
+        "cannot look up {name} until this peer has loaded the catalog of names: try again"
+    ))
+}

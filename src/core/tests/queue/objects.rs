@@ -2,10 +2,12 @@
 
 use starling_base::TreeId;
 use starling_model::files::{Restriction, Role, Tree, WIRE_DATA};
-use starling_model::object::{Content, ObjectName, ObjectRecord, TreeEdit};
+use starling_model::object::{Content, ObjectName, ObjectOrigin, ObjectRecord, TreeEdit};
 use starling_protocol::census::{CensusAction, Removal};
 use starling_protocol::data::{DataCommand, DataEvent};
-use starling_protocol::objects::{NameStep, ObjectError, ObjectMessage, ObjectRequest, ObjectResponse};
+use starling_protocol::objects::{
+    NameStep, ObjectCard, ObjectError, ObjectMessage, ObjectRequest, ObjectResponse,
+};
 
 use super::*;
 
@@ -189,6 +191,24 @@ fn a_disk_does_not_vote_before_it_has_loaded_the_catalog() {
     assert!(error.contains("has not loaded the catalog of names, and waits for b, c"), "{error}");
     mesh.drop = |_| false;
     assert!(mesh.put("a", "n", 0, "1").is_ok());
+}
+
+#[test]
+fn a_read_of_a_name_that_is_being_created_waits_for_the_catalog() {
+    let mut mesh = mesh(3);
+    mesh.drop = |m| about_objects(m, |m| matches!(m, ObjectMessage::Page { .. }));
+    let homes: Vec<_> = mesh.view().members.values().map(|member| member.home()).collect();
+    let origin = ObjectOrigin { name: named("n"), homes: homes.try_into().unwrap() };
+    let message =
+        Message::Object(Box::new(ObjectMessage::Card(ObjectCard::of(&ObjectRecord::blank(origin)))));
+    mesh.input(&name("a"), Input::Message { from: name("b"), message });
+    let request = ClientRequest::Object(Box::new(ObjectRequest::Get(named("n"))));
+    mesh.input(&name("a"), Input::Client { token: 100, request });
+    mesh.run(Span::secs(1));
+    assert!(!mesh.replies.contains_key(&100));
+    mesh.drop = |_| false;
+    mesh.run(Span::secs(3));
+    assert_eq!(answer(mesh.replies.remove(&100).unwrap()).unwrap().and_then(|record| record.content), None);
 }
 
 #[test]
