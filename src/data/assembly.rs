@@ -18,17 +18,16 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::folder::{Folder, file_type, is_executable};
 use crate::freshness::Stamp;
 use crate::manifest::{Entry, Kind, Manifest};
-use crate::reader::{Files, Reader, holds, holds_all, sized, unpack};
+use crate::reader::{Files, Reader, holds, holds_all, sized, split, unpack};
+use crate::write_behind::WriteBehind;
 
 /// Up to this many entries are synced one by one. For more, one `syncfs` is much cheaper, although
 /// it also waits for other programs' writes.
 #[cfg(target_os = "linux")]
 const SYNC_SINGLY_MAX: usize = 128;
-/// A large file is flushed at this interval, so that other programs' fsyncs never wait behind all of it.
-const FLUSH_BYTES: u64 = 32 << 20;
 
 /// A smaller file is copied as fast as a reflink of it is made.
-const REFLINK_BYTES_MIN: u64 = 1 << 20;
+pub(crate) const REFLINK_BYTES_MIN: u64 = 1 << 20;
 
 /// A tree under construction.
 pub(crate) struct Assembly {
@@ -41,6 +40,7 @@ pub(crate) struct Assembly {
     /// The chunks sorted by content, to find those that occur more than once.
     by_content: Vec<u32>,
     durable: bool,
+    behind: WriteBehind,
 }
 
 impl Assembly {
@@ -94,7 +94,15 @@ impl Assembly {
 
     fn empty(manifest: Arc<Manifest>, folder: Folder, durable: bool) -> Self {
         let by_content = manifest.by_content(manifest.chunks());
-        Self { manifest, folder, encrypted: None, have: vec![false; by_content.len()], by_content, durable }
+        Self {
+            manifest,
+            folder,
+            encrypted: None,
+            have: vec![false; by_content.len()],
+            by_content,
+            durable,
+            behind: WriteBehind::default(),
+        }
     }
 
     pub fn has(&self, chunk: u32) -> bool {
@@ -154,8 +162,18 @@ impl Assembly {
 
     /// Verifies and writes a batch, and returns the size of its chunks.
     pub fn write(&mut self, batch: Bytes) -> Result<u64> {
+        self.put_all(unpack(&self.manifest, batch)?)
+    }
+
+    /// The same for a batch that a [`Reader`] in this process has already verified.
+    pub fn write_verified(&mut self, batch: Bytes) -> Result<u64> {
+        self.put_all(split(&self.manifest, batch).collect::<Result<_>>()?)
+    }
+
+    /// Writes verified chunks, and returns their size.
+    pub fn put_all(&mut self, chunks: Vec<(u32, Bytes)>) -> Result<u64> {
         let (mut open, mut bytes) = (None, 0);
-        for (index, chunk) in unpack(&self.manifest, batch)? {
+        for (index, chunk) in chunks {
             self.put(index, &chunk, &mut open)?;
             bytes += chunk.len() as u64;
         }
@@ -185,8 +203,8 @@ impl Assembly {
                     }
                 };
                 file.write_all_at(bytes, chunk.offset)?;
-                if self.durable && ends_interval(chunk.offset, bytes) {
-                    file.sync_data()?;
+                if self.durable {
+                    self.behind.wrote(&file, chunk.offset, bytes.len() as u64)?;
                 }
                 let is_last =
                     || place as usize + 1 == self.have.len() || manifest.chunk(place + 1).offset == 0;
@@ -255,6 +273,17 @@ impl Assembly {
         }
     }
 
+    /// Moves in a file that is known to hold what belongs at `path`. If that fails, the file is simply left missing.
+    pub fn move_in(&mut self, file: &Path, path: &Path) {
+        if let Some(entry) = self.manifest.entry(path)
+            && self.have[span(&entry)].contains(&false)
+            && let Ok((parent, name)) = self.folder.locate(path)
+            && rustix::fs::renameat(rustix::fs::CWD, file, parent, name).is_ok()
+        {
+            self.have[span(&entry)].fill(true);
+        }
+    }
+
     /// Hard-links the missing files from a folder that holds the tree. What fails is simply left missing.
     pub fn take_from(&mut self, donor: &mut Folder) {
         let (manifest, mut buffer) = (self.manifest.clone(), Vec::new());
@@ -273,19 +302,8 @@ impl Assembly {
     fn take(&mut self, donor: &mut Folder, entry: &Entry, buffer: &mut Vec<u8>) -> io::Result<bool> {
         self.link(donor, &entry.path, entry)?;
         let file = self.folder.read(&entry.path)?;
-        let (stat, ours) = (rustix::fs::fstat(&file)?, rustix::fs::fstat(&self.folder)?);
-        // Through a further name, such as one in a download cache, the stored file could still be changed.
-        if file_type(&stat) != FileType::RegularFile || stat.st_nlink != 2 {
-            return Ok(false);
-        }
-        if stat.st_uid != ours.st_uid {
-            std::os::unix::fs::fchown(&file, Some(ours.st_uid), Some(ours.st_gid))?;
-        }
-        rustix::fs::fchmod(
-            &file,
-            Mode::from_raw_mode(if entry.kind.is_executable() { 0o700 } else { 0o600 }),
-        )?;
-        Ok(holds_all(&file, &self.manifest, entry, buffer))
+        Ok(take_over(&file, &self.folder, entry.kind.is_executable())?
+            && holds_all(&file, &self.manifest, entry, buffer))
     }
 
     fn link(&mut self, from: &mut Folder, path: &Path, entry: &Entry) -> io::Result<()> {
@@ -318,6 +336,7 @@ impl Assembly {
 
     /// Makes everything that was staged durable.
     pub fn sync(&mut self) -> Result<()> {
+        self.behind.finish().map_err(|e| Error::io("sync", self.folder.path(), e))?;
         match &self.encrypted {
             Some(file) => file.sync().map_err(|e| Error::io("sync", self.folder.path(), e)),
             None if self.durable => sync_tree(&self.manifest, &mut self.folder),
@@ -326,13 +345,27 @@ impl Assembly {
     }
 }
 
+/// Makes a file that was just hard-linked into a folder private to that folder's owner. False if it is not fit for that.
+pub(crate) fn take_over(file: &File, folder: &Folder, executable: bool) -> io::Result<bool> {
+    let (stat, ours) = (rustix::fs::fstat(file)?, rustix::fs::fstat(folder)?);
+    // Through a further name, such as one in a download cache, the stored file could still be changed.
+    if file_type(&stat) != FileType::RegularFile || stat.st_nlink != 2 {
+        return Ok(false);
+    }
+    if stat.st_uid != ours.st_uid {
+        std::os::unix::fs::fchown(file, Some(ours.st_uid), Some(ours.st_gid))?;
+    }
+    rustix::fs::fchmod(file, Mode::from_raw_mode(if executable { 0o700 } else { 0o600 }))?;
+    Ok(true)
+}
+
 #[cfg(target_os = "linux")]
-fn reflink(source: &File, target: &File) -> io::Result<()> {
+pub(crate) fn reflink(source: &File, target: &File) -> io::Result<()> {
     Ok(rustix::fs::ioctl_ficlone(target, source)?)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn reflink(_source: &File, _target: &File) -> io::Result<()> {
+pub(crate) fn reflink(_source: &File, _target: &File) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
@@ -350,11 +383,6 @@ pub(crate) fn sync_tree(manifest: &Manifest, folder: &mut Folder) -> Result<()> 
         }
     }
     rustix::fs::fsync(&*folder).map_err(|e| Error::io("sync", folder.path(), e))
-}
-
-/// Whether a file is due for a flush after these bytes were written at `offset`.
-pub(crate) fn ends_interval(offset: u64, bytes: &[u8]) -> bool {
-    offset % FLUSH_BYTES + bytes.len() as u64 >= FLUSH_BYTES
 }
 
 /// The chunks with this identity, among those that [`Manifest::by_content`] has sorted.

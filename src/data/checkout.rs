@@ -87,14 +87,20 @@ return Err(Error::new(ErrorKind::InTheWay, message));
         .await
     }
 
-    /// Makes reflinks of what it can, and returns the reader for the rest.
-    pub async fn reflink_from(&self, mut source: Reader) -> Result<Reader> {
+    /// Takes all that is missing from a reader that verifies, by reflinks where it can.
+    pub async fn copy_from(&self, mut source: Reader) -> Result<()> {
         let state = self.0.clone();
-        blocking(move || {
-            lock(&state).assembly.reflink_from(&mut source);
-            Ok(source)
+        let mut batches = blocking(move || {
+            let assembly = &mut lock(&state).assembly;
+            assembly.reflink_from(&mut source);
+            Ok(source.stream(assembly.missing()))
         })
-        .await
+        .await?;
+        while let Some(batch) = batches.try_next().await? {
+            let state = self.0.clone();
+            blocking(move || lock(&state).assembly.write_verified(batch.bytes)).await?;
+        }
+        Ok(())
     }
 
     pub async fn missing(&self) -> Result<Vec<u32>> {

@@ -24,9 +24,9 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, Tag, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use crate::assembly::ends_interval;
 use crate::chunker::hash;
 use crate::error::{Error, Result};
+use crate::write_behind::ends_interval;
 
 const MAGIC: &[u8; 8] = b"STRLCRYP";
 const VERSION: u8 = 1;
@@ -148,7 +148,7 @@ impl EncryptedFile {
         bytes.extend_from_slice(plain);
         cipher.seal_in_place_append_tag(nonce(block), Aad::empty(), &mut bytes).map_err(failed)?;
         file.write_all_at(&bytes, position(block, start))?;
-        if ends_interval(start, plain) { file.sync_data() } else { Ok(()) }
+        if ends_interval(start, plain.len() as u64) { file.sync_data() } else { Ok(()) }
     }
 
     /// Fills `buffer`, which has the block's plain length. A block that is not authentic is `InvalidData`.

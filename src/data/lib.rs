@@ -26,6 +26,7 @@ mod scan;
 mod store;
 #[cfg(test)]
 mod tests;
+mod write_behind;
 
 pub use encryption::Key;
 pub use error::{Error, ErrorKind, Result};
@@ -41,4 +42,5 @@ pub use scan::{
     scan_outputs, scan_parts, scan_permitted_outputs, scan_upload,
 };
 pub use store::merge::{Layer, Rewrites};
-pub use store::{CacheReservation, Collected, Garbage, Hold, Store, StoreConfig, StoredTree, View};
+pub use store::{CacheReservation, Capture, Collected, Garbage, Hold, Store, StoreConfig, StoredTree, View};
+pub use write_behind::copy_flushing;

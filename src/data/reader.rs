@@ -182,24 +182,31 @@ pub(crate) struct Batch {
     pub content: u64,
 }
 
-/// Splits a batch from an untrusted source into verified chunks.
-pub(crate) fn unpack(manifest: &Manifest, mut batch: Bytes) -> Result<Vec<(u32, Bytes)>> {
-    let mut chunks = Vec::new();
-    while !batch.is_empty() {
+/// Splits a batch into its chunks, without verifying them.
+pub(crate) fn split(manifest: &Manifest, mut batch: Bytes) -> impl Iterator<Item = Result<(u32, Bytes)>> {
+    std::iter::from_fn(move || {
+        batch.first()?;
         let found = batch.try_get_u32().ok().filter(|index| manifest.chunks().contains(index));
         let chunk = found
             .map(|index| manifest.chunk(index))
             .filter(|chunk| chunk.len as usize <= batch.len())
-            .ok_or_else(|| Error::invalid("the sender sent a chunk that the tree does not have"))?;
-        let bytes = batch.split_to(chunk.len as usize);
+            .ok_or_else(|| Error::invalid("the sender sent a chunk that the tree does not have"));
+        Some(chunk.map(|chunk| (chunk.index, batch.split_to(chunk.len as usize))))
+    })
+}
+
+/// Splits a batch from an untrusted source into verified chunks.
+pub(crate) fn unpack(manifest: &Manifest, batch: Bytes) -> Result<Vec<(u32, Bytes)>> {
+    let verify = |(index, bytes): (u32, Bytes)| {
+        let chunk = manifest.chunk(index);
         if hash(&bytes) != chunk.hash {
             let path = manifest.path_of(&chunk);
             let message = format!("a chunk of {path:?} arrived corrupt and was discarded. Try again");
             return Err(Error::new(ErrorKind::Corrupt, message));
         }
-        chunks.push((chunk.index, bytes));
-    }
-    Ok(chunks)
+        Ok((index, bytes))
+    };
+    split(manifest, batch).map(|chunk| verify(chunk?)).collect()
 }
 
 /// Whether an open file holds this chunk.

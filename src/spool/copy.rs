@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use crate::times;
 
 /// Where a snapshot is built.
 pub(crate) const PARTIAL: &str = "partial";
-const CACHE: &str = "cache";
+pub(crate) const CACHE: &str = "cache";
 /// With more files, one sync of the whole file system is faster than one of each file.
 const SYNCED_SINGLY_MAX: u64 = 1_000;
 
@@ -112,14 +112,14 @@ fn copy_file(from: &Dir, name: &OsStr, item: &Item, to: &Dir) -> io::Result<()> 
     if !is_same(&source)? {
         return Err(dir::changed());
     }
-    let mut target = to.create(name, if item.meta.mode() & 0o100 == 0 { 0o644 } else { 0o755 })?;
+    let target = to.create(name, if item.meta.mode() & 0o100 == 0 { 0o644 } else { 0o755 })?;
     if rustix::fs::ioctl_ficlone(&target, &source).is_err() {
         // The peer's records may be on this disk, so a copy that cannot fit must not fill it.
         let disk = rustix::fs::fstatvfs(&target)?;
         if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < item.meta.len() {
             return Err(rustix::io::Errno::NOSPC.into());
         }
-        io::copy(&mut (&source).take(item.meta.len()), &mut target)?;
+        starling_data::copy_flushing(&source, &target, item.meta.len(), |_| {})?;
     } else {
         target.set_len(item.meta.len())?;
     }

@@ -99,6 +99,13 @@ impl Spool {
     /// Puts the finished saves into the spool, if there are new ones. The checkpoint folder is moved, and kept folders
     /// are copied. Call it only when no process of the attempt is left. It may be repeated.
     pub fn take_last(&self) -> io::Result<()> {
+        self.queue_last()?;
+        // The store can take over a file that has no second name.
+        let _ = self.open(SPOOL).and_then(|spool| dir::remove(&spool.at(copy::CACHE)));
+        Ok(())
+    }
+
+    fn queue_last(&self) -> io::Result<()> {
         let (spool, source) = match self.open(SPOOL).and_then(|spool| Ok((spool, self.source()?))) {
             Err(error) if dir::is_absent(&error) => return Ok(()),
             opened => opened?,

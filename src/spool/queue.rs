@@ -35,6 +35,15 @@ pub struct Spooled {
 impl Spooled {
     /// Lists and hashes its files. It fails rather than leave any out.
     pub fn scan(&self, limits: Limits) -> Result<Scan, Error> {
+        self.scan_with(limits, |path, limits| scan_folder(path, limits, |_| {}))
+    }
+
+    /// The same, with a function in place of [`scan_folder`].
+    pub fn scan_with(
+        &self,
+        limits: Limits,
+        scan: impl FnOnce(&Path, Limits) -> Result<Scan, Error>,
+    ) -> Result<Scan, Error> {
         if !self.path.symlink_metadata().is_ok_and(|meta| meta.is_dir()) {
             return Err(Error::new(ErrorKind::Invalid, "the snapshot is not a folder"));
         }
@@ -44,7 +53,7 @@ impl Spooled {
         }
         // The list of modification times comes on top.
         let limits = Limits { files: limits.files.saturating_add(1), ..limits };
-        let scan = scan_folder(&self.path, limits, |_| {}).map_err(|error| match error.kind {
+        let scan = scan(&self.path, limits).map_err(|error| match error.kind {
             ErrorKind::TooLarge => Error::new(
                 ErrorKind::TooLarge,
                 "the snapshot is over the limit of data.checkpoint_bytes or data.checkpoint_files",

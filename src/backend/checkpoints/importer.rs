@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use starling_base::text::words;
-use starling_base::{Bytes, Instant, Span};
+use starling_base::{Bytes, Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind};
 use starling_host::clock;
 use starling_model::files::{Snapshot, Tree};
@@ -37,6 +37,8 @@ pub(super) struct Importer {
     step: Step,
     /// The snapshots up to this number are dealt with.
     done: u64,
+    /// The tree that was stored last.
+    previous: Option<TreeId>,
     problem: Option<Problem>,
     published: Option<Progress>,
     took_last: bool,
@@ -59,6 +61,7 @@ impl Importer {
             trees,
             step,
             done: 0,
+            previous: None,
             problem,
             published,
             took_last: false,
@@ -126,7 +129,7 @@ impl Importer {
                 match task.await.unwrap_or_else(|error| Err(error.into())) {
                     Ok(stored) => {
                         self.problem.take_if(|problem| problem.sequence == spooled.sequence);
-                        self.failing_since = None;
+                        (self.failing_since, self.previous) = (None, Some(stored.hold.id()));
                         Step::Stored(stored)
                     }
                     Err(error) => self.failed(spooled, &error, finishing).await,
@@ -231,14 +234,19 @@ impl Importer {
     fn store(&self, spooled: Spooled) -> Step {
         let (trees, snapshot, has_ended) = (self.trees.clone(), spooled.clone(), self.took_last);
         let (spool, Spooled { sequence, taken, .. }) = (self.workspace.spool(self.key), spooled.clone());
+        let previous = self.previous;
         let task = tokio::spawn(async move {
             let unsaved_outputs = blocking(move || Ok(Baseline::has_changed(&spool))).await?;
-            let limits = trees.checkpoint_limits();
-            let scan = blocking(move || snapshot.scan(limits)).await?;
+            let (limits, store) = (trees.checkpoint_limits(), trees.store().clone());
+            let (scan, capture) = blocking(move || {
+                let mut capture = store.capture(previous, has_ended);
+                Ok((snapshot.scan_with(limits, |path, limits| capture.scan(path, limits))?, capture))
+            })
+            .await?;
             if scan.manifest().files() == 0 {
                 return Err(Error::new(ErrorKind::Invalid, "the snapshot is empty"));
             }
-            let hold = match trees.store().import(&scan).await {
+            let hold = match capture.import(&scan).await {
                 // Nothing writes to the spool any more, so the store can do without a copy.
                 Err(error) if has_ended && error.kind == ErrorKind::DiskFull => {
                     trees.store().import_by_links(&scan).await?

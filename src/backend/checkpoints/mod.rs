@@ -121,7 +121,7 @@ impl Pacer {
     }
 }
 
-/// Repeats an event at growing intervals.
+/// Repeats an event at intervals that grow slowly, so that asking adds little to the time that a job waits.
 #[derive(Default)]
 struct Repeater(Option<(u64, Instant, Span)>);
 
@@ -131,7 +131,7 @@ impl Repeater {
         let now = clock::now();
         let pause = match self.0.filter(|(last, ..)| *last == sequence) {
             Some((_, sent, pause)) if now < sent + pause => return false,
-            Some((.., pause)) => pause.scale(2, 1).min(REPEAT_MAX),
+            Some((.., pause)) => pause.scale(9, 8).min(REPEAT_MAX),
             None => POLL,
         };
         self.0 = Some((sequence, now, pause));

@@ -8,22 +8,25 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryStreamExt;
 use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt};
 use starling_base::TreeId;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::remote::{PAUSES, Remote};
 use crate::chunker::Hash;
-use crate::error::{Error, ErrorKind, lock};
+use crate::error::{Error, ErrorKind, blocking, lock};
 use crate::limits::Limits;
 use crate::manifest::Manifest;
 use crate::progress::{Meter, Progress, Transfer};
+use crate::reader::unpack;
 use crate::store::{Hold, Need, Receiver, Store};
 
 /// Further holders wait until one of these fails.
 const HOLDERS_AT_ONCE: usize = 4;
+/// How many of a holder's batches are hashed side by side.
+const VERIFIED_AT_ONCE: usize = 2;
 /// The size of a holder's first request. A smaller tree comes from the nearest holder alone.
 const FIRST_REQUEST_BYTES: u64 = 8 << 20;
 /// Later requests are sized to take this long, so that the round trip between two of them costs little.
@@ -303,9 +306,19 @@ impl<'a> Round<'a> {
 
     /// Asks for chunks and stores them. `count` says how many of them have arrived.
     async fn request(&self, remote: &Remote, chunks: &[u32], count: &mut usize) -> Result<Outcome, End> {
-        let mut batches = remote.chunks(&self.manifest, chunks);
+        let verify = |batch: Result<Bytes, Error>| {
+            let manifest = self.manifest.clone();
+            blocking(move || unpack(&manifest, batch?))
+        };
+        let mut batches =
+            remote.chunks(&self.manifest, chunks).map(verify).buffered(VERIFIED_AT_ONCE).boxed();
+        let mut ahead = None;
         loop {
-            let batch = match batches.try_next().await {
+            let next = match ahead.take() {
+                Some(next) => next,
+                None => batches.try_next().await,
+            };
+            let batch = match next {
                 Ok(Some(batch)) => batch,
                 Ok(None) if *count == chunks.len() => return Ok(Outcome::Complete),
                 Ok(None) => {
@@ -313,13 +326,19 @@ impl<'a> Round<'a> {
                 }
                 Err(error) => return Ok(Outcome::Failed(error)),
             };
-            let mut bytes = match self.receiver.write_batch(batch).await {
+            // The next batches arrive and are verified while this one is written.
+            let mut writing = std::pin::pin!(self.receiver.write_verified(batch));
+            let written = tokio::select! {
+                written = &mut writing => written,
+                next = batches.try_next() => {
+                    ahead = Some(next);
+                    writing.await
+                }
+            };
+            let mut bytes = match written {
                 Ok(bytes @ 1..) => bytes,
                 // Another sender has completed the tree, or has made the store start again.
                 Ok(0) | Err(Error { kind: ErrorKind::Busy, .. }) => return Err(End::Over),
-                Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) => {
-                    return Ok(Outcome::Failed(error));
-                }
                 Err(error) => return Err(End::Local(error)),
             };
             self.meter.add(bytes);

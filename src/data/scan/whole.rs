@@ -14,6 +14,7 @@ use super::report::Report;
 use super::rules::is_state_folder;
 use super::{Hasher, Origin, Scan, SkipReason, open_root};
 use crate::checkout::STAGING_PREFIX;
+use crate::chunker::Hash;
 use crate::error::{Error, ErrorKind, Result};
 use crate::folder::{Folder, file_type, is_executable};
 use crate::freshness::{NAMES_MAX, Stamp, changed_at};
@@ -29,6 +30,16 @@ const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// No ignore files apply. Only sockets, FIFOs, devices, unfinished downloads and peers' state folders are
 /// left out. The limits are checked before any file is read.
 pub fn scan_folder(folder: &Path, limits: Limits, progress: impl Fn(Progress)) -> Result<Scan> {
+    scan_folder_with(folder, limits, progress, |_, _, _, _| None)
+}
+
+/// As [`scan_folder`], but `hash` may supply an entry's chunks. Its last argument is the size of all files.
+pub(crate) fn scan_folder_with(
+    folder: &Path,
+    limits: Limits,
+    progress: impl Fn(Progress),
+    mut hash: impl FnMut(&mut Folder, &Path, &Kind, u64) -> Option<Vec<(u32, Hash)>>,
+) -> Result<Scan> {
     let mut root = open_root(folder)?;
     if is_state_folder(root.path()) {
         let message =
@@ -49,7 +60,10 @@ pub fn scan_folder(folder: &Path, limits: Limits, progress: impl Fn(Progress)) -
     let mut hasher = Hasher::new(size.bytes, &progress);
     let mut records = Vec::with_capacity(record_bytes.min(MANIFEST_BYTES_MAX) as usize);
     let report = walk(&mut root, |root, path, kind, _| {
-        let hashed = hasher.entry(root, path, kind).map_err(|e| unreadable(root, path, e))?;
+        let hashed = match hash(root, path, &kind, size.bytes) {
+            Some(chunks) => Some((kind, chunks)),
+            None => hasher.entry(root, path, kind).map_err(|e| unreadable(root, path, e))?,
+        };
         let (kind, chunks) = hashed.ok_or_else(|| changed(path))?;
         write_entry(&mut records, path, &kind, &chunks);
         check_length(&records)

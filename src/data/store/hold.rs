@@ -18,7 +18,6 @@ use crate::error::{Error, Result, blocking, lock};
 use crate::folder::Folder;
 use crate::freshness::{Stamp, modified_at};
 use crate::manifest::Manifest;
-use crate::progress::Meter;
 use crate::reader::{FileStream, Files, Reader, chunks_from, file_stream, is_mismatch};
 
 /// A tree of up to this size is read whole before a job gets its files, because that costs almost nothing.
@@ -74,9 +73,7 @@ impl Hold {
     pub async fn checkout(&self, folder: &Path) -> Result<()> {
         let reader = self.reader().await?;
         let checkout = Checkout::begin(reader.manifest.clone(), folder, false).await?;
-        let reader = checkout.reflink_from(reader).await?;
-        let batches = reader.stream(checkout.missing().await?).map_ok(|batch| batch.bytes);
-        checkout.write(batches, &Meter::new(|_| {})).await?;
+        checkout.copy_from(reader).await?;
         checkout.finish().await
     }
 

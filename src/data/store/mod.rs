@@ -18,6 +18,7 @@
 
 mod adopt;
 mod arriving;
+mod capture;
 mod collect;
 mod encrypt;
 mod hold;
@@ -45,6 +46,7 @@ use std::time::{Duration, SystemTime};
 use starling_base::TreeId;
 use starling_host::FileLock;
 
+pub use self::capture::Capture;
 pub use self::collect::Collected;
 pub use self::hold::Hold;
 use self::in_place::Source;

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
@@ -62,6 +62,8 @@ pub(crate) struct Receiver {
     donor: Option<Arc<Path>>,
     /// The tree's files on this machine, of which reflinks may be made.
     local: Option<Scan>,
+    /// Finished files on the store's disk, each with its path in the tree.
+    pub(super) captured: Arc<[(PathBuf, PathBuf)]>,
 }
 
 impl Store {
@@ -77,7 +79,7 @@ impl Store {
         self.import_through(Receiver { donor, ..self.receiver(scan.id(), Limits::NONE).await? }, scan).await
     }
 
-    async fn import_through(&self, receiver: Receiver, scan: &Scan) -> Result<Hold> {
+    pub(super) async fn import_through(&self, receiver: Receiver, scan: &Scan) -> Result<Hold> {
         let (receiver, meter) = (Receiver { local: Some(scan.clone()), ..receiver }, Meter::new(|_| {}));
         loop {
             receiver.seed(scan.manifest().clone(), &[]).await?;
@@ -118,6 +120,7 @@ impl Store {
                 stage: session.stage.clone(),
                 donor: None,
                 local: None,
+                captured: Arc::default(),
             })
         })
         .await
@@ -165,7 +168,13 @@ impl Receiver {
     /// Verifies and writes one batch. It returns the size of its chunks, or 0 if the tree is complete.
     pub async fn write_batch(&self, batch: Bytes) -> Result<u64> {
         let receiver = self.clone();
-        blocking(move || receiver.with_stage(|stage| receiver.store_batch(stage, batch))).await
+        blocking(move || receiver.put(batch.len(), |assembly| assembly.write(batch))).await
+    }
+
+    /// The same for chunks that the caller has verified.
+    pub async fn write_verified(&self, chunks: Vec<(u32, Bytes)>) -> Result<u64> {
+        let (receiver, len) = (self.clone(), chunks.iter().map(|(_, bytes)| bytes.len()).sum::<usize>());
+        blocking(move || receiver.put(len, |assembly| assembly.put_all(chunks))).await
     }
 
     /// Begins with a manifest that the caller has, so that no pages are needed. Files and chunks are taken
@@ -206,16 +215,16 @@ impl Receiver {
         result
     }
 
-    fn store_batch(&self, stage: &mut Stage, batch: Bytes) -> Result<u64> {
-        match stage {
+    fn put(&self, len: usize, write: impl FnOnce(&mut Assembly) -> Result<u64>) -> Result<u64> {
+        self.with_stage(|stage| match stage {
             Stage::Chunks(assembly, claim) => {
-                self.store.require_space(&assembly.folder, batch.len() as u64)?;
-                assembly.write(batch).inspect(|bytes| claim.spend(*bytes))
+                self.store.require_space(&assembly.folder, len as u64)?;
+                write(assembly).inspect(|bytes| claim.spend(*bytes))
             }
             // Another sender has completed the tree.
             _ if self.store.hold_own(self.tree).is_some() => Ok(0),
             _ => Err(Error::new(ErrorKind::Busy, "the store no longer expects these chunks. Try again")),
-        }
+        })
     }
 
     fn step(&self, stage: &mut Stage, pages: Vec<Bytes>) -> Result<Need> {
@@ -274,6 +283,12 @@ impl Receiver {
         let mut assembly = self.resume(&manifest)?;
         let mut local =
             self.local.as_ref().filter(|_| self.donor.is_none()).and_then(|scan| scan.reader().ok());
+        let mut take_local = |assembly: &mut Assembly| {
+            if let Some(mut local) = local.take() {
+                self.captured.iter().for_each(|(file, path)| assembly.move_in(file, path));
+                assembly.reflink_from(&mut local);
+            }
+        };
         let mut tried = Vec::new();
         // A damaged copy of the same tree, or its folder in place, is the best source.
         let mut sources: Vec<Hold> = self.store.peek(self.tree).into_iter().chain(given).collect();
@@ -288,14 +303,14 @@ impl Receiver {
             tried.push(source.id());
             let Ok(mut source) = source.open_reader() else { continue };
             assembly.link_from(&mut source);
-            // An unchanged file is best shared with its earlier version. For the others, a reflink beats a copy.
-            local.take().iter_mut().for_each(|local| assembly.reflink_from(local));
+            // An unchanged file is best shared with its earlier version. For the others, anything beats a copy.
+            take_local(&mut assembly);
             if self.donor.is_none() {
                 let _claim = self.claim(&assembly)?;
                 assembly.copy_from(&mut source)?;
             }
         }
-        local.iter_mut().for_each(|local| assembly.reflink_from(local));
+        take_local(&mut assembly);
         // It comes last, because a file that is shared with a stored tree takes no room once the folder is gone.
         if let Some(mut donor) = self.donor.as_ref().and_then(|path| Folder::open(path).ok()) {
             assembly.take_from(&mut donor);

@@ -1,0 +1,190 @@
+//! Brings a folder's large files onto the store's disk while they are hashed, so that each is read only once.
+//!
+//! It is the store's file that is hashed, so it needs no second check. A file that cannot be captured, for whatever
+//! reason, is scanned and imported in the ordinary way, which also reports the errors.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+use std::thread;
+
+use rustix::fs::AtFlags;
+use starling_base::TreeId;
+
+use super::install::Scratch;
+use super::{Hold, Store};
+use crate::assembly::{REFLINK_BYTES_MIN, reflink, take_over};
+use crate::chunker::{Chunker, Hash};
+use crate::error::{Result, blocking};
+use crate::folder::{Folder, remove_all};
+use crate::limits::Limits;
+use crate::manifest::{Kind, Manifest};
+use crate::reader::holds;
+use crate::scan::{Scan, scan_folder_with};
+use crate::write_behind::copy_flushing;
+
+/// A copy stays at most this many steps ahead of the hashing, which therefore reads from memory.
+const STEPS_AHEAD: usize = 16;
+
+type Chunks = Vec<(u32, Hash)>;
+
+/// A scan and an import of one folder, in one pass.
+pub struct Capture {
+    store: Store,
+    previous: Option<Arc<Manifest>>,
+    may_link: bool,
+    /// Whether a copy of the whole folder fits without evicting anything.
+    has_room: Option<bool>,
+    scratch: Option<Scratch>,
+    chunker: Option<Chunker>,
+    /// Each captured file, and its path in the tree.
+    files: Vec<(PathBuf, PathBuf)>,
+    /// The tree that they belong to.
+    tree: Option<TreeId>,
+}
+
+impl Store {
+    /// Prepares to take in a folder. Files that it seems to share with the `previous` tree are not copied. With
+    /// `may_link`, nothing writes to the folder any more, as for [`Self::import_by_links`]. Blocks.
+    pub fn capture(&self, previous: Option<TreeId>, may_link: bool) -> Capture {
+        let previous = previous.and_then(|tree| self.peek(tree)?.load_manifest().ok());
+        Capture {
+            store: self.clone(),
+            previous,
+            may_link,
+            has_room: None,
+            scratch: None,
+            chunker: None,
+            files: Vec::new(),
+            tree: None,
+        }
+    }
+}
+
+impl Capture {
+    /// Gives the same result as [`scan_folder`](crate::scan_folder). Blocks.
+    pub fn scan(&mut self, folder: &Path, limits: Limits) -> Result<Scan> {
+        (self.tree, self.scratch, self.files) = (None, None, Vec::new());
+        let scan = scan_folder_with(
+            folder,
+            limits,
+            |_| {},
+            |root, path, kind, total| self.file(root, path, kind, total),
+        )?;
+        self.tree = Some(scan.id());
+        Ok(scan)
+    }
+
+    /// Gives the same result as [`Store::import`].
+    pub async fn import(self, scan: &Scan) -> Result<Hold> {
+        let mut receiver = self.store.receiver(scan.id(), Limits::NONE).await?;
+        if self.tree == Some(scan.id()) {
+            receiver.captured = self.files.into();
+        }
+        let imported = self.store.import_through(receiver, scan).await;
+        if let Some(scratch) = self.scratch {
+            // In the trash, a hard link would stand in the way of another try.
+            let _ = blocking(move || remove_all(&scratch.path)).await;
+        }
+        imported
+    }
+
+    fn file(&mut self, root: &mut Folder, path: &Path, kind: &Kind, total: u64) -> Option<Chunks> {
+        if kind.size().bytes < REFLINK_BYTES_MIN || self.store.0.key.is_some() {
+            return None;
+        }
+        let source = root.read(path).ok().filter(|file| !self.seems_stored(file, path, kind))?;
+        let version = || source.metadata().ok().map(|meta| (meta.len(), meta.mtime(), meta.mtime_nsec()));
+        let before = version().filter(|(len, ..)| *len == kind.size().bytes)?;
+        let scratch = self.scratch.take().or_else(|| self.store.scratch().ok())?;
+        let mut scratch = Folder::open(&self.scratch.insert(scratch).path).ok()?;
+        let needed = total.saturating_add(self.store.0.config.keep_free);
+        self.has_room.get_or_insert_with(|| scratch.shortfall(needed) == 0);
+        let name = PathBuf::from(self.files.len().to_string());
+        let chunks = match self.may_link.then(|| link(root, path, kind, &mut scratch, &name)).flatten() {
+            Some(linked) => self.hash(&linked, kind),
+            None => self.copy(&source, kind, &mut scratch, &name),
+        };
+        let chunks = chunks.filter(|_| version() == Some(before));
+        match chunks {
+            Some(_) => self.files.push((scratch.path().join(name), path.to_owned())),
+            None => drop(scratch.remove(&name)),
+        }
+        chunks
+    }
+
+    /// A guess from a file's first and last chunk.
+    fn seems_stored(&self, file: &File, path: &Path, kind: &Kind) -> bool {
+        let Some(previous) = &self.previous else { return false };
+        previous.entry(path).filter(|entry| entry.kind == *kind).is_some_and(|entry| {
+            [entry.chunks.start, entry.chunks.end - 1]
+                .iter()
+                .all(|at| holds(file, &previous.chunk(*at), &mut Vec::new()))
+        })
+    }
+
+    fn copy(&mut self, source: &File, kind: &Kind, scratch: &mut Folder, name: &Path) -> Option<Chunks> {
+        scratch.remove(name).ok()?;
+        let (target, file) = (scratch.write(name, kind.is_executable()).ok()?, scratch.read(name).ok()?);
+        let size = kind.size().bytes;
+        if reflink(source, &target).is_ok() {
+            target.set_len(size).ok()?;
+            return self.hash(&file, kind);
+        }
+        let claim = self.has_room?.then(|| self.store.claim_space(size))?.ok()?;
+        let (copied, steps) = mpsc::sync_channel(STEPS_AHEAD);
+        let copy = move || {
+            let mut done = 0;
+            copy_flushing(source, &target, size, |step| {
+                uncache(source, done, step);
+                done += step;
+                claim.spend(step);
+                let _ = copied.send(step);
+            })
+        };
+        thread::scope(|scope| {
+            let copying = thread::Builder::new().spawn_scoped(scope, copy).ok()?;
+            let chunks = self.hash(Growing { file: file.take(0), steps }, kind);
+            copying.join().ok()?.ok().and(chunks)
+        })
+    }
+
+    fn hash(&mut self, file: impl Read, kind: &Kind) -> Option<Chunks> {
+        let (chunker, mut chunks) = (self.chunker.get_or_insert_with(Chunker::new), Vec::new());
+        chunker.cut(file, kind.size().bytes, |len, hash| chunks.push((len, hash))).ok()?;
+        Some(chunks)
+    }
+}
+
+fn link(root: &mut Folder, path: &Path, kind: &Kind, scratch: &mut Folder, name: &Path) -> Option<File> {
+    let (parent, old) = root.locate(path).ok()?;
+    rustix::fs::linkat(parent, old, &*scratch, name, AtFlags::empty()).ok()?;
+    let file = scratch.read(name).ok()?;
+    take_over(&file, scratch, kind.is_executable()).ok()?.then_some(file)
+}
+
+/// Frees the memory that caches a part of a file, so that its copy does not push the job's data out of the cache.
+#[cfg(target_os = "linux")]
+fn uncache(file: &File, offset: u64, len: u64) {
+    let _ = rustix::fs::fadvise(file, offset, std::num::NonZeroU64::new(len), rustix::fs::Advice::DontNeed);
+}
+
+#[cfg(not(target_os = "linux"))]
+fn uncache(_file: &File, _offset: u64, _len: u64) {}
+
+/// Reads a file as far as another thread has written it, and waits for more.
+struct Growing {
+    file: io::Take<File>,
+    steps: mpsc::Receiver<u64>,
+}
+
+impl Read for Growing {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.file.limit() == 0 {
+            self.file.set_limit(self.steps.recv().unwrap_or(0));
+        }
+        self.file.read(buffer)
+    }
+}

@@ -1,0 +1,71 @@
+//! Scanning and importing in one pass.
+
+use std::os::unix::fs::MetadataExt;
+
+use super::*;
+
+fn checkpoint(len: usize) -> TempDir {
+    let folder = awkward_folder();
+    write(folder.path(), "a/weights", noise("weights", len));
+    folder
+}
+
+fn inode(root: &Path) -> u64 {
+    root.join("a/weights").metadata().unwrap().ino()
+}
+
+async fn captured(disk: &Disk, folder: &Path, previous: Option<&Scan>, may_link: bool) -> Scan {
+    let mut capture = disk.store.capture(previous.map(Scan::id), may_link);
+    let scan = capture.scan(folder, Limits::NONE).unwrap();
+    capture.import(&scan).await.unwrap();
+    disk.assert_has(&scan, folder).await;
+    assert_eq!(fs::read_dir(disk.folder.path().join("scratch")).unwrap().count(), 0);
+    scan
+}
+
+#[tokio::test]
+async fn a_large_file_is_not_read_again_after_the_scan() {
+    // It takes two flushes, and more steps than the copy may be ahead.
+    let (disk, folder) = (Disk::new(), checkpoint(70 * MIB + 1));
+    let mut capture = disk.store.capture(None, false);
+    let scan = capture.scan(folder.path(), Limits::NONE).unwrap();
+    assert_eq!(scan.id(), scan_all(folder.path()).id());
+    write(folder.path(), "a/weights", "overwritten");
+    capture.import(&scan).await.unwrap().verify().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_file_is_linked_only_if_nothing_else_can_write_to_it() {
+    for (may_link, has_other_name) in [(true, false), (true, true), (false, false)] {
+        let (disk, folder, elsewhere) = (Disk::new(), checkpoint(2 * MIB), temporary());
+        if has_other_name {
+            fs::hard_link(folder.path().join("a/weights"), elsewhere.path().join("name")).unwrap();
+        }
+        let stored = disk.stored(&captured(&disk, folder.path(), None, may_link).await).join("files");
+        assert_eq!(inode(&stored) == inode(folder.path()), may_link && !has_other_name);
+    }
+}
+
+#[tokio::test]
+async fn an_unchanged_file_is_shared_and_a_change_in_its_middle_is_kept() {
+    let (disk, folder) = (Disk::new(), checkpoint(10 * MIB));
+    let first = captured(&disk, folder.path(), None, false).await;
+    let stored = |scan: &Scan| inode(&disk.stored(scan).join("files"));
+    for (step, previous) in [("1", Some(&first)), ("2", None)] {
+        write(folder.path(), "step", step);
+        assert_eq!(stored(&captured(&disk, folder.path(), previous, false).await), stored(&first));
+    }
+    flip_byte(&folder.path().join("a/weights"), 5 * MIB);
+    assert_ne!(stored(&captured(&disk, folder.path(), Some(&first), false).await), stored(&first));
+}
+
+#[tokio::test]
+async fn a_full_disk_fails_the_import_and_leaves_the_folder_whole() {
+    let (disk, folder) =
+        (Disk::with(StoreConfig { keep_free: u64::MAX, ..Disk::EAGER }), checkpoint(2 * MIB));
+    let mut capture = disk.store.capture(None, true);
+    let scan = capture.scan(folder.path(), Limits::NONE).unwrap();
+    assert_fails(capture.import(&scan).await, ErrorKind::DiskFull, "too full");
+    assert_eq!(scan_all(folder.path()).id(), scan.id());
+    assert_eq!(folder.path().join("a/weights").metadata().unwrap().nlink(), 1);
+}
