@@ -9,79 +9,29 @@ import argparse
 import json
 import os
 import shutil
-import signal
 import socket
-import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
-BINARY = str(Path(os.environ.get("STARLING_BINARY", "target/release/starling")).resolve())
+from common.mesh import CLUSTERS, GPUS, sandbox, starling, start_mesh, until
+
 JOB = Path(__file__).resolve().parent / "common/goodput_job.py"
-CLUSTERS = ["berlin", "oslo", "paris"]
-GPUS = 2
-CONFIG = "[api]\nlisten = 'off'\n"
-
-
-def starling(peer: str, *words: str) -> Any:
-    line = [BINARY, "--state-dir", os.path.abspath(peer), "--json", *words]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=300, check=False)
-    if done.returncode != 0:
-        raise RuntimeError(f"starling {' '.join(words)} failed: {done.stdout}{done.stderr}")
-    return json.loads(done.stdout)
-
-
-def until(what: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 300
-    while not holds():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited in vain until {what}")
-        time.sleep(0.1)
-
-
-class Cluster:
-    """A peer in a PID namespace of its own, so that one signal ends it with all of its jobs."""
-
-    def __init__(self, name: str, *flags: str) -> None:
-        self.name, self.address = name, "127.0.0.1:0"
-        self.start(*flags)
-
-    def start(self, *flags: str) -> None:
-        log = Path(f"{self.name}.log")
-        # The shell reaps orphans, as a machine's init does.
-        line = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", '"$@" & wait', "sh"]
-        line += [BINARY, "up", "--name", self.name, "--state-dir", os.path.abspath(self.name), "--config", "peer.toml"]
-        line += ["--listen", self.address, "--virtual-gpus", f"H100:{GPUS}", *flags]
-        with log.open("w") as file:
-            self.process = subprocess.Popen(line, stdout=file, stderr=file)
-        try:
-            until(f"{self.name} is up", lambda: "is up" in log.read_text() or self.process.poll() is not None)
-            self.address = starling(self.name, "peer", "show")["listen"]
-        except BaseException:
-            print(log.read_text(), file=sys.stderr)
-            self.kill()
-            raise
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
 
 
 @dataclass
 class Report:
-    """What a job said last. The figures are seconds, over all attempts whose work was kept."""
+    """What a job said last. The durations are seconds, over all attempts whose work was kept."""
 
     cluster: str
     worked: float
     writing: float
     unsaved: float
+    started: float
     heard: float = field(default_factory=time.monotonic)
 
 
@@ -90,17 +40,6 @@ def listen(inbox: socket.socket, reports: dict[str, Report]) -> None:
         while True:
             job, *figures = json.loads(inbox.recv(1_000))
             reports[job] = Report(*figures)
-
-
-def start_mesh(stack: ExitStack) -> dict[str, Cluster]:
-    Path("peer.toml").write_text(CONFIG)
-    clusters: dict[str, Cluster] = {}
-    for name in CLUSTERS:
-        first = clusters.get(CLUSTERS[0])
-        flags = ["--join", f"{starling(first.name, 'peer', 'token')['token']}@{first.address}"] if first else []
-        clusters[name] = Cluster(name, *flags)
-        stack.callback(clusters[name].kill)
-    return clusters
 
 
 def start_jobs(stack: ExitStack, args: argparse.Namespace, count: int) -> dict[str, Report]:
@@ -131,6 +70,7 @@ def measure(stack: ExitStack, args: argparse.Namespace, has_spare: bool) -> dict
     clusters = start_mesh(stack)
     reports = start_jobs(stack, args, GPUS * (len(CLUSTERS) - has_spare))
     before, begun, unavoidable = dict(reports), time.monotonic(), 0.0
+    restart = delay = 0.0
     for fault in range(args.faults):
         load = Counter(report.cluster for report in reports.values())
         turn = fault % len(CLUSTERS)
@@ -139,6 +79,7 @@ def measure(stack: ExitStack, args: argparse.Namespace, has_spare: bool) -> dict
         print(f"fault {fault + 1} of {args.faults}: {name} is {'killed' if is_kill else 'drained'}", file=sys.stderr)
         idle = min(args.grace, args.outage) * is_kill if has_spare else args.outage
         unavoidable += sum(idle + report.unsaved * is_kill for report in reports.values() if report.cluster == name)
+        struck = time.time()
         if is_kill:
             clusters[name].kill()
             time.sleep(args.outage)
@@ -150,12 +91,17 @@ def measure(stack: ExitStack, args: argparse.Namespace, has_spare: bool) -> dict
         due = begun + (fault + 1) * args.every
         time.sleep(max(0, due - time.monotonic()))
         until("all jobs run again", lambda: all(report.heard > time.monotonic() - 5 for report in reports.values()))
+        for job, report in reports.items():
+            if is_kill and report.started > struck:
+                freed = starling(name, "job", "show", job)["attempts"][-2]["ended_at_ms"] / 1000
+                restart, delay = max(restart, report.started - struck), max(delay, report.started - freed)
     after = dict(reports)
     total = sum(after[job].heard - before[job].heard for job in after)
     unavoidable += sum(after[job].writing - before[job].writing for job in after)
     goodput = sum(after[job].worked - before[job].worked for job in after) / total
     bound = 1 - unavoidable / total
-    return {"jobs": len(after), "goodput": goodput, "bound": bound, "ratio": goodput / bound}
+    shares = {"goodput": goodput, "bound": bound, "ratio": goodput / bound}
+    return {"jobs": len(after), **shares, "restart": restart, "delay": delay}
 
 
 def main() -> None:
@@ -170,19 +116,13 @@ def main() -> None:
     args = parser.parse_args()
     if min(args.faults, args.outage, args.grace, args.interval, args.megabytes) < 1 or args.outage >= args.every:
         parser.error("each number must be at least 1, and --outage must be shorter than --every")
-    if os.geteuid() != 0:
-        parser.error("run this as root, because each cluster gets a PID namespace")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    for name in [name for name in os.environ if name.startswith(("STARLING_", "XDG_"))]:
-        del os.environ[name]
     results = {}
     for capacity in ["spare", "full"]:
-        with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-            os.chdir(folder)
-            os.environ["HOME"] = folder
+        with sandbox() as stack:
             results[capacity] = measure(stack, args, capacity == "spare")
-    row = "{:10}{jobs:5}{goodput:9.3f}{bound:7.3f}{ratio:7.3f}"
-    table = ["capacity   jobs  goodput  bound  ratio", *(row.format(name, **got) for name, got in results.items())]
+    row = "{:10}{jobs:5}{goodput:9.3f}{bound:7.3f}{ratio:7.3f}{restart:12.1f}{delay:10.1f}"
+    header = "capacity   jobs  goodput  bound  ratio  restart, s  delay, s"
+    table = [header, *(row.format(name, **got) for name, got in results.items())]
     print(json.dumps({"bench": "goodput", "options": vars(args), **results}) if args.json else "\n".join(table))
 
 

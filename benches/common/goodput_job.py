@@ -13,14 +13,14 @@ port, interval, megabytes = map(int, sys.argv[1:])
 folder = Path(os.environ["CHECKPOINT_PATH"])
 state = folder / "state.json"
 worked, writing = json.loads(state.read_text()) if state.exists() else (0.0, 0.0)
-saved = worked
+saved, started = worked, time.time()
 notices: list[int] = []
 signal.signal(signal.SIGTERM, lambda number, _: notices.append(number))
 outbox = socket.socket(type=socket.SOCK_DGRAM)
 
 while True:
     begun = time.monotonic()
-    report = [os.environ["STARLING_JOB_ID"], os.environ["STARLING_CLUSTER"], worked, writing, worked - saved]
+    report = [os.environ["STARLING_JOB_ID"], os.environ["STARLING_CLUSTER"], worked, writing, worked - saved, started]
     outbox.sendto(json.dumps(report).encode(), ("127.0.0.1", port))
     time.sleep(0.1)
     worked += time.monotonic() - begun
