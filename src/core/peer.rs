@@ -25,7 +25,7 @@ use crate::files::WANTED;
 use crate::jobs::requests::Clients;
 use crate::objects::Objects;
 use crate::register::acceptor::{Acceptor, ValueError};
-use crate::step_cost::{LOOKS_PER_INPUT, LOOKS_PER_STEP};
+use crate::step_cost::{FOLLOWERS_PER_STEP, LOOKS_PER_INPUT, LOOKS_PER_STEP};
 use crate::subsystems::Subsystems;
 
 /// One peer.
@@ -134,6 +134,7 @@ impl Peer {
         // Outputs are large, and copied whenever their list grows. A change has three: its row, its accept, the own answer.
         self.out.reserve(3 * inputs.size_hint().0 + 1);
         self.parts.coordinator.budget = LOOKS_PER_STEP;
+        self.parts.coordinator.followers = FOLLOWERS_PER_STEP;
         for (now, input) in inputs {
             self.parts.coordinator.budget += LOOKS_PER_INPUT;
             self.take(now, input);

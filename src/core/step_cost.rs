@@ -16,6 +16,8 @@ pub const STEP_WORK_MAX: u64 = 2_048;
 pub(crate) const LOOKS_PER_STEP: usize = 24;
 /// and at this many more for each of its inputs, so that the looks keep up with what the inputs cause.
 pub(crate) const LOOKS_PER_INPUT: usize = 4;
+/// Besides, it may queue this many dormant jobs without their records.
+pub(crate) const FOLLOWERS_PER_STEP: usize = 512;
 /// The units of work: a look at a job,
 pub(crate) const JOB: &str = "job";
 /// and a placement request that is answered or dropped. The register counts "record".

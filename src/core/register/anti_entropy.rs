@@ -125,9 +125,7 @@ impl<P: Requester> Handler<'_, P> {
             first.0[..2].copy_from_slice(&((leaf as u16) << 4).to_be_bytes());
             let waiting =
                 self.cx.acceptor.index().waiting.range(first..).take_while(|(id, _)| leaf_of(id) == leaf);
-            jobs.extend(
-                waiting.filter(|(_, (_, homes))| homes.contains(to)).map(|(id, (digest, _))| (*id, *digest)),
-            );
+            jobs.extend(waiting.filter(|(_, job)| job.homes.contains(to)).map(|(id, job)| (*id, job.digest)));
         }
         work::add("record", jobs.len() as u64);
         partner.listed.extend(jobs.iter().map(|(id, _)| (*id, self.cx.now.mono)));

@@ -16,7 +16,6 @@ use starling_model::record::Change;
 use starling_protocol::api::{Event, Output};
 use starling_protocol::message::Origin;
 
-use super::census::on_member;
 use super::proposer::{OpResult, PATIENCE, Task};
 use super::{Handler, Notice, Requester, SLICE, Upkeep};
 use crate::members::older_majority;
@@ -172,30 +171,21 @@ impl<P: Requester> Handler<'_, P> {
         }
     }
 
+    /// Has arrays create their next jobs where their records have moved, because the replicas that they left may never return.
     fn rehome_arrays(&mut self) {
-        let mut arrays = Vec::new();
-        for (homes, jobs) in &self.cx.acceptor.index().children_at {
-            if homes.iter().any(|home| !on_member(self.cx.staying, home)) {
-                arrays.extend(sample(jobs, self.cx.rng, SLICE / 2 - arrays.len()));
-            }
+        let moved = &self.cx.acceptor.index().moved_arrays;
+        let reads = |peer: &PeerName| self.cx.view.supports(peer, Feature::Operations).is_yes();
+        if moved.is_empty() || !self.cx.staying.members.keys().all(reads) {
+            return;
         }
+        let arrays: Vec<JobId> = sample(moved, self.cx.rng, SLICE / 2).collect();
         for job in arrays {
             let Some(record) = self.cx.acceptor.job_shared(&job) else { continue };
-            if !self.needs_move(&job, &record) && self.needs_rehome(&record) && self.members.acts_for(&record)
-            {
+            if !self.needs_move(&job, &record) && self.members.acts_for(&record) {
                 let task = Task::Job(Change::Array(ArrayChange::Rehome));
                 self.propose(Origin::Job(record.birth.clone()), task, Upkeep::Rehome(job).into(), PATIENCE);
             }
         }
-    }
-
-    /// An array would create its next jobs on a disk that has left the mesh, or is about to.
-    fn needs_rehome(&self, record: &JobRecord) -> bool {
-        let Some(homes) = record.next_children_homes() else { return false };
-        let reads = |peer: &PeerName| self.cx.view.supports(peer, Feature::Operations).is_yes();
-        homes != record.homes()
-            && homes.iter().any(|home| !on_member(self.cx.staying, home))
-            && self.cx.staying.members.keys().all(reads)
     }
 
     pub(super) fn needs_move(&self, job: &JobId, record: &JobRecord) -> bool {

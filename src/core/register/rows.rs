@@ -89,7 +89,8 @@ fn decode_with(
     }
     let (length, rest) = rest.split_first_chunk::<4>().ok_or_else(short)?;
     let (head, value) = rest.split_at_checked(u32::from_be_bytes(*length) as usize).ok_or_else(short)?;
-    let head: Head = serde_json::from_slice(head).map_err(|e| ValueError::Malformed(e.to_string()))?;
+    let head = std::str::from_utf8(head).map_err(|e| ValueError::Malformed(e.to_string()))?;
+    let head: Head = serde_json::from_str(head).map_err(|e| ValueError::Malformed(e.to_string()))?;
     let key = head.origin.key();
     let (accepted, read) = match head.accepted {
         None => (None, None),

@@ -86,8 +86,10 @@ impl Coordinator {
                 differ.push(*job);
                 continue;
             }
-            let Some(record) = cx.acceptor.job(job) else { continue };
-            let replicas = record.homes();
+            let indexed = cx.acceptor.index().waiting.get(job).map(|waiting| &*waiting.homes);
+            let Some(replicas) = indexed.or_else(|| cx.acceptor.job(job).map(JobRecord::homes)) else {
+                continue;
+            };
             let place = replicas.iter().position(|replica| replica.peer == *from);
             if let (Some(place), Some(awake)) = (place, self.jobs.get_mut(job))
                 && awake.agrees(*digest, place, replicas.len())
@@ -135,6 +137,9 @@ impl Coordinator {
 
 /// The digest of this disk's copy of a job's record.
 fn digest_of(cx: &Context, job: &JobId) -> Option<u64> {
+    if let Some(waiting) = cx.acceptor.index().waiting.get(job) {
+        return Some(waiting.digest);
+    }
     let (_, value) = cx.acceptor.slot(&RecordKey::Job(*job))?.accepted.as_ref()?;
     Some(value_digest(value))
 }

@@ -1,15 +1,14 @@
 //! Decides which waiting jobs are interchangeable, so that only the first of them needs attention.
 
-use ring::digest;
 use serde::Serialize;
-use starling_base::{Bytes, Epoch, Home, PeerName, WallTime};
-use starling_model::feature::Feature;
-use starling_model::partition_limits::placement_script;
-use starling_model::spec::{JobSpec, Resources, Run};
-use starling_model::{JobRecord, JobState, architecture};
+use starling_base::{Home, PeerName, WallTime};
+use starling_model::JobRecord;
+use starling_model::spec::Resources;
 use starling_scheduler::placement::{Deferral, START_MARGIN};
 
-use super::similar::{Kind, Size};
+use super::similar::Kind;
+pub(super) use crate::register::acceptor::likeness::is_plain;
+use crate::register::acceptor::likeness::{Likeness, Size, hash, request};
 
 /// What the jobs of one line have in common.
 #[derive(Serialize)]
@@ -39,6 +38,8 @@ enum Class<'a, R> {
 /// The name covers the replicas up to the coordinator. A change of liveness therefore changes the coordinator of all jobs
 /// of a line or of none, and it is enough to look at the first of them. A dormant job that is stranded changes its line
 /// when it wakes.
+///
+/// Whatever this reads of a record must also be part of its [`Likeness`].
 pub(super) fn line_of(
     record: &JobRecord,
     coordinator: Option<&PeerName>,
@@ -67,79 +68,22 @@ pub(super) fn line_of(
     let passed_over =
         homes.iter().position(|replica| Some(&replica.peer) == coordinator).unwrap_or(homes.len());
     let family = hash(&(&class, &homes[..passed_over], coordinator))?;
-    let size = Size { memory: spec.resources.memory.0, runtime: spec.max_runtime.map_or(0, |limit| limit.0) };
+    let size = Size::of(spec);
     Some(match class {
         Class::Capacity(_) => Kind {
-            line: hash(&(family, size.memory, size.runtime))?,
+            line: own_line(family, size)?,
             family: spec.groups.list.is_empty().then_some((family, size, record.submitted_at)),
         },
         _ => Kind { line: family, family: None },
     })
 }
 
-fn hash(value: &impl Serialize) -> Option<u64> {
-    let bytes = serde_json::to_vec(value).ok()?;
-    // Cryptographic, so that no tenant can put its jobs in front of another's.
-    digest::digest(&digest::SHA256, &bytes).as_ref().first_chunk().map(|head| u64::from_be_bytes(*head))
+/// What `line_of` would say of a job, given what it said of another one of the same cohort.
+pub(super) fn line_like(other: &Kind, job: &Likeness) -> Option<Kind> {
+    let Some((family, ..)) = other.family else { return Some(*other) };
+    Some(Kind { line: own_line(family, job.size)?, family: Some((family, job.size, job.submitted_at)) })
 }
 
-/// Whether a job waits for its first attempt, and is not in the middle of anything.
-pub(super) fn is_plain(record: &JobRecord) -> bool {
-    record.state == JobState::Pending
-        && record.epoch == Epoch(0)
-        && record.cancel.is_none()
-        && record.moving.is_none()
-        && record.array.is_none()
-        && record.group_of.is_none()
-        && record.groups.as_ref().is_none_or(|groups| groups.placed.is_empty() && groups.ending.is_none())
-        && !record.is_reservation()
-        && !record.files.awaits_code()
-}
-
-/// The parts of a spec that decide where and when it starts, apart from its [`Size`].
-/// Every field is named, so that a new one must be sorted in.
-fn request(spec: &JobSpec) -> impl Serialize + '_ {
-    let JobSpec {
-        tenant,
-        priority,
-        resources,
-        nodes,
-        run,
-        image,
-        image_digest,
-        data,
-        data_sizes,
-        communication,
-        max_runtime,
-        on_lost_contact,
-        placement,
-        groups,
-        files,
-        requirements,
-        // These two count only through `features` and the image's architectures.
-        secrets: _,
-        env: _,
-        // These two count only through `may_be_preempted`.
-        checkpoint: _,
-        preemptible: _,
-        name: _,
-        workdir: _,
-        retries: _,
-        array: _,
-        after: _,
-        reserve: _,
-        warn: _,
-        hold: _,
-        submitted_by: _,
-    } = spec;
-    let program = (*run == Run::Image, placement_script(run), image, image_digest);
-    let files = files.as_ref().map(|f| (&f.datasets, &f.stage, &f.restricted));
-    // A job that states no memory or time limit gets a default, so it cannot be compared with one that does.
-    let resources = Resources { memory: Bytes(resources.memory.0.min(1)), ..resources.clone() };
-    let max_runtime = max_runtime.is_some();
-    let size = (resources, nodes, groups, communication, max_runtime, spec.outlasts_site_limits());
-    let mut features: Vec<&str> = spec.features().map(Feature::name).collect();
-    features.extend(architecture::of_image(spec));
-    let inputs = (data, data_sizes, files, features, requirements);
-    (tenant, priority, spec.may_be_preempted(), on_lost_contact.grace, placement, size, program, inputs)
+fn own_line(family: u64, size: Size) -> Option<u64> {
+    hash(&(family, size.memory, size.runtime))
 }

@@ -17,7 +17,7 @@ const OFFERS_MAX: usize = 512;
 /// An offer counts half after this long.
 const OFFERS_HALVE: Span = Span::secs(1);
 /// A run of dormant jobs is split when it grows past this length.
-const RUN_MAX: usize = if cfg!(test) { 4 } else { 512 };
+const RUN_MAX: usize = if cfg!(test) { 4 } else { 128 };
 
 /// A job's place in its line: the oldest is first.
 type Place = (WallTime, JobId);
@@ -149,6 +149,12 @@ impl Lines {
             line.dormant.insert(place);
         }
         self.dormant += line.dormant.len;
+    }
+
+    /// The length of a line's head, if this place is behind a dormant job.
+    pub fn head_if_dormant(&self, id: u64, place: &Place) -> Option<usize> {
+        let line = self.lines.get(&id)?;
+        (line.dormant.first()? < *place).then_some(line.head)
     }
 
     /// Takes a job out of its line, and returns that line.

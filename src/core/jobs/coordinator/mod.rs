@@ -7,6 +7,7 @@ mod agenda;
 mod agreement;
 mod arrays;
 mod class;
+mod cohorts;
 mod deferral;
 pub(crate) mod groups;
 mod lease_expiry;
@@ -60,6 +61,7 @@ const MOVE_WAITS: Span = Span::secs(60);
 impl Coordinator {
     /// Follows a new view of the mesh. Returns whether the members and their liveness are the same as `before`.
     pub fn on_members(&mut self, cx: &Context, before: &View) -> bool {
+        self.cohorts.clear();
         for member in cx.view.members.values() {
             if let Some(lease) = member.report.as_ref().and_then(|r| r.contact.as_ref()) {
                 self.observe(lease.contact, (lease.incarnation, lease.nonce), cx.now.mono);
@@ -101,6 +103,7 @@ impl Coordinator {
 
     /// Has all jobs looked at that are awake, in slices. Dormant jobs follow if the head of their line leaves it.
     pub fn drive_all(&mut self) {
+        self.cohorts.clear();
         self.agenda.look_at_running();
         self.agenda.look_at_waiting();
     }
@@ -108,9 +111,14 @@ impl Coordinator {
     /// Takes the most urgent look that is due. False if there is none, or if this step has done its share.
     pub fn drive_next(&mut self, cx: &mut Context, quota: &Quota, gatherings: &mut Gatherings) -> bool {
         let Some(left) = self.budget.checked_sub(1) else { return false };
-        let Some(job) = self.agenda.next(cx.now.mono, cx.acceptor) else { return false };
+        let Some(mut job) = self.agenda.next(cx.now.mono, cx.acceptor) else { return false };
         self.budget = left;
         work::count(JOB);
+        while self.follow_cohort(cx, job) {
+            let Some(left) = self.followers.checked_sub(1) else { return true };
+            let Some(next) = self.agenda.next(cx.now.mono, cx.acceptor) else { return true };
+            (self.followers, job) = (left, next);
+        }
         self.drive(cx, quota, gatherings, job);
         true
     }
@@ -121,6 +129,10 @@ impl Coordinator {
             (RecordKey::Job(job), _) => {
                 self.drive_soon(cx, *job);
                 if let Some(record) = cx.acceptor.job_shared(job) {
+                    if record.array.is_some() {
+                        // Its record says where the code of its jobs is.
+                        self.cohorts.clear();
+                    }
                     self.child_ended(cx, &record);
                     self.group_changed(cx, &record);
                 }
@@ -149,6 +161,7 @@ impl Coordinator {
         let (coordinator, lacks_code) = (cx.members().coordinator_of(&record), lacks_code(cx, &record));
         let line =
             class::line_of(&record, coordinator.as_ref(), stranded, lacks_code.as_deref(), deferral.as_ref());
+        self.note_cohort(cx, &job, line);
         let line = self.choose_line(job, line, cx.now.mono);
         if !self.line_up(job, &record, line, acts, cx.now) {
             return self.forget_job(cx, gatherings, job);

@@ -27,6 +27,8 @@ const REQUESTS_MAX: usize = 64;
 const REQUESTS_DOUBLE_EVERY: Span = Span::secs(5);
 /// The most requests of all jobs together, although each job may always have `claims_max`.
 const REQUESTS_BUDGET: usize = 50_000;
+/// With more jobs awake than this, repetitions are up to an eighth late, so that many share a step and a packet.
+const BATCHED_ABOVE: usize = 256;
 /// How much worse (in weighed hours) a cluster may be than the best one and still get a request: the view may be wrong.
 const REQUEST_SLACK: f64 = 0.5;
 /// An offer this much worse than what is to be had elsewhere is not taken at once.
@@ -354,7 +356,10 @@ impl Coordinator {
         let Some(awake) = self.jobs.get(job) else { return now + REQUEST_EVERY };
         let standing = awake.requests.values();
         let every = standing.map(|l| if l.refused.is_some() { REQUEST_EVERY } else { l.every }).min();
-        let due = now + every.unwrap_or(REQUEST_EVERY);
+        let every = every.unwrap_or(REQUEST_EVERY);
+        let is_batched = self.jobs.len() > BATCHED_ABOVE && every > REQUEST_EVERY;
+        let grid = if is_batched { every.scale(1, 8).0 } else { 1 };
+        let due = Instant((now + every).0.div_ceil(grid).saturating_mul(grid));
         let offers = awake.offers.values().map(|o| o.since + PATIENCE_FOR_BETTER).min();
         offers.map_or(due, |at| due.min(at.max(now + Span::millis(5))))
     }

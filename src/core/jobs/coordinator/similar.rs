@@ -8,15 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{JobId, WallTime};
 
+use crate::register::acceptor::likeness::Size;
+
 /// So many sizes of a family have lines of their own, which keeps the order of a short queue exact.
 const OWN_LINES_MAX: usize = 16;
-
-/// What may differ within a family.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Size {
-    pub memory: u64,
-    pub runtime: u64,
-}
+/// Once this many share a line, only a size that has dormant jobs keeps its own.
+const LONG_FROM: usize = 64;
 
 /// The lines in which a waiting job may stand.
 #[derive(Debug, Clone, Copy)]
@@ -87,16 +84,16 @@ pub(super) struct Families {
 }
 
 impl Families {
-    /// The line into which the caller must put this job.
-    pub fn line_for(&mut self, job: JobId, kind: &Kind) -> u64 {
+    /// The line into which the caller must put this job. `has_dormant` tells about the line of its size.
+    pub fn line_for(&mut self, job: JobId, kind: &Kind, has_dormant: impl Fn() -> bool) -> u64 {
         let Some((family, size, since)) = kind.family else { return kind.line };
         if !self.jobs.contains_key(&job) {
-            if self.own_lines.contains_key(&kind.line) {
+            let is_short = self.shared.get(&family).is_none_or(|shared| shared.all.len() < LONG_FROM);
+            if self.own_lines.contains_key(&kind.line) && (is_short || has_dormant()) {
                 return kind.line;
             }
-            let count = self.own_counts.entry(family).or_default();
-            if *count < OWN_LINES_MAX {
-                *count += 1;
+            if is_short && self.own_counts.get(&family).is_none_or(|count| *count < OWN_LINES_MAX) {
+                *self.own_counts.entry(family).or_default() += 1;
                 self.own_lines.insert(kind.line, family);
                 return kind.line;
             }

@@ -1,6 +1,7 @@
 //! The coordinator's soft state: the jobs that are awake, and the lines in which the others are dormant.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use starling_base::{ContactId, Epoch, Instant, JobId, Now, PeerName, Span, WallTime};
 use starling_model::JobRecord;
@@ -96,12 +97,16 @@ pub(crate) struct Coordinator {
     pub(crate) agenda: Agenda,
     pub(crate) lines: Lines,
     pub(super) families: Families,
+    /// The kind of one job of each cohort. It is forgotten whenever something changes that it depends on.
+    pub(super) cohorts: BTreeMap<NonZeroU64, Kind>,
     /// The jobs that wait for cheaper or cleaner electricity.
     pub(crate) deferrals: Deferrals,
     /// When this peer started.
     pub(crate) started: Now,
     /// How many more looks at jobs this step may take.
     pub(crate) budget: usize,
+    /// How many more jobs may follow their cohorts in this step without counting as looks.
+    pub(crate) followers: usize,
     /// Some cluster runs a version that does not know of dormant jobs.
     beside_older: bool,
     pub(super) observed: BTreeMap<ContactId, Observed>,
@@ -126,9 +131,11 @@ impl Coordinator {
             agenda,
             lines: Lines::default(),
             families: Families::default(),
+            cohorts: BTreeMap::new(),
             deferrals: Deferrals::default(),
             started,
             budget: 0,
+            followers: 0,
             beside_older: false,
             observed: BTreeMap::new(),
             strikes: BTreeMap::new(),
@@ -155,7 +162,7 @@ impl Coordinator {
         let is_starting = self.jobs.get(&job).is_some_and(|awake| awake.is_starting());
         match current {
             Some(line) if is_starting && line == kind.line => current,
-            _ => Some(self.families.line_for(job, &kind)),
+            _ => Some(self.families.line_for(job, &kind, || self.lines.rest(kind.line).is_some())),
         }
     }
 
@@ -218,7 +225,7 @@ impl Coordinator {
     }
 
     /// Wakes the jobs that have moved up into a line's head, and sees to it that the clusters hear of the line's length.
-    fn refill(&mut self, id: u64, now: Instant) {
+    pub(super) fn refill(&mut self, id: u64, now: Instant) {
         // Looks that are due at the same time go by id, so each gets an earlier time than the job behind it.
         for (n, (_, job)) in (0..).zip(self.lines.refill(id, now).into_iter().rev()) {
             self.agenda.look_at(job, now - Span(n));

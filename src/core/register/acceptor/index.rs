@@ -12,6 +12,7 @@ use starling_protocol::diagnosis::Diagnosis;
 
 use super::Slot;
 use super::ended::{EndedJobs, Ending};
+use super::likeness::Likeness;
 use super::listing::{Listed, Shelves};
 
 /// The hash tree over waiting jobs has this many branches, and each branch has this many leaves.
@@ -41,8 +42,8 @@ pub(crate) struct Ties {
     pub fails_to_start: bool,
     /// It is an array or a job whose groups have been placed, and has not ended.
     pub parent: bool,
-    /// Where an array creates its next jobs, if that is not at its own homes.
-    pub children_at: Option<Vec<Home>>,
+    /// It is an array that creates its next jobs at other homes than its own.
+    pub is_moved_array: bool,
 }
 
 /// The jobs with the same replica set and ties.
@@ -73,6 +74,7 @@ pub(super) struct JobOutline {
     copying_outputs: bool,
     /// The digest of the accepted value, if the job has neither ended nor a placement.
     waiting: Option<u64>,
+    likeness: Option<Likeness>,
 }
 
 impl Outline {
@@ -92,6 +94,7 @@ impl Outline {
             ending: Ending::of(record),
             copying_outputs: record.result_is_unsettled() && !record.is_removed(),
             waiting: (!ended && record.placement.is_none()).then(|| value_digest(bytes)),
+            likeness: Likeness::of(record),
         }))
     }
 }
@@ -127,10 +130,7 @@ impl Ties {
             parent: !ended
                 && (record.array.is_some()
                     || record.groups.as_ref().is_some_and(|groups| !groups.placed.is_empty())),
-            children_at: record
-                .next_children_homes()
-                .filter(|at| *at != record.homes())
-                .map(<[Home]>::to_vec),
+            is_moved_array: record.next_children_homes().is_some_and(|at| at != record.homes()),
         }
     }
 }
@@ -154,6 +154,14 @@ pub(crate) struct HashTree {
     pub leaves: Vec<u64>,
 }
 
+/// A job that has neither ended nor a placement.
+#[derive(Debug, Clone)]
+pub(crate) struct WaitingJob {
+    pub digest: u64,
+    pub homes: Arc<[Home]>,
+    pub likeness: Option<Likeness>,
+}
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Index {
     /// The jobs held, and those of them that have not ended. An empty slot counts for both.
@@ -163,12 +171,11 @@ pub(crate) struct Index {
     pub by_key: BTreeSet<(KeyId, JobId)>,
     pub ended: EndedJobs,
     pub placed: BTreeSet<JobId>,
-    /// The digest and the homes of each job that has neither ended nor a placement.
-    pub waiting: BTreeMap<JobId, (u64, Arc<[Home]>)>,
+    pub waiting: BTreeMap<JobId, WaitingJob>,
     pub trees: BTreeMap<Home, HashTree>,
     pub copying_outputs: BTreeSet<JobId>,
-    /// The arrays that create their next jobs at other homes than their own, by those homes.
-    pub children_at: BTreeMap<Vec<Home>, BTreeSet<JobId>>,
+    /// The arrays that create their next jobs at other homes than their own.
+    pub moved_arrays: BTreeSet<JobId>,
     pub pointers: BTreeSet<JobId>,
 }
 
@@ -200,15 +207,12 @@ impl Index {
             *live = live.saturating_add_signed(step);
         }
         let Outline::Job(job) = outline else { return };
-        let JobOutline { mut set, ties, listed, key, ending, copying_outputs, waiting } = *job;
+        let JobOutline { mut set, ties, listed, key, ending, copying_outputs, waiting, likeness } = *job;
         toggle(&mut self.by_key, key.map(|key| (key, id)), add);
         ending.iter().for_each(|ending| self.ended.change(id, listed.tenant(), ending, add));
         toggle(&mut self.placed, ties.lease.as_ref().map(|_| id), add);
         toggle(&mut self.copying_outputs, copying_outputs.then_some(id), add);
-        if let Some(homes) = &ties.children_at {
-            toggle(self.children_at.entry(homes.clone()).or_default(), Some(id), add);
-            self.children_at.retain(|_, arrays| !arrays.is_empty());
-        }
+        toggle(&mut self.moved_arrays, ties.is_moved_array.then_some(id), add);
         if let Some((known, _)) = self.groups.get_key_value(&set) {
             // The jobs of a set share one copy of its homes.
             set.homes = known.homes.clone();
@@ -221,7 +225,7 @@ impl Index {
                 tree.leaves[leaf_of(&id)] ^= digest;
             }
             match add {
-                true => self.waiting.insert(id, (digest, set.homes.clone())),
+                true => self.waiting.insert(id, WaitingJob { digest, homes: set.homes.clone(), likeness }),
                 false => self.waiting.remove(&id),
             };
         }

@@ -6,6 +6,7 @@
 
 pub(crate) mod ended;
 pub(crate) mod index;
+pub(crate) mod likeness;
 mod listing;
 mod load;
 mod rules;

@@ -14,7 +14,7 @@ use crate::register::packing::{Packed, Packer};
 use crate::register::rows::{decode_row, encode_row};
 
 /// How many slots of jobs without a placement stay decoded between steps. Tests keep few, so that they exercise the packing.
-const OPEN_MAX: usize = if cfg!(test) { 2 } else { 1_024 };
+const OPEN_MAX: usize = if cfg!(test) { 2 } else { 2_048 };
 
 /// At least one of the two forms is present.
 #[derive(Debug, Clone)]

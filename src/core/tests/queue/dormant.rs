@@ -250,7 +250,7 @@ fn a_sweep_of_different_jobs_is_mostly_dormant_and_starts_in_order() {
     let mut mesh = Mesh::new(&[("a", 8)]);
     let jobs = submit_sweep(&mut mesh, 600);
     mesh.run(Span::secs(60));
-    assert!(awake(&mesh) < 45, "{} are awake", awake(&mesh));
+    assert!(awake(&mesh) < 25, "{} are awake", awake(&mesh));
     assert_eq!(queued(&mesh, "a").0, 599);
     assert!(why(&mut mesh, jobs[500]).summary.ends_with("similar jobs"));
     for done in 1..60 {
@@ -258,6 +258,40 @@ fn a_sweep_of_different_jobs_is_mostly_dormant_and_starts_in_order() {
         mesh.finish(jobs[done - 1]);
         mesh.run(Span::secs(2));
     }
+}
+
+#[test]
+fn a_restart_finds_the_lines_of_most_jobs_without_their_records() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    mesh.sites.values_mut().for_each(|site| site.core.cfg.jobs_max = 10_000);
+    occupy(&mut mesh, 8);
+    let mut jobs = submit_sweep(&mut mesh, 600);
+    for spec in [job(2, 50), job(2, 60), JobSpec { hold: true, ..job(2, 50) }] {
+        jobs.extend(submit_many(&mut mesh, &spec, 300));
+    }
+    let (now, view, old) = (mesh.time(), mesh.view(), &mesh.sites[&name("a")].core);
+    let (mut core, _) = Peer::recover_with(old.cfg.clone(), &DiskImage::default(), old.acceptor.clone(), now)
+        .expect("its disk");
+    let before = starling_base::work::done("record");
+    core.step(now, Input::View(view));
+    let lines_at_rest = |core: &mut Peer| {
+        while core.parts.coordinator.agenda.deadline(now.mono).is_some_and(|at| at <= now.mono) {
+            core.step(now, Input::Tick);
+        }
+        Vec::from_iter(jobs.iter().map(|job| core.parts.coordinator.lines.of(job).expect("a line")))
+    };
+    let lines = lines_at_rest(&mut core);
+    let decoded = starling_base::work::done("record") - before;
+    assert!(decoded < jobs.len() as u64 / 3, "{decoded} records were decoded");
+    // A full look at each dormant job agrees.
+    for (job, line) in jobs.iter().zip(lines) {
+        if core.parts.coordinator.lines.behind(job).is_some() {
+            core.parts.coordinator.jobs.entry(*job).or_default();
+            core.step(now, Input::Flash(Flash::Look { job: *job }));
+            assert_eq!(core.parts.coordinator.lines.of(job), Some(line));
+        }
+    }
+    assert!(core.parts.coordinator.lines.dormant() > jobs.len() * 2 / 3);
 }
 
 #[test]

@@ -120,6 +120,32 @@ fn a_mesh_shrinks_to_one_with_its_records_and_its_running_job() {
 }
 
 #[test]
+fn an_array_outlives_most_of_its_first_replicas_whether_they_are_removed_or_lost() {
+    for is_removed in [true, false] {
+        let mut mesh = Mesh::new(&["a", "b", "c", "d", "e"].map(|peer| (peer, 8)));
+        mesh.sites.values_mut().for_each(|site| site.core.cfg.rehome_after = Span::secs(5));
+        let mut spec = JobSpec { hold: true, ..array() };
+        spec.placement.clusters = vec![name("a")];
+        let arrays: Vec<JobId> = (0..20).map(|_| mesh.submit("a", spec.clone())).collect();
+        let is_hit =
+            |job: &JobId| mesh.get("a", *job).homes().iter().filter(|h| h.peer >= name("d")).count() == 2;
+        let array = arrays.into_iter().find(is_hit).expect("an array with replicas at d and e");
+        mesh.release(array);
+        mesh.run(Span::secs(3));
+        for peer in ["e", "d"] {
+            match is_removed {
+                true => mesh.remove(peer),
+                false => _ = mesh.dead.insert(name(peer)),
+            }
+            mesh.run(Span::secs(20));
+        }
+        assert_eq!(mesh.get("a", array).generation, 2);
+        mesh.finish_all(90);
+        assert_eq!(mesh.get("a", array).reason, "6 of 6 jobs succeeded", "removed: {is_removed}");
+    }
+}
+
+#[test]
 fn an_abandoned_removal_gives_the_member_its_replicas_back() {
     let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 8)]);
     let job = mesh.submit("a", JobSpec { hold: true, ..job(1, 50) });
