@@ -14,9 +14,7 @@ pub struct Cgroup(PathBuf);
 impl Cgroup {
     /// Makes one under the group of this process; none where the system does not allow it.
     pub fn create(name: &str) -> Option<Self> {
-        let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-        let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-        let path = own_group(&mounts, &groups, "")?.path().join(name);
+        let path = group_of("self")?.join(name);
         fs::create_dir(&path).ok()?;
         let group = Self(path);
         // Without cgroup.kill (Linux before 5.14) it would be of no use.
@@ -64,6 +62,23 @@ impl Cgroup {
             let _ = fs::remove_dir(&self.0);
         }
     }
+}
+
+fn group_of(process: &str) -> Option<PathBuf> {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
+    let groups = fs::read_to_string(format!("/proc/{process}/cgroup")).ok()?;
+    Some(own_group(&mounts, &groups, "")?.path())
+}
+
+/// Spares a new guard's first rank the wait for its cgroup.
+///
+/// The first migration after a pause waits for an RCU grace period, often 10 ms or more, and those soon after it do not.
+/// So a thread moves this child to where it already is, while the guard is still loading.
+pub(crate) fn prepare_migration(child: u32) {
+    let child = child.to_string();
+    let migrate = move || fs::write(group_of(&child)?.join("cgroup.procs"), &child).ok();
+    // A failure only costs that time.
+    let _ = std::thread::Builder::new().name("cgroup".into()).spawn(migrate);
 }
 
 /// The name of an attempt's cgroups.

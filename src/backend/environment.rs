@@ -29,6 +29,10 @@ pub fn guard_env() -> Env {
     inherit(Env::new(), INHERITED.iter().chain(&[starling_host::clock::TEST_CLOCK]))
 }
 
+/// Keeps the allocator of a guard or its steps from clearing huge pages, of which they would use very little.
+/// `MIMALLOC_ALLOW_THP=0` would take huge pages from the job too.
+pub(crate) const SMALL_HEAP: [(&str, &str); 1] = [("MIMALLOC_ARENA_EAGER_COMMIT", "0")];
+
 /// How its programs are told to save their progress: by what the job file says, or its `#SBATCH --signal`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Warning {

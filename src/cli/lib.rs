@@ -177,6 +177,14 @@ pub fn run(
     storage_chaos: fn(ChaosArgs) -> ExitCode,
     agent: fn(AgentArgs) -> ExitCode,
 ) -> ExitCode {
+    let line: Vec<OsString> = line.into_iter().collect();
+    // Each attempt runs this line several times, and building the parser would cost more than the rest of a run.
+    if let [_, command, dir] = &line[..]
+        && command == "guard"
+        && Path::new(dir).is_absolute()
+    {
+        return (wiring.guard)(Path::new(dir), GuardEntry::Attempt);
+    }
     let Invocation { global, action } = match parse(line) {
         Ok(invocation) => invocation,
         Err(error) => {

@@ -84,7 +84,7 @@ pub(super) fn step(dir: &AttemptDir, role: &str, inherit: bool, secrets: &Secret
     // Still this binary when the file was replaced by an upgrade.
     let mut step = Command::new("/proc/self/exe");
     if !inherit {
-        step.env_clear();
+        step.env_clear().envs(environment::SMALL_HEAP);
     }
     super::secrets::pass_on(&mut step, secrets);
     step.arg("guard")

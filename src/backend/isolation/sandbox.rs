@@ -90,7 +90,10 @@ impl Sandbox {
             let start = || {
                 unshare(CloneFlags::CLONE_NEWPID).context("cannot create a PID namespace")?;
                 let mut init = Command::new("/proc/self/exe");
-                init.args(["guard", "/"]).env_clear().env(HELPER_VARIABLE, INIT);
+                init.args(["guard", "/"])
+                    .env_clear()
+                    .envs(crate::environment::SMALL_HEAP)
+                    .env(HELPER_VARIABLE, INIT);
                 Ok(init.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?)
             };
             self.init = Some(start().map_err(failed)?);

@@ -231,6 +231,10 @@ impl Keeper {
         }
         match self.spawn_guard(&dir, start) {
             Ok(child) => {
+                // Otherwise another guard is about to migrate a rank anyway.
+                if self.config.cgroups && open(&self.live).values().all(|live| live.announced) {
+                    crate::cgroup::prepare_migration(child.id());
+                }
                 open(&self.live).insert(key, Live { child: Some(child), ..Live::default() });
             }
             Err(error) => match dir.revoke_token() {
@@ -285,7 +289,7 @@ impl Keeper {
         let confinement = confinement.map(|confinement| confinement.with_cache(&given.cache));
         let confine = |folder: &std::path::Path| {
             remote.iter().try_for_each(|remote| remote.write(folder))?;
-            confinement.iter().try_for_each(|c| c.write(folder))
+            confinement.iter().try_for_each(|c| c.write_for_this_boot(folder))
         };
         let made = dir.prepare_with(&spec, Binding::to(start.binding), &confine);
         let made = made.map_err(|e| format!("its folder could not be made: {e}"))?;
@@ -311,6 +315,7 @@ impl Keeper {
                     .as_ref()
                     .map_or_else(environment::guard_env, |_| container::client::environment()),
             )
+            .envs(environment::SMALL_HEAP)
             .current_dir("/")
             .stdin(values)
             .stdout(Stdio::null())
