@@ -218,7 +218,10 @@ stage_reflinks() {
 }
 stage_slurm() { suite slurm --run; }
 stage_kubernetes() { suite kubernetes --run; }
-stage_kubernetes_long() { suite kubernetes --run --ignored --skip pytorch::; }
+stage_kubernetes_long() {
+    suite kubernetes --run --ignored --skip pytorch:: --skip image_volumes::
+    IMAGE_VOLUMES=1 suite kubernetes --run --ignored image_volumes::
+}
 
 # Slurm's scenarios also run as other users than root, who may not be able to enter the checkout or root's home.
 slurm_tools=/var/cache/starling-tests

@@ -160,8 +160,13 @@ pub(super) async fn negotiate(
 }
 
 /// Fits a Job's pod template to its namespace. Whatever remains wrong is left for the Job controller to report, because
-/// a policy may judge its requests differently from the peer's.
-pub(super) async fn adapt(api: &Api, namespace: &str, template: &mut Value, default_memory: Bytes) {
+/// a policy may judge its requests differently from the peer's. Returns the pod as the server would store it.
+pub(super) async fn adapt(
+    api: &Api,
+    namespace: &str,
+    template: &mut Value,
+    default_memory: Bytes,
+) -> Option<Value> {
     let limit = |pod: &Value| {
         pod["spec"]["containers"][0]["resources"]["limits"]["memory"].as_str().map(str::to_owned)
     };
@@ -173,6 +178,7 @@ pub(super) async fn adapt(api: &Api, namespace: &str, template: &mut Value, defa
             format!("this job states no memory, so its namespace limits it to {limit}; set resources.memory");
         add_warning(&mut template["spec"], &text);
     }
+    answer.ok()
 }
 
 /// For each namespace, tries a plain job's pod, and one with a GPU and every volume that the tenant may use.

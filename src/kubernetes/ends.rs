@@ -154,7 +154,7 @@ impl Keeper {
         }
         let Some(begun) = &mut live.begun else {
             let pulled_since = live.pulling_since;
-            let verdict = waits(live, &pod, there);
+            let verdict = self.image_volume_failure(&pod).or(waits(live, &pod, there));
             let staging = told(live, pulled_since);
             if !there {
                 live.pods.remove(&pod.uid);

@@ -29,6 +29,7 @@ mod gpu_versions;
 mod gpus;
 mod health;
 mod host_paths;
+mod image_volume;
 mod job_pod;
 mod keeper;
 mod load;

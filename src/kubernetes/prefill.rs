@@ -339,8 +339,8 @@ impl Watch {
     }
 }
 
-/// How a pod's copy ended, if it has.
-fn ended(pod: &Pod) -> Option<Result<(), String>> {
+/// How a pod's only container ended, if it has.
+pub(super) fn ended(pod: &Pod) -> Option<Result<(), String>> {
     match pod.status.container_statuses.first().and_then(|status| status.state.terminated.as_ref()) {
         Some(end) if end.exit_code == 0 => Some(Ok(())),
         Some(end) => Some(Err(format!("{}: {}", end.reason, end.message))),

@@ -23,7 +23,7 @@ use super::nodes::Load;
 use super::objects::{Event, Job, Meta, Node, Pod};
 use super::pods::{PodView, Trouble};
 use super::secret_name::{secret_of, set_secret};
-use super::{admission, make, manifest, names, racks};
+use super::{make, manifest, names, racks};
 
 /// Without an answer for so long, nothing new is taken.
 const UNKNOWN_AFTER: Span = Span::secs(10);
@@ -90,10 +90,10 @@ impl Watch {
         let (jobs_folder, events_folder) = (watched("apis/batch/v1", "jobs"), watched("api/v1", "events"));
         let owns: BTreeMap<String, names::Own> =
             namespaces.iter().map(|namespace| (namespace.clone(), self.own(namespace.clone()))).collect();
-        let nodes = Feed::<Node, Node> {
+        let nodes = Feed::<super::image_volume::FullNode, Node> {
             folder: "/api/v1/nodes".into(),
             query: String::new(),
-            keep: Box::new(|node| Some(node.clone())),
+            keep: Box::new(|node| Some(node.to_node())),
             mirror: self.nodes.clone(),
             seen: Box::new(|_, _| {}),
         };
@@ -125,6 +125,7 @@ impl Watch {
         };
         self.tasks.spawn(essential("pod watch", self.clone().watch_pods(pods)));
         self.tasks.spawn(essential("policy watch", self.clone().watch_host_paths()));
+        self.tasks.spawn(essential("image volume trials", self.clone().watch_image_volumes()));
         let (keeper, watch) = (self.keeper.clone(), self.clone());
         let events = Feed::<Event, (AttemptKey, String)> {
             folder: events_folder,
@@ -246,7 +247,7 @@ impl Watch {
         super::health::avoid(template, &restrictions.avoided(kept.together));
         self.keeper.prefer_cached(&kept, &mut template["spec"]);
         self.drop_forbidden_caches(&kept, &mut template["spec"]).await;
-        admission::adapt(&self.api, &self.namespace(key)?, template, self.keeper.config.default_memory).await;
+        self.adapt(&self.namespace(key)?, template).await;
         if let Some(text) = manifest::warnings(&template["spec"]).filter(|_| !kept.guarded) {
             // No guard writes them to the job's log.
             self.keeper.out.say(BackendEvent::Note { key, text: text.replace('\n', "; ") });

@@ -28,6 +28,7 @@ pub(super) struct Server {
     pub downloads: Mutex<BTreeMap<String, super::downloads::Download>>,
     /// The namespaces whose pods cannot use a node's caches. None stands for the default one.
     pub forbid_host_paths: Mutex<BTreeSet<Option<String>>>,
+    pub image_volumes: Mutex<super::image_volume::Trials>,
 }
 
 impl Server {
@@ -38,6 +39,7 @@ impl Server {
             prefills: Default::default(),
             downloads: Mutex::default(),
             forbid_host_paths: Mutex::default(),
+            image_volumes: Mutex::default(),
         })
     }
 

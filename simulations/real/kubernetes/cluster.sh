@@ -12,6 +12,7 @@
 #   cluster.sh down DIR              ends the cluster and keeps DIR/logs
 #
 # Settings of `up`: NODES (3), GPUS per node (4), and OWNER, the id of a process whose end also ends the cluster.
+# IMAGE_VOLUMES=1 turns that feature on, and takes containerd 2 from Debian's next release.
 # STARLING_KUBERNETES_TOOLS names the folder of the programs (default: ~/.cache/starling/kubernetes-VERSION).
 #
 # Images: localhost/starling:1 (the binary), localhost/busybox:1 (a shell), localhost/nonroot:1 (the same as user 1234),
@@ -32,7 +33,7 @@ dir=$(realpath -m "${2:-.}")
 shift $(($# < 2 ? $# : 2))
 state=$dir/state pki=$dir/state/pki
 export KUBECONFIG=$state/admin.conf KUBECACHEDIR=$state/cache
-export PATH=$state/tools/conda/bin:$state/tools/helm/bin:$state/tools/debian/usr/bin:$state/tools/debian/usr/sbin:$PATH
+export PATH=$state/containerd:$state/tools/conda/bin:$state/tools/helm/bin:$state/tools/debian/usr/bin:$state/tools/debian/usr/sbin:$PATH
 
 # The id of a part's process, if it still is the one that was started.
 pid_of() {
@@ -51,6 +52,7 @@ spawn() {
     remember "$part" $!
 }
 
+gates() { if [ -e "$state/containerd" ]; then echo ImageVolume=true; fi; }
 network() { echo "--net=/proc/$(pid_of network)/ns/net"; }
 inside() { nsenter "$(network)" "$@"; }
 
@@ -84,6 +86,15 @@ fetch() (
     exec 9>"$tools/lock"
     flock 9
     [ -x "$tools/helm/bin/helm" ] || micromamba create -q -y -p "$tools/helm" --override-channels -c conda-forge kubernetes-helm=4
+    if [[ -n ${IMAGE_VOLUMES:-} && ! -d $tools/containerd-2 ]]; then
+        # shellcheck source=/dev/null
+        source "${self%/*}/../../../deploy/test.d/debian.sh"
+        release=forky unpack_debian "$tools/next" containerd
+        # That runc needs a newer C library.
+        rm "$tools/next/usr/bin/runc"
+        mv "$tools/next/usr/bin" "$tools/containerd-2"
+        rm -r "$tools/next"
+    fi
     [ ! -e "$tools/complete" ] || exit 0
     rm -rf "$tools/conda" "$tools/debian" "$tools/debs"
     mkdir "$tools/debs"
@@ -266,7 +277,7 @@ node_inside() {
     containerd --config "$home/containerd.toml" >>"$dir/logs/node$n-containerd.log" 2>&1 &
     await containerd ctr -a "$home/containerd.sock" version
     import_images "node$n"
-    kubelet --config "$home/kubelet.yaml" --kubeconfig "$state/node$n.conf" --node-ip "10.77.0.$((10 + n))" &
+    kubelet --feature-gates "$(gates)" --config "$home/kubelet.yaml" --kubeconfig "$state/node$n.conf" --node-ip "10.77.0.$((10 + n))" &
     wait
 }
 
@@ -277,7 +288,7 @@ start() {
     apiserver)
         spawn apiserver nsenter "$(network)" kube-apiserver --etcd-servers http://127.0.0.1:2379 --secure-port 443 \
             --advertise-address $gateway --service-cluster-ip-range 10.96.0.0/24 --authorization-mode Node,RBAC \
-            --enable-admission-plugins NodeRestriction --client-ca-file "$pki/ca.crt" \
+            --feature-gates "$(gates)" --enable-admission-plugins NodeRestriction --client-ca-file "$pki/ca.crt" \
             --tls-cert-file "$pki/server.crt" --tls-private-key-file "$pki/server.key" \
             --kubelet-client-certificate "$pki/admin.crt" --kubelet-client-key "$pki/admin.key" \
             --kubelet-certificate-authority "$pki/ca.crt" --kubelet-preferred-address-types InternalIP \
@@ -342,6 +353,7 @@ up() {
     mkdir -p "$dir/logs" "$dir/shared" && mkdir -m 700 "$state" "$pki" && touch "$state/made-by-cluster-sh"
     trap down EXIT
     ln -s "$tools" "$state/tools"
+    [ -z "${IMAGE_VOLUMES:-}" ] || ln -s "$tools/containerd-2" "$state/containerd"
     if [ -n "${OWNER:-}" ]; then
         remember owner "$OWNER"
         spawn watcher "$self" watch-owner "$dir"

@@ -18,6 +18,7 @@ mod faults;
 mod files;
 mod ground;
 mod helm;
+mod image_volumes;
 mod images;
 mod incluster;
 mod inside;
@@ -76,6 +77,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     disks::a_dataset_reaches_the_caches_once_and_before_gpus_are_held: Long,
     disks::where_the_cache_is_forbidden_pods_copy_and_the_cost_is_shown: Long,
     disks::a_pod_over_its_own_limit_of_storage_fails: Long,
+    image_volumes::pods_mount_their_guard_and_copy_it_where_that_fails: Long,
     disks::a_declared_pool_takes_the_jobs_that_its_nodes_could_run,
     lost::a_partial_gang_frees_its_gpus_and_a_killed_guard_is_a_failure,
     faults::a_bad_network_loses_nothing_and_starts_nothing_twice,

@@ -58,7 +58,9 @@ use self::deadline::Deadline;
 use self::logs::{RotatingFile, Stream};
 use self::monitor::Monitor;
 use self::notice::{Allowance, Notice};
-pub use self::pod::{HOSTS_FILE, HOSTS_VARIABLE, WARNINGS_VARIABLE, spec_text as pod_spec_text};
+pub use self::pod::{
+    HOSTS_FILE, HOSTS_VARIABLE, TRIAL_VARIABLE, WARNINGS_VARIABLE, spec_text as pod_spec_text,
+};
 use self::remote::{Asker, What};
 use self::sampler::Sampler;
 use self::signals::Signals;
@@ -120,6 +122,7 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
         return crate::machines::stand_in::main(dir, &address);
     }
     let done = match entry {
+        Entry::Attempt if std::env::var_os(TRIAL_VARIABLE).is_some() => Ok(ExitCode::SUCCESS),
         Entry::Attempt => guard(AttemptDir::new(dir.to_owned())),
         Entry::Install => pod::install(dir).map(|()| ExitCode::SUCCESS),
         Entry::Pod(spec) => pod::folder(&spec, dir).and_then(guard),

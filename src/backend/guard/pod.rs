@@ -71,6 +71,9 @@ pub fn install(dir: &Path) -> io::Result<()> {
     fs::rename(aside, to)
 }
 
+/// Makes a guard succeed at once, which shows that it can run from a mount of its image. An older one fails.
+pub const TRIAL_VARIABLE: &str = "STARLING_GUARD_TRIAL";
+
 /// A variable of the pod with the peer's warnings for the job's log, one on each line.
 pub const WARNINGS_VARIABLE: &str = "STARLING_POD_WARNINGS";
 
@@ -87,6 +90,10 @@ pub fn folder(secret: &Path, work: &Path) -> io::Result<AttemptDir> {
     let binding: Binding = read_json(&secret.join("binding"))?;
     let index: u32 = std::env::var(INDEX_VARIABLE).ok().and_then(|n| n.parse().ok()).unwrap_or(0);
     let dir = AttemptDir::new(work.join("attempt"));
+    // Jobs find the binary here, even if it was not copied.
+    if work.join("starling").symlink_metadata().is_err() {
+        std::os::unix::fs::symlink(std::env::current_exe()?, work.join("starling"))?;
+    }
     spec.first_rank = index;
     if let Some(remote) = &mut spec.remote {
         remote.part = if remote.part.is_empty() { String::new() } else { format!("node-{index}") };

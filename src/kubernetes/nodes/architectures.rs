@@ -38,6 +38,11 @@ impl NodeMap {
         self.slots.iter().any(|slot| slot.node.is_empty() || !slot.may_run(spec)).then(|| term(image))
     }
 
+    /// Whether pods may get nodes of a declared pool, of which nothing else is known.
+    pub(crate) fn has_unseen_nodes(&self) -> bool {
+        self.slots.iter().any(|slot| slot.node.is_empty())
+    }
+
     fn foreign(&self) -> Option<&'static str> {
         self.slots.iter().filter_map(|slot| slot.architecture).find(|name| *name != architecture::own())
     }
