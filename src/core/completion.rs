@@ -139,7 +139,7 @@ impl Peer {
                 self.client_done(token, job, *request, begun, result);
             }
             Purpose::Retain { token, job } => self.with(|_, cx| removal::on_result(cx, token, job, result)),
-            Purpose::Place(job) => self.with(|parts, cx| parts.coordinator.on_placed(cx, job, result)),
+            Purpose::Place(job) => self.on_placed(job, result),
             Purpose::CheckCopy => self.with(|_, cx| on_copy_read(cx, result)),
             Purpose::Unsettled(job) => self.with(|_, cx| on_unsettled_read(cx, job, result)),
             Purpose::Free(job) => self.with(|parts, cx| parts.coordinator.on_freed(cx, job, result)),

@@ -2,7 +2,7 @@
 //! submodules hold its data (`state`, `attempt`, `requests`) and the queue (`queue`), and move attempts between leases
 //! (`rebind`). `starling_scheduler::schedule` decides which job starts when, and on which nodes.
 //!
-//! A message never starts an attempt; it only prompts the executor to read the job's record through its register. The
+//! No peer's word starts an attempt: the executor must learn from a majority of the replicas which record is chosen. That
 //! record says whether this cluster may start this attempt number ("epoch"). An admission is on disk before the backend
 //! hears of it, and an attempt's end is on disk before its capacity is freed.
 // tidy: long because admission, attempts and their ends change the same rows in one step
@@ -88,6 +88,11 @@ impl Executor {
         if self.looking.insert(job) {
             cx.propose_in_order(&birth, Task::Read, Purpose::Look(job));
         }
+    }
+
+    /// Whether this cluster still waits for the answer to its offer for this attempt.
+    pub fn holds_offer(&self, key: AttemptKey, now: Instant) -> bool {
+        self.offers.get(&key.job).is_some_and(|offer| offer.epoch == key.epoch && now < offer.until)
     }
 
     pub fn look_again(&mut self, cx: &mut Context, job: JobId) {
@@ -345,7 +350,10 @@ impl Executor {
             BackendEvent::Staging { key, staging } => self.on_staging(cx, key, *staging),
             BackendEvent::Started { key, at } => {
                 let Some(attempt) = self.attempts.get_mut(&key) else { return };
-                attempt.started_at = Some(at);
+                if attempt.started_at.replace(at) == Some(at) {
+                    // The backend answers a repeated command that crossed its first report.
+                    return;
+                }
                 attempt.staging = attempt.staging.take().map(|s| s.over(at));
                 if attempt.phase == Phase::Starting {
                     attempt.phase = Phase::Running;

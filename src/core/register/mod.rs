@@ -11,6 +11,7 @@ pub(crate) mod census;
 pub(crate) mod deferred_replication;
 mod in_flight;
 pub(crate) mod incremental_decode;
+pub(crate) mod learner;
 pub(crate) mod leaving;
 mod listings;
 mod monitor;

@@ -29,6 +29,8 @@ pub enum Task {
     Object(ObjectChange),
     /// Read it.
     Read,
+    /// Get the promises for this peer's next change ahead of it.
+    Prepare,
     /// Write the newest value back to all homes, so that one which missed it learns it.
     Settle,
     /// The same, and done only when every home holds it.

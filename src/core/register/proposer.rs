@@ -23,7 +23,7 @@ use super::operation::{Holders, Op, Operation, Phase, apply, reflected};
 use super::{Finished, Handler, Requester, Role};
 use crate::context::Timer;
 
-/// The right to the next change without prepare, earned by the last accept.
+/// The right to the next change without prepare, earned by the last accept or by `Task::Prepare`.
 #[derive(Debug, Clone)]
 pub(crate) struct Fast {
     pub ballot: Ballot,
@@ -139,6 +139,10 @@ impl<P: Requester> Handler<'_, P> {
         purpose: P,
         patience: Span,
     ) {
+        let Proposer { fast, lines, .. } = &self.proposer;
+        if matches!(task, Task::Prepare) && (fast.contains_key(&key) || lines.contains_key(&key)) {
+            return;
+        }
         let op = self.operation(key, origin, task, purpose, patience);
         self.op_enqueue(op);
     }
@@ -234,7 +238,9 @@ impl<P: Requester> Handler<'_, P> {
                     Err(why) => self.op_end(op, OpResult::Rejected(why.to_string())),
                 }
             }
-            (Task::Create(_, Fresh::No) | Task::Settle | Task::SettleAll, _) => self.op_prepare(op),
+            (Task::Create(_, Fresh::No) | Task::Prepare | Task::Settle | Task::SettleAll, _) => {
+                self.op_prepare(op)
+            }
             (Task::Forget, _) => {
                 op.phase = Phase::Forgetting;
                 self.op_send(op);
@@ -378,6 +384,7 @@ impl<P: Requester> Handler<'_, P> {
         if let Some(request) = mine {
             let me = self.cx.cfg.name.clone();
             let answer = self.answer(&me, request, proposed);
+            self.share_vote(id, answer.as_ref());
             self.cx.out.extend(answer);
         }
     }

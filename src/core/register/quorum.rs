@@ -292,6 +292,12 @@ impl<P: Requester> Handler<'_, P> {
             other => {
                 op.refused = other.and_then(Result::err);
                 if settled && !matches!(op.task, Task::Settle | Task::SettleAll) {
+                    if matches!(op.task, Task::Prepare) && !value.ends() {
+                        let (ballot, generation, holders) =
+                            (op.ballot.clone(), op.generation, Default::default());
+                        self.proposer
+                            .keep_fast(op.key, Fast { ballot, value: value.clone(), generation, holders });
+                    }
                     let refused = op.refused.take();
                     return self.op_value(op, value, refused);
                 }

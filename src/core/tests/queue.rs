@@ -34,6 +34,7 @@ mod objects;
 mod places;
 mod prestaging;
 mod reserve;
+mod round_trips;
 mod shares;
 mod why;
 

@@ -1,6 +1,7 @@
 //! Connects the register and the idempotency keys to the subsystems above them.
 
 use starling_base::{Home, JobId, ObjectId, PeerName, Span};
+use starling_model::JobRecord;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::census::{Census, CensusAction, CensusRequest};
 use starling_protocol::message::{HomesWord, Message, Origin, RecordKey, RegisterAnswer, RegisterRequest};
@@ -16,7 +17,7 @@ use crate::jobs::{inquests, removal};
 use crate::objects::{self, Objects};
 use crate::peer::Peer;
 use crate::register::census::{Known, stranded};
-use crate::register::deferred_replication::rests;
+use crate::register::deferred_replication::{NO_ANSWER, rests};
 use crate::register::proposer::{OpResult, PATIENCE, Task};
 use crate::register::{Cx, Finished, Handler, Notice, SLICE, Upkeep, leaving, recovery};
 
@@ -111,14 +112,25 @@ impl Peer {
         if record.is_reservation() {
             return self.reservation_seen(&record);
         }
+        self.follow_chosen(job, &record);
+    }
+
+    /// This peer has tried to place a job. The result is as good as a read, if the job is to run here.
+    pub(crate) fn on_placed(&mut self, job: JobId, result: OpResult) {
+        if let Some(record) = self.with(|parts, cx| parts.coordinator.on_placed(cx, job, result)) {
+            self.follow_chosen(job, &record);
+        }
+    }
+
+    fn follow_chosen(&mut self, job: JobId, record: &JobRecord) {
         let awaited = record.files.collecting.or(record.files.checkpointing.saving);
         for epoch in awaited.into_iter().chain(record.attempts_left_behind().map(|attempt| attempt.epoch)) {
             if self.parts.executor.epochs_of(&job).any(|here| here == epoch.0) {
                 continue;
             }
-            self.with(|parts, cx| parts.files.outputs_awaited(cx, AttemptKey { job, epoch }, &record));
+            self.with(|parts, cx| parts.files.outputs_awaited(cx, AttemptKey { job, epoch }, record));
         }
-        self.with_executor(|exec, cx, gates| exec.follow_record(cx, gates, job, &record));
+        self.with_executor(|exec, cx, gates| exec.follow_record(cx, gates, job, record));
     }
 
     /// An operation that the register started by itself has ended.
@@ -160,6 +172,14 @@ impl Peer {
     }
 
     pub(crate) fn on_answer(&mut self, from: PeerName, answer: RegisterAnswer) {
+        if let (NO_ANSWER, RecordKey::Job(job)) = (answer.op, answer.key) {
+            if let Some(record) = self.with_register(|register| register.chosen_by(&from, &answer))
+                && self.parts.executor.holds_offer(AttemptKey { job, epoch: record.epoch }, self.now.mono)
+            {
+                self.follow_chosen(job, &record);
+            }
+            return;
+        }
         if recovery::is_answer(&answer) {
             let quotas = self.parts.quota.cards().clone();
             return self.with_register(|register| register.on_survey_answer(from, answer, &quotas));

@@ -22,6 +22,7 @@ mod state;
 mod why;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, work};
 use starling_model::policy::Policies;
@@ -37,6 +38,7 @@ use crate::context::{Context, Effect};
 use crate::files;
 use crate::quota::Quota;
 use crate::register::acceptor::Value;
+use crate::register::learner;
 use crate::register::proposer::{Fresh, OpResult, Task};
 use crate::reservations::Gatherings;
 use crate::step_cost::JOB;
@@ -343,8 +345,9 @@ impl Coordinator {
         self.drive_at(job, due);
     }
 
-    pub fn on_placed(&mut self, cx: &mut Context, job: JobId, result: OpResult) {
-        let mut spans = Vec::new();
+    /// Returns the record if it places the job at this cluster.
+    pub fn on_placed(&mut self, cx: &mut Context, job: JobId, result: OpResult) -> Option<Arc<JobRecord>> {
+        let (mut spans, mut own) = (Vec::new(), None);
         if let Some(awake) = self.jobs.get_mut(&job) {
             awake.placing = None;
             spans = std::mem::take(&mut awake.waited);
@@ -357,7 +360,11 @@ impl Coordinator {
                 spans.push(commit.under(trace::ATTEMPT).note("placement"));
                 let text = format!("placed at {cluster} as attempt {}", record.epoch);
                 emit_placed(cx, job, text, spans);
-                cx.prompt(cluster, &record);
+                if cluster == cx.cfg.name {
+                    own = Some(record.clone());
+                } else {
+                    cx.prompt(cluster, &record);
+                }
                 if let Some(awake) = self.jobs.get_mut(&job) {
                     awake.looked_at = Some(cx.now.mono);
                 }
@@ -368,6 +375,7 @@ impl Coordinator {
             }
         }
         self.drive_soon(cx, job);
+        own
     }
 
     fn drive_placed(&mut self, cx: &mut Context, job: JobId, record: &JobRecord, placement: &Placement) {
@@ -380,6 +388,11 @@ impl Coordinator {
         // Messages can be lost, so the cluster is prompted until the record shows that it has acted.
         let waits = record.state == JobState::Placed || record.cancel.is_some() || record.halted();
         if waits {
+            if awake.placing.is_some() && (placement.cluster == cx.cfg.name || learner::of(record).is_some())
+            {
+                // It is about to learn of the placement without a read.
+                awake.looked_at.get_or_insert(now);
+            }
             if awake.looked_at.is_none_or(|at| now.since(at) >= LOOK_EVERY) {
                 awake.looked_at = Some(now);
                 cx.prompt(placement.cluster.clone(), record);

@@ -201,7 +201,12 @@ impl Coordinator {
     }
 
     /// The clusters to ask now: the best ones, and those where a queued request is worth keeping.
-    pub(super) fn choose_clusters(&mut self, cx: &Context, job: JobId, record: &JobRecord) -> Vec<PeerName> {
+    pub(super) fn choose_clusters(
+        &mut self,
+        cx: &mut Context,
+        job: JobId,
+        record: &JobRecord,
+    ) -> Vec<PeerName> {
         let waited = cx.now.mono.since(self.waits_since(&job, record, cx.now.mono));
         let want = self.requests_wanted(cx, waited);
         let asked = self.requests(&job).into_iter().flat_map(BTreeMap::keys);
@@ -236,6 +241,10 @@ impl Coordinator {
             if worth && wanted.len() < REQUESTS_MAX && !wanted.contains(cluster) {
                 wanted.push(cluster.clone());
             }
+        }
+        if first.fits_now && self.requests(&job).is_none_or(BTreeMap::is_empty) {
+            // An offer is likely, so the placement's first phase runs while the requests are under way.
+            cx.propose(&record.birth, Task::Prepare, Purpose::Nothing);
         }
         wanted
     }
