@@ -353,14 +353,12 @@ impl AttemptDir {
                 // An image may run as any user. The folder above keeps the host's users out.
                 fs::set_permissions(aside.run(), fs::Permissions::from_mode(0o777))?;
             }
-            // Only a running attempt's binding is read, and a local attempt does not outlive the peer's machine.
-            let write = if spec.remote.is_some() { write_json } else { write_json_unsynced };
-            write(&aside.file("binding"), &binding)?;
+            write_json(&aside.file("spec.json"), &spec.versioned()?)?;
+            write_json(&aside.file("binding"), &binding)?;
             private_file(&aside.file("ended.tmp"))?.write_all(&[b' '; ENDED_BYTES])?;
             private_file(&aside.file("lock"))?;
             private_file(&aside.file("run-token"))?;
             mkfifoat(rustix::fs::CWD, aside.file("wake"), Mode::RUSR | Mode::WUSR)?;
-            write_json(&aside.file("spec.json"), &spec.versioned()?)?;
             more(&aside.0)?;
             sync(&aside.0)
         };

@@ -18,7 +18,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::{Guard, logs, rank};
 use crate::checkpoints::binary;
-use crate::files::{AttemptDir, GuardSpec, Guarded, poke, read_json, write_json_unsynced};
+use crate::files::{AttemptDir, GuardSpec, Guarded, poke, read_json, write_json};
 use crate::inside::{APPTAINER_VARIABLE, ROLE_VARIABLE, SERVER_ROLE, too_old};
 use crate::isolation::view;
 use crate::job_files::datasets::node_cache;
@@ -39,8 +39,7 @@ struct FullGuarded {
 }
 
 pub(super) fn write_guarded(dir: &AttemptDir, guarded: Guarded) -> io::Result<()> {
-    // A process id means nothing after a reboot.
-    write_json_unsynced(&dir.file("guarded"), &FullGuarded { guarded, takes_visits: true })
+    write_json(&dir.file("guarded"), &FullGuarded { guarded, takes_visits: true })
 }
 
 /// The folder's own path may be too long for a socket.

@@ -123,11 +123,6 @@ impl Confinement {
         write_json(&folder.join(FILE), self)
     }
 
-    /// The same for a guard on this machine, which starts nothing after a reboot.
-    pub(crate) fn write_for_this_boot(&self, folder: &Path) -> io::Result<()> {
-        crate::files::write_json_unsynced(&folder.join(FILE), self)
-    }
-
     /// None if the attempt is not confined.
     pub(crate) fn read(folder: &Path) -> Result<Option<Self>, String> {
         optional(read_json(&folder.join(FILE)))

@@ -289,7 +289,7 @@ impl Keeper {
         let confinement = confinement.map(|confinement| confinement.with_cache(&given.cache));
         let confine = |folder: &std::path::Path| {
             remote.iter().try_for_each(|remote| remote.write(folder))?;
-            confinement.iter().try_for_each(|c| c.write_for_this_boot(folder))
+            confinement.iter().try_for_each(|c| c.write(folder))
         };
         let made = dir.prepare_with(&spec, Binding::to(start.binding), &confine);
         let made = made.map_err(|e| format!("its folder could not be made: {e}"))?;
