@@ -222,7 +222,7 @@ fn subsystems_import_only_what_is_below_them() {
         ("idempotency", &["register", "context::Timer"]),
         ("quota", &["register", "context", "completion::Purpose", "lease::Leases"]),
         ("reservations", &["register", "context", "completion::Purpose"]),
-        ("executor", &["register", "quota", "files::checkpoints", "step_cost"]),
+        ("executor", &["register", "quota", "files::checkpoints", "relocation", "step_cost"]),
     ];
     let (sources, mut wrong) = (sources(), Vec::new());
     for (folder, below) in layers {

@@ -1,41 +1,41 @@
 //! Seeds of the default mix that once failed.
 
-use super::{Fixed, holds, run};
+use super::{holds, run_without_gangs};
 
 #[test]
 fn members_leave_despite_expired_jobs_and_rebuilt_records() {
     // In the last two, a mere promise refused a rebuilt record, and a stale copy waited for the dead member.
     for seed in [4_300_000_953, 4_300_011_377, 4_300_015_119, 4_300_015_657] {
-        holds(&run(seed, &Fixed::default()));
+        holds(&run_without_gangs(seed));
     }
 }
 
 #[test]
 fn a_drained_cluster_gives_back_the_quota_of_waiting_requests() {
-    holds(&run(4_400_000_382, &Fixed::default()));
+    holds(&run_without_gangs(4_400_000_382));
 }
 
 #[test]
 fn a_small_job_gets_quota_behind_many_that_do_not_fit() {
-    holds(&run(4_400_001_704, &Fixed::default()));
+    holds(&run_without_gangs(4_400_001_704));
 }
 
 #[test]
 fn a_deletion_may_be_answered_after_the_creation_that_followed_it() {
-    holds(&run(4_400_007_198, &Fixed::default()));
+    holds(&run_without_gangs(4_400_007_198));
 }
 
 #[test]
 fn an_allocation_that_was_admitted_before_a_crash_frees_its_slot() {
-    holds(&run(4_400_012_839, &Fixed::default()));
+    holds(&run_without_gangs(4_400_012_839));
 }
 
 #[test]
 fn a_job_whose_dependency_is_deleted_during_its_submit_may_be_cancelled() {
-    holds(&run(4_600_003_725, &Fixed::default()));
+    holds(&run_without_gangs(4_600_003_725));
 }
 
 #[test]
 fn a_removal_waits_for_a_tombstone_that_only_the_leaving_peer_has() {
-    holds(&run(4_600_010_618, &Fixed::default()));
+    holds(&run_without_gangs(4_600_010_618));
 }

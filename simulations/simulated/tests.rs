@@ -62,7 +62,12 @@ fn in_turn(seed: u64, form: Form, others: &[Form]) -> Fixed {
 
 /// The mix that a seed drew before there were busy sites and extended grace periods, which would change its run.
 fn first_mix(seed: u64, forced: impl IntoIterator<Item = Form>) -> Fixed {
-    Fixed::only(world::Mix::draw(seed).forms().filter(|form| ![Busy, Grace].contains(form)).chain(forced))
+    Fixed::only(world::Mix::draw_up_to(seed, Services).forms().chain(forced))
+}
+
+/// The run of a seed before there were gangs.
+fn run_without_gangs(seed: u64) -> Outcomes {
+    run(seed, &Fixed::only(world::Mix::draw_up_to(seed, Grace).forms()))
 }
 
 fn holds(outcome: &Outcomes) {
@@ -235,7 +240,7 @@ fn queued_allocations_hold_under_every_fault() {
         (1..=20).map(|seed| run(seed, &in_turn(seed, Busy, &[Keys, Limited, Checkpoints, Groups]))).collect();
     outcomes.iter().for_each(holds);
     // An allocation was offered although its dataset was gone.
-    holds(&run(4_200_000_999, &Fixed::default()));
+    holds(&run_without_gangs(4_200_000_999));
     assert!(outcomes.iter().filter(|outcome| outcome.used.has(Busy)).count() > 10);
 }
 

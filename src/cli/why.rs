@@ -93,7 +93,7 @@ pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
         let terms: Vec<String> = c
             .terms
             .iter()
-            .filter(|(_, v)| **v >= 0.005)
+            .filter(|(_, v)| v.abs() >= 0.005)
             .map(|(k, v)| format!("{} {v:.2}", plain(k)))
             .collect();
         let words = if c.reasons.is_empty() { terms.join(", ") } else { plain(&c.reasons.join("; ")) };

@@ -7,11 +7,13 @@ use starling_protocol::api::{AttemptKey, ClientRequest};
 
 use super::peer::Peer;
 use crate::context::Context;
+use crate::files::checkpoints::Step;
 use crate::jobs::coordinator::{on_copy_read, on_unsettled_read};
 use crate::jobs::removal;
 use crate::lease::SentRenewal;
 use crate::objects::{ObjectPurpose, Objects};
 use crate::quota::TenantPurpose;
+use crate::register::acceptor::Value;
 use crate::register::proposer::OpResult;
 use crate::register::{Requester, Role, Upkeep};
 use crate::reservations::ReservePurpose;
@@ -179,7 +181,14 @@ impl Peer {
             }
             Purpose::Tenant(purpose) => self.tenant_done(purpose, result),
             Purpose::Reserve(purpose) => self.reserve_done(purpose, result),
-            Purpose::Files(purpose) => self.with(|parts, cx| parts.files.on_result(cx, purpose, &result)),
+            Purpose::Files(purpose) => self.with(|parts, cx| {
+                parts.files.on_result(cx, purpose, &result);
+                if let FilesPurpose::Checkpoint(key, Step::Add(sequence)) = purpose
+                    && let OpResult::Value { value: Value::Job(record), refused: None } = &result
+                {
+                    parts.executor.on_snapshot_listed(cx, key, sequence, record);
+                }
+            }),
             Purpose::Object(purpose) => {
                 self.with_objects(|objects, cx| objects.on_result(cx, purpose, result))
             }

@@ -23,6 +23,7 @@ mod queries;
 mod queue;
 mod quota;
 mod rebind;
+mod relocation;
 mod requests;
 mod restrictions;
 mod state;

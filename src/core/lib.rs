@@ -18,6 +18,7 @@ mod objects;
 pub mod peer;
 pub mod quota;
 pub mod register;
+mod relocation;
 pub mod reservations;
 mod step_cost;
 mod subsystems;

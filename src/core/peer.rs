@@ -243,6 +243,12 @@ impl Peer {
         self.parts.executor.usage_of_all()
     }
 
+    /// Whether a commit of this attempt could make it move now. The trace simulator leaves out the other commits.
+    #[doc(hidden)]
+    pub fn is_worth_moving(&self, key: &AttemptKey, now: Instant) -> bool {
+        self.parts.executor.is_worth_moving(key, now)
+    }
+
     /// Named counters since this start, for the surface and the simulator.
     pub fn counters(&self) -> &BTreeMap<&'static str, u64> {
         &self.counters
@@ -346,6 +352,10 @@ impl Peer {
                 ObjectMessage::Named { name, body } if name == starling_protocol::prefetch::PRESTAGE => {
                     let Ok(message) = serde_json::from_value(body) else { return };
                     self.with(|parts, cx| parts.executor.on_prestage(cx, &parts.quota, message));
+                }
+                ObjectMessage::Named { name, body } if name == crate::relocation::RELOCATION => {
+                    let Ok(message) = serde_json::from_value(body) else { return };
+                    self.on_relocation(&from, message);
                 }
                 ObjectMessage::Named { name, body } if name == WANTED => {
                     let Ok(wanted) = serde_json::from_value(body) else { return };

@@ -167,8 +167,12 @@ pub fn compare(count: usize, seed: u64, mean_run: Span, until: Span) -> Result<C
     }
     trace.jobs.sort_by_key(|job| job.at);
     let net = Net::new(RttMatrix::generated(&mut rng, count), count);
-    let (times, _) =
-        mesh::run_beside(&trace, &net, Setting { replicas: 3, claims: 3, seed, trace: false }, &mut busy)?;
+    let (times, _) = mesh::run_beside(
+        &trace,
+        &net,
+        Setting { replicas: 3, claims: 3, checkpoints: 0, seed, trace: false },
+        &mut busy,
+    )?;
     let waits =
         trace.jobs.iter().zip(times.started.iter().flatten()).map(|(job, at)| at.since(job.at).as_secs_f64());
     let ran: f64 = trace.jobs.iter().map(|job| f64::from(job.gpus) * job.runs.as_secs_f64()).sum();

@@ -163,6 +163,8 @@ pub enum Sizes {
     Small,
     /// 11 % want several nodes, up to 16.
     Gangs,
+    /// 10 % want several nodes, up to 20 and often not a power of two. Runtimes have a very heavy tail.
+    Tail,
 }
 
 impl Sizes {
@@ -173,6 +175,20 @@ impl Sizes {
             Self::Gangs => {
                 &[(600, 1), (690, 2), (770, 4), (890, 8), (950, 16), (980, 32), (994, 64), (1_000, 128)]
             }
+            Self::Tail => &[
+                (560, 1),
+                (640, 2),
+                (740, 4),
+                (900, 8),
+                (935, 16),
+                (950, 24),
+                (970, 32),
+                (977, 40),
+                (984, 48),
+                (992, 64),
+                (997, 80),
+                (1_000, 160),
+            ],
         };
         below.iter().find(|(end, _)| draw < *end).map_or(1, |(_, gpus)| *gpus)
     }
@@ -217,7 +233,9 @@ pub fn generate(seed: u64, jobs: usize, nodes: &[u32], sizes: Sizes) -> Trace {
             }
         }
         let wanted = sizes.gpus(rng.below(1000));
-        let runs = (1_400.0 * (1.8 * normal(&mut rng)).exp()).clamp(1.0, 400_000.0);
+        let (median, sigma, longest) =
+            if sizes == Sizes::Tail { (204.0, 3.0, 604_800.0) } else { (1_400.0, 1.8, 400_000.0) };
+        let runs = (median * (sigma * normal(&mut rng)).exp()).clamp(1.0, longest);
         let (nodes, gpus) = gang(wanted);
         let job = Job {
             at: Instant((at * 1e6) as u64),
@@ -228,7 +246,7 @@ pub fn generate(seed: u64, jobs: usize, nodes: &[u32], sizes: Sizes) -> Trace {
             home,
         };
         // Users of small clusters submit wide gangs too, or there would be far fewer of them.
-        if sites[home].fits(&job) || (sizes == Sizes::Gangs && sites.iter().any(|site| site.fits(&job))) {
+        if sites[home].fits(&job) || (sizes != Sizes::Small && sites.iter().any(|site| site.fits(&job))) {
             out.push(job);
         }
     }

@@ -21,6 +21,7 @@ use starling_protocol::{
 
 use super::agenda::Agenda;
 use super::busy::{BusySite, ROUND};
+use super::checkpoints::{self, COMMIT_EVERY, RESUME};
 use super::load::Trace;
 use super::result::Times;
 use super::rivals::VIEW_EVERY;
@@ -30,6 +31,9 @@ use super::{Net, shapes};
 const SYNC: Span = Span::millis(2);
 /// From the order to a running program.
 const START: Span = Span::millis(10);
+
+/// A moved job has its room already, so the run fails if it waits longer for its next attempt.
+const MOVE_MAX: Span = Span::secs(10);
 
 /// A report that has not changed is told again after this.
 const RETOLD: Span = Span::secs(60);
@@ -44,6 +48,8 @@ const LARGE: usize = 20_000;
 pub struct Setting {
     pub replicas: usize,
     pub claims: usize,
+    /// The percentage of jobs that commit checkpoints.
+    pub checkpoints: u64,
     pub seed: u64,
     pub trace: bool,
 }
@@ -58,6 +64,8 @@ enum Event {
     Wake(usize, u64),
     Backend(usize, Box<BackendEvent>),
     Ends(usize, AttemptKey, usize),
+    /// An attempt commits a checkpoint, which may be its first.
+    Commits(usize, AttemptKey, bool),
     Data(usize, Box<DataEvent>),
     /// A round of a busy site's own scheduler.
     Round(usize),
@@ -85,6 +93,10 @@ struct Sim<'a> {
     left: usize,
     /// Jobs that have come and not started.
     waiting: usize,
+    /// The job and the start of each attempt that has not been told to stop.
+    running: BTreeMap<AttemptKey, (usize, WallTime)>,
+    /// Each job's last attempt number, the work that it has committed, and when it last stopped.
+    progress: Vec<(u64, Span, Option<Instant>)>,
     setting: Setting,
     times: Times,
     error: Option<String>,
@@ -114,6 +126,8 @@ pub fn run_beside(
         reports: 0,
         left: trace.jobs.len(),
         waiting: 0,
+        running: BTreeMap::new(),
+        progress: vec![(0, Span::ZERO, None); trace.jobs.len()],
         setting,
         times: Times::new(trace.jobs.len()),
         error: None,
@@ -209,7 +223,10 @@ impl Sim<'_> {
             Event::Submit(n) => {
                 self.waiting += 1;
                 let job = &self.trace.jobs[n];
-                let spec = Box::new(shapes::spec(job, format!("j{n}")));
+                let mut spec = Box::new(shapes::spec(job, format!("j{n}")));
+                if checkpoints::commits(n, job, self.setting.checkpoints) {
+                    checkpoints::enable(&mut spec);
+                }
                 self.input(
                     job.home,
                     Input::Client { token: n as u64, request: ClientRequest::Submit { spec, key: None } },
@@ -237,14 +254,26 @@ impl Sim<'_> {
                 self.start_ready(i);
                 self.agenda.put(self.now + ROUND, Event::Round(i));
             }
+            Event::Commits(i, key, is_first) => {
+                let Some(&(n, _)) = self.running.get(&key) else { return };
+                self.progress[n].1 += COMMIT_EVERY;
+                self.agenda.put(self.now + COMMIT_EVERY, Event::Commits(i, key, false));
+                // Storing the other commits would take most of the run, and decide nothing.
+                if is_first || self.nodes[i].core.is_worth_moving(&key, self.now) {
+                    self.input(i, Input::Data(checkpoints::commit(key, n, self.progress[n].1, self.now)));
+                }
+            }
             Event::Ends(i, key, n) => {
+                let Some((_, started)) = self.running.remove(&key) else { return };
                 self.busy.get_mut(i).into_iter().for_each(|site| site.end(key));
                 self.times.ended[n] = Some(self.now);
                 self.left -= 1;
                 self.tell_progress();
-                let started = self.times.started[n].map(|at| WallTime(at.0 / 1000));
                 let (outcome, at) = (Outcome::Exited(0), WallTime(self.now.0 / 1000));
-                self.input(i, Input::Backend(BackendEvent::Ended { key, outcome, started_at: started, at }));
+                self.input(
+                    i,
+                    Input::Backend(BackendEvent::Ended { key, outcome, started_at: Some(started), at }),
+                );
             }
         }
     }
@@ -329,8 +358,11 @@ impl Sim<'_> {
                 Output::Backend(BackendCommand::Start(start)) => {
                     self.starts(i, start.key, &start.spec.name, wrote)
                 }
-                Output::Backend(BackendCommand::Stop { key, .. }) => {
-                    self.error = Some(format!("{key} was stopped, though nothing fails here"));
+                Output::Backend(BackendCommand::Stop { key, notice, .. }) => self.stops(i, key, notice),
+                Output::Data(command) => {
+                    if let Some(event) = checkpoints::answer(&command) {
+                        self.agenda.put(self.now + SYNC, Event::Data(i, Box::new(event)));
+                    }
                 }
                 Output::Report { queue, contact } => {
                     self.reports += 1;
@@ -371,17 +403,40 @@ impl Sim<'_> {
 
     fn starts(&mut self, i: usize, key: AttemptKey, name: &str, wrote: Span) {
         let Some(n) = name.strip_prefix('j').and_then(|n| n.parse::<usize>().ok()) else { return };
-        if self.times.started[n].is_some() {
+        let (job, (epoch, saved, stopped)) = (&self.trace.jobs[n], self.progress[n]);
+        if epoch >= key.epoch.0 {
             // The same order twice is one start.
             return;
         }
         let at = self.now + wrote + START;
-        self.times.started[n] = Some(at);
+        if let Some(waited) = stopped.map(|stopped| at.since(stopped)).filter(|waited| *waited > MOVE_MAX) {
+            self.error = Some(format!("job {n} was moved, and then waited {waited}"));
+        }
+        self.progress[n].0 = key.epoch.0;
+        self.running.insert(key, (n, WallTime(at.0 / 1000)));
+        self.times.started[n].get_or_insert(at);
         self.times.site[n] = i;
         self.waiting -= 1;
         let event = BackendEvent::Started { key, at: WallTime(at.0 / 1000) };
         self.agenda.put(at, Event::Backend(i, Box::new(event)));
-        self.agenda.put(at + self.trace.jobs[n].runs, Event::Ends(i, key, n));
+        let works = if stopped.is_some() { at + RESUME } else { at };
+        self.agenda.put(works + (job.runs - saved), Event::Ends(i, key, n));
+        if checkpoints::commits(n, job, self.setting.checkpoints) {
+            self.agenda.put(works + COMMIT_EVERY, Event::Commits(i, key, true));
+        }
+    }
+
+    fn stops(&mut self, i: usize, key: AttemptKey, notice: Span) {
+        let Some((n, started)) = self.running.remove(&key) else { return };
+        if self.progress[n].1 == Span::ZERO {
+            self.error = Some(format!("{key} was stopped without a checkpoint, though nothing fails here"));
+        }
+        let (end, outcome) = (self.now + notice, Outcome::Stopped("drain".into()));
+        self.progress[n].2 = Some(end);
+        self.waiting += 1;
+        let event =
+            BackendEvent::Ended { key, outcome, started_at: Some(started), at: WallTime(end.0 / 1000) };
+        self.agenda.put(end, Event::Backend(i, Box::new(event)));
     }
 }
 

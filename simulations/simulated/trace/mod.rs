@@ -3,6 +3,7 @@
 
 pub mod agenda;
 pub mod busy;
+mod checkpoints;
 pub mod energy;
 mod firm;
 pub mod load;
@@ -30,7 +31,7 @@ use crate::world::RttMatrix;
 
 pub const USAGE: &str =
     "simulate trace [--jobs FILE --nodes FILE] [--months 10,11|all] [--rtt FILE] [--load 0.9] [--scale nodes|arrivals]
-               [--clusters N] [--mix small|gangs]
+               [--clusters N] [--mix small|gangs|tail] [--checkpoints PERCENT]
                [--limit N] [--limits none|classes] [--only NAME,NAME] [--seed S] [--seeds N] [--replicas 1|3|5] [--claims N]
                [--jitter 60] [--svg FILE] [--waits FILE] [--trace] [--json]";
 
@@ -65,6 +66,7 @@ struct Ask {
     seeds: u64,
     replicas: usize,
     claims: usize,
+    checkpoints: u64,
     /// Seconds by which arrivals are moved at most, by lot, with each seed otherwise.
     jitter: u64,
     svg: Option<PathBuf>,
@@ -90,6 +92,7 @@ fn read(args: &[String]) -> Result<Ask, String> {
         seeds: 1,
         replicas: 3,
         claims: 3,
+        checkpoints: 0,
         jitter: 0,
         svg: None,
         waits: None,
@@ -137,7 +140,8 @@ fn read(args: &[String]) -> Result<Ask, String> {
                 ask.sizes = match text.as_str() {
                     "small" => load::Sizes::Small,
                     "gangs" => load::Sizes::Gangs,
-                    _ => return Err("--mix is small or gangs".into()),
+                    "tail" => load::Sizes::Tail,
+                    _ => return Err("--mix is small, gangs or tail".into()),
                 }
             }
             "--limits" => {
@@ -153,6 +157,7 @@ fn read(args: &[String]) -> Result<Ask, String> {
             "--seeds" => ask.seeds = whole(1, 1_000)?,
             "--replicas" => ask.replicas = whole(1, 5)? as usize | 1,
             "--claims" => ask.claims = whole(1, 1_000)? as usize,
+            "--checkpoints" => ask.checkpoints = whole(0, 100)?,
             "--jitter" => ask.jitter = whole(0, 86_400)?,
             "--only" => {
                 ask.only = text.split(',').map(str::to_owned).collect();
@@ -181,16 +186,19 @@ const GENERATED_JOBS: usize = 5_000;
 /// The same for the gang-heavy mix.
 const GANGS: [u32; 8] = [32, 24, 16, 16, 12, 8, 8, 4];
 const GANGS_JOBS: usize = 20_000;
+/// The nodes of the heavy-tailed mix.
+const TAIL: [u32; 5] = [64, 32, 24, 16, 16];
 
 fn trace_for(ask: &Ask, seed: u64) -> Result<Trace, String> {
     let mut trace = match (&ask.jobs, &ask.nodes) {
         (Some(jobs), Some(nodes)) => load::read(jobs, nodes, &ask.months)?,
         _ => {
             let (jobs, nodes) = match ask.sizes {
-                load::Sizes::Small => (GENERATED_JOBS, GENERATED),
-                load::Sizes::Gangs => (GANGS_JOBS, GANGS),
+                load::Sizes::Small => (GENERATED_JOBS, &GENERATED[..]),
+                load::Sizes::Gangs => (GANGS_JOBS, &GANGS[..]),
+                load::Sizes::Tail => (GANGS_JOBS, &TAIL[..]),
             };
-            load::generate(seed, ask.limit.unwrap_or(jobs), &nodes, ask.sizes)
+            load::generate(seed, ask.limit.unwrap_or(jobs), nodes, ask.sizes)
         }
     };
     if let Some(limit) = ask.limit {
@@ -269,7 +277,13 @@ pub fn command(args: &[String]) -> Result<ExitCode, String> {
         let n = trace.sites.len();
         let rtt = table.clone().unwrap_or_else(|| RttMatrix::generated(&mut Rng::new(seed), n));
         let net = Net::new(rtt, n);
-        let setting = mesh::Setting { replicas: ask.replicas, claims: ask.claims, seed, trace: ask.trace };
+        let setting = mesh::Setting {
+            replicas: ask.replicas,
+            claims: ask.claims,
+            checkpoints: ask.checkpoints,
+            seed,
+            trace: ask.trace,
+        };
         if last.is_none() {
             eprintln!("{}", about(&trace, ask.load));
         }

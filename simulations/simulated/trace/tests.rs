@@ -10,7 +10,7 @@ use super::{Net, one};
 use crate::world::RttMatrix;
 
 fn setting(seed: u64) -> Setting {
-    Setting { replicas: 1, claims: 3, seed, trace: false }
+    Setting { replicas: 1, claims: 3, checkpoints: 0, seed, trace: false }
 }
 
 /// Starling keeps up with a scheduler that knows everything at once; without the mesh users wait.

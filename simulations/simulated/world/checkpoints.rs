@@ -22,7 +22,7 @@ use super::{Event, World};
 pub struct Spool {
     last: u64,
     unlisted: VecDeque<Snapshot>,
-    committed: u64,
+    pub(super) committed: u64,
     durable: u64,
     finishing: bool,
 }

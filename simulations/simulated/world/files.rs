@@ -247,6 +247,8 @@ impl World {
         }
         let records = self.users.jobs.iter().filter_map(|job| self.chosen(&job.id?));
         let records = records.filter(|record| !self.is_being_forgotten(record));
+        // Most of the former replicas may still hold the sealed value, long after the new ones have changed it.
+        let records = records.filter(|record| record.sealed.is_none());
         // A recovered record lists deleted copies until their holders have read it, so the copies from before a recovery
         // are judged at the end. The upper half of a copy's number counts the recoveries.
         let missing = records

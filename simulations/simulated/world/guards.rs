@@ -159,6 +159,7 @@ impl World {
             self.violation(format!("U1: {key} starts at the older peer {i}"));
         }
         self.note_use(Form::Shares, start.spec.requirements.gpu_share.is_some());
+        self.note_use(Form::Gangs, start.spec.nodes > 1 && start.spec.groups.list.is_empty());
         self.check_code(&start);
         self.check_continuation(&start);
         let (job, epoch) = (key.job, key.epoch.0);
@@ -178,6 +179,7 @@ impl World {
         self.check_order();
         self.check_limit(i, key);
         let work = Span(500_000 + self.rng.below(self.scenario.work_max.0 - 500_000));
+        let work = if super::gangs::works_long(&start) { super::gangs::OBSTACLE_WORKS } else { work };
         let running = Running { done_at: self.t + work, ..running };
         self.note(|w| format!("{} STARTS {} epoch {}", w.machines[i].name, key.job.short(), key.epoch));
         self.machines[i].attempts.insert(key, running);

@@ -310,7 +310,7 @@ impl World {
         self.check_kept();
         let files_settled = self.reading_since.is_some() && self.users.last_open == 0 && self.files_settled();
         match self.reading_since {
-            None if self.all_final() && !self.submits_wait() => {
+            None if self.all_final() && !self.submits_wait() && !self.gangs_due(40) => {
                 // As far as the homes' last accepted values show; only reads through the register count.
                 self.reading_since = Some(self.t);
                 let answered = (0..self.users.jobs.len()).filter(|n| self.users.jobs[*n].answered);

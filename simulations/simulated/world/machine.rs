@@ -380,6 +380,9 @@ impl World {
                 }
                 Output::Send { durable: false, to, message } => self.post(i, &to, message),
                 Output::Event(event) => {
+                    if let Some(job) = event.job.filter(|_| event.text.contains("is stopped: moved")) {
+                        self.note_relocation(i, job);
+                    }
                     if event.kind == "attempt.preempted" {
                         self.note_preemption(&event.text);
                     }

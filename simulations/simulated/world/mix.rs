@@ -24,10 +24,11 @@ pub enum Form {
     Services,
     Busy,
     Grace,
+    Gangs,
 }
 
 /// The part of the seeds that draws each. The costly ones are rarer.
-const CHANCES: [(Form, f64); 19] = [
+const CHANCES: [(Form, f64); 20] = [
     (Form::Files, 0.2),
     (Form::Checkpoints, 0.2),
     (Form::Datasets, 0.15),
@@ -47,6 +48,7 @@ const CHANCES: [(Form, f64); 19] = [
     (Form::Services, 0.15),
     (Form::Busy, 0.25),
     (Form::Grace, 0.2),
+    (Form::Gangs, 0.15),
 ];
 
 impl Form {
@@ -66,8 +68,17 @@ pub struct Mix(u32);
 
 impl Mix {
     pub fn draw(seed: u64) -> Self {
+        Self::draw_up_to(seed, CHANCES[CHANCES.len() - 1].0)
+    }
+
+    /// The mix that a seed drew when `newest` was the newest feature.
+    pub fn draw_up_to(seed: u64, newest: Form) -> Self {
         let mut rng = Rng::new(seed ^ 0x006d_6978);
-        CHANCES.into_iter().filter(|(_, chance)| rng.chance(*chance)).map(|(form, _)| form).collect()
+        CHANCES
+            .into_iter()
+            .filter(|(form, chance)| *form <= newest && rng.chance(*chance))
+            .map(|(form, _)| form)
+            .collect()
     }
 
     pub fn has(self, form: Form) -> bool {
@@ -77,6 +88,9 @@ impl Mix {
     /// Adds a feature and what it builds on.
     pub fn add(&mut self, form: Form) {
         self.0 |= 1 << form as u32;
+        if form == Form::Gangs {
+            self.add(Form::Checkpoints);
+        }
         if matches!(form, Form::Checkpoints | Form::Datasets) {
             self.add(Form::Files);
         }

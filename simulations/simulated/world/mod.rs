@@ -13,6 +13,7 @@ mod checkpoints;
 mod continuation;
 mod datasets;
 mod files;
+mod gangs;
 mod gossip;
 mod grace;
 mod greedy;

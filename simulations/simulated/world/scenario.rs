@@ -303,6 +303,8 @@ impl Scenario {
         } else {
             (grace, chaos_for)
         };
+        // Nodes are held for a gang only after half a minute.
+        let chaos_for = if mix.has(Form::Gangs) { chaos_for.max(Span::secs(60)) } else { chaos_for };
         let big = peers as u64 / 100;
         let cut_for = Span::secs(4 + rng.below(12));
         let drawn = Scenario {
@@ -436,6 +438,8 @@ impl Scenario {
             + if self.mix.has(Form::Busy) { Span::secs(150) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
             // Extensions double a takeover, and confined jobs may all wait for the same cluster.
             + if self.mix.has(Form::Grace) { self.takeover_after().scale(2, 1) + self.work_max.scale(self.jobs as u64, 3) } else { Span::ZERO }
+            // Two obstacles may each run twice, one after the other.
+            + if self.mix.has(Form::Gangs) { super::gangs::OBSTACLE_WORKS.scale(4, 1) } else { Span::ZERO }
             // An array is several jobs.
             + if self.mix.has(Form::Arrays) { self.work_max.scale(2 * rounds, 1) + turn.scale(turns, 1) } else { Span::ZERO }
             // Members leave one after another, and one cluster may be left to run every job.

@@ -131,7 +131,10 @@ impl World {
         for n in 0..self.scenario.jobs {
             let within = if self.has(Form::Queue) { Span::secs(8) } else { chaos - Span::secs(4) };
             let when = Span::secs(3) + Span(self.rng.below(within.0.max(1)));
-            self.at(when, Event::User(Act::Submit(n)));
+            // An obstacle comes early, and what users do to it comes when it may be moving.
+            let early = self.gang_arrival(n);
+            self.at(early.unwrap_or(when), Event::User(Act::Submit(n)));
+            let when = early.map_or(when, |at| at + Span::secs(32));
             if n < self.scenario.backlog {
                 continue;
             }
@@ -285,7 +288,7 @@ impl World {
         let job = self.users.jobs[n].clone();
         if job.answered
             || job.written_off
-            || (self.healed && n < self.scenario.jobs)
+            || (self.healed && n < self.scenario.jobs && !self.comes_late(n))
             || self.reading_since.is_some()
         {
             return;
@@ -336,7 +339,7 @@ impl World {
         self.read_datasets(&mut spec, &mut shape);
         self.depend(&mut spec, &mut shape);
         self.unset_grace(&mut spec, &mut shape);
-        let spec = job.spec.unwrap_or(spec);
+        let spec = job.spec.or_else(|| self.gang_spec(n)).unwrap_or(spec);
         if !uploaded || !self.can_read(i, &spec) {
             return self.at(Span::secs(1), Event::User(Act::Submit(n)));
         }

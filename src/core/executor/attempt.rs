@@ -95,6 +95,7 @@ pub(super) struct Attempt {
     pub(super) busy: bool,
     pub(super) survivor: super::survivors::Survivor,
     pub(super) extension: super::grace::Extension,
+    pub(super) movable: Option<super::relocation::Movable>,
     /// When the backend was told to start it, and when its end was last proposed. A restart forgets both.
     pub(super) handed: Option<WallTime>,
     pub(super) telling: WallTime,
@@ -120,6 +121,7 @@ impl Attempt {
             busy: false,
             survivor: Default::default(),
             extension: Default::default(),
+            movable: None,
             handed: None,
             telling: now.wall,
             staging: None,

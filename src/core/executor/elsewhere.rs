@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use starling_model::QueueReport;
 use starling_model::report::{KeepReport, Liveness};
+use starling_scheduler::schedule::drain::is_worth_moving;
 use starling_scheduler::schedule::elsewhere::{Elsewhere, Keep};
 
 use super::*;
@@ -54,6 +55,20 @@ impl Executor {
         if !keeps.eq(self.kept.iter().copied()) {
             self.kept = self.sched.keeps(cx.now.mono).map(|(key, _)| *key).collect();
             self.report_dirty = true;
+        }
+    }
+
+    /// Tells a gang's coordinator at once that it has become first in line, or that draining for it has become cheaper.
+    /// Nodes that have just come free would be taken before its request is next repeated.
+    pub(super) fn tell_drain_cost(&mut self, cx: &mut Context, keeping: &Keeping) {
+        let now = cx.now.mono;
+        let is_gang = |key: &AttemptKey| self.sched.request(key).is_some_and(|request| request.ranks > 1);
+        let Some(key) = self.sched.in_order(now).next().filter(is_gang) else { return };
+        let Some(cost) = self.sched.drain_cost(&key, now) else { return };
+        let differs = |told| is_worth_moving(told, cost) || is_worth_moving(cost, told);
+        if self.told_cost.is_none_or(|(of, told)| of != key || differs(told)) {
+            self.told_cost = Some((key, cost));
+            self.tell_place(cx, keeping, key.job, false);
         }
     }
 

@@ -620,6 +620,9 @@ impl Executor {
                 Decision::Preempt { key, victims } => self.preempt(cx, key, victims),
             }
         }
+        if one.is_none() {
+            self.tell_drain_cost(cx, gates.keeping);
+        }
     }
 
     /// Preempts attempts for a more important job. They get time to save a checkpoint, and their jobs are queued again.

@@ -208,7 +208,7 @@ impl Executor {
             // It also fits if it may preempt enough attempts.
             let sends = || {
                 let victims = self.sched.victims_of(key, cx.now.mono);
-                (request.token || request.earmark) && victims.is_some_and(|n| n > 0)
+                (request.token || request.earmark && !request.lean) && victims.is_some_and(|n| n > 0)
             };
             let fits = self.sched.fit_now(&request, cx.now.mono).is_some() || sends();
             // If the share cannot grow, the tenant can only preempt its own less important attempts.

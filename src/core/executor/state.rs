@@ -73,6 +73,8 @@ pub(crate) struct Executor {
     pub(super) places_of: Option<(Instant, u64)>,
     /// The request that was last told that it is first in line.
     pub(super) told_first: Option<AttemptKey>,
+    /// The drain cost that the first gang in line was last told unasked.
+    pub(super) told_cost: Option<(AttemptKey, Span)>,
     /// The jobs that have a computed position.
     pub(super) placed: Vec<JobId>,
     pub(super) priced_at: Option<Instant>,

@@ -33,6 +33,7 @@ mod names;
 mod objects;
 mod places;
 mod prestaging;
+mod relocation;
 mod reserve;
 mod round_trips;
 mod shares;

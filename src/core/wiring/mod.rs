@@ -8,6 +8,7 @@ mod reservations;
 
 use std::collections::BTreeMap;
 
+use starling_base::PeerName;
 use starling_model::record::ContactChange;
 use starling_protocol::api::{AttemptKey, BackendCommand, BackendEvent, Output};
 
@@ -16,6 +17,7 @@ use crate::executor::{Executor, Gates};
 use crate::members::Members;
 use crate::peer::Peer;
 use crate::register::proposer::{PATIENCE, Task};
+use crate::relocation::RelocationMessage;
 use crate::subsystems::Subsystems;
 
 /// Builds a `Scope` from single fields of the peer, so that its other fields can be borrowed beside it.
@@ -112,6 +114,15 @@ impl Peer {
             self.cfg.nodes.clone_from(&state.nodes);
         }
         self.with_executor(|exec, cx, gates| exec.on_backend(cx, gates, event));
+    }
+
+    pub(crate) fn on_relocation(&mut self, from: &PeerName, message: RelocationMessage) {
+        self.with(|Subsystems { coordinator, executor, .. }, cx| match message {
+            RelocationMessage::FindRoom(search) => coordinator.on_find_room(cx, from, search),
+            RelocationMessage::Hold(key, source) => executor.on_hold(cx, from, key, &source),
+            RelocationMessage::Held(key) => executor.on_held(cx, key),
+            RelocationMessage::StillWanted(key) => coordinator.on_room_wanted(cx, from, key),
+        });
     }
 
     /// The periodic work on this cluster's capacity.

@@ -192,6 +192,12 @@ impl Index {
         &self.models.0
     }
 
+    /// Whether this job is steered so as to leave whole nodes to gangs.
+    #[doc(hidden)]
+    pub fn packs_for_gangs(&self, spec: &JobSpec) -> bool {
+        self.widest.gpus_for(spec) > 0
+    }
+
     /// When each cluster was last heard.
     pub fn heard(&self) -> BTreeMap<PeerName, Instant> {
         let heard = |s: &Site| Some((s.member.peer.clone(), s.report()?.heard_at));

@@ -42,10 +42,10 @@ impl WidestGang {
     }
 }
 
-/// The `load` term of a cluster with `total` GPUs, in a mesh whose widest gang has `widest`. It grows with the part of that
-/// gang that the cluster could hold, and is lower if the job fits `beside` others on nodes in use.
+/// The `load` term of a cluster with `total` GPUs, in a mesh whose widest gang has `widest`. It grows with the cluster's size,
+/// also among those that could hold that gang, and is lower if the job fits `beside` others on nodes in use.
 pub(super) fn load(total: u64, widest: u64, fits: bool, beside: bool) -> f64 {
-    let size = total.min(widest) as f64 / widest as f64;
+    let size = total as f64 / total.saturating_add(widest) as f64;
     match (fits, beside) {
         (false, _) => 1.0,
         (true, true) => SPLIT * size,

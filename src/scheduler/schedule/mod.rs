@@ -15,6 +15,7 @@
 //! | `nodes` | which nodes and GPUs: least fragmentation, tightest set |
 //! | `backfill` | the reservation of what does not fit, and what may run before it |
 //! | `drain` | which nodes are emptied when no end is known, and what that costs |
+//! | `obstacles` | which attempts are worth moving out of a gang's way |
 //! | `preempt` | victims |
 //! | `earmark` | preemption in two phases, for jobs that need several clusters |
 //! | `promised` | capacity that is promised to a tenant for a time |
@@ -39,6 +40,7 @@ mod elsewhere_tests;
 pub mod fair;
 mod native;
 pub mod nodes;
+pub mod obstacles;
 pub mod order;
 pub mod outlook;
 mod pass;

@@ -128,7 +128,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         if self.grant_inside(key, &mut pass) {
             return pass.out;
         }
-        if !above && !request.token && !request.earmark {
+        if !above && !request.token && (!request.earmark || request.is_standby()) {
             self.consider(key, &mut pass);
             let decided = !pass.out.is_empty();
             if decided || !first || !room {
@@ -223,7 +223,7 @@ impl<K: Copy + Ord> Scheduler<K> {
                 *least = kind.0.min(*least);
             }
         }
-        if pass.joined || !self.may_reserve(&request.need, pass) {
+        if pass.joined || request.is_standby() || !self.may_reserve(&request.need, pass) {
             return;
         }
         match request.lean && !request.token {

@@ -40,6 +40,11 @@ impl Request {
     pub fn gpus(&self) -> u64 {
         u64::from(self.need.gpus).saturating_mul(self.ranks.into())
     }
+    /// Whether it seeks room for a job that still runs, and so must hold up nobody while it does not fit. The two flags
+    /// have no other meaning together, because nothing is earmarked for a lean request.
+    pub(super) fn is_standby(&self) -> bool {
+        self.lean && self.earmark
+    }
     /// Thousandths of GPUs of all ranks.
     pub(super) fn milli(&self) -> u64 {
         let each = u64::from(self.need.gpus) * u64::from(self.need.milli);

@@ -16,6 +16,7 @@ mod offers;
 mod permits;
 mod prestaging;
 mod primary_request;
+mod relocation;
 mod requests;
 mod similar;
 mod state;
@@ -175,11 +176,14 @@ impl Coordinator {
         }
         if !acts {
             self.withdraw_all(cx, job, None);
+            // Held room is not withdrawn, because the next coordinator may be in time to take it.
+            self.jobs.entry(job).and_modify(|awake| awake.relocation = None);
             self.drop_groups(cx, &job);
             gatherings.forget(&job);
             return self.idle(cx, job, &record);
         }
         self.drive_checkpoint(cx, job, &record);
+        self.drive_relocation(cx, quota, job, &record);
         self.prestage(cx, job, &record);
         match record.placement.clone() {
             None if record.files.awaits_code() && record.cancel.is_none() => {
@@ -224,6 +228,7 @@ impl Coordinator {
 
     fn forget_job(&mut self, cx: &mut Context, gatherings: &mut Gatherings, job: JobId) {
         self.withdraw_all(cx, job, None);
+        self.end_relocation(cx, &job);
         self.drop_array(&job);
         self.drop_groups(cx, &job);
         gatherings.release(cx, &job);
@@ -337,7 +342,10 @@ impl Coordinator {
             Some(intent) if self.refused_lately(cx, &job, &intent.to) => Vec::new(),
             Some(intent) if files::cannot_read(cx.view, &intent.to, &record.spec) => Vec::new(),
             Some(intent) => vec![intent.to.clone()],
-            None => self.choose_clusters(cx, job, record),
+            None => match self.room_held_at(&job) {
+                Some(cluster) => vec![cluster.clone()],
+                None => self.choose_clusters(cx, job, record),
+            },
         };
         self.send_requests(cx, quota, job, record, epoch, &wanted);
         self.give_permits(cx, job, record);

@@ -49,6 +49,10 @@ impl Coordinator {
         if self.gangs.requests(&job) {
             return self.on_group_offer(cx, from, job, epoch, held, placement);
         }
+        let is_usable = placement.as_ref().is_some_and(|offered| !would_strand(cx, offered));
+        if is_usable && self.holds_offer(cx, &from, job, epoch) {
+            return;
+        }
         let now = cx.now.mono;
         self.offered(&job, now);
         let record = cx.acceptor.job_shared(&job);
@@ -137,6 +141,10 @@ impl Coordinator {
         for p in better.by_ref() {
             wait |= unheard(p);
             decline |= worth(p);
+        }
+        // Otherwise the nearest cluster would win, and break into a node that a gang could have had whole.
+        if self.placer.packs_for_gangs(&record.spec) {
+            wait |= picks.iter().any(|p| p.fits_now && p.score < mine && unheard(p));
         }
         // A cluster that is as good offers later only because it first brings the job's data or image, or asks its own scheduler.
         for p in picks.iter().filter(|p| p.score <= mine && p.cluster != cluster) {

@@ -7,7 +7,7 @@ use starling_model::feature::Feature;
 use starling_model::flow::{Class, Flow};
 use starling_model::report::Liveness;
 use starling_model::spec::Then;
-use starling_protocol::api::AttemptKey;
+use starling_protocol::api::{AttemptKey, Candidate};
 use starling_protocol::objects::ObjectMessage;
 use starling_protocol::prefetch::{Needs, PRESTAGE, Prestage, TreeFetch};
 use starling_scheduler::placement::Pick;
@@ -64,8 +64,9 @@ impl Coordinator {
         let Some(message) = message_for(cx.view, record) else { return };
         self.drive_at(job, now + REPEAT_EVERY);
         let mut picks = self.picks(cx, job, record, 256);
-        picks.retain(|pick| match &record.moving {
-            Some(intent) => intent.to == pick.cluster,
+        let destination = record.moving.as_ref().map(|intent| &intent.to).or(self.room_held_at(&job));
+        picks.retain(|pick| match destination {
+            Some(to) => *to == pick.cluster,
             // Where no cluster has room, the job could end up anywhere, and the transfer would be wasted.
             None => pick.fits_now && record.cluster_of(record.epoch) != Some(&pick.cluster),
         });
@@ -85,16 +86,36 @@ impl Coordinator {
         self.jobs.get(job)?.successor.as_ref().filter(|next| next.epoch == record.epoch)
     }
 
+    /// What is taken off the score of a cluster with room for having the job's files.
+    fn advantage(&self, job: &JobId, record: &JobRecord, cluster: &PeerName) -> f64 {
+        // The cluster that the job is leaving, or has just failed at, gets no preference.
+        if record.cluster_of(record.epoch) == Some(cluster) {
+            return 0.0;
+        }
+        let is_successor = self.successor(job, record).is_some_and(|next| next.cluster == *cluster);
+        checkpoint_advantage(record, cluster) + if is_successor { TIE_BREAK } else { 0.0 }
+    }
+
+    /// Shows that preference in the rows of `why`, as a negative term.
+    pub(super) fn note_staged(&self, record: &JobRecord, rows: &mut [Candidate]) {
+        let job = record.id();
+        for at in 0..rows.len() {
+            let row = &mut rows[at];
+            let advantage = self.advantage(&job, record, &row.cluster);
+            if row.fits_now && advantage > 0.0 {
+                row.terms.insert("files".into(), -advantage);
+                row.score = row.score.map(|score| score - advantage);
+                let place = rows[..at].partition_point(|other| other.score <= rows[at].score);
+                rows[place..=at].rotate_right(1);
+            }
+        }
+    }
+
     /// Moves a cluster to the front if it has room and the job's files, and is otherwise nearly as good as the best.
     pub(super) fn prefer_staged(&self, job: &JobId, record: &JobRecord, picks: &mut [Pick]) {
-        let advantage = |pick: &Pick| {
-            let is_successor = self.successor(job, record).is_some_and(|next| next.cluster == pick.cluster);
-            checkpoint_advantage(record, &pick.cluster) + if is_successor { TIE_BREAK } else { 0.0 }
-        };
+        let advantage = |pick: &Pick| self.advantage(job, record, &pick.cluster);
         let Some(best) = picks.first().map(|pick| pick.score) else { return };
-        // The cluster that the job is leaving, or has just failed at, gets no preference.
-        let is_open = |pick: &Pick| pick.fits_now && record.cluster_of(record.epoch) != Some(&pick.cluster);
-        let open = picks.iter().enumerate().filter(|(_, pick)| is_open(pick));
+        let open = picks.iter().enumerate().filter(|(_, pick)| pick.fits_now);
         let ahead =
             open.map(|(at, pick)| (at, pick.score - advantage(pick))).filter(|(_, score)| *score < best);
         if let Some((at, _)) = ahead.min_by(|a, b| a.1.total_cmp(&b.1)) {

@@ -128,6 +128,18 @@ pub(super) fn request_for(record: &JobRecord, epoch: Epoch) -> Claim {
     }
 }
 
+/// The terms that follow from the job alone.
+pub(super) fn terms_for(spec: &JobSpec, quota: &Quota) -> Terms {
+    Terms {
+        preemptible: spec.may_be_preempted(),
+        card: quota.card_of(&spec.tenant),
+        loose: spec.nodes > 1 && !spec.is_sync_gang(),
+        needs: Needs::of(spec),
+        gpu_share: spec.requirements.gpu_share,
+        ..Terms::default()
+    }
+}
+
 impl Coordinator {
     /// Counts a refusal or a lost attempt against a cluster.
     pub fn strike(&mut self, cx: &mut Context, cluster: &PeerName, lost: bool) {
@@ -136,6 +148,10 @@ impl Coordinator {
             self.strikes.retain(|_, s| s.until > now);
         }
         let strikes = self.strikes.entry(cluster.clone()).or_default();
+        // One outage loses all of a cluster's jobs, and counts once.
+        if lost && strikes.lost && strikes.until > now {
+            return;
+        }
         strikes.count = strikes.count.saturating_add(if lost { STRIKES_FREE } else { 1 });
         strikes.lost |= lost;
         if strikes.count >= STRIKES_FREE {
@@ -339,18 +355,12 @@ impl Coordinator {
                 true => Message::ClaimWith {
                     claim: Box::new(claim),
                     terms: Terms {
-                        preemptible: spec.may_be_preempted(),
                         token: token.as_ref() == Some(&cluster),
                         // Clock skew distorts this, but it only orders a tenant's own jobs.
                         waited: Span::millis(cx.now.wall.0.saturating_sub(record.submitted_at.0)),
-                        card: quota.card_of(&spec.tenant),
-                        gathers: false,
-                        earmark: false,
-                        loose: spec.nodes > 1 && !spec.is_sync_gang(),
-                        needs: Needs::of(spec),
-                        gpu_share: spec.requirements.gpu_share,
                         lean: primary.as_ref() != Some(&cluster),
                         line: line.filter(|_| cx.view.supports(&cluster, Feature::DormantJobs).is_yes()),
+                        ..terms_for(spec, quota)
                     },
                 },
                 false => Message::Claim(Box::new(claim)),
@@ -432,4 +442,23 @@ fn sizes(cx: &Context, spec: &JobSpec, clusters: &[PeerName]) -> BTreeMap<PeerNa
         Some((cluster.clone(), gpus.map(|(_, n)| u64::from(*n)).sum()))
     };
     clusters.iter().filter_map(of).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::name;
+    use crate::tests::members::among;
+
+    #[test]
+    fn a_cluster_rests_longer_for_each_outage_and_not_for_each_lost_job() {
+        let (mut peer, cluster) = (among(3), name("b"));
+        for rest in [REST, REST.scale(8, 1)] {
+            peer.with(|parts, cx| {
+                (0..5).for_each(|_| parts.coordinator.strike(cx, &cluster, true));
+                assert_eq!(parts.coordinator.resting(cx, &cluster), Some((0, rest)));
+            });
+            peer.now.mono = peer.now.mono + rest;
+        }
+    }
 }

@@ -40,6 +40,7 @@ pub(crate) struct AwakeJob {
     pub(super) freeing: bool,
     /// The last attempt that its cluster has told to stop.
     pub(super) under_notice: Option<Epoch>,
+    pub(super) relocation: Option<Box<super::relocation::Relocation>>,
     pub(super) successor: Option<super::prestaging::Successor>,
     /// The line in whose head it was last seen.
     line: Option<u64>,

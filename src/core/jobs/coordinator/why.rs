@@ -45,6 +45,7 @@ impl Coordinator {
         self.placer.update(cx.view);
         let told = self.told(&record.id());
         let mut clusters = placement::explained(&mut self.placer, &of_one(&record.spec), cx.now.mono, &told);
+        self.note_staged(record, &mut clusters);
         self.note_answers(cx, record, &mut clusters);
         if record.epoch.0 == 0 {
             note_buffers(cx, &record.spec, &mut clusters);

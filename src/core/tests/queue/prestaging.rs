@@ -119,3 +119,14 @@ fn the_destination_of_a_move_fetches_ahead_and_holds_the_last_snapshot() {
     job.mesh.run(Span::secs(2));
     assert_eq!(job.save(2), to);
 }
+
+#[test]
+fn why_shows_the_preference_for_the_checkpoints_holder() {
+    let mut job = Training::start();
+    let answer = job.mesh.ask("a", ClientRequest::Why { job: job.key.job });
+    let ClientResponse::Why(why) = answer else { panic!("{answer:?}") };
+    let (best, others) = why.clusters.split_first().unwrap();
+    assert_eq!((&best.cluster, best.terms["files"]), (&job.holder, -0.025));
+    assert!((best.terms.values().sum::<f64>() - best.score.unwrap()).abs() < 1e-9);
+    assert!(others.iter().all(|row| row.score > best.score && !row.terms.contains_key("files")));
+}
