@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use redb::Database;
 use starling_base::Bytes;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
 use super::database::{self, Pending, sync_dir};
 use super::log::{self, Log};
@@ -24,12 +23,10 @@ const COMMIT_BATCHES_MAX: usize = 1_024;
 const COMMIT_BYTES_MAX: usize = 8 << 20;
 /// A log file that fills sooner than this is a flood; the store is quiet while one lasts longer.
 const QUIET: Duration = Duration::from_secs(10);
-/// A stop unpacks for so long at most: it comes out of the grace of the jobs that run.
-const CLOSE_WITHIN: Duration = Duration::from_secs(5);
-/// What one part of the largest rows may take in their tables.
-const PART_ROOM: Bytes = Bytes::mib(64);
+/// The space that merging a shard may take for a moment.
+const MERGE_ROOM: Bytes = Bytes::mib(64);
 
-/// Whether packed rows may be unpacked, which takes many times their space.
+/// Whether the disk has room for a merge that could wait.
 #[derive(Clone)]
 pub(super) struct Room {
     dir: PathBuf,
@@ -42,7 +39,7 @@ impl Room {
     }
 
     fn enough(&self) -> bool {
-        let needed = self.reserve.load(Ordering::Relaxed).saturating_add(PART_ROOM.0);
+        let needed = self.reserve.load(Ordering::Relaxed).saturating_add(MERGE_ROOM.0);
         disk_free(&self.dir).is_ok_and(|free| free.0 >= needed)
     }
 }
@@ -60,12 +57,8 @@ pub(super) struct Committer {
     commits: u64,
     /// What the present file holds.
     pending: Pending,
-    /// The other file is being carried over, or rows are unpacked.
+    /// The other file is being carried over.
     checkpoint: Option<JoinHandle<Result<(), StoreError>>>,
-    /// Ends the unpacking that is under way.
-    unpacking: CancellationToken,
-    /// When it is next looked for packed rows.
-    quiet_at: Instant,
     pub room: Room,
     metrics: StoreMetrics,
     poisoned: Option<Arc<str>>,
@@ -83,8 +76,6 @@ impl Committer {
             commits,
             pending: Pending::new(),
             checkpoint: None,
-            unpacking: CancellationToken::new(),
-            quiet_at: Instant::now() + QUIET,
             room: Room { dir: dir.to_owned(), reserve: Arc::default() },
             metrics,
             poisoned: None,
@@ -103,7 +94,7 @@ impl Committer {
             }
             self.commit(group, bytes, Instant::now());
         }
-        if let Err(error) = self.close(Instant::now() + CLOSE_WITHIN) {
+        if let Err(error) = self.close() {
             // All of it is in the log; the next start reads it.
             tracing::warn!(%error, "the store was not closed cleanly");
         }
@@ -157,9 +148,8 @@ impl Committer {
     /// A full file is carried over by a thread of its own, while the other one takes what comes.
     fn turn_over(&mut self, now: Instant) -> Result<(), StoreError> {
         if self.log.len() < log::FILE_BYTES {
-            return self.unpack_if_quiet(now);
+            return Ok(());
         }
-        self.unpacking.cancel();
         if self.busy() && self.log.len() < 8 * log::FILE_BYTES {
             return Ok(());
         }
@@ -172,29 +162,12 @@ impl Committer {
         self.log.append(self.commits + 1, &mut log::frame(0))?;
         self.commits += 1;
         (self.log, self.which) = (log, next);
-        let flood = now < std::mem::replace(&mut self.begun, now) + QUIET && self.room.enough();
+        let flood = now < std::mem::replace(&mut self.begun, now) + QUIET;
         let (pending, commits) = (std::mem::take(&mut self.pending), self.commits);
-        self.quiet_at = now + QUIET;
-        self.beside(move |database| database::checkpoint(database, &pending, commits, flood))
-    }
-
-    /// What a flood has left packed goes into the tables now, so that a stop need not wait for that.
-    fn unpack_if_quiet(&mut self, now: Instant) -> Result<(), StoreError> {
-        if now < self.quiet_at || self.busy() {
-            return Ok(());
-        }
-        self.quiet_at = now + QUIET;
-        self.checkpointed()?;
-        if packs::packed(&self.database)?.is_empty() {
-            return Ok(());
-        }
-        self.unpacking = CancellationToken::new();
-        let (stop, room) = (self.unpacking.clone(), self.room.clone());
+        let compacts = !flood && self.room.enough();
         self.beside(move |database| {
-            if packs::unpack(database, || !stop.is_cancelled() && room.enough())? {
-                tracing::info!("the store has no packed rows any more");
-            }
-            Ok(())
+            database::checkpoint(database, &pending, commits, flood)?;
+            if compacts { packs::compact(database) } else { Ok(()) }
         })
     }
 
@@ -224,19 +197,13 @@ impl Committer {
         }
     }
 
-    /// Puts all into the tables, so that an older binary may open the folder.
-    fn close(&mut self, until: Instant) -> Result<(), StoreError> {
-        self.unpacking.cancel();
+    /// Empties the log into the database.
+    fn close(&mut self) -> Result<(), StoreError> {
         self.checkpointed()?;
         if self.poisoned.is_some() {
             return Ok(());
         }
         database::checkpoint(&self.database, &self.pending, self.commits, false)?;
-        if !packs::unpack(&self.database, || Instant::now() < until && self.room.enough())? {
-            tracing::warn!(
-                "rows stay packed, for want of time or space: before going back to an older binary, see docs/how-to/upgrade.md"
-            );
-        }
         write_version_file(&self.dir, FORMAT_PLAIN)
     }
 }
@@ -273,37 +240,31 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_is_packed_until_the_store_is_quiet_and_a_trickle_is_not() {
-        let (_dir, mut store) = committer();
+    fn a_trickle_is_not_packed_and_a_flood_stays_packed() {
+        let (dir, mut store) = committer();
         assert!(!packed_after(&mut store, 10, FULL));
         assert!(packed_after(&mut store, 9, FULL));
-        assert!(packed_after(&mut store, 9, 1));
-        assert!(!packed_after(&mut store, 10, 1));
+        assert!(packed_after(&mut store, 60, 1));
+        store.close().expect("closes");
+        assert!(packed(&store));
+        assert_eq!(super::super::tests::after_crash(dir.path()).len(), FULL as usize);
     }
 
     #[test]
-    fn the_reserve_is_left_alone_and_unpacking_goes_on_when_there_is_room() {
-        let (_dir, mut store) = committer();
-        assert!(packed_after(&mut store, 1, FULL));
-        store.room.keep_free(Bytes(u64::MAX));
-        assert!(packed_after(&mut store, 10, 1));
-        store.room.keep_free(Bytes(0));
-        assert!(!packed_after(&mut store, 20, 1));
-        store.room.keep_free(Bytes(u64::MAX));
-        assert!(
-            !packed_after(&mut store, 21, FULL) && !packed_after(&mut store, 1, FULL),
-            "no way back, no packing"
-        );
-    }
-
-    #[test]
-    fn a_stop_unpacks_as_long_as_it_may_and_loses_nothing() {
-        for (seconds, left) in [(0, true), (86_400, false)] {
-            let (dir, mut store) = committer();
+    fn a_quiet_checkpoint_drops_deleted_rows_unless_that_needs_the_reserve() {
+        for (reserve, is_dropped) in [(0, true), (u64::MAX, false)] {
+            let (_dir, mut store) = committer();
             assert!(packed_after(&mut store, 1, FULL));
-            store.close(Instant::now() + Duration::from_secs(seconds)).expect("closes");
-            assert_eq!(packed(&store), left);
-            assert_eq!(super::super::tests::after_crash(dir.path()).len(), FULL as usize);
+            store.room.keep_free(Bytes(reserve));
+            // The second checkpoint is the turn of shard 1.
+            let of_shard = |store: &Committer| packs::read(&store.database, 1).expect("reads");
+            let deleted = of_shard(&store).into_keys().min().expect("a row");
+            store.pending.insert(deleted.clone(), None);
+            let filler = Write { table: Table::Meta, key: Vec::new(), value: Some(vec![7; 4_096]) };
+            let batch = Batch::new(vec![filler; FULL as usize], |done| done.expect("commits"));
+            store.commit(vec![batch], 0, store.begun + QUIET);
+            store.checkpointed().expect("carried over");
+            assert_eq!(!of_shard(&store).contains_key(&deleted), is_dropped);
         }
     }
 }

@@ -290,7 +290,9 @@ fn read_all(database: &Database, mut records: Option<Sink>) -> Result<DiskImage,
     for shard in 0..packs::SHARDS {
         for ((table, key), value) in packs::read(database, shard)? {
             packed.entry(table).or_default().insert(key.clone());
-            value.into_iter().for_each(|value| take(table, key.clone(), value));
+            if let Some(value) = value {
+                take(table, key, value);
+            }
         }
     }
     let transaction = database.begin_read().map_err(|e| StoreError::redb("reading the store", e))?;

@@ -1,5 +1,5 @@
 //! Append-only checkpoints for bursts of writes. Ids are random, so each new row in a table rewrites a page or two. During
-//! a burst, rows are compressed into blocks instead, which overlay the tables until the store is quiet or closes.
+//! a burst, rows are compressed into blocks instead, which overlay the tables from then on.
 //!
 //! Rows are sharded by key. A checkpoint adds one block to each shard and merges at most one shard, so no step holds more
 //! than a shard in memory. See docs/decisions/02-storage.md for the reasons and the cost.
@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
-use zstd::bulk::Compressor;
+use zstd::bulk::{Compressor, Decompressor};
 
-use super::database::{self, Pending, ROWS_FORMAT, Row};
+use super::database::{self, Pending, Row};
 use super::{StoreError, log};
 
 /// Format of the rows while there are blocks: a binary that would miss them refuses it.
@@ -59,14 +59,22 @@ pub(super) fn read(database: &Database, shard: u8) -> Result<Pending, StoreError
 }
 
 fn newest(blocks: &impl ReadableTable<Key, &'static [u8]>, shard: u8) -> Result<Pending, StoreError> {
-    let mut rows = Pending::new();
+    let (mut rows, mut decompressor) = (Pending::new(), Decompressor::new().map_err(failed)?);
     for block in blocks.range(keys_of(shard)).map_err(failed)? {
-        let bytes = zstd::decode_all(block.map_err(failed)?.1.value()).ok();
+        let bytes = decompress(&mut decompressor, block.map_err(failed)?.1.value());
         let writes = bytes.and_then(|bytes| log::writes(&bytes));
         let writes = writes.ok_or_else(|| StoreError::Corrupt("packed rows fail their checksum".into()))?;
         rows.extend(writes.into_iter().map(|write| ((write.table, write.key), write.value)));
     }
     Ok(rows)
+}
+
+fn decompress(decompressor: &mut Decompressor, block: &[u8]) -> Option<Vec<u8>> {
+    let size = zstd::zstd_safe::get_frame_content_size(block).ok()??;
+    let mut bytes = Vec::new();
+    bytes.try_reserve_exact(size.try_into().ok()?).ok()?;
+    decompressor.decompress_to_buffer(block, &mut bytes).ok()?;
+    Some(bytes)
 }
 
 /// Makes blocks, with one context and one buffer for all.
@@ -105,16 +113,39 @@ pub(super) fn append(transaction: &WriteTransaction, rows: &[Row]) -> Result<(),
             blocks.insert((shard, turn), &packer.block(&rows).map_err(failed)?[..]).map_err(failed)?;
         }
         if turn % u64::from(SHARDS) == u64::from(shard) && doubled(&blocks, shard)? {
-            let all = newest(&blocks, shard)?;
-            let (kept, removed): (Vec<_>, Vec<_>) =
-                database::in_order(&all).into_iter().partition(|row| row.2.is_some());
-            // Once the table has lost a row too, its removal has nothing left to hide.
-            database::put(transaction, &removed)?;
-            blocks.retain_in(keys_of(shard), |_, _| false).map_err(failed)?;
-            blocks.insert((shard, turn), &packer.block(&kept).map_err(failed)?[..]).map_err(failed)?;
+            merge(transaction, &mut blocks, (shard, turn))?;
         }
     }
-    note_format(transaction, &blocks)
+    database::note(transaction, "format", &FORMAT.to_be_bytes())
+}
+
+/// Merges the shard whose turn came last, even if it has not doubled. That frees the space of its deleted rows.
+pub(super) fn compact(database: &Database) -> Result<(), StoreError> {
+    if packed(database)?.is_empty() {
+        return Ok(());
+    }
+    database::write(database, |transaction| {
+        let turns = transaction.open_table(TURNS).map_err(failed)?;
+        let turn = turns.get(()).map_err(failed)?.map_or(0, |next| next.value().saturating_sub(1));
+        let shard = (turn % u64::from(SHARDS)) as u8;
+        merge(transaction, &mut transaction.open_table(BLOCKS).map_err(failed)?, (shard, turn))
+    })
+}
+
+/// Replaces a shard's blocks by one.
+fn merge(
+    transaction: &WriteTransaction,
+    blocks: &mut redb::Table<Key, &'static [u8]>,
+    (shard, turn): Key,
+) -> Result<(), StoreError> {
+    let all = newest(&*blocks, shard)?;
+    let (kept, removed): (Vec<_>, Vec<_>) =
+        database::in_order(&all).into_iter().partition(|row| row.2.is_some());
+    // Once the table has lost a row too, its removal has nothing left to hide.
+    database::put(transaction, &removed)?;
+    blocks.retain_in(keys_of(shard), |_, _| false).map_err(failed)?;
+    let block = Packer::new().and_then(|mut packer| packer.block(&kept)).map_err(failed)?;
+    blocks.insert((shard, turn), &block[..]).map(drop).map_err(failed)
 }
 
 /// As much has come since the last merge as that left: so merging costs a constant for each row, however many there are.
@@ -122,38 +153,6 @@ fn doubled(blocks: &impl ReadableTable<Key, &'static [u8]>, shard: u8) -> Result
     let sizes = blocks.range(keys_of(shard)).map_err(failed)?.map(|block| Ok(block?.1.value().len()));
     let sizes = sizes.collect::<redb::Result<Vec<_>>>().map_err(failed)?;
     Ok(sizes.split_first().is_some_and(|(merged, since)| since.iter().sum::<usize>() >= *merged))
-}
-
-fn note_format(
-    transaction: &WriteTransaction,
-    blocks: &impl ReadableTable<Key, &'static [u8]>,
-) -> Result<(), StoreError> {
-    let format = if blocks.is_empty().map_err(failed)? { ROWS_FORMAT } else { FORMAT };
-    database::note(transaction, "format", &format.to_be_bytes())
-}
-
-/// Moves packed rows into their tables, as long as `go_on` agrees to each next part; true when none is left. A shard's blocks
-/// go last, and until then say the same as the rows under them: it may break off anywhere.
-pub(super) fn unpack(database: &Database, mut go_on: impl FnMut() -> bool) -> Result<bool, StoreError> {
-    for shard in packed(database)? {
-        if !go_on() {
-            return Ok(false);
-        }
-        let rows = read(database, shard)?;
-        let rows = database::in_order(&rows);
-        let parts = database::parts(database, &rows, |transaction| {
-            let mut blocks = transaction.open_table(BLOCKS).map_err(failed)?;
-            blocks.retain_in(keys_of(shard), |_, _| false).map_err(failed)?;
-            note_format(transaction, &blocks)
-        });
-        for part in parts {
-            part?;
-            if !go_on() {
-                return Ok(packed(database)?.is_empty());
-            }
-        }
-    }
-    Ok(true)
 }
 
 #[cfg(test)]

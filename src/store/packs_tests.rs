@@ -50,22 +50,18 @@ fn streaming_passes_each_newest_record_once_and_keeps_the_other_tables() {
 }
 
 #[test]
-fn floods_merges_and_unpacking_that_breaks_off_leave_the_newest_of_every_row() {
+fn floods_and_merges_leave_the_newest_of_every_row() {
     let dir = tempfile::tempdir().expect("temp folder");
     let (database, _) = database::open(dir.path(), false).expect("opens");
     let (mut rng, mut model) = (Rng::new(1), Model::new());
     for turn in 0..12 {
         database::checkpoint(&database, &changes(&mut rng, &mut model), 0, turn % 2 == 1).expect("written");
-        assert_eq!(format(&database), if turn == 0 { ROWS_FORMAT } else { FORMAT });
+        assert_eq!(format(&database), if turn == 0 { database::ROWS_FORMAT } else { FORMAT });
         if turn % 4 == 3 {
-            let mut asked = 0..turn;
-            assert!(!unpack(&database, || asked.next().is_some()).expect("breaks off"));
+            compact(&database).expect("merges");
         }
         assert!(after_crash(dir.path()) == model, "turn {turn}");
     }
-    assert!(unpack(&database, || true).expect("unpacks"));
-    assert_eq!((format(&database), packed(&database).expect("reads").len()), (ROWS_FORMAT, 0));
-    assert!(after_crash(dir.path()) == model);
 }
 
 #[test]
@@ -94,25 +90,6 @@ fn the_log_lies_over_packed_rows() {
 }
 
 #[test]
-fn a_shard_of_several_parts_keeps_its_blocks_to_the_last_and_stays_unpacked() {
-    let dir = tempfile::tempdir().expect("temp folder");
-    let (database, _) = database::open(dir.path(), false).expect("opens");
-    let keys = (0_u32..).map(|n| n.to_be_bytes().to_vec());
-    let of = |shard| keys.clone().filter(move |key| shard_of(key) == shard).take(3 * database::PART_ROWS);
-    let model: Model = of(0).chain(of(1)).map(|key| ((Table::Meta, key), vec![7])).collect();
-    let pending = model.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
-    database::checkpoint(&database, &pending, 0, true).expect("written");
-    for parts in 1..=3 {
-        let mut asked = 0..parts;
-        assert!(!unpack(&database, || asked.next().is_some()).expect("breaks off"));
-        assert_eq!(packed(&database).expect("reads").contains(&0), parts < 3);
-        assert!(after_crash(dir.path()) == model, "after {parts} parts");
-    }
-    database::checkpoint(&database, &pending, 0, false).expect("written");
-    assert_eq!(packed(&database).expect("reads"), [1].into());
-}
-
-#[test]
 fn a_changed_byte_in_a_block_is_damage() {
     let dir = tempfile::tempdir().expect("temp folder");
     let (database, _) = database::open(dir.path(), false).expect("opens");
@@ -125,7 +102,7 @@ fn a_changed_byte_in_a_block_is_damage() {
     };
     database::write(&database, plant).expect("written");
     assert!(matches!(read(&database, 0), Err(StoreError::Corrupt(_))));
-    assert!(matches!(unpack(&database, || true), Err(StoreError::Corrupt(_))));
+    assert!(matches!(compact(&database), Err(StoreError::Corrupt(_))));
 }
 
 /// A disk that is full after so many writes, whatever it said was free: a quota.
@@ -154,7 +131,7 @@ impl StorageBackend for Quota {
 }
 
 #[test]
-fn a_disk_that_fills_while_rows_are_unpacked_is_a_typed_error_and_loses_none() {
+fn a_disk_that_fills_while_rows_are_merged_is_a_typed_error_and_loses_none() {
     let dir = tempfile::tempdir().expect("temp folder");
     let (mut rng, mut model) = (Rng::new(5), Model::new());
     let (database, _) = database::open(dir.path(), false).expect("opens");
@@ -162,7 +139,7 @@ fn a_disk_that_fills_while_rows_are_unpacked_is_a_typed_error_and_loses_none() {
         database::checkpoint(&database, &changes(&mut rng, &mut model), 0, flood).expect("written");
     }
     drop(database);
-    for writes in 0..40 {
+    for writes in 0.. {
         let copy = tempfile::tempdir().expect("temp folder");
         let path = copy.path().join(database::FILE);
         std::fs::copy(dir.path().join(database::FILE), &path).expect("copied");
@@ -171,7 +148,10 @@ fn a_disk_that_fills_while_rows_are_unpacked_is_a_typed_error_and_loses_none() {
         let disk = Quota(FileBackend::new(file).expect("locks"), left.clone());
         let database = Database::builder().create_with_backend(disk).expect("opens");
         left.store(writes, Ordering::Relaxed);
-        let ended = unpack(&database, || true);
+        let ended = compact(&database);
+        if ended.is_ok() {
+            return assert!(writes > 2);
+        }
         assert!(matches!(ended, Err(StoreError::NoSpace { .. })), "after {writes} writes: {ended:?}");
         assert!(after_crash(copy.path()) == model, "after {writes} writes");
     }
