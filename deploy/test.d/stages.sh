@@ -362,7 +362,7 @@ seeds() {
 
 # mixed_seeds FIRST COUNT: every pair of features must meet. The longest queue is too costly to be drawn.
 mixed_seeds() {
-    seeds '(.pairs | length > 0 and all(. > 0))' "$1" "$2"
+    seeds '(.pairs | length > 0 and all(. > 0)) and .faults_by_kind.relocation > 5' "$1" "$2"
     seeds true 16 1 --only --queue --keys
 }
 
