@@ -375,7 +375,7 @@ impl AttemptDir {
             return result;
         }
         // Nothing happens under a local attempt's name before its token is consumed, which syncs the name too.
-        if spec.remote.is_some() {
+        if spec.remote.is_some() || self.token_folder()? != self.0 {
             self.sync_parent()?;
         }
         Ok(true)
