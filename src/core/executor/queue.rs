@@ -5,7 +5,7 @@
 mod rounding;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use starling_base::{Epoch, PeerName, share, work};
@@ -20,7 +20,7 @@ use starling_scheduler::schedule::{Decision, Request};
 
 use self::rounding::{coarse, count32};
 use super::prefetch::News;
-use super::quota::Promises;
+use super::quota::{Promises, keeps_its_turn};
 use super::requests::{HeldOffer, QueuedRequest};
 use super::state::USAGE_KEY;
 use super::*;
@@ -518,7 +518,10 @@ impl Executor {
             return;
         }
         self.offer_allocations(cx, gates);
-        if self.lines.is_paused() {
+        // A newcomer must not take the room of a request whose share is on its way. It waits for the next whole pass.
+        if self.lines.is_paused()
+            || one.is_some() && self.awaiting_share.iter().any(|key| self.sched.waits_for(key))
+        {
             return;
         }
         let now = cx.now.mono;
@@ -526,7 +529,8 @@ impl Executor {
         self.note_elsewhere(cx);
         gates.keeping.ready_promises(cx, &mut self.sched);
         let limits = self.quota_room(gates.leases, gates.quota);
-        let held = RefCell::new(Vec::new());
+        let (held, unfunded, quota) =
+            (RefCell::new(Vec::new()), RefCell::new(BTreeSet::new()), &*gates.quota);
         let (sched, requests, allocations) = (&mut self.sched, &self.requests, &self.allocations);
         let (view, me) = (cx.view, &cx.cfg.name);
         // An offer to an unreachable coordinator would only waste capacity.
@@ -560,6 +564,10 @@ impl Executor {
             let lets = promises.lets(&limits, key, &waiting.claim);
             if !lets {
                 held.borrow_mut().push(*key);
+                if allocations.stage(key).is_none() && keeps_its_turn(waiting, &limits, quota, now) {
+                    unfunded.borrow_mut().insert(*key);
+                    return true;
+                }
             } else if waiting.terms.token {
                 promises.add(&limits, *key, &waiting.claim);
             }
@@ -576,7 +584,9 @@ impl Executor {
             let Some(line) = requests.get(&key.job).and_then(QueuedRequest::line).filter(answers) else {
                 return false;
             };
-            let Some(head) = lines.head(&line) else { return false };
+            let Some(head) = lines.head(&line).filter(|_| !unfunded.borrow().contains(key)) else {
+                return false;
+            };
             let mut left = left.borrow_mut();
             let waiting = || head.iter().filter(|job| !offers.contains_key(*job)).count();
             let left: &mut usize = left.entry(line.clone()).or_insert_with(waiting);
@@ -584,7 +594,7 @@ impl Executor {
             exhausted.replace((*left == 0).then_some(line));
             *left == 0
         };
-        let decisions = match one {
+        let mut decisions = match one {
             Some(key) => sched.decide_one_until(key, now, &may, &last),
             None => sched.decide_until(now, &may, &last),
         };
@@ -594,6 +604,7 @@ impl Executor {
             cx.timers.insert((until, Timer::Offers));
         }
         let held = held.into_inner();
+        self.take_back_unfunded(&unfunded.into_inner(), &mut decisions, now);
         self.note_keeps(cx);
         self.quota_holds(cx, gates, &limits, &held, one.is_none());
         let mut decisions =

@@ -33,6 +33,16 @@ pub(super) fn amount_of(r: &Request, hours: bool) -> Amount {
     .shared(need.share)
 }
 
+/// Whether a request that exceeds this cluster's share takes part in a pass all the same, because its tenant's quota has
+/// room for it. A share is asked for only when a job could start, which might never happen unless nodes are held for it.
+pub(super) fn keeps_its_turn(waiting: &QueuedRequest, room: &Room, quota: &Quota, now: Instant) -> bool {
+    let QueuedRequest { claim, terms, .. } = waiting;
+    // Nobody is preempted for a job without a share, and groups take turns on a quota in their own way.
+    !(terms.token || terms.earmark || terms.gathers)
+        && room.lacks(claim).is_none()
+        && quota.may_grow(&claim.birth.tenant, now)
+}
+
 /// The requests of limited tenants that are preempting, and so already count against their shares.
 #[derive(Debug, Default)]
 pub(super) struct Promises {
@@ -197,7 +207,9 @@ impl Executor {
         // A long line of requests that cannot start must not hide one that can.
         let mut kinds = BTreeSet::new();
         let checked = held.iter().enumerate().filter(|(at, key)| {
-            kinds.insert(self.sched.request(key).map(|r| (&r.tenant, r.ranks, &r.need))) || *at < HELD_MAX
+            kinds.insert(self.sched.request(key).map(|r| (&r.tenant, r.ranks, &r.need)))
+                || *at < HELD_MAX
+                || self.awaiting_share.contains(key)
         });
         for (_, key) in checked.take(CHECKED_MAX).collect::<Vec<_>>() {
             let Some(waiting) = self.requests.get(&key.job) else { continue };
@@ -210,7 +222,9 @@ impl Executor {
                 let victims = self.sched.victims_of(key, cx.now.mono);
                 (request.token || request.earmark && !request.lean) && victims.is_some_and(|n| n > 0)
             };
-            let fits = self.sched.fit_now(&request, cx.now.mono).is_some() || sends();
+            let fits = self.awaiting_share.contains(key)
+                || self.sched.fit_now(&request, cx.now.mono).is_some()
+                || sends();
             // If the share cannot grow, the tenant can only preempt its own less important attempts.
             let short = gates.quota.was_refused(&tenant);
             let victims = self.own_victims(&tenant, *of, amount, request.priority).filter(|_| short);
@@ -255,6 +269,24 @@ impl Executor {
                 self.tell_place(cx, keeping, job, false);
             }
         }
+    }
+
+    /// Takes back the offers to requests without a share. They have served to keep the room from the requests behind them.
+    pub(super) fn take_back_unfunded(
+        &mut self,
+        unfunded: &BTreeSet<AttemptKey>,
+        decisions: &mut Vec<Decision<AttemptKey>>,
+        now: Instant,
+    ) {
+        self.awaiting_share.clear();
+        decisions.retain(|decision| match decision {
+            Decision::Grant { key, .. } if unfunded.contains(key) => {
+                self.sched.take_back(key, now);
+                self.awaiting_share.insert(*key);
+                false
+            }
+            _ => true,
+        });
     }
 
     /// Takes back the last offers of a pass if they fit their tenant's share singly but not together.

@@ -30,6 +30,8 @@ pub(crate) struct Executor {
     pub(super) blocked: BTreeSet<JobId>,
     /// The requests that were told that their tenant's limits hold them back.
     pub(super) held_back: BTreeSet<JobId>,
+    /// The requests that lacked only a larger share in the last pass.
+    pub(super) awaiting_share: BTreeSet<AttemptKey>,
     /// What limited tenants could take in the last pass.
     pub(super) room: crate::quota::Room,
     /// The requests that were told that they exceed what is left of their tenant's quota.

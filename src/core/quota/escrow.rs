@@ -263,6 +263,11 @@ impl Quota {
         self.spenders.get(tenant).is_some_and(|s| s.refusals > 0)
     }
 
+    /// Whether a larger share could be asked for at once, with a quota record that answered last time.
+    pub(crate) fn may_grow(&self, tenant: &str, now: Instant) -> bool {
+        self.spenders.get(tenant).is_some_and(|s| now >= s.again_at && !s.unsure && !s.row.over)
+    }
+
     /// Tenants that have limits, as far as this cluster knows.
     pub(crate) fn limited_tenants(&self) -> Vec<String> {
         self.cards.values().filter(|card| !card.removed).map(|card| card.tenant.clone()).collect()

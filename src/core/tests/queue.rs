@@ -33,6 +33,7 @@ mod names;
 mod objects;
 mod places;
 mod prestaging;
+mod quota_turns;
 mod relocation;
 mod reserve;
 mod round_trips;

@@ -1,0 +1,49 @@
+//! A quota that has room for a job does not cost that job its turn.
+
+use starling_model::tenant::LimitsPatch;
+
+use super::*;
+
+/// Eight small jobs fill a cluster, and eight more queue behind a job of a limited tenant. Returns its state once the
+/// first eight have ended one by one, and how many of the later ones run.
+fn after_its_turn(limited: JobSpec, small_tenant: &str, quota: u64) -> (JobState, usize) {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    let patch = LimitsPatch { gpus: Some(Some(quota)), grace: Some(None), ..LimitsPatch::default() };
+    mesh.ask("a", ClientRequest::TenantSet { tenant: spec().tenant, patch: Some(Box::new(patch)) });
+    let small = |mesh: &mut Mesh| {
+        let job = mesh.submit("a", JobSpec { tenant: small_tenant.into(), ..job(1, 50) });
+        mesh.run(Span::secs(2));
+        job
+    };
+    let first: Vec<JobId> = (0..8).map(|_| small(&mut mesh)).collect();
+    let limited = mesh.submit("a", limited);
+    mesh.run(Span::secs(1_000));
+    let later: Vec<JobId> = (0..8).map(|_| small(&mut mesh)).collect();
+    for job in first {
+        mesh.finish(job);
+        mesh.run(Span::secs(5));
+    }
+    let running = later.into_iter().filter(|job| mesh.get("a", *job).state == JobState::Running).count();
+    (mesh.get("a", limited).state, running)
+}
+
+#[test]
+fn nodes_are_held_for_a_gang_before_the_cluster_has_a_share_for_it() {
+    for tenant in ["other", &spec().tenant] {
+        assert_eq!(
+            after_its_turn(JobSpec { nodes: 2, ..job(4, 50) }, tenant, 40),
+            (JobState::Running, 0),
+            "{tenant}"
+        );
+    }
+}
+
+#[test]
+fn a_freed_gpu_waits_for_the_share_of_the_first_in_line() {
+    assert_eq!(after_its_turn(job(1, 50), "other", 40), (JobState::Running, 7));
+}
+
+#[test]
+fn nothing_is_held_for_a_job_that_the_quota_has_no_room_for() {
+    assert_eq!(after_its_turn(job(8, 50), &spec().tenant, 8), (JobState::Pending, 8));
+}
