@@ -198,6 +198,10 @@ pub(super) fn reflected(task: &Task, value: &Value) -> bool {
         (Task::Job(change), Value::Job(record)) => record.reflects(change),
         (Task::Amend(change), Value::Job(record)) => record.is_amended(change),
         (Task::Contact(change), Value::Contact(record)) => record.reflects(change),
+        // A reclaim leaves no nonce behind, but a retry after a conflict must not report that it failed.
+        (Task::Ledger(LedgerChange::Reclaim { home, .. }), Value::Ledger(record)) => {
+            record.share(home).is_none()
+        }
         (Task::Ledger(change), Value::Ledger(record)) => record.reflects(change),
         (Task::Charge(change), Value::Ledger(record)) => change.is_in(record),
         (Task::Object(change), Value::Object(record)) => record.reflects(change),

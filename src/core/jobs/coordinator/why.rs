@@ -150,8 +150,11 @@ impl Coordinator {
             let Some(sent) = requests.get(&row.cluster) else { continue };
             if let Some((_, why)) = &sent.refused {
                 row.fits_now = false;
-                // A closed cluster gives the same reason in its report.
-                if !row.reasons.contains(&Reason::Closed { why: why.clone() }) {
+                // A closed or draining cluster gives the reason in its report.
+                if ![Reason::Closed { why: why.clone() }, Reason::Drains]
+                    .iter()
+                    .any(|r| row.reasons.contains(r))
+                {
                     row.reasons.insert(0, Reason::Refused { why: why.clone() });
                 }
                 continue;

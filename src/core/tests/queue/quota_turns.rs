@@ -1,4 +1,4 @@
-//! A quota that has room for a job does not cost that job its turn.
+//! Clusters' shares of a quota: a job keeps its turn while it waits for one, and an operator can reclaim one.
 
 use starling_model::tenant::LimitsPatch;
 
@@ -46,4 +46,21 @@ fn a_freed_gpu_waits_for_the_share_of_the_first_in_line() {
 #[test]
 fn nothing_is_held_for_a_job_that_the_quota_has_no_room_for() {
     assert_eq!(after_its_turn(job(8, 50), &spec().tenant, 8), (JobState::Pending, 8));
+}
+
+#[test]
+fn a_reclaim_that_finds_its_share_gone_has_succeeded() {
+    let (mut mesh, tenant) = (Mesh::new(&[("a", 8), ("b", 8), ("c", 8)]), spec().tenant);
+    let patch = LimitsPatch { gpus: Some(Some(8)), grace: Some(None), ..LimitsPatch::default() };
+    mesh.ask("a", ClientRequest::TenantSet { tenant: tenant.clone(), patch: Some(Box::new(patch)) });
+    mesh.place("c", job(1, 50));
+    mesh.ask("a", ClientRequest::TenantGet { tenant: tenant.clone() });
+    for token in [100, 101] {
+        let request = ClientRequest::TenantReclaim { tenant: tenant.clone(), cluster: name("c") };
+        mesh.input(&name("a"), Input::Client { token, request });
+    }
+    mesh.settle();
+    for answer in [100, 101].map(|token| mesh.replies.remove(&token)) {
+        assert!(matches!(answer, Some(ClientResponse::Tenant(_))), "{answer:?}");
+    }
 }
