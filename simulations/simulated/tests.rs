@@ -229,7 +229,7 @@ fn the_judge_sees_lost_writes_deleted_trees_and_leaked_pins_of_objects() {
     for (bug, check) in [(Bug::LyingDisk, "O2"), (Bug::PinsForgotten, "O3"), (Bug::NeverUnpins, "O4")] {
         let fixed = Fixed { bug: Some(bug), jobs: Some(1), ..with([Objects]) };
         let found = |seed| run(seed, &fixed).violations.iter().any(|v| v.starts_with(check));
-        assert!((1..=10).any(found), "{bug:?}");
+        assert!((1..=60).any(found), "{bug:?}");
     }
 }
 

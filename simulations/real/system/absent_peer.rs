@@ -61,6 +61,9 @@ fn an_operator_frees_the_job_and_the_share_of_a_peer_that_has_lost_its_state() {
         let reason = job(&alpha, &id)?["reason"].to_string();
         if reason.contains("has lost its state") { Ok(()) } else { Err(reason) }
     });
+    // The confirmation asks gamma, which must be reachable and have a new lease. A job that it runs shows the latter.
+    mesh.agree();
+    succeeded(&alpha, &submit(&alpha, &format!("run: 'true'\ntenant: other\n{PINNED}")));
     words.iter().for_each(|words| drop(cli(&alpha, words).ok()));
     assert_eq!(succeeded(&alpha, &id)["epoch"], 2);
 }

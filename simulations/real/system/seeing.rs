@@ -45,6 +45,8 @@ const NOT_SHOWN: [(&str, &str, &[&str]); 9] = [
             "queue_pauses",
             "policies_set",
             "records_forgotten",
+            "relocations",
+            "rooms_held",
             "records_unsettled",
             "register_in_flight",
             "replicas_differed",
