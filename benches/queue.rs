@@ -103,6 +103,9 @@ async fn measure(args: &Args, waiting: usize) -> Result<Value> {
             let job: Value = clients[0].get(&format!("/v1/jobs/{id}")).await?;
             let runs_on =
                 job["state"] == "running" && job["attempts"].as_array().is_some_and(|a| a.len() == 1);
+            if cluster != 2 && !runs_on {
+                eprintln!("a job on a surviving cluster was stopped: {}", job["attempts"]);
+            }
             *(if cluster == 2 { &mut failed_over } else { &mut leases_lost }) += usize::from(!runs_on);
         }
     }
