@@ -3,7 +3,7 @@
 //!
 //! `cargo bench --bench kubernetes -- [--starts N] [--pods N] [--changes PER_SECOND] [--seconds S] [--json]`. It starts
 //! a real cluster as simulations/real/kubernetes does, which needs root; otherwise it says so in one line.
-//! With `IMAGE_VOLUMES=1`, the cluster has that feature.
+//! With `IMAGE_VOLUMES=1`, the cluster has that feature, and `copied_supervisor`, which is the default, uses it.
 #![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use starling_harness::{self as harness, cluster};
 const IMAGE: &str = "localhost/busybox:1";
 const GUARD: &str = "guard_image = \"localhost/starling:1\"";
 const FOREIGN: &str = "/api/v1/namespaces/default/pods";
-const STARTS: [&str; 4] = ["plain_job", "no_supervisor", "default_supervisor", "mounted_supervisor"];
+const STARTS: [&str; 4] = ["plain_job", "no_supervisor", "copied_supervisor", "mounted_supervisor"];
 const PODS_PER_NODE: u64 = 50;
 
 fn has(flag: &str) -> bool {
