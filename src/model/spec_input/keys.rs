@@ -36,7 +36,7 @@ job_keys! {
         tenant(text()): "text | as `name` | the submitter's only tenant, or else `default` | the user or team that the job is accounted to, for fair share and [quotas](../how-to/quotas.md)",
         priority(of(&["integer", "string"])): "number or word | 0 to 100; `low` 25, `normal` 50, `high` 75 | 50 | jobs with a higher priority start first; a member has a [ceiling](permissions.md#tenants)",
         resources(mapping("resources")): "mapping | | 1 core, no GPU | what each node needs",
-        nodes(count(1, NODES_MAX)): "number | 1 to 4096 | 1 | the number of nodes (ranks), which start together in one cluster (gang scheduling)",
+        nodes(count(1, NODES_MAX)): "number | 1 to 4096 | 1 | the number of nodes (ranks), which start together in one cluster (gang scheduling) and may share a machine",
         run(json!({ "type": ["string", "array"], "items": scalar() })): "text or list | at most 32 KiB | the image's entry point | a script for `/bin/sh -c`, or a program and its arguments; required unless `image` is given, or each group has its own",
         env(map_of(scalar())): "mapping | at most 256, 32 KiB in all | none | environment variables; names that [Starling sets](job-environment.md) are refused, except `LOCAL_RANK`, which an empty value unsets",
         secrets(list(PER_JOB_MAX)): "list of names | at most 32, with 32 KiB of values in all | none | the tenant's [secrets](../how-to/datasets.md#give-a-job-a-secret) that the job gets as environment variables",

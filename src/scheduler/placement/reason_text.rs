@@ -129,7 +129,7 @@ impl fmt::Display for Reason {
             Self::Quota { text, .. } | Self::Reserved { text } | Self::Staging { text } => f.write_str(text),
             Self::NotReported { part } if part == "it" => f.write_str("has not reported yet"),
             Self::NotReported { part } => write!(f, "has not reported its {part} yet"),
-            Self::Lost => f.write_str("is lost: it has been unreachable for a long time"),
+            Self::Lost => f.write_str("is lost: it has stopped answering"),
             Self::Suspect => f.write_str("is suspect: it has not been heard from recently"),
             Self::Drains => f.write_str("is draining: it takes no new jobs"),
             Self::Closed { why } => write!(f, "takes no new jobs: {why}"),

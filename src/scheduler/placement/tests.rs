@@ -243,7 +243,7 @@ fn every_reason_is_typed_and_in_words() {
     assert!(codes.starts_with("witness") && !ever);
     type Change = &'static dyn Fn(&mut MemberView);
     let passing: [(&str, Change, &str); 9] = [
-        ("lost", &|m| m.liveness = Liveness::Lost, "unreachable for a long time"),
+        ("lost", &|m| m.liveness = Liveness::Lost, "has stopped answering"),
         ("suspect", &|m| m.liveness = Liveness::Suspect, "not been heard from recently"),
         ("drains", &|m| m.draining = true, "takes no new jobs"),
         ("closed", &|m| queue(m, |q| q.closed = Some("disk nearly full".into())), "disk nearly full"),
