@@ -201,7 +201,7 @@ impl Leases {
             OpResult::Missing => {
                 // Its replicas have lost it, so it can never be renewed.
                 cx.event("contact.missing", None, "the lease's replicas do not know it".into());
-                self.begin_series(cx);
+                self.begin_series(cx, |old, new| old != new);
             }
             _ => {
                 cx.count("contact_renewals_failed");
@@ -228,26 +228,28 @@ impl Leases {
         }
     }
 
-    /// Begins a new series if there is no lease, if a replica is removed or lost, or if the mesh allows more replicas.
+    /// Begins a new series if there is no lease, if a replica is removed or a lost one can be replaced, or if the mesh allows
+    /// more replicas.
     pub fn follow_members(&mut self, cx: &mut Context) {
         if cx.cfg.nodes.is_empty() || cx.view.members.is_empty() {
             return;
         }
         let wanted = cx.cfg.replicas.min(cx.staying.members.len());
         let wanted = if wanted == 4 { 3 } else { wanted };
-        let bad = |replica: &Home| {
-            cx.staying
-                .members
-                .get(&replica.peer)
-                .is_none_or(|m| m.store != replica.store || m.liveness == Liveness::Lost)
+        let members = &cx.staying.members;
+        let member = |replica: &Home| members.get(&replica.peer).filter(|m| m.store == replica.store);
+        let any_gone = |replicas: &[Home]| replicas.iter().any(|replica| member(replica).is_none());
+        let lost = |replicas: &[Home]| {
+            replicas.iter().filter_map(member).filter(|m| m.liveness == Liveness::Lost).count()
         };
-        let stale = self.newest().is_none_or(|c| c.homes.len() < wanted || c.homes.iter().any(bad));
-        if stale {
-            self.begin_series(cx);
+        if self.newest().is_none_or(|c| c.homes.len() < wanted || any_gone(&c.homes) || lost(&c.homes) > 0) {
+            // A small mesh has no substitute for a lost replica, and each new lease rebinds every running attempt.
+            self.begin_series(cx, |old, new| any_gone(old) || new.len() > old.len() || lost(new) < lost(old));
         }
     }
 
-    fn begin_series(&mut self, cx: &mut Context) {
+    /// Creates a lease if there is none, or if `improves` holds for the newest lease's replicas and the proposed ones.
+    fn begin_series(&mut self, cx: &mut Context, improves: impl Fn(&[Home], &[Home]) -> bool) {
         let wait = cx.cfg.renew_every.scale(4, 1);
         if self.creating.is_some_and(|at| cx.now.mono.since(at) < wait) {
             return;
@@ -257,7 +259,7 @@ impl Leases {
         let key = starling_model::record::Birth::ring_key("contact", &cx.cfg.name, series);
         let me = cx.cfg.name.clone();
         let Ok(homes) = cx.ring.homes(cx.staying, key, cx.cfg.replicas, Some(&me)) else { return };
-        if self.newest().is_some_and(|c| c.homes == homes) {
+        if self.newest().is_some_and(|c| !improves(&c.homes, &homes)) {
             return;
         }
         self.creating = Some(cx.now.mono);
