@@ -243,7 +243,8 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
         rows.extend((!kept.is_empty()).then(|| ("keeps", plain(&kept.join(", ")))));
         let how = if spec.requirements.checkpoint_auto { " (auto)" } else { "" };
         rows.extend(
-            spec.snapshot_every().map(|every| ("every", format!("{every} intended between checkpoints{how}"))),
+            spec.snapshot_every()
+                .map(|every| ("every", format!("{every} intended between checkpoints{how}"))),
         );
     }
     if let Some(checkpoints) = job.files.as_ref().and_then(|files| files.checkpoints.as_ref()) {

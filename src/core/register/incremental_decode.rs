@@ -4,6 +4,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_model::JobRecord;
+use starling_model::files::Files;
 use starling_model::later::spells;
 
 /// The record that `new` spells, where `old` spells `known` (both as `Value::encode` writes them), they have the same members in
@@ -32,6 +33,8 @@ pub(crate) fn reread(known: &JobRecord, old: &[u8], new: &[u8]) -> Option<JobRec
             br#""attempts":"# => record.attempts = parse(value)?,
             br#""finished_at":"# => record.finished_at = parse(value)?,
             br#""reason":"# => record.reason = parse(value)?,
+            // An empty one is never written.
+            br#""files":"# => record.files = parse(value).filter(|files| !Files::is_empty(files))?,
             _ => return None,
         }
     }
@@ -90,6 +93,18 @@ mod tests {
         let read = reread(&old, &old_bytes, &new_bytes).expect("the short cut");
         assert!(Arc::ptr_eq(&read.spec, &old.spec));
         assert_eq!(read, new);
+    }
+
+    #[test]
+    fn a_change_of_files_is_read_without_the_spec() {
+        let [(old, old_bytes), (new, new_bytes)] = [1, 2].map(|next| {
+            let files =
+                serde_json::from_value(serde_json::json!({ "next": next, "trees": [] })).expect("files");
+            let record = JobRecord { files, ..record() };
+            (record.clone(), Value::job(record).encode().expect("encodes"))
+        });
+        assert_ne!(old_bytes, new_bytes);
+        assert_eq!(reread(&old, &old_bytes, &new_bytes), Some(new));
     }
 
     #[test]

@@ -232,7 +232,7 @@ impl<P: Requester> Handler<'_, P> {
         let empty = op.unknown.len() + op.states.values().filter(|s| s.is_none()).count();
         if let Some(ballot) = agreed {
             let bytes = op.states.values().flatten().find(|(b, _)| *b == ballot).map(|(_, v)| v.clone());
-            let read = bytes.and_then(|b| Value::decode(&op.key, &b).ok());
+            let read = bytes.and_then(|b| self.cx.acceptor.decode(&op.key, &b).ok());
             return match read {
                 Some(value) if reflected(&op.task, &value) => self.op_value(op, value, None),
                 Some(value) => match apply(&op.task, &value).and_then(Result::err) {
@@ -277,7 +277,7 @@ impl<P: Requester> Handler<'_, P> {
                 _ => self.op_end(op, OpResult::Missing),
             };
         };
-        let Ok(value) = Value::decode(&op.key, &bytes) else {
+        let Ok(value) = self.cx.acceptor.decode(&op.key, &bytes) else {
             return self.op_end(op, OpResult::Rejected("unreadable record".into()));
         };
         let change = if reflected(&op.task, &value) { None } else { apply(&op.task, &value) };

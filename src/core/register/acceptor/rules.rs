@@ -8,7 +8,9 @@ use starling_model::tenant::LEDGERS_MAX;
 use starling_protocol::api::{Table, Write};
 use starling_protocol::message::{AnswerBody, Ballot, Origin, RecordKey, RegisterBody, RegisterRequest};
 
-use super::{Acceptor, DISK_FULL, Encoded, Handled, KEY_TAKEN, Room, Slot, Value, are_rivals, life};
+use super::{
+    Acceptor, DISK_FULL, Encoded, Handled, KEY_TAKEN, Room, Slot, Value, ValueError, are_rivals, life,
+};
 use crate::register::incremental_decode::reread;
 use crate::register::rows::{encode_row, key_bytes};
 
@@ -40,6 +42,13 @@ impl Acceptor {
         self.answer(me, me.0, request, value, room, None)
     }
 
+    /// Returns what [`Value::decode`] does, but parses only what differs from the copy on this disk.
+    pub(crate) fn decode(&self, key: &RecordKey, bytes: &[u8]) -> Result<Value, ValueError> {
+        let known = self.slots.get(key).and_then(|slot| slot.reread(bytes));
+        debug_assert!(known.is_none() || known == Value::decode(key, bytes).ok());
+        known.map_or_else(|| Value::decode(key, bytes), Ok)
+    }
+
     /// `own` is the request's value, if it is at hand. Without `barred`, no job is refused for its key.
     pub(crate) fn answer(
         &mut self,
@@ -61,9 +70,8 @@ impl Acceptor {
         }
         let mut decoded = None;
         if let RegisterBody::Accept { value, .. } = &request.body {
-            let known = own.or_else(|| self.slots.get(&request.key)?.reread(value));
-            debug_assert!(known.is_none() || known == Value::decode(&request.key, value).ok());
-            match known.map_or_else(|| Value::decode(&request.key, value), Ok) {
+            debug_assert!(own.is_none() || own == Value::decode(&request.key, value).ok());
+            match own.map_or_else(|| self.decode(&request.key, value), Ok) {
                 Ok(read) if read.generation() == request.generation => decoded = Some(read),
                 Ok(_) => {
                     return plain(AnswerBody::Refused { why: "the value is of another generation".into() });
@@ -266,6 +274,7 @@ impl Slot {
     /// The value of these bytes, where they differ little from those accepted here.
     fn reread(&self, bytes: &[u8]) -> Option<Value> {
         match (&self.value, &self.accepted) {
+            (known, Some((_, old))) if old[..] == *bytes => known.clone(),
             (Some(Value::Job(known)), Some((_, old))) if bytes.len() <= RECORD_BYTES_MAX => {
                 reread(known, old, bytes).map(Value::job)
             }
