@@ -94,7 +94,8 @@ pub(super) struct Drain {
 
 /// A running peer.
 pub struct Node {
-    parts: NodeParts,
+    /// A trait object, or the compiler proves for every async method anew that all the parts are `Sync`.
+    parts: Box<dyn std::ops::Deref<Target = NodeParts> + Send + Sync>,
     draining: Arc<std::sync::atomic::AtomicBool>,
     /// Events and audit entries are written down.
     seen: std::sync::atomic::AtomicBool,
@@ -108,7 +109,7 @@ impl Node {
 
     pub(super) fn new(parts: NodeParts) -> Self {
         let draining = Arc::new(parts.drain.draining.into());
-        Self { parts, draining, seen: Default::default() }
+        Self { parts: Box::new(Box::new(parts)), draining, seen: Default::default() }
     }
 
     /// The core's inputs.
