@@ -81,10 +81,12 @@ fn a_shell_has_the_folder_outlasts_a_restart_and_ends_its_job() {
     let mut shell = Terminal::start(&scene, "shell --gpus 1 --cluster beta");
     shell.types("echo $(ls) on $CUDA_VISIBLE_DEVICES | tee note\r");
     shell.shows("server.py on 0");
+    // Before each prompt, Bash reads the size and writes it back, which can undo a resize. So a command runs meanwhile.
+    shell.types("echo $((6*7))-waiting; until stty size | grep --color=never 111; do sleep 0.1; done\r");
+    shell.shows("42-waiting");
     let size = Winsize { ws_row: 31, ws_col: 111, ws_xpixel: 0, ws_ypixel: 0 };
     tcsetwinsize(&shell.master, size).expect("a size");
     shell.signal(Signal::WINCH);
-    shell.types("until stty size | grep --color=never 111; do sleep 0.1; done\r");
     shell.shows("31 111");
 
     let [mut stopped, mut cut] = [(); 2].map(|()| Terminal::start(&scene, "exec shell"));
