@@ -74,7 +74,7 @@ stage_compile() {
     # shellcheck disable=SC2016  # $simulator is jq's
     targets=$(metadata '.packages[] | select(.name != $simulator) | .targets[] | select(.kind == ["test"]) | "--test=" + .name')
     mapfile -t targets <<<"$targets"
-    build_programs programs --lib --bins "${targets[@]}"
+    build_programs programs --exclude starling-world --lib --bins "${targets[@]}"
 }
 
 # The binary of the released commit, for the rolling upgrade.
@@ -323,17 +323,21 @@ stage_fuzz() {
 
 # ---- The simulator
 
-# Optimises our own crates and keeps their assertions. The dependencies are those that `compile` built.
+# Optimises our own crates, and keeps their overflow checks. The dependencies are those that `compile` built.
 stage_build() {
-    local targets
+    local targets assertions=false
     # shellcheck disable=SC2016  # $simulator is jq's
     targets=$(metadata '.packages[] | select(.name == $simulator) | .targets[] | select(.kind == ["test"]) | "--test=" + .name')
     mapfile -t targets <<<"$targets"
-    local optimised=(--config profile.dev.opt-level=2 --config 'profile.dev.package."*".opt-level=0')
-    cargo build --locked --workspace "${optimised[@]}" --example simulate "${targets[@]}"
+    # Debug assertions decode every record a second time, which only the long run can afford.
+    if among simulation-fresh "${asked[*]}"; then assertions=true; fi
+    local optimised=(--config profile.dev.opt-level=2 --config 'profile.dev.package."*".opt-level=0'
+        --config "profile.dev.debug-assertions=$assertions" --config 'profile.dev.package."*".debug-assertions=true')
+    build_programs optimised "${optimised[@]}" --config "profile.dev.package.$simulator.opt-level=1" "${targets[@]}"
+    # Seeds spend their time in starling-world, so the command around it needs no optimisation.
+    cargo build --locked --workspace "${optimised[@]}" --config "profile.dev.package.$simulator.opt-level=0" --example simulate
     # A copy, because a plain `cargo test` puts an unoptimised one at the same path.
     cp "$target/debug/examples/simulate" "$logs/simulate"
-    build_programs optimised "${optimised[@]}" "${targets[@]}"
 }
 
 # The simulator's and the models' tests, which include the planted bugs.

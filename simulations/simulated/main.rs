@@ -9,7 +9,6 @@ mod packing;
 mod placing;
 mod seeds;
 mod trace;
-mod world;
 
 use std::process::ExitCode;
 
@@ -57,7 +56,3 @@ fn usage() -> String {
     ];
     format!("usage:\n{}", parts.join("\n"))
 }
-
-/// The binary's: the core's speed is measured here.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use starling_base::Span;
 
-use crate::world::{Bug, FAULTS, Fixed, Form, Mix, Outcomes, RttMatrix, Scenario, World};
+use starling_world::{Bug, FAULTS, Fixed, Form, Mix, Outcomes, RttMatrix, Scenario, World};
 
 pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]

@@ -6,11 +6,10 @@ mod linear_tests;
 mod regressions;
 mod scenarios;
 mod trace;
-mod world;
 
 use starling_base::{Rng, Span};
-use world::Form::*;
-use world::{Bug, FAULTS, Faults, Fixed, Form, Outcomes, RttMatrix, Scenario, World};
+use starling_world::Form::*;
+use starling_world::{Bug, FAULTS, Faults, Fixed, Form, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
 const PLANTED: [(Bug, u64); 30] = [
@@ -62,12 +61,12 @@ fn in_turn(seed: u64, form: Form, others: &[Form]) -> Fixed {
 
 /// The mix that a seed drew before there were busy sites and extended grace periods, which would change its run.
 fn first_mix(seed: u64, forced: impl IntoIterator<Item = Form>) -> Fixed {
-    Fixed::only(world::Mix::draw_up_to(seed, Services).forms().chain(forced))
+    Fixed::only(starling_world::Mix::draw_up_to(seed, Services).forms().chain(forced))
 }
 
 /// The run of a seed before there were gangs.
 fn run_without_gangs(seed: u64) -> Outcomes {
-    run(seed, &Fixed::only(world::Mix::draw_up_to(seed, Grace).forms()))
+    run(seed, &Fixed::only(starling_world::Mix::draw_up_to(seed, Grace).forms()))
 }
 
 fn holds(outcome: &Outcomes) {

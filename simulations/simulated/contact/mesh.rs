@@ -18,7 +18,7 @@ use starling_protocol::{
 };
 
 use super::{Cost, Load};
-use crate::trace::agenda::Agenda;
+use starling_world::agenda::Agenda;
 
 const WAY: Span = Span::millis(20);
 const SYNC: Span = Span::millis(2);

@@ -13,6 +13,10 @@ use models::production::{
 };
 use models::{ALL, BUGS, Known, MODELS, run};
 
+/// The model checker copies millions of small states.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// States below which a run would have tried too little, for each model in its small size.
 const AT_LEAST: [(&str, usize); 19] = [
     ("register", 9_000),

@@ -3,7 +3,7 @@
 use starling_model::JobSpec;
 
 use super::*;
-use crate::world::with_groups;
+use starling_world::with_groups;
 
 fn gang(n: usize, sizes: &[u32], more: &str) -> JobSpec {
     with_groups(job(&format!("j{n}"), 1, 1, more), sizes)

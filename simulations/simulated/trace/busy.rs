@@ -11,9 +11,9 @@ use starling_protocol::api::{AttemptKey, ClusterState, StartCommand};
 
 use super::load::{Job, Site, Trace};
 use super::mesh::{self, Setting};
-use super::native::{NativeJob, NativeScheduler};
 use super::{Net, shapes};
-use crate::world::RttMatrix;
+use starling_world::RttMatrix;
+use starling_world::native::{NativeJob, NativeScheduler};
 
 pub const USAGE: &str = "simulate busy [--days 14] [--seed 1]";
 /// The time between two rounds of a site's scheduler.

@@ -16,9 +16,9 @@ use starling_model::report::{MemberView, QueueReport, View};
 use starling_model::spec::{JobSpec, Policy};
 use starling_scheduler::placement::{Ask, Deferrable, Deferrals, Index};
 
-use super::agenda::Agenda;
 use super::load::{self, Limits, Trace};
 use super::shapes;
+use starling_world::agenda::Agenda;
 
 pub const USAGE: &str = "simulate energy [--jobs FILE --nodes FILE] [--months 10,11|all] [--limits none|classes|exact] [--slack 12h]";
 

@@ -19,13 +19,13 @@ use starling_protocol::{
     Output,
 };
 
-use super::agenda::Agenda;
 use super::busy::{BusySite, ROUND};
 use super::checkpoints::{self, COMMIT_EVERY, RESUME};
 use super::load::Trace;
 use super::result::Times;
 use super::rivals::VIEW_EVERY;
 use super::{Net, shapes};
+use starling_world::agenda::Agenda;
 
 /// A batch of writes is on disk after this.
 const SYNC: Span = Span::millis(2);

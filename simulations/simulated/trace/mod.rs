@@ -1,14 +1,12 @@
 //! `simulate trace`: a trace of real jobs under Starling and under others, in one run, with one table.
 #![allow(dead_code, reason = "shared by the tests and the command, which read different parts of it")]
 
-pub mod agenda;
 pub mod busy;
 mod checkpoints;
 pub mod energy;
 mod firm;
 pub mod load;
 pub mod mesh;
-pub mod native;
 mod picture;
 pub mod result;
 pub mod rivals;
@@ -27,7 +25,7 @@ use result::{Row, words};
 use rivals::Rival;
 use starling_base::{Rng, Span};
 
-use crate::world::RttMatrix;
+use starling_world::RttMatrix;
 
 pub const USAGE: &str =
     "simulate trace [--jobs FILE --nodes FILE] [--months 10,11|all] [--rtt FILE] [--load 0.9] [--scale nodes|arrivals]

@@ -10,11 +10,11 @@ use starling_model::report::{QueueReport, View};
 use starling_scheduler::placement;
 use starling_scheduler::schedule::{Config, Decision, Request, Scheduler};
 
-use super::agenda::Agenda;
 use super::firm::{Firm, ROUND_EVERY};
 use super::load::Trace;
 use super::result::Times;
 use super::{Net, shapes};
+use starling_world::agenda::Agenda;
 
 /// Who decides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

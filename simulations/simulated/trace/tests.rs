@@ -7,7 +7,7 @@ use super::mesh::Setting;
 use super::result::Row;
 use super::rivals::Rival;
 use super::{Net, one};
-use crate::world::RttMatrix;
+use starling_world::RttMatrix;
 
 fn setting(seed: u64) -> Setting {
     Setting { replicas: 1, claims: 3, checkpoints: 0, seed, trace: false }

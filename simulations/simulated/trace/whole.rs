@@ -13,10 +13,10 @@ use starling_scheduler::schedule::drain::{self, Costs, Hold};
 use starling_scheduler::schedule::nodes::{Choice, Mix, fit};
 use starling_scheduler::schedule::{Config, Request, Scheduler};
 
-use super::agenda::Agenda;
 use super::load::Trace;
 use super::result::Times;
 use super::shapes;
+use starling_world::agenda::Agenda;
 
 /// What production allows between a grant and its start.
 const SLACK: Span = Span::secs(10);

@@ -12,7 +12,7 @@ use starling_protocol::data::DataEvent;
 use starling_protocol::{BackendEvent, Input, Table};
 
 use super::{Bug, Event, Form, World, shapes};
-use crate::trace::native::{NativeJob, NativeScheduler};
+use crate::native::{NativeJob, NativeScheduler};
 
 const LOOK_EVERY: Span = Span::millis(500);
 /// A guard gives up its nodes after this long without an admission.

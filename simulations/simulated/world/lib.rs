@@ -4,8 +4,8 @@
 //! applies what it writes (or loses it in a crash), and runs attempts as a machine with guards would.
 //! It keeps a ledger of its own of every execution, which is judged without asking Starling. First faults,
 //! then everything heals, then all jobs must end within a stated bound.
-#![allow(dead_code, reason = "shared by the tests and the command, which read different parts of it")]
 
+pub mod agenda;
 mod batches;
 mod bugs;
 mod busy;
@@ -24,6 +24,7 @@ mod last_copies;
 mod machine;
 mod membership;
 mod mix;
+pub mod native;
 mod nemesis;
 mod network;
 mod objects;
@@ -47,10 +48,8 @@ pub use mix::{Form, Mix};
 use nemesis::Fault;
 use network::Network;
 pub use network::RttMatrix;
-#[allow(unused_imports, reason = "the command draws its faults")]
 pub use scenario::Faults;
 pub use scenario::{Bug, FAULTS, Fixed, Scenario};
-#[allow(unused_imports, reason = "only the tests use it")]
 pub use shapes::with_groups;
 use starling_base::{Instant, JobId, PeerName, Rng, Span, StoreId};
 use starling_model::Outcome;
@@ -60,7 +59,11 @@ use starling_protocol::message::DiskWord;
 use starling_protocol::{BackendEvent, Input, Message};
 use users::{Act, Users};
 
-use crate::trace::agenda::Agenda;
+use crate::agenda::Agenda;
+
+/// The same allocator as the binary has, because simulations also measure the speed of the core.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// What happens at one time.
 #[derive(Debug, Clone)]
