@@ -187,8 +187,9 @@ fn cargo_test_covers_every_member() {
     let manifest: toml::Table = manifest.parse().unwrap();
     let list = |key: &str| manifest["workspace"][key].as_array().unwrap().clone();
     let missing = list("members").into_iter().filter(|m| !list("default-members").contains(m));
-    // It has no tests of its own, and `cargo build` should not compile it.
-    let missing = missing.filter(|m| m.as_str() != Some("simulations/real/harness"));
+    // These have no tests of their own, and `cargo build` should not compile them.
+    let missing = missing
+        .filter(|m| !matches!(m.as_str(), Some("simulations/real/harness" | "simulations/simulated/world")));
     report("every member is a default member", missing.map(|m| m.to_string()).collect());
 }
 

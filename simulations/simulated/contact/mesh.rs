@@ -216,7 +216,7 @@ impl Mesh {
     /// Until then, or until so many jobs run.
     fn until(&mut self, end: Instant, running: usize) -> Result<(), String> {
         while self.running < running {
-            let Some((at, event)) = self.agenda.next() else { break };
+            let Some((at, event)) = self.agenda.pop() else { break };
             if at > end {
                 self.agenda.put(at, event);
                 self.now = end;

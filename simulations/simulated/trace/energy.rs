@@ -101,7 +101,7 @@ fn replay(trace: &Trace, slack: Option<Span>) -> Result<Vec<Instant>, String> {
         [trace.jobs.first(), trace.jobs.last()].map(|job| job.map_or(0, |job| job.at.0 / HOUR.0));
     (first..=last)
         .for_each(|hour| replay.agenda.put(Instant(hour * HOUR.0) + Span::secs(55 * 60), Event::Recheck));
-    while let Some((at, event)) = replay.agenda.next() {
+    while let Some((at, event)) = replay.agenda.pop() {
         replay.now = at;
         match event {
             Event::Decide(n) => replay.decide(n),

@@ -155,7 +155,7 @@ pub fn run_beside(
     let last = trace.jobs.last().map_or(Instant(0), |j| j.at);
     let never = last + longest.scale(20, 1) + Span::secs(30 * 86_400);
     while sim.left > 0 && sim.error.is_none() {
-        let Some((at, event)) = sim.agenda.next() else { break };
+        let Some((at, event)) = sim.agenda.pop() else { break };
         sim.now = at;
         sim.times.events += 1;
         if at > never {

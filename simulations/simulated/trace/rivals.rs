@@ -150,7 +150,7 @@ pub fn run(trace: &Trace, net: &Net, rival: Rival, seed: u64) -> Times {
     for (n, job) in trace.jobs.iter().enumerate() {
         sim.agenda.put(job.at, Event::Arrives(n));
     }
-    while let Some((at, event)) = sim.agenda.next() {
+    while let Some((at, event)) = sim.agenda.pop() {
         let round = at.0 / VIEW_EVERY.0;
         if rival == Rival::Early && round > sim.told.0 {
             sim.told.0 = round;

@@ -58,7 +58,7 @@ pub fn run(trace: &Trace) -> Times {
     for (n, job) in trace.jobs.iter().enumerate() {
         sim.agenda.put(job.at, Event::Arrives(n));
     }
-    while let Some((at, event)) = sim.agenda.next() {
+    while let Some((at, event)) = sim.agenda.pop() {
         sim.now = at;
         match event {
             Event::Arrives(job) => {

@@ -34,6 +34,12 @@ pub struct Agenda<E> {
     seq: u64,
 }
 
+impl<E> Default for Agenda<E> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl<E> Agenda<E> {
     pub fn new() -> Self {
         Self { heap: BinaryHeap::new(), seq: 0 }
@@ -42,7 +48,7 @@ impl<E> Agenda<E> {
         self.seq += 1;
         self.heap.push(Entry { at, seq: self.seq, event });
     }
-    pub fn next(&mut self) -> Option<(Instant, E)> {
+    pub fn pop(&mut self) -> Option<(Instant, E)> {
         self.heap.pop().map(|e| (e.at, e.event))
     }
     /// Events put there so far.
