@@ -308,7 +308,7 @@ impl World {
         self.at(self.scenario.chaos_for, Event::HealAll);
         let mut budget = EVENTS_PER_SECOND * (self.machines.len() as u64 + self.scenario.jobs as u64);
         budget *= (self.scenario.chaos_for + self.scenario.settle_bound()).0 / 1_000_000 + 60;
-        while let Some((at, event)) = self.events.next() {
+        while let Some((at, event)) = self.events.pop() {
             budget -= 1;
             if budget == 0 {
                 self.violation(format!("S4: the peers spin: too many events by {at:?}"));
