@@ -536,7 +536,10 @@ impl Executor {
 
     pub fn on_start_recorded(&mut self, cx: &mut Context, key: AttemptKey, result: OpResult) {
         let Some(attempt) = self.attempts.get_mut(&key) else { return };
-        attempt.busy = false;
+        // Once the attempt has ended, `busy` belongs to the write of its end. Clearing it would start a second one.
+        if attempt.phase != Phase::Closed {
+            attempt.busy = false;
+        }
         match result {
             OpResult::Value { refused: None, .. } => attempt.recorded = true,
             OpResult::Value { refused: Some(_), .. } | OpResult::Forgotten => {
@@ -545,9 +548,6 @@ impl Executor {
                 self.look_again(cx, key.job);
             }
             _ => cx.timer_in(Span::secs(1), Timer::Attempt(key)),
-        }
-        if self.attempts.get(&key).is_some_and(|a| a.phase == Phase::Closed) {
-            self.sync_record(cx, key);
         }
     }
 

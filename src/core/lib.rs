@@ -5,6 +5,7 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+mod announced_ends;
 mod completion;
 mod context;
 mod executor;

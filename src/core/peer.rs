@@ -20,6 +20,7 @@ use starling_protocol::message::{Message, Prospects, RecordKey, Terms};
 use starling_protocol::objects::ObjectMessage;
 use starling_protocol::ring::Ring;
 
+use crate::announced_ends::AnnouncedEnds;
 use crate::executor::Executor;
 use crate::files::WANTED;
 use crate::jobs::requests::Clients;
@@ -45,6 +46,7 @@ pub struct Peer {
     pub(super) disk_full: bool,
     pub(super) crowding: Crowding,
     pub(super) counters: BTreeMap<&'static str, u64>,
+    announced_ends: AnnouncedEnds,
 }
 
 impl Peer {
@@ -87,6 +89,7 @@ impl Peer {
             disk_full: false,
             crowding: Crowding::default(),
             counters: BTreeMap::new(),
+            announced_ends: AnnouncedEnds::default(),
             cfg,
         };
         peer.begin_life();
@@ -139,6 +142,7 @@ impl Peer {
             self.parts.coordinator.budget += LOOKS_PER_INPUT;
             self.take(now, input);
         }
+        self.announced_ends.drop_repeats(&mut self.out);
         self.parts.register.past.count_commit(&mut self.out);
         std::mem::take(&mut self.out)
     }

@@ -37,6 +37,7 @@ pub(crate) struct Mesh {
     pub lines: VecDeque<(PeerName, PeerName, Message)>,
     /// The attempts that backends were told to start, which no test has taken yet.
     pub starts: VecDeque<StartCommand>,
+    pub events: Vec<Event>,
     /// Changes a peer's settings at each of its starts.
     pub configure: fn(&mut CoreConfig),
 }
@@ -95,6 +96,7 @@ impl Mesh {
             sent: Vec::new(),
             lines: VecDeque::new(),
             starts: VecDeque::new(),
+            events: Vec::new(),
             configure: |_| {},
         };
         for n in names {
@@ -202,6 +204,7 @@ impl Mesh {
                     self.replies.insert(token, response);
                 }
                 Output::Backend(BackendCommand::Start(start)) => self.starts.push_back(*start),
+                Output::Event(event) => self.events.push(event),
                 _ => {}
             }
         }
