@@ -135,7 +135,6 @@ fn every_pull_gets_the_peers_proxy_and_the_job_does_not() {
     assert!(log.contains("started [] /login"), "{log}");
     let pulls = fs::read_to_string(tools.path().join("pulls")).expect("it has pulled");
     assert!(pulls.lines().all(|line| line == format!("{proxy} /login")), "{pulls}");
-    // Once the script is deleted, the guard would wait for its runtime for ever.
     cli(state, &["cancel", &id]).ok();
     assert_eq!(ended(state, &id)["state"], "cancelled");
 }

@@ -11,6 +11,7 @@ use starling_host::say;
 
 use super::client::{call, call_while};
 use crate::files::{AttemptDir, GuardSpec};
+use crate::guard::{FOLDER_GONE, is_gone};
 use crate::status::Status;
 
 const WAITING: &str = "the attempt cannot end until its container is known to have stopped";
@@ -42,8 +43,14 @@ impl Containers {
         }
     }
 
-    /// Returns when the runtime says that none of them runs. `meanwhile` is that of [`call_while`].
-    pub fn remove(&self, dir: &AttemptDir, meanwhile: fn(Pid)) {
+    /// Whether nobody is left to ask or to tell. While the runtime exists, it may yet stop a container that still runs.
+    fn is_abandoned(&self, dir: &AttemptDir) -> bool {
+        is_gone(dir.path()) && self.runtime.is_absolute() && is_gone(&self.runtime)
+    }
+
+    /// Returns true when the runtime says that none of them runs, or false once both the runtime and the attempt's folder
+    /// have been deleted. `meanwhile` is that of [`call_while`].
+    pub fn remove(&self, dir: &AttemptDir, meanwhile: fn(Pid)) -> bool {
         let (mut left, before) = (self.names.clone(), Status::read(dir.path()).unwrap_or_default());
         let others: Vec<_> =
             before.notices.iter().filter(|text| !text.starts_with(WAITING)).cloned().collect();
@@ -52,12 +59,17 @@ impl Containers {
             // A full disk must not stop the removal.
             let _ = Status { notices, ..before.clone() }.write(dir.path());
         };
+        let mut gone = 0;
         for round in 1.. {
             let mut trouble = None;
             left.retain(|name| {
                 self.remove_one(name, round, meanwhile).map_err(|why| trouble = Some(why)).is_err()
             });
             let Some(why) = trouble else { break };
+            gone = if self.is_abandoned(dir) { gone + 1 } else { 0 };
+            if gone >= FOLDER_GONE {
+                return false;
+            }
             let notice = format!(
                 "{WAITING}. Repair {} at its cluster, or restart that machine. {why}",
                 super::name(&self.runtime)
@@ -71,6 +83,7 @@ impl Containers {
         if obstacle(dir).is_some() {
             show(None);
         }
+        true
     }
 
     fn remove_one(&self, name: &str, round: u64, meanwhile: fn(Pid)) -> Result<(), String> {
@@ -96,4 +109,24 @@ impl Containers {
 /// The notice of an attempt that is waiting for its runtime.
 pub fn obstacle(dir: &AttemptDir) -> Option<String> {
     Status::read(dir.path())?.notices.into_iter().find(|text| text.starts_with(WAITING))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removal_is_given_up_only_when_the_runtime_and_the_folder_are_both_gone() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let run_by = |runtime: PathBuf| Containers { runtime, names: vec!["job".into()] };
+        let attempt = |name: &str| AttemptDir::new(folder.path().join(name));
+        let deleted = run_by(folder.path().join("docker"));
+        std::os::unix::fs::symlink("unreadable", attempt("unreadable").path()).expect("a loop");
+        assert!(!deleted.is_abandoned(&attempt(".")));
+        assert!(!deleted.is_abandoned(&attempt("unreadable")));
+        for failing in ["/bin/false", "false"] {
+            assert!(!run_by(failing.into()).is_abandoned(&attempt("gone")));
+        }
+        assert!(!deleted.remove(&attempt("gone"), |_| {}));
+    }
 }

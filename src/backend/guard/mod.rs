@@ -37,6 +37,7 @@ mod warnings;
 mod watchdog;
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::process::ExitCode;
@@ -79,8 +80,8 @@ use super::limits::{Limits, MemoryAlarm};
 /// Words of an attempt that was stopped by its own guard. The peer's core and people know it by them.
 pub const LOST_CONTACT: &str = "lost contact";
 
-/// The folder of an attempt was looked for in vain this often, a second apart: it does not come back.
-const FOLDER_GONE: u32 = 5;
+/// The folder of an attempt was looked for in vain this often, over five seconds or more: it does not come back.
+pub(crate) const FOLDER_GONE: u32 = 5;
 /// Words of an attempt that its scheduler told to end (SIGTERM). The peer asks the scheduler why.
 pub const BY_SCHEDULER: &str = "ended by its scheduler";
 /// A program that has not taken over by then (its file system hangs) is given up.
@@ -226,6 +227,8 @@ struct Guard {
     ranks: Vec<Rank>,
     /// A rank was forked, so a container may exist.
     has_forked: bool,
+    /// Its containers are not known to have stopped, so it must not report an end, even if its folder comes back.
+    has_left_containers: bool,
     /// The process that takes periodic snapshots, until it is reaped.
     watcher: Option<Pid>,
     running_since: Option<(Instant, WallTime)>,
@@ -285,6 +288,7 @@ impl Guard {
             sandbox: Sandbox::default(),
             ranks: Vec::new(),
             has_forked: false,
+            has_left_containers: false,
             watcher: None,
             running_since: None,
             heartbeat: None,
@@ -753,7 +757,7 @@ impl Guard {
     fn end_tree(&mut self) {
         if self.spec.containers.is_some() && self.has_forked {
             self.watchdog = None;
-            self.tree().end(&self.dir);
+            self.has_left_containers = !self.tree().end(&self.dir);
         }
         let own = rustix::process::getpid().as_raw_nonzero().get();
         let mut pause = Span::millis(1);
@@ -795,6 +799,9 @@ impl Guard {
     /// Writes how it ended, as often as it takes: nobody else can say it. Where the attempt's whole folder was
     /// taken away, nobody will ever read it: then the guard ends, too.
     fn close(&mut self, outcome: Outcome) -> Option<Ended> {
+        if self.has_left_containers {
+            return None;
+        }
         let output_lost = self.ranks.iter().flat_map(|r| &r.streams).map(|s| s.file.lost).sum();
         let started_at = self.running_since.map(|(_, wall)| wall);
         let ended = Ended { outcome, started_at, at: clock::wall(), output_lost };
@@ -806,7 +813,7 @@ impl Guard {
                     self.spec.key
                 ));
             }
-            gone = if matches!(self.dir.path().try_exists(), Ok(false)) { gone + 1 } else { 0 };
+            gone = if is_gone(self.dir.path()) { gone + 1 } else { 0 };
             if gone > FOLDER_GONE {
                 return None;
             }
@@ -828,6 +835,11 @@ impl Guard {
             asker.tell(what);
         }
     }
+}
+
+/// Whether the file system says that there is no such path. Any other error may pass.
+pub(crate) fn is_gone(path: &Path) -> bool {
+    path.metadata().is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
 }
 
 /// The time to save that it gets where its contact is lost, as far as the grace allows.

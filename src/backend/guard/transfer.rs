@@ -138,6 +138,9 @@ impl Guard {
 
     fn spawn(&self, step: Step) -> io::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
+        if step == Step::Run {
+            command.env(courier::GUARD_VARIABLE, std::process::id().to_string());
+        }
         command.arg("guard").arg(self.dir.path()).env(STEP_VARIABLE, step.name()).stdin(Stdio::null()).spawn()
     }
 

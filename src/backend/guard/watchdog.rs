@@ -45,9 +45,10 @@ impl Tree {
     }
 
     /// Kills what is there now, and waits until its containers are gone. It may discard the status of any child.
-    pub fn end(&self, dir: &AttemptDir) {
+    /// Returns false if it has given up on them.
+    pub fn end(&self, dir: &AttemptDir) -> bool {
         self.kill_processes();
-        self.containers.iter().for_each(|containers| containers.remove(dir, reap_all_but));
+        self.containers.as_ref().is_none_or(|containers| containers.remove(dir, reap_all_but))
     }
 
     fn kill_processes(&self) {

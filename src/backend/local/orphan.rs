@@ -33,14 +33,14 @@ pub fn is_inferred(outcome: &Outcome) -> bool {
 
 /// The threads that remove containers, by attempt. A runtime that hangs must hold up neither other attempts nor a start.
 #[derive(Default)]
-pub struct Removals(Mutex<BTreeMap<PathBuf, JoinHandle<()>>>);
+pub struct Removals(Mutex<BTreeMap<PathBuf, JoinHandle<bool>>>);
 
 impl Removals {
     /// Whether the containers are gone. It starts their removal if none is under way.
     fn poll(&self, dir: &AttemptDir, containers: Containers) -> io::Result<bool> {
         let (mut threads, own) = (open(&self.0), dir.clone());
         let thread = match threads.remove(dir.path()) {
-            Some(thread) if thread.is_finished() => return Ok(thread.join().is_ok()),
+            Some(thread) if thread.is_finished() => return Ok(thread.join().unwrap_or(false)),
             Some(thread) => thread,
             None => std::thread::Builder::new().spawn(move || containers.remove(&own, |_| {}))?,
         };

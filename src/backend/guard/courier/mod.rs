@@ -34,6 +34,8 @@ use crate::job_files::selection::{Baseline, Selection};
 
 /// Tells the child which [`Step`] to take.
 pub const STEP_VARIABLE: &str = "STARLING_GUARD_TRANSFER";
+/// The process id of the guard that [`Step::Run`] dies with, because that step never ends by itself.
+pub(super) const GUARD_VARIABLE: &str = "STARLING_GUARD_TRANSFER_FOR";
 /// The file in the attempt's folder that holds its [`Transfers`].
 pub(super) const TRANSFERS: &str = "transfers.json";
 /// The file in which the child says why it failed.
@@ -89,6 +91,9 @@ pub(super) fn main(dir: &Path, step: &str) -> ExitCode {
     let step = Step::ALL.into_iter().find(|known| known.name() == step);
     let work = || -> anyhow::Result<()> {
         let step = step.ok_or_else(|| anyhow::anyhow!("{STEP_VARIABLE} names no known step"))?;
+        if let Ok(guard) = std::env::var(GUARD_VARIABLE) {
+            super::rank::tie_to(&guard).map_err(io::Error::other)?;
+        }
         let courier = Arc::new(Courier::new(dir.clone(), step)?);
         if step != Step::Send {
             let reporter = courier.clone();
