@@ -59,6 +59,29 @@ async fn lists_filter_by_state_and_cut_nothing_in_a_pipe() {
 }
 
 #[tokio::test]
+async fn releasing_an_ended_job_fails_only_if_it_ended_on_hold() {
+    let fake = Fake::new("a");
+    let [succeeded, failed, cancelled] = [(); 3].map(|()| put(&fake, "retries: 0"));
+    let held = put(&fake, "hold: true");
+    for (id, exit_code) in [(succeeded, 0), (failed, 1)] {
+        fake.place(id, "a");
+        fake.close(id, exit_code);
+    }
+    let peer = peer(fake);
+    peer.does(&words(&format!("cancel {cancelled} {held}"))).await.expect("cancelled");
+    for (id, state) in [(succeeded, "succeeded"), (failed, "failed"), (cancelled, "cancelled")] {
+        for line in [format!("job {id} release"), format!("job release {id}")] {
+            let reply = peer.does(&words(&line)).await.expect(&line);
+            assert_eq!((reply.code, &reply.document["state"]), (exit::OK, &json!(state)), "{line}");
+            assert!(reply.text.contains(&format!("has ended as {state}")), "{}", reply.text);
+        }
+        assert_eq!(code(peer.does(&words(&format!("slurm scontrol release {id}"))).await), exit::OK);
+    }
+    assert_eq!(code(peer.does(&words(&format!("job release {held}"))).await), exit::REFUSED);
+    peer.end().await;
+}
+
+#[tokio::test]
 async fn a_name_stands_for_its_newest_job() {
     let fake = Fake::new("a");
     let [old, train, dotted, short] =

@@ -23,6 +23,11 @@ pub async fn job(asking: &Asking, args: JobArgs) -> CommandResult {
         Some(JobWord::Release) => {
             let path = format!("/v1/jobs/{}/release", escape(&args.id));
             let job: JobDetails = asking.client.send(Method::POST, &path, None).await?;
+            if job.state.is_final() {
+                let (id, state) = (job.id.short(), job.state.as_str());
+                let text = format!("job {id} has ended as {state}, so there is nothing to release\n");
+                return Ok(Reply::new(&job, text));
+            }
             Ok(said(&job))
         }
     }

@@ -164,7 +164,13 @@ pub async fn release(
 ) -> ApiResult<Json<JobDetails>> {
     let job = resolve::resolve(&api, &id.0).await?;
     let record = resolve::get(&api, job).await?;
+    // One that waits after losses is as good as held.
+    let is_held = record.held.is_some() || record.losses_in_a_row > 0;
     if record.state.is_final() {
+        // Scripts repeat a release, and the job may have run to its end since the first one.
+        if !is_held {
+            return Ok(Json(api.job_document(&record, true)));
+        }
         let (short, state) = (job.short(), record.state.as_str());
         let message = format!("job {short} has ended as {state}, so there is nothing to release");
         let hint = format!(
@@ -177,8 +183,7 @@ pub async fn release(
     if released > 0 && record.held.is_none() {
         return Ok(Json(api.job_document(&record, true)));
     }
-    // One that waits after losses is as good as held.
-    if record.held.is_none() && record.losses_in_a_row == 0 {
+    if !is_held {
         let (short, state) = (job.short(), record.state.as_str());
         return Err(ApiError::Conflict(format!(
             "job {short} is not held, it is {state}: there is nothing to release"

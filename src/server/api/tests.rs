@@ -332,11 +332,7 @@ async fn what_is_not_there_is_named_by_its_kind() {
     );
     fake.close(id, 0);
     let (status, answer) = json_of(&app, "POST", &format!("/v1/jobs/{id}/release"), "").await;
-    assert_eq!((status, code(&answer)), (409, "refused"), "{answer}");
-    assert!(
-        answer["error"]["message"].as_str().is_some_and(|m| m.contains("ended as succeeded")),
-        "{answer}"
-    );
+    assert_eq!((status, &answer["state"]), (200, &json!("succeeded")), "{answer}");
 }
 
 fn attempt(job: JobId, phase: &str) -> AttemptView {
