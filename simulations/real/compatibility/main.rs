@@ -2,9 +2,14 @@
 //! The rolling upgrade needs the release's binary, so it is in the system tests (`upgrade.rs`).
 #![allow(clippy::disallowed_methods, reason = "bounds real time, outside the product")]
 
+mod agents;
 mod facade;
 mod interface;
+mod named_features;
 mod peer;
+#[rustfmt::skip]
+#[path = "194f8097/mod.rs"]
+mod release_194f8097;
 #[rustfmt::skip]
 #[path = "56d6686f/mod.rs"]
 mod release_56d6686f;
@@ -19,7 +24,7 @@ use starling_harness::{self as harness, service_calls};
 
 use std::path::{Path, PathBuf};
 
-const RELEASES: [&str; 2] = ["f094a87", "56d6686f"];
+const RELEASES: [&str; 3] = ["f094a87", "56d6686f", "194f8097"];
 
 /// A file that a release wrote.
 fn fixture(release: &str, name: &str) -> PathBuf {

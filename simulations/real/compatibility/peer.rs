@@ -1,8 +1,11 @@
 //! One peer process in a temporary folder, with a wall clock that the test can set.
 
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 use starling::backends::local::clock::{TEST_CLOCK, TestClock};
+use starling::surface::documents::wall_now;
 use starling_harness::process::Process;
 use tempfile::TempDir;
 
@@ -10,27 +13,60 @@ use super::harness::command;
 
 const CONFIG: &str = "name = \"alpha\"\nlisten = \"127.0.0.1:0\"\n[api]\nlisten = \"off\"\n";
 
+/// A temporary folder that an ordinary user can delete, although cached datasets in it are read-only.
+pub struct Folder(TempDir);
+
+impl Folder {
+    pub fn empty() -> Self {
+        Self(tempfile::tempdir().expect("a folder"))
+    }
+
+    pub fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        let _ = Command::new("chmod").args(["-Rf", "u+w"]).arg(self.path()).status();
+    }
+}
+
 /// A running peer. Dropping it kills the peer and its attempts.
 pub struct Peer {
     process: Process,
-    _folder: TempDir,
+    folder: Folder,
 }
 starling_harness::wraps_process!(Peer);
 
 impl Peer {
     /// Starts a peer with an empty state folder.
     pub fn fresh() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = Folder::empty();
         fs::write(folder.path().join("starling.toml"), CONFIG).expect("a configuration");
         Self::start(folder, 0)
     }
 
+    /// Starts a peer on an unpacked archive, with its wall clock set back to the moment of writing.
+    pub fn restored(folder: Folder, written_at_ms: i64) -> Self {
+        Self::start(folder, written_at_ms - i64::try_from(wall_now().0).expect("a time"))
+    }
+
     /// Starts a peer on `state/` and `starling.toml` in the folder, with its wall clock ahead by `wall_ms`.
-    pub fn start(folder: TempDir, wall_ms: i64) -> Self {
+    fn start(folder: Folder, wall_ms: i64) -> Self {
         let at = |name| folder.path().join(name);
         TestClock { wall_ms, ..TestClock::TRUE }.write(&at("clock")).expect("a clock file");
         let mut up = command();
         up.arg("up").arg("--config").arg(at("starling.toml")).env(TEST_CLOCK, at("clock"));
-        Self { process: Process::start(&mut up, at("state")), _folder: folder }
+        Self { process: Process::start(&mut up, at("state")), folder }
+    }
+
+    /// Starts an agent with the peer's clock, on the folder of this name beside the peer's.
+    pub fn agent(&self, name: &str, flags: &[&str]) -> Process {
+        let mut agent = Process::at(self.folder.path().join(name));
+        let mut line = command();
+        line.arg("--state").arg(&agent.state).args(["agent", "--virtual-gpus", "H100:4"]).args(flags);
+        agent.launch(line.env(TEST_CLOCK, self.folder.path().join("clock")));
+        agent
     }
 }

@@ -10,15 +10,15 @@ use std::path::Path;
 use axum::http::Method;
 use redb::{ReadableDatabase, TableDefinition};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling::backends::local::files::GuardSpec;
-use starling::core::Table;
+use starling::core::{DiskImage, Table};
 use starling::runtime::store::Store;
-use starling::surface::documents::wall_now;
-use tempfile::TempDir;
 
 use super::harness::{ask, cli, get, submit, succeeded, until};
-use super::peer::Peer;
+use super::named_features::NamedFeatures;
+use super::peer::{Folder, Peer};
 use super::stored_data::StoredData;
 use super::{RELEASES, fixture};
 
@@ -37,6 +37,8 @@ struct Expected {
     answers: BTreeMap<String, Value>,
     /// The first release had none of this.
     data: Option<StoredData>,
+    /// The first two releases had none of this.
+    features: Option<NamedFeatures>,
 }
 
 /// A request with an idempotency key, and the id that it was given.
@@ -48,8 +50,9 @@ struct Keyed {
     id: String,
 }
 
-fn unpack(release: &str, name: &str) -> (TempDir, Expected) {
-    let folder = tempfile::tempdir().expect("a folder");
+/// Unpacks an archive, and reads its `expected.json`.
+pub fn unpack<T: DeserializeOwned>(release: &str, name: &str) -> (Folder, T) {
+    let folder = Folder::empty();
     let archive = File::open(fixture(release, &format!("{name}.tar.zst"))).expect("the fixture");
     tar::Archive::new(zstd::Decoder::new(archive).expect("zstd")).unpack(folder.path()).expect("an archive");
     let expected = fs::read(folder.path().join("expected.json")).expect("the release's answers");
@@ -82,8 +85,8 @@ pub fn still_says(at: &str, then: &Value, now: &Value) -> Result<(), String> {
 }
 
 fn opens_whole(release: &str, name: &str) {
-    let (folder, expected) = unpack(release, name);
-    let peer = Peer::start(folder, expected.written_at_ms - i64::try_from(wall_now().0).expect("a time"));
+    let (folder, expected) = unpack::<Expected>(release, name);
+    let peer = Peer::restored(folder, expected.written_at_ms);
     let state = &peer.state;
 
     for (path, then) in &expected.answers {
@@ -119,6 +122,9 @@ fn opens_whole(release: &str, name: &str) {
     if let Some(data) = &expected.data {
         data.is_usable(state, &expected.jobs);
     }
+    if let Some(features) = &expected.features {
+        features.are_usable(state, &expected.jobs);
+    }
 }
 
 #[test]
@@ -143,10 +149,15 @@ fn a_folder_with_packed_rows_opens_whole() {
 #[test]
 fn a_guard_spec_of_each_release_is_read_whole() {
     for release in RELEASES {
-        let written = unpack(release, "killed").1.guard_spec;
-        assert_eq!(written["version"], 1);
-        let spec: GuardSpec = serde_json::from_value(written.clone()).expect("a guard spec");
-        assert_eq!(still_says("spec", &written, &serde_json::to_value(spec).expect("JSON")), Ok(()));
+        let (_, Expected { guard_spec, features, .. }) = unpack(release, "killed");
+        let with_options = features.map(|features| (features.guard_spec, 5));
+        for (mut written, version) in [(guard_spec, 1)].into_iter().chain(with_options) {
+            assert_eq!(written["version"], version);
+            let spec: GuardSpec = serde_json::from_value(written.clone()).expect("a guard spec");
+            // The version only keeps older guards away, and is not kept once the spec is read.
+            written["version"] = 1.into();
+            assert_eq!(still_says("spec", &written, &serde_json::to_value(spec).expect("JSON")), Ok(()));
+        }
     }
 }
 
@@ -159,8 +170,7 @@ fn database_format(state: &Path) -> u64 {
 }
 
 /// The first byte of every record. A row is its version, the length of its head, the head, and then the record.
-fn record_versions(state: &Path) -> BTreeSet<u8> {
-    let (_store, image) = Store::open(state).expect("the store opens");
+fn record_versions(image: &DiskImage) -> BTreeSet<u8> {
     let version = |row: &Vec<u8>| {
         let head = u32::from_be_bytes(row[1..5].try_into().expect("a length"));
         row.get(5 + usize::try_from(head).expect("a length")).copied()
@@ -174,14 +184,18 @@ fn record_versions(state: &Path) -> BTreeSet<u8> {
 fn the_fixtures_hold_every_released_format() {
     // Version 8 needs several members, and has a golden file in the core's tests.
     let (first, second) = (BTreeSet::from_iter(1..=6), BTreeSet::from_iter((1..=7).chain(9..=11)));
+    let third = &second | &BTreeSet::from([12]);
     for (release, name, folder_format, format, records) in [
         ("f094a87", "stopped", "1", 1, &first),
         ("f094a87", "killed", "2", 1, &first),
         ("f094a87", "packed", "2", 3, &first),
         ("56d6686f", "stopped", "1", 1, &second),
         ("56d6686f", "killed", "2", 1, &second),
+        ("194f8097", "stopped", "1", 1, &third),
+        ("194f8097", "killed", "2", 1, &third),
     ] {
-        let (folder, _) = unpack(release, name);
+        let (folder, expected) = unpack::<Expected>(release, name);
+        assert_eq!(expected.features.is_some(), records.contains(&12), "{release} {name}");
         let state = folder.path().join("state");
         assert_eq!(
             fs::read_to_string(state.join("format")).expect("a format").trim(),
@@ -192,7 +206,10 @@ fn the_fixtures_hold_every_released_format() {
             |n| fs::read(state.join(format!("store.{n}.log"))).is_ok_and(|l| l.starts_with(b"STRLLOG1"));
         assert!(is_log(0) || is_log(1), "{name}");
         assert_eq!(database_format(&state), format, "{name}");
-        assert_eq!(&record_versions(&state), records, "{release} {name}");
+        let (_store, image) = Store::open(&state).expect("the store opens");
+        assert_eq!(&record_versions(&image), records, "{release} {name}");
+        let has_freed_names = image.tables[&Table::Meta].contains_key(&b"object/~epoch"[..]);
+        assert_eq!(has_freed_names, expected.features.is_some(), "{release} {name}");
     }
 }
 

@@ -22,7 +22,7 @@ pub struct StoredData {
 }
 
 /// Runs a command that downloads into a folder, and reads one of the files.
-fn downloaded(state: &Path, command: &[&str], file: &str) -> String {
+pub fn downloaded(state: &Path, command: &[&str], file: &str) -> String {
     let folder = tempfile::tempdir().expect("a folder");
     let to = folder.path().join("files");
     cli(state, &[command, &[to.to_str().expect("UTF-8")]].concat()).ok();

@@ -5,16 +5,20 @@
 
 Each archive holds a peer's state folder (state/), its configuration (starling.toml), and what the peer's API answered
 just before it stopped (expected.json). state_folders.rs opens them with today's binary.
+The archive `agents` is of a cluster of plain servers, and also holds an agent's folder (agent/).
+Run this as an ordinary user, because a peer of root gives its jobs' files to other users.
 """
 
 import http.client
 import json
+import re
 import shutil
 import socket
 import subprocess
 import sys
 import tarfile
 import time
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -32,6 +36,16 @@ echo $step >"$CHECKPOINT_PATH/step"
 "$STARLING_BIN" checkpoint commit --wait
 if [ -n "$PAUSE" ] && [ $step = 1 ]; then echo paused; exec sleep 600; fi
 echo "step $step of $(cat "$STARLING_DATA/text") with $PASSWORD" >model
+"""
+
+# Counts its attempts in two kept folders. The first attempt waits to be stopped.
+KEEP = """\
+set -e
+echo saved >>results/steps
+echo logged >>runs/log
+"$STARLING_BIN" checkpoint commit --wait
+if [ "$(cat results/steps)" = saved ]; then echo paused; exec sleep 600; fi
+cat results/steps runs/log >model
 """
 
 # The certificate lives for the shortest time allowed, so that the tests meet an expired one from the first day on.
@@ -53,6 +67,20 @@ memory = "64G"
 renew_every = "500ms"
 margin = "1s"
 probe_every = "never"
+[certificate]
+lifetime = "10m"
+[local]
+cgroups = false
+"""
+
+SERVERS_CONFIG = """\
+name = "{name}"
+listen = "127.0.0.1:0"
+backend = "machines"
+[api]
+listen = "off"
+[machines]
+listen = "127.0.0.1:0"
 [certificate]
 lifetime = "10m"
 [local]
@@ -111,16 +139,48 @@ class Peer:
 
 
 @contextmanager
-def running(name, state, *flags):
-    config = state.with_suffix(".toml")
-    config.write_text(CONFIG.format(name=name))
-    command = [BINARY, "up", "--config", config, "--state", state, *flags]
-    process = subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT)
+def started(*words: object) -> Iterator["subprocess.Popen[bytes]"]:
+    process = subprocess.Popen([str(word) for word in (BINARY, *words)], cwd=ROOT, env=ENVIRONMENT)
     try:
-        yield Peer(state, process)
+        yield process
     finally:
         process.kill()
         process.wait()
+
+
+@contextmanager
+def running(name: str, state: Path, *flags: str, template: str = CONFIG) -> Iterator[Peer]:
+    config = state.with_suffix(".toml")
+    config.write_text(template.format(name=name))
+    with started("up", "--config", config, "--state", state, *flags) as process:
+        yield Peer(state, process)
+
+
+def free_names(state: Path) -> None:
+    """Free two names. The short retention that this takes would delete jobs too, so it comes before them."""
+    with running("alpha", state, template=CONFIG + '[limits]\nretain = "1s"\n') as peer:
+        until("the cluster is open", lambda: peer.is_open(1))
+        for name in ("EARLY", "FREED", "REUSED"):
+            peer.cli("secret", "set", name, stdin="first-value")
+        for name in ("FREED", "REUSED"):
+            peer.cli("secret", "rm", name)
+        until("both names are freed", lambda: re.search(r"names_reclaimed\S* 2\n", peer.get("/metrics")))
+        peer.cli("secret", "set", "REUSED", stdin="second-value")
+        peer.stop()
+
+
+def keep_folders(peer: Peer, runner: Path) -> tuple[str, object]:
+    """Leave a cancelled job with kept folders. Return its id, and the spec of its guard in the folder `runner`."""
+    spec = {"name": "kept-folders", "run": KEEP, "checkpoint": ["./results", "./runs"], "outputs": "model"}
+    job = peer.ask("POST", "/v1/jobs", spec)["id"]
+    peer.await_state(f"/v1/jobs/{job}", "running")
+    until("the job has saved", lambda: "paused" in peer.get(f"/v1/jobs/{job}/logs"))
+    [file] = runner.glob(f"attempts/{job}*/spec.json")
+    guard_spec = json.loads(file.read_text())
+    peer.cli("cancel", job)
+    until("its files are stored", lambda: peer.get(f"/v1/jobs/{job}/wait?timeout=5s")["done"])
+    peer.cli("job", "keep", job)
+    return job, guard_spec
 
 
 class Workload:
@@ -189,6 +249,11 @@ class Workload:
         (PROJECT / "chat.yaml").write_text(json.dumps(service))
         cli("service", "apply", "chat.yaml")
         self.data = {"service_key": cli("service", "key", "chat")}
+        # Its models and its second key each need format 2.
+        (PROJECT / "llm.yaml").write_text(json.dumps(service | {"name": "llm", "service": idle | {"models": ["tiny"]}}))
+        cli("service", "apply", "llm.yaml")
+        self.features["model_key"] = cli("key", "add", "llm")
+        self.features["limited_key"] = cli("key", "add", "llm", "--name", "slow", "--also", "chat", "--per-minute", "1")
         for user in ("ada", "bob"):
             cli("user", "add", user, "--role", "member", "--tenant", "text")
         self.data["token"] = json.loads(cli("--json", "user", "token", "ada"))["token"]
@@ -198,6 +263,8 @@ class Workload:
     def fill(self):
         gpu = {"gpus": 1}
         groups = [{"name": "learner", "resources": gpu}, {"name": "actors", "resources": gpu}]
+        self.jobs["kept-folders"], guard_spec = keep_folders(self.peer, self.peer.state)
+        self.features = {"guard_spec": guard_spec}
         self.peer.ask("PUT", "/v1/tenants/vision", {"gpus": 3, "weight": 2})
         self.submit("succeeded", "succeeded", tenant="vision", resources=gpu, env={"GREETING": "grüß dich"})
         self.submit("failed", "failed", run="echo failed ran; exit 3", retries=1)
@@ -260,12 +327,14 @@ class Workload:
         paths = [f"/v1/jobs/{job}{view}" for job in jobs for view in ("", "/record")]
         paths += [f"/v1/reservations/{self.reservation}", "/v1/tenants/vision", "/v1/members", "/v1/jobs?limit=1000"]
         paths += ["/v1/datasets/corpus", "/v1/secrets", "/v1/users", "/v1/services/chat/file"]
+        paths += ["/v1/services/llm/file"]
         usage = self.peer.get("/v1/usage?since=1d&by=tenant")["rows"]
         for row in usage:
             # It depends on when the question is asked.
             del row["average_gpus"]
         return {
             "data": self.data | {"usage": usage},
+            "features": self.features,
             "written_at_ms": int(time.time() * 1000),
             "jobs": self.jobs,
             "reservation": self.reservation,
@@ -280,6 +349,7 @@ class Workload:
 
 def write(kind, archive):
     state = ROOT / "state"
+    free_names(state)
     with running("alpha", state) as peer:
         until("the cluster is open", lambda: peer.is_open(1))
         work = Workload(peer)
@@ -299,6 +369,22 @@ def write(kind, archive):
         expected = work.expected()
         if kind == "stopped":
             work.peer.stop()
+    pack(archive, expected, state)
+
+
+def write_agents(archive: Path) -> None:
+    """Kill a peer and its agent, after a job has saved there. Their token can admit one more machine."""
+    state, agent = ROOT / "state", ROOT / "agent"
+    with running("alpha", state, template=SERVERS_CONFIG) as peer:
+        until("the peer answers", lambda: peer.is_open(0))
+        join = peer.cli("node", "token", "--uses", "2", "--ttl", "7d").split()[-1]
+        with started("--state", agent, "agent", "--name", "first", "--virtual-gpus", "H100:4", "--join", join):
+            until("the cluster is open", lambda: peer.is_open(1))
+            job, _ = keep_folders(peer, agent)
+    pack(archive, {"written_at_ms": int(time.time() * 1000), "job": job, "token": join.split("@")[0]}, state, agent)
+
+
+def pack(archive: Path, expected: object, *folders: Path) -> None:
     (ROOT / "expected.json").write_text(json.dumps(expected, indent=1))
 
     def anonymous(entry):
@@ -306,7 +392,8 @@ def write(kind, archive):
         return entry if entry.isfile() or entry.isdir() else None
 
     with tarfile.open(ROOT / "fixture.tar", "w", format=tarfile.GNU_FORMAT) as tar:
-        tar.add(state, "state", filter=anonymous)
+        for folder in folders:
+            tar.add(folder, folder.name, filter=anonymous)
         tar.add(ROOT / "state.toml", "starling.toml", filter=anonymous)
         tar.add(ROOT / "expected.json", "expected.json", filter=anonymous)
     subprocess.run(["zstd", "-q", "-f", "-12", "--long=25", ROOT / "fixture.tar", "-o", archive], check=True)
@@ -314,15 +401,21 @@ def write(kind, archive):
 
 def main():
     if len(sys.argv) < 3:
-        sys.exit("usage: write_state_folders.py BINARY FOLDER [stopped|killed|packed]...")
-    for kind in sys.argv[3:] or ("stopped", "killed", "packed"):
+        sys.exit("usage: write_state_folders.py BINARY FOLDER [stopped|killed|packed|agents]...")
+    for kind in sys.argv[3:] or ("stopped", "killed", "packed", "agents"):
         # Fails if the folder exists, so that nothing of somebody else's is removed below.
         ROOT.mkdir(mode=0o700)
         try:
             PROJECT.mkdir()
             shutil.copy(sys.argv[1], BINARY)
-            write(kind, Path(sys.argv[2]) / f"{kind}.tar.zst")
+            archive = Path(sys.argv[2]) / f"{kind}.tar.zst"
+            if kind == "agents":
+                write_agents(archive)
+            else:
+                write(kind, archive)
         finally:
+            # The folders of cached datasets are read-only.
+            subprocess.run(["chmod", "-R", "u+w", ROOT], check=True)
             shutil.rmtree(ROOT)
         print(f"wrote {kind}.tar.zst")
 

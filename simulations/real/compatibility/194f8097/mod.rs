@@ -1,0 +1,8 @@
+//! Rust code that was written against the release 194f8097. It stands for users' programs, so it is never edited.
+#![allow(deprecated, clippy::all, reason = "later advice does not apply to code that cannot change")]
+
+mod programs {
+    mod options;
+    mod resume;
+}
+mod public_api;
