@@ -2,7 +2,9 @@
 
 use serde_json::json;
 use starling_client::client::{Client, Target};
-use starling_server::fake::Fake;
+use starling_model::report::BuildReport;
+use starling_model::requirements::WIRE_REQUIREMENTS;
+use starling_server::fake::{Fake, name};
 use starling_server::serve::{ApiListeners, bind_unix, serve_with};
 use tokio_util::sync::CancellationToken;
 
@@ -16,11 +18,15 @@ pub(super) struct Peer {
 }
 
 pub(super) fn peer(fake: std::sync::Arc<Fake>) -> Peer {
+    peer_with(starling_server::router(fake))
+}
+
+fn peer_with(router: axum::Router) -> Peer {
     let dir = tempfile::tempdir().expect("dir");
     let unix = bind_unix(&dir.path().join("api.sock")).expect("socket");
     let stop = CancellationToken::new();
     let listeners = ApiListeners { unix: Some(unix), ..Default::default() };
-    let serving = tokio::spawn(serve_with(listeners, starling_server::router(fake), None, stop.clone()));
+    let serving = tokio::spawn(serve_with(listeners, router, None, stop.clone()));
     Peer { dir, stop, serving }
 }
 
@@ -55,6 +61,26 @@ pub(super) fn code(result: CommandResult) -> u8 {
     match result {
         Ok(reply) => reply.code,
         Err(failure) => failure.code(),
+    }
+}
+
+#[tokio::test]
+async fn a_peer_that_is_too_old_to_enter_jobs_is_named() {
+    let fake = Fake::new("a");
+    fake.knows("b", None);
+    fake.state.lock().expect("state").builds.insert(name("b"), BuildReport::speaking(WIRE_REQUIREMENTS));
+    let id = fake.put(Fake::spec("run: x"));
+    fake.place(id, "b");
+    let error = json!({ "error": { "code": "no_route", "message": "no such route", "hint": "" } });
+    let older =
+        axum::Router::new().fallback(async move || (axum::http::StatusCode::NOT_FOUND, axum::Json(error)));
+    for (asked, text) in
+        [(peer(fake), "runs at b, whose older version"), (peer_with(older), "runs an older version")]
+    {
+        let opened = starling_client::stream::open(&asked.client(), &id.to_string(), 0, None).await;
+        let failure = opened.err().expect("refused").to_string();
+        assert!(failure.contains(text), "{failure}");
+        asked.end().await;
     }
 }
 

@@ -17,7 +17,7 @@ use starling_model::object::{ObjectName, ObjectRecord};
 use starling_model::partitions::{NodeSet, SlurmReport};
 use starling_model::record::{Birth, CancelIntent, Change, MoveIntent};
 use starling_model::report::{
-    CapacityReport, HealthReport, LinkSample, Liveness, MemberView, NodeCapacity, Report, View,
+    BuildReport, CapacityReport, HealthReport, LinkSample, Liveness, MemberView, NodeCapacity, Report, View,
 };
 use starling_model::retention::Retention;
 use starling_model::{JobRecord, JobSpec, Placement, QueueReport};
@@ -58,6 +58,8 @@ pub struct State {
     /// Regions; others have one of their own.
     pub regions: BTreeMap<PeerName, String>,
     pub health: BTreeMap<PeerName, HealthReport>,
+    /// The versions that peers announce. Those of the others are not known.
+    pub builds: BTreeMap<PeerName, BuildReport>,
     /// Clusters without a GPU.
     pub no_gpus: BTreeSet<PeerName>,
     /// More rows of `why`.
@@ -245,7 +247,7 @@ impl Fake {
             queue: Some(queue),
             contact: None,
             health: state.health.get(peer).cloned(),
-            build: None,
+            build: state.builds.get(peer).cloned(),
             links,
             data: None,
             images: None,

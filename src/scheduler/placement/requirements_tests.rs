@@ -3,6 +3,7 @@
 use starling_model::access::AllowedTenants;
 use starling_model::architecture;
 use starling_model::drivers::{Version, Versions};
+use starling_model::feature::WIRE_NAMED;
 use starling_model::report::pod_terms::PodTerms;
 use starling_model::report::{BuildReport, MemberView};
 use starling_model::requirements::WIRE_REQUIREMENTS;
@@ -92,6 +93,19 @@ fn an_older_peer_gets_no_job_whose_requirements_it_would_ignore() {
             edit(&mut site, |report| report.build = Some(BuildReport { version: String::new(), wire }));
             assert_eq!(codes(&rows(&job(text), vec![site])[0]), expected, "{text}");
         }
+    }
+}
+
+#[test]
+fn a_peer_without_job_options_gets_no_job_with_a_relative_checkpoint() {
+    for (text, wire, expected) in [
+        ("checkpoint: ./results", WIRE_REQUIREMENTS, &["needs-upgrade"][..]),
+        ("checkpoint: ./results", WIRE_NAMED, &[]),
+        ("checkpoint: auto", WIRE_REQUIREMENTS, &[]),
+    ] {
+        let mut site = site();
+        edit(&mut site, |report| report.build = Some(BuildReport::speaking(wire)));
+        assert_eq!(codes(&rows(&job(text), vec![site])[0]), expected, "{text} at {wire:#x}");
     }
 }
 

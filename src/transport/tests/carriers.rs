@@ -116,6 +116,37 @@ async fn carriers_without_a_link_are_limited_and_leave_room_for_members() {
     assert_eq!(shared.socket.source(address), Ipv4Addr::LOCALHOST, "joins are limited by the real address");
 }
 
+/// The caller speaks by hand, so that a change to both ends of the handshake is noticed.
+#[tokio::test]
+async fn an_older_peer_neither_sends_nor_gets_padding() {
+    let [a, b] = Mesh::new(|_| {}).peers();
+    for protocol in ["starling-data/1", "starling-services/1"] {
+        let (address, listener) = listener().await;
+        let answer = async {
+            let (_, mut stream) = b.net.accept_tcp(listener.accept().await?.0).await?;
+            let byte = stream.read_u8().await?;
+            stream.write_u8(byte + 1).await?;
+            stream.flush().await.map(|()| stream)
+        };
+        let call = async {
+            let mut config = crate::tls::client_for_members(a.net.identity()).expect("a configuration");
+            config.alpn_protocols = vec![protocol.into()];
+            let (host, socket) =
+                (certs::DNS_NAME.try_into().expect("a name"), TcpStream::connect(address).await?);
+            let mut stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(host, socket).await?;
+            stream.write_all(&[&store(0).0[..], &[7]].concat()).await?;
+            stream.flush().await?;
+            // The other side sends its store's id, a signature and its certificate.
+            stream.read_exact(&mut [0; 16 + crate::keys::SIGNATURE_BYTES]).await?;
+            let length = stream.read_u16().await?;
+            stream.read_exact(&mut vec![0; length.into()]).await?;
+            stream.read_u8().await
+        };
+        let both = timeout(LIMIT, async { tokio::try_join!(answer, call) }).await;
+        assert_eq!(both.expect("in time").expect(protocol).1, 8);
+    }
+}
+
 #[tokio::test]
 async fn a_join_says_whether_the_peer_is_too_old_or_of_another_mesh() {
     let peer = Mesh::new(|_| {}).peer("b", 2);
