@@ -35,6 +35,7 @@ install_with_registry() {
 }
 
 set_up_upgrade() { install_package old && start_peer; }
+set_up_second_release() { install_package second && start_peer; }
 set_up_plain() { install_package new && start_peer; }
 
 set_up_podman() {

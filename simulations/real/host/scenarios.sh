@@ -28,7 +28,7 @@ nothing_is_left() {
     esac
 }
 
-a_running_job_survives() {
+upgrade_under_a_job() {
     launch 'checkpoint: auto' <<<"$await; echo 1 >\$CHECKPOINT_PATH/step; \$STARLING_BIN checkpoint commit --wait"
     eventually has_logged ready
     cp "$config" before
@@ -36,6 +36,19 @@ a_running_job_survives() {
     restart_peer
     cmp before "$config"
     grep ^starling: /etc/subuid
+}
+
+a_running_job_survives() {
+    echo '# An upgrade keeps what the operator wrote.' >>"$config"
+    upgrade_under_a_job
+    job=limited launch <<<"$hog"
+    job=limited is_killed_for_memory
+    release
+    ends succeeded 1
+}
+
+limits_begin_once_the_service_was_empty() {
+    upgrade_under_a_job
     # The upgrade turns no limits on, and systemd moves the service to its slice only once it is empty.
     job=unlimited launch <<<"$hog"
     job=unlimited ends succeeded 1

@@ -172,12 +172,18 @@ fn api_tls_serves_tls_on_loopback_alone_or_beside_api() {
 
 #[test]
 fn this_build_and_the_release_join_each_other_during_an_upgrade() {
-    let Some(release) = std::env::var_os("STARLING_PREVIOUS") else {
-        return println!(
-            "not tried: mixed joins: set STARLING_PREVIOUS to the output of deploy/build-baseline"
-        );
-    };
-    let old = |name| Plan { binary: release.clone().into(), ..Plan::new(name) };
+    let Some(release) = super::upgrade::last_release() else { return };
+    join_each_other(&release);
+}
+
+#[test]
+#[ignore = "it runs in deploy/test long"]
+fn this_build_and_the_second_release_join_each_other() {
+    join_each_other(&super::upgrade::second_release());
+}
+
+fn join_each_other(release: &Path) {
+    let old = |name| Plan { binary: release.into(), ..Plan::new(name) };
     for plans in [[old("alpha"), Plan::new("beta")], [Plan::new("alpha"), old("beta")]] {
         let mesh = Mesh::start(plans);
         succeeded(mesh.state("beta"), &submit(mesh.state("beta"), "run: [\"true\"]\n"));

@@ -1,5 +1,5 @@
 //! A rolling upgrade from the release in `deploy/baseline` to this build, with every kind of record in use,
-//! followed by a rollback of one peer. The ignored tests do the same from the first release, and check what it lacks.
+//! followed by a rollback of one peer. The ignored tests do the same from the earlier releases, and check what they lack.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use super::harness::agents::{MACHINES, launch, node_is, token};
+use super::harness::process::Process;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 use super::resuming::{durable, said};
@@ -28,6 +30,11 @@ pub fn last_release() -> Option<PathBuf> {
 /// The binary of f094a87, which has no stored files, users or services.
 pub fn first_release() -> PathBuf {
     std::env::var_os("STARLING_FIRST_RELEASE").expect("`deploy/test first-release` names the binary").into()
+}
+
+/// The binary of 56d6686f, which has none of the features that are announced by name.
+pub fn second_release() -> PathBuf {
+    std::env::var_os("STARLING_SECOND_RELEASE").expect("`deploy/test second-release` names the binary").into()
 }
 
 enum Stop {
@@ -154,6 +161,12 @@ fn a_running_mesh_is_upgraded_from_the_first_release() {
     upgrade_from(first_release());
 }
 
+#[test]
+#[ignore = "it runs in deploy/test long"]
+fn a_running_mesh_is_upgraded_from_the_second_release() {
+    upgrade_from(second_release());
+}
+
 fn upgrade_from(release: PathBuf) {
     let today = Path::new(starling_exe());
     let mut mesh =
@@ -214,18 +227,37 @@ fn downloaded(state: &Path, id: &str, flags: &[&str], file: &str) -> String {
 #[test]
 fn jobs_keep_their_checkpoints_and_outputs_through_an_upgrade() {
     let Some(release) = last_release() else { return };
+    keep_files_from(release, None);
+}
+
+#[test]
+fn jobs_keep_their_folders_through_an_upgrade() {
+    let Some(release) = last_release() else { return };
+    keep_files_from(release, Some("./results"));
+}
+
+#[test]
+#[ignore = "it runs in deploy/test long"]
+fn jobs_keep_the_checkpoints_and_outputs_of_the_second_release() {
+    keep_files_from(second_release(), None);
+}
+
+/// One job stays at its cluster, and one moves. They save in `kept_folder`, or else have `checkpoint: auto`.
+fn keep_files_from(release: PathBuf, kept_folder: Option<&str>) {
     let today = Path::new(starling_exe());
     let mut mesh = Mesh::start(PEERS.map(|name| Plan { binary: release.clone(), ..Plan::new(name) }));
     let [alpha, beta, gamma] = PEERS.map(|name| mesh.state(name).to_owned());
     let finish = mesh.folder.path().join("finish");
+    let (folder, checkpoint) = (kept_folder.unwrap_or("$CHECKPOINT_PATH"), kept_folder.unwrap_or("auto"));
+    let saved = format!("{}/path", kept_folder.unwrap_or("."));
     let script = format!(
-        r#"save() {{ printf '%s ' $1 >>"$CHECKPOINT_PATH/path"; "$STARLING_BIN" checkpoint commit --wait; }}
+        r#"save() {{ printf '%s ' $1 >>"{folder}/path"; "$STARLING_BIN" checkpoint commit --wait; }}
         save $STARLING_CLUSTER; touch early; echo "attempt $STARLING_EPOCH saved"
         until [ -e {} ]; do sleep 0.2; done
-        save end; cp "$CHECKPOINT_PATH/path" model"#,
+        save end; cp "{folder}/path" model"#,
         finish.display()
     );
-    let spec = json!({ "run": script, "checkpoint": "auto", "outputs": ["early", "model"], "on_lost_contact": { "grace": "5m" } });
+    let spec = json!({ "run": script, "checkpoint": checkpoint, "outputs": ["early", "model"], "on_lost_contact": { "grace": "5m" } });
     let [adopted, moved] = ["adopted", "moved"].map(|key| submit_once(&alpha, &spec.to_string(), key));
     let [adopted_at, first] = [&adopted, &moved].map(|id| {
         durable(&alpha, id, "1.1");
@@ -257,14 +289,15 @@ fn jobs_keep_their_checkpoints_and_outputs_through_an_upgrade() {
         assert_eq!((&job["failures"], &job["losses"]), (&json!(0), &json!(0)), "{job:#}");
         run(&alpha, &format!("wait {id}"));
         assert_eq!(downloaded(&beta, &id, &[], "model"), path);
-        assert_eq!(downloaded(&gamma, &id, &["--checkpoint"], "path"), path);
+        assert_eq!(downloaded(&gamma, &id, &["--checkpoint"], &saved), path);
     }
 }
 
-/// The release would run such a job without keeping its folder.
+/// That release would run such a job without keeping its folder.
 #[test]
-fn a_job_with_a_relative_checkpoint_never_runs_at_a_released_peer() {
-    let Some(release) = last_release() else { return };
+#[ignore = "it runs in deploy/test long"]
+fn a_job_with_a_relative_checkpoint_never_runs_at_a_peer_of_the_second_release() {
+    let release = second_release();
     let mut mesh =
         Mesh::start([Plan::new("alpha"), Plan::new("beta"), Plan { binary: release, ..Plan::new("gamma") }]);
     let [alpha, _, gamma] = PEERS.map(|name| mesh.state(name).to_owned());
@@ -294,6 +327,16 @@ fn a_job_with_a_relative_checkpoint_never_runs_at_a_released_peer() {
 #[test]
 fn a_replica_that_the_release_started_serves_on_after_the_upgrade() {
     let Some(release) = last_release() else { return };
+    upgrade_under_a_replica(release);
+}
+
+#[test]
+#[ignore = "it runs in deploy/test long"]
+fn a_replica_that_the_second_release_started_serves_on_after_the_upgrade() {
+    upgrade_under_a_replica(second_release());
+}
+
+fn upgrade_under_a_replica(release: PathBuf) {
     let entry = Plan { tables: INGRESS.into(), ..Plan::new("alpha") };
     let mut mesh = Mesh::start([entry, Plan { binary: release, ..Plan::new("beta") }]);
     let (alpha, folder) = (mesh.state("alpha").to_owned(), tempfile::tempdir().expect("a folder"));
@@ -333,6 +376,52 @@ fn a_service_avoids_peers_of_the_first_release() {
     serves(mesh.state("gamma"), 1, 3);
 }
 
+#[test]
+fn a_job_runs_on_while_a_peer_and_then_its_agent_are_upgraded() {
+    let Some(release) = last_release() else { return };
+    let folder = tempfile::tempdir().expect("a folder");
+    let [config, state, machine] = ["lab.toml", "lab", "machine"].map(|name| folder.path().join(name));
+    let settings = format!("name = \"lab\"\nlisten = \"127.0.0.1:0\"\n{MACHINES}[api]\nlisten = \"off\"\n");
+    fs::write(&config, settings).expect("a configuration");
+    let mut peer = Process::start(command_of(&release).args(["up", "--config"]).arg(&config), state.clone());
+    let mut agent = Process::at(machine.clone());
+    // The peer may take another port at each start, and a new token tells the agent of it.
+    let launch_released = |agent: &mut Process| {
+        let words = ["agent", "--virtual-gpus", "H100:4", "--name", "m0", "--join", &token(&state, &[])];
+        agent.launch(command_of(&release).arg("--state").arg(&machine).args(words));
+    };
+    launch_released(&mut agent);
+    node_is(&state, "m0", "ready");
+    let script = "echo began | tee model; until [ -e finish ]; do sleep 0.2; done; cat finish >>model";
+    let spec = json!({ "run": script, "outputs": "model", "on_lost_contact": { "grace": "5m" } });
+    let id = until("the cluster takes the job", || {
+        try_submit(&state, &spec.to_string(), Some("lasting")).map_err(|(_, error)| error.message)
+    });
+    said(&state, &id, "began");
+    let inside = |script: &str| {
+        until("the job is entered", || match cli(&state, &["exec", &id, "--", "sh", "-c", script]) {
+            out if out.code == 0 => Ok(()),
+            out => Err(format!("{out:?}")),
+        })
+    };
+
+    agent.kill();
+    peer.kill();
+    peer.launch(command().args(["up", "--config"]).arg(&config).arg("--state").arg(&state));
+    peer.wait_up();
+    launch_released(&mut agent);
+    inside("echo entered >next");
+    agent.kill();
+    launch(&mut agent, &[]);
+    inside("test -e next");
+    // The job's end may close this connection before it has answered.
+    cli(&state, &["exec", &id, "--", "mv", "next", "finish"]);
+
+    assert_eq!(of_attempts(&succeeded(&state, &id), "epoch"), [1]);
+    run(&state, &format!("wait {id}"));
+    assert_eq!(downloaded(&state, &id, &[], "model"), "began\nentered\n");
+}
+
 /// Runs a job at `to` for `from`, and reads its live log there. That takes frames and a request between the two.
 fn reaches(mesh: &Mesh, from: &str, to: &str) {
     let state = mesh.state(from);
@@ -364,6 +453,12 @@ fn peers_that_talk_through_a_relay_are_upgraded_and_follow_a_rotation() {
 #[ignore = "it runs in deploy/test long"]
 fn peers_that_talk_through_a_relay_are_upgraded_from_the_first_release() {
     upgrade_behind_a_relay(first_release(), false);
+}
+
+#[test]
+#[ignore = "it runs in deploy/test long"]
+fn peers_that_talk_through_a_relay_are_upgraded_from_the_second_release() {
+    upgrade_behind_a_relay(second_release(), true);
 }
 
 fn upgrade_behind_a_relay(release: PathBuf, release_rotates: bool) {

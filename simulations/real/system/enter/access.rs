@@ -89,8 +89,21 @@ fn the_operators_switch_and_restricted_data_keep_streams_out() {
 }
 
 #[test]
-fn a_released_peer_on_the_way_is_named() {
+fn this_build_and_the_release_enter_each_others_jobs() {
     let Some(binary) = crate::upgrade::last_release() else { return };
+    let mesh = Mesh::start([Plan::new("alpha"), Plan { binary, ..Plan::new("beta") }]);
+    for (from, to) in [("alpha", "beta"), ("beta", "alpha")] {
+        let state = mesh.state(from);
+        let id = submit(state, &format!("run: exec sleep 600\nplacement: {{clusters: [{to}]}}"));
+        in_state(state, &id, &["running"]);
+        assert_eq!(cli(state, &["exec", &id, "--", "printenv", "STARLING_CLUSTER"]).ok().out.trim(), to);
+    }
+}
+
+#[test]
+#[ignore = "it runs in deploy/test long"]
+fn a_peer_of_the_second_release_on_the_way_is_named() {
+    let binary = crate::upgrade::second_release();
     let mesh = Mesh::start([Plan::new("alpha"), Plan { binary, ..Plan::new("beta") }]);
     let id = submit(mesh.state("beta"), "run: exec sleep 600\nplacement: {clusters: [beta]}");
     in_state(mesh.state("alpha"), &id, &["running"]);
