@@ -296,6 +296,18 @@ async fn a_killed_guard_takes_its_attempt_along() {
     }
 }
 
+/// Without a grace period, nothing is due after the output has been flushed. The timer of that flush must not spin the guard.
+#[tokio::test]
+async fn a_guard_with_nothing_to_do_sleeps() {
+    let machine = Machine::new();
+    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    // The flush comes after a second. The program's parent is its guard.
+    let mut job =
+        script("echo begun; sleep 2; until grep -q sleeping /proc/$PPID/status; do sleep 0.1; done");
+    job.on_lost_contact.grace = None;
+    assert_eq!(run(&*machine.backend, &mut ear, key(1), job).await, Outcome::Exited(0));
+}
+
 /// The daemon has left the guard's session and has no cookie, and there is no cgroup.
 #[tokio::test]
 async fn a_hidden_daemon_does_not_outlive_a_killed_guard_or_reaper() {

@@ -681,7 +681,9 @@ impl Guard {
 
     /// Waits for output, an end, the peer or the clock.
     fn wait(&mut self) {
-        if let Some(Err(error)) = self.next_look().map(|at| set_timer(&self.timer, at)) {
+        // A timer that has expired stays readable until it is set again, so it is set even if nothing is due.
+        let at = self.next_look().unwrap_or_else(|| clock::now() + Span::secs(10));
+        if let Err(error) = set_timer(&self.timer, at) {
             logs::note(&format!("the timer cannot be set: {error}"));
         }
         let pidfds: Vec<OwnedFd> = self.ranks.iter().filter_map(Rank::pidfd).collect();
