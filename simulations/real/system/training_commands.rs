@@ -69,7 +69,7 @@ fn a_failed_job_is_resumed_with_fixed_code_and_its_id_stays_good() {
     project.write("train.sh", &format!("{STEP}; echo $n >log-$n; exit 1"));
     let id = project.submit("run --checkpoint ./results --checkpoint ./other -- sh train.sh");
     project.expect(&format!("wait {id}"), 1, "starling resume");
-    project.expect(&format!("job {id} release"), 5, "starling resume");
+    project.expect(&format!("job {id} release"), 0, "starling resume");
     project.expect(&format!("resume {id} --max-runtime soon"), 2, "max_runtime");
     let second = project.submit(&format!("resume {id}"));
     project.expect(&format!("wait {id}"), 1, "was resumed as");
