@@ -62,7 +62,10 @@ pub fn until<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
         match look() {
             Ok(found) => return found,
             Err(seen) if begun.elapsed() > LONG => panic!("{what}: not within {LONG:?}; last seen: {seen}"),
-            Err(_) => std::thread::sleep(Duration::from_millis(50)),
+            // Each look costs a request or a process, so a long wait looks less often.
+            Err(_) => std::thread::sleep(
+                (begun.elapsed() / 10).clamp(Duration::from_millis(50), Duration::from_millis(300)),
+            ),
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! It takes libtest's arguments and prints libtest's lines. Unlike libtest, it can report that a scenario was skipped
 //! when that turns out only while it runs. It adds the argument `--run`, which asks for the scenarios that need a real
-//! cluster.
+//! cluster, and `--even` and `--odd`, which each take every second scenario.
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -117,7 +117,10 @@ pub fn main<F>(
     all: &[Scenario<F>],
     run: impl FnOnce(&[&Scenario<F>], &Report),
 ) -> ExitCode {
-    let chosen: Vec<&Scenario<F>> = all.iter().filter(|s| arguments.selects(s.name, s.kind)).collect();
+    let selected = all.iter().filter(|s| arguments.selects(s.name, s.kind));
+    let (even, odd) = (arguments.has("--even"), arguments.has("--odd"));
+    let chosen: Vec<&Scenario<F>> =
+        selected.skip(odd.into()).step_by(if even || odd { 2 } else { 1 }).collect();
     if arguments.has("--list") {
         chosen.iter().for_each(|scenario| println!("{}: test", scenario.name));
         return ExitCode::SUCCESS;

@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use rustix::process::Signal;
+use starling::backends::local::processes;
+
 use crate::until;
 
 /// The daemons, or what is missing.
@@ -306,13 +309,30 @@ impl Drop for Cluster {
             let _ = child.kill();
             let _ = child.wait();
         }
+        kill_steps(&self.dir);
+    }
+}
+
+/// Kills the steps of the cluster in this folder, with their programs. They outlive `slurmd`, and keep its log open.
+fn kill_steps(dir: &Path) {
+    let is_step = |pid: i32| {
+        let mut open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "slurmstepd\n")
+            && open.any(|fd| fs::read_link(fd.path()).is_ok_and(|file| file.starts_with(dir)))
+    };
+    let all = processes::all();
+    let mut doomed: Vec<_> = all.iter().filter(|process| is_step(process.id.pid)).collect();
+    while let Some(process) = doomed.pop() {
+        processes::signal(process.id, Signal::KILL);
+        doomed.extend(all.iter().filter(|child| child.parent == process.id.pid));
     }
 }
 
 /// The first of so many ports in a row that were free a moment ago.
 fn free_ports(count: u16) -> u16 {
     for _ in 0..200 {
-        let first = 20_000 + rand::random::<u16>() % 20_000;
+        // Below the ports that the kernel gives to other tests.
+        let first = 12_000 + rand::random::<u16>() % 20_000;
         let all: Vec<_> = (first..first + count).map(|p| TcpListener::bind(("127.0.0.1", p))).collect();
         if all.iter().all(Result::is_ok) {
             return first;

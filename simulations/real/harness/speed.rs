@@ -17,10 +17,14 @@ fn change(change: impl FnOnce(TestClock) -> TestClock) {
 }
 
 /// A clock names its file in the environment, from the start of a process on: this program again, with one.
-pub fn with_clock() -> ExitCode {
+pub fn with_clock(more_arguments: &[&str]) -> ExitCode {
     let folder = tempfile::Builder::new().prefix("starling-clock.").tempdir().expect("a folder");
     let mut again = Command::new(std::env::current_exe().expect("this program"));
-    let ended = again.args(std::env::args().skip(1)).env(TEST_CLOCK, folder.path().join("clock")).status();
+    let ended = again
+        .args(std::env::args().skip(1))
+        .args(more_arguments)
+        .env(TEST_CLOCK, folder.path().join("clock"))
+        .status();
     ExitCode::from(ended.ok().and_then(|s| u8::try_from(s.code()?).ok()).unwrap_or(101))
 }
 

@@ -217,7 +217,7 @@ fn run_in_a_process(mut command: Command, scenario: &Scenario, report: &Report) 
 /// Runs one scenario in this process, which gets a clock of its own. A failure is a panic.
 fn run_here(name: &str) -> ExitCode {
     if !speed::has_clock() {
-        return speed::with_clock();
+        return speed::with_clock(&[]);
     }
     if std::env::var_os("RUST_LOG").is_some() {
         let filter = tracing_subscriber::EnvFilter::from_default_env();

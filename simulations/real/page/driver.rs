@@ -6,7 +6,6 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -15,16 +14,13 @@ use serde_json::{Value, json};
 pub const LONG: Duration = Duration::from_secs(40);
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
-/// Browsers run one at a time, because each keeps a small machine busy.
-static TURN: Mutex<()> = Mutex::new(());
-
 /// A session in a browser of its own. Dropping it ends both processes.
 pub struct Browser {
     driver: Child,
     port: u16,
     session: String,
     _profile: tempfile::TempDir,
-    _turn: MutexGuard<'static, ()>,
+    _turn: std::fs::File,
 }
 
 /// Where a program is, by the names that distributions give it.
@@ -39,7 +35,9 @@ impl Browser {
     pub fn start() -> Option<Self> {
         let driver = found(&["chromedriver"])?;
         let browser = found(&["chromium", "chromium-browser", "google-chrome"])?;
-        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        // Browsers run one at a time, because each keeps a small machine busy. Each test may be a process of its own.
+        let _turn = std::env::current_exe().and_then(std::fs::File::open).expect("this program");
+        _turn.lock().expect("a lock");
         let profile = tempfile::tempdir().expect("a folder");
         let mut child = Command::new(driver)
             .arg("--port=0")

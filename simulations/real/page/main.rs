@@ -134,6 +134,11 @@ fn the_page_shows_a_live_mesh_and_acts_on_it() {
     let touched = jobs_at_the_third(&scene);
     a_peer_is_lost(&mut scene, &touched);
     nothing_else_happened(&scene);
+    // Jobs outlive their peers, and a living peer would start them again.
+    for peer in 0..scene.fleet.peers.len() {
+        scene.runtime.block_on(scene.fleet.kill(peer)).expect("it ends");
+        harness::kill_attempts(&scene.fleet.peers[peer].state());
+    }
     scene.runtime.block_on(scene.fleet.stop(false));
 }
 

@@ -1,6 +1,6 @@
 //! Real Slurm clusters, made on this machine of Debian's packages, and Starling in front of them.
 //!
-//! A cluster takes seconds to start, so scenarios share them and run one after another. They run with
+//! A cluster takes seconds to start, so scenarios take turns on two sets of them. They run with
 //! `cargo test --test slurm -- --run` (as in `deploy/test slurm`) or with STARLING_SLURM_TESTS=1. Otherwise, and where
 //! Slurm is not installed, they are ignored.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
@@ -112,16 +112,25 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
 ];
 
 fn main() -> ExitCode {
-    if !speed::has_clock() {
-        return speed::with_clock();
-    }
     let arguments = Arguments::read();
+    if !speed::has_clock() {
+        // Some of the long scenarios measure waiting times, so they run alone.
+        let is_split = arguments.has("--run") && !arguments.has("--ignored");
+        return if is_split { in_two_processes() } else { speed::with_clock(&[]) };
+    }
     let asked = arguments.has("--run") || std::env::var_os("STARLING_SLURM_TESTS").is_some();
     runner::main(&arguments, SCENARIOS, |chosen, report| match sandbox::installed() {
         Err(why) => report.skip(chosen, &why),
         Ok(()) if !asked => report.skip(chosen, "deploy/test slurm runs it"),
         Ok(()) => run(chosen, report),
     })
+}
+
+/// Scenarios mostly wait, so two halves run side by side. Each is a process, because scenarios change their process's clock.
+fn in_two_processes() -> ExitCode {
+    let odd = std::thread::spawn(|| speed::with_clock(&["--odd"]));
+    let codes = [speed::with_clock(&["--even"]), odd.join().expect("it only waits")];
+    codes.into_iter().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS)
 }
 
 /// After a failure, the next scenario gets new clusters.

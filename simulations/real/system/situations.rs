@@ -469,7 +469,7 @@ fn a_verification_fails_while_an_ended_jobs_code_is_corrupt() {
 fn check(row: &Row) {
     let Some(mut scene) = (row.set_up)() else {
         assert!(!rustix::process::geteuid().is_root(), "a small disk could not be mounted");
-        return println!("not tried, because a small disk needs root: {}", row.name);
+        return println!("not tried: a small disk needs root: {}", row.name);
     };
     scene.says("doctor", row.operator);
     scene.has_incidents(row.incidents);

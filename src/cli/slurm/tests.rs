@@ -48,7 +48,7 @@ async fn nextflow_follows_and_cancels_its_own_jobs() {
     let peer = peer(fake.clone());
     let (me, login) = own_names(&peer).await;
     let [waits, runs] = ["name: waits", "name: runs"].map(|keys| put(&fake, &me, keys));
-    let other = put(&fake, "ada", "name: other");
+    let other = put(&fake, "colleague", "name: other");
     fake.place(runs, "a");
     let [waits, runs] = [waits, runs].map(|id| id.number());
     for queue in [&[][..], &["-p", "normal"], &["-p", "a"]] {
@@ -61,7 +61,10 @@ async fn nextflow_follows_and_cancels_its_own_jobs() {
     }
     assert_eq!(printed(&peer, &format!("scancel {waits}")).await, "");
     assert_eq!(printed(&peer, &format!("squeue -h -o %T -j {waits}")).await, "", "it has ended");
-    assert_eq!(printed(&peer, "squeue -h -o %i:%u -u ada").await, format!("{}:ada\n", other.number()));
+    assert_eq!(
+        printed(&peer, "squeue -h -o %i:%u -u colleague").await,
+        format!("{}:colleague\n", other.number())
+    );
     peer.end().await;
 }
 
@@ -69,8 +72,8 @@ async fn nextflow_follows_and_cancels_its_own_jobs() {
 async fn submitit_and_snakemake_read_sacct() {
     let fake = Fake::new("a");
     let peer = peer(fake.clone());
-    let failed = put(&fake, "ada", "name: run-1, resources: {cpus: 2, memory: 1GiB}");
-    let array = put(&fake, "ada", "name: sweep, array: '0-2,7'").number();
+    let failed = put(&fake, "colleague", "name: run-1, resources: {cpus: 2, memory: 1GiB}");
+    let array = put(&fake, "colleague", "name: sweep, array: '0-2,7'").number();
     fake.place(failed, "a");
     fake.close(failed, 3);
     let (failed, gone) = (failed.number(), JobId([9; 20]).number());
@@ -125,12 +128,12 @@ async fn scancel_of_a_user_cancels_that_users_jobs_or_fails() {
         let jobs = reply.document["cancelled"].as_array().cloned().unwrap_or_default();
         Ok::<_, u8>(jobs.iter().filter_map(|job| job["id"].as_str()?.parse().ok()).collect::<Vec<JobId>>())
     };
-    let (own, adas) = (put(&fake, &me, "tenant: vision"), put(&fake, "ada", "name: adas"));
+    let (own, theirs) = (put(&fake, &me, "tenant: vision"), put(&fake, "colleague", "name: theirs"));
     assert_eq!(cancelled(&login).await, Ok(vec![own]));
     assert_eq!(cancelled(&login).await, Ok(vec![]), "nothing of the caller's is left");
-    assert_eq!(cancelled("ada").await, Ok(vec![adas]));
-    assert_eq!(cancelled("ada").await, Ok(vec![]), "a user whose jobs have ended");
-    for unknown in ["adda", ""] {
+    assert_eq!(cancelled("colleague").await, Ok(vec![theirs]));
+    assert_eq!(cancelled("colleague").await, Ok(vec![]), "a user whose jobs have ended");
+    for unknown in ["coleague", ""] {
         assert_eq!(cancelled(unknown).await, Err(exit::USAGE), "{unknown:?}");
     }
     let by_token = put(&fake, "a token holder", "name: by-token");

@@ -168,8 +168,9 @@ async fn every_route_admits_exactly_the_callers_of_the_policy() {
         ("edge", Caller::Member(name("far")), Least::Member),
         ("edge", Caller::Member(name("hub")), Least::Administrator),
     ];
-    for (at, who, rank) in &callers {
-        let app = router(peer(at));
+    // Some handlers wait for seconds, so the callers go side by side.
+    let each = callers.iter().map(|(at, who, rank)| async move {
+        let (app, mut wrong) = (router(peer(at)), Vec::new());
         for (least, method, path) in policy() {
             let parts = path.split('/').map(|part| if part.starts_with('{') { "no%20such" } else { part });
             let uri = parts.collect::<Vec<_>>().join("/");
@@ -188,7 +189,9 @@ async fn every_route_admits_exactly_the_callers_of_the_policy() {
                 wrong.push(format!("{who:?} at {at}: HEAD {path} differs from GET"));
             }
         }
-    }
+        wrong
+    });
+    wrong.extend(futures::future::join_all(each).await.concat());
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 

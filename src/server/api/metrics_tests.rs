@@ -88,8 +88,8 @@ async fn however_many_there_are_the_series_are_few() {
     let wide = crowded(20, 70).await;
     let each = (series(&wide).len() - series(&small).len()) / 16;
     assert!(each <= 5, "{each} series for one more member");
-    let huge = crowded(3_000, 1).await;
-    assert!(series(&huge).len() <= 5 * LINKS_MAX + 300, "{}", series(&huge).len());
+    let huge = crowded(LINKS_MAX as u32 + 50, 1).await;
+    assert!(series(&huge).len() <= series(&small).len() + each * LINKS_MAX, "{}", series(&huge).len());
     // A new label is a decision: what it may be must be bounded.
     let mut labels = BTreeSet::new();
     for line in series(&huge) {
