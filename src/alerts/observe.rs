@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use starling_base::text::words;
-use starling_base::{Bytes, IncidentId, PeerName, Span};
+use starling_base::{Bytes, CompactCollect, CompactSort, IncidentId, PeerName, Span};
 use starling_model::alert::{Alert, AlertKind, AlertsReport, Severity, incident_id};
 use starling_model::config::AlertsConfig;
 use starling_model::files_alert::OtherKind;
@@ -85,7 +85,7 @@ fn said<'a>(name: &'a PeerName, member: &'a MemberView) -> impl Iterator<Item = 
 /// What is wrong with the links between living members.
 pub fn of_links(view: &View, rules: &AlertsConfig) -> Vec<Seen> {
     let alive: BTreeMap<&PeerName, &MemberView> =
-        view.members.iter().filter(|(_, m)| m.liveness == Liveness::Alive).collect();
+        view.members.iter().filter(|(_, m)| m.liveness == Liveness::Alive).compact_collect();
     let direct = |from: &PeerName, to: &PeerName| {
         let report = alive.get(from)?.report.as_ref()?;
         // Peers sort their links by name; one that does not is searched all the same.
@@ -309,7 +309,7 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
         out.push(alert(AlertKind::Quota, &t.tenant, Warning, text));
     }
     // The gravest are told of.
-    out.sort_by(|a, b| b.severity.cmp(&a.severity).then(a.kind.cmp(&b.kind)));
+    out.compact_sort_by(|a, b| b.severity.cmp(&a.severity).then(a.kind.cmp(&b.kind)));
     out.truncate(AlertsReport::OWN_MAX);
     out
 }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use starling_base::{Instant, Span};
+use starling_base::{CompactSort, Instant, Span};
 use starling_model::alert::{Alert, AlertKind, Severity};
 use starling_model::config::AlertsConfig;
 
@@ -95,7 +95,7 @@ pub fn of_services<'a>(
             add(AlertKind::ServiceErrors, Severity::Warning, text);
         }
     }
-    out.sort_by_key(|alert| std::cmp::Reverse(alert.severity));
+    out.compact_sort_by_key(|alert| std::cmp::Reverse(alert.severity));
     out
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use starling_base::{Bytes, ContactId, Epoch, Instant, JobId, MilliCpu, Span, TraceId};
+use starling_base::{Bytes, CompactSort, ContactId, Epoch, Instant, JobId, MilliCpu, Span, TraceId};
 use starling_model::spec::{Communication, OnLostContact, PlacementSpec, Run, Then};
 use starling_model::{JobSpec, Outcome, Resources};
 use starling_protocol::api::{AttemptKey, NodeShare, StartCommand, StopReason};
@@ -269,7 +269,7 @@ pub async fn adoption(subject: &mut dyn Subject) {
     subject.restart().await;
     let backend = subject.backend();
     let (mut ear, mut running) = Ear::adopt(&*backend).await;
-    running.sort();
+    running.compact_sort();
     assert_eq!(running, [key(1), key(2)]);
     ear.started(key(1)).await;
     subject.finish(key(1), 0).await;

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use starling_host::processes;
+use starling_host::task;
 use starling_protocol::api::AttemptKey;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
@@ -110,7 +111,7 @@ pub(crate) async fn listen_locally(news: PathBuf, attempts: PathBuf, connector: 
             continue;
         };
         let (attempts, connector) = (attempts.clone(), connector.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let _permit = permit;
             let from = identify(&mut guard, &attempts).await?;
             serve(&*connector, from, guard).await
@@ -126,7 +127,7 @@ async fn identify(caller: &mut UnixStream, attempts: &Path) -> io::Result<Attemp
         let parent = processes::read(processes::read(pid?)?.parent)?;
         (dir.guarded().ok()??.guard == parent.id).then_some(key)
     };
-    tokio::task::spawn_blocking(check).await?.ok_or_else(|| ErrorKind::PermissionDenied.into())
+    task::spawn_blocking(check).await?.ok_or_else(|| ErrorKind::PermissionDenied.into())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ mod trial;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use starling_base::{Bytes, Span};
+use starling_base::{Bytes, CompactCollect, Span};
 
 use crate::files::{AttemptDir, GuardSpec};
 use crate::isolation::ContainerMounts;
@@ -105,7 +105,7 @@ fn host_options(root: &Path) -> Vec<String> {
     };
     let devices = std::fs::read_dir(root.join("dev/infiniband")).into_iter().flatten().flatten();
     let devices: std::collections::BTreeSet<_> =
-        devices.map(|entry| entry.path()).filter(is_for_jobs).collect();
+        devices.map(|entry| entry.path()).filter(is_for_jobs).compact_collect();
     options.extend(devices.iter().flat_map(|file| ["--device".into(), file.display().to_string()]));
     options
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
 
 pub use starling_base::lock as open;
-use starling_base::{ContactId, Instant, Leeway, Span};
+use starling_base::{CompactCollect, ContactId, Instant, Leeway, Span};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason};
 use tokio::sync::Notify;
@@ -31,7 +31,7 @@ impl Renewals {
         holds: impl Iterator<Item = &'h Hold>,
     ) {
         let each = |hold: &Hold| hold.binding.each().map(|b| (b.contact, b.incarnation));
-        let used: BTreeSet<(ContactId, u64)> = holds.flat_map(each).collect();
+        let used: BTreeSet<(ContactId, u64)> = holds.flat_map(each).compact_collect();
         let mut renewals = open(&self.0);
         renewals.retain(|binding, _| used.contains(binding));
         renewals.insert((contact, incarnation), sent_at);

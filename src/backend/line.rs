@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use starling_base::address::Address;
 use starling_host::clock;
+use starling_host::task::{self, SpawnBoxed};
 use starling_protocol::api::AttemptKey;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -109,7 +110,7 @@ pub async fn serve(
             Ok((stream, _)) => {
                 let Ok(permit) = room.clone().try_acquire_owned() else { continue };
                 let (keeper, wake, stop) = (keeper.clone(), wake.subscribe(), stop.clone());
-                tasks.spawn(async move {
+                tasks.spawn_boxed(async move {
                     let _permit = permit;
                     tokio::select! { biased;
                         () = stop.cancelled() => {}
@@ -159,7 +160,7 @@ async fn converse(
                 let Some(question) = claimed(&line) else { return Ok(()) };
                 let text = std::mem::take(&mut line);
                 let (hears, source, groups) = (keeper.clone(), keeper.secret_source(), keeper.address_source());
-                let heard = tokio::task::spawn_blocking(move || {
+                let heard = task::spawn_blocking(move || {
                     let secret = hears.secret_of_part(question.key, &question.part)?;
                     let FullQuestion { question, takes_visits, for_visit } = open(&secret, From::Guard, &text)?;
                     let rank = question.part.strip_prefix("node-").and_then(|n| n.parse().ok()).unwrap_or(0);

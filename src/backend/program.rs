@@ -6,6 +6,8 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
+use starling_base::CompactCollect;
+
 use crate::job_cache;
 use crate::scripts::Scripts;
 
@@ -31,7 +33,7 @@ pub(crate) fn adjust(program: &mut Command, inherits: bool) {
     let text = |word: &OsStr| word.to_string_lossy().into_owned();
     let inherited = std::env::vars_os().filter(|_| inherits).map(|(name, value)| (text(&name), text(&value)));
     let own = program.get_envs().filter_map(|(name, value)| Some((text(name), text(value?))));
-    let variables: Variables = inherited.chain(own).collect();
+    let variables: Variables = inherited.chain(own).compact_collect();
     let command: Vec<String> =
         [program.get_program()].into_iter().chain(program.get_args()).map(text).collect();
     let folder = program.get_current_dir().unwrap_or(Path::new(".")).to_owned();

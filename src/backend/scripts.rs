@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use starling_base::CompactCollect;
 use starling_host::shared_folder;
 
 const FILES_MAX: usize = 16;
@@ -61,7 +62,7 @@ fn imported_by(folder: &Path, script: &Path, text: &str, tried: &mut BTreeSet<Pa
     let (mut all, mut pending) = (String::new(), vec![(script.to_owned(), text.to_owned())]);
     while let Some((file, text)) = pending.pop() {
         let roots: BTreeSet<&Path> =
-            [Some(Path::new("")), script.parent(), file.parent()].into_iter().flatten().collect();
+            [Some(Path::new("")), script.parent(), file.parent()].into_iter().flatten().compact_collect();
         let modules = text
             .lines()
             .flat_map(imports)

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use starling_base::CompactCollect;
 use starling_base::text::words;
 use starling_host::shared_folder;
 use starling_protocol::api::AttemptKey;
@@ -91,7 +92,8 @@ pub fn notices(backend: &dyn Backend, key: AttemptKey) -> Vec<String> {
     let nodes = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"node-"));
     let nodes = nodes.map(|entry| entry.path()).filter(|node| shared_folder::is_trusted(node));
     let statuses = nodes.chain([attempt.path().to_owned()]).filter_map(|folder| Status::read(&folder));
-    let all: std::collections::BTreeSet<String> = statuses.flat_map(|status| status.notices).collect();
+    let all: std::collections::BTreeSet<String> =
+        statuses.flat_map(|status| status.notices).compact_collect();
     all.into_iter().take(NOTICES_MAX).collect()
 }
 

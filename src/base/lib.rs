@@ -4,6 +4,7 @@
 
 pub mod address;
 pub mod bounded;
+mod compact;
 pub mod decode;
 pub mod ids;
 pub mod rng;
@@ -17,6 +18,7 @@ pub mod units;
 pub mod work;
 
 pub use bounded::{BoundedVec, Full};
+pub use compact::{CompactCollect, CompactSort};
 pub use ids::{
     ContactId, Epoch, Home, IdError, IncidentId, JobId, KeyId, LedgerId, MeshId, ObjectId, PeerName, SpanId,
     StoreId, TraceId,

@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use starling_client::client::ClientFailure;
 use starling_client::documents::ErrorBody;
 use starling_host::say;
+use starling_host::task;
 
 use crate::{Asking, Failure, output};
 
@@ -17,7 +18,7 @@ pub fn is_watched(asking: &Asking) -> bool {
 pub async fn ask(question: &str, hint: &str) -> Result<(), Failure> {
     say!("{question} [y/N]");
     // Meanwhile the runtime must notice when the peer closes an idle connection.
-    let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await;
+    let line = task::spawn_blocking(|| std::io::stdin().lines().next()).await;
     if matches!(line, Ok(Some(Ok(line))) if matches!(&*line.trim().to_lowercase(), "y" | "yes")) {
         return Ok(());
     }

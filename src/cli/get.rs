@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::http::Method;
 use serde::Serialize;
 use serde_json::json;
-use starling_base::{JobId, TreeId};
+use starling_base::{CompactCollect, JobId, TreeId};
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{
     CheckpointsDocument, ErrorBody, JobDetails, JobDetailsList, KeptCheckpoint, LayerDocument, OutputList,
@@ -364,7 +364,7 @@ async fn parts(asking: &Asking, job: &JobDetails) -> Result<(Vec<(String, JobDet
         let list: JobDetailsList =
             asking.client.get(&format!("/v1/jobs?array={}&limit={ARRAY_JOBS_MAX}", job.id)).await?;
         let indexed = list.jobs.into_iter().filter_map(|part| Some((part.array_of.as_ref()?.index, part)));
-        let by_index: std::collections::BTreeMap<u32, JobDetails> = indexed.collect();
+        let by_index: std::collections::BTreeMap<u32, JobDetails> = indexed.compact_collect();
         parts.extend(by_index.into_iter().map(|(index, part)| (index.to_string(), part)));
     }
     let all = job.array.as_ref().map_or(job.groups.len(), |array| array.size as usize);

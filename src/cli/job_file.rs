@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use starling_base::CompactCollect;
 use starling_base::decode;
 use starling_host::say;
 use starling_import::sbatch::{convert_with_options, convert_with_overrides};
@@ -22,7 +23,7 @@ use super::{Asking, Failure, alternatives, mounts, plain, sbatch};
 
 /// The job in a file of any kind, with the folder that it takes along and the variables of `--env`.
 pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Draft, Failure> {
-    let env: BTreeMap<String, String> = args.env.iter().cloned().collect();
+    let env: BTreeMap<String, String> = args.env.iter().cloned().compact_collect();
     let (text, warnings) = read(file)?;
     let (format, made) =
         draft(file, &text, args.format, args.no_upload, &env, &args.overrides.clone().into());

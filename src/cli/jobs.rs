@@ -1,6 +1,6 @@
 //! The commands that list and inspect jobs: `jobs` and `job`.
 
-use starling_base::PeerName;
+use starling_base::{CompactSort, PeerName};
 use starling_client::client::escape;
 use starling_client::documents::*;
 use starling_client::limits::CLAIMS_MAX;
@@ -57,7 +57,7 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
     let now = wall_now().0;
     let mut jobs: Vec<_> = list.jobs.iter().collect();
     if args.array.is_some() {
-        jobs.sort_by_key(|job| job.array_of.as_ref().map(|of| of.index));
+        jobs.compact_sort_by_key(|job| job.array_of.as_ref().map(|of| of.index));
     }
     for job in jobs {
         table.row([

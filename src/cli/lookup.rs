@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use serde_json::{Value, json};
-use starling_base::WallTime;
+use starling_base::{CompactSort, WallTime};
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{ErrorBody, JobDetails, ServiceDocument, StoredDocument, wall_now};
 use starling_host::say;
@@ -201,7 +201,7 @@ fn fields(style: Style, entry: &Value) -> String {
         }
     }
     let mut all: Vec<_> = entry.as_object().into_iter().flatten().collect();
-    all.sort_by_key(|(key, _)| *key != "name");
+    all.compact_sort_by_key(|(key, _)| *key != "name");
     let mut table = Table::new(style, &[]);
     for (key, value) in all {
         let (key, text) = match key.strip_suffix("_ms").zip(value.as_u64()) {

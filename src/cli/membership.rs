@@ -5,8 +5,8 @@ use std::time::Duration;
 use axum::http::Method;
 use clap::Args;
 use serde_json::json;
-use starling_base::PeerName;
 use starling_base::text::names;
+use starling_base::{CompactSort, PeerName};
 use starling_client::client::ClientFailure;
 use starling_client::documents::{
     RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument, StrandedRecord, TransferList,
@@ -175,7 +175,9 @@ fn plan_text(style: Style, plan: &RecoveryPlan) -> String {
     let mut table = Table::new(style, &["KIND", "ID", "NAME", "TENANT", "LAST KNOWN STATE"]);
     // Finished jobs are the most numerous and matter least.
     let mut records: Vec<_> = plan.records.iter().collect();
-    records.sort_by_key(|record| (!has_no_copy(record), record.state.is_some_and(|state| state.is_final())));
+    records.compact_sort_by_key(|record| {
+        (!has_no_copy(record), record.state.is_some_and(|state| state.is_final()))
+    });
     for record in records.into_iter().take(ROWS_MAX) {
         let id =
             record.id.parse::<starling_base::JobId>().map_or_else(|_| plain(&record.id), |id| id.short());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::Method;
 use serde_json::{Value, json};
-use starling_base::{Bytes, PeerName};
+use starling_base::{Bytes, CompactCollect, PeerName};
 use starling_client::documents::*;
 use starling_host::say;
 use starling_model::drivers;
@@ -209,11 +209,13 @@ fn links_text(style: Style, list: &LinkDetailsList) -> String {
     if list.links.is_empty() {
         return "no links have been measured yet\n".into();
     }
-    let names: BTreeSet<&PeerName> = list.links.iter().flat_map(|l| [&l.link.from, &l.link.to]).collect();
+    let names: BTreeSet<&PeerName> =
+        list.links.iter().flat_map(|l| [&l.link.from, &l.link.to]).compact_collect();
     if starling_model::regions::is_large(names.len()) {
         return link_rows(style, list);
     }
-    let by_pair: BTreeMap<_, _> = list.links.iter().map(|l| ((&l.link.from, &l.link.to), l)).collect();
+    let by_pair: BTreeMap<_, _> =
+        list.links.iter().map(|l| ((&l.link.from, &l.link.to), l)).compact_collect();
     let headings: Vec<&str> =
         std::iter::once("RTT, BANDWIDTH").chain(names.iter().map(|n| n.as_str())).collect();
     let mut table = Table::new(style, &headings);

@@ -4,6 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use starling_base::CompactSort;
 use starling_client::client::escape;
 use starling_client::documents::{ClusterDocument, ClusterList, JobDocument, JobList, WhoAmI};
 use starling_host::say;
@@ -41,7 +42,7 @@ pub fn convert_file(
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let mut ignored: Vec<String> = names.filter(|name| name.starts_with("SBATCH_")).collect();
     if !ignored.is_empty() {
-        ignored.sort();
+        ignored.compact_sort();
         made.notes.push(format!(
             "unlike sbatch, Starling does not read {} from your environment; use an option or an #SBATCH line",
             ignored.join(", ")
@@ -138,7 +139,7 @@ async fn wait_for_namesakes(asking: &Asking, job: &mut Value) -> Result<String, 
     };
     let mut earlier = list.jobs;
     earlier.retain(|other| other.name == name && !other.done && is_own(other));
-    earlier.sort_by_key(|other| std::cmp::Reverse(other.submitted_at_ms));
+    earlier.compact_sort_by_key(|other| std::cmp::Reverse(other.submitted_at_ms));
     let mut after = job["after"].as_array().cloned().unwrap_or_default();
     let mut note =
         format!("--dependency=singleton: the job waits for {} earlier job(s) named {name}", earlier.len());

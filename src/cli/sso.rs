@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::json;
+use starling_base::CompactCollect;
 use starling_client::client::escape;
 use starling_client::documents::{SsoDetails, SsoMapping, SsoName, SsoSettings, SsoSetup, wall_now};
 use starling_model::access::{MEMBER_PRIORITY_MAX, Role};
@@ -94,7 +95,7 @@ pub struct SetArgs {
 fn mapping(text: &str) -> Result<SsoMapping, String> {
     let (name, rights) = text.rsplit_once('=').ok_or("write NAME=ROLE or NAME=ROLE:TENANT,TENANT")?;
     let (role, tenants) = rights.split_once(':').unwrap_or((rights, ""));
-    let tenants = tenants.split(',').filter(|tenant| !tenant.is_empty()).map(str::to_owned).collect();
+    let tenants = tenants.split(',').filter(|tenant| !tenant.is_empty()).map(str::to_owned).compact_collect();
     Ok(SsoMapping { name: name.into(), role: role.parse()?, tenants })
 }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use starling_base::Bytes;
 use starling_base::text::names;
+use starling_base::{Bytes, CompactSort};
 use starling_client::documents::StorageReport;
 use starling_host::say;
 use starling_model::files::CopyFault;
@@ -84,7 +84,7 @@ fn set_aside_unverified(report: &mut StorageReport, before: &StorageReport) {
     report.clusters = finished;
     report.unanswered.extend(interrupted.into_iter().map(|cluster| cluster.name));
     report.unanswered.extend(before.unanswered.iter().cloned());
-    report.unanswered.sort();
+    report.unanswered.compact_sort();
     report.unanswered.dedup();
 }
 

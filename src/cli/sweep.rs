@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::json;
+use starling_base::CompactCollect;
 use starling_client::documents::{JobDetails, SamplesDocument};
 use starling_model::samples;
 use tokio::task::JoinSet;
@@ -30,7 +31,8 @@ pub async fn add_metrics(asking: &Asking, jobs: &[JobDetails], reply: &mut Reply
         reply.document["jobs"][position]["metrics"] = json!(report.metrics);
         by_index.extend(jobs[position].array_of.as_ref().map(|of| (of.index, report)));
     }
-    let names: BTreeSet<&String> = by_index.values().flat_map(|report| report.metrics.keys()).collect();
+    let names: BTreeSet<&String> =
+        by_index.values().flat_map(|report| report.metrics.keys()).compact_collect();
     let shown = || names.iter().take(if on_terminal() { COLUMNS_MAX } else { usize::MAX });
     if !names.is_empty() {
         let titles: Vec<String> = shown().map(|name| fit(name, 24)).collect();
@@ -87,6 +89,6 @@ async fn read(asking: Asking, job: JobDetails) -> Option<Reported> {
     let series = document.samples.into_iter().flat_map(|samples| samples.metrics);
     Some(Reported {
         job,
-        metrics: series.filter_map(|(name, series)| Some((name, series.newest()?))).collect(),
+        metrics: series.filter_map(|(name, series)| Some((name, series.newest()?))).compact_collect(),
     })
 }

@@ -3,7 +3,7 @@
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
-use starling_base::{Bytes, PeerName, Span};
+use starling_base::{Bytes, CompactSort, PeerName, Span};
 use starling_client::client::escape;
 use starling_client::documents::*;
 
@@ -192,7 +192,7 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
                 list.files.keys().filter(|name| list.quotas.tenants.iter().all(|t| t.tenant != **name));
             tenants
                 .extend(unlimited.map(|name| TenantDocument { tenant: name.clone(), ..Default::default() }));
-            tenants.sort_by(|a, b| a.tenant.cmp(&b.tenant));
+            tenants.compact_sort_by(|a, b| a.tenant.cmp(&b.tenant));
             for t in &tenants {
                 let idle = list.stop_when_idle_ms.get(&t.tenant).map(|ms| Span::millis(*ms).to_string());
                 let idle = idle

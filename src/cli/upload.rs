@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use axum::http::Method;
 use serde::Serialize;
-use starling_base::{Bytes, TreeId};
+use starling_base::{Bytes, CompactCollect, TreeId};
 use starling_client::client::ClientFailure;
 use starling_client::documents::{ErrorBody, UploadLimitsDocument, size_words};
 use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER};
 use starling_data::{ErrorKind, Limits, Progress, Scan, SkipReason, Skipped, UploadOptions};
 use starling_host::say;
+use starling_host::task;
 use starling_model::JobSpec;
 use starling_model::files::Tree;
 use starling_model::spec::{PlacementSpec, Run};
@@ -254,7 +255,7 @@ pub async fn scan(
     hint: &str,
 ) -> Result<Scan, Failure> {
     let meter = Box::new(progress::meter("reading".into()));
-    let scan = tokio::task::spawn_blocking(move || read(meter)).await;
+    let scan = task::spawn_blocking(move || read(meter)).await;
     scan.map_err(|error| Failure::Io(error.to_string()))?.map_err(|error| match error.kind {
         ErrorKind::NotFound => Failure::usage(error.message, hint),
         _ => error.into(),
@@ -409,7 +410,7 @@ fn named_files(command: &[String], folder: &Path) -> BTreeSet<PathBuf> {
     let inside =
         |name: &Path| name.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
     let files = names.iter().filter(|name| inside(name) && folder.join(name).is_file());
-    files.map(|name| name.components().filter(|part| *part != Component::CurDir).collect()).collect()
+    files.map(|name| name.components().filter(|part| *part != Component::CurDir).collect()).compact_collect()
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ pub use service_details::*;
 pub use service_traffic::*;
 pub use services::*;
 pub use sso::*;
-use starling_base::{Epoch, JobId, PeerName, WallTime};
+use starling_base::{CompactCollect, Epoch, JobId, PeerName, WallTime};
 use starling_model::staging::Staging;
 use starling_model::{JobRecord, JobSpec, JobState, Outcome};
 use starling_protocol::api::{Candidate, InspectReport, ListedJob, WhyReport};
@@ -718,7 +718,7 @@ impl From<Candidate> for CandidateDocument {
             estimate: c.estimate.map(EstimateDocument::from),
             ahead: Vec::new(),
             score: c.score.filter(|s| s.is_finite()),
-            terms: c.terms.into_iter().filter(|(_, v)| v.is_finite()).collect(),
+            terms: c.terms.into_iter().filter(|(_, v)| v.is_finite()).compact_collect(),
             queue_place: c.claim,
             report_age_ms: c.report_age.map(|a| a.as_millis()),
         }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_host::private::replace;
+use starling_host::task;
 
 /// The most bytes that are read of a file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -54,10 +55,10 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> DecisionFile<T> {
     ) -> io::Result<R> {
         let turn = self.turn.clone().lock_owned().await;
         let (path, bytes) = (self.path.clone(), serde_json::to_vec(&decide())?);
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let _turn = turn;
             let write = move || replace(&path, &bytes).map_err(|error| named(&path, &error));
-            tokio::task::spawn_blocking(write).await??;
+            task::spawn_blocking(write).await??;
             Ok::<R, io::Error>(apply.await)
         });
         task.await?

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use starling_base::Span;
+use starling_base::{CompactCollect, Span};
 use starling_model::object::{Draft, Edit, Kind, Object};
 use starling_runtime::PeerHandle;
 
@@ -39,7 +39,7 @@ pub async fn list_readable(
     let objects::Listing { objects, mut unreadable, .. } = objects::list::<IdleLimit>(peer).await?;
     unreadable.retain(|tenant| is_wanted(tenant));
     let wanted = objects.into_iter().filter(|limit| is_wanted(&limit.name));
-    Ok((wanted.map(|limit| (limit.name, limit.body.after_ms)).collect(), unreadable))
+    Ok((wanted.map(|limit| (limit.name, limit.body.after_ms)).compact_collect(), unreadable))
 }
 
 /// The limits in milliseconds of the wanted tenants. It asks other peers only about limits that this one has heard of.

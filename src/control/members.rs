@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures::StreamExt;
-use starling_base::{Home, Instant, PeerName, Span};
+use starling_base::{CompactCollect, CompactSort, Home, Instant, PeerName, Span};
 use starling_client::documents::{
     RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument, boottime_now, wall_now,
 };
@@ -43,7 +43,8 @@ async fn run<P: Procedure>(cx: &dyn Context, procedure: P) -> Result<P> {
 
 fn mesh(cx: &dyn Context) -> Mesh {
     let (about, all) = (cx.peer().about(), cx.peer().members());
-    let named = |removed| all.iter().filter(|m| m.removed == removed).map(|m| m.name.clone()).collect();
+    let named =
+        |removed| all.iter().filter(|m| m.removed == removed).map(|m| m.name.clone()).compact_collect();
     let up_for = Span::millis(wall_now().0.saturating_sub(about.started_at.0));
     Mesh { me: about.name, up_for, members: named(false), removed: named(true), view: cx.peer().view() }
 }
@@ -56,7 +57,7 @@ async fn carry_out(cx: &dyn Context, mesh: &Mesh, output: Output) -> Result<Inpu
                 Some((peer, answer.ok()?.ok()?))
             });
             let answers: Vec<_> = asked.buffer_unordered(ASKED_AT_ONCE).collect().await;
-            return Ok(Input::Counted(Round::new(mesh, answers.into_iter().flatten().collect())));
+            return Ok(Input::Counted(Round::new(mesh, answers.into_iter().flatten().compact_collect())));
         }
         Output::Inspect(name) => {
             let report = cx.inspect(name, ANSWERS_WITHIN).await?;
@@ -156,7 +157,7 @@ async fn cost(cx: &dyn Context, name: PeerName) -> Result<RemovalDocument> {
         CensusRequest { list: LISTED_MAX, without: [name.clone()].into(), ..CensusRequest::default() };
     let Count(_, round) = run(cx, Count(request, Round::default())).await?;
     let mut unanswered: Vec<_> = round.older.iter().chain(&round.down).chain(&round.late).cloned().collect();
-    unanswered.sort();
+    unanswered.compact_sort();
     let (stranded, files_lost) = (round.stranded().1, round.most().files);
     Ok(RemovalDocument { name, stranded, files_lost, incomplete: round.is_incomplete(), unanswered })
 }
@@ -165,7 +166,7 @@ async fn cost(cx: &dyn Context, name: PeerName) -> Result<RemovalDocument> {
 pub async fn recovery_plan(cx: &dyn Context) -> Result<RecoveryPlan> {
     let round = run(cx, Survey::default()).await?.round;
     let (mut records, stranded) = round.stranded();
-    records.sort_by_key(|record| !has_no_copy(record));
+    records.compact_sort_by_key(|record| !has_no_copy(record));
     let deleted = records.partition_point(has_no_copy);
     records.truncate(SHOWN_MAX);
     let (most, mut risks) = (round.most(), Vec::from(RISKS.map(String::from)));

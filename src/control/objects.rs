@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt;
+use starling_base::CompactSort;
 use starling_model::access::Principal;
 use starling_model::object::{Content, Draft, Edit, Kind, Object, ObjectName, ObjectRecord, check_name};
 use starling_model::report::Liveness;
@@ -102,7 +103,7 @@ async fn read_all<K: Kind>(
             objects.extend(object);
         }
     }
-    objects.sort_by(|a, b| a.name.cmp(&b.name));
+    objects.compact_sort_by(|a, b| a.name.cmp(&b.name));
     Ok(Listing { objects, unreadable: unread.into_keys().collect(), complete })
 }
 

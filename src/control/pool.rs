@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use starling_base::PeerName;
+use starling_base::{CompactCollect, PeerName};
 use starling_client::documents::{PoolDocument, PoolSize, ResourcePool, TeamQuota};
 use starling_model::object::{Draft, Edit, Kind, Object};
 use starling_model::report::{CapacityReport, Liveness, MemberView, NodeTotals, View};
@@ -152,7 +152,7 @@ impl Controller {
     pub fn settled_size(&mut self, view: &View, now: Instant) -> Option<PoolSize> {
         let missing = clusters(view).filter(|(_, capacity)| capacity.is_none());
         let since = |peer: &PeerName| self.missing_since.get(peer).copied().unwrap_or(now);
-        self.missing_since = missing.map(|(peer, _)| (peer.clone(), since(peer))).collect();
+        self.missing_since = missing.map(|(peer, _)| (peer.clone(), since(peer))).compact_collect();
         self.missing_since.values().all(|since| now - *since >= MISSING_FOR).then(|| measure(view))
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use starling_base::CompactCollect;
 use starling_client::documents::TenantDocument;
 use starling_model::tenant::{Limits, LimitsPatch};
 use starling_protocol::tenants::TenantReport;
@@ -20,7 +21,7 @@ pub async fn known(cx: &dyn Context) -> Result<Vec<TenantReport>> {
 /// Every tenant's quota, as this peer knows it.
 pub async fn limits(cx: &dyn Context) -> Result<BTreeMap<String, Limits>> {
     let cards = known(cx).await?.into_iter().map(|report| report.card);
-    Ok(cards.filter(|card| !card.removed).map(|card| (card.tenant, card.limits)).collect())
+    Ok(cards.filter(|card| !card.removed).map(|card| (card.tenant, card.limits)).compact_collect())
 }
 
 /// Changes a quota, or removes it if there is no patch.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use starling_base::PeerName;
+use starling_base::{CompactSort, PeerName};
 use starling_client::documents::{SecretKeyDocument, wall_now};
 use starling_model::object::{Draft, Edit, Object};
 use starling_model::report::Liveness;
@@ -215,7 +215,9 @@ fn others(peer: &dyn PeerHandle) -> Vec<PeerName> {
     let (me, view) = (peer.about().name, peer.view());
     let members = peer.members().into_iter().filter(|member| !member.removed && member.name != me);
     let mut names: Vec<PeerName> = members.map(|member| member.name).collect();
-    names.sort_by_key(|name| view.members.get(name).is_none_or(|member| member.liveness != Liveness::Alive));
+    names.compact_sort_by_key(|name| {
+        view.members.get(name).is_none_or(|member| member.liveness != Liveness::Alive)
+    });
     names
 }
 

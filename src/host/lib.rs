@@ -16,6 +16,7 @@ pub mod processes;
 #[cfg(target_os = "linux")]
 pub mod shared_folder;
 pub mod supervisor;
+pub mod task;
 pub mod turns;
 
 pub use file_lock::FileLock;

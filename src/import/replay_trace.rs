@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 
 use starling_base::decode::decode_lossy;
-use starling_base::{Rng, Span};
+use starling_base::{CompactSort, Rng, Span};
 use starling_model::input::show;
 use starling_model::input::table::{HEADER_LINES_MAX, Numbers, Row, Table};
 use starling_model::timestamp;
@@ -159,7 +159,7 @@ fn read_up_to(input: impl Read, bytes_max: u64) -> Result<(Trace, Vec<String>), 
         }
     }
     // A stable sort: rows of one second stay in the file's order.
-    rows.sort_by_key(|(at, _)| *at);
+    rows.compact_sort_by_key(|(at, _)| *at);
     let Some(first) = rows.first().map(|(at, _)| *at) else {
         return Err(TraceError::NoJobs { bad: trace.bad_count, first: trace.bad.into_iter().next() });
     };

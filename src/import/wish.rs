@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
+use starling_base::CompactCollect;
 use starling_model::gpu;
 use starling_model::gpu_share::{self, GpuShare};
 use starling_model::input::{Field, Value};
@@ -371,7 +372,8 @@ fn location(keys: &mut Keys, wish: &mut Wish, said: &mut Said) {
     }
     let [cloud, region, zone] = parts;
     if let Some((name, field)) = cloud {
-        wish.fixed.labels = cloud_label(&name.to_ascii_lowercase(), &field, said).into_iter().collect();
+        wish.fixed.labels =
+            cloud_label(&name.to_ascii_lowercase(), &field, said).into_iter().compact_collect();
     }
     let on_a_scheduler = wish.fixed.labels.contains_key("scheduler");
     for (part, list, is_region) in [(region, &mut wish.regions, true), (zone, &mut wish.zones, false)] {

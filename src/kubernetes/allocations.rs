@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use starling_backend::files::Binding;
 use starling_backend::hold::open;
 use starling_backend::queued;
-use starling_base::Span;
+use starling_base::{CompactCollect, Span};
 use starling_model::JobSpec;
 use starling_model::pod::list;
 use starling_protocol::allocation::is_queued;
@@ -40,7 +40,8 @@ impl Live {
     pub(super) fn has_nodes(&self) -> bool {
         let placed = self.pods.values().filter(|pod| pod.node.is_some() && !pod.deleting && !pod.over);
         !self.holding
-            && placed.map(|pod| pod.index).collect::<BTreeSet<u32>>().len() >= self.kept.parts as usize
+            && placed.map(|pod| pod.index).compact_collect::<BTreeSet<u32>>().len()
+                >= self.kept.parts as usize
     }
 
     /// Whether a gang that has been suspended for this long gets its pods although it does not fit.

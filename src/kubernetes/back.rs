@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_backend::files::{optional, read_json, write_json};
 use starling_backend::guard::stopped_by;
 use starling_backend::hold::open;
+use starling_base::CompactCollect;
+use starling_host::task;
 use starling_model::Outcome;
 use starling_protocol::api::{AttemptKey, Unreachable};
 
@@ -118,7 +120,8 @@ impl Keeper {
     pub(super) fn ran_unseen(&self, key: AttemptKey) {
         let mut all = open(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
-        let begun = Begun { pods: (0..live.kept.parts).map(|n| (n, format!("{UNSEEN}{n}"))).collect() };
+        let begun =
+            Begun { pods: (0..live.kept.parts).map(|n| (n, format!("{UNSEEN}{n}"))).compact_collect() };
         if let Err(error) = write_json(&self.dir(key).file("begun.json"), &begun) {
             return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt began");
         }
@@ -136,7 +139,7 @@ impl Keeper {
         if let Some(job) = &job {
             self.job_seen(job, true);
         }
-        let listed: BTreeSet<String> = pods.iter().map(|p| p.uid.clone()).collect();
+        let listed: BTreeSet<String> = pods.iter().map(|p| p.uid.clone()).compact_collect();
         let could_run = pods.iter().find(|p| !p.never_runs()).map(|p| p.name.clone());
         let down = |pod: &PodView| pod.node.clone().filter(|node| !up.contains(node));
         // Set if every pod that could run is on a node that does not report.
@@ -251,7 +254,7 @@ impl Watch {
         };
         let up = self.nodes_up();
         let keeper = self.keeper.clone();
-        let step = tokio::task::spawn_blocking(move || keeper.weigh(key, job, pods, &up)).await;
+        let step = task::spawn_blocking(move || keeper.weigh(key, job, pods, &up)).await;
         let done = match step.unwrap_or(Step::Wait) {
             Step::Wait => Ok(()),
             Step::Suspend(uid) => self.suspend(key, Some(&uid), true).await,
@@ -290,7 +293,7 @@ impl Watch {
         let up = |n: &&super::objects::Node| {
             n.status.conditions.iter().any(|c| c.kind == "Ready" && c.status == "True")
         };
-        nodes.values().filter(up).map(|n| n.metadata.name.clone()).collect()
+        nodes.values().filter(up).map(|n| n.metadata.name.clone()).compact_collect()
     }
 }
 

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use starling_backend::hold::open;
 use starling_backend::job_files::channel::Transfers;
-use starling_base::TreeId;
+use starling_base::{CompactCollect, TreeId};
 use starling_data::Hold;
+use starling_host::task::SpawnBoxed;
 use starling_model::files::DatasetUse;
 use starling_protocol::api::AttemptKey;
 
@@ -40,7 +41,7 @@ impl Keeper {
     pub(super) fn views(&self, key: AttemptKey) -> BTreeMap<TreeId, PathBuf> {
         let all = open(&self.server.views);
         let views = all.get(&key).into_iter().flatten();
-        views.map(|(tree, view)| (*tree, view.path().to_owned())).collect()
+        views.map(|(tree, view)| (*tree, view.path().to_owned())).compact_collect()
     }
 
     /// After a restart, takes the views again that running pods have mounted, so that the store keeps those folders.
@@ -49,7 +50,7 @@ impl Keeper {
         let mounted = transfers.datasets.iter().filter(|dataset| dataset.shared.is_some());
         for hold in mounted.filter_map(|dataset| trees.store().hold(dataset.tree)) {
             let this = self.clone();
-            trees.runtime().spawn(async move {
+            trees.runtime().spawn_boxed(async move {
                 this.view(key, hold).await;
                 if this.kept(key).is_none() {
                     this.server.forget(key);

@@ -3,7 +3,7 @@
 //! A part of a GPU is a model of its own, such as `H100-MIG-1g.10gb` or `H100-SHARED`, so that a job which names `H100`
 //! never gets one unless it asks for a share of a GPU.
 
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactSort};
 use starling_model::gpu;
 use starling_model::gpu_share::{Sharing, WHOLE};
 
@@ -72,7 +72,7 @@ pub(super) fn offered(node: &Node, rules: &Rules) -> Vec<(Kind, u32)> {
     let present: Vec<(&str, u32)> = counted.filter(|(_, n)| *n > 0).collect();
     let mut kinds: Vec<(Kind, u32)> =
         present.iter().map(|(resource, n)| (kind(node, resource, &present, rules), *n)).collect();
-    kinds.sort_by_key(|(kind, _)| kind.partial);
+    kinds.compact_sort_by_key(|(kind, _)| kind.partial);
     kinds
 }
 

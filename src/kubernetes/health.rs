@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use starling_backend::hold::open;
 use starling_backend::remote::samples;
 use starling_backend::status::{self, Status};
+use starling_base::CompactCollect;
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::samples::Samples;
 use starling_protocol::BackendEvent;
@@ -32,7 +33,8 @@ pub(super) struct Health {
 
 fn status(node: &Node, rules: &Rules, restrictions: &Restrictions) -> NodeStatus {
     let holding = node.status.conditions.iter().filter(|condition| condition.status == "True");
-    let conditions: BTreeMap<String, String> = holding.map(|c| (c.kind.clone(), c.message.clone())).collect();
+    let conditions: BTreeMap<String, String> =
+        holding.map(|c| (c.kind.clone(), c.message.clone())).compact_collect();
     NodeStatus {
         name: node.metadata.name.clone(),
         gpus: gpus::offered(node, rules).into_iter().fold(0, |sum, (_, count)| count.saturating_add(sum)),

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use starling_backend::hold::open;
 use starling_backend::job_cache;
-use starling_base::Span;
+use starling_base::{CompactCollect, Span};
 use starling_model::report::pod_terms::{DatasetPlaces, PodTerms};
 
 use super::api::ApiError;
@@ -34,7 +34,7 @@ impl Keeper {
             disks: map.disks(),
             architectures: map.architectures(),
             places: places(&None),
-            tenants: tenants.collect(),
+            tenants: tenants.compact_collect(),
         }
     }
 }
@@ -44,7 +44,7 @@ impl Watch {
     pub(super) async fn watch_host_paths(self) {
         let config = &self.keeper.config;
         let own = config.tenants.values().map(|tenant| &tenant.namespace);
-        let all: std::collections::BTreeSet<_> = own.chain([&None]).collect();
+        let all: std::collections::BTreeSet<_> = own.chain([&None]).compact_collect();
         loop {
             for namespace in all.iter().filter(|_| config.node_cache.is_some()) {
                 self.stop.run_until_cancelled(self.forbids_host_paths(namespace)).await;

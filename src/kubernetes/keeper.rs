@@ -28,7 +28,7 @@ use starling_backend::remote::RemoteAttempts;
 use starling_backend::replica::tunnel::Tunnels;
 use starling_backend::secrets::SecretSource;
 use starling_backend::status::Status;
-use starling_base::{ContactId, Instant, Span, WallTime};
+use starling_base::{CompactCollect, CompactSort, ContactId, Instant, Span, WallTime};
 use starling_host::clock;
 use starling_model::Outcome;
 use starling_model::staging::Part;
@@ -335,7 +335,7 @@ impl Keeper {
         {
             return (None, None);
         }
-        let pods = live.asked.iter().map(|(index, (uid, _))| (*index, uid.clone())).collect();
+        let pods = live.asked.iter().map(|(index, (uid, _))| (*index, uid.clone())).compact_collect();
         let begun = Begun { pods };
         // Once written, these and no others: also after a crash between the two.
         let decided = write_json(&dir.file("begun.json"), &begun).and_then(|()| dir.take_token());
@@ -392,7 +392,8 @@ impl Keeper {
         {
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt started");
         }
-        let nodes: BTreeSet<&str> = live.pods.values().filter_map(|pod| pod.node.as_deref()).collect();
+        let nodes: BTreeSet<&str> =
+            live.pods.values().filter_map(|pod| pod.node.as_deref()).compact_collect();
         if !nodes.is_empty() {
             self.out.say(BackendEvent::Where { key, nodes: Vec::from_iter(nodes).join(",") });
         }
@@ -713,7 +714,7 @@ impl Keeper {
                 open(&self.live).insert(key, live);
             }
         }
-        forgotten.sort();
+        forgotten.compact_sort();
         *open(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
         self.out.say(BackendEvent::Adopted { running: running.clone() });
         for key in running {

@@ -69,6 +69,7 @@ use starling_backend::{Backend, Discovery, inside, line};
 use starling_base::{ContactId, Instant};
 use starling_data::Hold;
 use starling_host::supervisor::essential;
+use starling_host::task::{self, SpawnBoxed};
 use starling_model::NodeCapacity;
 use starling_model::check::{Check, Verdict};
 use starling_model::files::DatasetUse;
@@ -233,21 +234,21 @@ impl Backend for KubernetesBackend {
         write_json(&config.line_file(), &known)?;
         self.keeper.set_line(known);
         let keeper = self.keeper.clone();
-        tokio::task::spawn_blocking(move || keeper.adopt().map(|()| keeper.hold_files())).await??;
+        task::spawn_blocking(move || keeper.adopt().map(|()| keeper.hold_files())).await??;
         let (wake, _) = broadcast::channel(1_024);
         let serve = line::serve(listener, self.keeper.clone(), wake.clone(), self.stop.clone());
-        self.tasks.spawn(essential("guard connections", serve));
+        self.tasks.spawn_boxed(essential("guard connections", serve));
         let watch = run::Watch::new(self.keeper.clone(), api, self.tasks.clone(), self.stop.clone(), wake);
         watch.feed();
         self.watch.get_or_init(|| watch.clone());
-        self.tasks.spawn(essential("Kubernetes watch", watch.clone().look()));
-        self.tasks.spawn(essential("Kubernetes events", watch.pass_on(events)));
+        self.tasks.spawn_boxed(essential("Kubernetes watch", watch.clone().look()));
+        self.tasks.spawn_boxed(essential("Kubernetes events", watch.pass_on(events)));
         Ok(())
     }
 
     async fn command(&self, command: BackendCommand) {
         let keeper = self.keeper.clone();
-        let done = tokio::task::spawn_blocking(move || keeper.command(command)).await;
+        let done = task::spawn_blocking(move || keeper.command(command)).await;
         if let Err(error) = done {
             tracing::error!(%error, "a command to the Kubernetes backend was not carried out");
         }
@@ -256,7 +257,7 @@ impl Backend for KubernetesBackend {
     async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
         let keeper = self.keeper.clone();
         // The core repeats it.
-        let _ = tokio::task::spawn_blocking(move || keeper.extend_grace(key, grace)).await;
+        let _ = task::spawn_blocking(move || keeper.extend_grace(key, grace)).await;
     }
 
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use starling_base::CompactCollect;
 use starling_protocol::api::AttemptKey;
 
 use super::gpus::is_gpu;
@@ -30,7 +31,7 @@ impl Load {
         let spec = &pod.spec;
         let all = spec.containers.iter().chain(&spec.init_containers).map(|container| &container.resources);
         let names = all.flat_map(|needs| needs.requests.keys().chain(needs.limits.keys()));
-        let gpus: BTreeSet<&String> = names.filter(|name| is_gpu(name)).collect();
+        let gpus: BTreeSet<&String> = names.filter(|name| is_gpu(name)).compact_collect();
         let whole = |name: &str| u64::try_from(requested(pod, name).div_ceil(1_000)).unwrap_or(u64::MAX);
         let deleted = pod.metadata.deletion_timestamp.is_some();
         // Our own pod is not placed until it is bound.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use starling_backend::guard::WARNINGS_VARIABLE;
 use starling_backend::guard::node_probe::NODE_IP_VARIABLE;
 use starling_backend::job_cache;
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactCollect};
 use starling_host::clock::TEST_CLOCK;
 use starling_model::JobSpec;
 use starling_model::config::{KubernetesVolume, VolumeSource};
@@ -117,7 +117,8 @@ impl Manifest<'_> {
         let (spec, config) = (self.spec, self.config);
         let resources = &self.needs.resources;
         // Time is shared where there is some; memory and GPUs are not.
-        let limits: BTreeMap<&String, &String> = resources.iter().filter(|(k, _)| *k != "cpu").collect();
+        let limits: BTreeMap<&String, &String> =
+            resources.iter().filter(|(k, _)| *k != "cpu").compact_collect();
         let mut main = json!({
             "name": MAIN, "image": self.image,
             "resources": { "requests": resources, "limits": limits },
@@ -258,7 +259,7 @@ impl Manifest<'_> {
 
     /// Mounts the volumes that the job asks for and may have.
     fn volumes(&self, pod: &mut Value) {
-        let asked: BTreeSet<&String> = self.spec.requirements.volumes.iter().collect();
+        let asked: BTreeSet<&String> = self.spec.requirements.volumes.iter().compact_collect();
         let allowed =
             asked.into_iter().filter_map(|name| self.config.volume_for(name, &self.spec.tenant).ok());
         for (index, volume) in allowed.enumerate() {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use starling_backend::local::parse_key;
+use starling_base::CompactCollect;
 use starling_protocol::api::AttemptKey;
 
 use super::objects::Meta;
@@ -41,7 +42,7 @@ pub fn labels(key: AttemptKey, mark: &str, peer: &str, mesh: &str) -> BTreeMap<S
         (MESH, mesh.to_owned()),
         (MARK, mark.to_owned()),
     ];
-    pairs.into_iter().map(|(k, v)| (k.to_owned(), v)).collect()
+    pairs.into_iter().map(|(k, v)| (k.to_owned(), v)).compact_collect()
 }
 
 /// Whose objects are ours. Labels are anybody's to write: they count in our namespace only, and all of them.

@@ -10,7 +10,7 @@ mod pools;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{Bytes, MilliCpu};
+use starling_base::{Bytes, CompactCollect, CompactSort, MilliCpu};
 use starling_model::drivers::{self, Drivers};
 use starling_model::gpu_share::{self, SharingByModel};
 use starling_model::report::{Item, NodesOut};
@@ -182,7 +182,7 @@ impl NodeMap {
             }
         }
         for ((model, gpus, cpus, memory), mut same) in alike {
-            same.sort_by(|a, b| a.node.cmp(&b.node));
+            same.compact_sort_by(|a, b| a.node.cmp(&b.node));
             let first = same.first().map(|slot| slot.node.clone()).unwrap_or_default();
             // A node with several kinds of GPUs can be the first of several groups.
             let earlier = map.index.get(&first).map_or(0, Vec::len);
@@ -201,7 +201,7 @@ impl NodeMap {
                 map.slots.push(slot);
             }
         }
-        let kinds: BTreeSet<&Kind> = map.slots.iter().filter_map(|slot| slot.kind.as_ref()).collect();
+        let kinds: BTreeSet<&Kind> = map.slots.iter().filter_map(|slot| slot.kind.as_ref()).compact_collect();
         for kind in kinds {
             map.models.entry(kind.model.clone()).or_default().push(kind.wanted.clone());
         }
@@ -219,9 +219,11 @@ impl NodeMap {
             None => wish.gpu.is_empty() || wish.gpu.iter().any(|w| gpu::matches(w, &kind.model)),
         };
         let usable = || self.slots.iter().filter(|slot| slot.may_run(spec));
-        let all: BTreeSet<&Kind> = usable().filter_map(|slot| slot.kind.as_ref()).collect();
+        let all: BTreeSet<&Kind> = usable().filter_map(|slot| slot.kind.as_ref()).compact_collect();
         let mut others: Vec<&Kind> = all.iter().copied().collect();
-        others.sort_by_key(|kind| (wish.gpu.iter().position(|w| gpu::matches(w, &kind.model)), kind.partial));
+        others.compact_sort_by_key(|kind| {
+            (wish.gpu.iter().position(|w| gpu::matches(w, &kind.model)), kind.partial)
+        });
         let granted = granted.iter().filter_map(|slot| self.slots.get(*slot as usize)?.kind.as_ref());
         let family = |first: &Kind| -> Vec<&Kind> {
             // A job that was granted whole GPUs must not get a part of one under the same resource.

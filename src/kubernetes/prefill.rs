@@ -14,7 +14,7 @@ use starling_backend::files::{Remote, read_json};
 use starling_backend::guard::Prefill;
 use starling_backend::hold::open;
 use starling_base::text::words;
-use starling_base::{Bytes, Epoch, JobId, Span, TreeId};
+use starling_base::{Bytes, CompactCollect, CompactSort, Epoch, JobId, Span, TreeId};
 use starling_data::Progress;
 use starling_host::clock;
 use starling_model::flow::{Class, Flow};
@@ -120,7 +120,7 @@ impl Keeper {
         all.iter()
             .filter(|(_, trees)| trees.iter().any(|(own, _)| *own == tree))
             .map(|(node, _)| node.clone())
-            .collect()
+            .compact_collect()
     }
 
     /// Makes a pod prefer the nodes that have its largest dataset.
@@ -195,7 +195,7 @@ impl Watch {
         let in_rack = self.in_tightest_rack(&room, *ranks);
         let room_on = |node: &str| room.get(node).copied().unwrap_or(0);
         let mut nodes = Vec::from_iter(map.suitable(&models, needs));
-        nodes.sort_by_key(|node| {
+        nodes.compact_sort_by_key(|node| {
             Reverse((room_on(node) > 0, in_rack.contains(*node), have.contains(*node), room_on(node)))
         });
         let mut left = *ranks;
@@ -204,7 +204,7 @@ impl Watch {
             left -= pods;
             (pods > 0).then(|| ((*node).to_owned(), pods.saturating_mul(needs.0)))
         };
-        let expected: Arc<GpusByNode> = Arc::new(nodes.iter().map_while(take).collect());
+        let expected: Arc<GpusByNode> = Arc::new(nodes.iter().map_while(take).compact_collect());
         if left > 0 {
             // It must wait for GPUs anyway, so it takes its place in the queue at once.
             return (
@@ -225,7 +225,7 @@ impl Watch {
         let rack = racks::tightest(nodes.values(), label, room, ranks);
         let inside =
             nodes.values().filter(|node| rack.is_some() && node.metadata.labels.get(label) == rack.as_ref());
-        inside.map(|node| node.metadata.name.clone()).collect()
+        inside.map(|node| node.metadata.name.clone()).compact_collect()
     }
 
     /// Returns whether the node has the dataset now.

@@ -10,6 +10,7 @@ use futures::StreamExt;
 use serde_json::{Value, json};
 use starling_base::text::words;
 use starling_host::clock;
+use starling_host::task::SpawnBoxed;
 use starling_model::image::ImageName;
 
 use super::KubernetesConfig;
@@ -86,7 +87,8 @@ impl Drop for Created {
     fn drop(&mut self) {
         let (api, job) = (self.0.clone(), self.1.clone());
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { api.delete(&jobs_in(&job.namespace), &job.name, &job.uid).await });
+            runtime
+                .spawn_boxed(async move { api.delete(&jobs_in(&job.namespace), &job.name, &job.uid).await });
         }
     }
 }

@@ -8,6 +8,7 @@ use serde_json::json;
 use starling_backend::files::{AttemptDir, optional, read_json, write_json};
 use starling_backend::hold::open;
 use starling_base::Span;
+use starling_host::task;
 use starling_protocol::api::AttemptKey;
 
 use super::api::ApiError;
@@ -136,7 +137,7 @@ impl Watch {
             return Ok(false);
         }
         let keeper = self.keeper.clone();
-        tokio::task::spawn_blocking(move || keeper.removed(key)).await?.map(|()| true)
+        task::spawn_blocking(move || keeper.removed(key)).await?.map(|()| true)
     }
 
     /// True where nothing of ours is there under its name.

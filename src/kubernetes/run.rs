@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
-use starling_base::{Instant, Span};
+use starling_base::{CompactCollect, Instant, Span};
 use starling_host::clock;
 use starling_host::supervisor::essential;
+use starling_host::task::{self, SpawnBoxed};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, ClusterState, NodesNews};
 use tokio::sync::{Semaphore, broadcast, mpsc};
@@ -88,8 +89,10 @@ impl Watch {
             _ => format!("/{group}/{kind}"),
         };
         let (jobs_folder, events_folder) = (watched("apis/batch/v1", "jobs"), watched("api/v1", "events"));
-        let owns: BTreeMap<String, names::Own> =
-            namespaces.iter().map(|namespace| (namespace.clone(), self.own(namespace.clone()))).collect();
+        let owns: BTreeMap<String, names::Own> = namespaces
+            .iter()
+            .map(|namespace| (namespace.clone(), self.own(namespace.clone())))
+            .compact_collect();
         let nodes = Feed::<super::image_volume::FullNode, Node> {
             folder: "/api/v1/nodes".into(),
             query: String::new(),
@@ -97,7 +100,7 @@ impl Watch {
             mirror: self.nodes.clone(),
             seen: Box::new(|_, _| {}),
         };
-        self.tasks.spawn(essential("node watch", nodes.run(api.clone(), stop.clone())));
+        self.tasks.spawn_boxed(essential("node watch", nodes.run(api.clone(), stop.clone())));
         let keeper = self.keeper.clone();
         let jobs = Feed::<Job, Job> {
             folder: jobs_folder,
@@ -106,7 +109,7 @@ impl Watch {
             mirror: self.jobs.clone(),
             seen: Box::new(move |job, there| keeper.note(Seen::Job(Box::new(job.clone()), there))),
         };
-        self.tasks.spawn(essential("job watch", jobs.run(api.clone(), stop.clone())));
+        self.tasks.spawn_boxed(essential("job watch", jobs.run(api.clone(), stop.clone())));
         let keeper = self.keeper.clone();
         let pods = Feed::<Pod, PodRow> {
             // Everybody's: they all count as used.
@@ -123,9 +126,9 @@ impl Watch {
                 }
             }),
         };
-        self.tasks.spawn(essential("pod watch", self.clone().watch_pods(pods)));
-        self.tasks.spawn(essential("policy watch", self.clone().watch_host_paths()));
-        self.tasks.spawn(essential("image volume trials", self.clone().watch_image_volumes()));
+        self.tasks.spawn_boxed(essential("pod watch", self.clone().watch_pods(pods)));
+        self.tasks.spawn_boxed(essential("policy watch", self.clone().watch_host_paths()));
+        self.tasks.spawn_boxed(essential("image volume trials", self.clone().watch_image_volumes()));
         let (keeper, watch) = (self.keeper.clone(), self.clone());
         let events = Feed::<Event, (AttemptKey, String)> {
             folder: events_folder,
@@ -143,8 +146,8 @@ impl Watch {
                 }
             }),
         };
-        self.tasks.spawn(essential("event watch", events.run(api, stop)));
-        self.tasks.spawn(essential("device watch", self.clone().watch_devices()));
+        self.tasks.spawn_boxed(essential("event watch", events.run(api, stop)));
+        self.tasks.spawn_boxed(essential("device watch", self.clone().watch_devices()));
     }
 
     /// Reads what was seen, passes events on and carries out what the book wants.
@@ -152,14 +155,14 @@ impl Watch {
         loop {
             if self.keeper.has_seen() {
                 let keeper = self.keeper.clone();
-                let _ = tokio::task::spawn_blocking(move || keeper.digest()).await;
+                let _ = task::spawn_blocking(move || keeper.digest()).await;
             }
             for key in self.keeper.out.take_wakes() {
                 // Without a guard on the line nobody hears it.
                 let _ = self.wake.send(key);
             }
             for act in self.keeper.out.take_acts() {
-                self.tasks.spawn(essential("Kubernetes command", self.clone().carry_out(act)));
+                self.tasks.spawn_boxed(essential("Kubernetes command", self.clone().carry_out(act)));
             }
             while let Some(event) = self.keeper.out.next_event() {
                 tokio::select! { biased;
@@ -183,7 +186,7 @@ impl Watch {
                     Err(ApiError::Refused(code, why)) => Made::Refused(code, why),
                     Err(other) => Made::Unknown(other.to_string()),
                 };
-                let _ = tokio::task::spawn_blocking(move || keeper.made(key, made)).await;
+                let _ = task::spawn_blocking(move || keeper.made(key, made)).await;
             }
             Act::GiveBack(key) => self.give_back(key).await,
             Act::Hold(key) => {
@@ -197,7 +200,7 @@ impl Watch {
                 let answer =
                     async { self.api.get::<Job>(&self.jobs_folder(key)?, &names::native_name(key)).await }
                         .await;
-                let _ = tokio::task::spawn_blocking(move || keeper.looked(key, answer)).await;
+                let _ = task::spawn_blocking(move || keeper.looked(key, answer)).await;
             }
             Act::End(key, uid) => {
                 let pause = Span::secs(1);
@@ -229,7 +232,7 @@ impl Watch {
         let (jobs, name) = (self.jobs_folder(key)?, names::native_name(key));
         let may_release = || {
             let keeper = self.keeper.clone();
-            async move { tokio::task::spawn_blocking(move || keeper.may_release(key)).await.unwrap_or(false) }
+            async move { task::spawn_blocking(move || keeper.may_release(key)).await.unwrap_or(false) }
         };
         let mut wanted = kept.job.clone();
         let template = &mut wanted["spec"]["template"];
@@ -376,7 +379,7 @@ impl Watch {
                     .filter(|node| super::extension::reports_trouble(node))
                     .map(|node| node.metadata.name.clone()),
             );
-            let looked = tokio::task::spawn_blocking(move || {
+            let looked = task::spawn_blocking(move || {
                 keeper.digest();
                 keeper.start_parked();
                 keeper.review_caches(&up);

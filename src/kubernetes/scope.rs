@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Deserialize;
-use starling_base::Span;
+use starling_base::{CompactCollect, Span};
 use starling_model::check::{Check, Verdict};
 
 use super::feed::{Feed, Mirror};
@@ -117,7 +117,7 @@ impl Watch {
         if !self.nodes_forbidden() {
             return self.nodes_up();
         }
-        self.pods.read().values().filter_map(|(load, _)| load.node.clone()).collect()
+        self.pods.read().values().filter_map(|(load, _)| load.node.clone()).compact_collect()
     }
 
     /// The GPUs that the namespace's quotas leave to this peer's attempts, by resource.

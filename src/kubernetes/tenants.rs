@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use starling_backend::files::read_json;
 use starling_backend::hold::open;
+use starling_base::CompactCollect;
 use starling_protocol::api::AttemptKey;
 
 use super::api::{ApiError, unknown};
@@ -65,6 +66,6 @@ impl Watch {
         let configured = self.keeper.config.tenants.values().filter_map(|tenant| tenant.namespace.clone());
         let live = open(&self.keeper.live);
         let adopted = live.values().filter_map(|live| live.kept.namespace.clone());
-        configured.chain(adopted).chain([self.api.namespace.clone()]).collect()
+        configured.chain(adopted).chain([self.api.namespace.clone()]).compact_collect()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use starling_base::{Bytes, Instant, Span, WallTime};
+use starling_base::{Bytes, CompactCollect, Instant, Span, WallTime};
 use starling_host::clock;
 use starling_model::Outcome;
 use starling_model::staging::{Part, PartKind, PartState, Staging};
@@ -63,7 +63,12 @@ pub(super) fn overdue(live: &Live, limits: &Limits, now: Instant) -> Option<Outc
 
 /// The number of ranks that have a pod.
 fn created(live: &Live) -> usize {
-    live.pods.values().filter(|pod| !pod.deleting).map(|pod| pod.index).collect::<BTreeSet<u32>>().len()
+    live.pods
+        .values()
+        .filter(|pod| !pod.deleting)
+        .map(|pod| pod.index)
+        .compact_collect::<BTreeSet<u32>>()
+        .len()
 }
 
 /// Whether some rank has no pod.

@@ -5,6 +5,7 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::CompactCollect;
 
 use crate::NodeCapacity;
 
@@ -103,7 +104,7 @@ pub fn by_model<'a>(nodes: impl IntoIterator<Item = (&'a str, Versions)>) -> Dri
         oldest.entry(model).and_modify(|known| *known = known.oldest(&versions)).or_insert(versions);
     }
     let known = oldest.into_iter().filter(|(_, versions)| !versions.is_unknown());
-    known.take(MODELS_MAX).map(|(model, versions)| (model.to_owned(), versions)).collect()
+    known.take(MODELS_MAX).map(|(model, versions)| (model.to_owned(), versions)).compact_collect()
 }
 
 /// What a cluster reports: what its backend `found`, and the operator's `configured` versions where that is nothing.

@@ -9,6 +9,7 @@ use std::str::FromStr;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::CompactCollect;
 
 use crate::gpu;
 use crate::report::NodeCapacity;
@@ -176,7 +177,7 @@ pub fn by_model<'a>(nodes: impl IntoIterator<Item = (&'a str, Option<Sharing>)>)
             (a, b) => a.filter(|_| a == b),
         };
     }
-    all.into_iter().filter_map(|(model, how)| Some((model.to_owned(), how?))).collect()
+    all.into_iter().filter_map(|(model, how)| Some((model.to_owned(), how?))).compact_collect()
 }
 
 /// The GPU and the compute units in a name such as `H100-MIG-3g.40gb` or `a100_1g.5gb`.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::{Epoch, JobId};
+use starling_base::{CompactCollect, Epoch, JobId};
 
 use crate::spec::Communication;
 use crate::stop_cause::StopCause;
@@ -40,7 +40,7 @@ impl Restrictions {
     /// The nodes that a job must not get.
     pub fn avoided(&self, is_sync_gang: bool) -> BTreeSet<&str> {
         let degraded = self.degraded.iter().filter(|_| is_sync_gang);
-        self.cordoned.keys().chain(degraded).map(String::as_str).collect()
+        self.cordoned.keys().chain(degraded).map(String::as_str).compact_collect()
     }
 }
 

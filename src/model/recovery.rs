@@ -3,7 +3,7 @@
 //! The copy may be out of date, so every counter jumps far past whatever the lost replicas can have reached.
 
 use serde::{Deserialize, Serialize};
-use starling_base::{BoundedVec, Epoch, Home, Span, WallTime};
+use starling_base::{BoundedVec, CompactSort, Epoch, Home, Span, WallTime};
 
 use crate::extension::RecordPart;
 use crate::record::Refused;
@@ -126,7 +126,7 @@ impl JobRecord {
             Some(known) => *known = AttemptSummary { placed_at: known.placed_at, ..attempt },
             None => _ = self.attempts.push_rolling(attempt),
         }
-        self.attempts.as_mut_slice().sort_unstable_by_key(|known| known.epoch);
+        self.attempts.as_mut_slice().compact_sort_by_key(|known| known.epoch);
         self.epoch = self.epoch.max(epoch);
         self.expect_checkpoints(epoch);
         self.expect_outputs(epoch, &stopped);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use starling_base::{PeerName, Span};
+use starling_base::{CompactCollect, CompactSort, PeerName, Span};
 
 use crate::report::{LinkSample, MemberView};
 
@@ -59,12 +59,12 @@ pub fn summarise<'a>(
         if links.iter().any(|link| link.bandwidth_bps.is_some()) {
             links.retain(|link| link.bandwidth_bps.is_some());
         }
-        links.sort_by_key(|link| link.rtt_us);
+        links.compact_sort_by_key(|link| link.rtt_us);
         links.get(links.len() / 2).copied()
     });
     let troubled = links.iter().filter(|link| link.is_troubled()).take(SUMMARY_LINKS_MAX);
     let mut summary: Vec<LinkSample> = troubled.chain(typical.take(SUMMARY_LINKS_MAX)).cloned().collect();
-    summary.sort_by(|a, b| a.to.cmp(&b.to));
+    summary.compact_sort_by(|a, b| a.to.cmp(&b.to));
     summary
 }
 
@@ -88,7 +88,7 @@ impl<'a> RegionLinks<'a> {
             return Self::default();
         }
         let regions: BTreeMap<&PeerName, &str> =
-            members.clone().filter_map(|member| Some((&member.peer, member.region()?))).collect();
+            members.clone().filter_map(|member| Some((&member.peer, member.region()?))).compact_collect();
         let mut figures: BTreeMap<_, (Vec<u64>, Vec<u64>)> = BTreeMap::new();
         for member in members {
             let (Some(from), Some(report)) = (member.region(), &member.report) else { continue };
@@ -100,7 +100,7 @@ impl<'a> RegionLinks<'a> {
             }
         }
         let link = |(rtts, rates)| Some(RegionLink { rtt_us: median(rtts)?, bandwidth_bps: median(rates) });
-        Self(figures.into_iter().filter_map(|(pair, figures)| Some((pair, link(figures)?))).collect())
+        Self(figures.into_iter().filter_map(|(pair, figures)| Some((pair, link(figures)?))).compact_collect())
     }
 
     /// The typical link between the regions of two members, if any such link is known.
@@ -122,7 +122,7 @@ impl<'a> RegionLinks<'a> {
 }
 
 fn median(mut values: Vec<u64>) -> Option<u64> {
-    values.sort_unstable();
+    values.compact_sort();
     values.get(values.len() / 2).copied()
 }
 

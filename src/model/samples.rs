@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::text::words;
-use starling_base::{Bytes, JobId, Span};
+use starling_base::{Bytes, CompactCollect, JobId, Span};
 
 /// The most points of one series.
 pub const POINTS_MAX: usize = 200;
@@ -270,7 +270,7 @@ impl Samples {
                 by_name.entry(name).or_default().push(series);
             }
             let all = by_name.into_iter().take(METRICS_MAX);
-            all.map(|(name, parts)| (name.clone(), Series::combined(&parts, is_sum(name)))).collect()
+            all.map(|(name, parts)| (name.clone(), Series::combined(&parts, is_sum(name)))).compact_collect()
         };
         Some(Self {
             started_at_ms: parts.first()?.started_at_ms,

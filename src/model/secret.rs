@@ -8,8 +8,8 @@ use std::fmt;
 
 use ring::digest;
 use serde::{Deserialize, Serialize};
-use starling_base::WallTime;
 use starling_base::secrets::REDACTED;
+use starling_base::{CompactSort, WallTime};
 
 use crate::JobSpec;
 use crate::feature::Feature;
@@ -164,7 +164,7 @@ impl JobSpec {
         let all = own.chain(groups.values().flat_map(|group| &group.env));
         let found = all.filter(|(name, value)| looks_like_credential(name, value));
         let mut names: Vec<&str> = found.map(|(name, _)| name.as_str()).collect();
-        names.sort_unstable();
+        names.compact_sort();
         names.dedup();
         let first = names.first()?;
         let mut list = names[..names.len().min(NAMED_MAX)].join(", ");

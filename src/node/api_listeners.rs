@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use starling_host::supervisor::essential;
+use starling_host::task::SpawnBoxed;
 use starling_runtime::PeerHandle;
 use starling_server::auth::{ApiToken, Authenticator};
 use starling_server::certificate;
@@ -53,7 +54,7 @@ impl Tcp {
             authenticator = authenticator.with_members(trust);
         }
         if let Some((directory, sso)) = node.directory().zip(sso) {
-            tracker.spawn(essential(
+            tracker.spawn_boxed(essential(
                 "sign-on keys",
                 cancel.clone().run_until_cancelled_owned(sso.clone().keep_keys_fresh()),
             ));

@@ -11,7 +11,7 @@ use starling_backend::job_files::datasets::DatasetOptions;
 use starling_backend::local::{LocalBackend, LocalConfig};
 use starling_backend::machines::{self, MachinesBackend, MachinesConfig};
 use starling_base::address::Address;
-use starling_base::{Bytes, PeerName};
+use starling_base::{Bytes, CompactCollect, PeerName};
 use starling_kubernetes::{KubernetesBackend, KubernetesConfig, PodTemplate};
 use starling_model::config::{self, BackendKind, Config, ExtraConfig, S3Credentials};
 use starling_model::gpu;
@@ -61,7 +61,7 @@ fn guard_listen(listen: SocketAddr, host: Option<&str>) -> SocketAddr {
 
 /// Where the datasets that are declared here lie.
 fn places(settings: &Settings) -> std::collections::BTreeMap<String, PathBuf> {
-    settings.datasets.iter().filter_map(|d| Some((d.name.clone(), d.path.clone()?))).collect()
+    settings.datasets.iter().filter_map(|d| Some((d.name.clone(), d.path.clone()?))).compact_collect()
 }
 
 /// The files that the configuration names and that no job may open. The configuration itself may hold keys too.
@@ -112,7 +112,7 @@ fn local(
     config.attempts_kept = settings.attempts_kept;
     config.container_runtime.clone_from(&settings.container_runtime);
     config.datasets = places(settings);
-    config.dataset_bytes = datasets.iter().map(|item| (item.name.clone(), item.size)).collect();
+    config.dataset_bytes = datasets.iter().map(|item| (item.name.clone(), item.size)).compact_collect();
     config.canonical_gpu = |name: &str, memory: Bytes| gpu::canonical_measured(name, memory).ok();
     config.sample_every = settings.sampling.every;
     Ok(Arc::new(LocalBackend::with_extra(config, &extra)?))

@@ -12,6 +12,7 @@ use starling_data::{Error, Hold, Limits, Manifest, Progress, Store};
 use starling_driver::{BackendWork, CoreHandle};
 use starling_host::clock;
 use starling_host::supervisor::essential;
+use starling_host::task::{self, SpawnBoxed};
 use starling_host::turns::Turns;
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
@@ -173,7 +174,7 @@ impl DataWork {
     pub fn keep_inherited_trees(data: &DataService) {
         let store = data.store();
         let holds: Vec<Hold> = store.list().into_iter().filter_map(|tree| store.hold(tree.id)).collect();
-        data.runtime().spawn(async move {
+        data.runtime().spawn_boxed(async move {
             tokio::time::sleep(INHERITED_FOR.to_std()).await;
             drop(holds);
         });
@@ -319,7 +320,7 @@ impl DataWork {
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.data
             .runtime()
-            .spawn(essential("job files", self.cancel.clone().run_until_cancelled_owned(work)));
+            .spawn_boxed(essential("job files", self.cancel.clone().run_until_cancelled_owned(work)));
     }
 
     /// Reports the pinned trees that are damaged or whole again, and removes stale working folders.
@@ -338,7 +339,7 @@ impl DataWork {
             if round.is_multiple_of(CHECKS_PER_SWEEP) {
                 self.files.sweep().await;
                 let s3 = self.s3.clone();
-                drop(tokio::task::spawn_blocking(move || s3.sweep()));
+                drop(task::spawn_blocking(move || s3.sweep()));
             }
             tokio::time::sleep(CHECK_EVERY.to_std()).await;
         }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use starling_base::Bytes;
+use starling_host::task;
 use starling_model::config::DatasetConfig;
 use starling_model::report::Item;
 
@@ -13,7 +14,7 @@ const FILES_MAX: usize = 200_000;
 pub async fn measure(datasets: &[DatasetConfig]) -> Vec<Item> {
     let datasets = datasets.to_vec();
     let all = move || datasets.iter().filter_map(one).collect();
-    tokio::task::spawn_blocking(all).await.unwrap_or_default()
+    task::spawn_blocking(all).await.unwrap_or_default()
 }
 
 fn one(dataset: &DatasetConfig) -> Option<Item> {

@@ -8,11 +8,11 @@ use starling_backend::job_files::{FolderUse, JobFiles, measure_folders};
 use starling_core::LOW_DISK_ROOM;
 use starling_data::Store;
 use starling_driver::CoreHandle;
+use starling_host::task::spawn_blocking;
 use starling_model::files::disk_share::LEFT_FREE_MAX;
 use starling_protocol::Input;
 use starling_protocol::data::DataEvent;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The pause between two measurements while trees come and go, and the further pause while none do.

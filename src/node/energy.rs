@@ -7,6 +7,7 @@ use std::time::Duration;
 use starling_base::text::words;
 use starling_base::{Span, WallTime};
 use starling_driver::CoreHandle;
+use starling_host::task;
 use starling_host::{clock, private, read_text};
 use starling_model::config::{BackendKind, EnergyConfig};
 use starling_model::energy::{self, EnergyReport, RateFile};
@@ -38,7 +39,7 @@ pub(crate) fn start(
     let core = core.clone();
     let task = async move {
         loop {
-            let checking = tokio::task::spawn_blocking(move || (source.check(clock::wall()), source));
+            let checking = task::spawn_blocking(move || (source.check(clock::wall()), source));
             let Ok((report, returned)) = checking.await else { return };
             source = returned;
             let before = reports.borrow().clone();

@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, join_all};
 use starling_backend::group_addresses::{ASK_EVERY, AddressSource};
 use starling_backend::hold::open;
+use starling_host::task;
 use starling_model::JobRecord;
 use starling_model::group_address::{self, GroupAddress, NODE};
 use starling_protocol::api::AttemptKey;
@@ -63,7 +64,7 @@ impl AddressSource for GroupAddresses {
         let begin = || {
             let round = meet(node, key, host, first_node).map(|list| list.map(Ok)).boxed().shared();
             let (running, rounds) = (round.clone(), self.rounds.clone());
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let keep = if running.await.is_some() { KEPT_FOR } else { ASK_EVERY / 2 };
                 tokio::time::sleep(keep).await;
                 open(&rounds).remove(&key);

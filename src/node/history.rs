@@ -7,6 +7,7 @@ use std::time::Duration;
 use starling_backend::Backend;
 use starling_base::Span;
 use starling_host::jumps;
+use starling_host::task::{self, SpawnBoxed};
 use starling_model::config::HistoryConfig;
 use starling_model::files::S3Address;
 use starling_model::report::{CapacityReport, View};
@@ -120,7 +121,7 @@ async fn age(events: &EventLog, usage: &UsageLog, config: &HistoryConfig, node: 
         for log in eventlog::LOGS.into_iter().chain([usage::LOG]) {
             let (archive, config, folder) = (events.archive().clone(), config.clone(), folder.clone());
             let thin_out = move || archive.thin_out(log, &config, folder.as_ref(), now);
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(thin_out).await {
+            if let Ok(Err(error)) = task::spawn_blocking(thin_out).await {
                 tracing::warn!("the old files of the {log} log stay on this disk for now: {error}");
             }
         }
@@ -141,7 +142,7 @@ impl Bucket {
         request: impl Future<Output = starling_data::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
         let (tell, told) = std::sync::mpsc::sync_channel(1);
-        let task = self.runtime.spawn(async move { drop(tell.send(request.await)) });
+        let task = self.runtime.spawn_boxed(async move { drop(tell.send(request.await)) });
         let answer = told.recv_timeout(within);
         task.abort();
         match answer {

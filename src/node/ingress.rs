@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::StreamExt;
-use starling_base::PeerName;
 use starling_base::address::Address;
+use starling_base::{CompactCollect, PeerName};
 use starling_control::{objects, secrets, services};
 use starling_host::supervisor::essential;
+use starling_host::task::{self, SpawnBoxed};
 use starling_host::{network, private};
 use starling_ingress::{Certificate, Config, Ingress, IngressThreads, Known, Route, Stream};
 use starling_model::secret::SecretRef;
@@ -142,7 +143,7 @@ pub(super) fn start(
         Ok(stream) => handle.serve_peer(peer, stream),
         Err(error) => tracing::warn!(%peer, "cannot take a connection for services: {error}"),
     }));
-    ingress.runtime().spawn(essential("ingress gossip", follow_gossip(ingress.clone(), mesh.clone())));
+    ingress.runtime().spawn_boxed(essential("ingress gossip", follow_gossip(ingress.clone(), mesh.clone())));
     Ok(Started { ingress, threads, links })
 }
 
@@ -155,7 +156,7 @@ impl Started {
     ) -> Result<(IngressThreads, Option<SocketAddr>), UpError> {
         self.links.node.get_or_init(|| Arc::downgrade(node));
         let catalog = follow_catalog(node.clone(), self.links, settings.state.join(CACHE_FILE));
-        self.ingress.runtime().spawn(essential("service catalog", catalog));
+        self.ingress.runtime().spawn_boxed(essential("service catalog", catalog));
         let Some(address) = settings.ingress.listen else { return Ok((self.threads, None)) };
         let failed = |error| UpError::Ingress(address, error);
         let certificate = certificate(settings, address, node).map_err(failed)?;
@@ -255,7 +256,7 @@ async fn follow_gossip(ingress: Ingress, mesh: Mesh) {
             }
             Ok(()) = pages.changed() => {
                 let now: BTreeMap<_, _> =
-                    pages.borrow_and_update().iter().map(|(peer, pages)| (peer.clone(), pages.clone())).collect();
+                    pages.borrow_and_update().iter().map(|(peer, pages)| (peer.clone(), pages.clone())).compact_collect();
                 for peer in heard.keys().filter(|peer| !now.contains_key(*peer)) {
                     ingress.hear(peer, []);
                 }
@@ -279,8 +280,7 @@ async fn follow_catalog(node: Arc<Node>, links: Arc<Links>, file: PathBuf) {
         let services = node.ingress().services();
         if services != saved {
             let (file, bytes) = (file.clone(), serde_json::to_vec(&services).unwrap_or_default());
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || private::replace(&file, &bytes)).await
-            {
+            if let Ok(Err(error)) = task::spawn_blocking(move || private::replace(&file, &bytes)).await {
                 tracing::warn!("cannot write {CACHE_FILE}: {error}");
             }
             saved = services;

@@ -7,6 +7,7 @@ use starling_base::address::Address;
 use starling_base::{PeerName, StoreId};
 use starling_client::documents::CaDocument;
 use starling_host::network::{lookup_with_retries, source_address};
+use starling_host::task;
 use starling_model::config::LISTEN_PORT;
 use starling_runtime::tokens::{JoinError, Joined, Joiner, Token, join_over};
 use starling_transport::{Identity, NetError, carrier};
@@ -71,7 +72,7 @@ impl Plan {
         let listen = advertise::pick_port(settings.listen, &[])?;
         let records = if settings.extra().network.udp {
             let name = address.clone();
-            let found = tokio::task::spawn_blocking(move || lookup_with_retries(&name)).await;
+            let found = task::spawn_blocking(move || lookup_with_retries(&name)).await;
             let found = found.unwrap_or_else(|e| Err(e.into()));
             reachable(listen, found.map_err(|e| OpenError::Lookup(address.to_string(), e))?)?
         } else {

@@ -54,6 +54,7 @@ use starling_backend::Backend;
 use starling_control::decisions::DecisionFile;
 use starling_host::clock;
 use starling_host::supervisor::{self, essential};
+use starling_host::task;
 use starling_protocol::{Now, Table};
 use starling_runtime::data::DataThreads;
 use starling_runtime::mesh::reconnect_at_start;
@@ -133,7 +134,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let Cluster { backend, monitor, .. } = cluster;
     let seeing = start.observe(&node, core.history, capacity, &backend)?;
     if let Some(task) = follow_energy {
-        tokio::spawn(essential("energy", cancel.clone().run_until_cancelled_owned(task)));
+        task::spawn(essential("energy", cancel.clone().run_until_cancelled_owned(task)));
     }
     let router = starling_web::router_with(node.clone(), seeing.watched.clone());
     let (router, sso) = api_listeners::with_sign_on(router, node.clone(), &settings);

@@ -12,6 +12,7 @@ use starling_base::address::Address;
 use starling_base::{PeerName, Span, WallTime};
 use starling_control::decisions::DecisionFile;
 use starling_driver::CoreHandle;
+use starling_host::task::{self, SpawnBoxed};
 use starling_ingress::{Ingress, Route};
 use starling_model::alert::{Alert, AlertsReport};
 use starling_model::files::DatasetUse;
@@ -195,19 +196,19 @@ impl PeerHandle for Node {
     async fn resolve_image(&self, image: &str) -> Result<Option<String>, String> {
         // TLS and the system's certificates are too slow for the commit thread.
         let (images, image) = (self.parts.images.clone(), image.to_owned());
-        let resolved = self.parts.data.runtime().spawn(async move { images.resolve(&image).await });
+        let resolved = self.parts.data.runtime().spawn_boxed(async move { images.resolve(&image).await });
         resolved.await.map_err(|_| CallError::Stopping.to_string())?
     }
 
     async fn image_architectures(&self, image: &str) -> Result<Option<String>, String> {
         let (images, image) = (self.parts.images.clone(), image.to_owned());
-        let found = self.parts.data.runtime().spawn(async move { images.architectures(&image).await });
+        let found = self.parts.data.runtime().spawn_boxed(async move { images.architectures(&image).await });
         found.await.map_err(|_| CallError::Stopping.to_string())?
     }
 
     async fn image_command(&self, image: &str) -> Result<starling_model::image::ImageCommand, String> {
         let (images, image) = (self.parts.images.clone(), image.to_owned());
-        let found = self.parts.data.runtime().spawn(async move { images.command(&image).await });
+        let found = self.parts.data.runtime().spawn_boxed(async move { images.command(&image).await });
         found.await.map_err(|_| CallError::Stopping.to_string())?
     }
 
@@ -281,7 +282,7 @@ impl PeerHandle for Node {
 
     async fn token_create_with(&self, ttl: Span, admit: bool) -> Result<String, CallError> {
         let issuer = self.parts.issuer.clone();
-        let made = tokio::task::spawn_blocking(move || issuer.create(ttl, admit)).await;
+        let made = task::spawn_blocking(move || issuer.create(ttl, admit)).await;
         made.map_err(|_| CallError::Interrupted)?.map_err(|e| CallError::Invalid(e.to_string()))
     }
 
@@ -307,7 +308,7 @@ impl PeerHandle for Node {
         }
         let (members, identity, name) =
             (self.parts.members.clone(), self.parts.identity.clone(), name.clone());
-        let done = tokio::task::spawn_blocking(move || members.remove(&name, &*identity).map(|_| ())).await;
+        let done = task::spawn_blocking(move || members.remove(&name, &*identity).map(|_| ())).await;
         done.map_err(|_| CallError::Interrupted)?.map_err(|e| CallError::Invalid(e.to_string()))
     }
 

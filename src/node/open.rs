@@ -12,6 +12,7 @@ use starling_base::PeerName;
 use starling_base::address::AddressError;
 use starling_core::register::acceptor::{Acceptor, ValueError};
 use starling_driver::load::{self, Loaded};
+use starling_host::task;
 use starling_protocol::{DiskImage, Table, Write};
 use starling_runtime::members::{Candidate, DurableKv, Members, MembersError};
 use starling_runtime::mesh::Roster;
@@ -177,7 +178,7 @@ pub async fn open(settings: &Settings) -> Result<(Opened, Result<Acceptor, Value
         // Reported below, unless the store has a better explanation.
         Err(_) => None,
     };
-    let Loaded { store, image, records } = tokio::task::spawn_blocking(move || load::open(&state))
+    let Loaded { store, image, records } = task::spawn_blocking(move || load::open(&state))
         .await
         .map_err(|e| OpenError::Rows(e.to_string()))??;
     let mut has_users = false;
@@ -305,7 +306,7 @@ pub async fn announce(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, MembersError> + Send + 'static,
 ) -> Result<T, OpenError> {
-    let done = tokio::task::spawn_blocking(work).await.map_err(|e| OpenError::Rows(e.to_string()))?;
+    let done = task::spawn_blocking(work).await.map_err(|e| OpenError::Rows(e.to_string()))?;
     Ok(done?)
 }
 

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::text::words;
 use starling_base::{PeerName, StoreId, WallTime};
 use starling_core::outlives_quarantine;
+use starling_host::task;
 use starling_protocol::{DiskImage, Table, Write};
 use starling_runtime::directory::IN_USE_ROW;
 use starling_runtime::mesh::GIVEN_ADDRESS_ROWS;
@@ -57,7 +58,7 @@ pub(super) async fn begin(settings: &Settings, why: &str, at: WallTime) -> Resul
         return Err(OpenError::RolledBack(identity.name().clone(), why.to_owned()));
     }
     let (state, text) = (settings.state.clone(), why.to_owned());
-    let done = tokio::task::spawn_blocking(move || anew(&state, identity.name(), &text, at));
+    let done = task::spawn_blocking(move || anew(&state, identity.name(), &text, at));
     done.await.map_err(|e| OpenError::Rows(e.to_string()))??;
     Ok(())
 }

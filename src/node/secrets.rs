@@ -11,6 +11,7 @@ use starling_backend::hold::open;
 use starling_backend::secrets::{NoSecrets, SecretSource};
 use starling_control::secrets;
 use starling_host::clock;
+use starling_host::task;
 use starling_model::secret::{SecretRef, SecretValues};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{ClientRequest, ClientResponse};
@@ -65,7 +66,7 @@ impl Secrets {
         let begin = || {
             let reading = read_attempt(node, key).boxed().shared();
             let (running, attempts) = (reading.clone(), self.attempts.clone());
-            tokio::spawn(async move {
+            task::spawn(async move {
                 drop(running.await);
                 tokio::time::sleep(FRESH_FOR).await;
                 open(&attempts).remove(&key);

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use starling_host::supervisor::essential;
+use starling_host::task::SpawnBoxed;
 use starling_model::config::AlertsConfig;
 use starling_runtime::eventlog::EventLog;
 use starling_server::api::Watched;
@@ -48,24 +49,24 @@ impl Seeing {
         self.stop = peer.child_token();
         self.node.set_seen(true);
         let (node, stop, watched) = (&self.node, &self.stop, &self.watched);
-        self.tracker.spawn(essential(
+        self.tracker.spawn_boxed(essential(
             "peer events",
             tasks::peers(node.core().clone(), node.mesh().view(), stop.clone()),
         ));
-        self.tracker.spawn(essential(
+        self.tracker.spawn_boxed(essential(
             "event journal",
             tasks::journal(node.core().journal(), self.log.clone(), stop.clone()),
         ));
-        self.tracker.spawn(essential(
+        self.tracker.spawn_boxed(essential(
             "web UI history",
             memory::watch(node.clone(), watched.memory.clone(), stop.clone()),
         ));
-        self.tracker.spawn(essential(
+        self.tracker.spawn_boxed(essential(
             "measurements",
             measure::watch(node.clone(), watched.measures.clone(), stop.clone()),
         ));
         let setup = Setup { rules: self.alerts.clone(), folder: Some(self.state.clone()) };
-        self.tracker.spawn(essential(
+        self.tracker.spawn_boxed(essential(
             "incidents",
             incidents::watch(node.clone(), watched.clone(), setup, stop.clone()),
         ));

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_backend::local::LogLimits;
-use starling_base::{Bytes, Leeway, Span};
+use starling_base::{Bytes, CompactCollect, Leeway, Span};
 use starling_model::NodeCapacity;
 use starling_model::access::AllowedTenants;
 use starling_model::config::{
@@ -180,7 +180,7 @@ impl Settings {
         for (name, volume) in
             config.kubernetes.volumes.iter().filter(|(_, volume)| !volume.tenants.is_empty())
         {
-            let tenants = AllowedTenants(Some(volume.tenants.iter().cloned().collect()));
+            let tenants = AllowedTenants(Some(volume.tenants.iter().cloned().compact_collect()));
             config.terms.volume_tenants.insert(name.clone(), tenants);
         }
         let (limits, timing) = (&config.limits, &config.timing);
@@ -318,6 +318,6 @@ fn schedule(config: &Config) -> starling_scheduler::schedule::Config {
         .gpu_sets
         .iter()
         .map(|(group, sets)| (group.clone(), Topology::of_sets(gpus(group), sets)))
-        .collect();
+        .compact_collect();
     starling_scheduler::schedule::Config { topologies, ..config.schedule.clone().into() }
 }

@@ -12,6 +12,7 @@ use starling_core::register::acceptor::Acceptor;
 use starling_driver::{BackendWork, CoreHandle, DriverParts};
 use starling_host::clock;
 use starling_host::supervisor::essential;
+use starling_host::task::SpawnBoxed;
 use starling_ingress::Ingress;
 use starling_model::architecture;
 use starling_model::drivers;
@@ -84,7 +85,7 @@ type Backlog = (BTreeSet<TreeId>, mpsc::Receiver<BackendWork>);
 
 impl Startup<'_> {
     fn spawn(&self, name: &'static str, task: impl Future<Output: Send> + Send + 'static) {
-        self.tracker.spawn(essential(name, task));
+        self.tracker.spawn_boxed(essential(name, task));
     }
 
     pub fn spawn_until_shutdown(&self, name: &'static str, task: impl Future<Output: Send> + Send + 'static) {
@@ -488,7 +489,7 @@ impl Startup<'_> {
         let authenticator = tcp.authenticator(settings, node, sso, (tracker, cancel))?;
         for mut listeners in tcp.with_socket(settings, node.net().identity())? {
             listeners.reactor = Some(reactor.handle().clone());
-            api_tasks.spawn(essential(
+            api_tasks.spawn_boxed(essential(
                 "API",
                 api_listeners::run(listeners, router.clone(), authenticator.clone(), api_cancel.clone()),
             ));

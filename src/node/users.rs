@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use starling_backend::Backend;
 use starling_host::supervisor::essential;
+use starling_host::task::SpawnBoxed;
 use starling_runtime::directory::Directory;
 use starling_runtime::mesh::Mesh;
 use starling_runtime::tokens::TokenIssuer;
@@ -32,7 +33,7 @@ pub(super) fn tell_backend(
     let in_use = directory.in_use();
     backend.set_multi_user(in_use);
     if !in_use {
-        tracker.spawn(essential(
+        tracker.spawn_boxed(essential(
             "user isolation",
             cancel.clone().run_until_cancelled_owned(async move {
                 if changes.wait_for(|_| directory.in_use()).await.is_ok() {

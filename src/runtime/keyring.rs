@@ -15,7 +15,8 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
-use starling_base::PeerName;
+use starling_base::{CompactCollect, PeerName};
+use starling_host::task;
 use starling_model::secret::{Ciphertext, KEYS_MAX, SecretRef};
 use starling_transport::Net;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
@@ -90,7 +91,7 @@ impl Keyring {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
         };
-        let keys = ArcSwap::from_pointee(keys.into_iter().map(|key| (id_of(&key), key)).collect());
+        let keys = ArcSwap::from_pointee(keys.into_iter().map(|key| (id_of(&key), key)).compact_collect());
         Ok(Arc::new(Self { path, keys, writing: Mutex::default(), net }))
     }
 
@@ -185,7 +186,7 @@ impl Keyring {
             return Ok(());
         }
         let this = self.clone();
-        tokio::task::spawn_blocking(move || this.save(keys)).await?
+        task::spawn_blocking(move || this.save(keys)).await?
     }
 
     fn save(&self, new: Vec<Key>) -> io::Result<()> {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use starling_base::{Instant, PeerName, Span};
+use starling_base::{CompactCollect, Instant, PeerName, Span};
 use starling_model::report::Liveness;
 
 /// What is known of one other member.
@@ -59,7 +59,7 @@ pub struct Verdict {
 /// Judges all other members at once.
 pub fn judge(now: Instant, all: &BTreeMap<PeerName, Evidence>, rules: &Rules) -> Verdict {
     let one = |e: &Evidence| judge_one(now, e, rules);
-    let mut liveness: BTreeMap<_, _> = all.iter().map(|(name, e)| (name.clone(), one(e))).collect();
+    let mut liveness: BTreeMap<_, _> = all.iter().map(|(name, e)| (name.clone(), one(e))).compact_collect();
     let expected = all.values().any(|e| !e.left);
     let isolated = expected && !liveness.values().any(|l| *l == Liveness::Alive);
     if isolated {

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::ObjectStoreExt;
 use object_store::path::Path as Key;
-use starling_base::Epoch;
+use starling_base::{CompactSort, Epoch};
 use starling_data::{ErrorKind, Result};
 use starling_model::files::{CHECKPOINT_FOLDER, CheckpointId, S3Address};
 
@@ -26,7 +26,7 @@ pub(crate) async fn prune(
     }
     // A checkpoint newer than all listed ones stays, because the list may be out of date.
     found.retain(|id| listed.iter().any(|newer| newer >= id));
-    found.sort_unstable_by_key(|id| Reverse((listed.contains(id), *id)));
+    found.compact_sort_by_key(|id| Reverse((listed.contains(id), *id)));
     let mut complete = 0;
     for id in found {
         let folder = job.join(id.epoch.0).join(format!("{CHECKPOINT_FOLDER}{}", id.sequence));

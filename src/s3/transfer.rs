@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use starling_data::{Progress, Result};
+use starling_host::task;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// How many objects one transfer moves at once.
@@ -39,5 +40,5 @@ impl<'a> Transfer<'a> {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    task::spawn_blocking(work).await?
 }

@@ -15,7 +15,7 @@ pub mod serve;
 pub mod services;
 pub mod sso;
 
-#[cfg(any(test, feature = "test-util"))]
+// For the tests of other crates. Behind a feature, it would make `cargo test` compile this crate and its dependents again.
 #[doc(hidden)]
 pub mod fake;
 

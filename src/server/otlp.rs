@@ -24,6 +24,7 @@ use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Status};
 use prost::Message;
 use starling_base::text::words;
+use starling_host::task;
 use starling_http::{Client, Proxies, Url};
 use starling_model::trace;
 use starling_protocol::api::Event;
@@ -174,7 +175,7 @@ pub async fn export(
         };
         if due && !queue.is_empty() && sending.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
             let batch = queue.drain(..queue.len().min(BATCH_MAX)).collect();
-            sending = Some(tokio::spawn(way.clone().send(batch)));
+            sending = Some(task::spawn(way.clone().send(batch)));
         }
     }
     // The batch that is on its way has left the queue, so aborting it at once would lose its spans.

@@ -19,6 +19,7 @@ use starling_base::PeerName;
 use starling_base::share::Pool;
 use starling_host::lobby::Lobby;
 use starling_host::supervisor::essential;
+use starling_host::task::SpawnBoxed;
 use starling_transport::{Identity, client_verifier, server_certificate};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
@@ -126,18 +127,20 @@ pub async fn serve_with(
         let _there = listeners.reactor.as_ref().map(Handle::enter);
         if let Some(unix) = listeners.unix {
             let unix = UnixListener::from_std(unix.into_std()?)?;
-            server.tasks.spawn(essential("API socket", server.clone().accept_unix(unix, accepting(None))));
+            server
+                .tasks
+                .spawn_boxed(essential("API socket", server.clone().accept_unix(unix, accepting(None))));
         }
         if let Some((tcp, token)) = listeners.loopback {
             let tcp = TcpListener::from_std(tcp.into_std()?)?;
-            server.tasks.spawn(essential(
+            server.tasks.spawn_boxed(essential(
                 "API listener",
                 server.clone().accept_tcp(tcp, None, accepting(Some(&token))),
             ));
         }
     }
     if let Some((tcp, tls, token)) = listeners.tls {
-        server.tasks.spawn(essential(
+        server.tasks.spawn_boxed(essential(
             "API TLS listener",
             server.clone().accept_tcp(tcp, Some(tls), accepting(Some(&token))),
         ));
@@ -202,7 +205,7 @@ impl Server {
                 seat: Default::default(),
             };
             let server = self.clone();
-            self.tasks.spawn(async move {
+            self.tasks.spawn_boxed(async move {
                 server.connection(stream, gate, true).await;
                 drop(seat);
             });
@@ -229,7 +232,7 @@ impl Server {
                 seat: Default::default(),
             };
             let _ = stream.set_nodelay(true);
-            self.tasks.spawn(evicted.run_until_cancelled_owned(async move {
+            self.tasks.spawn_boxed(evicted.run_until_cancelled_owned(async move {
                 match tls {
                     None => server.connection(stream, gate, true).await,
                     Some(config) => {
@@ -284,7 +287,7 @@ impl Server {
                     None => router.oneshot(request).await,
                     Some(pool) => {
                         // It ends when its caller hangs up; its panic ends the connection.
-                        let answer = AbortOnDropHandle::new(pool.spawn(router.oneshot(request)));
+                        let answer = AbortOnDropHandle::new(pool.spawn_boxed(router.oneshot(request)));
                         match &mut ended {
                             // A change that has begun is not broken off.
                             Some(ended) if reads => tokio::select! { biased;
@@ -327,7 +330,8 @@ impl Server {
                 && let Ok(upgraded) = on.await
             {
                 let _ =
-                    AbortOnDropHandle::new(pool.spawn(handover.run(TokioIo::new(upgraded), shutdown))).await;
+                    AbortOnDropHandle::new(pool.spawn_boxed(handover.run(TokioIo::new(upgraded), shutdown)))
+                        .await;
             }
         });
         let runtime: Handle = tokio::select! { biased;
@@ -336,7 +340,7 @@ impl Server {
         };
         // Later requests must not wait for another move.
         drop(moves);
-        let _ = AbortOnDropHandle::new(runtime.spawn(served)).await;
+        let _ = AbortOnDropHandle::new(runtime.spawn_boxed(served)).await;
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use starling_base::{Instant, PeerName, Span};
+use starling_base::{CompactCollect, Instant, PeerName, Span};
 
 use crate::settings::Settings;
 
@@ -99,7 +99,7 @@ impl Autoscaler {
             let left = (since + scaling.shrink_after).since(now);
             format!("; {wanted} are kept for another {left}, in case demand returns.")
         };
-        let needs = regions.into_iter().map(|(region, slots)| (region, slots / each)).collect();
+        let needs = regions.into_iter().map(|(region, slots)| (region, slots / each)).compact_collect();
         Scale { wanted, demand, needs, why }
     }
 
@@ -132,7 +132,7 @@ impl Autoscaler {
             *sums.entry(region).or_default() += slots;
         }
         let count = recent().count() as f64;
-        sums.into_iter().map(|(region, sum)| (region.to_owned(), sum / count)).collect()
+        sums.into_iter().map(|(region, sum)| (region.to_owned(), sum / count)).compact_collect()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ring::digest;
-use starling_base::{JobId, PeerName};
+use starling_base::{CompactCollect, JobId, PeerName};
 use starling_model::recovery::JUMP;
 use starling_model::replica::PORT_IN_USE;
 use starling_model::report::{Liveness, View};
@@ -42,7 +42,8 @@ pub fn to_read(
 ) -> Vec<(u64, JobId)> {
     jobs.retain(|number, _| service.replica(*number).is_some());
     let listed = reports.values().flat_map(|report| &report.replicas);
-    let ready: BTreeSet<JobId> = listed.filter(|r| r.state == ReplicaState::Ready).map(|r| r.job).collect();
+    let ready: BTreeSet<JobId> =
+        listed.filter(|r| r.state == ReplicaState::Ready).map(|r| r.job).compact_collect();
     let mut wanted: Vec<(u64, JobId)> = Vec::new();
     for replica in &service.replicas {
         let known = jobs.get(&replica.number);

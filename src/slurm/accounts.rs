@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use starling_base::CompactCollect;
 use starling_model::partition_limits::AdmittedAccounts;
 
 use super::SlurmConfig;
@@ -29,7 +30,7 @@ impl OwnAccounts {
         let rows: Vec<Fields> = text.lines().map(|line| Fields::of(line.split(' '))).collect();
         let parents: BTreeMap<&str, &str> = (rows.iter())
             .filter_map(|row| Some((row.get("Account"), row.get("ParentAccount").split_once('(')?.0)))
-            .collect();
+            .compact_collect();
         let mut own = Self { is_hierarchical: text.contains(" Lineage=/"), ..Self::default() };
         for row in rows.iter().filter(|row| row.get("UserName").ends_with(&format!("({uid})"))) {
             let account = row.get("Account");
@@ -37,7 +38,7 @@ impl OwnAccounts {
                 std::iter::successors(Some(account), |name| parents.get(name).copied()).take(DEPTH_MAX);
             // `PrivateData` can hide the ancestors' own rows. The path goes on with `0-USER`.
             let path = row.get("Lineage").split('/').take_while(|part| !part.starts_with("0-"));
-            own.lineages.insert(account.into(), chain.chain(path).map(str::to_owned).collect());
+            own.lineages.insert(account.into(), chain.chain(path).map(str::to_owned).compact_collect());
             if row.get("DefAssoc") == "Yes" {
                 own.default = Some(account.into());
             }
@@ -53,7 +54,7 @@ impl OwnAccounts {
         }
         let usual = config.account.as_deref().or(config.option("account")).or(self.default.as_deref());
         let mapped = config.access.tenants.values().filter_map(|tenant| tenant.account.as_deref());
-        self.implicit = mapped.chain(usual).map(str::to_owned).collect();
+        self.implicit = mapped.chain(usual).map(str::to_owned).compact_collect();
     }
 
     /// Whether a partition admits this account, or else the default one. None if that is not known.

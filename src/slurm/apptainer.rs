@@ -12,6 +12,7 @@ use starling_backend::inside::APPTAINER_VARIABLE;
 use starling_backend::isolation::stable_paths::StablePaths;
 use starling_backend::job_files::datasets::node_cache;
 use starling_backend::replica::PORT_VARIABLE;
+use starling_base::CompactCollect;
 use starling_model::image::ImageName;
 use starling_protocol::api::StartCommand;
 
@@ -141,7 +142,7 @@ impl<'a> Container<'a> {
         let published =
             published.filter(|path| checkpoints.is_none_or(|own| !path.starts_with(own)) && path.exists());
         let writable = [workdir].into_iter().chain(checkpoints).chain(published).map(|path| (path, ""));
-        let all: BTreeMap<&Path, &str> = read_only.chain(writable).collect();
+        let all: BTreeMap<&Path, &str> = read_only.chain(writable).compact_collect();
         all.into_iter()
             .filter(|(path, _)| path.is_absolute() && path.parent().is_some())
             .map(|(path, mode)| bind(path, path, mode))

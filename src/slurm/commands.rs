@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
 use async_trait::async_trait;
-use starling_base::Span;
+use starling_base::{CompactSort, Span};
 use starling_host::processes::OwnGroup;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
@@ -211,7 +211,7 @@ impl Driver for Commands {
             }
         }
         // After an invalid user, some versions list everybody's jobs.
-        jobs.sort_by_key(|job| job.id);
+        jobs.compact_sort_by_key(|job| job.id);
         jobs.dedup_by_key(|job| job.id);
         Ok(jobs)
     }
@@ -287,7 +287,7 @@ impl Driver for Commands {
         let text = self.text("sinfo", &["--noheader", "--format=%R"]).await?;
         let mut names: Vec<String> =
             text.lines().map(str::trim).filter(|l| !l.is_empty()).map(str::to_owned).collect();
-        names.sort_unstable();
+        names.compact_sort();
         names.dedup();
         Ok(Some(names))
     }

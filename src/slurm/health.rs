@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use starling_base::CompactCollect;
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::{JobSpec, architecture};
 
@@ -61,7 +62,7 @@ impl NodeMap {
                     .iter()
                     .map(|state| (state.to_string(), node.state.clone()))
                     .chain(features)
-                    .collect(),
+                    .compact_collect(),
                 ..NodeStatus::default()
             }
         };
@@ -83,7 +84,7 @@ impl NodeMap {
         let (foreign, others): (Vec<_>, Vec<_>) =
             self.slots.iter().map(|slot| &slot.node).partition(|node| node.state.contains(FOREIGN));
         if !foreign.is_empty() {
-            let used: BTreeSet<&String> = others.iter().flat_map(|node| &node.partitions).collect();
+            let used: BTreeSet<&String> = others.iter().flat_map(|node| &node.partitions).compact_collect();
             let mixed =
                 foreign.into_iter().filter(|node| node.partitions.iter().any(|name| used.contains(name)));
             avoided.extend(mixed.map(|node| node.name.as_str()));

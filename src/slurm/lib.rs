@@ -60,6 +60,7 @@ use starling_backend::{Backend, Discovery, inside, line};
 use starling_base::{ContactId, Instant, PeerName, Span};
 use starling_host::clock;
 use starling_host::supervisor::essential;
+use starling_host::task::{self, SpawnBoxed};
 use starling_model::NodeCapacity;
 use starling_model::check::Check;
 use starling_model::config::ExtraConfig;
@@ -214,10 +215,10 @@ impl Backend for SlurmBackend {
         line::announce(listener.local_addr()?, &host, &config.line_file())?;
         self.open_to_users(&config.line_file(), 0o644)?;
         let keeper = self.keeper.clone();
-        tokio::task::spawn_blocking(move || keeper.adopt()).await??;
+        task::spawn_blocking(move || keeper.adopt()).await??;
         let (wake, _) = broadcast::channel(1_024);
         let serve = line::serve(listener, self.keeper.clone(), wake.clone(), self.stop.clone());
-        self.tasks.spawn(essential("guard connections", serve));
+        self.tasks.spawn_boxed(essential("guard connections", serve));
         let watch = Watch {
             keeper: self.keeper.clone(),
             driver: self.driver.clone(),
@@ -226,14 +227,14 @@ impl Backend for SlurmBackend {
             stop: self.stop.clone(),
             wake,
         };
-        self.tasks.spawn(essential("Slurm watch", watch.clone().look()));
-        self.tasks.spawn(essential("Slurm events", watch.pass_on(events)));
+        self.tasks.spawn_boxed(essential("Slurm watch", watch.clone().look()));
+        self.tasks.spawn_boxed(essential("Slurm events", watch.pass_on(events)));
         Ok(())
     }
 
     async fn command(&self, command: BackendCommand) {
         let keeper = self.keeper.clone();
-        let done = tokio::task::spawn_blocking(move || keeper.command(command)).await;
+        let done = task::spawn_blocking(move || keeper.command(command)).await;
         if let Err(error) = done {
             tracing::error!(%error, "a command to the Slurm backend was not carried out");
         }
@@ -242,12 +243,12 @@ impl Backend for SlurmBackend {
     async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
         let keeper = self.keeper.clone();
         // The core repeats it.
-        let _ = tokio::task::spawn_blocking(move || keeper.extend_grace(key, grace)).await;
+        let _ = task::spawn_blocking(move || keeper.extend_grace(key, grace)).await;
     }
 
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
         let keeper = self.keeper.clone();
-        let done = tokio::task::spawn_blocking(move || keeper.renewed(contact, incarnation, sent_at)).await;
+        let done = task::spawn_blocking(move || keeper.renewed(contact, incarnation, sent_at)).await;
         if let Err(error) = done {
             tracing::error!(%error, "cannot pass a lease renewal to the supervisors");
         }
@@ -304,7 +305,7 @@ impl Backend for SlurmBackend {
             let config = &keeper.config;
             keeper.provider().checks(&config.isolation, &config.self_exe, &config.attempts(), caveat)
         };
-        tokio::task::spawn_blocking(check).await.unwrap_or_default()
+        task::spawn_blocking(check).await.unwrap_or_default()
     }
 
     fn set_multi_user(&self, has_users: bool) {
@@ -375,7 +376,7 @@ impl Watch {
                 let _ = self.wake.send(key);
             }
             for act in self.keeper.out.take_acts() {
-                self.tasks.spawn(essential("Slurm command", self.clone().carry_out(act)));
+                self.tasks.spawn_boxed(essential("Slurm command", self.clone().carry_out(act)));
             }
             while let Some(event) = self.keeper.out.next_event() {
                 tokio::select! { biased;
@@ -397,7 +398,7 @@ impl Watch {
             let job =
                 self.driver.job(id).await.ok()?.filter(|job| job.name == prepare::native_name(before))?;
             let keeper = self.keeper.clone();
-            tokio::task::spawn_blocking(move || keeper.inherit(key, &job)).await.ok()?.ok()?;
+            task::spawn_blocking(move || keeper.inherit(key, &job)).await.ok()?.ok()?;
             let result = self.driver.reassign(id, submission).await;
             result.inspect_err(|error| tracing::info!(%key, id, %error, "cannot reuse a requeued job")).ok()
         };
@@ -405,7 +406,7 @@ impl Watch {
             return Some(id);
         }
         let keeper = self.keeper.clone();
-        let _ = tokio::task::spawn_blocking(move || keeper.cancel(before, id)).await;
+        let _ = task::spawn_blocking(move || keeper.cancel(before, id)).await;
         None
     }
 
@@ -419,17 +420,17 @@ impl Watch {
                     Some(id) => Ok(id),
                     None => self.driver.submit(&submission).await,
                 };
-                let _ = tokio::task::spawn_blocking(move || keeper.submitted(key, result)).await;
+                let _ = task::spawn_blocking(move || keeper.submitted(key, result)).await;
             }
             Act::Ask(key, id) => match self.driver.job(id).await {
                 Ok(job) => {
-                    let _ = tokio::task::spawn_blocking(move || keeper.asked(key, job)).await;
+                    let _ = task::spawn_blocking(move || keeper.asked(key, job)).await;
                 }
                 Err(error) => tracing::info!(%key, %error, "whether an attempt is still there is unknown"),
             },
             Act::Cancel(key, id) => {
                 let (name, asked) = (prepare::native_name(key), keeper.clone());
-                let taken = match tokio::task::spawn_blocking(move || asked.user_name(key)).await {
+                let taken = match task::spawn_blocking(move || asked.user_name(key)).await {
                     Ok(Some(user)) => self.driver.cancel_as(id, &name, &user).await,
                     _ => self.driver.cancel(id, &name).await,
                 };
@@ -440,7 +441,7 @@ impl Watch {
                     Ok(()) => keeper.cancelled(key, id),
                     Err(_) => keeper.cancel_failed(key, id),
                 };
-                let _ = tokio::task::spawn_blocking(done).await;
+                let _ = task::spawn_blocking(done).await;
             }
         }
     }

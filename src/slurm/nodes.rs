@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use starling_base::{Bytes, MilliCpu};
+use starling_base::{Bytes, CompactSort, MilliCpu};
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::partition_limits::{AdmittedAccounts, UNKNOWN_MEMORY};
 use starling_model::partitions::{NodeOf, SlurmReport};
@@ -180,7 +180,7 @@ fn alike<'n>(slots: &[&'n Slot], bits: u32) -> Alike<'n> {
 type Group<'n> = (NodeCapacity, Vec<&'n Slot>);
 
 fn group<'n>(((model, gpus, ..), mut same): ((Option<String>, u32, u64, u64), Vec<&'n Slot>)) -> Group<'n> {
-    same.sort_by(|a, b| a.node.name.cmp(&b.node.name));
+    same.compact_sort_by(|a, b| a.node.name.cmp(&b.node.name));
     let told = NodeCapacity {
         name: same.first().map(|n| n.node.name.clone()).unwrap_or_default(),
         count: u32::try_from(same.len()).unwrap_or(u32::MAX),
@@ -199,7 +199,7 @@ fn group<'n>(((model, gpus, ..), mut same): ((Option<String>, u32, u64, u64), Ve
 /// the rest back: one group too many, and nothing of the cluster would be told.
 fn keep_largest<'n>(groups: &mut Vec<Group<'n>>) -> Vec<Group<'n>> {
     let mut by_size: Vec<usize> = (0..groups.len()).collect();
-    by_size.sort_by_key(|i| groups.get(*i).map(|(told, _)| Reverse((told.count, told.gpus))));
+    by_size.compact_sort_by_key(|i| groups.get(*i).map(|(told, _)| Reverse((told.count, told.gpus))));
     let (mut bytes, mut kept) = (0_usize, vec![false; groups.len()]);
     for i in by_size.into_iter().take(GROUPS_MAX) {
         let Some((told, _)) = groups.get(i) else { continue };
@@ -434,7 +434,7 @@ impl NodeMap {
             cpus: MilliCpu(u64::from(cpus) * 1_000),
             memory: Bytes(memory),
         });
-        placed.sort();
+        placed.compact_sort();
         ClusterState {
             nodes: self.groups.clone(),
             others: others.collect(),

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use starling_base::CompactCollect;
+use starling_host::task;
 use starling_protocol::api::Waiting;
 
 use super::driver::{NativeJob, NativeNode};
@@ -52,7 +54,7 @@ impl Watch {
                     }
                     let map = self.keeper.map();
                     if let Some(pending) = survey.queue {
-                        let listed: BTreeSet<u64> = jobs.iter().map(|job| job.id).collect();
+                        let listed: BTreeSet<u64> = jobs.iter().map(|job| job.id).compact_collect();
                         queue = map.waiting(pending.iter().filter(|job| !listed.contains(&job.id)));
                     }
                     let foreign = jobs.iter().filter(|job| !job.name.starts_with("starling-")).count() as u64;
@@ -67,7 +69,7 @@ impl Watch {
                     }
                     let keeper = self.keeper.clone();
                     let believed = no_jobs.believes(jobs.is_empty());
-                    let read = tokio::task::spawn_blocking(move || {
+                    let read = task::spawn_blocking(move || {
                         let mut state = map.state(&jobs, |job| keeper.ours(job));
                         state.waiting.jobs = state.waiting.jobs.saturating_add(queue.jobs);
                         state.waiting.gpus = state.waiting.gpus.saturating_add(queue.gpus);
@@ -81,7 +83,7 @@ impl Watch {
                 Err(error) => {
                     failures = failures.saturating_add(1);
                     let keeper = self.keeper.clone();
-                    let _ = tokio::task::spawn_blocking(move || keeper.look_into_folders()).await;
+                    let _ = task::spawn_blocking(move || keeper.look_into_folders()).await;
                     unknown(&said, answered, &error)
                 }
             };
@@ -104,7 +106,7 @@ impl Watch {
         let mut survey = std::pin::pin!(self.survey(nodes, queue));
         let early = tokio::time::timeout(SURVEY_PATIENCE.to_std(), &mut survey).await;
         let (asked_at, keeper) = (clock::now(), self.keeper.clone());
-        let users = tokio::task::spawn_blocking(move || keeper.real_users()).await;
+        let users = task::spawn_blocking(move || keeper.real_users()).await;
         let jobs = self.driver.jobs_of(&users.map_err(|e| DriverError(e.to_string()))?).await?;
         let survey = match early {
             Ok(survey) => survey,
@@ -140,7 +142,7 @@ impl Watch {
         if !ids.is_empty() {
             // They only inform users, so a failure leaves none.
             let starts = self.driver.expected_starts(&ids).await.unwrap_or_default();
-            self.keeper.set_expected_starts(&starts.into_iter().collect());
+            self.keeper.set_expected_starts(&starts.into_iter().compact_collect());
         }
     }
 

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::Span;
+use starling_base::{CompactCollect, CompactSort, Span};
 use starling_model::gpu_share;
 use starling_model::gres::shards_of;
 use starling_model::partition_limits::UNKNOWN_MEMORY;
@@ -134,8 +134,11 @@ fn reachable<'a>(options: &Options, map: &'a NodeMap) -> Vec<&'a Slot> {
 
 /// Slurm gives an exclusive job all GPUs of its nodes, so it must stay off those with more than it is charged for.
 fn exclude_uncharged_gpus(options: &mut Options, charged: u32, slots: &[&Slot]) -> Result<(), String> {
-    let larger: BTreeMap<&str, u32> =
-        slots.iter().filter(|slot| slot.gpus() > charged).map(|s| (s.node.name.as_str(), s.gpus())).collect();
+    let larger: BTreeMap<&str, u32> = slots
+        .iter()
+        .filter(|slot| slot.gpus() > charged)
+        .map(|s| (s.node.name.as_str(), s.gpus()))
+        .compact_collect();
     let Some(least) = larger.values().min() else { return Ok(()) };
     let named = hosts(options.get("nodelist").unwrap_or_default());
     let has_others = slots.iter().any(|s| s.gpus() == charged && !larger.contains_key(s.node.name.as_str()));
@@ -176,7 +179,7 @@ fn narrow(
             slot.ok_or_else(|| format!("Slurm no longer offers a share of {share} of an acceptable GPU"))?;
         options.set_share(&slot.share_gres(share));
     }
-    let types: BTreeSet<String> = options.gpu_types().into_iter().collect();
+    let types: BTreeSet<String> = options.gpu_types().into_iter().compact_collect();
     if in_script(&["nodelist", "nodefile", "reservation"]) || types.len() > 1 {
         return Ok(options);
     }
@@ -185,7 +188,7 @@ fn narrow(
     let time = own_limit.or_else(|| sbatch::seconds(options.get("time")?));
     grant.time = time;
     grant.nodes =
-        command.shares.iter().filter_map(|share| Some(grant.key(map.offered(share.node)?))).collect();
+        command.shares.iter().filter_map(|share| Some(grant.key(map.offered(share.node)?))).compact_collect();
 
     // A script keeps its own GPU type if the cluster has it, and may ask for any GPU as it could with sbatch.
     let script_type = types.first().filter(|_| in_script(&GPU_OPTIONS)).map(String::as_str);
@@ -266,7 +269,8 @@ impl<'a> Grant<'a> {
     /// The cluster's models that the job accepts.
     fn accepted_models(&self) -> BTreeSet<&'a str> {
         let wanted = &self.spec.resources.gpu;
-        let mut models: BTreeSet<&str> = self.map.slots.iter().filter_map(|s| s.model.as_deref()).collect();
+        let mut models: BTreeSet<&str> =
+            self.map.slots.iter().filter_map(|s| s.model.as_deref()).compact_collect();
         let sharing = self.map.sharing();
         match self.spec.requirements.gpu_share.map(|share| gpu_share::offer(share, wanted, &sharing)) {
             Some(offer) => models.retain(|model| offer.models.contains(model)),
@@ -279,7 +283,7 @@ impl<'a> Grant<'a> {
     fn pools(&self, options: &Options, fixed_type: Option<&str>, any_gpu: bool) -> Vec<Pool<'a>> {
         let (wanted, models) = (&self.spec.resources, self.accepted_models());
         let excluded: BTreeSet<String> =
-            hosts(options.get("exclude").unwrap_or_default()).into_iter().collect();
+            hosts(options.get("exclude").unwrap_or_default()).into_iter().compact_collect();
         let fits = |slot: &&Slot| {
             let has_gpus = slot.gpus() >= wanted.gpus
                 && slot.model.as_deref().is_some_and(|model| models.contains(model))
@@ -314,7 +318,7 @@ impl<'a> Grant<'a> {
             }
         }
         let pool = |((name, class), mut slots): ((&'a str, Class<'a>), Vec<&'a Slot>)| {
-            slots.sort_by_key(|slot| Reverse((self.is_granted(slot), self.has_room(slot))));
+            slots.compact_sort_by_key(|slot| Reverse((self.is_granted(slot), self.has_room(slot))));
             let mut seen = BTreeSet::new();
             slots.retain(|slot| seen.insert(slot.node.name.as_str()));
             let partition = self.map.site.partitions.get(name).cloned().unwrap_or_default();

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
+use starling_base::CompactCollect;
 use starling_model::partition_limits::AdmittedAccounts;
 use starling_model::sbatch;
 
@@ -82,7 +83,13 @@ pub(crate) struct Fields<'a>(BTreeMap<&'a str, &'a str>);
 impl<'a> Fields<'a> {
     pub fn of(pairs: impl DoubleEndedIterator<Item = &'a str>) -> Self {
         // The first of two equal keys wins, because free text such as a comment comes last.
-        Self(pairs.rev().filter_map(|pair| pair.split_once('=')).map(|(k, v)| (k.trim(), v.trim())).collect())
+        Self(
+            pairs
+                .rev()
+                .filter_map(|pair| pair.split_once('='))
+                .map(|(k, v)| (k.trim(), v.trim()))
+                .compact_collect(),
+        )
     }
 
     pub fn get(&self, key: &str) -> &'a str {
@@ -132,7 +139,7 @@ impl Site {
         let config = Fields::of(config.lines());
         let is_federated = federation.lines().any(|line| line.starts_with("Federation:"));
         Self {
-            partitions: partitions.lines().filter_map(partition).collect(),
+            partitions: partitions.lines().filter_map(partition).compact_collect(),
             counts_memory: config.get("SelectTypeParameters").to_ascii_uppercase().contains("MEMORY"),
             memory: config.memory(),
             requeues_on_request_only: matches!(config.get("JobRequeue"), "0" | "no" | "No"),
@@ -165,7 +172,7 @@ impl Site {
             Some((value.get("name")?.as_str()?.to_owned(), partition))
         };
         let all = answer.get("partitions").and_then(Value::as_array).into_iter().flatten();
-        Self { partitions: all.filter_map(partition).collect(), ..Self::default() }
+        Self { partitions: all.filter_map(partition).compact_collect(), ..Self::default() }
     }
 
     /// Which of the user's accounts may use this partition.

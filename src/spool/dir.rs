@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use starling_base::CompactSort;
 use starling_host::{FileLock, nfs};
 
 /// A walk holds a descriptor for each level.
@@ -104,7 +105,7 @@ impl Dir {
             let message = format!("a folder has more than {NAMES_MAX} entries");
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
         }
-        names.sort_unstable();
+        names.compact_sort();
         Ok(names)
     }
 

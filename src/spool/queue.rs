@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use starling_base::text::words;
-use starling_base::{Instant, Span, WallTime};
+use starling_base::{CompactSort, Instant, Span, WallTime};
 use starling_data::{Error, ErrorKind, Limits, Scan, SkipReason, scan_folder};
 use starling_host::clock;
 use starling_model::files::Taken;
@@ -98,7 +98,7 @@ fn parse(text: &str) -> Option<(u64, Taken)> {
 /// The snapshots in a folder, oldest first.
 fn list(folder: &Dir) -> io::Result<Vec<(u64, Taken)>> {
     let mut found: Vec<_> = folder.names()?.iter().filter_map(|name| parse(name.to_str()?)).collect();
-    found.sort_by_key(|(sequence, _)| *sequence);
+    found.compact_sort_by_key(|(sequence, _)| *sequence);
     Ok(found)
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use starling_base::Span;
+use starling_base::{CompactSort, Span};
 
 use crate::formats;
 use crate::names::{self, Kind};
@@ -40,7 +40,7 @@ fn are_close(a: &Item, b: &Item) -> bool {
 impl Unfinished {
     pub fn find(source: &Source, survey: &Survey, doubts: &Doubts<'_>) -> Self {
         let mut files: Vec<_> = survey.new_saves().collect();
-        files.sort_by_key(|(_, item)| std::cmp::Reverse(item.modified()));
+        files.compact_sort_by_key(|(_, item)| std::cmp::Reverse(item.modified()));
         let mut found = BTreeMap::new();
         for (index, (path, item)) in files.iter().enumerate() {
             let is_whole = || {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quinn::Connection;
 use starling_base::{PeerName, Span};
+use starling_host::task::SpawnBoxed;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -40,7 +41,7 @@ pub(super) async fn keep_links(shared: Arc<Shared>) {
                 Due { demanded: true, .. } => demanded.clone(),
                 Due { .. } => fresh.clone(),
             };
-            shared.tracker.spawn(one(shared.clone(), due, slots));
+            shared.tracker.spawn_boxed(one(shared.clone(), due, slots));
         }
         let next = next.unwrap_or_else(|| Instant::now() + Duration::from_secs(3_600));
         tokio::select! {

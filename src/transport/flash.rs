@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_base::PeerName;
+use starling_host::task::SpawnBoxed;
 use starling_protocol::api::Flash;
 use starling_protocol::codec::{self, CodecError, Kind};
 use tokio::time::Instant;
@@ -132,7 +133,7 @@ pub(super) fn send(shared: &Arc<Shared>, flash: Flash) {
     let apart: Vec<PeerName> = members.iter().filter(|peer| !linked.contains(peer)).cloned().collect();
     detour(shared, &frame, apart);
     let sent = links.into_iter().zip(before).collect();
-    shared.tracker.spawn(confirm(shared.clone(), frame, sent));
+    shared.tracker.spawn_boxed(confirm(shared.clone(), frame, sent));
 }
 
 /// Looks a moment later who has acknowledged anything since the flash was sent, and lets others tell the rest.

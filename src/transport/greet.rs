@@ -9,6 +9,7 @@ use std::sync::Arc;
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use starling_base::PeerName;
 use starling_base::text::words;
+use starling_host::task::SpawnBoxed;
 use starling_protocol::codec::{self, Kind};
 use tokio::time::timeout;
 use tracing::{debug, warn};
@@ -89,7 +90,7 @@ pub(super) async fn accept(shared: Arc<Shared>) {
             continue;
         }
         let task = shared.clone();
-        shared.tracker.spawn(async move {
+        shared.tracker.spawn_boxed(async move {
             let _permit = permit;
             tokio::select! {
                 biased;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, VarInt};
 use starling_base::{Span, StoreId};
+use starling_host::task;
 use starling_protocol::codec::{self, Kind};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -189,7 +190,7 @@ pub async fn join_call_over(
         Ok((address, asked.map_err(|_| NetError::Timeout(CALL_DEADLINE))??))
     };
     // Quinn closes a socket in the background, some time after its last use. Ending its runtime closes it at once.
-    let done = tokio::task::spawn_blocking(move || {
+    let done = task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.map_err(|e| NetError::Config(e.to_string()))?.block_on(call)
     });

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{Connection, SendStream, VarInt};
 use starling_base::{PeerName, StoreId};
+use starling_host::task::SpawnBoxed;
 use starling_protocol::codec::{self, Kind};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -248,7 +249,7 @@ impl Link {
             // Most of the time there is room in the connection, and a task would only be one more thing to wake.
             let at_once = lane == Lane::Core && poll_now(work.as_mut());
             if !at_once {
-                shared.tracker.spawn(work);
+                shared.tracker.spawn_boxed(work);
             }
         }
         true

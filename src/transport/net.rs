@@ -9,8 +9,9 @@ use bytes::Bytes;
 use prometheus_client::registry::{Registry, Unit};
 use quinn::VarInt;
 use ring::rand::SecureRandom as _;
-use starling_base::{PeerName, Span, WallTime};
+use starling_base::{CompactCollect, PeerName, Span, WallTime};
 use starling_host::supervisor::essential;
+use starling_host::task::SpawnBoxed;
 use starling_model::report::LinkSample;
 use starling_protocol::api::Flash;
 use starling_protocol::codec::{self, FRAME_BYTES_MAX, Kind};
@@ -70,11 +71,11 @@ impl Net {
         let parts = Parts { config, identity, admission, directory, socket, endpoint, client, seed };
         let (shared, incoming) = Shared::new(parts);
         let tracker = &shared.tracker;
-        tracker.spawn(essential("incoming links", greet::accept(shared.clone())));
-        tracker.spawn(essential("outgoing links", dial::keep_links(shared.clone())));
-        tracker.spawn(essential("link upkeep", upkeep::run(shared.clone())));
-        tracker.spawn(essential("link probes", upkeep::probe(shared.clone())));
-        tracker.spawn(essential("reachability", upkeep::tell_reach(shared.clone())));
+        tracker.spawn_boxed(essential("incoming links", greet::accept(shared.clone())));
+        tracker.spawn_boxed(essential("outgoing links", dial::keep_links(shared.clone())));
+        tracker.spawn_boxed(essential("link upkeep", upkeep::run(shared.clone())));
+        tracker.spawn_boxed(essential("link probes", upkeep::probe(shared.clone())));
+        tracker.spawn_boxed(essential("reachability", upkeep::tell_reach(shared.clone())));
         Ok((Self { shared, address }, incoming))
     }
 
@@ -211,8 +212,11 @@ impl Net {
     /// nothing uses them, so there it lists the links that stand and the peers that are dialled in vain.
     pub fn links(&self) -> Vec<LinkSample> {
         let now = WallTime(certs::now());
-        let failing: Option<BTreeSet<PeerName>> =
-            self.shared.pool.routes().map(|_| self.troubles().into_iter().map(|(peer, _)| peer).collect());
+        let failing: Option<BTreeSet<PeerName>> = self
+            .shared
+            .pool
+            .routes()
+            .map(|_| self.troubles().into_iter().map(|(peer, _)| peer).compact_collect());
         let samples = self.shared.pool.meters(|peer, meter, link| {
             let link = link.filter(|link| link.alive());
             if let Some(link) = link {
@@ -293,7 +297,13 @@ impl Net {
 
     /// The linked peers whose version needs a link to every member.
     pub fn older_links(&self) -> BTreeSet<PeerName> {
-        self.shared.pool.links().iter().filter(|link| !link.on_demand).map(|link| link.peer.clone()).collect()
+        self.shared
+            .pool
+            .links()
+            .iter()
+            .filter(|link| !link.on_demand)
+            .map(|link| link.peer.clone())
+            .compact_collect()
     }
 
     /// Dials a member again without the usual pause, unless it is connected.

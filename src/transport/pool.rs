@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use starling_base::{PeerName, Span, StoreId};
+use starling_base::{CompactCollect, CompactSort, PeerName, Span, StoreId};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -210,7 +210,7 @@ impl Pool {
 
     /// Whom to keep links to.
     pub fn set_members(&self, members: Vec<PeerName>, stagger: Duration) {
-        let members: BTreeSet<PeerName> = members.into_iter().collect();
+        let members: BTreeSet<PeerName> = members.into_iter().compact_collect();
         let mut slots = lock(&self.slots);
         slots.retain(|peer, slot| members.contains(peer) || !slot.links.is_empty() || slot.dial.busy);
         for peer in members.iter().filter(|peer| **peer != self.me) {
@@ -291,8 +291,11 @@ impl Pool {
     }
 
     fn publish(&self, slots: &BTreeMap<PeerName, Slot>) {
-        let now: BTreeSet<PeerName> =
-            slots.iter().filter(|(_, slot)| !slot.links.is_empty()).map(|(peer, _)| peer.clone()).collect();
+        let now: BTreeSet<PeerName> = slots
+            .iter()
+            .filter(|(_, slot)| !slot.links.is_empty())
+            .map(|(peer, _)| peer.clone())
+            .compact_collect();
         self.connected.send_if_modified(|before| {
             let changed = **before != now;
             if changed {
@@ -319,7 +322,7 @@ impl Pool {
                 }
             }
         }
-        due.sort();
+        due.compact_sort();
         let call = |(failures, peer, demanded)| Due { peer, again: failures > 0, demanded };
         (due.into_iter().map(call).collect(), next)
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use starling_base::PeerName;
+use starling_host::task::SpawnBoxed;
 use starling_protocol::codec::{self, CodecError, FRAME_BYTES_MAX, Kind};
 use starling_protocol::message::Message;
 use tokio::time::timeout;
@@ -25,7 +26,7 @@ const REACH_MAX: usize = 4_096;
 
 /// Serves one link to its end.
 pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, control: RecvStream) {
-    shared.tracker.spawn(guarded(
+    shared.tracker.spawn_boxed(guarded(
         shared.clone(),
         link.clone(),
         read_control(shared.clone(), link.clone(), control),
@@ -40,7 +41,7 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, control: RecvStrea
                     let mut work = Box::pin(guarded(shared.clone(), link.clone(), work));
                     // A small frame is here as a whole when its stream is.
                     if !super::link::poll_now(work.as_mut()) {
-                        shared.tracker.spawn(work);
+                        shared.tracker.spawn_boxed(work);
                     }
                 }
                 Err(_) => break,
@@ -48,7 +49,7 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, control: RecvStrea
             stream = link.connection.accept_bi() => match stream {
                 Ok((send, recv)) => {
                     let work = on_bi(shared.clone(), link.clone(), send, recv);
-                    shared.tracker.spawn(guarded(shared.clone(), link.clone(), work));
+                    shared.tracker.spawn_boxed(guarded(shared.clone(), link.clone(), work));
                 }
                 Err(_) => break,
             },

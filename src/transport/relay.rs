@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream, VarInt};
-use starling_base::PeerName;
+use starling_base::{CompactSort, PeerName};
 use starling_protocol::codec::{self, Kind};
 use tokio::time::timeout;
 use tracing::debug;
@@ -192,7 +192,7 @@ pub(super) async fn open(
         relays(shared, to, plain).into_iter().partition(|link| allowed(&link.peer));
     if inside.is_empty() && !outside.is_empty() {
         let mut names: Vec<&str> = outside.iter().map(|link| link.peer.as_str()).collect();
-        names.sort_unstable();
+        names.compact_sort();
         names.truncate(RELAYS_TRIED_MAX);
         return Err(NetError::NoAllowedRelay(to.clone(), names.join(" or ")));
     }

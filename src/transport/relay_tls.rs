@@ -14,6 +14,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, ServerConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use starling_base::PeerName;
+use starling_host::task::SpawnBoxed;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::runtime::{Handle, Runtime};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -147,7 +148,7 @@ async fn handshake<T: Send + 'static>(
     work: impl Future<Output = io::Result<T>> + Send + 'static,
 ) -> io::Result<T> {
     let limit = shared.config.hello_timeout.to_std();
-    thread().spawn(async move { tokio::time::timeout(limit, work).await? }).await?
+    thread().spawn_boxed(async move { tokio::time::timeout(limit, work).await? }).await?
 }
 
 fn run(shared: &Shared, session: impl AsyncRead + AsyncWrite + Send + 'static) -> (SendStream, RecvStream) {

@@ -8,7 +8,8 @@ use arc_swap::ArcSwap;
 use prometheus_client::metrics::histogram::Histogram;
 use serde::Serialize;
 pub(super) use starling_base::lock;
-use starling_base::{PeerName, Rng, Span};
+use starling_base::{CompactCollect, PeerName, Rng, Span};
+use starling_host::task::SpawnBoxed;
 use starling_protocol::codec::{self, Kind};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -152,7 +153,7 @@ impl Shared {
             .map(|key| (key.to_owned(), Vec::new()))
             .into_iter()
             .chain(line)
-            .collect()
+            .compact_collect()
     }
 
     /// Whether this very start of this peer sent the hello.
@@ -263,9 +264,9 @@ impl Shared {
         }
         if let Some(loser) = taken.loser {
             debug!(peer = %loser.peer, dialled = loser.dialled, "one of two connections is retired");
-            self.tracker.spawn(retire(self.clone(), loser));
+            self.tracker.spawn_boxed(retire(self.clone(), loser));
         }
-        self.tracker.spawn(receive::run(self.clone(), link, control));
+        self.tracker.spawn_boxed(receive::run(self.clone(), link, control));
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_base::PeerName;
+use starling_host::task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -95,7 +96,7 @@ impl Tunnels {
     fn start(send: SendStream, recv: RecvStream, place: impl Send + 'static) -> DuplexStream {
         let (user, local) = duplex(2 * PIECE_BYTES);
         let _closed = send.set_priority(PRIORITY);
-        tokio::spawn(async move {
+        task::spawn(async move {
             run(send, recv, local).await;
             drop(place);
         });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_base::WallTime;
+use starling_host::task;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
 
@@ -85,7 +86,7 @@ async fn renew(shared: &Arc<Shared>, now: WallTime, after: &mut Instant) {
         return;
     }
     let work = shared.clone();
-    let renewed = tokio::task::spawn_blocking(move || {
+    let renewed = task::spawn_blocking(move || {
         let identity = &work.identity;
         work.install(identity.sign(&identity.public(), identity.name())?)
     });

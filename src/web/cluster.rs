@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactSort};
 use starling_client::documents::{ClusterDocument, HistoryEntry};
 use starling_model::gpu_share;
 use starling_model::partition_limits::{LABEL_PREFIX, memory_words};
@@ -369,7 +369,7 @@ fn tenants(report: &InspectReport) -> Markup {
         sum.1 += gpu_share::milli(a.gpus, a.gpu_share);
     }
     let mut order: Vec<_> = tenants.into_iter().collect();
-    order.sort_by(|a, b| b.1.1.cmp(&a.1.1).then(a.0.cmp(b.0)));
+    order.compact_sort_by(|a, b| b.1.1.cmp(&a.1.1).then(a.0.cmp(b.0)));
     let rows = html! {
         @for (tenant, (jobs, gpus)) in order.iter().take(ROWS_MAX) {
             tr { th scope="row" { (html::tenant_link(tenant)) } (cell(*jobs)) (html::gpus_cell(*gpus)) }

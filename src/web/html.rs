@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use maud::{Markup, Render, html};
 pub use starling_base::text::names;
-use starling_base::{JobId, PeerName};
+use starling_base::{CompactCollect, JobId, PeerName};
 use starling_client::documents::{ClusterDocument, JobDetails};
 use starling_server::memory::Gpus;
 
@@ -263,9 +263,13 @@ pub fn wrapping_table(columns: &[Column], rows: Markup) -> Markup {
 
 /// A drop-down filter. It always offers the current value, so that the next search keeps it.
 pub fn select<'a>(name: &str, values: impl Iterator<Item = &'a str>, current: &'a str) -> Markup {
-    let values: BTreeSet<&str> = values.collect();
-    let values: BTreeSet<&str> =
-        values.into_iter().take(OPTIONS_MAX).chain([current]).filter(|value| !value.is_empty()).collect();
+    let values: BTreeSet<&str> = values.compact_collect();
+    let values: BTreeSet<&str> = values
+        .into_iter()
+        .take(OPTIONS_MAX)
+        .chain([current])
+        .filter(|value| !value.is_empty())
+        .compact_collect();
     html! {
         select name=(name) aria-label={ "Filter by " (name) } {
             option value="" { "All " (name) "s" }

@@ -7,6 +7,7 @@ use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
+use starling_base::CompactSort;
 use starling_client::documents::{JobDetails, wall_now};
 use starling_model::JobState;
 use starling_model::report::View;
@@ -105,7 +106,7 @@ fn last_cluster(job: &JobDetails) -> &str {
 fn sort(jobs: &mut [&JobDetails], by: &str) {
     let (key, down) = by.strip_prefix('-').map_or((by, false), |key| (key, true));
     let now = wall_now().0;
-    jobs.sort_by(|a, b| {
+    jobs.compact_sort_by(|a, b| {
         let order = match key {
             "id" => a.id.cmp(&b.id),
             "name" => a.name.cmp(&b.name),
@@ -129,7 +130,7 @@ type Folded<'a> = BTreeMap<(&'a str, &'a str), u64>;
 /// Keeps one replica of each service: the newest that has not ended, or else the newest. A search lists them all.
 fn fold_replicas<'a>(jobs: &mut Vec<&'a JobDetails>) -> Folded<'a> {
     let mut folded = Folded::new();
-    jobs.sort_by_key(|job| (job.state.is_final(), std::cmp::Reverse(job.submitted_at_ms)));
+    jobs.compact_sort_by_key(|job| (job.state.is_final(), std::cmp::Reverse(job.submitted_at_ms)));
     jobs.retain(|&job| {
         let Some(service) = &job.service else { return true };
         *folded.entry((&job.tenant, service)).and_modify(|more| *more += 1).or_default() == 0

@@ -7,6 +7,7 @@ use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
+use starling_base::{CompactCollect, CompactSort};
 use starling_client::documents::{ClusterDocument, LinkDocument};
 use starling_server::api::input::Q;
 use starling_server::api::{Api, ApiError, mesh};
@@ -139,10 +140,10 @@ fn matrix(clusters: &[ClusterDocument], links: &[LinkDocument], show: Show, regi
     let name_of: BTreeMap<&str, &str> = clusters
         .iter()
         .map(|c| (c.name.as_str(), if regions { region(c) } else { c.name.as_str() }))
-        .collect();
-    let names: BTreeSet<&str> = name_of.values().copied().collect();
+        .compact_collect();
+    let names: BTreeSet<&str> = name_of.values().copied().compact_collect();
     let alive = clusters.iter().filter(|c| c.liveness == "alive");
-    let alive: BTreeSet<&str> = alive.map(|c| name_of[c.name.as_str()]).collect();
+    let alive: BTreeSet<&str> = alive.map(|c| name_of[c.name.as_str()]).compact_collect();
     let mut best: BTreeMap<(&str, &str), &LinkDocument> = BTreeMap::new();
     for link in links {
         let (Some(from), Some(to)) = (name_of.get(link.from.as_str()), name_of.get(link.to.as_str())) else {
@@ -201,13 +202,13 @@ fn heat_cell(link: Option<&LinkDocument>, show: Show, with_age: bool) -> Markup 
 
 fn drawing(clusters: &[ClusterDocument], links: &[LinkDocument]) -> Markup {
     let mut order: Vec<&ClusterDocument> = clusters.iter().collect();
-    order.sort_by(|a, b| region(a).cmp(region(b)).then(a.name.cmp(&b.name)));
+    order.compact_sort_by(|a, b| region(a).cmp(region(b)).then(a.name.cmp(&b.name)));
     let at = |i: usize, radius: f64| {
         let angle = TAU * i as f64 / order.len() as f64 - TAU / 4.0;
         (240.0 + radius * angle.cos(), 190.0 + radius * angle.sin())
     };
     let place: BTreeMap<&str, (f64, f64)> =
-        order.iter().enumerate().map(|(i, c)| (c.name.as_str(), at(i, 130.0))).collect();
+        order.iter().enumerate().map(|(i, c)| (c.name.as_str(), at(i, 130.0))).compact_collect();
     let wires = links.iter().filter(|l| l.direct && l.from < l.to).filter_map(|link| {
         let ((x1, y1), (x2, y2)) = (place.get(link.from.as_str())?, place.get(link.to.as_str())?);
         Some((link, Show::Rtt.of(link)?, format!("M{x1:.0} {y1:.0}Q240 190 {x2:.0} {y2:.0}")))

@@ -10,7 +10,7 @@ use axum::response::Response;
 use futures::StreamExt;
 use maud::{Markup, html};
 use serde::Deserialize;
-use starling_base::PeerName;
+use starling_base::{CompactCollect, CompactSort, PeerName};
 use starling_client::documents::{ClusterDocument, JobDetails};
 use starling_protocol::api::Look;
 use starling_protocol::ring::Ring;
@@ -121,7 +121,7 @@ pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>)
 
 fn parts(ring: &Ring, clusters: &[ClusterDocument], jobs: &[JobDetails]) -> BTreeMap<PeerName, Part> {
     let alive: BTreeSet<&PeerName> =
-        clusters.iter().filter(|c| c.liveness == "alive").map(|c| &c.name).collect();
+        clusters.iter().filter(|c| c.liveness == "alive").map(|c| &c.name).compact_collect();
     let mut parts: BTreeMap<PeerName, Part> = BTreeMap::new();
     for (peer, share) in ring.shares() {
         parts.entry(peer).or_default().share = share;
@@ -162,7 +162,7 @@ async fn by_peer(
     let part = |c: &ClusterDocument| parts.get(&c.name).copied().unwrap_or_default();
     let mut shown: Vec<(usize, &ClusterDocument)> = peers.iter().copied().enumerate().collect();
     if shown.len() > PEERS_MAX {
-        shown.sort_by(|(_, a), (_, b)| {
+        shown.compact_sort_by(|(_, a), (_, b)| {
             let (x, y) = (part(a), part(b));
             (y.homes, y.share).partial_cmp(&(x.homes, x.share)).unwrap_or(Ordering::Equal)
         });
@@ -279,7 +279,8 @@ async fn records(api: &Api, alive: Vec<PeerName>) -> BTreeMap<PeerName, Option<u
 }
 
 fn circle(ring: &Ring, clusters: &[ClusterDocument]) -> Markup {
-    let index: BTreeMap<&PeerName, usize> = clusters.iter().enumerate().map(|(i, c)| (&c.name, i)).collect();
+    let index: BTreeMap<&PeerName, usize> =
+        clusters.iter().enumerate().map(|(i, c)| (&c.name, i)).compact_collect();
     // Neighbouring parts of one peer are one stroke.
     let mut strokes: Vec<(f64, f64, &PeerName)> = Vec::new();
     for (from, to, peer) in ring.arcs() {

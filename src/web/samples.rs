@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
+use starling_base::CompactCollect;
 use starling_client::documents::SamplesWithNotices;
 use starling_model::samples::{self, CPU, GPU_POWER, GPU_UTILIZATION, METRICS_MAX, RESOURCES, Samples};
 
@@ -53,7 +54,7 @@ fn curve(runs: &[Run], metric: &str, in_sequence: bool) -> Markup {
 /// A chart for each reported metric, with a line for each run. Runs `in_sequence` are the attempts of one job.
 pub(super) fn curves(runs: &[Run], in_sequence: bool, note: &str) -> Markup {
     let mut metrics: BTreeSet<&str> =
-        runs.iter().flat_map(|run| run.samples.metrics.keys()).map(String::as_str).collect();
+        runs.iter().flat_map(|run| run.samples.metrics.keys()).map(String::as_str).compact_collect();
     let is_by_step =
         |metric: &&str| *metric != STEP && runs.iter().all(|run| by_step(&run.samples, metric).is_some());
     if metrics.iter().any(is_by_step) {

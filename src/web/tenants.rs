@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use starling_base::{Bytes, PeerName};
+use starling_base::{Bytes, CompactCollect, PeerName};
 use starling_client::documents::{AmountDocument, TenantDocument};
 use starling_model::JobState;
 use starling_model::access::ALL_TENANTS;
@@ -37,7 +37,7 @@ pub async fn tenants(State(api): State<Api>) -> Response {
         let own = api.principal().tenants.iter().filter(|tenant| *tenant != ALL_TENANTS);
         let names =
             limited.map(|quota| &quota.tenant).chain(usage.tenants.keys()).chain(with_jobs).chain(own);
-        let names: BTreeSet<&String> = names.collect();
+        let names: BTreeSet<&String> = names.compact_collect();
         let columns = [
             ("Tenant", ""),
             ("Share of the GPU quota", "opt"),
@@ -259,7 +259,7 @@ fn clusters(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
     let reports = quota.map_or(&[][..], |quota| &quota.clusters);
     let involved = reports.iter().filter(|report| report.share.gpus > 0 || report.waits.is_some());
     let names: BTreeSet<&PeerName> =
-        involved.map(|report| &report.cluster).chain(usage.clusters.keys()).collect();
+        involved.map(|report| &report.cluster).chain(usage.clusters.keys()).compact_collect();
     if names.is_empty() {
         return remark("This tenant runs nothing at the moment.");
     }

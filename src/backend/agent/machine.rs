@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use async_trait::async_trait;
-use starling_base::{Bytes, JobId, PeerName};
+use starling_base::{Bytes, CompactCollect, JobId, PeerName};
+use starling_host::task;
 use starling_model::config::{Config, ExtraConfig};
 use starling_model::node_health::Restrictions;
 use starling_model::{NodeCapacity, gpu};
@@ -69,7 +70,7 @@ fn local_config(state: &Path, binary: &Path, cluster: PeerName, config: &Config)
             .datasets
             .iter()
             .filter_map(|dataset| Some((dataset.name.clone(), dataset.path.clone()?)))
-            .collect(),
+            .compact_collect(),
         canonical_gpu: |name, memory| gpu::canonical_measured(name, memory).ok(),
         sample_every: config.sampling.every,
         ..LocalConfig::new(state.into(), binary.into(), cluster)
@@ -120,19 +121,20 @@ impl Machine {
             backend.workspace().ok_or_else(|| anyhow!("the local backend has no folder for jobs"))?;
         let (sender, mut news) = mpsc::channel(256);
         backend.adopt(sender).await?;
-        tokio::spawn(async move {
+        task::spawn(async move {
             while let Some(event) = news.recv().await {
                 core.report(event).await;
             }
         });
-        tokio::spawn(tidy(files.clone(), cache.clone()));
+        task::spawn(tidy(files.clone(), cache.clone()));
         let (warnings, disk_reserve) = (found.warnings, config.limits.disk_reserve);
         Ok(Self { state, backend, files, workspace, cache, capacity, warnings, disk_reserve })
     }
 
     /// A cordoned machine lets go of its GPUs, so that they can be reset.
     pub fn set_cordoned(&self, is_cordoned: bool) {
-        let cordoned = is_cordoned.then(|| (self.capacity.name.clone(), String::new())).into_iter().collect();
+        let cordoned =
+            is_cordoned.then(|| (self.capacity.name.clone(), String::new())).into_iter().compact_collect();
         self.backend.restrict(&Restrictions { cordoned, ..Restrictions::default() });
     }
 

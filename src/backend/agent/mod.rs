@@ -18,6 +18,7 @@ use std::{fs, io};
 
 use starling_base::{JobId, PeerName, Span};
 use starling_host::FileLock;
+use starling_host::task;
 use starling_host::{clock, private, say};
 use starling_model::NodeCapacity;
 use starling_model::staging::Part;
@@ -139,7 +140,7 @@ async fn serve(options: &Options) -> Result<(), AgentError> {
         reason = "the loop also feeds this queue, so it must never wait for room"
     )]
     let (sender, mut events) = mpsc::unbounded_channel();
-    tokio::spawn(link.run(connection, sender.clone()));
+    task::spawn(link.run(connection, sender.clone()));
     let machine =
         Machine::open(options, &binary, membership, &first, sender).await.map_err(AgentError::Failed)?;
     let gpus = machine

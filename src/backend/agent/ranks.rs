@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::thread::JoinHandle;
 
-use starling_base::{JobId, Span};
+use starling_base::{CompactCollect, JobId, Span};
 use starling_host::clock;
 use starling_model::Outcome;
 use starling_model::flow::{Class, Flow};
@@ -156,7 +156,7 @@ impl Ranks {
                     (started_at, Some(Ended { outcome, started_at, at, output_lost: 0 }));
             }
             BackendEvent::GpusWithheld(shares) => {
-                self.report.withheld_gpus = shares.into_iter().flat_map(|share| share.gpus).collect();
+                self.report.withheld_gpus = shares.into_iter().flat_map(|share| share.gpus).compact_collect();
             }
             BackendEvent::Cluster(state) => {
                 state.nodes.into_iter().for_each(|node| self.machine.capacity = node)
@@ -169,7 +169,7 @@ impl Ranks {
     pub async fn reconcile(&mut self) {
         let Some(wanted) = &self.wanted else { return };
         let phases: BTreeMap<AttemptKey, Phase> =
-            wanted.ranks.iter().map(|(id, phase)| (local_key(*id), *phase)).collect();
+            wanted.ranks.iter().map(|(id, phase)| (local_key(*id), *phase)).compact_collect();
         self.report.prefetches.retain(|ticket, _| wanted.prefetches.contains_key(ticket));
         self.report.ranks.clear();
         for (key, mut rank) in std::mem::take(&mut self.all) {

@@ -7,6 +7,7 @@ use starling_base::text::words;
 use starling_base::{Bytes, Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind};
 use starling_host::clock;
+use starling_host::task;
 use starling_model::files::{Snapshot, Tree};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Problem, Progress, Spool, Spooled};
@@ -77,7 +78,7 @@ impl Importer {
         work: impl FnOnce(&Spool) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let spool = self.workspace.spool(self.key);
-        tokio::task::spawn_blocking(move || work(&spool)).await?
+        task::spawn_blocking(move || work(&spool)).await?
     }
 
     /// Makes what progress it can without waiting for a copy, and tells the job.
@@ -235,7 +236,7 @@ impl Importer {
         let (trees, snapshot, has_ended) = (self.trees.clone(), spooled.clone(), self.took_last);
         let (spool, Spooled { sequence, taken, .. }) = (self.workspace.spool(self.key), spooled.clone());
         let previous = self.previous;
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let unsaved_outputs = blocking(move || Ok(Baseline::has_changed(&spool))).await?;
             let (limits, store) = (trees.checkpoint_limits(), trees.store().clone());
             let (scan, capture) = blocking(move || {

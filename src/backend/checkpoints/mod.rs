@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use starling_base::{Instant, Span};
 use starling_data::Hold;
 use starling_host::clock;
+use starling_host::task::SpawnBoxed;
 use starling_model::files::{Snapshot, Unsaved};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
@@ -206,7 +207,7 @@ impl Reporter {
             cancel: cancel.clone(),
         });
         attempts.insert(key, attempt.clone());
-        self.trees.runtime().spawn(cancel.run_until_cancelled_owned(async move {
+        self.trees.runtime().spawn_boxed(cancel.run_until_cancelled_owned(async move {
             let problem = match &this.workspace {
                 Some(workspace) => this.report(workspace, key, &attempt).await,
                 None => None,

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use starling_base::{CompactCollect, CompactSort};
 use starling_model::NodeCapacity;
 use starling_model::gpu::{self, Vendor};
 use starling_protocol::api::NodeShare;
@@ -56,7 +57,7 @@ impl Assignment {
     fn selectors(&self) -> String {
         let mut devices: Vec<&Device> = self.devices.iter().collect();
         // CANN accepts only an ascending list.
-        devices.sort_by_key(|device| device.index);
+        devices.compact_sort_by_key(|device| device.index);
         devices.iter().map(|device| device.selector.as_str()).collect::<Vec<_>>().join(",")
     }
 
@@ -112,7 +113,7 @@ impl Assignment {
         // These files usually belong to a group, which the image's user must be in.
         let restricted =
             files.iter().filter_map(|file| file.metadata().ok()).filter(|m| m.mode() & 0o006 != 0o006);
-        let groups: BTreeSet<u32> = restricted.map(|m| m.gid()).filter(|gid| *gid != 0).collect();
+        let groups: BTreeSet<u32> = restricted.map(|m| m.gid()).filter(|gid| *gid != 0).compact_collect();
         if is_podman && !groups.is_empty() && !rustix::process::geteuid().is_root() {
             // The host's group ids do not exist in a rootless container.
             options.extend(["--group-add".into(), "keep-groups".into()]);

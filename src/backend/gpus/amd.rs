@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactSort};
 use starling_model::drivers::Version;
 use starling_model::gpu::Vendor;
 
@@ -114,7 +114,7 @@ fn numbered_folders(parent: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     let mut found: Vec<(u32, PathBuf)> =
         entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()))).collect();
-    found.sort();
+    found.compact_sort();
     found.into_iter().map(|(_, path)| path).collect()
 }
 

@@ -11,7 +11,7 @@ pub mod xid;
 
 use std::path::{Path, PathBuf};
 
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactSort};
 use starling_model::drivers::Versions;
 use starling_model::gpu::{self, Vendor};
 
@@ -118,7 +118,7 @@ pub fn visible(
     if let Some(list) = second {
         devices = select(&devices, &list, |position, _| position);
     }
-    devices.sort_by_key(|device| device.index);
+    devices.compact_sort_by_key(|device| device.index);
     devices
 }
 

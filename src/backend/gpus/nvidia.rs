@@ -12,7 +12,7 @@ use nvml_wrapper::enums::device::{SampleValue, UsedGpuMemory};
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::{Device as Handle, Nvml};
-use starling_base::{Bytes, Span};
+use starling_base::{Bytes, CompactSort, Span};
 use starling_model::drivers::{Version, Versions};
 use starling_model::gpu::Vendor;
 use starling_model::topology::{FAR, NUMA, NVLINK, PCIE, Topology};
@@ -239,7 +239,7 @@ fn read_gpu(index: u32) -> Result<Vec<Device>, NvmlError> {
 fn list_without_nvml(driver: &Path) -> Vec<Device> {
     let entries = fs::read_dir(driver.join("gpus")).into_iter().flatten().flatten();
     let mut folders: Vec<_> = entries.map(|entry| entry.path()).collect();
-    folders.sort();
+    folders.compact_sort();
     let read = |(index, folder): (u32, std::path::PathBuf)| {
         let text = fs::read_to_string(folder.join("information")).unwrap_or_default();
         let field = |key: &str| text.lines().find_map(|line| Some(line.strip_prefix(key)?.trim().to_owned()));

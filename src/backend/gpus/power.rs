@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
+use starling_base::CompactCollect;
 use starling_model::gpu::Vendor;
 
 use super::deadline::{Subject, ask};
@@ -14,7 +15,8 @@ use super::nvidia;
 pub fn set_cap(watts: Option<u32>) -> Result<(), String> {
     let devices = super::visible(Vendor::Nvidia, nvidia::list()?, |name| std::env::var(name).ok());
     // A GPU without a name is lost, which is reported elsewhere. MIG instances share their parent's limit.
-    let gpus: BTreeSet<u32> = devices.iter().filter(|gpu| gpu.name.is_some()).map(|gpu| gpu.index).collect();
+    let gpus: BTreeSet<u32> =
+        devices.iter().filter(|gpu| gpu.name.is_some()).map(|gpu| gpu.index).compact_collect();
     ask(Subject::Power, move || limit_all(gpus, watts)).wait()?
 }
 

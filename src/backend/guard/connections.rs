@@ -15,9 +15,10 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use starling_base::Instant;
 use starling_host::say;
+use starling_host::task;
+use starling_host::task::spawn_blocking;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::forwarder;
@@ -139,7 +140,7 @@ fn run(dir: AttemptDir, guard: &str) -> io::Result<()> {
                 continue;
             };
             let server = server.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let _permit = permit;
                 match server.reach(&program).await {
                     Ok(other) => connections::splice(&mut program, other).await,

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use data_encoding::HEXLOWER;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use starling_base::{Instant, Span};
+use starling_host::task;
 use starling_protocol::api::AttemptKey;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -182,7 +183,7 @@ impl Forwarder {
             match self.offer().await {
                 Ok(Some(tunnel)) => {
                     let this = self.clone();
-                    tokio::spawn(async move {
+                    task::spawn(async move {
                         let _permit = permit;
                         // Both sides learn of an error by the end of their connections.
                         let _ = this.destination.serve(tunnel).await;
@@ -212,7 +213,7 @@ impl Forwarder {
 
 /// Opens a line that is to become a tunnel. Returns the certificate that the peer will show on it.
 pub(super) async fn dial(asker: Asker, for_visit: bool) -> io::Result<(TcpStream, String)> {
-    let (socket, certificate) = tokio::task::spawn_blocking(move || asker.into_tunnel(for_visit)).await??;
+    let (socket, certificate) = task::spawn_blocking(move || asker.into_tunnel(for_visit)).await??;
     socket.set_nonblocking(true)?;
     Ok((TcpStream::from_std(socket)?, certificate))
 }

@@ -13,6 +13,7 @@ use std::process::Command;
 
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
+use starling_host::task;
 use starling_model::secret::SecretValues;
 use tokio::net::{UnixListener, UnixStream};
 
@@ -72,7 +73,7 @@ pub(crate) async fn request(dir: &AttemptDir, guard: i32, rank: usize) -> io::Re
         poke(&dir.file("wake"), format!("\n{rank} {}\n", request.number).as_bytes());
         Ok((request, listener))
     };
-    let (_request, listener) = tokio::task::spawn_blocking(ask).await??;
+    let (_request, listener) = task::spawn_blocking(ask).await??;
     Ok([accept(&listener, guard).await?, accept(&listener, guard).await?])
 }
 
@@ -96,7 +97,7 @@ pub(crate) fn start(dir: &AttemptDir, rank: usize) -> io::Result<[UnixStream; 2]
     let step = step(dir, rank, true, &SecretValues::default(), [stream.1, errors.1])?;
     let mut child =
         tokio::process::Command::from(step).env_remove(super::forwarder::VISITS_VARIABLE).spawn()?;
-    tokio::spawn(async move { child.wait().await });
+    task::spawn(async move { child.wait().await });
     Ok([stream.0, errors.0])
 }
 

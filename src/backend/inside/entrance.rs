@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use starling_base::text::words;
+use starling_host::task;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::net::UnixStream;
 use tokio::sync::Semaphore;
@@ -88,7 +89,7 @@ impl Entrance {
             }
         }
         let (this, (near, far)) = (self.clone(), tokio::io::duplex(BUFFER_BYTES));
-        tokio::spawn(async move {
+        task::spawn(async move {
             let _permit = permit;
             tokio::select! { biased;
                 // A container cannot finish exiting while its runtime waits for a client that has stopped reading.
@@ -107,7 +108,7 @@ impl Entrance {
             if let Some(pid) = open(&self.containers).get(&rank) {
                 return Ok(Some(*pid));
             }
-            match tokio::task::spawn_blocking(move || container::pid(&runtime, &name)).await? {
+            match task::spawn_blocking(move || container::pid(&runtime, &name)).await? {
                 Some(pid) => open(&self.containers).extend([(rank, pid)]),
                 None => sleep(LOOK_EVERY).await,
             }
@@ -171,7 +172,7 @@ impl Listeners for Arc<Entrance> {
             }
             Ok(found.iter().flat_map(|listener| listener.inode.to_be_bytes()).collect())
         };
-        tokio::task::spawn_blocking(verify).await?
+        task::spawn_blocking(verify).await?
     }
 }
 

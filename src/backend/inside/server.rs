@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use russh::keys::ssh_key::private::Ed25519Keypair;
 use russh::server::{Auth, ChannelOpenHandle, Config, Handler, Msg, Session};
 use russh::{Channel, ChannelId, ChannelOpenFailure, Pty, Sig};
+use starling_host::task;
 use tokio::io::{AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -44,7 +45,7 @@ async fn serve() -> anyhow::Result<()> {
     let mut input = session::reader(rustix::stdio::stdin().try_clone_to_owned()?)?;
     let output = session::writer(rustix::stdio::stdout().try_clone_to_owned()?)?;
     let ((mut data, from_client), (answer, answers)) = (tokio::io::duplex(INPUT_BYTES_MAX), mpsc::channel(1));
-    tokio::spawn(async move {
+    task::spawn(async move {
         while let Ok(frame) = Frame::read(&mut input).await {
             match frame.tag {
                 frames::DATA => data.write_all(&frame.body).await.ok()?,
@@ -114,7 +115,7 @@ impl Connection {
             let (running, task) = session::start(open.unused.take()?, program, open.terminal.take());
             open.running = Some(running);
             let closed = open.closed.clone();
-            Some(tokio::spawn(async move {
+            Some(task::spawn(async move {
                 closed.run_until_cancelled(task).await;
                 closed.cancel();
             }))
@@ -159,7 +160,7 @@ impl Handler for Connection {
             return Ok(());
         };
         let (outside, closed) = (self.outside.clone(), self.add(channel.id(), None));
-        tokio::spawn(async move {
+        task::spawn(async move {
             match ports::connect(&*outside, port).await {
                 Ok(mut socket) => {
                     open.accept().await;

@@ -17,6 +17,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{getegid, geteuid, umask};
+use starling_base::CompactCollect;
 
 use super::layers::{Access, Layer, Layers};
 use super::stable_paths::StablePaths;
@@ -210,7 +211,7 @@ fn pin_ancestors(confinement: &Confinement, layers: &Layers) -> anyhow::Result<(
         confinement.hidden.iter().filter_map(|path| path.canonicalize().ok()).collect();
     let folders = protected.iter().chain(&confinement.read_only).flat_map(|path| path.ancestors().skip(1));
     let folders: BTreeSet<&Path> =
-        folders.filter(|folder| folder.parent().is_some_and(is_reachable)).collect();
+        folders.filter(|folder| folder.parent().is_some_and(is_reachable)).compact_collect();
     let Some(stash) = protected.iter().find(|path| path.is_dir()).filter(|_| !folders.is_empty()) else {
         return Ok(());
     };
@@ -240,7 +241,7 @@ fn make_read_only(layers: &Layers, covers: &BTreeMap<PathBuf, File>, is_root: bo
     let table = fs::read("/proc/self/mountinfo")?;
     // Of the mounts at one path, the last is on top.
     let mounts: BTreeMap<PathBuf, (String, String)> =
-        table.split(|b| *b == b'\n').filter_map(parse_mount).collect();
+        table.split(|b| *b == b'\n').filter_map(parse_mount).compact_collect();
     for (path, (options, kind)) in mounts {
         let has = |option: &str| options.split(',').any(|found| found == option);
         let is_second_dev = is_root && kind == "devtmpfs" && !path.starts_with("/dev");

@@ -14,6 +14,7 @@ use landlock::{
     RulesetCreated, RulesetCreatedAttr, RulesetStatus, Scope,
 };
 use rustix::fs::OFlags;
+use starling_base::CompactCollect;
 use starling_model::config::Config;
 
 use super::Confinement;
@@ -124,7 +125,7 @@ impl Rules<'_> {
         let listed = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
         let known =
             below().filter_map(|layer| Some(path.join(layer.path.strip_prefix(path).ok()?.iter().next()?)));
-        for child in listed.chain(known).collect::<BTreeSet<_>>() {
+        for child in listed.chain(known).compact_collect::<BTreeSet<_>>() {
             let flags = (OFlags::PATH | OFlags::NOFOLLOW).bits() as i32;
             if layers.list.iter().all(|layer| layer.path != child)
                 && let Ok(file) = OpenOptions::new().read(true).custom_flags(flags).open(&child)

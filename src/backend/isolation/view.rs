@@ -14,6 +14,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
+use starling_base::CompactSort;
 use starling_host::{FileLock, nfs, say};
 use starling_model::JobSpec;
 use starling_model::mounts::{Base, Mount, PRIVATE_FOLDER};
@@ -224,7 +225,7 @@ impl View {
     /// The mounts' indexes, each before those below it.
     fn order(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.targets.len()).collect();
-        order.sort_by_key(|index| &self.targets[*index]);
+        order.compact_sort_by_key(|index| &self.targets[*index]);
         order
     }
 

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::PathBuf;
 
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactSort};
 use starling_host::shared_folder::size;
 
 use super::tools::TOOLS;
@@ -27,7 +27,7 @@ impl Generations {
         };
         let mut all: Vec<u32> =
             fs::read_dir(&self.0).into_iter().flatten().flatten().filter_map(number).collect();
-        all.sort_unstable();
+        all.compact_sort();
         all
     }
 
@@ -59,7 +59,7 @@ impl Generations {
         let disk = rustix::fs::statvfs(&self.0)?;
         let limit = limit.unwrap_or(DEFAULT_MAX.min(Bytes(disk.f_blocks.saturating_mul(disk.f_frsize) / 10)));
         let mut sizes = TOOLS.map(|tool| (size(&self.path(tool.name, self.newest(tool.name))), tool.name));
-        sizes.sort_unstable();
+        sizes.compact_sort();
         let mut total = 0_u64;
         for (bytes, tool) in sizes {
             total = total.saturating_add(bytes);

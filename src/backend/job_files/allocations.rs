@@ -5,10 +5,10 @@ use std::time::Duration;
 use std::{fs, io};
 
 use starling_host::shared_folder;
+use starling_host::task::spawn_blocking;
 use starling_protocol::BackendCommand;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
-use tokio::task::spawn_blocking;
 
 use super::{JobFiles, Workspace};
 use crate::files::optional;

@@ -1,7 +1,7 @@
 //! Carries the outputs of earlier attempts on: into the working folder of one that resumes, or else beneath its outputs.
 
 use serde::{Deserialize, Serialize};
-use starling_base::TreeId;
+use starling_base::{CompactCollect, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Kind, Layer};
 use starling_model::JobSpec;
 use starling_model::files::Shortfall;
@@ -36,7 +36,7 @@ impl JobFiles {
         let flow = Flow::of_job(class, spec, "earlier outputs");
         match self.trees.fetch(earlier.tree.id, &earlier.from, &flow).await {
             Err(error) if error.is_lost() => Ok(None),
-            fetched => Ok(Some(Layer { tree: fetched?, except: kept(spec).into_iter().collect() })),
+            fetched => Ok(Some(Layer { tree: fetched?, except: kept(spec).into_iter().compact_collect() })),
         }
     }
 

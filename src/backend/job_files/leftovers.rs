@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use starling_base::{Bytes, Instant, Span};
+use starling_base::{Bytes, CompactSort, Instant, Span};
 use starling_data::Garbage;
 use starling_host::{clock, shared_folder};
 use starling_protocol::api::AttemptKey;
@@ -98,7 +98,7 @@ impl Leftovers {
 
     fn largest_first(&self, kind: Kind, folders: Vec<PathBuf>) -> Vec<Leftover> {
         let mut all: Vec<Leftover> = self.measure(kind, folders).collect();
-        all.sort_by_key(|leftover| Reverse(leftover.bytes));
+        all.compact_sort_by_key(|leftover| Reverse(leftover.bytes));
         all
     }
 

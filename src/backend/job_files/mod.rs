@@ -28,6 +28,7 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
+use starling_host::task::{self, SpawnBoxed};
 use starling_host::turns::Turns;
 use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
@@ -253,7 +254,7 @@ impl JobFiles {
     }
 
     fn spawn(&self, until: &CancellationToken, work: impl Future<Output = ()> + Send + 'static) {
-        self.trees.runtime().spawn(until.clone().run_until_cancelled_owned(work));
+        self.trees.runtime().spawn_boxed(until.clone().run_until_cancelled_owned(work));
     }
 }
 
@@ -261,5 +262,5 @@ impl JobFiles {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    tokio::task::spawn_blocking(work).await.map_err(|e| Error::new(ErrorKind::Io, e.to_string()))?
+    task::spawn_blocking(work).await.map_err(|e| Error::new(ErrorKind::Io, e.to_string()))?
 }

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 
+use starling_base::{CompactCollect, CompactSort};
 use starling_data::{Error, ErrorKind, Hold, Kind, Manifest};
 use starling_host::shared_folder::{self, ENTER};
 use starling_model::JobSpec;
@@ -330,7 +331,7 @@ impl Workspace {
     pub(super) fn forgotten_attempts(&self) -> Vec<AttemptDir> {
         let mut all: Vec<_> =
             keys_in(&self.attempts).filter_map(|key| Some((self.attempt(key).forgotten()?, key))).collect();
-        all.sort_unstable();
+        all.compact_sort();
         all.into_iter().map(|(_, key)| self.attempt(key)).collect()
     }
 
@@ -347,7 +348,10 @@ impl Workspace {
             }
             (key, bytes)
         };
-        keys_in(&self.attempts).filter(|key| self.attempt(*key).forgotten().is_none()).map(size).collect()
+        keys_in(&self.attempts)
+            .filter(|key| self.attempt(*key).forgotten().is_none())
+            .map(size)
+            .compact_collect()
     }
 
     /// Removes the scratch files, logs and kept folders of an attempt, if the backend has forgotten it.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use starling_base::{Bytes, MilliCpu};
+use starling_base::{Bytes, CompactSort, MilliCpu};
 use starling_model::NodeCapacity;
 use starling_model::gpu::{self, Vendor};
 use starling_model::topology::Topology;
@@ -141,7 +141,7 @@ fn offer(devices: Vec<Device>, canonical: CanonicalGpu, warnings: &mut Vec<Strin
     // A failed GPU keeps its slot, so that the others have the same slots after a restart as before the failure.
     if let Some(offer) = offer.as_mut().filter(|offer| offer.devices.iter().all(|device| !device.is_mig)) {
         offer.devices.append(&mut failed);
-        offer.devices.sort_by_key(|device| device.index);
+        offer.devices.compact_sort_by_key(|device| device.index);
     }
     for device in failed {
         warnings.push(format!(

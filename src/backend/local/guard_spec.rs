@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use starling_base::CompactCollect;
 use starling_host::clock;
 use starling_model::JobSpec;
 use starling_model::gpu::Vendor;
@@ -200,7 +201,7 @@ fn rank_spec(
     let declared = spec.data.iter().filter(|name| !command.data.paths.contains_key(*name));
     let declared = declared.filter_map(|name| host.config.datasets.get(name));
     // A runtime refuses to mount twice at one path, and two entries may name the same files.
-    let stored: std::collections::BTreeSet<&PathBuf> = command.data.mounts.iter().collect();
+    let stored: std::collections::BTreeSet<&PathBuf> = command.data.mounts.iter().compact_collect();
     let mut mounts = ContainerMounts {
         writable: std::iter::once(workdir.to_owned()).chain(checkpoint).collect(),
         read_only: declared.chain(stored).cloned().collect(),

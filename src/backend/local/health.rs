@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use starling_base::CompactCollect;
+use starling_host::task;
 use starling_model::check::{Check, Verdict};
 use starling_model::drivers;
 use starling_model::gpu::Vendor;
@@ -69,7 +71,7 @@ impl Slots {
     pub fn failed(&self) -> BTreeMap<u32, String> {
         let failed = open(&self.failed);
         let lasting = failed.iter().filter(|(_, (checks, _))| *checks >= gpus::ERRORS_IN_A_ROW);
-        lasting.map(|(slot, (_, why))| (*slot, why.clone())).collect()
+        lasting.map(|(slot, (_, why))| (*slot, why.clone())).compact_collect()
     }
 
     /// Notes that an attempt is about to use its GPUs.
@@ -85,7 +87,7 @@ impl Slots {
         let mut assigned = open(&self.assigned);
         // An attempt from before the peer's restart could be using any of them.
         let all_known = live.iter().all(|key| assigned.contains_key(key));
-        let ours: BTreeSet<u32> = assigned.values().flatten().copied().collect();
+        let ours: BTreeSet<u32> = assigned.values().flatten().copied().compact_collect();
         assigned.retain(|key, _| live.contains(key));
         drop(assigned);
         let mut devices = open(&self.devices);
@@ -177,7 +179,7 @@ pub async fn monitor(keeper: Arc<Keeper>) {
     loop {
         let keeper = keeper.clone();
         let check = move || (check(&keeper, &mut reported), reported);
-        let Ok((pause, now)) = tokio::task::spawn_blocking(check).await else { return };
+        let Ok((pause, now)) = task::spawn_blocking(check).await else { return };
         reported = now;
         tokio::time::sleep(pause).await;
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::{fs, io};
 
 use rustix::fs::{Mode, mkfifoat};
-use starling_base::{ContactId, Instant};
+use starling_base::{CompactSort, ContactId, Instant};
 use starling_host::{clock, private, shared_folder};
 use starling_model::Outcome;
 use starling_model::config::JobsConfig;
@@ -149,7 +149,7 @@ impl Keeper {
                 orphans.push(key);
             }
         }
-        forgotten.sort();
+        forgotten.compact_sort();
         *open(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
         self.drop_old_leases(&running)?;
         self.say(BackendEvent::Adopted { running: running.iter().map(|(key, _)| *key).collect() });

@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use starling_base::{Bytes, ContactId, Instant, PeerName, Span};
 use starling_host::supervisor::essential;
+use starling_host::task::{self, SpawnBoxed};
 use starling_model::NodeCapacity;
 use starling_model::check::Check;
 use starling_model::config::ExtraConfig;
@@ -186,7 +187,7 @@ impl Backend for LocalBackend {
         self.keeper.runtime.checks().await;
         let keeper = self.keeper.clone();
         let discover = move || keeper.isolation.check_required().map(|()| keeper.discover());
-        tokio::task::spawn_blocking(discover).await?.map_err(anyhow::Error::msg)
+        task::spawn_blocking(discover).await?.map_err(anyhow::Error::msg)
     }
 
     fn container_runtime(&self) -> Option<tokio::sync::watch::Receiver<Option<String>>> {
@@ -212,7 +213,7 @@ impl Backend for LocalBackend {
             checks
         };
         let (checks, runtime) =
-            tokio::join!(tokio::task::spawn_blocking(check), self.keeper.runtime.with_trial().checks());
+            tokio::join!(task::spawn_blocking(check), self.keeper.runtime.with_trial().checks());
         [checks.unwrap_or_default(), runtime, health::checks(&self.keeper)].concat()
     }
 
@@ -247,11 +248,12 @@ impl Backend for LocalBackend {
         starling_host::nfs::refresh(&self.keeper.config.news());
         let news = watch::open_news(&self.keeper.config.news())?;
         let keeper = self.keeper.clone();
-        tokio::task::spawn_blocking(move || keeper.adopt()).await??;
+        task::spawn_blocking(move || keeper.adopt()).await??;
         let task = watch::watch(self.keeper.clone(), news, events, self.stop.clone());
-        self.tasks.spawn(essential("local attempts", task));
-        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(self.keeper.runtime.clone().retry()));
-        self.tasks.spawn(essential(
+        self.tasks.spawn_boxed(essential("local attempts", task));
+        self.tasks
+            .spawn_boxed(self.stop.clone().run_until_cancelled_owned(self.keeper.runtime.clone().retry()));
+        self.tasks.spawn_boxed(essential(
             "GPU health",
             self.stop.clone().run_until_cancelled_owned(health::monitor(self.keeper.clone())),
         ));
@@ -265,7 +267,7 @@ impl Backend for LocalBackend {
             open(&self.entrances).remove(key);
         }
         let keeper = self.keeper.clone();
-        let done = tokio::task::spawn_blocking(move || keeper.command(command)).await;
+        let done = task::spawn_blocking(move || keeper.command(command)).await;
         if let Err(error) = done {
             tracing::error!(%error, "a command to the local backend was not carried out");
         }
@@ -274,12 +276,12 @@ impl Backend for LocalBackend {
     async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
         let keeper = self.keeper.clone();
         // The core repeats it.
-        let _ = tokio::task::spawn_blocking(move || crate::extension::grant([keeper.dir(key)], grace)).await;
+        let _ = task::spawn_blocking(move || crate::extension::grant([keeper.dir(key)], grace)).await;
     }
 
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
         let keeper = self.keeper.clone();
-        let done = tokio::task::spawn_blocking(move || keeper.renewed(contact, incarnation, sent_at)).await;
+        let done = task::spawn_blocking(move || keeper.renewed(contact, incarnation, sent_at)).await;
         match done {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
@@ -290,7 +292,7 @@ impl Backend for LocalBackend {
     }
 
     async fn gpu_use_milli(&self) -> Option<u32> {
-        tokio::task::spawn_blocking(discovery::gpu_use_milli).await.ok().flatten()
+        task::spawn_blocking(discovery::gpu_use_milli).await.ok().flatten()
     }
 
     fn nodes(&self) -> Vec<NodeStatus> {
@@ -330,7 +332,7 @@ impl Backend for LocalBackend {
             Some(program) => program,
             None => {
                 let dir = self.keeper.dir(key);
-                let program = tokio::task::spawn_blocking(move || Program::open(&dir)).await??;
+                let program = task::spawn_blocking(move || Program::open(&dir)).await??;
                 open(&self.replicas).entry(key).or_insert(program).clone()
             }
         };
@@ -339,7 +341,7 @@ impl Backend for LocalBackend {
 
     async fn enter(&self, key: AttemptKey, rank: u32, target: Target) -> std::io::Result<inside::Stream> {
         let dir = self.keeper.dir(key);
-        let fresh = tokio::task::spawn_blocking(move || Entrance::of(dir)).await??;
+        let fresh = task::spawn_blocking(move || Entrance::of(dir)).await??;
         let entrance = open(&self.entrances).entry(key).or_insert(fresh).clone();
         entrance.open(rank as usize, target).await
     }

@@ -4,6 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_base::CompactSort;
+use starling_host::task;
 use starling_protocol::BackendEvent;
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
@@ -52,7 +54,7 @@ pub async fn watch(
         }
         let named: Vec<_> = complete_lines(&mut lines).iter().filter_map(|l| parse_key(l)).collect();
         let keeper = keeper.clone();
-        let looked = tokio::task::spawn_blocking(move || {
+        let looked = task::spawn_blocking(move || {
             let keys = if all { keeper.live() } else { named };
             for key in keys {
                 keeper.check(key);
@@ -85,7 +87,7 @@ fn complete_lines(bytes: &mut Vec<u8>) -> Vec<String> {
     let mut lines: Vec<String> =
         whole.split(|b| *b == b'\n').filter_map(|l| String::from_utf8(l.to_vec()).ok()).collect();
     lines.retain(|l| !l.is_empty());
-    lines.sort();
+    lines.compact_sort();
     lines.dedup();
     lines
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::{fs, io};
 
-use starling_base::{Instant, Span, WallTime};
+use starling_base::{CompactCollect, Instant, Span, WallTime};
 use starling_host::{clock, private};
 use starling_model::Outcome;
 use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
@@ -314,7 +314,8 @@ impl Keeper {
                 "record that an attempt started",
                 self.dir(key).write_started(&Started { at, nodes: None }),
             );
-            let nodes: BTreeSet<&str> = attempt.places().map(|(_, place)| place.node.as_str()).collect();
+            let nodes: BTreeSet<&str> =
+                attempt.places().map(|(_, place)| place.node.as_str()).compact_collect();
             self.out.say(BackendEvent::Where { key, nodes: Vec::from_iter(nodes).join(",") });
             self.out.say(BackendEvent::Started { key, at });
         }

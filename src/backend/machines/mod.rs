@@ -24,9 +24,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
-use starling_base::{Bytes, ContactId, Instant, Leeway, PeerName, Span};
+use starling_base::{Bytes, CompactCollect, ContactId, Instant, Leeway, PeerName, Span};
 use starling_data::Hold;
 use starling_host::supervisor::essential;
+use starling_host::task::{self, SpawnBoxed};
 use starling_host::{clock, network};
 use starling_model::check::Check;
 use starling_model::files::DatasetUse;
@@ -108,7 +109,7 @@ impl MachinesBackend {
         work: impl FnOnce(&Keeper) -> T + Send + 'static,
     ) -> Option<T> {
         let keeper = self.keeper.clone();
-        let done = tokio::task::spawn_blocking(move || work(&keeper)).await;
+        let done = task::spawn_blocking(move || work(&keeper)).await;
         done.inspect_err(
             |error| tracing::error!(%error, "the machines backend could not carry out a request"),
         )
@@ -194,7 +195,7 @@ async fn look_regularly(keeper: Arc<Keeper>, _present: starling_host::FileLock) 
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let keeper = keeper.clone();
-        if let Err(error) = tokio::task::spawn_blocking(move || keeper.look()).await {
+        if let Err(error) = task::spawn_blocking(move || keeper.look()).await {
             tracing::error!(%error, "looking at attempts failed");
         }
     }
@@ -216,7 +217,7 @@ impl Backend for MachinesBackend {
         let of = |machine: &fleet::Machine| {
             Some((machine.name.clone(), machine.hardware.as_ref()?.topology.clone()))
         };
-        open(&self.keeper.state).nodes.fleet.machines.values().filter_map(of).collect()
+        open(&self.keeper.state).nodes.fleet.machines.values().filter_map(of).compact_collect()
     }
 
     fn container_runtime(&self) -> Option<watch::Receiver<Option<String>>> {
@@ -238,7 +239,7 @@ impl Backend for MachinesBackend {
         self.blocking(Keeper::adopt).await.context("the adoption of attempts failed")??;
         stand_in::start(&keeper.config.self_exe, &keeper.config.folder, local)?;
         let (wake, _) = broadcast::channel(1_024);
-        self.tasks.spawn(essential(
+        self.tasks.spawn_boxed(essential(
             "guard connections",
             line::serve(listener, keeper.clone(), wake.clone(), stop.clone()),
         ));
@@ -246,7 +247,7 @@ impl Backend for MachinesBackend {
             pass_on(keeper.clone(), events, wake),
             look_regularly(keeper.clone(), present),
         );
-        self.tasks.spawn(essential("attempts on agents", stop.clone().run_until_cancelled_owned(both)));
+        self.tasks.spawn_boxed(essential("attempts on agents", stop.clone().run_until_cancelled_owned(both)));
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use starling_base::{Instant, Span};
+use starling_base::{CompactCollect, CompactSort, Instant, Span};
 use starling_host::clock;
 use starling_model::check::{Check, Verdict};
 use starling_model::node_health::{NodeStatus, Restrictions};
@@ -212,7 +212,7 @@ impl Nodes {
             ..NodeStatus::default()
         };
         let mut all: Vec<NodeStatus> = self.fleet.machines.iter().map(status).collect();
-        all.sort_by_key(|node| node.position);
+        all.compact_sort_by_key(|node| node.position);
         all
     }
 
@@ -226,7 +226,7 @@ impl Nodes {
         let runtime = common_runtime(&self.fleet);
         self.container_runtime.send_if_modified(|old| std::mem::replace(old, runtime) != *old);
         let (nodes, machines) = (self.fleet.nodes(), &self.fleet.machines);
-        let mut closed: BTreeSet<u32> = (0..nodes.len() as u32).collect();
+        let mut closed: BTreeSet<u32> = (0..nodes.len() as u32).compact_collect();
         let (mut degraded, mut withheld, mut reasons) = (Vec::new(), Vec::new(), BTreeMap::new());
         for (id, machine @ Machine { name, position, .. }) in machines {
             if let Some(why) = self.obstacle(id, machine) {

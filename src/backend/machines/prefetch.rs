@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use starling_base::Bytes;
 use starling_base::text::words;
+use starling_base::{Bytes, CompactCollect};
 use starling_model::staging::PartState;
 use starling_model::{Resources, gpu};
 
@@ -50,7 +50,7 @@ pub fn candidates(State { nodes, attempts, .. }: &State, need: Option<&Resources
 impl<'a> Prefetch<'a> {
     pub fn begin(keeper: &'a Keeper, what: Fetch, need: Option<&Resources>, machines_max: usize) -> Self {
         let (mut state, ticket) = (open(&keeper.state), rand::random());
-        let machines: BTreeSet<_> = candidates(&state, need).into_iter().take(machines_max).collect();
+        let machines: BTreeSet<_> = candidates(&state, need).into_iter().take(machines_max).compact_collect();
         state.nodes.prefetches.insert(ticket, (what, machines.clone()));
         state.nodes.notify_all();
         Self { keeper, ticket, machines }

@@ -5,8 +5,10 @@ use std::io;
 use std::sync::Arc;
 
 use data_encoding::{BASE64, HEXLOWER};
+use starling_base::CompactCollect;
 use starling_base::text::words;
 use starling_host::clock;
+use starling_host::task;
 use starling_model::Outcome;
 use starling_model::node_health::REASON_MAX;
 use starling_protocol::BackendEvent;
@@ -57,7 +59,7 @@ impl Session {
         work: impl FnOnce(&Self, &mut State) -> T + Send + 'static,
     ) -> io::Result<T> {
         let this = self.clone();
-        Ok(tokio::task::spawn_blocking(move || work(&this, &mut open(&this.keeper.state))).await?)
+        Ok(task::spawn_blocking(move || work(&this, &mut open(&this.keeper.state))).await?)
     }
 
     fn is_current(&self, state: &State) -> bool {
@@ -131,7 +133,7 @@ impl Session {
                 else {
                     return send(&mut writer, &ToAgent::Removed).await;
                 };
-                known = wanted.ranks.iter().map(|(id, _)| *id).collect();
+                known = wanted.ranks.iter().map(|(id, _)| *id).compact_collect();
                 for order in orders {
                     send(&mut writer, &ToAgent::Run(Box::new(order))).await?;
                 }
@@ -153,7 +155,7 @@ impl Session {
     ) -> Option<(Vec<Order>, Wanted)> {
         let prefetches = nodes.prefetches.iter().filter(|(_, (_, machines))| machines.contains(&self.id));
         let mut wanted = Wanted {
-            prefetches: prefetches.map(|(ticket, (what, _))| (*ticket, what.clone())).collect(),
+            prefetches: prefetches.map(|(ticket, (what, _))| (*ticket, what.clone())).compact_collect(),
             has_users: nodes.has_users,
             is_cordoned: nodes.restrictions.cordoned.contains_key(&nodes.member(&self.id)?.name),
             repairs: nodes.links.get(&self.id).map_or(0, |link| link.repairs),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::job_files::channel::{SnapshotPart, TransferReport, Verdict};
 use serde::{Deserialize, Serialize};
-use starling_base::{Instant, Span, TreeId};
+use starling_base::{CompactCollect, Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind};
 use starling_spool::{LastPart, Problem, Progress};
 
@@ -161,7 +161,7 @@ impl Inbox {
         }
         let common = self.last_commit();
         let ahead: BTreeSet<u64> =
-            self.ranks.iter().map(|rank| rank.last_commit).filter(|n| *n > common).collect();
+            self.ranks.iter().map(|rank| rank.last_commit).filter(|n| *n > common).compact_collect();
         self.awaited.retain(|sequence, _| ahead.contains(sequence));
         for sequence in ahead {
             let late = now.since(*self.awaited.entry(sequence).or_insert(now)) >= OTHERS_WITHIN;

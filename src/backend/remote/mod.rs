@@ -22,8 +22,9 @@ use hyper::body::Incoming;
 use hyper::header::AUTHORIZATION;
 use hyper::{Request, Response};
 use serde::{Deserialize, Serialize};
-use starling_base::TreeId;
+use starling_base::{CompactCollect, TreeId};
 use starling_data::{Body, Error, ErrorKind, Hold, Limits, Route};
+use starling_host::task::{self, SpawnBoxed};
 use starling_protocol::api::{AttemptKey, StopReason};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsAcceptor;
@@ -120,7 +121,7 @@ impl FileServer {
         let runtime =
             self.trees.get().map_or_else(tokio::runtime::Handle::current, |trees| trees.runtime().clone());
         let acceptor = self.acceptor.clone();
-        runtime.spawn(async move {
+        runtime.spawn_boxed(async move {
             let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { return };
             if let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_TIME, acceptor.accept(stream)).await {
                 serve(stream, permit).await;
@@ -150,7 +151,7 @@ impl dyn RemoteAttempts {
         };
         let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
         let token = header.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default().to_owned();
-        let allowed = tokio::task::spawn_blocking(move || self.authorize(&token, route.tree, route.writes()));
+        let allowed = task::spawn_blocking(move || self.authorize(&token, route.tree, route.writes()));
         let Ok(Some(limits)) = allowed.await else {
             let message = "the credential does not allow this tree, or its attempt is over";
             return Error::new(ErrorKind::Denied, message).response();
@@ -198,6 +199,6 @@ impl dyn RemoteAttempts {
         let versions =
             self.plan(key).filter(|_| self.is_live(key)).map(|(_, files)| self.files().followed(key, &files));
         let (verdict, progress) = self.snapshots_reported(key, rank, report, self.is_superseded(key));
-        TransferNews { verdict, progress, versions: versions.into_iter().flatten().collect() }
+        TransferNews { verdict, progress, versions: versions.into_iter().flatten().compact_collect() }
     }
 }

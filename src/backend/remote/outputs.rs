@@ -7,6 +7,7 @@ use std::sync::Arc;
 use starling_base::Span;
 use starling_base::text::words;
 use starling_host::clock;
+use starling_host::task;
 use starling_model::files::NOTE_BYTES_MAX;
 use starling_protocol::api::AttemptKey;
 
@@ -94,7 +95,7 @@ impl dyn RemoteAttempts {
         let until = clock::now() + WAIT_MAX;
         loop {
             let (this, is_over) = (self.clone(), is_over.clone());
-            let look = tokio::task::spawn_blocking(move || {
+            let look = task::spawn_blocking(move || {
                 let given_up = clock::now() >= until || this.plan(key).is_none();
                 // The sender is looked at first: whatever it sent before it ended is then already here.
                 let sent =

@@ -11,9 +11,10 @@ use crate::checkpoints::{Snapshots, StoredSnapshot};
 use crate::files::{read_json, sync, write_json};
 use crate::hold::open;
 use crate::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferReport, Verdict};
-use starling_base::{Bytes, Instant, Span, TreeId};
+use starling_base::{Bytes, CompactCollect, Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Rewrites};
 use starling_host::clock;
+use starling_host::task;
 use starling_model::files::{Snapshot, Taken, Tree};
 use starling_protocol::api::AttemptKey;
 use starling_spool::Progress;
@@ -81,7 +82,7 @@ impl dyn RemoteAttempts {
             let hold = before.remove(&part.tree).or_else(|| self.files().hold(Some(part.tree)));
             received.parts.extend(hold.map(|hold| (part.tree, hold)));
         }
-        received.inbox.arrived = received.parts.keys().copied().collect();
+        received.inbox.arrived = received.parts.keys().copied().compact_collect();
     }
 
     /// Whether some rank of the attempt is to send this tree now.
@@ -151,7 +152,7 @@ impl dyn RemoteAttempts {
         finishing: Option<IsOver>,
     ) -> Snapshots {
         let (this, progress) = (self.clone(), progress.clone());
-        let look = tokio::task::spawn_blocking(move || this.look_at_snapshots(key, &progress, finishing));
+        let look = task::spawn_blocking(move || this.look_at_snapshots(key, &progress, finishing));
         let Look { mut finished, complete, received } = look.await.unwrap_or_default();
         let Some(received) = received else { return Snapshots { finished, ..Snapshots::default() } };
         for parts in complete {

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use starling_host::processes::{self, ProcessId};
+use starling_host::task;
 use starling_model::replica::PORT_IN_USE;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -116,7 +117,7 @@ impl Program {
                 let before = self.verified.lock().await.clone();
                 let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).await?;
                 let (this, mut verified) = (self.clone(), self.verified.clone().lock_owned().await);
-                let after = tokio::task::spawn_blocking(move || this.verify(&mut verified)).await??;
+                let after = task::spawn_blocking(move || this.verify(&mut verified)).await??;
                 // Only a socket that listened both before and afterwards has certainly taken the connection.
                 if before == after {
                     stream.set_nodelay(true)?;

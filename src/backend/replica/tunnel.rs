@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use rustix::net::sockopt;
+use starling_host::task::SpawnBoxed;
 use starling_protocol::api::AttemptKey;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
 use tokio::net::TcpStream;
@@ -213,7 +214,7 @@ impl Tunnels {
             keep_alive(tunnel.get_ref().0)?;
             connections::serve(&*shared, key, tunnel).await
         };
-        connector.runtime().spawn(serve).await?
+        connector.runtime().spawn_boxed(serve).await?
     }
 
     fn identity(&self) -> io::Result<&(String, TlsAcceptor)> {

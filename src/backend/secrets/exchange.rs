@@ -12,6 +12,7 @@ use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephe
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
+use starling_base::CompactSort;
 use starling_model::secret::SecretValues;
 use starling_protocol::api::AttemptKey;
 
@@ -50,7 +51,7 @@ impl KeyPair {
 
     fn cipher(self, other: &str, attempt: AttemptKey) -> Option<LessSafeKey> {
         let mut publics = [self.public.as_bytes(), other.as_bytes()];
-        publics.sort();
+        publics.compact_sort();
         let derive = |shared: &[u8]| {
             let salt = Salt::new(HKDF_SHA256, format!("starling secrets 1 {attempt}").as_bytes());
             salt.extract(shared).expand(&publics, &AES_256_GCM).map(UnboundKey::from).ok()

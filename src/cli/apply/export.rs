@@ -3,6 +3,7 @@
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use serde_json::json;
+use starling_base::CompactSort;
 use starling_client::documents::*;
 use starling_host::say;
 use starling_model::access::Role;
@@ -50,7 +51,7 @@ pub async fn export(asking: &Asking, args: ExportArgs) -> CommandResult {
             complete = false;
         }
         // A stable order keeps the differences between two exports small.
-        exported.objects.sort();
+        exported.objects.compact_sort();
         for (name, yaml) in exported.objects {
             objects.push(json!({ "kind": kind, "name": name, "yaml": yaml }));
             texts.push(yaml);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use starling_base::CompactSort;
 use starling_base::decode;
 use starling_client::documents::ResourcePool;
 use starling_model::input::{
@@ -134,7 +135,9 @@ pub fn read(paths: &[PathBuf], recursive: bool) -> Result<Vec<Declared>, Failure
             "a folder's files must end in .yaml, .yml or .json; add --recursive to read its subfolders";
         return Err(Failure::usage("there is no file to apply", hint));
     }
-    objects.sort_by_key(|declared| KINDS.iter().position(|kind| *kind == declared.object.kind_and_name().0));
+    objects.compact_sort_by_key(|declared| {
+        KINDS.iter().position(|kind| *kind == declared.object.kind_and_name().0)
+    });
     Ok(objects)
 }
 
@@ -151,7 +154,7 @@ fn entries(folder: &Path, recursive: bool) -> Result<Vec<PathBuf>, Failure> {
     };
     entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
     entries.retain(|entry| if is_folder(entry) { recursive } else { is_yaml(entry.path()) });
-    entries.sort_by_key(|entry| (is_folder(entry), entry.file_name()));
+    entries.compact_sort_by_key(|entry| (is_folder(entry), entry.file_name()));
     Ok(entries.iter().map(fs::DirEntry::path).collect())
 }
 

@@ -7,7 +7,7 @@ use axum::http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use starling_base::JobId;
+use starling_base::{CompactSort, JobId};
 use starling_client::client::ClientFailure;
 use starling_client::documents::{ErrorBody, PoolDocument, ReservationList, WhoAmI};
 use starling_model::access::{ALL_TENANTS, Role};
@@ -171,7 +171,7 @@ pub async fn plan(asking: &Asking, objects: &[Declared]) -> Result<Vec<Change>, 
         });
     }
     // The caller may be giving up the rights that the other changes need.
-    changes.sort_by_key(|change| change.kind == user::KIND && change.name == planner.me.name);
+    changes.compact_sort_by_key(|change| change.kind == user::KIND && change.name == planner.me.name);
     Ok(changes)
 }
 

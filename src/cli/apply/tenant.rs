@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::http::Method;
 use serde_json::{Value as Json, json};
-use starling_base::{Bytes, MilliCpu, PeerName, Span};
+use starling_base::{Bytes, CompactCollect, MilliCpu, PeerName, Span};
 use starling_client::documents::{LimitsDocument, PoolDocument, TeamQuota, TenantDocument, WithFiles};
 use starling_model::input::words::{self, size_text, span_text};
 use starling_model::input::{Field, Fields, Mistake, Mistakes, Value};
@@ -241,7 +241,10 @@ pub async fn plan(planner: &mut Planner<'_>, wanted: &Tenant) -> Result<Change, 
         // The API keeps a cluster's entry unless it is set to 0.
         let dropped = old_limits.iter().flat_map(|limits| limits.keep.keys()).map(|at| (at.clone(), 0));
         let mut limits = wanted.limits.clone().unwrap_or_default();
-        body.insert("keep".into(), json!(dropped.chain(limits.keep.clone()).collect::<BTreeMap<_, _>>()));
+        body.insert(
+            "keep".into(),
+            json!(dropped.chain(limits.keep.clone()).compact_collect::<BTreeMap<_, _>>()),
+        );
         if let Some((divided, quota)) = pool.pool.as_ref().and_then(|pool| Some((pool, pool.quota(name)?))) {
             limits = divided.patch(quota, pool.size, &old_limits.unwrap_or_default()).apply(&limits);
         }

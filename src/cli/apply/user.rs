@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use axum::http::Method;
 use serde_json::json;
+use starling_base::CompactCollect;
 use starling_client::documents::UserDocument;
 use starling_model::access::{ALL_TENANTS, MEMBER_PRIORITY_MAX, Role};
 use starling_model::access::{TENANTS_MAX, check_user_name};
@@ -35,7 +36,8 @@ pub fn read(mut fields: Fields, m: &mut Mistakes) -> Option<User> {
     let roles = [Role::Viewer, Role::Member, Role::Admin].map(|role| (role.as_str(), role));
     let role = fields.take("role", m).and_then(|field| field.word(m, &roles)).unwrap_or(Role::Member);
     let tenant = |text: &str| (text == ALL_TENANTS || words::name(text)).then(|| text.to_owned());
-    let tenants = list(&mut fields, ("tenants", TENANTS_MAX), m, words::NAME, tenant).into_iter().collect();
+    let tenants =
+        list(&mut fields, ("tenants", TENANTS_MAX), m, words::NAME, tenant).into_iter().compact_collect();
     let ceiling = fields.take("priority_max", m).and_then(|field| field.whole(m, 0..=100));
     let priority_max = ceiling.and_then(|n| u8::try_from(n).ok()).unwrap_or(MEMBER_PRIORITY_MAX);
     fields.finish(m, &keys(KEYS), FAMILIAR);
@@ -45,7 +47,7 @@ pub fn read(mut fields: Fields, m: &mut Mistakes) -> Option<User> {
 impl User {
     pub fn of(document: UserDocument) -> Self {
         let UserDocument { name, role, tenants, priority_max, .. } = document;
-        Self { name, role, tenants: tenants.into_iter().collect(), priority_max }
+        Self { name, role, tenants: tenants.into_iter().compact_collect(), priority_max }
     }
 
     pub fn yaml(&self) -> String {

@@ -15,7 +15,7 @@ use std::sync::Mutex;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
-use starling_base::{TreeId, lock};
+use starling_base::{CompactSort, TreeId, lock};
 use starling_client::documents::{BACKUP_OBJECT_BYTES_MAX, BackupItem, Omission};
 use starling_data::blocks::{Block, name_of};
 use starling_data::{Error, ErrorKind, Manifest, Result};
@@ -70,7 +70,7 @@ fn unpack(packed: &[u8]) -> Option<Vec<u8>> {
 pub async fn backups(vault: &Vault) -> Result<Vec<(u64, String)>> {
     let numbered = |name: String| Some((name.strip_suffix(".json")?.split_once('-')?.0.parse().ok()?, name));
     let mut all: Vec<(u64, String)> = vault.list("backups").await?.into_iter().filter_map(numbered).collect();
-    all.sort();
+    all.compact_sort();
     Ok(all)
 }
 

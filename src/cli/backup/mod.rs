@@ -23,7 +23,7 @@ pub use save::backup;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use starling_base::{Bytes, lock};
+use starling_base::{Bytes, CompactSort, lock};
 use starling_client::backup_key::BackupKey;
 use starling_client::client::{Client, ClientFailure, Target};
 use starling_client::documents::{BackupItem, BackupKind, BackupList, BackupListRequest, Omission};
@@ -196,7 +196,7 @@ impl Counts {
 /// A heading and a line for each omission, failures first, or nothing if there are none.
 fn omissions_text(heading: &str, omissions: &[Omission]) -> String {
     let mut sorted: Vec<&Omission> = omissions.iter().collect();
-    sorted.sort_by_key(|omission| omission.by_rule);
+    sorted.compact_sort_by_key(|omission| omission.by_rule);
     let mut text = if sorted.is_empty() { String::new() } else { format!("{heading}:\n") };
     for Omission { kind, name, why, .. } in sorted.into_iter().take(OMISSIONS_SHOWN) {
         text += &format!("  {kind} {}: {}\n", plain(name), plain(why));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
-use starling_base::WallTime;
+use starling_base::{CompactCollect, CompactSort, WallTime};
 use starling_client::documents::{
     APPLY_LOCK_MS, BackupItem, BackupKind, Omission, PeerDocument, RestoreStatus,
 };
@@ -149,16 +149,16 @@ async fn restore_kind<'a>(
     if kind == BackupKind::Usage {
         let held = session.list(kind).await?;
         let pieces: BTreeSet<&str> =
-            held.names.iter().filter_map(|name| Some(name.split_once('.')?.1)).collect();
+            held.names.iter().filter_map(|name| Some(name.split_once('.')?.1)).compact_collect();
         outcome.present.extend(left.extract_if(.., |item| pieces.contains(item.name.as_str())));
         // A member that does not answer may have the rest already, which would then be counted twice.
         if let Some(why) = held.problems.first() {
             left.drain(..).for_each(|item| outcome.fail(item, why.clone()));
         }
     }
-    let mut unrestored: BTreeSet<&str> = left.iter().map(|item| item.name.as_str()).collect();
+    let mut unrestored: BTreeSet<&str> = left.iter().map(|item| item.name.as_str()).compact_collect();
     // A job that this backup has left out may come from the backup of another region.
-    let needed: BTreeSet<&String> = items.iter().flat_map(|item| &item.after).collect();
+    let needed: BTreeSet<&String> = items.iter().flat_map(|item| &item.after).compact_collect();
     for Omission { name, .. } in left_out.iter().filter(|omission| needed.contains(&omission.name)) {
         if let Err(failure) =
             session.client().get::<serde_json::Value>(&format!("/v1/jobs/{name}/record")).await
@@ -293,8 +293,9 @@ async fn await_copies(session: &Session, outcome: &mut Outcome<'_>) -> Result<()
 }
 
 fn report(number: u64, index: &Index, mut outcome: Outcome) -> Reply {
-    outcome.failed.sort();
-    let failed: BTreeSet<_> = outcome.failed.iter().map(|omission| (omission.kind, &omission.name)).collect();
+    outcome.failed.compact_sort();
+    let failed: BTreeSet<_> =
+        outcome.failed.iter().map(|omission| (omission.kind, &omission.name)).compact_collect();
     let done = |items: &[&BackupItem]| {
         Counts::of(items.iter().copied().filter(|item| !failed.contains(&(item.kind, &item.name))))
     };

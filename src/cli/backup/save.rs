@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
-use starling_base::{Bytes, TreeId};
+use starling_base::{Bytes, CompactSort, TreeId};
 use starling_client::backup_key::new_salt;
 use starling_client::documents::{
     BackupItem, BackupKind, BackupRead, BackupReadRequest, Omission, PeerDocument, wall_now,
@@ -68,9 +68,9 @@ async fn take(session: &Session, args: &BackupArgs) -> CommandResult {
             }
         }
     }
-    items.sort_by(|a, b| (a.kind, &a.name).cmp(&(b.kind, &b.name)));
+    items.compact_sort_by(|a, b| (a.kind, &a.name).cmp(&(b.kind, &b.name)));
     items.dedup_by(|a, b| (a.kind, &a.name) == (b.kind, &b.name));
-    left_out.sort();
+    left_out.compact_sort();
     left_out.dedup();
     session.begin("writing the records".into(), 0);
     let pages = saver.writer.put_items(&items).await?;

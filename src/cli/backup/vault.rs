@@ -13,6 +13,7 @@ use starling_client::client::{Client, ClientFailure, Payload, escape};
 use starling_client::documents::{BACKUP_OBJECT_BYTES_MAX, BackupList};
 use starling_data::{Error, ErrorKind, Result};
 use starling_host::private;
+use starling_host::task;
 use starling_model::files::S3Address;
 
 use crate::Failure;
@@ -120,7 +121,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> Result<T> {
     let shown = path.display().to_string();
-    let done = tokio::task::spawn_blocking(move || work(&path)).await;
+    let done = task::spawn_blocking(move || work(&path)).await;
     done.unwrap_or_else(|cause| Err(cause.into())).map_err(|cause| {
         let kind = if cause.kind() == io::ErrorKind::NotFound { ErrorKind::NotFound } else { ErrorKind::Io };
         Error::new(kind, format!("cannot {verb} {shown}: {cause}"))

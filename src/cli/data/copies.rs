@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use starling_base::PeerName;
+use starling_base::{CompactSort, PeerName};
 use starling_client::client::ClientFailure;
 use starling_client::documents::{
     ArrivalDocument, ArrivalState, CopiesRequest, DatasetDocument, PrefetchDocument, VersionDocument,
@@ -78,7 +78,7 @@ pub(super) async fn prefetch(asking: &Asking, args: CopiesArgs) -> CommandResult
 
 pub(super) async fn pin(asking: &Asking, args: CopiesArgs) -> CommandResult {
     let CopiesArgs { dataset: wanted, mut clusters, no_wait } = args;
-    clusters.sort();
+    clusters.compact_sort();
     clusters.dedup();
     let request = CopiesRequest { version: wanted.version, clusters: clusters.clone() };
     let mut dataset: DatasetDocument = post(asking, &format!("{}/pin", path(&wanted.name)), &request).await?;

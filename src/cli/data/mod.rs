@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use starling_base::{Bytes, PeerName};
+use starling_base::{Bytes, CompactCollect, PeerName};
 use starling_client::client::ClientFailure;
 use starling_client::documents::{
     DatasetDocument, DatasetList, DatasetRemoval, ErrorBody, VersionDocument, size_words, wall_now,
@@ -279,7 +279,7 @@ async fn remove(asking: &Asking, Reference { name, version }: &Reference, force:
     };
     let folders =
         removal.removed.iter().filter(|version| version.in_place).filter_map(|v| v.source.as_deref());
-    for folder in folders.collect::<std::collections::BTreeSet<_>>() {
+    for folder in folders.compact_collect::<std::collections::BTreeSet<_>>() {
         text += &format!("the files in {} were not touched\n", plain(folder));
     }
     Ok(Reply::new(&removal, text))

@@ -6,6 +6,7 @@ use std::io;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use starling_base::CompactSort;
 use starling_client::client::{Client, PEERS_MAX, Target};
 use starling_client::documents::{Endpoint, EndpointDetails};
 use starling_client::expected::ExpectedPeer;
@@ -76,7 +77,7 @@ impl Context {
                 targets.push(target);
             }
         }
-        targets.sort_by_key(|target| Some(target.to_string()) != self.last);
+        targets.compact_sort_by_key(|target| Some(target.to_string()) != self.last);
         targets
     }
 

@@ -8,6 +8,7 @@ use starling_client::client::{ClientFailure, TokenSource};
 use starling_client::documents::{ErrorBody, SsoOfferDetails, wall_now};
 use starling_client::oidc::{self, OauthClient, ProviderError, Tokens};
 use starling_host::say;
+use starling_host::task;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -146,7 +147,7 @@ pub fn tokens(name: String, context: Context) -> TokenSource {
     Arc::new(move |refused: Option<String>| {
         let shared = shared.clone();
         // It has a task of its own, because a renewal that is dropped halfway may lose the next refresh token.
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let mut context = shared.1.lock().await;
             if is_due(&context, &refused) {
                 renew(&shared.0, &mut context, &refused).await?;
@@ -170,7 +171,7 @@ async fn renew(name: &str, context: &mut Context, refused: &Option<String>) -> R
     let local =
         |error: &dyn std::fmt::Display| ClientFailure::Setup(format!("cannot renew the token: {error}"));
     // Many providers end the session if a refresh token is used twice, so commands take turns and share the result.
-    let locked = tokio::task::spawn_blocking(|| contexts::lock("renewal.lock")).await;
+    let locked = task::spawn_blocking(|| contexts::lock("renewal.lock")).await;
     let _lock = locked.map_err(|e| local(&e))?.map_err(|e| local(&e))?;
     match contexts::load().map_err(|e| local(&e))?.contexts.remove(name) {
         Some(saved) if saved.is_session_of(context) => *context = saved,

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use starling_base::CompactSort;
 use starling_model::checkpoint_interval::{COST_ASSUMED, GPU_HOURS_ASSUMED};
 use starling_model::input::words::span_text;
 
@@ -201,7 +202,7 @@ fn quotas(history: &History, days: &Days, usable: f64) -> Vec<Recommendation> {
     let median = |load: &Load| quantile(&days.recent(&load.hourly).concat(), 0.5);
     let mut tenants: Vec<(&String, &Load)> =
         history.tenants.iter().filter(|(_, load)| load.profile.peak_gpus > 0.0).collect();
-    tenants.sort_by(|a, b| b.1.profile.average_gpus.total_cmp(&a.1.profile.average_gpus));
+    tenants.compact_sort_by(|a, b| b.1.profile.average_gpus.total_cmp(&a.1.profile.average_gpus));
     let medians: f64 = tenants.iter().map(|(_, load)| median(load)).sum();
     let scale = if medians > usable { usable / medians } else { 1.0 };
     let quota = |(tenant, load): (&String, &Load)| {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use starling_base::{Span, WallTime};
+use starling_base::{CompactSort, Span, WallTime};
 use starling_history::time_zone::TimeZone;
 use starling_model::checkpoint_interval::Failures;
 use starling_model::timestamp::to_rfc3339;
@@ -136,7 +136,7 @@ impl History {
         let since = |at: WallTime| at.clamp(self.from, self.until).0 - self.from.0;
         let both = |one: &&Use| [(since(one.start), one.gpus), (since(one.end), -one.gpus)];
         let mut changes: Vec<(u64, f64)> = uses.iter().flat_map(both).collect();
-        changes.sort_unstable_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        changes.compact_sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
         changes
     }
 
@@ -264,6 +264,6 @@ pub fn mean(values: &[f64]) -> f64 {
 /// The least value that this share of the values do not exceed, or zero if there are none.
 pub fn quantile(values: &[f64], share: f64) -> f64 {
     let mut sorted = values.to_vec();
-    sorted.sort_unstable_by(f64::total_cmp);
+    sorted.compact_sort_by(f64::total_cmp);
     sorted.get(((sorted.len() as f64 * share).ceil() as usize).saturating_sub(1)).copied().unwrap_or(0.0)
 }

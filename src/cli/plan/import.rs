@@ -5,8 +5,8 @@ use std::io::Read;
 use std::path::Path;
 use std::rc::Rc;
 
-use starling_base::WallTime;
 use starling_base::decode::decode_lossy;
+use starling_base::{CompactCollect, CompactSort, WallTime};
 use starling_import::replay_trace::{BYTES_MAX, JOBS_MAX};
 use starling_model::input::table::Table;
 
@@ -118,10 +118,12 @@ pub fn parse(text: &str, args: &PlanArgs, now: WallTime) -> Result<Trace, String
     trace.end = end;
     trace.warnings.extend(reader.guesses(&table)?);
     let mut totals: Vec<&Use> = trace.uses.iter().filter(|one| one.total.is_some()).collect();
-    totals.sort_by_key(|one| one.start);
+    totals.compact_sort_by_key(|one| one.start);
     let key = |one: &Use| (one.tenant.clone(), one.model.clone());
-    let latest: BTreeMap<_, _> =
-        totals.iter().map(|one| ((key(one), if has_jobs { 0 } else { one.series }), one.total)).collect();
+    let latest: BTreeMap<_, _> = totals
+        .iter()
+        .map(|one| ((key(one), if has_jobs { 0 } else { one.series }), one.total))
+        .compact_collect();
     for ((key, _), total) in latest {
         *trace.capacity.entry(key).or_default() += total.unwrap_or(0.0);
     }
@@ -138,7 +140,7 @@ pub fn parse(text: &str, args: &PlanArgs, now: WallTime) -> Result<Trace, String
 impl Trace {
     /// Makes each reading of a counter last until its next one.
     fn hold_readings(&mut self) {
-        self.uses.sort_by_key(|one| one.start);
+        self.uses.compact_sort_by_key(|one| one.start);
         let mut next = BTreeMap::new();
         for one in self.uses.iter_mut().rev() {
             one.end = next.insert(one.series, one.start).unwrap_or(self.end);

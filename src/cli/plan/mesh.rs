@@ -1,6 +1,6 @@
 //! Reads the history that the mesh has recorded.
 
-use starling_base::{Span, WallTime};
+use starling_base::{CompactCollect, Span, WallTime};
 use starling_client::documents::{
     ClusterList, JobDocument, JobList, UsageDocument, UsageQuery, UsageRow, wall_now,
 };
@@ -73,13 +73,14 @@ fn history(
     };
     let used = |row: &&UsageRow| row.peak_gpus > 0.0 || row.gpu_hours > 0.0;
     history.loads = loads.rows.iter().filter(used).map(load).collect();
-    history.tenants = tenants.rows.iter().filter(used).map(|row| (group(row, "tenant"), load(row))).collect();
+    history.tenants =
+        tenants.rows.iter().filter(used).map(|row| (group(row, "tenant"), load(row))).compact_collect();
     history.models = models
         .rows
         .iter()
         .filter(used)
         .map(|row| (group(row, "model"), series(&row.gpu_hours_series)))
-        .collect();
+        .compact_collect();
     history.activity = (vec![0.0; hours], 1.0);
     // The first hour's average also covers the time before the history began.
     let first_end = (from.0 + HOUR_MS).min(models.until_ms);

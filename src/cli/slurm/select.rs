@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use starling_base::JobId;
+use starling_base::{CompactCollect, CompactSort, JobId};
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{JobDocument, JobList};
 use starling_host::say;
@@ -68,8 +68,12 @@ impl Filter {
         let states = UNFINISHED.map(JobState::as_str).join(",");
         let query = if unfinished_only { format!("&state={states}") } else { String::new() };
         if !self.names.is_empty() {
-            let names =
-                self.recorded_names().collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>().join(",");
+            let names = self
+                .recorded_names()
+                .compact_collect::<BTreeSet<_>>()
+                .into_iter()
+                .collect::<Vec<_>>()
+                .join(",");
             match list(asking, &format!("{query}&name={}", escape(&names))).await {
                 Err(ClientFailure::Api(400, _)) => {}
                 listing => return Ok(listing?),
@@ -196,15 +200,15 @@ impl Rows<'_> {
     /// A row for each job that the array has created, and one for those still to come.
     async fn of_array(&self, array: JobDocument, only: Option<Vec<u32>>) -> Result<Vec<Row>, ClientFailure> {
         let all = array.array.as_ref().and_then(|array| all_indices(&array.indices));
-        let mut missing: BTreeSet<u32> = all.into_iter().flatten().collect();
+        let mut missing: BTreeSet<u32> = all.into_iter().flatten().compact_collect();
         if let Some(only) = only {
-            missing = only.into_iter().filter(|index| missing.contains(index)).collect();
+            missing = only.into_iter().filter(|index| missing.contains(index)).compact_collect();
         }
         let Listing { mut jobs, complete } = jobs_of_array(self.asking, array.id).await?;
         // Jobs of an ended array that are not listed were either never created, or have been deleted since.
         let never_created = complete && (array.state == JobState::Cancelled || jobs.is_empty());
         jobs.retain(|job| job.array_of.as_ref().is_some_and(|of| missing.remove(&of.index)));
-        jobs.sort_by_key(|job| job.array_of.as_ref().map(|of| of.index));
+        jobs.compact_sort_by_key(|job| job.array_of.as_ref().map(|of| of.index));
         let mut rows: Vec<Row> = jobs.into_iter().map(|job| self.single(job)).collect();
         if array.done && !never_created {
             return Ok(rows);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use starling_base::CompactCollect;
 use starling_client::client::ClientFailure;
 use starling_client::documents::{JobDocument, WhoAmI};
 
@@ -63,7 +64,7 @@ impl Caller {
         let others = jobs.iter().filter(|job| !self.owns(job)).filter_map(|job| job.submitted_by.as_deref());
         let applies =
             |user: &&str| is_impersonal(user) && self.submitter.as_deref().is_some_and(is_impersonal);
-        others.filter(applies).map(one_word).collect()
+        others.filter(applies).map(one_word).compact_collect()
     }
 }
 

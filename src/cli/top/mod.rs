@@ -15,8 +15,10 @@ use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 use serde_json::json;
+use starling_base::CompactCollect;
 use starling_client::client::{Client, ClientFailure, escape};
 use starling_client::documents::*;
+use starling_host::task;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
@@ -87,7 +89,7 @@ async fn live(asking: &Asking, args: TopArgs, mut seen: Seen, mut screen: Screen
         }
     });
     let news = std::sync::Arc::new(Notify::new());
-    let stream = tokio::spawn(listen(asking.client.clone(), news.clone()));
+    let stream = task::spawn(listen(asking.client.clone(), news.clone()));
     let (answers, mut answered) = mpsc::channel(ANSWERS);
     let mut asked_at = Instant::now();
     let mut under_way = false;
@@ -120,7 +122,7 @@ async fn live(asking: &Asking, args: TopArgs, mut seen: Seen, mut screen: Screen
                 let (client, answers) = (asking.client.clone(), answers.clone());
                 let filter = if screen.view == View::Jobs { screen.filter.clone() } else { String::new() };
                 let with_services = screen.view == View::Services;
-                tokio::spawn(async move {
+                task::spawn(async move {
                     let found = look(&client, &filter, with_services).await.map_err(|e| e.to_string());
                     // Nobody waits for it when the command has ended.
                     let _ = answers.send(found).await;
@@ -160,7 +162,7 @@ async fn jobs(client: &Client, filter: &str) -> Result<JobDetailsList, ClientFai
         return Ok(list);
     }
     let search = (!filter.is_empty()).then(|| format!("q={}", escape(filter)));
-    let mut known: BTreeSet<_> = list.jobs.iter().map(|job| job.id).collect();
+    let mut known: BTreeSet<_> = list.jobs.iter().map(|job| job.id).compact_collect();
     for query in ["state=placed,running", "state=pending"].into_iter().chain(search.as_deref()) {
         match client.get::<JobDetailsList>(&format!("{path}&{query}")).await {
             Ok(more) => list.jobs.extend(more.jobs.into_iter().filter(|job| known.insert(job.id))),

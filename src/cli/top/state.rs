@@ -1,6 +1,7 @@
 //! The state of `starling top`: the data that it has fetched, the part that it shows, and the handling of key presses.
 
 use ratatui::crossterm::event::{KeyCode, KeyModifiers};
+use starling_base::CompactSort;
 use starling_client::documents::*;
 
 use super::super::args::TopView;
@@ -250,7 +251,7 @@ impl Screen {
             wanted.is_empty() || text.into_iter().any(|t| t.to_lowercase().contains(&wanted))
         });
         let which = self.sort % orders.len();
-        rows.sort_by(|(_, a), (_, b)| a[which].total_cmp(&b[which]));
+        rows.compact_sort_by(|(_, a), (_, b)| a[which].total_cmp(&b[which]));
         let mut rows: Vec<Row> = rows.into_iter().map(|(row, _)| row).collect();
         if self.backwards {
             rows.reverse();

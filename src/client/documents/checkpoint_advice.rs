@@ -1,6 +1,6 @@
 //! Takes from the mesh's documents what decides a checkpoint interval: the rate of failures and a checkpoint's cost.
 
-use starling_base::{Bytes, Span};
+use starling_base::{Bytes, CompactSort, Span};
 use starling_model::checkpoint_interval::{self, Failures};
 
 use super::{JobDocument, UsageDocument};
@@ -25,7 +25,7 @@ impl JobDocument {
             costs.max()
         };
         let mut costs: Vec<Span> = jobs.into_iter().filter_map(of_job).collect();
-        costs.sort_unstable();
+        costs.compact_sort();
         costs.get(costs.len() / 2).copied()
     }
 }

@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::PeerName;
+use starling_base::{CompactSort, PeerName};
 use starling_model::JobRecord;
 use starling_model::files::{Role, StoredTree};
 use starling_model::report::{Liveness, View};
@@ -38,7 +38,9 @@ impl ExportDocument {
     /// The exports of a record's trees: the outputs first, then the checkpoints from the newest.
     pub(super) fn all(record: &JobRecord) -> Vec<Self> {
         let mut trees: Vec<&StoredTree> = record.files.trees.iter().collect();
-        trees.sort_by_key(|stored| std::cmp::Reverse((matches!(stored.role, Role::Outputs(_)), stored.role)));
+        trees.compact_sort_by_key(|stored| {
+            std::cmp::Reverse((matches!(stored.role, Role::Outputs(_)), stored.role))
+        });
         trees.into_iter().filter_map(|stored| Self::of(record, stored)).collect()
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::{Bytes, PeerName, TreeId, WallTime};
+use starling_base::{Bytes, CompactCollect, PeerName, TreeId, WallTime};
 use starling_model::JobRecord;
 use starling_model::files::{Role, StoredTree, TreeCopy, loss};
 use starling_model::report::{Liveness, View};
@@ -282,8 +282,10 @@ fn sources<'r>(record: &'r JobRecord, view: &View) -> BTreeMap<&'r PeerName, Opt
     }));
     // The attempt's own cluster has them before any copy is confirmed.
     let origin = epoch.and_then(|epoch| record.cluster_of(epoch));
-    let mut sources: BTreeMap<_, _> =
-        origin.map(|peer| (peer, view.members.get(peer).map(|member| member.liveness))).into_iter().collect();
+    let mut sources: BTreeMap<_, _> = origin
+        .map(|peer| (peer, view.members.get(peer).map(|member| member.liveness)))
+        .into_iter()
+        .compact_collect();
     for copy in stored.iter().flat_map(|stored| &stored.copies) {
         if copy.confirmed || Some(&copy.holder.peer) == origin {
             let member =

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::PeerName;
+use starling_base::{CompactCollect, PeerName};
 use starling_model::QueueReport;
 use starling_model::partitions::SlurmReport;
 use starling_model::report::{MemberView, NodeCapacity, NodeTotals, NodesOut};
@@ -145,7 +145,7 @@ impl ClusterDocument {
                 .into_iter()
                 .flat_map(|c| c.labels.clone())
                 .filter(|(key, _)| !key.starts_with(starling_model::report::pod_terms::PREFIX))
-                .collect(),
+                .compact_collect(),
             allowed_tenants: capacity.and_then(|c| c.terms.tenants.0.clone()).map(Vec::from_iter),
             price_usd: capacity.map_or(0.0, |c| c.price_milli as f64 / 1e3),
             pue: capacity.map_or(0.0, |c| f64::from(c.pue_milli) / 1e3),
@@ -158,7 +158,7 @@ impl ClusterDocument {
             gpu_sharing: capacity.map(|c| c.terms.gpu_sharing.clone()).unwrap_or_default(),
             gpu_shares_free: (queue.iter().flat_map(|q| &q.gpus_shared))
                 .map(|(model, shared)| (model.clone(), shared.free as f64 / 1e3))
-                .collect(),
+                .compact_collect(),
             declared: capacity.is_some_and(|c| c.nodes.iter().any(|n| n.declared)),
             cpus_free_milli: queue.map_or(0, |q| q.cpus_free.0),
             memory_free_bytes: queue.map_or(0, |q| q.memory_free.0),
@@ -189,7 +189,7 @@ fn gpu_counts(queue: &QueueReport) -> BTreeMap<String, GpuCount> {
         free: count(&queue.gpus_free, model),
         reserved: count(&queue.gpus_reserved, model),
     };
-    queue.gpus_total.keys().map(|model| (model.clone(), row(model))).collect()
+    queue.gpus_total.keys().map(|model| (model.clone(), row(model))).compact_collect()
 }
 
 /// The clusters as one peer sees them.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use starling_base::{PeerName, TreeId};
+use starling_base::{CompactCollect, PeerName, TreeId};
 use starling_client::documents::{
     ArrivalDocument, ArrivalState, CopiesRequest, DatasetDocument, PrefetchDocument,
 };
@@ -22,7 +22,7 @@ fn checked(CopiesRequest { version, clusters }: CopiesRequest) -> Result<(Option
     if !(1..=LIST_MAX).contains(&clusters.len()) {
         return Err(Error::BadRequest(format!("clusters: give 1 to {LIST_MAX} names")));
     }
-    Ok((version, clusters.into_iter().collect()))
+    Ok((version, clusters.into_iter().compact_collect()))
 }
 
 /// Refuses the whole request if one of its clusters cannot have a copy.

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactCollect};
 use starling_client::documents::{
     CopyDocument, PutDocument, PutRequest, PutState, UploadLimitsDocument, VersionDocument, wall_now,
 };
 use starling_data::{Hold, Progress};
+use starling_host::task;
 use starling_model::dataset::{
     COPIES_ASKED_MAX, Dataset, Reservation, SOURCE_BYTES_MAX, VERSIONS_MAX, Version,
 };
@@ -146,7 +147,7 @@ fn check_request(request: &PutRequest) -> Result<()> {
 }
 
 fn sorted(names: &[String]) -> Vec<String> {
-    names.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect()
+    names.iter().cloned().compact_collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// The first put fixes the tenant and the restriction, because copies and jobs already rely on them afterwards.
@@ -319,7 +320,7 @@ async fn read_source(
     }
     if let Some(path) = &mut request.in_place {
         let (asked, roots) = (path.clone(), data.in_place_roots().to_vec());
-        let scan = tokio::task::spawn_blocking(move || {
+        let scan = task::spawn_blocking(move || {
             let folder = in_place::allowed_folder(&asked, &roots)?;
             let scan = starling_data::scan_folder(&folder, LIMITS, progress).map_err(failed)?;
             match scan.folder() == Some(&folder) {

@@ -1,6 +1,6 @@
 //! Sets, shows and enforces tenants' storage quotas. `starling_model::dataset` explains how racing puts stay within one.
 
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactSort};
 use starling_client::documents::{StorageDocument, TenantDocument};
 use starling_model::dataset::{Dataset, Reservation, StorageQuota, usage};
 use starling_model::object::{Draft, Edit, Object};
@@ -111,7 +111,7 @@ pub async fn add_all(cx: &dyn Context, tenants: &mut Vec<TenantDocument>) -> Res
         let own = tenants.iter_mut().filter(|document| document.tenant == quota.name);
         own.for_each(|document| describe(document, &quota, &datasets));
     }
-    tenants.sort_by(|a, b| a.tenant.cmp(&b.tenant));
+    tenants.compact_sort_by(|a, b| a.tenant.cmp(&b.tenant));
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use starling_base::share::{Party, Pool};
+use starling_host::task::SpawnBoxed;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -94,7 +95,7 @@ impl<K: PartialEq, T: Clone + Default + Send + Sync + 'static> Tasks<K, T> {
         let (sender, status) = watch::channel(Status { progress: T::default(), outcome: None });
         let reporter = Reporter(Arc::new(sender));
         let work = work(reporter.clone());
-        runtime.spawn(async move {
+        runtime.spawn_boxed(async move {
             let outcome = work.await;
             drop(permit);
             reporter.0.send_modify(|status| status.outcome = Some(outcome));

@@ -10,6 +10,7 @@ use starling_base::{PeerName, WallTime};
 use starling_client::documents::{
     FailedStartDocument, ReplicaDocument, ServicePlanDocument, WhyDocument, boottime_now,
 };
+use starling_host::task;
 use starling_model::JobSpec;
 use starling_model::object::{Draft, Edit, Kind, Object};
 use starling_protocol::api::Event;
@@ -146,7 +147,7 @@ impl Memory {
         self.prefetches
             .retain(|(cluster, number), _| *number == revision.number && clusters.contains(cluster));
         for cluster in clusters {
-            let start = || tokio::spawn(prefetch(cx.clone(), cluster.clone(), revision.job.clone()));
+            let start = || task::spawn(prefetch(cx.clone(), cluster.clone(), revision.job.clone()));
             let key = (cluster.clone(), revision.number);
             self.prefetches.entry(key).or_insert_with(|| AbortOnDropHandle::new(start()));
         }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use starling_base::PeerName;
 use starling_client::documents::ServicePlanDocument;
+use starling_host::task;
 use starling_model::report::Liveness;
 pub use starling_serving::jobs::controller_of;
 use starling_serving::{Service, ServiceReport};
@@ -86,7 +87,7 @@ pub async fn control(cx: Arc<dyn Context>, board: Arc<Board>, traffic: Traffic) 
             plans(&board).retain(|name, _| names.contains_key(name));
             for name in names.into_keys() {
                 let start = || {
-                    AbortOnDropHandle::new(tokio::spawn(controller::run(
+                    AbortOnDropHandle::new(task::spawn(controller::run(
                         cx.clone(),
                         board.clone(),
                         name.clone(),

@@ -12,7 +12,7 @@ use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
-use starling_base::{Span, WallTime};
+use starling_base::{CompactSort, Span, WallTime};
 use starling_host::{clock, private};
 use starling_model::config::HistoryConfig;
 use starling_model::files::S3Address;
@@ -156,7 +156,7 @@ impl Archive {
             |(number, path)| Segment { number, tier: Tier::Fine, path, during: 0..=u64::MAX, first: 0 };
         let mut all: Vec<Segment> = lines::files(&self.dir, log)?.into_iter().map(fine).collect();
         all.extend(aged(&self.dir, log)?);
-        all.sort_by_key(|segment| (segment.number, segment.tier));
+        all.compact_sort_by_key(|segment| (segment.number, segment.tier));
         all.dedup_by_key(|segment| segment.number);
         Ok(all)
     }

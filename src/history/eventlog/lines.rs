@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
-use starling_base::{Span, WallTime};
+use starling_base::{CompactSort, Span, WallTime};
 use starling_host::private;
 
 use super::archive::{self, Coarsen};
@@ -63,7 +63,7 @@ pub fn files(dir: &Path, prefix: &str) -> io::Result<Vec<(u64, PathBuf)>> {
             found.push((number, path));
         }
     }
-    found.sort();
+    found.compact_sort();
     Ok(found)
 }
 

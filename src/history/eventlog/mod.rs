@@ -26,6 +26,7 @@ pub use lines::Lines;
 use starling_base::share::{Party, Permit, Pool};
 use starling_base::{Epoch, JobId, Span, WallTime};
 use starling_host::supervisor::Essential;
+use starling_host::task;
 use starling_protocol::api::Event;
 pub use starling_protocol::history::Entry;
 
@@ -255,7 +256,7 @@ impl EventLog {
         }
         let (done, wait) = tokio::sync::oneshot::channel();
         let work = self.work.clone();
-        let sent = tokio::task::spawn_blocking(move || work.send(Work::Flush(done)).is_ok()).await;
+        let sent = task::spawn_blocking(move || work.send(Work::Flush(done)).is_ok()).await;
         if sent.unwrap_or(false) {
             // The thread may end before it answers: then nothing more is coming.
             let _ = wait.await;
@@ -303,7 +304,7 @@ impl EventLog {
             });
             Found::new(found, complete)
         };
-        tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)
+        task::spawn_blocking(read).await.map_err(std::io::Error::other)
     }
 
     /// The newest audit entries, newest first.
@@ -311,7 +312,7 @@ impl EventLog {
         self.flushed().await;
         let archive = self.archive.clone();
         let read = move || audit::newest(archive.dir(), limit.min(QUERY_MAX));
-        tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?
+        task::spawn_blocking(read).await.map_err(std::io::Error::other)?
     }
 
     /// The newest audit entries that match and that `keep` accepts, newest first.
@@ -326,17 +327,17 @@ impl EventLog {
             let _turn = turn;
             audit::search(&archive, &filter, keep)
         };
-        tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)
+        task::spawn_blocking(read).await.map_err(std::io::Error::other)
     }
 
     /// Reads the whole audit and checks its chain, and that it goes to the newest entry that this peer wrote.
     pub async fn audit_verify(&self) -> std::io::Result<Verdict> {
         let (tell, told) = tokio::sync::oneshot::channel();
         let (archive, work) = (self.archive.clone(), self.work.clone());
-        let sent = tokio::task::spawn_blocking(move || work.send(Work::Head(tell)).is_ok()).await;
+        let sent = task::spawn_blocking(move || work.send(Work::Head(tell)).is_ok()).await;
         let newest = if sent.unwrap_or(false) { told.await.ok() } else { None };
         let newest = newest.ok_or_else(|| std::io::Error::other("the event log has stopped"))??;
-        tokio::task::spawn_blocking(move || audit::verify_archive(&archive, newest.as_ref()))
+        task::spawn_blocking(move || audit::verify_archive(&archive, newest.as_ref()))
             .await
             .map_err(std::io::Error::other)?
     }

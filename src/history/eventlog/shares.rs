@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::{fs, io};
 
+use starling_base::CompactCollect;
 use starling_host::private;
 
 use super::archive::{self, Archive, Segment};
@@ -38,7 +39,7 @@ fn text_of(archive: &Archive, log: &str, file: &Segment) -> io::Result<String> {
 fn tally(log: &str, text: &str) -> Tally {
     let mut sums = BTreeMap::<&str, u64>::new();
     lines::whole(text).for_each(|line| *sums.entry(party(log, line)).or_default() += line.len() as u64);
-    sums.into_iter().map(|(party, bytes)| (party.to_owned(), bytes)).collect()
+    sums.into_iter().map(|(party, bytes)| (party.to_owned(), bytes)).compact_collect()
 }
 
 /// `files` are the log's compressed files, oldest first.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::Path;
 
-use starling_base::{Now, Span, WallTime};
+use starling_base::{CompactCollect, Now, Span, WallTime};
 use starling_model::gpu;
 use starling_model::report::CapacityReport;
 use starling_model::timestamp::to_rfc3339;
@@ -183,7 +183,8 @@ impl Ledger {
         for (_, last) in vanished {
             self.book(&last, last.at_ms, Some(Ending::Other));
         }
-        self.open = open.into_iter().map(|(key, last)| (key, Open { last, confirmed: false })).collect();
+        self.open =
+            open.into_iter().map(|(key, last)| (key, Open { last, confirmed: false })).compact_collect();
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use starling_base::CompactSort;
 
 /// The GPUs that a group held, in thousandths.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +35,7 @@ impl Levels {
 
     /// Sorts the changes, and leaves one for each time.
     fn net(&mut self) {
-        self.changes.sort_by_key(|(at_ms, _)| *at_ms);
+        self.changes.compact_sort_by_key(|(at_ms, _)| *at_ms);
         self.changes.dedup_by(|next, kept| {
             let same = next.0 == kept.0;
             if same {

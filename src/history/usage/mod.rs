@@ -23,6 +23,7 @@ pub use ledger::{Ledger, Meter};
 pub use levels::Levels;
 use starling_base::Now;
 use starling_host::supervisor::Essential;
+use starling_host::task;
 use starling_model::report::CapacityReport;
 use starling_protocol::usage::AttemptUsage;
 pub use summary::{Figure, Totals};
@@ -97,7 +98,7 @@ impl UsageLog {
         let ((tell, told), queue) = (oneshot::channel(), self.work.clone());
         let work: Work = Some(Box::new(move |ledger: &mut Ledger| drop(tell.send(work(ledger)))));
         // Work that is not taken is dropped, which closes the channel of its answer.
-        tokio::task::spawn_blocking(move || drop(queue.send(work)));
+        task::spawn_blocking(move || drop(queue.send(work)));
         told.await.map_err(|_| io::Error::other("the usage log could not be opened; the peer's log says why"))
     }
 
@@ -109,7 +110,7 @@ impl UsageLog {
             let _permit = permit;
             tally::tally(&archive, snapshot, &query)
         };
-        tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?
+        task::spawn_blocking(read).await.map_err(io::Error::other)?
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::{fs, ops};
 
 use starling_host::private;
+use starling_host::task;
 
 use super::ledger::Ledger;
 use super::summary::Summary;
@@ -53,7 +54,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&Archive) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let archive = log.archive.clone();
-    tokio::task::spawn_blocking(move || work(&archive)).await.map_err(io::Error::other)?
+    task::spawn_blocking(move || work(&archive)).await.map_err(io::Error::other)?
 }
 
 /// The names of all pieces at this peer. `own` is its `CLUSTER.STORE`.

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
+use starling_base::CompactCollect;
 use starling_model::group_address;
 use starling_model::pod::PodRequest;
 use starling_model::spec_input::is_set_by_peer;
@@ -33,7 +34,7 @@ fn group(pod: &Pod, lead: &Pod, nodes: u32, said: &mut Said) -> Json {
     gang::tell_of_place(pod, lead, false, said);
     let free = program.env.iter().filter(|(name, _)| !is_set_by_peer(name) && name != "MASTER_ADDR");
     let env: BTreeMap<_, _> =
-        free.filter_map(|(name, value)| Some((name.clone(), value.known()?.to_owned()))).collect();
+        free.filter_map(|(name, value)| Some((name.clone(), value.known()?.to_owned()))).compact_collect();
     program.env.retain(|(name, _)| !env.contains_key(name));
     let script = [
         format!("{RANK}=$(({RANK} + {})) MASTER_ADDR=${{{}%%,*}}", role.first, group_address::VARIABLE),

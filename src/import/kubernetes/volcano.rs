@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use starling_base::{CompactCollect, CompactSort};
 use starling_model::input::Field;
 
 use super::role::Role;
@@ -87,7 +88,7 @@ pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Worklo
     }
     // PyTorch's master must be rank 0.
     let master = plugins.option("pytorch", "master", "master");
-    tasks.sort_by_key(|(role, _)| Some(&role.name) != master.as_ref());
+    tasks.compact_sort_by_key(|(role, _)| Some(&role.name) != master.as_ref());
     for (role, completes) in tasks {
         let first = workload.nodes();
         workload.add(role, said);
@@ -256,7 +257,7 @@ impl Plugins {
         let with_port =
             |list: &[String]| list.iter().map(|host| format!("{host}:{port}")).collect::<Vec<_>>();
         let cluster: BTreeMap<&str, Vec<String>> =
-            hosts.iter().filter_map(|(task, list)| Some((kind(task)?, with_port(list)))).collect();
+            hosts.iter().filter_map(|(task, list)| Some((kind(task)?, with_port(list)))).compact_collect();
         for role in &mut workload.roles {
             let kind = json!(kind(&role.name).unwrap_or(&role.name));
             let start =

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use starling_base::{JobId, PeerName};
+use starling_base::{CompactSort, JobId, PeerName};
 use starling_model::array::{AT_ONCE_MAX, ArraySpec};
 use starling_model::input::words;
 use starling_model::sbatch::Request;
@@ -83,7 +83,9 @@ pub fn convert(text: &str, caller: &Caller<'_>) -> Result<Converted, Vec<String>
             _ => return Err(vec![format!("{NEEDS_SLURM_VARIABLE} must be yes or no")]),
         };
     if !wrong.is_empty() {
-        wrong.sort_by_key(|text| text.split([' ', ':']).nth(1).and_then(|line| line.parse::<usize>().ok()));
+        wrong.compact_sort_by_key(|text| {
+            text.split([' ', ':']).nth(1).and_then(|line| line.parse::<usize>().ok())
+        });
         return Err(wrong);
     }
     made.place(text, &request, needs_slurm);

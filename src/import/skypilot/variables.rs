@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use starling_base::CompactCollect;
 use starling_model::input::{Field, Value, words};
 
 use super::super::{KEYS_MAX, Keys, Said, empty, items, text};
@@ -70,8 +71,13 @@ pub(super) fn read(root: &mut Keys, given: &BTreeMap<String, String>, said: &mut
         found.env.remove(&name);
         found.secrets.push(name);
     }
-    found.all =
-        found.env.iter().chain(&found.shadowed).chain(given).map(|(k, v)| (k.clone(), v.clone())).collect();
+    found.all = found
+        .env
+        .iter()
+        .chain(&found.shadowed)
+        .chain(given)
+        .map(|(k, v)| (k.clone(), v.clone()))
+        .compact_collect();
     found
 }
 

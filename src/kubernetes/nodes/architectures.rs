@@ -1,6 +1,7 @@
 //! Reports the nodes' CPU architectures, and keeps pods on nodes that can run their images.
 
 use serde_json::{Value, json};
+use starling_base::CompactCollect;
 use starling_model::architecture;
 use starling_model::check::{Check, Verdict};
 
@@ -29,7 +30,7 @@ impl NodeMap {
                 .insert(slot.architecture);
         }
         let list = |each: BTreeSet<_>| each.into_iter().collect::<Option<Vec<_>>>().map(architecture::list);
-        all.into_iter().map(|(model, each)| (model.to_owned(), list(each))).collect()
+        all.into_iter().map(|(model, each)| (model.to_owned(), list(each))).compact_collect()
     }
 
     /// The term of a node affinity that the job's image requires, if some node is or may be of another architecture.

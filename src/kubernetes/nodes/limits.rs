@@ -2,6 +2,8 @@
 
 use std::cmp::Reverse;
 
+use starling_base::{CompactCollect, CompactSort};
+
 use super::*;
 
 /// The GPUs, CPU and memory of one pod.
@@ -26,7 +28,7 @@ impl NodeMap {
             let most = all.entry(slot.kind.as_ref().map_or("", |kind| &kind.model)).or_insert(slot.disk);
             *most = most.zip(slot.disk).map(|(a, b)| a.max(b));
         }
-        all.into_iter().filter_map(|(model, most)| Some((model.to_owned(), most?))).collect()
+        all.into_iter().filter_map(|(model, most)| Some((model.to_owned(), most?))).compact_collect()
     }
 
     /// Whether the empty cluster would take `count` such pods, but for the ephemeral storage that each requests.
@@ -42,7 +44,7 @@ impl NodeMap {
     /// The existing nodes that would take such a pod when they are empty.
     pub(crate) fn suitable(&self, models: &[String], needs: PodNeeds) -> BTreeSet<&str> {
         let slots = self.slots.iter().filter(|slot| !slot.node.is_empty() && slot.ranks(models, needs) > 0);
-        slots.map(|slot| slot.node.as_str()).collect()
+        slots.map(|slot| slot.node.as_str()).compact_collect()
     }
 
     /// Counts the GPUs beyond a quota as held by others. `quota` has what this peer's attempts may use of each resource.
@@ -57,7 +59,7 @@ impl NodeMap {
                 .collect();
             let ours: u64 =
                 slots.iter().map(|(_, all, u)| all.saturating_sub(u.free.plus(u.held).gpus)).sum();
-            slots.sort_by_key(|(.., usage)| (usage.pods_left == 0, Reverse(usage.free.gpus)));
+            slots.compact_sort_by_key(|(.., usage)| (usage.pods_left == 0, Reverse(usage.free.gpus)));
             let mut left = BTreeMap::new();
             for (kind, _, usage) in slots {
                 let left = left.entry(&kind.model).or_insert(allowed.saturating_sub(ours));

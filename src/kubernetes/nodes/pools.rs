@@ -1,5 +1,6 @@
 //! Adds the nodes that an operator has declared: those that an autoscaler can add, or all if nodes may not be read.
 
+use starling_base::CompactCollect;
 use starling_model::config::NodePool;
 
 use super::*;
@@ -38,7 +39,7 @@ impl NodeMap {
     pub(crate) fn declare(&mut self, pools: &Pools, assumed: bool) {
         for (name, pool) in pools {
             let members = self.slots.iter().filter(|slot| slot.pool.as_ref() == Some(name));
-            let present = members.map(|slot| &slot.node).collect::<BTreeSet<_>>().len();
+            let present = members.map(|slot| &slot.node).compact_collect::<BTreeSet<_>>().len();
             let count = pool.count.saturating_sub(narrow(present));
             if count == 0 {
                 continue;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use axum::http::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
-use starling_base::{Bytes, MilliCpu, Span};
+use starling_base::{Bytes, CompactCollect, MilliCpu, Span};
 use starling_cli::DemoArgs;
 use starling_client::client::ClientFailure;
 use starling_client::documents::{JobDocument, TenantDocument, TenantList};
@@ -218,7 +218,7 @@ impl<'a> Yard<'a> {
 
     /// This check's jobs as the records have them now.
     async fn seen(&self) -> Result<Vec<JobDocument>, FleetError> {
-        let mine: BTreeSet<&String> = self.jobs.iter().collect();
+        let mine: BTreeSet<&String> = self.jobs.iter().compact_collect();
         let all = self.fleet.jobs(1_000).await?.jobs;
         Ok(all.into_iter().filter(|j| mine.contains(&j.id.to_string())).collect())
     }
@@ -267,7 +267,7 @@ impl<'a> Yard<'a> {
             let (name, value) = line.rsplit_once(' ')?;
             Some((name.to_owned(), value.parse().ok()?))
         };
-        Ok(text.lines().filter(|l| !l.starts_with('#')).filter_map(line).collect())
+        Ok(text.lines().filter(|l| !l.starts_with('#')).filter_map(line).compact_collect())
     }
 }
 
@@ -382,7 +382,7 @@ async fn preemption(yard: &mut Yard<'_>) -> Result<Verdict, FleetError> {
     // Who was sent away: more than one attempt. All from one cluster, and no more than had to.
     let victims: Vec<&JobDocument> = jobs.iter().filter(|j| j.attempts.len() > 1).collect();
     let from: BTreeSet<&str> =
-        victims.iter().filter_map(|j| j.attempts.first()).map(|a| a.cluster.as_str()).collect();
+        victims.iter().filter_map(|j| j.attempts.first()).map(|a| a.cluster.as_str()).compact_collect();
     let holds = summary.holds()
         && wait <= URGENT_WITHIN.as_secs_f64()
         && victims.len() == GPUS as usize

@@ -1,7 +1,7 @@
 //! Shows the progress of a demo or replay: a table that is redrawn on a terminal, and an occasional line elsewhere.
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use starling_base::PeerName;
+use starling_base::{CompactSort, PeerName};
 use starling_cli::plain;
 use starling_client::documents::{ClusterDocument, JobDocument, LinkDocument};
 use starling_host::say;
@@ -137,7 +137,7 @@ fn job_rows(jobs: &[JobDocument]) -> Vec<String> {
     if open.is_empty() {
         return Vec::new();
     }
-    open.sort_by_key(|j| (j.state != JobState::Running, j.submitted_at_ms, j.id));
+    open.compact_sort_by_key(|j| (j.state != JobState::Running, j.submitted_at_ms, j.id));
     let mut out = vec![format!(
         "{:<8}  {:<14} {:<8} {:<7} {:>7}  {}",
         "JOB", "NAME", "STATE", "CLUSTER", "ATTEMPT", "REASON"

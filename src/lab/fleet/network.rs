@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use starling_base::CompactCollect;
 use starling_host::say;
 
 /// Where `ip netns` keeps its names.
@@ -175,7 +176,7 @@ impl Network {
         all.clone()
             .flat_map(|a| all.clone().map(move |b| (a, b)))
             .filter(|(a, b)| side.contains(a) != side.contains(b))
-            .collect()
+            .compact_collect()
     }
 }
 

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use starling_base::{Bytes, MilliCpu, Span};
+use starling_base::{Bytes, CompactCollect, MilliCpu, Span};
 use starling_cli::ReplayArgs;
 use starling_client::documents::JobDocument;
 use starling_host::say;
@@ -247,7 +247,7 @@ fn report(
     let wait = mean(&|j| Some(started(j)?.saturating_sub(j.submitted_at_ms)));
     let completion = mean(&|j| Some(j.finished_at_ms?.saturating_sub(j.submitted_at_ms)));
     // A cluster that ran nothing is told of, too.
-    let mut busy: BTreeMap<String, f64> = clusters.map(|name| (name, 0.0)).collect();
+    let mut busy: BTreeMap<String, f64> = clusters.map(|name| (name, 0.0)).compact_collect();
     for job in jobs {
         for attempt in &job.attempts {
             if let (Some(from), Some(to)) = (attempt.started_at_ms, attempt.ended_at_ms) {
@@ -262,7 +262,7 @@ fn report(
         completion_s_mean: completion / 1000.0 * speed,
         wait_real_ms_mean: wait,
         speed,
-        utilisation: busy.into_iter().map(|(cluster, s)| (cluster, s / whole)).collect(),
+        utilisation: busy.into_iter().map(|(cluster, s)| (cluster, s / whole)).compact_collect(),
         rows_left_out,
         summary,
     }

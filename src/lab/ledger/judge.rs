@@ -6,6 +6,7 @@ use std::io;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use starling_base::{CompactCollect, CompactSort};
 
 use super::{Entry, Kind, read};
 
@@ -130,7 +131,7 @@ pub fn judge_entries(entries: &[Entry], expected: &[Expected]) -> Verdict {
         life.entries.push(entry);
     }
     let mut verdict = Verdict { expected: expected.len() as u64, ..Verdict::default() };
-    let known: BTreeMap<&str, u32> = expected.iter().map(|e| (e.job.as_str(), e.ranks)).collect();
+    let known: BTreeMap<&str, u32> = expected.iter().map(|e| (e.job.as_str(), e.ranks)).compact_collect();
     for (job, ranks) in &jobs {
         let mut twice = false;
         let mut complete = true;
@@ -165,7 +166,7 @@ pub fn judge_entries(entries: &[Entry], expected: &[Expected]) -> Verdict {
 fn ran_twice(job: &str, rank: u32, lives: &Lives, verdict: &mut Verdict) -> bool {
     let mut twice = false;
     let mut by_begin: Vec<_> = lives.iter().collect();
-    by_begin.sort_by_key(|(_, life)| life.from_us);
+    by_begin.compact_sort_by_key(|(_, life)| life.from_us);
     let mut latest: Option<(&(u64, u32), &Life)> = None;
     for (key, life) in by_begin {
         if let Some((other, earlier)) = latest

@@ -11,6 +11,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use starling_base::CompactSort;
 
 use super::WorkError;
 
@@ -129,7 +130,7 @@ impl Store {
             let number = entry.to_str().and_then(|e| e.strip_prefix(name)?.strip_prefix(mark));
             epochs.extend(number.and_then(|n| n.parse::<u64>().ok()));
         }
-        epochs.sort_unstable();
+        epochs.compact_sort();
         Ok(epochs)
     }
 

@@ -1,6 +1,6 @@
 //! What a place costs, what it holds, and what the policies weigh.
 
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactCollect};
 
 use super::keys::{DATASETS, IMAGES, PLACEMENT, WEIGHTS};
 use super::read::{path, set, table};
@@ -44,7 +44,7 @@ pub(super) fn read(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     if let Some(field) = fields.take("allowed_tenants", m) {
         let items = field.one_or_many(m, AllowedTenants::MAX).into_iter();
         let names = items.filter_map(|f| f.read(m, words::NAME, |t| words::name(t).then(|| t.to_owned())));
-        terms.tenants = AllowedTenants(Some(names.collect()));
+        terms.tenants = AllowedTenants(Some(names.compact_collect()));
     }
     terms.node_address = fields.take("node_address", m).and_then(|f| {
         let want = "must be a host name or IP address without a port, in which {node} stands for a node, \

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use starling_base::CompactCollect;
 use toml::{Table, Value as Toml};
 
 use super::KubernetesBackendConfig;
@@ -24,7 +25,7 @@ pub(super) fn read(field: Field, m: &mut Mistakes) -> BTreeMap<String, AllowRule
         }
         let tenant = |text: &str| (text == ALL_TENANTS || words::name(text)).then(|| text.to_owned());
         let tenants: BTreeSet<String> =
-            listed.into_iter().filter_map(|f| f.read(m, words::NAME, tenant)).collect();
+            listed.into_iter().filter_map(|f| f.read(m, words::NAME, tenant)).compact_collect();
         let mut rule = AllowRule {
             tenants: AllowedTenants((!tenants.contains(ALL_TENANTS)).then_some(tenants)),
             read_only: t.take("read_only", m).and_then(|f| f.flag(m)).unwrap_or(false),
@@ -82,7 +83,7 @@ impl KubernetesVolume {
         };
         AllowRule {
             tenants: AllowedTenants(
-                (!self.tenants.is_empty()).then(|| self.tenants.iter().cloned().collect()),
+                (!self.tenants.is_empty()).then(|| self.tenants.iter().cloned().compact_collect()),
             ),
             read_only: self.read_only,
             names: [(kind.key().to_owned(), vec![name])].into(),
@@ -99,7 +100,7 @@ impl KubernetesBackendConfig {
     /// The rules for the cluster's report. They add the service accounts that pods get without asking.
     pub fn reported_rules(&self) -> Vec<AllowRule> {
         let own = self.tenants.values().filter_map(|tenant| tenant.service_account.clone());
-        let accounts: BTreeSet<String> = own.chain(self.service_account.clone()).collect();
+        let accounts: BTreeSet<String> = own.chain(self.service_account.clone()).compact_collect();
         let mut rules = self.allow_rules();
         if !accounts.is_empty() {
             let names = [(Kind::ServiceAccount.key().to_owned(), accounts.into_iter().collect())].into();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use starling_base::Span;
+use starling_base::{CompactSort, Span};
 use toml::Value;
 
 use super::keys::SCHEDULE;
@@ -115,7 +115,7 @@ fn set_of(text: &str, below: u32) -> Option<Vec<u32>> {
         }
         set.extend(low..=high);
     }
-    set.sort_unstable();
+    set.compact_sort();
     set.dedup();
     Some(set)
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use starling_base::CompactCollect;
+
 use super::SlurmBackendConfig;
 use super::keys::SLURM_TENANTS;
 use crate::input::{Field, Fields, Mistakes, words};
@@ -103,7 +105,8 @@ pub(super) fn read(s: &mut SlurmBackendConfig, t: &mut Fields, m: &mut Mistakes)
         access.tenants.insert(name, tenant);
     }
     let users = t.take("users", m).and_then(|f| f.pairs(m, ENTRIES_MAX)).unwrap_or_default();
-    access.users = users.into_iter().filter_map(|(name, field)| Some((name, user(field, m)?))).collect();
+    access.users =
+        users.into_iter().filter_map(|(name, field)| Some((name, user(field, m)?))).compact_collect();
     let maps_users = !access.users.is_empty() || access.tenants.values().any(|t| t.user.is_some());
     if access.submit_as == SubmitAs::Peer && maps_users && !t.had("submit_as") {
         t.missing(

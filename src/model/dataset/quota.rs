@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Bytes, Span, TreeId, WallTime};
+use starling_base::{Bytes, CompactCollect, Span, TreeId, WallTime};
 
 use super::Dataset;
 use crate::object::{Kind, Object};
@@ -63,7 +63,7 @@ impl Reservation {
 fn counted(tenant: &str, datasets: &[Object<Dataset>]) -> BTreeMap<TreeId, Bytes> {
     let own = datasets.iter().filter(|dataset| dataset.tenant == tenant);
     let versions = own.flat_map(|dataset| dataset.versions().filter(|(v, _)| !dataset.is_in_place(v.number)));
-    versions.map(|(_, stored)| (stored.tree.id, stored.tree.bytes)).collect()
+    versions.map(|(_, stored)| (stored.tree.id, stored.tree.bytes)).compact_collect()
 }
 
 fn sum(trees: &BTreeMap<TreeId, Bytes>) -> Bytes {

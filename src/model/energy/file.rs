@@ -1,6 +1,6 @@
 //! Reads the CSV file of prices and carbon intensities that another program keeps up to date.
 
-use starling_base::WallTime;
+use starling_base::{CompactSort, WallTime};
 
 use super::hours::{DAY_MINUTES, day_and_minute};
 use super::{CARBON_MAX, Hours, PRICE_MILLI_MAX};
@@ -93,7 +93,7 @@ impl RateFile {
             let read = read().map_err(|why| format!("line {}: {why}", row.line))?;
             entries.push(read);
         }
-        entries.sort_by_key(|entry| (entry.from, entry.days));
+        entries.compact_sort_by_key(|entry| (entry.from, entry.days));
         entries.dedup_by_key(|entry| (entry.from, entry.to, entry.days, entry.values));
         let daily = daily.ok_or("it has no rows")?;
         let has_periods = daily && to.is_some();

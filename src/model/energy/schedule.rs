@@ -1,6 +1,6 @@
 //! Turns a cluster's table and file of rates into the steps that it gossips.
 
-use starling_base::WallTime;
+use starling_base::{CompactSort, WallTime};
 
 use super::{EnergyReport, RateFile, STEPS_MAX, Step};
 use crate::config::EnergyConfig;
@@ -46,7 +46,7 @@ pub fn schedule(
         let minutes = (0..DAYS * DAY_MS / MINUTE_MS).map(|minute| WallTime(from + minute * MINUTE_MS));
         let rows = file.into_iter().flat_map(RateFile::times).filter(|at| window.contains(at));
         let mut times: Vec<WallTime> = minutes.chain(rows).collect();
-        times.sort();
+        times.compact_sort();
         for at in times {
             let (price, carbon) = rates_at(at);
             if report.steps.last().is_some_and(|last| (last.1, last.2) == (price, carbon)) {

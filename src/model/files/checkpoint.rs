@@ -4,7 +4,7 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::{Epoch, PeerName, WallTime};
+use starling_base::{CompactSort, Epoch, PeerName, WallTime};
 
 use super::{COPIES, Files, StoredTree, Tree, TreeCopy};
 use crate::JobRecord;
@@ -122,7 +122,7 @@ impl StoredTree {
         let counts =
             |copy: &&TreeCopy| liveness(view, copy).is_some_and(|l| copy.confirmed || l != Liveness::Lost);
         let mut copies: Vec<&TreeCopy> = self.copies.iter().filter(counts).collect();
-        copies.sort_by_key(|copy| (liveness(view, copy) != Some(Liveness::Alive), !copy.confirmed));
+        copies.compact_sort_by_key(|copy| (liveness(view, copy) != Some(Liveness::Alive), !copy.confirmed));
         copies.into_iter().map(|copy| copy.holder.peer.clone()).collect()
     }
 

@@ -1,6 +1,6 @@
 //! Where a job's datasets are: which clusters to fetch them from, and which group of a job reads which shard.
 
-use starling_base::{PeerName, TreeId};
+use starling_base::{CompactSort, PeerName, TreeId};
 
 use super::{DatasetUse, StageMode, holders};
 use crate::feature::Feature;
@@ -83,7 +83,7 @@ impl JobSpec {
         if shards.is_empty() || group >= clusters.len() {
             return;
         }
-        shards.sort_by_key(|shard| (std::cmp::Reverse(shard.tree.bytes), &shard.entry));
+        shards.compact_sort_by_key(|shard| (std::cmp::Reverse(shard.tree.bytes), &shard.entry));
         let (mut bytes, mut foreign) = (vec![0u64; clusters.len()], Vec::new());
         for shard in shards {
             let cost = |at: &usize| (!shard.holders.contains(&clusters[*at]), bytes[*at]);

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use starling_base::text::words;
-use starling_base::{Epoch, Home, TreeId};
+use starling_base::{CompactCollect, CompactSort, Epoch, Home, TreeId};
 
 use super::holders::Plan;
 use super::{
@@ -212,7 +212,7 @@ impl Files {
             _ => None,
         });
         let mut all: Vec<_> = outputs.collect();
-        all.sort_by_key(|(epoch, _)| *epoch);
+        all.compact_sort_by_key(|(epoch, _)| *epoch);
         all
     }
 
@@ -287,8 +287,11 @@ impl JobRecord {
         let restored = self.files.checkpoints().next_back().map(|(id, _)| id);
         let (judged, in_place) = (history.judged, self.spec.code().is_none() && self.spec.workdir.is_some());
         // The record may have forgotten an attempt that listed snapshots, or never have heard of its start.
-        let ran: BTreeSet<Epoch> =
-            self.started_attempts().map(|a| a.epoch).chain(history.unsaved_from.map(|(of, _)| of)).collect();
+        let ran: BTreeSet<Epoch> = self
+            .started_attempts()
+            .map(|a| a.epoch)
+            .chain(history.unsaved_from.map(|(of, _)| of))
+            .compact_collect();
         for epoch in ran.iter().filter(|ran| judged < **ran && **ran < epoch) {
             let cluster = self.cluster_of(*epoch).map_or("its cluster", |cluster| cluster.as_str());
             history.judged = *epoch;

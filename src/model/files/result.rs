@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use starling_base::Epoch;
+use starling_base::{CompactSort, Epoch};
 
 use super::outputs::{Gap, OutputsHistory, Shortfall, not_handed_over};
 use super::{Role, StoredTree, TreeCopy};
@@ -116,7 +116,7 @@ impl JobRecord {
             }
         }
         trees.extend(history.gaps.iter().filter_map(|gap| Some((gap.epoch, left_behind(gap)?))));
-        trees.sort_by_key(|(epoch, _)| *epoch);
+        trees.compact_sort_by_key(|(epoch, _)| *epoch);
         let last = trees.last().map(|(epoch, _)| *epoch);
         let checkpoint = self.trusted_checkpoints().next().filter(|(id, _)| {
             // An attempt that has handed everything over may have emptied its folder on purpose.

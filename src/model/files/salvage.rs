@@ -3,7 +3,7 @@
 //! A holder pins a tree only after it has read a chosen value that lists it, so it may know more than any surviving replica.
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Epoch, Home, TreeId};
+use starling_base::{CompactSort, Epoch, Home, TreeId};
 
 use super::holders::Plan;
 use super::outputs::OutputsHistory;
@@ -72,7 +72,7 @@ impl Salvage {
     pub(crate) fn trees(&self, record: &JobRecord) -> Vec<&StoredTree> {
         let mut trees = self.backup.missing_from(record);
         trees.retain(|stored| self.stored.contains(&stored.tree.id));
-        trees.sort_by_key(|stored| stored.role);
+        trees.compact_sort_by_key(|stored| stored.role);
         trees
     }
 }

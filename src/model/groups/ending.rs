@@ -1,6 +1,6 @@
 //! What the ends of its groups, or a cancellation, mean for a job.
 
-use starling_base::WallTime;
+use starling_base::{CompactSort, WallTime};
 
 use super::weight;
 use crate::record::{JobRecord, JobState, Outcome};
@@ -61,7 +61,7 @@ impl JobRecord {
             ),
             None => {
                 let mut all: Vec<&str> = state.placed.iter().map(|p| p.placement.cluster.as_str()).collect();
-                all.sort_unstable();
+                all.compact_sort();
                 all.dedup();
                 (Outcome::Exited(0), all.join(", "))
             }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use starling_base::CompactSort;
 use starling_base::secrets::scrub_addresses;
 
 /// Mistakes that are named; more are counted only.
@@ -58,7 +59,7 @@ impl Mistakes {
 
     /// All of them in the order of their lines; the last says how many more there are.
     pub fn into_vec(mut self) -> Vec<Mistake> {
-        self.list.sort_by_key(|m| m.line.unwrap_or(u32::MAX));
+        self.list.compact_sort_by_key(|m| m.line.unwrap_or(u32::MAX));
         if self.more > 0 {
             let want = format!("and {} more mistakes", self.more);
             self.list.push(Mistake { key: String::new(), line: None, value: None, want });

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::options::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 use serde_saphyr::{Location, Spanned};
+use starling_base::CompactSort;
 use toml::de::{DeTable, DeValue};
 
 use super::{documents, json, pasted};
@@ -303,7 +304,7 @@ fn toml_table(table: &DeTable<'_>, lines: &Lines) -> Value {
             (at, key.get_ref().to_string(), toml_node(value.get_ref(), lines.at(at), lines))
         })
         .collect();
-    pairs.sort_by_key(|(at, ..)| *at);
+    pairs.compact_sort_by_key(|(at, ..)| *at);
     Value::Map(pairs.into_iter().map(|(_, key, node)| (key, node)).collect())
 }
 

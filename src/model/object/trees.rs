@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Home, PeerName};
+use starling_base::{CompactCollect, Home, PeerName};
 
 use super::{ObjectRecord, PINS_MAX, TREES_MAX};
 use crate::files::holders::{self, Plan};
@@ -185,7 +185,7 @@ impl ObjectRecord {
             let mut usual = stored.clone();
             usual.copies.retain(|copy| !is_pinned(copy) || copy.confirmed);
             let failing = |peer: &&PeerName| !usual.copies.iter().any(|copy| copy.holder.peer == **peer);
-            let avoided = leaving.iter().chain(pinned.iter().filter(failing)).cloned().collect();
+            let avoided = leaving.iter().chain(pinned.iter().filter(failing)).cloned().compact_collect();
             let repair = holders::repair_plan(&upgraded(view), &restriction.placement(), &usual, &avoided);
             plan = repair.unwrap_or(plan);
             plan.drop.retain(|number| unpinned().any(|copy| copy.number == *number));

@@ -1,6 +1,6 @@
 //! Task groups of a job and what they send each other.
 
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactSort};
 
 use super::keys::{GROUPS, TRAFFIC};
 use super::{job, parts};
@@ -33,7 +33,7 @@ pub fn groups(fields: &mut Fields, options: &mut JobOptions, m: &mut Mistakes) -
         out.list.extend(group(item, options, m));
     }
     let mut names: Vec<&str> = out.list.iter().map(|g| g.name.as_str()).collect();
-    names.sort_unstable();
+    names.compact_sort();
     if names.windows(2).any(|w| w[0] == w[1]) {
         whole.wrong(m, "two groups have the same name: give each its own");
     }

@@ -4,6 +4,7 @@
 //! and a relative `workdir`, and it leaves out what the peer may choose.
 
 use serde_json::{Map, Value as Json, json};
+use starling_base::CompactSort;
 use starling_base::secrets::{REDACTED, scrub};
 
 use super::files::flow;
@@ -62,7 +63,7 @@ impl Preview {
             }
         }
         // The commands come last, because they may be long.
-        pairs.sort_by_key(|(key, _)| {
+        pairs.compact_sort_by_key(|(key, _)| {
             let place = JOB.iter().position(|known| known.name == key).unwrap_or(JOB.len());
             (key == "run", key == "setup", place)
         });

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use starling_base::CompactCollect;
 use starling_model::JobSpec;
 use starling_model::node_health::{NODE_FAILURE, NodeCause, NodeStatus};
 use starling_model::samples::SampledAttempt;
@@ -106,7 +107,7 @@ pub type Attempts = BTreeMap<AttemptKey, Attempt>;
 pub fn locate(attempts: &mut Attempts, nodes: &mut [NodeStatus]) {
     for (key, attempt) in attempts.iter() {
         let positions: BTreeSet<usize> =
-            attempt.shares.iter().filter_map(|share| index_of(nodes, share)).collect();
+            attempt.shares.iter().filter_map(|share| index_of(nodes, share)).compact_collect();
         positions.into_iter().for_each(|at| nodes[at].attempts.push((key.job, key.epoch)));
     }
     for node in nodes {

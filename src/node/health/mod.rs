@@ -15,10 +15,11 @@ use std::sync::{Arc, Mutex};
 use futures::StreamExt;
 use starling_backend::Backend;
 use starling_backend::hold::open;
-use starling_base::{PeerName, Span};
+use starling_base::{CompactCollect, PeerName, Span};
 use starling_control::decisions::DecisionFile;
 use starling_driver::{BackendWork, CoreHandle};
 use starling_host::clock;
+use starling_host::task;
 use starling_model::alert::Alert;
 use starling_model::config::{HealthConfig, SamplingConfig};
 use starling_model::node_health::{
@@ -200,7 +201,7 @@ impl Monitor {
     pub async fn review(&self, core: &CoreHandle) {
         let mut saved = self.saved.lock().await;
         let backend = self.backend.clone();
-        let Ok(mut nodes) = tokio::task::spawn_blocking(move || backend.nodes()).await else { return };
+        let Ok(mut nodes) = task::spawn_blocking(move || backend.nodes()).await else { return };
         let (turns, evictions, decisions) = {
             let State { tracker, attempts, .. } = &mut *open(&self.state);
             attempts::locate(attempts, &mut nodes);
@@ -247,7 +248,7 @@ impl Monitor {
     fn repaired(&self, node: String) {
         let backend = self.backend.clone();
         // A driver that hangs must not hold up the caller.
-        drop(tokio::task::spawn_blocking(move || backend.repaired(&node)));
+        drop(task::spawn_blocking(move || backend.repaired(&node)));
     }
 
     fn tell(&self, core: &CoreHandle, node: &str, change: &NodeChange) {
@@ -324,7 +325,7 @@ impl Monitor {
             });
         }
         let newest = |all: &BTreeMap<String, Series>| {
-            all.iter().filter_map(|(name, series)| Some((name.clone(), series.newest()?))).collect()
+            all.iter().filter_map(|(name, series)| Some((name.clone(), series.newest()?))).compact_collect()
         };
         let (resources, metrics) = (newest(&samples.resources), newest(&samples.metrics));
         attempt.sampled =

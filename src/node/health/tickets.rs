@@ -1,7 +1,7 @@
 //! Turns the state of nodes and idle jobs into alerts. The incident of a bad node is its repair ticket.
 
 use starling_base::text::words;
-use starling_base::{PeerName, Span, WallTime};
+use starling_base::{CompactSort, PeerName, Span, WallTime};
 use starling_model::alert::{Alert, AlertKind, AlertsReport, Severity};
 use starling_model::node_health::{NodeCause, NodeHealth, NodeReport};
 use starling_model::samples::SampledAttempt;
@@ -43,7 +43,7 @@ pub fn of_nodes(cluster: &PeerName, nodes: &[NodeReport], now: WallTime) -> Vec<
         Some((order, alert(kind, &format!("{cluster}/{}", node.name), Severity::Warning, &text)))
     };
     let mut tickets: Vec<_> = nodes.iter().filter_map(ticket).collect();
-    tickets.sort_by_key(|(order, _)| *order);
+    tickets.compact_sort_by_key(|(order, _)| *order);
     let more = tickets.len().saturating_sub(TICKETS_MAX);
     let mut alerts: Vec<Alert> = tickets.into_iter().take(TICKETS_MAX).map(|(_, alert)| alert).collect();
     if more > 0 {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_base::text::words;
-use starling_base::{JobId, Span, WallTime};
+use starling_base::{CompactCollect, JobId, Span, WallTime};
 use starling_model::config::HealthConfig;
 use starling_model::node_health::{
     NodeCause, NodeChange, NodeHealth, NodeReport, NodeStatus, REASON_MAX, Restrictions,
@@ -173,7 +173,7 @@ impl Tracker {
             .flatten()
             .filter(|failure| failure.succeeded.is_none())
             .map(|failure| failure.job)
-            .collect()
+            .compact_collect()
     }
 
     /// One of the awaited jobs has ended for good.
@@ -302,7 +302,7 @@ impl Tracker {
 
     /// Drops old failures, and what is known of nodes that have left the cluster. An operator's decisions stay.
     fn expire(&mut self, nodes: &[NodeStatus], now: WallTime) {
-        let names: BTreeSet<&String> = nodes.iter().map(|node| &node.name).collect();
+        let names: BTreeSet<&String> = nodes.iter().map(|node| &node.name).compact_collect();
         // An empty list says only that the cluster's scheduler has not answered yet.
         let exists = |name: &String| names.is_empty() || names.contains(name);
         self.decisions.cordoned.retain(|name, mark| mark.cause == NodeCause::Operator || exists(name));
@@ -323,8 +323,8 @@ impl Tracker {
                 .cordoned
                 .iter()
                 .map(|(name, mark)| (name.clone(), mark.reason.clone()))
-                .collect(),
-            degraded: self.decisions.degraded.keys().chain(found).cloned().collect(),
+                .compact_collect(),
+            degraded: self.decisions.degraded.keys().chain(found).cloned().compact_collect(),
         }
     }
 
@@ -336,7 +336,7 @@ impl Tracker {
     /// Every node, including those that an operator has restricted and that have left the cluster since.
     pub fn reports(&self) -> Vec<NodeReport> {
         let mut gone: BTreeSet<&String> =
-            self.decisions.cordoned.keys().chain(self.decisions.degraded.keys()).collect();
+            self.decisions.cordoned.keys().chain(self.decisions.degraded.keys()).compact_collect();
         for node in &self.nodes {
             gone.remove(&node.name);
         }

@@ -11,6 +11,7 @@ use starling_backend::hold::open;
 use starling_backend::{Backend, pull};
 use starling_base::share::{Party, Pool};
 use starling_host::supervisor::essential;
+use starling_host::task;
 use starling_model::config::RegistriesConfig;
 use starling_model::flow::Class;
 use starling_model::image::{ImageCommand, ImageName};
@@ -180,7 +181,7 @@ impl Images {
         }
         pulls.insert(image.to_owned(), None);
         let (this, image) = (self.clone(), image.to_owned());
-        tokio::spawn(essential(
+        task::spawn(essential(
             "image pulls",
             self.cancel.clone().run_until_cancelled_owned(async move {
                 let name = this.name_here(&image);

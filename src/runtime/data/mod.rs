@@ -22,6 +22,7 @@ use starling_base::lock;
 use starling_base::{Bytes, PeerName, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Remote, Result, Store, StoreConfig};
 use starling_host::supervisor::essential;
+use starling_host::task::{self, SpawnBoxed};
 use starling_model::config::{BandwidthConfig, DataConfig};
 use starling_model::files::disk_share::DiskUse;
 use starling_model::flow::{Class, Flow};
@@ -144,8 +145,8 @@ impl DataService {
         };
         let server = Arc::new(Server::new(store.clone(), limits, routes.clone()));
         let fetcher = Fetcher::new(store.clone(), routes.clone(), metrics.clone());
-        runtime.spawn(essential("garbage collection", collect(store.clone(), metrics.clone())));
-        runtime.spawn(essential("scrubbing", scrub(store.clone())));
+        runtime.spawn_boxed(essential("garbage collection", collect(store.clone(), metrics.clone())));
+        runtime.spawn_boxed(essential("scrubbing", scrub(store.clone())));
         let shared = Shared {
             state: parts.state,
             store,
@@ -182,9 +183,9 @@ impl DataService {
     /// Serves a tunnel, or gives receipts for another peer's transfers. Returns at once.
     pub fn accept(&self, from: PeerName, head: &[u8], send: SendStream, recv: RecvStream) {
         if head == TUNNEL_HEAD {
-            self.0.runtime.spawn(self.0.server.clone().serve_tunnel(from, send, recv));
+            self.0.runtime.spawn_boxed(self.0.server.clone().serve_tunnel(from, send, recv));
         } else if self.0.routes.net.is_member(&from) {
-            self.0.runtime.spawn(self.0.routes.bandwidth.clone().give_receipts(from, send, recv));
+            self.0.runtime.spawn_boxed(self.0.routes.bandwidth.clone().give_receipts(from, send, recv));
         }
     }
 
@@ -252,7 +253,7 @@ impl DataService {
         let (shared, from, class) = (self.0.clone(), self.others(from), flow.class);
         let tenant = flow.tenant.clone();
         AbortOnDropHandle::new(
-            self.0.runtime.spawn(async move { shared.fetcher.fetch(tree, from, class, &tenant).await }),
+            self.0.runtime.spawn_boxed(async move { shared.fetcher.fetch(tree, from, class, &tenant).await }),
         )
         .await?
     }
@@ -365,9 +366,7 @@ async fn collect(store: Store, metrics: Metrics) {
         tokio::time::sleep(RELIEVE_EVERY).await;
         let store = store.clone();
         let is_whole = round.is_multiple_of(CHECKS_PER_COLLECTION);
-        match tokio::task::spawn_blocking(move || if is_whole { store.collect() } else { store.relieve() })
-            .await
-        {
+        match task::spawn_blocking(move || if is_whole { store.collect() } else { store.relieve() }).await {
             Ok(Ok(collected)) => drop(metrics.collected.inc_by(collected.trees)),
             Ok(Err(error)) => tracing::warn!("cannot delete unused files: {error}"),
             Err(error) => tracing::debug!("a collection of unused files was stopped: {error}"),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use starling_base::{PeerName, TreeId};
 use starling_data::Remote;
 use starling_host::supervisor::essential;
+use starling_host::task::SpawnBoxed;
 use starling_model::flow::{Class, Flow};
 use starling_transport::{MemberStream, Net, Tunnels, carrier};
 use tokio::io::DuplexStream;
@@ -67,7 +68,7 @@ impl Routes {
     pub fn new(parts: &DataParts, runtime: Handle, metrics: Metrics) -> Self {
         let (net, quotas, transfers) =
             (parts.net.clone(), parts.bandwidth.clone(), Arc::<Transfers>::default());
-        runtime.spawn(essential("transfer rates", transfers.clone().sample()));
+        runtime.spawn_boxed(essential("transfer rates", transfers.clone().sample()));
         Self {
             tunnels: Tunnels::new(net.clone()),
             bandwidth: Bandwidth::start(
@@ -133,7 +134,7 @@ impl Routes {
             let tcp = routes.tcp && !(may_be_dropped && before.is_some_and(|at| at.elapsed() < SHORT_LIVED));
             let connect =
                 routes.clone().connect_for(transfer.clone(), peer.clone(), tcp, lock(&stall).take());
-            let connecting = AbortOnDropHandle::new(routes.runtime.spawn(connect));
+            let connecting = AbortOnDropHandle::new(routes.runtime.spawn_boxed(connect));
             async { connecting.await? }
         })
     }
@@ -228,7 +229,7 @@ impl Routes {
         if tried.elapsed() >= RETRY_TCP_AFTER {
             *tried = Instant::now();
             let (routes, peer) = (self.clone(), peer.clone());
-            self.runtime.spawn(async move { routes.check_tcp(&peer).await });
+            self.runtime.spawn_boxed(async move { routes.check_tcp(&peer).await });
         }
         true
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use starling_base::PeerName;
 use starling_data::{Error, ErrorKind, Limits, Route, Store};
+use starling_host::task;
 use starling_transport::{RecvStream, SendStream, carrier, carries_services};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket};
@@ -54,7 +55,7 @@ impl Server {
     /// The first try to bind is made before this returns.
     pub fn listen(self: &Arc<Self>) {
         let (server, mut bound) = (self.clone(), self.bind());
-        tokio::spawn(async move {
+        task::spawn(async move {
             loop {
                 match bound {
                     Some(listener) => return server.accept(listener).await,
@@ -93,7 +94,7 @@ impl Server {
             // A member that is turned away here falls back to a tunnel.
             let Ok(handshake) = handshakes.clone().try_acquire_owned() else { continue };
             let server = self.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let (peer, stream) = match carrier::accept_tcp(&server.routes.net, stream).await {
                     Ok(Some(accepted)) => accepted,
                     Ok(None) => return,

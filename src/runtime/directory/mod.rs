@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 pub use line::{Authority, BODY_BYTES_MAX, CurrentRoot};
 use line::{Line, Signed};
 pub use lines::{Edit, Lines};
-use starling_base::WallTime;
+use starling_base::{CompactCollect, WallTime};
 use tokio::sync::{broadcast, watch};
 
 use crate::members::DurableKv;
@@ -196,7 +196,7 @@ impl Directory {
         let old: Changes = {
             let held = self.read();
             let old = held.after("").filter(|(_, line)| line.entry.forgotten(now));
-            old.map(|(key, _)| (key.clone(), None)).collect()
+            old.map(|(key, _)| (key.clone(), None)).compact_collect()
         };
         if old.is_empty() { Ok(()) } else { self.keep(old) }
     }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use data_encoding::BASE64_NOPAD;
 use serde::{Deserialize, Serialize};
 use starling_base::{PeerName, Rng, Span};
+use starling_host::task;
 use starling_host::{clock, jumps};
 use tokio::sync::mpsc;
 
@@ -295,7 +296,7 @@ impl Replicator {
         work: impl FnOnce(&Directory) -> Result<T, DirectoryError> + Send + 'static,
     ) -> Option<T> {
         let directory = self.directory.clone();
-        let done = tokio::task::spawn_blocking(move || work(&directory)).await.ok()?;
+        let done = task::spawn_blocking(move || work(&directory)).await.ok()?;
         done.inspect_err(|error| tracing::error!("{error}")).ok()
     }
 }

@@ -6,6 +6,8 @@
 
 use std::sync::PoisonError;
 
+use starling_base::CompactCollect;
+
 use super::line::{Entry, Line, key};
 use super::{Changes, Directory, DirectoryError};
 
@@ -58,7 +60,7 @@ impl Directory {
             }
             let range =
                 held.after(after).take_while(|(key, _)| until.is_none_or(|until| key.as_str() <= until));
-            range.filter(|(_, line)| line.root < root).map(|(key, _)| (key.clone(), None)).collect()
+            range.filter(|(_, line)| line.root < root).map(|(key, _)| (key.clone(), None)).compact_collect()
         };
         if old.is_empty() { Ok(()) } else { self.keep(old) }
     }

@@ -30,6 +30,7 @@ pub use socket::GossipLink;
 use socket::{Pace, Sent};
 use starling_base::{Instant, MeshId, PeerName, Rng};
 use starling_host::supervisor::essential;
+use starling_host::task::SpawnBoxed;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -189,7 +190,7 @@ impl Gossip {
             beats: BTreeMap::new(),
             behind: BTreeMap::new(),
         };
-        tracker.spawn(essential("gossip", loop_.run(inbox, cancel)));
+        tracker.spawn_boxed(essential("gossip", loop_.run(inbox, cancel)));
         (Self { shared, received, sight }, heard)
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
-use starling_base::{PeerName, StoreId};
+use starling_base::{CompactCollect, PeerName, StoreId};
 use starling_transport::PublicKey;
 use tokio::sync::watch;
 
@@ -312,7 +312,7 @@ fn verified_list(lines: Vec<SignedEntry>, ca: &PublicKey) -> Result<MemberList, 
 /// Makes the store hold this list and no other.
 fn replace_rows(kv: &dyn DurableKv, list: &MemberList) -> std::io::Result<()> {
     let old = kv.scan(PREFIX)?.into_iter().map(|(key, _)| key).chain([NEXT_ROW.to_vec()]);
-    let mut rows: BTreeMap<_, _> = old.map(|key| (key, None)).collect();
+    let mut rows: BTreeMap<_, _> = old.map(|key| (key, None)).compact_collect();
     rows.extend(list.lines_after(None).filter_map(row));
     kv.put_all(rows.into_iter().collect())
 }

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt;
-use starling_base::PeerName;
 use starling_base::address::Address;
+use starling_base::{CompactCollect, PeerName};
 use starling_model::config::LISTEN_PORT;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -49,7 +49,7 @@ impl AddressBook {
             let name = str::from_utf8(key.strip_prefix(GIVEN_ADDRESS_ROWS)?).ok()?;
             Some((PeerName::new(name).ok()?, str::from_utf8(value).ok()?.parse().ok()?))
         };
-        let known = Known { given: rows.iter().filter_map(read).collect(), ..Known::default() };
+        let known = Known { given: rows.iter().filter_map(read).compact_collect(), ..Known::default() };
         Self { members, known: Mutex::new(known), changed: Notify::new() }
     }
 
@@ -160,7 +160,7 @@ impl AddressBook {
             // As sets, because a name server may rotate its records.
             let mut now = BTreeMap::new();
             for name in members.members().map(|member| &member.name) {
-                let sockets: BTreeSet<SocketAddr> = self.sockets(name).into_iter().collect();
+                let sockets: BTreeSet<SocketAddr> = self.sockets(name).into_iter().compact_collect();
                 if before.as_ref().and_then(|before| before.get(name)).is_some_and(|old| *old != sockets) {
                     link.redial(name);
                 }

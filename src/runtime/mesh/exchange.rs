@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use data_encoding::BASE64_NOPAD;
 use serde::{Deserialize, Serialize};
-use starling_base::PeerName;
+use starling_base::{CompactCollect, PeerName};
 
 use crate::members::{MemberList, SignedEntry};
 
@@ -93,7 +93,7 @@ impl Exchange {
     pub fn answer(list: &MemberList, marks: &str) -> Option<Vec<Self>> {
         let bytes = BASE64_NOPAD.decode(marks.as_bytes()).ok()?;
         let (marks, rest) = bytes.as_chunks::<8>();
-        let marks = marks.iter().copied().collect();
+        let marks = marks.iter().copied().compact_collect();
         rest.is_empty().then(|| Self::push(list.lines_beyond(&marks).cloned().collect()))
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use starling_base::{Instant, PeerName, Span};
+use starling_host::task;
 
 use super::exchange::Exchange;
 use super::task::Task;
@@ -162,7 +163,7 @@ impl Task {
             return;
         }
         let members = self.parts.members.clone();
-        let offered = tokio::task::spawn_blocking(move || {
+        let offered = task::spawn_blocking(move || {
             let mut lines = Vec::new();
             let mut ends = Vec::new();
             for offer in offers {

@@ -25,8 +25,9 @@ use exchange::{Exchange, Frame};
 pub use reconnect::{ReconnectError, reconnect, reconnect_at_start};
 pub use roster::Roster;
 pub use service_pages::ServicePages;
-use starling_base::{Instant, PeerName, Rng};
+use starling_base::{CompactCollect, Instant, PeerName, Rng};
 use starling_host::supervisor::essential;
+use starling_host::task::SpawnBoxed;
 use starling_model::regions::FULL_MESH_MAX;
 use starling_model::report::{LinkSample, View};
 use starling_protocol::api::{Event as Note, Flash, Now};
@@ -106,7 +107,7 @@ impl MeshLink for Net {
         Net::connect(self, peer);
     }
     fn failing(&self) -> BTreeSet<PeerName> {
-        self.troubles().into_iter().map(|(peer, _)| peer).collect()
+        self.troubles().into_iter().map(|(peer, _)| peer).compact_collect()
     }
     fn older_links(&self) -> BTreeSet<PeerName> {
         Net::older_links(self)
@@ -263,7 +264,7 @@ impl Mesh {
         let (directory_messages, messages) = mpsc::channel(DIRECTORY_MESSAGES_MAX);
         let (own, members, link, seed) =
             (me.clone(), parts.members.clone(), parts.link.clone(), config.gossip.seed);
-        tracker.spawn(essential(
+        tracker.spawn_boxed(essential(
             "user directory",
             cancel.clone().run_until_cancelled_owned(async move {
                 let directory = given.wait_for(Option::is_some).await.ok().and_then(|given| given.clone());
@@ -286,7 +287,7 @@ impl Mesh {
             notes: Notes { to: Arc::default(), now: parts.now.clone() },
         };
         let (own, link, roster) = (me.clone(), parts.link.clone(), parts.roster.clone());
-        tracker.spawn(essential(
+        tracker.spawn_boxed(essential(
             "address book",
             cancel.clone().run_until_cancelled_owned(async move {
                 let uses_udp = link.uses_udp();
@@ -313,7 +314,7 @@ impl Mesh {
             shown_at: Instant::default(),
             links: (Vec::new(), Instant::default()),
         };
-        tracker.spawn(essential("mesh", task.run(inbox, heard, cancel)));
+        tracker.spawn_boxed(essential("mesh", task.run(inbox, heard, cancel)));
         mesh
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use starling_base::PeerName;
 use starling_base::address::Address;
+use starling_host::task;
 use starling_transport::carrier::{lookup, uses_udp};
 use starling_transport::{Directory, Net};
 
@@ -39,7 +40,7 @@ pub async fn reconnect(
         .map_err(|e| unreachable(format!("the name does not resolve ({e})")))?;
     let (peer, entry) = net.identify(&records).await.map_err(unreachable)?;
     let (roster, name, given) = (roster.clone(), peer.clone(), address.clone());
-    let stored = tokio::task::spawn_blocking(move || {
+    let stored = task::spawn_blocking(move || {
         // The member may have joined while this peer was away, and only listed members are dialled.
         let entry = entry.and_then(|entry| serde_json::from_slice(&entry).ok());
         roster.members().offer(entry.into_iter().collect()).map_err(|e| e.to_string())?;

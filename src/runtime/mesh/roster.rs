@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use starling_base::address::Address;
 use starling_base::{PeerName, StoreId};
+use starling_host::task;
 use starling_model::feature::Feature;
 use starling_model::report::View;
 use starling_transport::{Admission, Directory};
@@ -71,7 +72,7 @@ impl Admission for Roster {
         }
         let members = self.members.clone();
         // It writes to the disk; this call must not wait for it.
-        tokio::task::spawn_blocking(move || {
+        task::spawn_blocking(move || {
             if let Err(error) = members.offer(vec![line]) {
                 tracing::error!("cannot store a peer's updated entry: {error}");
             }

@@ -13,6 +13,7 @@ use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use starling_base::text::words;
 use starling_base::{PeerName, Span, StoreId};
+use starling_host::task;
 use starling_model::feature::Feature;
 use starling_protocol::api::Now;
 use starling_protocol::message::SPEAKS;
@@ -161,7 +162,7 @@ impl JoinHandler for TokenIssuer {
             let _root_stays = root.read().unwrap_or_else(PoisonError::into_inner);
             parts.welcome(&request, has_users)
         };
-        let answer = tokio::task::spawn_blocking(move || match welcome() {
+        let answer = task::spawn_blocking(move || match welcome() {
             Ok(welcome) => Answer::Welcome(Box::new(welcome)),
             Err(e) => {
                 tracing::warn!("refused a request to join: {e}");

@@ -24,6 +24,7 @@ use seal::SealKey;
 use starling_base::PeerName;
 use starling_base::lock;
 use starling_base::text::words;
+use starling_host::task;
 use starling_transport::{Identity, IdentityError, JoinHandler, Net, NetError};
 pub use votes::{TRUST_ROWS, members_digest};
 
@@ -164,7 +165,7 @@ impl Trust {
         work: impl FnOnce(&Self) -> Result<T, TrustError> + Send + 'static,
     ) -> Result<T, TrustError> {
         let trust = self.clone();
-        tokio::task::spawn_blocking(move || work(&trust)).await.map_err(|_| NetError::Stopping)?
+        task::spawn_blocking(move || work(&trust)).await.map_err(|_| NetError::Stopping)?
     }
 
     fn sign_question(&self, question: &Question) -> Result<Vec<u8>, TrustError> {

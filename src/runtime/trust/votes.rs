@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
-use starling_base::{PeerName, WallTime};
+use starling_base::{CompactCollect, PeerName, WallTime};
 use starling_transport::{Identity, PublicKey, Root};
 
 use super::TrustError;
@@ -26,7 +26,7 @@ pub(super) type Endorsements = BTreeMap<PeerName, Vec<u8>>;
 pub(super) type Voters = BTreeMap<PeerName, PublicKey>;
 
 pub(super) fn voters(list: &MemberList) -> Voters {
-    list.members().map(|entry| (entry.name.clone(), entry.public_key)).collect()
+    list.members().map(|entry| (entry.name.clone(), entry.public_key)).compact_collect()
 }
 
 /// Identifies who the members are, with which keys, and which of them hold the CA key.

@@ -17,7 +17,7 @@ mod verify;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Span, WallTime};
+use starling_base::{CompactCollect, CompactSort, Span, WallTime};
 pub use starling_model::access::TENANTS_MAX;
 use starling_model::access::check_user_name;
 use starling_model::access::{ALL_TENANTS, MEMBER_PRIORITY_MAX, Principal, Role};
@@ -54,7 +54,11 @@ impl UserEntry {
 
     fn tenants(&self, lines: &Lines) -> BTreeSet<String> {
         let prefix = self.right("tenant/");
-        lines.list::<bool>(RIGHT, &prefix).into_iter().map(|(name, _)| name[prefix.len()..].into()).collect()
+        lines
+            .list::<bool>(RIGHT, &prefix)
+            .into_iter()
+            .map(|(name, _)| name[prefix.len()..].into())
+            .compact_collect()
     }
 
     fn token_epoch(&self, lines: &Lines) -> u64 {
@@ -194,7 +198,7 @@ pub fn tokens(lines: &Lines, name: &str, now: WallTime) -> Result<Vec<TokenInfo>
         all.filter(|(_, token)| token.user == name && now < token.expires && token.holder(lines).is_some());
     let mut valid: Vec<TokenInfo> =
         valid.map(|(id, token)| TokenInfo { id, created: token.created, expires: token.expires }).collect();
-    valid.sort_by_key(|token| token.created);
+    valid.compact_sort_by_key(|token| token.created);
     Ok(valid)
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
+use starling_base::CompactSort;
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Result, Store, scan_folder};
 use starling_model::files::S3Address;
 use starling_model::stop_cause::NO_OBJECTS;
@@ -135,7 +136,7 @@ async fn list(source: &Source, workspace: &Workspace, limits: Limits) -> Result<
     if summary.fingerprints.is_empty() {
         return Err(Error::new(ErrorKind::NotFound, format!("{NO_OBJECTS}{address}")));
     }
-    summary.fingerprints.sort_unstable();
+    summary.fingerprints.compact_sort();
     Ok(summary)
 }
 

@@ -8,7 +8,7 @@ use axum::extract::{self, Request, State};
 use axum::response::Response;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::{PeerName, TreeId};
+use starling_base::{CompactSort, PeerName, TreeId};
 use starling_client::documents::*;
 use starling_control::datasets::inside::require_inside;
 use starling_control::datasets::{LIMITS, copies, existing, put, remove};
@@ -35,7 +35,7 @@ pub async fn list(State(api): State<Api>) -> ApiResult<Json<DatasetList>> {
     let present =
         listing.objects.iter().filter(|dataset| !dataset.body.removed && api.sees_shared(&dataset.tenant));
     let mut datasets: Vec<_> = present.map(|dataset| DatasetDocument::new(dataset, &view)).collect();
-    datasets.sort_by(|a, b| a.name.cmp(&b.name));
+    datasets.compact_sort_by(|a, b| a.name.cmp(&b.name));
     let mut list = DatasetList { datasets, unreadable: listing.unreadable, complete: listing.complete };
     if !api.principal().sees_all() {
         // Nobody knows whose they are.

@@ -19,10 +19,11 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
-use starling_base::PeerName;
+use starling_base::{CompactCollect, CompactSort, PeerName};
 use starling_client::documents::{
     ClusterDocument, DoctorDocument, Finding, ReservationDocument, Weight, wall_now,
 };
+use starling_host::task;
 use starling_model::JobState;
 use starling_model::alert::{Alert, AlertKind};
 use starling_model::check::{Check, Verdict};
@@ -71,7 +72,7 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     );
     let mut network = links::Network::of(&me, &answers, view.members.len());
     let without_udp = view.members.values().filter(|member| mesh::uses_udp(member) == Some(false));
-    network.without_udp = without_udp.map(|member| member.peer.clone()).collect();
+    network.without_udp = without_udp.map(|member| member.peer.clone()).compact_collect();
     network.lacks_udp_here = network.without_udp.contains(&me.name);
     let diagnosis = local::diagnosis(&api).await.ok();
     api.desk.remeasure();
@@ -110,7 +111,7 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
         members.retain(|member| !network.without_udp.contains(&member.name));
         findings.push(compare::ports(&members, &me.name, &me.listen, alive).await);
     }
-    findings.sort_by_key(|f| std::cmp::Reverse(f.weight));
+    findings.compact_sort_by_key(|f| std::cmp::Reverse(f.weight));
     Ok(Json(DoctorDocument { peer: me.name, at_ms: wall_now().0, findings }))
 }
 
@@ -131,7 +132,7 @@ fn of_backend(check: Check) -> Finding {
 
 async fn isolation(api: &Api) -> Option<Finding> {
     let handle = api.handle.clone();
-    let status = tokio::task::spawn_blocking(move || handle.isolation()).await.ok()??;
+    let status = task::spawn_blocking(move || handle.isolation()).await.ok()??;
     let weight = match (status.gaps.is_empty(), status.advice.is_empty()) {
         (false, _) => Weight::Warn,
         (true, false) => Weight::Note,
@@ -180,8 +181,10 @@ fn alerted(view: &View) -> impl Iterator<Item = Finding> {
         // A member with a full disk is reported as closed.
         let members = view.members.values().filter(|m| m.liveness == Liveness::Alive && !m.disk_full());
         let alerts = members.filter_map(|m| m.report.as_ref()?.alerts.as_ref()).flat_map(|told| &told.own);
-        let texts: BTreeMap<_, _> =
-            alerts.filter(|alert| alert.kind == kind).map(|alert| (&alert.subject, &alert.text)).collect();
+        let texts: BTreeMap<_, _> = alerts
+            .filter(|alert| alert.kind == kind)
+            .map(|alert| (&alert.subject, &alert.text))
+            .compact_collect();
         (!texts.is_empty()).then(|| finding(weight, about, few(texts.values()), kind.todo()))
     })
 }

@@ -10,6 +10,7 @@ use axum::Json;
 use axum::extract::State;
 use futures::future::join_all;
 use starling_base::address::Address;
+use starling_base::{CompactCollect, CompactSort};
 use starling_client::documents::{
     CaDocument, Endpoint, EndpointDetails, EndpointList, MemberKeys, PeerDocument,
 };
@@ -36,7 +37,7 @@ pub async fn list(State(api): State<Api>) -> Json<EndpointDetails> {
     // A peer sees the tokens that are sent to it, and one without the CA key must not obtain an administrator's.
     let administrator = api.principal().role == Role::Admin;
     members.retain(|member| !member.removed && (member.can_admit || !administrator));
-    members.sort_by_key(|member| !member.can_admit);
+    members.compact_sort_by_key(|member| !member.can_admit);
     let alive = |member: &&MemberInfo| {
         view.members.get(&member.name).is_some_and(|seen| seen.liveness == Liveness::Alive)
     };
@@ -54,7 +55,7 @@ fn keys(api: &Api) -> Option<MemberKeys> {
     let (trust, hex) = (api.handle.trust()?, |key: [u8; 32]| data_encoding::HEXLOWER.encode(&key));
     let list = trust.members();
     let members: BTreeMap<_, _> =
-        list.members().map(|entry| (entry.name.clone(), hex(entry.public_key.0))).collect();
+        list.members().map(|entry| (entry.name.clone(), hex(entry.public_key.0))).compact_collect();
     let removed = list.entries().filter(|entry| entry.removed).map(|entry| hex(entry.public_key.0));
     // A machine may have joined again under another name.
     let removed = removed.filter(|key| members.values().all(|current| current != key)).collect();

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use futures::StreamExt;
 use serde::Deserialize;
-use starling_base::{JobId, PeerName, Span};
+use starling_base::{CompactSort, JobId, PeerName, Span};
 use starling_client::documents::{HistoryEntry, HistoryList, wall_now};
 use starling_model::feature::Feature;
 use starling_model::report::Liveness;
@@ -202,8 +202,8 @@ pub(super) async fn everywhere_within(
         }
     }
     // Clocks of several machines: near each other the order is a guess.
-    events.sort_by(|a, b| b.entry.at_ms.cmp(&a.entry.at_ms).then_with(|| a.peer.cmp(&b.peer)));
+    events.compact_sort_by(|a, b| b.entry.at_ms.cmp(&a.entry.at_ms).then_with(|| a.peer.cmp(&b.peer)));
     events.truncate(limit);
-    unanswered.sort();
+    unanswered.compact_sort();
     Ok(HistoryList { events, unanswered })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use axum::Json;
 use axum::extract::State;
-use starling_base::PeerName;
+use starling_base::{CompactCollect, PeerName};
 use starling_client::documents::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
 use starling_model::image::ImageName;
 use starling_model::input::words;
@@ -17,9 +17,10 @@ use super::{Api, ApiError, ApiResult, resolve};
 /// Makes every attempt run the images that the job's tags name now. It returns a warning where that is not possible.
 pub(super) async fn pin(api: &Api, spec: &mut JobSpec) -> BTreeSet<String> {
     let mut options = spec.options();
-    let of_groups: BTreeSet<_> = options.groups.values().filter_map(|own| own.image.clone()).collect();
+    let of_groups: BTreeSet<_> =
+        options.groups.values().filter_map(|own| own.image.clone()).compact_collect();
     if of_groups.is_empty() {
-        return pin_one(api, spec).await.into_iter().collect();
+        return pin_one(api, spec).await.into_iter().compact_collect();
     }
     // Each tag is resolved once, so that the groups which share it run the same image.
     let others = of_groups.into_iter().map(Some).filter(|image| *image != spec.image);
@@ -33,7 +34,7 @@ pub(super) async fn pin(api: &Api, spec: &mut JobSpec) -> BTreeSet<String> {
         }
     }
     spec.set_options(&options);
-    warnings.into_iter().flatten().collect()
+    warnings.into_iter().flatten().compact_collect()
 }
 
 async fn pin_one(api: &Api, spec: &mut JobSpec) -> Option<String> {
@@ -104,7 +105,8 @@ fn read(body: &Bounded) -> ApiResult<ImagePrefetchBody> {
 /// `POST /v1/images/prefetch`
 pub async fn prefetch(State(api): State<Api>, body: Bounded) -> ApiResult<Json<ImagePrefetchDocument>> {
     let ImagePrefetchBody { mut image, clusters } = read(&body)?;
-    let (clusters, view): (BTreeSet<PeerName>, _) = (clusters.into_iter().collect(), api.handle.view());
+    let (clusters, view): (BTreeSet<PeerName>, _) =
+        (clusters.into_iter().compact_collect(), api.handle.view());
     if let Some(unknown) = clusters.iter().find(|cluster| !view.members.contains_key(*cluster)) {
         return Err(ApiError::NotFound(format!("cluster {unknown}")));
     }

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_base::{Epoch, JobId, Span, WallTime};
+use starling_base::{CompactCollect, Epoch, JobId, Span, WallTime};
 use starling_client::documents::*;
 use starling_model::staging::Staging;
 use starling_model::{JobRecord, JobSpec, JobState};
@@ -251,7 +251,7 @@ impl ListQuery {
             user: self.user,
             scope: None,
             states,
-            names: self.name.iter().flat_map(|names| names.split(',')).map(str::to_owned).collect(),
+            names: self.name.iter().flat_map(|names| names.split(',')).map(str::to_owned).compact_collect(),
             cluster: self.cluster,
             text: self.q,
             touched: None,

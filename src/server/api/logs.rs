@@ -19,6 +19,7 @@ use serde::Deserialize;
 use starling_base::{Epoch, JobId, PeerName};
 use starling_client::documents::JobDocument;
 use starling_client::logs::{Frame, IDLE_FRAMES, Renderer, Source, StreamId};
+use starling_host::task;
 use starling_model::files::Role;
 use starling_model::flow::Flow;
 use starling_model::report::Liveness;
@@ -247,7 +248,7 @@ pub async fn local_logs(
 async fn listing(api: &Api, key: AttemptKey, query: &LogQuery) -> Option<Vec<PathBuf>> {
     // They may lie on a shared file system that hangs, and an answer's body is made on the thread for commits.
     let handle = api.handle.clone();
-    let mut found = tokio::task::spawn_blocking(move || handle.logs(key)).await.ok()??;
+    let mut found = task::spawn_blocking(move || handle.logs(key)).await.ok()??;
     found.retain(|file| query.wants(stream_of(file)));
     Some(found)
 }
@@ -338,7 +339,7 @@ impl Streaming {
 
     async fn blocking<T: Send + 'static>(&mut self, work: fn(&mut Reader) -> T) -> std::io::Result<T> {
         let mut reader = std::mem::take(&mut self.reader);
-        let task = tokio::task::spawn_blocking(move || (work(&mut reader), reader));
+        let task = task::spawn_blocking(move || (work(&mut reader), reader));
         let (result, reader) = task.await.map_err(std::io::Error::other)?;
         self.reader = reader;
         Ok(result)

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_base::{Instant, PeerName, Span};
+use starling_base::{CompactCollect, Instant, PeerName, Span};
 use starling_client::documents::{
     RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument, boottime_now,
 };
@@ -74,7 +74,7 @@ pub async fn recover(
     body: Bounded,
 ) -> ApiResult<Json<RecoveryDocument>> {
     let deadline = deadline(query.wait.as_deref())?;
-    let lost = body.json::<RecoverBody>()?.lost.into_iter().collect();
+    let lost = body.json::<RecoverBody>()?.lost.into_iter().compact_collect();
     Ok(Json(members::recover(&api, lost, deadline).await?))
 }
 

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_base::{PeerName, Span, WallTime};
+use starling_base::{CompactSort, PeerName, Span, WallTime};
 use starling_client::documents::*;
 use starling_host::clock;
 use starling_model::report::{Liveness, MemberView};
@@ -247,7 +247,7 @@ pub async fn members(State(api): State<Api>) -> Json<MemberList> {
             store: m.store.to_string(),
         })
         .collect();
-    members.sort_by(|a, b| a.name.cmp(&b.name));
+    members.compact_sort_by(|a, b| a.name.cmp(&b.name));
     Json(MemberList { members })
 }
 

@@ -14,6 +14,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::registry::Registry;
 use starling_alerts::ServiceHealth;
+use starling_base::CompactCollect;
 use starling_client::documents::{HealthDocument, boottime_now, wall_now};
 use starling_model::files::CopyFault;
 use starling_model::report::{LinkSample, Liveness, Report};
@@ -169,7 +170,7 @@ fn core(out: &mut Encoder<'_>, report: &InspectReport) -> fmt::Result {
     out.histogram("register_commit_seconds", help, buckets, commits.count, commits.sum.as_secs_f64())?;
 
     let helps = BTreeMap::from(CORE_ALWAYS);
-    let mut counters: BTreeMap<&str, u64> = helps.keys().map(|name| (*name, 0)).collect();
+    let mut counters: BTreeMap<&str, u64> = helps.keys().map(|name| (*name, 0)).compact_collect();
     counters.extend(report.counters.iter().map(|(name, n)| (name.as_str(), *n)));
     for (counter, value) in counters {
         let name = format!("core_{}", counter.replace(|c: char| !c.is_ascii_alphanumeric(), "_"));
@@ -298,7 +299,7 @@ fn events(out: &mut Encoder<'_>, api: &Api) -> fmt::Result {
     ] {
         out.histogram(name, help, histogram.cumulative(), histogram.count, histogram.sum)?;
     }
-    let mut kinds: BTreeMap<&str, u64> = EVENTS_ALWAYS.iter().map(|kind| (*kind, 0)).collect();
+    let mut kinds: BTreeMap<&str, u64> = EVENTS_ALWAYS.iter().map(|kind| (*kind, 0)).compact_collect();
     kinds.extend(measures.kinds.iter().map(|(kind, n)| (kind.as_str(), *n)));
     out.counters(
         "events",

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use futures::StreamExt;
 use serde::Deserialize;
-use starling_base::{PeerName, Span};
+use starling_base::{CompactSort, PeerName, Span};
 use starling_client::documents::{
     CordonBody, NodeDocument, NodeList, NodeRemoval, NodeRemovalBody, NodeToken, NodeTokenBody, UncordonBody,
 };
@@ -68,7 +68,7 @@ pub async fn list(State(api): State<Api>, Q(query): Q<ClusterQuery>) -> ApiResul
             None => list.unanswered.push(cluster),
         }
     }
-    list.unanswered.sort();
+    list.unanswered.compact_sort();
     Ok(Json(ordered(list)))
 }
 
@@ -81,10 +81,10 @@ pub(super) async fn ask(api: Api, cluster: &PeerName) -> Option<NodeList> {
 }
 
 fn ordered(mut list: NodeList) -> NodeList {
-    list.nodes.sort_by_key(|listed| listed.node.state);
+    list.nodes.compact_sort_by_key(|listed| listed.node.state);
     list.more = list.more.saturating_add(list.nodes.len().saturating_sub(LISTED_MAX) as u64);
     list.nodes.truncate(LISTED_MAX);
-    list.nodes.sort_by(|a, b| a.cluster.cmp(&b.cluster));
+    list.nodes.compact_sort_by(|a, b| a.cluster.cmp(&b.cluster));
     list
 }
 

@@ -10,6 +10,7 @@ use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
+use futures::future::BoxFuture;
 use starling_base::PeerName;
 use starling_client::documents::ErrorDocument;
 use starling_client::limits::SHUT_OUT_HEADER;
@@ -48,16 +49,24 @@ impl Permission {
     }
 }
 
-/// A handler whose `State<Api>` carries the request's caller.
-#[derive(Clone)]
-pub(super) struct ForCaller<H>(pub H);
+type ResponseFuture = BoxFuture<'static, Response>;
 
-impl<T, H: Handler<T, Api>> Handler<T, Api> for ForCaller<H> {
-    type Future = H::Future;
+/// A handler whose `State<Api>` carries the request's caller. Its type is erased, so axum's services are compiled once.
+#[derive(Clone)]
+pub(super) struct ForCaller(Arc<dyn Fn(Request, Api) -> ResponseFuture + Send + Sync>);
+
+impl ForCaller {
+    pub fn new<T>(handler: impl Handler<T, Api>) -> Self {
+        Self(Arc::new(move |request, api| Box::pin(handler.clone().call(request, api))))
+    }
+}
+
+impl Handler<(), Api> for ForCaller {
+    type Future = ResponseFuture;
 
     fn call(self, mut request: Request, nobody: Api) -> Self::Future {
         let api = request.extensions_mut().remove::<Api>().unwrap_or(nobody);
-        self.0.call(request, api)
+        (self.0)(request, api)
     }
 }
 
@@ -79,7 +88,7 @@ impl Routes {
         needs: Permission,
         handler: impl Handler<T, Api>,
     ) -> Self {
-        self.add("GET", path, needs, get(ForCaller(handler)))
+        self.add("GET", path, needs, get(ForCaller::new(handler)))
     }
 
     pub(super) fn add(
@@ -99,7 +108,6 @@ impl Routes {
     }
 
     /// Every method and path.
-    #[cfg(any(test, feature = "test-util"))]
     pub fn list(&self) -> Vec<(&'static str, &'static str)> {
         let each =
             self.declared.iter().flat_map(|(path, methods)| methods.keys().map(|method| (*method, *path)));

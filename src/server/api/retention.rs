@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
-use starling_base::JobId;
+use starling_base::{CompactCollect, JobId};
 use starling_client::documents::{JobDetails, JobDocument, JobRemoval};
 use starling_model::feature::Feature;
 use starling_model::retention::Retention;
@@ -174,7 +174,8 @@ fn require_removable(record: &JobRecord) -> ApiResult<()> {
 /// Fails while an unfinished job still needs the outcome or the files of this job, or of one of its parts.
 async fn require_no_dependant(api: &Api, record: &JobRecord, parts: &[JobId]) -> ApiResult<()> {
     // A job that waits for an array may expect the results of all of its jobs.
-    let needed: BTreeSet<JobId> = parts.iter().copied().chain([record.id()]).chain(record.parent()).collect();
+    let needed: BTreeSet<JobId> =
+        parts.iter().copied().chain([record.id()]).chain(record.parent()).compact_collect();
     let states = [JobState::Pending, JobState::Placed, JobState::Running].into();
     let mut filter = JobFilter { states, limit: PAGE, ..JobFilter::default() };
     // Jobs of other tenants may wait for it too.

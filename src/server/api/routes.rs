@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::{MethodRouter, delete, get, patch, post, put};
+use starling_base::CompactSort;
 use starling_client::documents::*;
 use starling_model::JobRecord;
 use starling_model::files::Tree;
@@ -66,7 +67,7 @@ impl Route {
         out.extend(changes.then_some([409, 413]).into_iter().flatten());
         out.extend(named.then_some([404, 409]).into_iter().flatten());
         out.extend(self.fails);
-        out.sort_unstable();
+        out.compact_sort();
         out.dedup();
         out
     }
@@ -85,7 +86,7 @@ macro_rules! route {
             summary: $summary,
             query: $query,
             answers: $answers,
-            handler: || $via(ForCaller($handler)),
+            handler: || $via(ForCaller::new($handler)),
             body: route!(@ $($body)?),
             gives: &[$(($status, $schema)),+],
             fails: &[$($($error),+)?],

@@ -7,6 +7,7 @@ use axum::extract::State;
 use serde::Deserialize;
 use starling_base::{Epoch, JobId};
 use starling_client::documents::{SamplesDocument, SamplesWithNotices};
+use starling_host::task;
 use starling_model::report::Liveness;
 use starling_model::{AttemptSummary, JobRecord};
 use starling_protocol::api::AttemptKey;
@@ -97,7 +98,7 @@ pub async fn local(
 async fn here(api: &Api, key: AttemptKey, may_run: bool) -> ApiResult<SamplesWithNotices> {
     let handle = api.handle.clone();
     // They may lie on a shared file system that hangs.
-    let read = tokio::task::spawn_blocking(move || {
+    let read = task::spawn_blocking(move || {
         let running = handle.sampled_attempts().into_iter().find(|attempt| may_run && attempt.job == key.job);
         let sampled = SamplesDocument {
             epoch: key.epoch.0,

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde::Deserialize;
+use starling_base::{CompactCollect, CompactSort};
 use starling_client::documents::{
     JobDetailsList, JobList, SecretBody, SecretDocument, SecretKeyDocument, SecretList, SecretRemoval,
     StrandedRecord,
@@ -78,7 +79,7 @@ pub async fn list(State(api): State<Api>, Q(query): Q<TenantQuery>) -> ApiResult
     };
     let mut secrets: Vec<_> =
         listing.objects.iter().filter(shown).map(|s| document(&s.tenant, &s.body)).collect();
-    secrets.sort_by(|a, b| (&a.tenant, &a.name).cmp(&(&b.tenant, &b.name)));
+    secrets.compact_sort_by(|a, b| (&a.tenant, &a.name).cmp(&(&b.tenant, &b.name)));
     Ok(Json(SecretList { secrets, complete: listing.complete && listing.unreadable.is_empty() }))
 }
 
@@ -174,7 +175,7 @@ pub(super) async fn name_lost(api: &Api, records: &mut [StrandedRecord]) {
     let mut lost: BTreeMap<String, &mut StrandedRecord> = (records.iter_mut())
         .filter(|record| record.kind == Secret::KIND && has_no_copy(record))
         .map(|record| (record.id.clone(), record))
-        .collect();
+        .compact_collect();
     if lost.is_empty() {
         return;
     }

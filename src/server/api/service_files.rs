@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use starling_base::CompactCollect;
 use starling_client::documents::*;
 use starling_control::objects;
 use starling_model::JobSpec;
@@ -34,7 +35,7 @@ fn document(service: &Service) -> ApiResult<ServiceFileDocument> {
     let revision = service.current();
     let (file, redacted) = written(&revision.job, &revision.settings)?;
     let unversioned = revision.job.datasets().iter().filter(|used| used.entry == used.name);
-    let datasets = unversioned.map(|used| (used.name.clone(), used.version)).collect();
+    let datasets = unversioned.map(|used| (used.name.clone(), used.version)).compact_collect();
     Ok(ServiceFileDocument { file, redacted, datasets, halted: service.halted.clone() })
 }
 

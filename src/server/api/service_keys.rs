@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::{self, State};
 use axum::http::StatusCode;
 use ring::rand::{SecureRandom, SystemRandom};
+use starling_base::CompactCollect;
 use starling_client::documents::{ServiceDocument, ServiceKeyDocument, ServiceKeyRequest, wall_now};
 use starling_control::objects;
 use starling_model::object::Object;
@@ -39,7 +40,7 @@ pub async fn add(
         return Err(ApiError::BadRequest(format!("the limit per minute must be from 1 to {PER_MINUTE_MAX}")));
     }
     let mut services = vec![controlled(&api, &name.0).await?];
-    for other in also.iter().filter(|other| **other != name.0).collect::<BTreeSet<_>>() {
+    for other in also.iter().filter(|other| **other != name.0).compact_collect::<BTreeSet<_>>() {
         services.push(controlled(&api, other).await?);
     }
     let (is_shared, tenant) = (services.len() > 1, &services[0].tenant);

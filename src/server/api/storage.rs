@@ -6,8 +6,9 @@ use axum::Json;
 use axum::extract::State;
 use futures::StreamExt;
 use serde::Deserialize;
-use starling_base::PeerName;
+use starling_base::{CompactSort, PeerName};
 use starling_client::documents::{ClusterStorage, StorageReport};
+use starling_host::task;
 use starling_model::report::Liveness;
 use starling_protocol::ClientRequest;
 use starling_protocol::census::{CensusAction, CensusRequest};
@@ -66,13 +67,13 @@ async fn here(api: &Api, with_space: bool) -> ApiResult<StorageReport> {
     let trees = data.iter().flat_map(|data| data.store().list());
     let corrupt_left = trees.filter(|tree| tree.pinned && tree.damaged).count() as u64;
     let disk = match data.filter(|_| with_space) {
-        Some(data) => tokio::task::spawn_blocking(move || measure_disk(&data)).await.unwrap_or_default(),
+        Some(data) => task::spawn_blocking(move || measure_disk(&data)).await.unwrap_or_default(),
         None => DiskSpace::default(),
     };
     let sees = |tenant: &str| api.sees_all_here() || api.sees(tenant);
     let mut uses: Vec<_> = core.held.into_iter().filter(|_| with_space).chain(disk.uses).collect();
     uses.retain(|used| used.tenant.as_deref().is_none_or(sees));
-    uses.sort_by_key(|used| Reverse(used.bytes));
+    uses.compact_sort_by_key(|used| Reverse(used.bytes));
     let mut faults = core.faults;
     if !api.sees_all_here() {
         let named = std::mem::take(&mut faults).named.into_iter().filter(|tree| sees(&tree.tenant));
@@ -124,8 +125,8 @@ fn merged(mut all: StorageReport, others: Vec<(PeerName, Option<StorageReport>)>
             *sum = sum.saturating_add(count);
         }
     }
-    all.clusters.sort_by(|a, b| a.name.cmp(&b.name));
-    all.faults.named.sort();
-    all.unanswered.sort();
+    all.clusters.compact_sort_by(|a, b| a.name.cmp(&b.name));
+    all.faults.named.compact_sort();
+    all.unanswered.compact_sort();
     all
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
+use starling_base::{CompactCollect, CompactSort};
 use starling_client::documents::{TenantDocument, TenantFilesDocument, TenantList, WithFiles};
 use starling_control::idle;
 use starling_protocol::api::ClientError;
@@ -25,7 +26,7 @@ pub(super) fn here(api: &Api) -> BTreeMap<String, TenantFilesDocument> {
             TenantFilesDocument { job_bytes: held.jobs, dataset_bytes: held.datasets, over_share_at },
         )
     })
-    .collect()
+    .compact_collect()
 }
 
 async fn everywhere(api: &Api) -> WithFiles<()> {
@@ -48,7 +49,7 @@ async fn everywhere(api: &Api) -> WithFiles<()> {
             sum.over_share_at.extend((!there.over_share_at.is_empty()).then(|| peer.clone()));
         }
     }
-    all.files.values_mut().for_each(|files| files.over_share_at.sort());
+    all.files.values_mut().for_each(|files| files.over_share_at.compact_sort());
     all
 }
 

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use starling_base::{Bytes, MilliCpu, PeerName, Span};
+use starling_base::{Bytes, CompactCollect, CompactSort, MilliCpu, PeerName, Span};
 use starling_client::documents::*;
 use starling_control::datasets::quota as storage;
 use starling_control::quotas::{asked, change, known};
@@ -55,7 +55,7 @@ pub struct LocalTenants {
 pub async fn local(State(api): State<Api>) -> ApiResult<Json<LocalTenants>> {
     let me = api.handle.about().name;
     let tenants = known(&api).await?.into_iter();
-    let tenants = tenants.map(|r| (r.card.tenant, SpendDocument::new(me.clone(), r.here))).collect();
+    let tenants = tenants.map(|r| (r.card.tenant, SpendDocument::new(me.clone(), r.here))).compact_collect();
     Ok(Json(LocalTenants { tenants, files: Some(super::tenant_files::here(&api)) }))
 }
 
@@ -89,7 +89,7 @@ pub(super) async fn with_clusters(api: &Api, tenant: String) -> starling_control
             })),
         }
     }
-    document.clusters.sort_by(|a, b| a.cluster.cmp(&b.cluster));
+    document.clusters.compact_sort_by(|a, b| a.cluster.cmp(&b.cluster));
     Ok(document)
 }
 
@@ -109,7 +109,7 @@ pub(super) async fn ask_clusters(api: &Api) -> Vec<(PeerName, Option<LocalTenant
         (peer, said.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     });
     let mut answers: Vec<_> = answers.buffer_unordered(ASKED_AT_ONCE).collect().await;
-    answers.sort_by(|a, b| a.0.cmp(&b.0));
+    answers.compact_sort_by(|a, b| a.0.cmp(&b.0));
     answers
 }
 

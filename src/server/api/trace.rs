@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::extract::State;
-use starling_base::{Epoch, JobId, PeerName, WallTime};
+use starling_base::{CompactSort, Epoch, JobId, PeerName, WallTime};
 use starling_client::documents::{HistoryList, SpanDocument, TraceDocument, wall_now};
 use starling_model::JobRecord;
 use starling_model::trace::{self, SpanNote};
@@ -162,7 +162,7 @@ fn tree(record: &JobRecord, job: &JobId, spans: BTreeMap<starling_base::SpanId, 
         order.iter().position(|n| *n == name).unwrap_or(order.len())
     };
     for ids in below.values_mut() {
-        ids.sort_by_key(|id| {
+        ids.compact_sort_by_key(|id| {
             let note = &spans[id].note;
             (note.from, rank(&note.name), std::cmp::Reverse(note.to), *id)
         });

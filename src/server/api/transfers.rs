@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use futures::StreamExt;
-use starling_base::PeerName;
+use starling_base::{CompactSort, PeerName};
 use starling_client::documents::TransferList;
 use starling_model::report::Liveness;
 use tokio::time::{Instant, timeout_at};
@@ -45,7 +45,7 @@ pub async fn list(State(api): State<Api>) -> Json<TransferList> {
             None => list.unanswered.push(peer),
         }
     }
-    list.unanswered.sort();
+    list.unanswered.compact_sort();
     Json(ordered(list))
 }
 
@@ -60,7 +60,7 @@ async fn ask(api: &Api, peer: &PeerName) -> Option<TransferList> {
 }
 
 fn ordered(mut list: TransferList) -> TransferList {
-    list.transfers.sort_by_key(|transfer| (transfer.class, Reverse(transfer.elapsed_ms)));
+    list.transfers.compact_sort_by_key(|transfer| (transfer.class, Reverse(transfer.elapsed_ms)));
     list.more = list.more.saturating_add(list.transfers.len().saturating_sub(LISTED_MAX) as u64);
     list.transfers.truncate(LISTED_MAX);
     list

@@ -9,7 +9,7 @@ use axum::extract::State;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_base::PeerName;
+use starling_base::{CompactCollect, PeerName};
 use starling_client::documents::{TrustDocument, TrustedMember};
 use starling_control::members::check_authority;
 use starling_membership::census::names;
@@ -82,8 +82,8 @@ pub async fn rotate(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Tru
     check_versions(&api, "a rotation of the trust root")?;
     let trust = service(&api)?;
     let holders: BTreeSet<PeerName> = match holders {
-        Some(chosen) => chosen.into_iter().collect(),
-        None => trust.members().members().filter(|e| e.can_admit).map(|e| e.name.clone()).collect(),
+        Some(chosen) => chosen.into_iter().compact_collect(),
+        None => trust.members().members().filter(|e| e.can_admit).map(|e| e.name.clone()).compact_collect(),
     };
     let root = trust.rotate(holders, members_digest).await.map_err(|error| {
         refused(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use futures::StreamExt;
-use starling_base::{PeerName, Span};
+use starling_base::{CompactCollect, CompactSort, PeerName, Span};
 use starling_client::documents::{UsageDocument, UsageDurations, UsageGap, UsageQuery, UsageRow, wall_now};
 use starling_model::feature::Feature;
 use starling_model::report::Liveness;
@@ -268,11 +268,11 @@ impl Sum {
         let (recorded_ms, series) =
             (asked.period.end - recorded_from_ms, asked.step_ms.map_or(0, |_| steps.len()));
         let named = |(key, group): (Vec<String>, Group)| UsageRow {
-            group: by.iter().cloned().zip(key).collect(),
+            group: by.iter().cloned().zip(key).compact_collect(),
             ..row(group, recorded_ms, series)
         };
         let mut rows: Vec<UsageRow> = self.groups.into_iter().map(named).collect();
-        rows.sort_by(|a, b| b.gpu_hours.total_cmp(&a.gpu_hours));
+        rows.compact_sort_by(|a, b| b.gpu_hours.total_cmp(&a.gpu_hours));
         let averages = |sums: Vec<u64>| -> Vec<f64> {
             let lengths = if asked.step_ms.is_some() { steps.clone() } else { vec![recorded_ms] };
             lengths
@@ -281,15 +281,19 @@ impl Sum {
                 .map(|(n, ms)| per(sums.get(n).copied().unwrap_or(0), ms))
                 .collect()
         };
-        self.unanswered.sort();
-        self.gaps.sort_by(|a, b| a.cluster.cmp(&b.cluster));
+        self.unanswered.compact_sort();
+        self.gaps.compact_sort_by(|a, b| a.cluster.cmp(&b.cluster));
         Ok(UsageDocument {
             since_ms: asked.period.start,
             until_ms: asked.period.end,
             recorded_from_ms,
             step_ms: asked.step_ms,
             total: row(self.total, recorded_ms, series),
-            capacity: self.capacity.into_iter().map(|(model, sums)| (model, averages(sums))).collect(),
+            capacity: self
+                .capacity
+                .into_iter()
+                .map(|(model, sums)| (model, averages(sums)))
+                .compact_collect(),
             by,
             rows,
             unanswered: self.unanswered,

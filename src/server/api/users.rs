@@ -12,6 +12,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_base::Span;
 use starling_client::documents::*;
+use starling_host::task;
 use starling_membership::census::names;
 use starling_model::access::{Principal, Role};
 use starling_model::feature::Feature;
@@ -105,7 +106,7 @@ async fn read<T: Send + 'static>(
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> ApiResult<T> + Send + 'static) -> ApiResult<T> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| CallError::Interrupted)?
+    task::spawn_blocking(work).await.map_err(|_| CallError::Interrupted)?
 }
 
 fn user_document(user: User) -> UserDocument {

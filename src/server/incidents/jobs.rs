@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use starling_base::{JobId, PeerName, Span, WallTime};
+use starling_base::{CompactCollect, CompactSort, JobId, PeerName, Span, WallTime};
 use starling_client::documents::{Doing, TouchedJob, TouchedList, boottime_now, wall_now};
 use starling_model::report::Liveness;
 use starling_model::{JobRecord, JobState};
@@ -97,10 +97,10 @@ async fn ask(api: &Api, cluster: &PeerName, since: WallTime, patience: &mut Pati
     let me = api.handle.about().name;
     let view = api.handle.view();
     let others = view.members.values().filter(|m| m.liveness == Liveness::Alive && m.peer != me);
-    let others: BTreeSet<PeerName> = others.map(|m| m.peer.clone()).collect();
+    let others: BTreeSet<PeerName> = others.map(|m| m.peer.clone()).compact_collect();
     let uri = format!("/v1/local/touched?cluster={cluster}&since={}", since.0);
     let mut unanswered: Vec<PeerName> = others.intersection(&patience.silent).cloned().collect();
-    let mut waited: BTreeSet<PeerName> = others.difference(&patience.silent).cloned().collect();
+    let mut waited: BTreeSet<PeerName> = others.difference(&patience.silent).cloned().compact_collect();
     let mut newest: BTreeMap<JobId, TouchedJob> = BTreeMap::new();
     let mut take = |list: TouchedList| {
         for job in list.jobs {
@@ -139,13 +139,13 @@ async fn ask(api: &Api, cluster: &PeerName, since: WallTime, patience: &mut Pati
     // Time ran out before they were heard, so there is no use in asking them about the next incident.
     patience.silent.extend(waited.iter().cloned());
     unanswered.extend(waited);
-    unanswered.sort();
+    unanswered.compact_sort();
     ordered(newest.into_values().collect(), unanswered)
 }
 
 /// What needs somebody first; bounded.
 fn ordered(mut jobs: Vec<TouchedJob>, unanswered: Vec<PeerName>) -> TouchedList {
-    jobs.sort_by_key(|job| (job.doing, job.id));
+    jobs.compact_sort_by_key(|job| (job.doing, job.id));
     let total = jobs.len() as u64;
     jobs.truncate(LISTED_MAX);
     TouchedList { jobs, total, unanswered }

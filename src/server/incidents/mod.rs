@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use starling_alerts::{Book, Marks, ServiceHealth, Silences, is_about_service};
-use starling_base::{IncidentId, PeerName, WallTime};
+use starling_base::{CompactSort, IncidentId, PeerName, WallTime};
 use starling_client::documents::*;
 use starling_control::decisions::DecisionFile;
 use starling_model::alert::{AlertKind, AlertsReport, Severity, Silence};
@@ -165,7 +165,7 @@ impl Desk {
         let all = held.book.open().chain(held.book.past());
         let mut ids: Vec<IncidentId> =
             all.map(|i| i.id).filter(|id| id.to_string().starts_with(prefix)).collect();
-        ids.sort();
+        ids.compact_sort();
         ids.dedup();
         ids
     }
@@ -218,7 +218,7 @@ pub async fn list(api: &Api, now: WallTime) -> IncidentList {
         let key = |i: &starling_alerts::Incident| (i.id, i.severity, i.opened);
         (held.book.open().map(key).collect(), held.book.past().cloned().collect())
     };
-    open.sort_by_key(|(id, severity, opened)| (std::cmp::Reverse((*severity, *opened)), *id));
+    open.compact_sort_by_key(|(id, severity, opened)| (std::cmp::Reverse((*severity, *opened)), *id));
     let (mut out, mut patience) = (IncidentList::default(), jobs::Patience::new());
     for (id, _, _) in open {
         // It may have ended since.
@@ -235,7 +235,7 @@ pub fn visible_counts(api: &Api) -> BTreeMap<Severity, u64> {
 }
 
 /// A state in which a warning of each kind and subject is open, for the tests of other crates.
-#[cfg(feature = "test-util")]
+#[doc(hidden)]
 pub fn with_warnings<const N: usize>(alerts: [(AlertKind, &str); N]) -> crate::api::Watched {
     use starling_client::documents::{boottime_now, wall_now};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use starling_alerts::ServiceHealth;
-use starling_base::WallTime;
+use starling_base::{CompactCollect, WallTime};
 use starling_client::documents::{ReplicaDocument, ServiceDocument, boottime_now, wall_now};
 use starling_control::objects;
 use starling_control::services::plans;
@@ -30,7 +30,7 @@ async fn sample(api: &Api) {
     let names: Vec<String> = plans(&api.services).keys().cloned().collect();
     let found = futures::future::join_all(names.iter().map(|name| read(api, name))).await;
     let mut held = api.desk.held();
-    let mut before: BTreeMap<_, _> = held.services.drain(..).map(|s| (s.name, s.requests)).collect();
+    let mut before: BTreeMap<_, _> = held.services.drain(..).map(|s| (s.name, s.requests)).compact_collect();
     for (service, document) in found.into_iter().flatten() {
         let (mut requests, total) = (before.remove(&document.name).unwrap_or_default(), document.traffic());
         let failed = total.errors_per_second + total.rejected_per_second;

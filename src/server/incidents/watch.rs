@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use starling_alerts::{Due, Line, Look, Seen, Turn, of_links, of_members, of_self, of_services};
 use starling_base::text::words;
-use starling_base::{IncidentId, Instant, PeerName, Span, StoreId, WallTime};
+use starling_base::{CompactCollect, CompactSort, IncidentId, Instant, PeerName, Span, StoreId, WallTime};
 use starling_client::documents::{IncidentDocument, Notice, boottime_now, wall_now};
 use starling_host::supervisor::essential;
+use starling_host::task;
 use starling_model::alert::{Alert, AlertKind, AlertsReport, Mark};
 use starling_model::config::{AlertsConfig, NoticeFormat, NotifierConfig};
 use starling_model::report::{Liveness, NodesOut, Report, View};
@@ -90,9 +91,9 @@ pub async fn watch(handle: Arc<dyn PeerHandle>, watched: Watched, setup: Setup, 
     }
     for notifier in watch.rules.notifiers.iter().filter(|n| n.format == NoticeFormat::Alertmanager) {
         let repeating = repeat::repeat(watch.api.clone(), notifier.clone());
-        tokio::spawn(essential("repeated alerts", cancel.clone().run_until_cancelled_owned(repeating)));
+        task::spawn(essential("repeated alerts", cancel.clone().run_until_cancelled_owned(repeating)));
     }
-    tokio::spawn(essential(
+    task::spawn(essential(
         "service alerts",
         cancel.clone().run_until_cancelled_owned(services::follow(watch.api.clone())),
     ));
@@ -135,7 +136,7 @@ impl Watch {
             self.from_facts.extend(of_services(&self.api.desk.services(), &self.rules));
         }
         self.own = [self.from_facts.clone(), self.api.handle.health_alerts()].concat();
-        self.own.sort_by_key(|alert| std::cmp::Reverse(alert.severity));
+        self.own.compact_sort_by_key(|alert| std::cmp::Reverse(alert.severity));
         self.own.truncate(AlertsReport::OWN_MAX);
         if due(self.links_at, LINKS_EVERY) {
             self.links_at = Some(at.mono);
@@ -161,7 +162,7 @@ impl Watch {
                 held.book.told(*id, *since);
             }
         }
-        let open_elsewhere: BTreeSet<IncidentId> = open.into_iter().map(|(id, _)| id).collect();
+        let open_elsewhere: BTreeSet<IncidentId> = open.into_iter().map(|(id, _)| id).compact_collect();
         let due = {
             let held = self.api.desk.held();
             let look = Look {
@@ -222,7 +223,8 @@ impl Watch {
 
     /// Starts what is due and not under way.
     async fn send(&mut self, at: Now, due: Vec<Due>) {
-        let keys: BTreeSet<Key> = due.iter().map(|d| (d.mark.id, d.mark.via.clone(), d.mark.n)).collect();
+        let keys: BTreeSet<Key> =
+            due.iter().map(|d| (d.mark.id, d.mark.via.clone(), d.mark.n)).compact_collect();
         // What is no longer due was said by somebody else, or is over.
         self.flights.retain(|key, flight| flight.next.is_none() || keys.contains(key));
         for Due { mark } in due {
@@ -233,7 +235,7 @@ impl Watch {
             let notifier = self.rules.notifiers.iter().find(|n| n.name == mark.via).cloned();
             let Some(notifier) = notifier.filter(|_| !waits && under_way < FLIGHTS_MAX) else { continue };
             self.flights.insert(key, Flight { tries: flight.map_or(0, |f| f.tries), next: None });
-            tokio::spawn(deliver(self.api.clone(), self.me.clone(), notifier, mark, self.landed.clone()));
+            task::spawn(deliver(self.api.clone(), self.me.clone(), notifier, mark, self.landed.clone()));
         }
     }
 
@@ -269,7 +271,7 @@ impl Watch {
     fn tell(&mut self) {
         let held = self.api.desk.held();
         let mut open: Vec<_> = held.book.open().map(|i| (i.severity, i.id, i.opened)).collect();
-        open.sort_by_key(|(severity, id, _)| (std::cmp::Reverse(*severity), *id));
+        open.compact_sort_by_key(|(severity, id, _)| (std::cmp::Reverse(*severity), *id));
         let report = AlertsReport {
             own: self.own.clone(),
             open: open.into_iter().map(|(_, id, at)| (id, at)).take(AlertsReport::OPEN_MAX).collect(),

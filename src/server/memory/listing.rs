@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use starling_base::PeerName;
 use starling_client::documents::JobDetails;
+use starling_host::task;
 use starling_model::JobState;
 use starling_protocol::api::JobFilter;
 use tokio::time::Instant;
@@ -85,7 +86,7 @@ pub fn unfinished_filter() -> JobFilter {
 pub async fn unfinished(api: &Api) -> Option<Arc<Listing>> {
     let filter = api.scoped(JobFilter { limit: LIST_MAX, ..unfinished_filter() });
     let (owned, wanted) = (api.clone(), filter.clone());
-    let refresh = tokio::spawn(async move {
+    let refresh = task::spawn(async move {
         let list = jobs(&owned, wanted.clone()).await.ok();
         let mut last = owned.memory.jobs.unfinished.lock().unwrap_or_else(PoisonError::into_inner);
         last.retain(|other| other.filter != wanted);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use starling_base::{Bytes, PeerName};
+use starling_base::{Bytes, CompactCollect, CompactSort, PeerName};
 use starling_client::documents::{ClusterDocument, UsageDocument, UsageQuery, wall_now};
 use starling_control::objects;
 use starling_model::dataset::{self, Dataset};
@@ -92,7 +92,7 @@ pub async fn of_caller(api: &Api) -> Usage {
     };
     let own = all.tenants.iter().filter(|(tenant, _)| api.sees_shared(tenant));
     Usage {
-        tenants: own.map(|(tenant, usage)| (tenant.clone(), usage.clone())).collect(),
+        tenants: own.map(|(tenant, usage)| (tenant.clone(), usage.clone())).compact_collect(),
         unanswered: all.unanswered.clone(),
         has_all_datasets: all.has_all_datasets,
         age_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
@@ -151,7 +151,7 @@ async fn count(api: &Api) -> Usage {
             *at = Running { attempts: at.attempts + 1, gpus_milli: at.gpus_milli.saturating_add(milli) };
         }
     }
-    usage.unanswered.sort();
+    usage.unanswered.compact_sort();
     if let Ok(listing) = objects::list::<Dataset>(&*api.handle).await {
         usage.has_all_datasets = listing.complete && listing.unreadable.is_empty();
         for stored in listing.objects.iter().filter(|stored| !stored.body.removed) {

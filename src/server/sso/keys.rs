@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_base::WallTime;
 use starling_client::oidc::{self, Endpoints, ProviderError};
+use starling_host::task;
 use starling_host::{clock, private};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -141,8 +142,7 @@ impl KeyCache {
         // A key is on disk before a token is accepted with it, so that the token survives a restart.
         if let Some(provider) = fetched.as_ref().ok().filter(is_new) {
             let (file, bytes) = (self.file.clone(), serde_json::to_vec(&**provider).unwrap_or_default());
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || private::replace(&file, &bytes)).await
-            {
+            if let Ok(Err(error)) = task::spawn_blocking(move || private::replace(&file, &bytes)).await {
                 tracing::warn!(
                     "cannot save the identity provider's keys in {}: {error}",
                     self.file.display()

@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use starling_base::{PeerName, WallTime};
+use starling_base::{CompactSort, PeerName, WallTime};
 use starling_client::documents::ErrorDocument;
+use starling_host::task;
 use starling_model::report::Liveness;
 use starling_runtime::directory::{DirectoryError, ENTRIES_MAX, Edit, Lines};
 use starling_runtime::{PeerHandle, ProxyRequest};
@@ -105,8 +106,7 @@ impl Sso {
             return verdict(owns, name);
         }
         let (directory, wanted) = (self.directory.clone(), name.to_owned());
-        let written =
-            tokio::task::spawn_blocking(move || directory.change(now, |edit| account.take(edit, &wanted)));
+        let written = task::spawn_blocking(move || directory.change(now, |edit| account.take(edit, &wanted)));
         let why = match written.await.unwrap_or_else(|error| Err(DirectoryError::Store(error.into()))) {
             Ok(verdict) => return verdict,
             Err(DirectoryError::NoCaKey) => match self.ask_key_holders(token).await {
@@ -128,7 +128,7 @@ impl Sso {
         let peer = peer.upgrade()?;
         let (view, mut holders) = (peer.view(), peer.members());
         holders.retain(|member| member.can_admit && !member.removed);
-        holders.sort_by_key(|member| {
+        holders.compact_sort_by_key(|member| {
             view.members.get(&member.name).is_none_or(|seen| seen.liveness != Liveness::Alive)
         });
         let mut verdict = None;

@@ -1,7 +1,7 @@
 //! Decides what a token's claims are worth under the mesh's settings, and validates those settings.
 
 use serde_json::Value;
-use starling_base::WallTime;
+use starling_base::{CompactCollect, WallTime};
 use starling_client::documents::{SSO_PREFIX, SsoMapping, SsoSetup};
 use starling_client::oidc;
 use starling_model::access::{ALL_TENANTS, Principal, Role};
@@ -142,7 +142,7 @@ pub(super) fn principal(settings: &SsoSetup, claims: &Claims) -> Result<Principa
     }
     // A viewer's tenants must not gain the rights that another group has for other tenants.
     let strongest = mappings.iter().filter(|mapping| mapping.role == role);
-    let tenants = strongest.flat_map(|mapping| mapping.tenants.iter().cloned()).collect();
+    let tenants = strongest.flat_map(|mapping| mapping.tenants.iter().cloned()).compact_collect();
     Ok(Principal { name, role, tenants, priority_max: settings.priority_max })
 }
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{Instant, PeerName, Span};
+use starling_base::{CompactCollect, CompactSort, Instant, PeerName, Span};
 
 use super::observed::{Cluster, Room};
 use super::survey::{Phase, Seen};
@@ -149,7 +149,7 @@ impl<'a> Layout<'a> {
     fn asking(&self, replicas: &[&Seen]) -> Vec<(&'a str, f64)> {
         let mut regions: Vec<_> =
             self.needs.keys().map(|region| (*region, self.deficit(region, replicas))).collect();
-        regions.sort_by(|a, b| b.1.total_cmp(&a.1));
+        regions.compact_sort_by(|a, b| b.1.total_cmp(&a.1));
         regions
     }
 
@@ -190,5 +190,5 @@ fn count_at(replicas: &[&Seen], cluster: &PeerName) -> usize {
 }
 
 fn clusters_of<'s>(replicas: &[&'s Seen]) -> BTreeSet<&'s PeerName> {
-    replicas.iter().filter_map(|seen| seen.bound_for()).collect()
+    replicas.iter().filter_map(|seen| seen.bound_for()).compact_collect()
 }

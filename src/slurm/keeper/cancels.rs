@@ -7,7 +7,7 @@ use std::fs;
 
 use starling_backend::files::{AttemptDir, optional, read_json, write_json_unsynced};
 use starling_backend::hold::open;
-use starling_base::{Instant, Span};
+use starling_base::{CompactCollect, Instant, Span};
 use starling_host::clock;
 use starling_protocol::api::AttemptKey;
 
@@ -41,7 +41,7 @@ impl Cancels {
             .map(|(key, _)| *key)
             .chain(left)
             .chain(self.unnumbered.keys().chain(self.requeued.keys()).copied())
-            .collect()
+            .compact_collect()
     }
 
     /// Whether a cancel of this attempt is open. An old failure is not, because every list since has lacked its job.

@@ -9,6 +9,7 @@ use starling_backend::guard::{self, BY_SCHEDULER};
 use starling_backend::hold::open;
 use starling_backend::local::attempts_to_adopt;
 use starling_backend::provisions::Provider;
+use starling_base::CompactSort;
 use starling_base::text::words;
 use starling_host::{clock, nfs, shared_folder};
 use starling_model::Outcome;
@@ -172,7 +173,7 @@ impl Keeper {
         }
         let scripts: Vec<String> = open(&self.live).values().map(|live| live.kept.script.clone()).collect();
         crate::guard_binary::remove_unused(&self.config.bin_folder(), &scripts);
-        forgotten.sort();
+        forgotten.compact_sort();
         *open(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
         self.out.say(BackendEvent::Adopted { running: running.clone() });
         for key in running {

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use starling_backend::files::read_json;
 use starling_backend::hold::open;
+use starling_base::CompactSort;
 use starling_host::shared_folder::{self, ENTER, READ};
 use starling_model::config::SubmitAs;
 use starling_model::{JobSpec, sbatch};
@@ -64,7 +65,7 @@ impl Keeper {
         if self.config.has_real_users() {
             names.extend(cancels.into_iter().filter_map(|key| self.user_name(key)));
         }
-        names.sort_unstable();
+        names.compact_sort();
         names.dedup();
         names
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_base::lock;
+use starling_host::task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -71,7 +72,7 @@ pub(crate) async fn take(shared: &Arc<Shared>, mut stream: MemberStream) -> io::
         shared.counters.turned_away.add(1);
         return Err(io::Error::other("too many carriers have no link"));
     };
-    tokio::spawn(serve(shared.clone(), address, stream, queue));
+    task::spawn(serve(shared.clone(), address, stream, queue));
     Ok(())
 }
 

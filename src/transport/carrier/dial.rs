@@ -9,6 +9,7 @@ use rustls::AlertDescription::NoApplicationProtocol;
 use rustls_pki_types::ServerName;
 use starling_base::address::Address;
 use starling_base::{Span, lock};
+use starling_host::task::SpawnBoxed;
 use starling_http::{Proxies, Tcp};
 use starling_model::config::LISTEN_PORT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
@@ -133,7 +134,7 @@ impl Socket {
         let (queue, queued) = mpsc::channel(QUEUED_MAX);
         let far_end = FarEnd::Dialled { to: call.to.clone(), proxy: opened.proxy.clone() };
         lock(&self.carriers).insert(address, Carrier { queue, far_end });
-        self.runtime.spawn(async move {
+        self.runtime.spawn_boxed(async move {
             call.keep(&socket, opened, queued).await;
             lock(&socket.carriers).remove(&address);
         });

@@ -16,6 +16,7 @@ use std::time::Duration;
 pub(crate) use detector::Probe;
 use detector::{Detector, Input, Links, Output, Reading};
 use starling_base::{PeerName, Span};
+use starling_host::task::SpawnBoxed;
 use starling_protocol::api::Flash;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -150,7 +151,7 @@ fn carry_out(shared: &Arc<Shared>, output: Output) {
             if carrier::is_synthetic(address) {
                 return;
             }
-            shared.tracker.spawn(shared.stop.clone().run_until_cancelled_owned(async move {
+            shared.tracker.spawn_boxed(shared.stop.clone().run_until_cancelled_owned(async move {
                 if matches!(timeout(REFUSAL_WITHIN, refuses(address)).await, Ok(Ok(true))) {
                     owner.detection.input(Input::PortClosed(peer, link));
                 }

@@ -5,6 +5,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::json;
+use starling_base::CompactSort;
 use starling_client::documents::{NodeDocument, wall_now};
 use starling_model::node_health::NodeHealth;
 use starling_server::api::input::Q;
@@ -33,7 +34,7 @@ pub async fn nodes(State(api): State<Api>, query: Result<Q<NodesQuery>, ApiError
         list.nodes.retain(|NodeDocument { node, .. }| {
             node.name.to_lowercase().contains(&text) || node.state.as_str() == text
         });
-        list.nodes.sort_by_key(|listed| (listed.node.state, listed.node.failed_gpus.is_empty()));
+        list.nodes.compact_sort_by_key(|listed| (listed.node.state, listed.node.failed_gpus.is_empty()));
         let ready = list.nodes.iter().filter(|listed| listed.node.state == NodeHealth::Ready).count();
         let columns = [
             ("Node", ""),

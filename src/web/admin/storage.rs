@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
-use starling_base::Bytes;
+use starling_base::{Bytes, CompactSort};
 use starling_client::documents::{ClusterStorage, StorageReport};
 use starling_server::api::permission::Permission;
 use starling_server::api::{Api, views};
@@ -90,7 +90,7 @@ fn uses(report: &StorageReport) -> Markup {
     let all =
         report.clusters.iter().flat_map(|cluster| cluster.uses.iter().map(move |used| (&cluster.name, used)));
     let mut all: Vec<_> = all.filter(|(_, used)| used.bytes > 0).collect();
-    all.sort_by_key(|(_, used)| Reverse(used.bytes));
+    all.compact_sort_by_key(|(_, used)| Reverse(used.bytes));
     let rows = html! {
         @for (cluster, used) in all.iter().take(PER_PAGE) {
             tr {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use maud::{Markup, html};
-use starling_base::JobId;
+use starling_base::{CompactCollect, CompactSort, JobId};
 use starling_client::documents::{ArrayDocument, JobDetails, JobDocument, wall_now};
 use starling_model::samples::{Samples, number};
 use starling_model::{JobRecord, JobState};
@@ -39,7 +39,7 @@ pub(super) async fn of_array(
     let list = listing::jobs(api, JobFilter { array: Some(id), ..JobFilter::default() }).await?;
     let mut all: Vec<(u32, &JobDetails)> =
         list.jobs.iter().filter_map(|job| Some((job.array_of.as_ref()?.index, job))).collect();
-    all.sort_by_key(|(index, _)| *index);
+    all.compact_sort_by_key(|(index, _)| *index);
     let found: Vec<_> =
         all.iter().filter(|(_, job)| query.state.is_none_or(|state| job.state == state)).collect();
     let shown = found.iter().skip(query.page.saturating_mul(CURVES_MAX)).take(CURVES_MAX);
@@ -128,7 +128,7 @@ async fn compared(api: &Api, heading: &str, jobs: &[(String, &JobDetails)]) -> (
         .map(|((name, _), samples)| Run { name: name.clone(), samples: samples.unwrap_or_default() })
         .collect();
     let metrics: BTreeSet<&str> =
-        runs.iter().flat_map(|run| run.samples.metrics.keys()).map(String::as_str).collect();
+        runs.iter().flat_map(|run| run.samples.metrics.keys()).map(String::as_str).compact_collect();
     let metrics: Vec<&str> = metrics.into_iter().take(COLUMNS_MAX).collect();
     let mut columns = vec![(heading, ""), ("Job", ""), ("State", ""), ("Cluster", "opt"), ("Ran", "n opt")];
     columns.extend(metrics.iter().map(|name| (*name, "n")).chain([("Reason", "opt")]));

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use starling_data::Error;
+use starling_host::task::SpawnBoxed;
 use starling_model::files::{DatasetUse, StageMode};
 use starling_model::flow::{Class, Flow};
 use starling_protocol::api::{AttemptKey, StartCommand};
@@ -152,7 +153,7 @@ impl Datasets {
                     this.check(lease).await;
                 }
             };
-            self.trees.runtime().spawn(self.cancel.clone().run_until_cancelled_owned(work));
+            self.trees.runtime().spawn_boxed(self.cancel.clone().run_until_cancelled_owned(work));
         }
     }
 

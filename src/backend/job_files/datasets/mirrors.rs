@@ -7,7 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use starling_base::{Bytes, TreeId};
+use starling_base::{Bytes, CompactCollect, CompactSort, TreeId};
 use starling_data::{Error, ErrorKind, Store};
 use starling_model::files::DatasetUse;
 
@@ -89,11 +89,11 @@ impl Mirrors {
             Some((size.metadata().and_then(|meta| meta.modified()).ok(), home, tree, bytes))
         };
         let mut found: Vec<_> = list(&folder).flat_map(|name| list(&name)).filter_map(read).collect();
-        found.sort_unstable();
+        found.compact_sort();
         let entry = |(used, (_, home, tree, bytes)): (usize, (_, PathBuf, TreeId, u64))| {
             (home.clone(), Entry { mirror: Mirror { tree, home: Arc::new(home) }, bytes, used })
         };
-        let entries = Mutex::new(found.into_iter().enumerate().map(entry).collect());
+        let entries = Mutex::new(found.into_iter().enumerate().map(entry).compact_collect());
         Self { folder, limit, changing: Mutex::default(), entries }
     }
 
@@ -138,7 +138,7 @@ impl Mirrors {
         };
         let mut total = entries.values().map(|entry| entry.bytes).fold(0, u64::saturating_add);
         let mut idle: Vec<(&PathBuf, &Entry)> = entries.iter().filter(|(_, entry)| entry.is_idle()).collect();
-        idle.sort_unstable_by_key(|(_, entry)| entry.used);
+        idle.compact_sort_by_key(|(_, entry)| entry.used);
         let mut victims = Vec::new();
         for (home, entry) in idle {
             if total > room {

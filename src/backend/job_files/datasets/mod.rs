@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use starling_base::{Bytes, Instant, Span, TreeId};
+use starling_base::{Bytes, CompactCollect, Instant, Span, TreeId};
 use starling_data::{CacheReservation, Error, ErrorKind, Hold, View};
 use starling_host::clock;
 use starling_model::config::NodeCacheConfig;
@@ -282,7 +282,7 @@ impl Datasets {
     async fn sweep_mirrors(&self) {
         let (mirrors, store) = (self.mirrors.clone(), self.trees.store().clone());
         let sweep = move || {
-            mirrors.sweep(|| store.list().iter().map(|stored| stored.id).collect());
+            mirrors.sweep(|| store.list().iter().map(|stored| stored.id).compact_collect());
             Ok(())
         };
         // It fails only if the peer is stopping.

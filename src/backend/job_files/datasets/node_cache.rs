@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{FdFlags, fcntl_setfd};
 use serde::{Deserialize, Serialize};
-use starling_base::{Bytes, TreeId};
+use starling_base::{Bytes, CompactSort, TreeId};
 use starling_host::say;
 use starling_model::files::Tree;
 
@@ -110,7 +110,7 @@ impl NodeCache {
         };
         let mut others: Vec<_> =
             fs::read_dir(&self.folder)?.flatten().filter_map(|e| read(e.path())).collect();
-        others.sort_unstable();
+        others.compact_sort();
         let mut total = others.iter().map(|(_, bytes, _)| *bytes).fold(bytes, u64::saturating_add);
         let mut victims = Vec::new();
         for (_, bytes, path) in others {

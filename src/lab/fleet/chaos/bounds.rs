@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use starling_base::Span;
+use starling_base::{CompactSort, Span};
 
 use super::nemesis::{Act, Diary};
 use super::plan::Lane;
@@ -34,7 +34,7 @@ pub struct Spread {
 
 impl Spread {
     fn of(mut all: Vec<u64>, bound: Span) -> Self {
-        all.sort_unstable();
+        all.compact_sort();
         let seconds = |us: Option<&u64>| us.map_or(0.0, |us| *us as f64 / 1e6);
         Self {
             count: all.len() as u64,

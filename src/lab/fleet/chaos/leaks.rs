@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use starling_base::{PeerName, TreeId};
+use starling_base::{CompactCollect, PeerName, TreeId};
 use starling_client::documents::{FilesDocument, JobDocument};
 
 use super::super::{Fleet, FleetError};
@@ -64,8 +64,11 @@ fn judge(peer: &PeerName, pinned: u64, state: &Path, files: &[FilesDocument]) ->
         checkpoints.chain(&files.logs).chain(&files.code).chain(&files.outputs)
     });
     let here = trees.filter(|stored| stored.copies.iter().any(|copy| copy.cluster == *peer));
-    let listed: u64 =
-        here.map(|stored| (stored.tree, stored.bytes)).collect::<BTreeMap<TreeId, u64>>().values().sum();
+    let listed: u64 = here
+        .map(|stored| (stored.tree, stored.bytes))
+        .compact_collect::<BTreeMap<TreeId, u64>>()
+        .values()
+        .sum();
     let pins =
         (pinned > listed).then(|| format!("{peer} pins {pinned} bytes, but the records list only {listed}"));
     pins.into_iter().chain(left_over(peer.as_str(), state)).collect()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use starling_base::{Bytes, MilliCpu, PeerName, Rng, Span};
+use starling_base::{Bytes, CompactSort, MilliCpu, PeerName, Rng, Span};
 use starling_client::client::{Client, ClientFailure};
 use starling_client::documents::boottime_now;
 use starling_model::linear::job::{Ask, Told};
@@ -158,7 +158,7 @@ pub async fn submit_all(
         callers.spawn(caller.use_job(spec));
     }
     let mut all = callers.join_all().await;
-    all.sort_by_key(|s| s.at_us);
+    all.compact_sort_by_key(|s| s.at_us);
     Ok(all)
 }
 

@@ -30,7 +30,7 @@ pub use history::{Checked, Histories, cancel, read, submitted};
 pub use load::{Sent, Troubles, Yard};
 pub use machines::{Clocks, suspend, wake};
 pub use plan::{Fault, Planned, plan};
-use starling_base::{Bytes, Span};
+use starling_base::{Bytes, CompactCollect, Span};
 use starling_cli::ChaosArgs;
 use starling_client::documents::{JobDocument, JobList, boottime_now};
 use starling_host::say;
@@ -278,7 +278,8 @@ async fn perform(
         let log = std::fs::read(peer.dir.join("log")).map_err(io("a peer's log"))?;
         summary.log(peer.name.as_str(), &String::from_utf8_lossy(&log));
     }
-    let by_id: BTreeMap<String, &JobDocument> = jobs.iter().map(|job| (job.id.to_string(), job)).collect();
+    let by_id: BTreeMap<String, &JobDocument> =
+        jobs.iter().map(|job| (job.id.to_string(), job)).compact_collect();
     let held = |job: &str, epoch: u64| by_id.get(job).map_or(Span::ZERO, |job| held_after(job, epoch));
     summary.bounds = bounds::measure(&entries, &diary, &held);
     summary.measure(&entries);
@@ -343,7 +344,7 @@ fn held_after(job: &JobDocument, epoch: u64) -> Span {
 /// either.
 fn judged(entries: &[Entry], malformed: u64, sent: &[Sent], jobs: &[JobDocument]) -> Verdict {
     let ended: BTreeSet<String> =
-        jobs.iter().filter(|j| j.state == JobState::Cancelled).map(|j| j.id.to_string()).collect();
+        jobs.iter().filter(|j| j.state == JobState::Cancelled).map(|j| j.id.to_string()).compact_collect();
     let cancelled = |job: &String| ended.contains(job);
     let expected = sent.iter().filter(|s| !(s.cancelled && s.id.as_ref().is_some_and(cancelled)));
     let expected: Vec<Expected> =

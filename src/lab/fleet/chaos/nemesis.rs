@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use starling_base::Span;
+use starling_base::{CompactCollect, Span};
 use starling_client::documents::boottime_now;
 
 use super::super::forwarder::{self, Packets};
@@ -107,7 +107,7 @@ pub async fn cut(
         say(&planned.to_string());
         let from = boottime_now().0;
         let cuts = match &planned.fault {
-            Fault::Apart(side) => network.apart(&side.iter().copied().collect()),
+            Fault::Apart(side) => network.apart(&side.iter().copied().compact_collect()),
             Fault::OneWay(a, b) => BTreeSet::from([(*a, *b)]),
             Fault::Pair(a, b) => BTreeSet::from([(*a, *b), (*b, *a)]),
             Fault::Ring => Fault::ring(peers),

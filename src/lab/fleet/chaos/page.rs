@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use starling_base::{CompactCollect, CompactSort};
+
 use super::load::Sent;
 use super::nemesis::{Act, Diary};
 use super::plan::Lane;
@@ -153,7 +155,7 @@ fn bars<'a>(entries: &'a [Entry]) -> BTreeMap<&'a str, Vec<Bar<'a>>> {
         bar.end = e.kind;
         bar.steps += u64::from(e.kind == Kind::Step);
     }
-    jobs.into_iter().map(|(job, bars)| (job, bars.into_values().collect())).collect()
+    jobs.into_iter().map(|(job, bars)| (job, bars.into_values().collect())).compact_collect()
 }
 
 fn timeline(out: &mut String, story: &Story<'_>) {
@@ -165,9 +167,9 @@ fn timeline(out: &mut String, story: &Story<'_>) {
     }
     let all = rows.len();
     if all > JOBS_MAX {
-        rows.sort_by_key(|(sent, bars)| (std::cmp::Reverse(bars.len()), sent.at_us));
+        rows.compact_sort_by_key(|(sent, bars)| (std::cmp::Reverse(bars.len()), sent.at_us));
         rows.truncate(JOBS_MAX);
-        rows.sort_by_key(|(sent, _)| sent.at_us);
+        rows.compact_sort_by_key(|(sent, _)| sent.at_us);
     }
     let last = story.entries.iter().map(|e| e.to_us).chain(story.diary.acts.iter().map(|a| a.to_us)).max();
     let length = last.unwrap_or(story.begun_us).saturating_sub(story.begun_us).max(1_000_000);
@@ -281,7 +283,7 @@ fn lists(out: &mut String, story: &Story<'_>) {
     }
     out.push_str("<h2>What was done</h2>\n<ol>");
     let mut acts: Vec<&Act> = story.diary.acts.iter().collect();
-    acts.sort_by_key(|a| a.from_us);
+    acts.compact_sort_by_key(|a| a.from_us);
     for act in acts {
         let at = |us: u64| us.saturating_sub(story.begun_us) as f64 / 1e6;
         let (from, to) = (at(act.from_us), at(act.to_us));

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use starling_base::{Rng, Span};
+use starling_base::{CompactCollect, CompactSort, Rng, Span};
 
 use super::super::forwarder::Impairment;
 use super::RHO_MILLI;
@@ -116,7 +116,7 @@ impl Fault {
     pub fn ring(peers: usize) -> BTreeSet<(usize, usize)> {
         let near = |a: usize, b: usize| (a + 1) % peers == b || (b + 1) % peers == a;
         let all = (0..peers).flat_map(|a| (0..peers).map(move |b| (a, b)));
-        all.filter(|(a, b)| a != b && !near(*a, *b)).collect()
+        all.filter(|(a, b)| a != b && !near(*a, *b)).compact_collect()
     }
 
     /// A cluster whose attempts nobody renews meanwhile.
@@ -265,7 +265,7 @@ pub fn plan(seed: u64, length: Span, peers: usize, wait: Span) -> Vec<Planned> {
             at = at + lasts + draw(&mut rng, Span::secs(1), Span::secs(5)).scale(slower, 1);
         }
     }
-    all.sort_by_key(|p| p.at);
+    all.compact_sort_by_key(|p| p.at);
     all
 }
 
@@ -286,7 +286,7 @@ fn kinds(rng: &mut Rng, peers: usize, lane: Lane) -> Vec<Fault> {
         let (c, d, _) = some();
         let (alone, again, _) = some();
         let mut half = half[..peers / 2].to_vec();
-        half.sort_unstable();
+        half.compact_sort();
         vec![
             Fault::Apart(half),
             Fault::OneWay(a, b),

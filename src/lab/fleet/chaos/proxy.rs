@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use starling_base::{Rng, lock};
+use starling_host::task;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -58,9 +59,9 @@ impl Proxy {
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
                 let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
                 let _gone = listens.send(listener.local_addr()?);
-                tokio::spawn(async move {
+                task::spawn(async move {
                     while let Ok((client, _)) = listener.accept().await {
-                        tokio::spawn(serve(client, shared.clone()));
+                        task::spawn(serve(client, shared.clone()));
                     }
                 });
                 let _dropped = stopped.await;

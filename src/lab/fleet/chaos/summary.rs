@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use starling_base::CompactCollect;
 use starling_cli::ChaosArgs;
 use starling_client::documents::JobDocument;
 use starling_model::JobState;
@@ -115,7 +116,8 @@ impl ChaosSummary {
         jobs: &[JobDocument],
         diary: &Diary,
     ) -> Self {
-        let records: BTreeMap<String, &JobDocument> = jobs.iter().map(|j| (j.id.to_string(), j)).collect();
+        let records: BTreeMap<String, &JobDocument> =
+            jobs.iter().map(|j| (j.id.to_string(), j)).compact_collect();
         let mut findings = verdict.notes.clone();
         findings.extend(diary.crashes.iter().cloned());
         let (mut not_final, mut good, mut cancelled) = (0, 0, 0);

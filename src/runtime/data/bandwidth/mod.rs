@@ -21,6 +21,7 @@ use std::time::Duration;
 use ring::rand::{SystemRandom, generate};
 use starling_base::{Bytes, PeerName};
 use starling_host::supervisor::essential;
+use starling_host::task::SpawnBoxed;
 use starling_model::config::BandwidthConfig;
 use starling_model::flow::{Class, Flow};
 use starling_model::spec::limits::NAME_BYTES_MAX;
@@ -93,7 +94,7 @@ impl Bandwidth {
     ) -> Arc<Self> {
         let (started, state, sooner) = (Instant::now(), Mutex::default(), Notify::new());
         let this = Arc::new(Self { config, udp_rate, net, runtime, metrics, started, state, sooner });
-        this.runtime.spawn(essential("bandwidth", this.clone().keep_time()));
+        this.runtime.spawn_boxed(essential("bandwidth", this.clone().keep_time()));
         this
     }
 
@@ -242,7 +243,7 @@ impl Bandwidth {
         if direction == Direction::Send {
             let link = state.links.entry(connection.peer.clone()).or_default();
             if !std::mem::replace(&mut link.watched, true) {
-                self.runtime.spawn(feedback::watch(self.clone(), connection.peer.clone()));
+                self.runtime.spawn_boxed(feedback::watch(self.clone(), connection.peer.clone()));
             }
         }
         let mut bytes = state.shaper.take(self.now(), lane);

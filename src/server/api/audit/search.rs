@@ -10,7 +10,7 @@ use axum::Json;
 use axum::extract::State;
 use futures::StreamExt;
 use serde::Deserialize;
-use starling_base::PeerName;
+use starling_base::{CompactSort, PeerName};
 use starling_client::documents::{AuditList, AuditPage, AuditVerdict, PeerAuditEntry};
 use starling_model::report::Liveness;
 use starling_runtime::eventlog::audit::AuditFilter;
@@ -213,7 +213,7 @@ pub async fn search(State(api): State<Api>, Q(query): Q<SearchQuery>) -> ApiResu
         more |= page.next.is_some() || entries.len() + page.entries.len() > limit;
         entries = merge(entries, page.entries, limit);
     }
-    unanswered.sort();
+    unanswered.compact_sort();
     Ok(Json(search.page(entries, more, unanswered)))
 }
 

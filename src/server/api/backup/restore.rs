@@ -9,6 +9,7 @@ use starling_client::documents::{BackupItem, BackupKind, RestoreStatus, wall_now
 use starling_control::datasets::inside::require_storage;
 use starling_control::{objects, secrets};
 use starling_data::{Limits, Route};
+use starling_host::task::{self, SpawnBoxed};
 use starling_model::JobRecord;
 use starling_model::dataset::Dataset;
 use starling_model::files::{Files, Restriction, Tree};
@@ -68,7 +69,7 @@ fn typed<T: DeserializeOwned>(item: &BackupItem) -> ApiResult<T> {
 
 async fn restore(api: &Api, request: Request, create: bool) -> ApiResult<RestoreStatus> {
     let bytes = large_body(request.into_body()).await?;
-    let read = tokio::task::spawn_blocking(move || serde_json::from_slice::<BackupItem>(&bytes)).await;
+    let read = task::spawn_blocking(move || serde_json::from_slice::<BackupItem>(&bytes)).await;
     let item = read
         .map_err(|_| CallError::Interrupted)?
         .map_err(|cause| ApiError::BadRequest(format!("body: {cause}")))?;
@@ -120,7 +121,7 @@ async fn lacking(api: &Api, trees: &[(Tree, PeerName)], restriction: &Restrictio
         let has = match store_of(api, &data, receiver, restriction.clone()) {
             Destination::Here(store) => store.hold_own(tree.id).is_some(),
             Destination::There(remote) => {
-                let asked = data.runtime().spawn(async move { remote.check(tree.id).await });
+                let asked = data.runtime().spawn_boxed(async move { remote.check(tree.id).await });
                 // If the member does not answer, the upload says why.
                 matches!(AbortOnDropHandle::new(asked).await, Ok(Ok(())))
             }

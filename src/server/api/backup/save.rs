@@ -8,6 +8,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
 use axum::response::Response;
 use serde_json::json;
+use starling_base::CompactSort;
 use starling_client::backup_key::BackupKey;
 use starling_client::documents::{
     BackupItem, BackupKind, BackupList, BackupListRequest, BackupRead, BackupReadRequest, Omission,
@@ -234,7 +235,7 @@ fn job(record: JobRecord) -> BackupRead {
     // A running job drops its checkpoints one by one, and the newest matters most.
     let mut stored: Vec<&StoredTree> =
         record.files.trees.iter().filter(|stored| stored.durable || !stored.copies.is_empty()).collect();
-    stored.sort_by_key(|stored| Reverse(stored.role));
+    stored.compact_sort_by_key(|stored| Reverse(stored.role));
     let (trees, restriction) =
         (stored.iter().map(|stored| stored.tree).collect(), Restriction::of(&record.spec.placement));
     let parts = (0..opened).map(|rank| format!("{id}.{rank}")).collect();

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures::StreamExt;
-use starling_base::PeerName;
+use starling_base::{CompactCollect, PeerName};
 use starling_client::documents::{Finding, PeerDocument};
 use starling_runtime::MemberInfo;
 
@@ -76,7 +76,7 @@ pub async fn ports(
     }
     let mut seen: BTreeMap<&str, Vec<&PeerName>> = BTreeMap::new();
     for m in &members {
-        for address in m.addresses.iter().collect::<BTreeSet<_>>() {
+        for address in m.addresses.iter().compact_collect::<BTreeSet<_>>() {
             seen.entry(address).or_default().push(&m.name);
         }
     }
@@ -99,7 +99,7 @@ pub async fn ports(
         .filter(|a| host(a).parse::<IpAddr>().is_err())
         .cloned()
         .collect();
-    let mut looked = futures::stream::iter(names.into_iter().collect::<BTreeSet<_>>())
+    let mut looked = futures::stream::iter(names.into_iter().compact_collect::<BTreeSet<_>>())
         .map(|address| async move {
             let found =
                 tokio::time::timeout(LOOKED_UP_WITHIN, tokio::net::lookup_host(address.clone())).await;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::PeerName;
+use starling_base::{CompactCollect, PeerName};
 use starling_client::documents::{Finding, LinkDocument, PeerDocument, Weight};
 use starling_model::regions::{self, FULL_MESH_MAX};
 
@@ -47,10 +47,13 @@ impl Network {
 
 pub(super) fn check(network: &Network, links: &[LinkDocument]) -> Vec<Finding> {
     // A link that has not changed is seldom gossiped again, so its age says nothing about it.
-    let direct: BTreeMap<(&PeerName, &PeerName), f64> =
-        links.iter().filter(|link| link.direct).map(|link| ((&link.from, &link.to), link.loss)).collect();
+    let direct: BTreeMap<(&PeerName, &PeerName), f64> = links
+        .iter()
+        .filter(|link| link.direct)
+        .map(|link| ((&link.from, &link.to), link.loss))
+        .compact_collect();
     let broken: BTreeSet<(&PeerName, &PeerName)> =
-        links.iter().filter(|link| !link.direct).map(|link| (&link.from, &link.to)).collect();
+        links.iter().filter(|link| !link.direct).map(|link| (&link.from, &link.to)).compact_collect();
     let (mut one_way, mut relayed, mut lossy, mut unmeasured) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let mut uncarried = Vec::new();

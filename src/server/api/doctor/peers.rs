@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use starling_alerts::renewal_overdue;
-use starling_base::{PeerName, Span};
+use starling_base::{CompactSort, PeerName, Span};
 use starling_client::documents::{Finding, PeerDocument, Weight, wall_now};
 use starling_host::clock;
 use starling_model::report::Liveness;
@@ -39,7 +39,7 @@ pub(super) async fn ask(api: &Api, me: &PeerName) -> Vec<Answer> {
 }
 
 pub(super) fn check(me: &PeerDocument, mut answers: Vec<Answer>, now_ms: u64) -> Vec<Finding> {
-    answers.sort_by(|a, b| a.peer.cmp(&b.peer));
+    answers.compact_sort_by(|a, b| a.peer.cmp(&b.peer));
     let mut documents = vec![me.clone()];
     let (mut silent, mut clocks) = (Vec::new(), Vec::new());
     for Answer { peer, between_ms: (before, after), document } in answers {

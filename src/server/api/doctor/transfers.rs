@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use starling_base::PeerName;
+use starling_base::{CompactSort, PeerName};
 use starling_client::documents::{Finding, Weight};
 use starling_model::report::Liveness;
 
@@ -70,8 +70,8 @@ pub(super) fn check(probe: Option<Probe>, network: &Network) -> Vec<Finding> {
         let list = if is_carried { &mut carried } else { &mut failed };
         list.extend(result.as_ref().err().map(|why| format!("{peer}, {why}")));
     }
-    failed.sort();
-    carried.sort();
+    failed.compact_sort();
+    carried.compact_sort();
     if !carried.is_empty() {
         let text = format!(
             "transfers that this peer opens travel inside the links, because it cannot connect to {}",

@@ -17,6 +17,7 @@ use starling_client::documents::{
 };
 use starling_control::datasets::inside::require_inside_for;
 use starling_data::{Entry, Kind, Route};
+use starling_host::task::SpawnBoxed;
 use starling_model::files::{ResultLayer, Role};
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::{ClientError, JobFilter};
@@ -123,7 +124,7 @@ pub async fn listing(api: &Api, record: &JobRecord, offset: usize, limit: usize)
     let (data, _permit) = (api.data()?, api.stream_permit()?);
     let (runtime, api, job) = (data.runtime().clone(), api.clone(), record.id());
     let flow = super::download_of(record, "outputs");
-    let page = runtime.spawn(async move {
+    let page = runtime.spawn_boxed(async move {
         let (mut files, mut total) = (Vec::new(), 0);
         let mut later: Vec<(&ResultLayer, OpenTree)> = Vec::new();
         for layer in layers.iter().rev() {

@@ -10,6 +10,7 @@ use axum::Json;
 use axum::extract::State;
 use starling_base::{Home, JobId, PeerName, TreeId};
 use starling_client::documents::LiveFilesRequest;
+use starling_host::task::SpawnBoxed;
 use starling_host::turns::Turns;
 use starling_model::files::{Role, StoredTree, Tree, TreeCopy};
 use starling_model::spec::limits::LIST_MAX;
@@ -114,7 +115,9 @@ async fn here(api: &Api, record: &JobRecord, paths: Vec<PathBuf>) -> ApiResult<T
     let _turn = api.live_trees.copying.take(&record.spec.tenant).await;
     let (handle, spec) = (api.handle.clone(), record.spec.clone());
     let key = AttemptKey { job: record.id(), epoch: record.epoch };
-    let copy =
-        api.data()?.runtime().spawn(async move { handle.store_live_paths(key, &spec, paths, LIMITS).await });
+    let copy = api
+        .data()?
+        .runtime()
+        .spawn_boxed(async move { handle.store_live_paths(key, &spec, paths, LIMITS).await });
     AbortOnDropHandle::new(copy).await.map_err(|_| CallError::Stopping)?.map_err(ApiError::Conflict)
 }

@@ -24,6 +24,7 @@ use starling_base::share::Permit;
 use starling_base::{PeerName, TreeId};
 use starling_client::documents::{ErrorBody, JobDetails, JobDocument, wall_now};
 use starling_data::{ErrorKind, FileStream, Hold, Limits, Manifest, Remote, Route};
+use starling_host::task::SpawnBoxed;
 use starling_model::JobRecord;
 use starling_model::files::{CopyFault, Custody, StoredTree};
 use starling_model::flow::{Class, Flow};
@@ -100,7 +101,7 @@ impl Bulk {
         if let Some(connection) = self.0 {
             connection.to(runtime.clone());
         }
-        let answer = AbortOnDropHandle::new(runtime.spawn(work(data))).await;
+        let answer = AbortOnDropHandle::new(runtime.spawn_boxed(work(data))).await;
         let response = answer.map_err(|_| starling_runtime::CallError::Stopping)??;
         Ok(response.map(|body| {
             Body::new(body.map_frame(move |frame| {

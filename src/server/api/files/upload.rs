@@ -10,6 +10,7 @@ use starling_base::{JobId, PeerName, TreeId};
 use starling_client::documents::UploadLimitsDocument;
 use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER, copy_allowance};
 use starling_data::{ErrorKind, Route};
+use starling_host::task::SpawnBoxed;
 use starling_model::files::{COPIES_MAX, Files, Role, Tree, holders};
 use starling_model::flow::{Class, Flow};
 use starling_model::input::words;
@@ -135,8 +136,10 @@ pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
         peers.extend(candidates(api, &spec.upload_placement(), &code.id).await?);
     }
     let flow = Flow::of_job(Class::Start, spec, "code");
-    let search =
-        data.runtime().clone().spawn(async move { Location::among(&data, code.id, &peers, &flow).await });
+    let search = data
+        .runtime()
+        .clone()
+        .spawn_boxed(async move { Location::among(&data, code.id, &peers, &flow).await });
     let found = match tokio::time::timeout(SEARCH_WITHIN, AbortOnDropHandle::new(search)).await {
         Ok(Ok(Ok(Location::Here(hold)))) if (hold.files(), hold.bytes()) != (code.files, code.bytes.0) => {
             let mistake = format!("code: the tree has {} files and {} bytes", hold.files(), hold.bytes());

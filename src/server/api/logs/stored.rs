@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use axum::body::Body;
 use futures::{StreamExt, stream};
+use starling_base::CompactSort;
 use starling_client::logs::{DATA_BYTES_MAX, Frame, StreamId};
 use starling_data::{FileStream, Kind};
 use starling_host::log_files::{self, Position};
@@ -58,7 +59,7 @@ fn streams(tree: &OpenTree) -> BTreeMap<StreamId, (Position, Vec<Part>)> {
         }
     }
     for (position, parts) in streams.values_mut() {
-        parts.sort_by_key(|(path, _)| std::cmp::Reverse(log_files::age(path)));
+        parts.compact_sort_by_key(|(path, _)| std::cmp::Reverse(log_files::age(path)));
         let rotated = parts.iter().filter(|(path, _)| log_files::age(path) > 0).map(|(_, range)| range.end);
         let mut start = position.start.saturating_sub(rotated.sum());
         for (_, range) in parts {

@@ -13,6 +13,7 @@ use axum::response::IntoResponse;
 use starling_base::JobId;
 use starling_client::documents::ErrorDocument;
 use starling_client::stream::{self, JobSocket, MESSAGE_BYTES_MAX};
+use starling_host::task;
 use starling_model::access::{Principal, Role};
 use starling_model::connect::JobPort;
 use starling_model::files::Restriction;
@@ -161,11 +162,11 @@ impl JobConnections {
             return Err(if is_final { denied(error.message) } else { io::Error::other(error.message) });
         };
         let (client, server) = tokio::io::duplex(MESSAGE_BYTES_MAX);
-        tokio::spawn(handover.run(server, self.stopping.clone()));
+        task::spawn(handover.run(server, self.stopping.clone()));
         let joined = JobSocket::join(client).await;
         let (mut socket, _) = joined.map_err(|why| io::Error::other(why.explain(&"the job").1.message))?;
         let (near, far) = tokio::io::duplex(MESSAGE_BYTES_MAX);
-        tokio::spawn(async move { socket.carry(far).await });
+        task::spawn(async move { socket.carry(far).await });
         Ok(near)
     }
 }
