@@ -8,7 +8,7 @@ export STARLING_PROFILE=${STARLING_PROFILE:-release}
 demo_outside() {
     local folder
     folder=$(mktemp -d "$logs/home.XXXXXX")
-    expect "$jobs_hold and .moved >= 1" env --chdir "$folder" HOME="$folder" "$1" demo --json
+    expect "$jobs_hold and moved >= 1" env --chdir "$folder" HOME="$folder" "$1" demo --json
 }
 
 # Installs the last commit, not the working tree. The shared target folder saves compiling the dependencies again.
@@ -58,12 +58,17 @@ add_slurm_peer() {
     install --strip "$2" "$1/starling"
 }
 
-# The release is packaged by its own scripts.
-add_packages() {
+# package_release COMMIT FOLDER: a release is packaged by its own scripts.
+package_release() {
     local released
-    released=$(deploy/build-baseline)
-    git archive --prefix=release/ "$(<deploy/baseline)" deploy LICENSE | tar -x -C "$logs"
-    CARGO_TARGET_DIR=$1/old "$logs/release/deploy/build-deb" "$released"
+    released=$(deploy/build-baseline "$1")
+    git archive --prefix="$1/" "$1" deploy LICENSE | tar -x -C "$logs"
+    CARGO_TARGET_DIR=$2 "$logs/$1/deploy/build-deb" "$released"
+}
+
+add_packages() {
+    package_release "$second_release" "$1/second"
+    package_release "$(<deploy/baseline)" "$1/old"
     CARGO_TARGET_DIR=$1/new deploy/build-deb "$2"
 }
 

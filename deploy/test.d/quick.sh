@@ -27,16 +27,16 @@ plan_quick() {
     local files
     command -v jq >/dev/null || { fail "quick needs jq: run deploy/test packages"; return 1; }
     files=$(changed_files) || return 1
-    touched=$(metadata --arg files "$files" --arg readers "$(readers_of "$files")" -f deploy/test.d/touched.jq) || return 1
+    touched=$(cargo metadata --locked --no-deps --format-version 1 |
+        jq -r --arg files "$files" --arg readers "$(readers_of "$files")" -f deploy/test.d/touched.jq) || return 1
 
     asked=(format scripts)
     if grep -q '^deploy/prometheus/' <<<"$files"; then asked+=(alerts); fi
     if grep -q '^deploy/.*\.service$' <<<"$files"; then asked+=(units); fi
     if grep -q '\.py$' <<<"$files"; then asked+=(python-lint); fi
     asked+=(compile ordinary)
-    # Cargo checks only the crates that changed and their dependents.
-    if grep -qE '\.rs$|\.toml$|^Cargo\.lock$' <<<"$files"; then asked+=(lint); fi
     if is_touched affected "$simulator"; then asked+=(build pure simulation-short); fi
+    asked+=(lint budget)
     if is_touched target system; then asked+=(system); elif is_touched affected starling; then asked+=(smoke); fi
     if is_touched affected starling; then asked+=(demo python); fi
     if is_touched target frameworks || is_touched edited starling-spool || is_touched edited starling-backend; then

@@ -31,7 +31,7 @@ stage_wheel() {
     local outside=(env --ignore-environment --chdir "$home" HOME="$home" PATH="$home/venv/bin:$home/bin")
     cp deploy/test.d/first_day.py docs/how-to/python.md src/python/tests.py "$home"
     "${outside[@]}" python first_day.py "$files"/*manylinux*"$(uname -m)".whl | tee -a "$logs/$stage.shown"
-    expect "$jobs_hold and .moved >= 1" "${outside[@]}" starling demo --json
+    expect "$jobs_hold and moved >= 1" "${outside[@]}" starling demo --json
     # As in a notebook, the environment is not on the PATH.
     python_tests "${outside[@]}" PATH="$home/bin" venv/bin/python tests.py
 

@@ -9,15 +9,13 @@ among() { [[ " $2 " == *" $1 "* ]]; }
 
 under_way() { [[ ! -e $logs/$1.ended ]] && kill -0 "${group_of[$1]}" 2>/dev/null; }
 
-# Runs a stage, and writes its exit code and its seconds to NAME.ended.
-# No call that leads here may stand in a condition, because that would switch `set -e` off inside the stage.
+# Runs a stage, and writes its exit code, its seconds and its CPU-seconds to NAME.ended.
+# It runs under a reaper, in a new shell that gets our functions and our lower-case variables.
 attempt() {
-    local stage=$1 begun=$SECONDS
-    (
-        set -e
-        "stage_${stage//-/_}"
-    ) >"$logs/$stage.log" 2>&1
-    echo "$? $((SECONDS - begun))" >"$logs/$stage.ending"
+    local stage=$1 variables
+    mapfile -t variables < <(compgen -v | grep '^[a-z]')
+    { declare -p "${variables[@]}" && declare -f && echo "stage_${stage//-/_}"; } >"$logs/$stage.sh"
+    "$python" -B deploy/test.d/reaper.py "$logs/$stage.ending" bash -euo pipefail "$logs/$stage.sh" >"$logs/$stage.log" 2>&1
     mv "$logs/$stage.ending" "$logs/$stage.ended"
 }
 
@@ -43,7 +41,7 @@ begin() {
 # Gives an idle stage a normal share, now that the run waits for it.
 hurry() {
     local pid
-    for pid in $(pgrep -g "${group_of[$1]}"); do chrt --all-tasks --other --pid 0 "$pid" >/dev/null 2>&1; done
+    for pid in $(pgrep -g "${group_of[$1]}" 2>/dev/null); do chrt --all-tasks --other --pid 0 "$pid" >/dev/null 2>&1; done
 }
 
 # Ends a stage that has hung, and adds the tests that never finished to its log as failures.
@@ -53,7 +51,7 @@ abandon() {
     hung=$(awk '/^test .* has been running for over/ { slow[$2] } /^test .* \.\.\. / { delete slow[$2] }
         END { for (name in slow) print "test " name " ... FAILED, because it never ended" }' "$logs/$1.log")
     printf '\nerror: the stage printed nothing for %s s, and was ended\n%s\n' "$2" "$hung" >>"$logs/$1.log"
-    echo "1 $2" >"$logs/$1.ended"
+    echo "1 $2 0" >"$logs/$1.ended"
 }
 
 # await NAME [SECONDS]: waits for a stage, and starts it first unless it has begun. Once a minute it shows the stage's
@@ -66,7 +64,7 @@ await() {
         hurry "$1"
     fi
     while under_way "$1"; do
-        sleep 0.2
+        sleep 1
         size=$(stat -c %s "$logs/$1.log" 2>/dev/null)
         [[ $size == "$last" ]] || heard=$SECONDS last=$size
         if [[ -n ${2:-} ]] && ((SECONDS - heard >= $2)); then abandon "$1" "$2"; fi

@@ -5,6 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 logs=$(mktemp -d)
 trap 'rm -r "$logs"' EXIT
+python=python3
 stage=example
 failed_stages=()
 source deploy/test.d/results.sh
@@ -42,12 +43,42 @@ await hanging 3 2>/dev/null
 said=$(report hanging) && fail "a stage that hung has passed"
 [[ $(grep -o '^test [a-z]* ... FAILED' <<<"$said" | sort -u) == "test stuck ... FAILED" ]] || fail "a stage that hung said: $said"
 
+# A stage fails if it leaves a process behind, even in another session, and that process is ended.
+stage_leaking() { setsid sleep 600 & echo $! >"$logs/leaked"; }
+STARLING_TEST_GRACE=1 await leaking
+said=$(report leaking) && fail "a stage that left a process behind has passed"
+[[ $said == *"left behind"* && ! -e /proc/$(<"$logs/leaked") ]] || fail "a stage that left a process behind said: $said"
+
+# The queue passes only a test that ran and ended well.
+cat >"$logs/libtest" <<'END'
+#!/bin/sh
+case $2 in
+--format=terse) exec printf '%s: test\n' passes skips fails leaks says_nothing ;;
+skips) echo "not tried: no browser" ;;
+leaks) sleep 600 & ;;
+says_nothing) exit ;;
+esac
+echo "test result: ok. 1 passed; 0 failed"
+[ "$2" != fails ]
+END
+chmod +x "$logs/libtest"
+said=$(printf 'fake\t.\t%s\n' "$logs/libtest" | STARLING_TEST_GRACE=1 python3 -B deploy/test.d/run_tests.py "$logs/queue" --jobs 2) &&
+    fail "a queue with failed tests has passed"
+[[ $(<"$logs/queue.shown") == "fake: 1 passed, 3 failed, 1 skipped" ]] || fail "the queue said: $said"
+
+source deploy/test.d/budget.sh
+within_budget crates 7 7 >/dev/null
+for figure in 8 ''; do
+    ! within_budget crates "$figure" 7 &>/dev/null || fail "a budget of 7 allows '$figure'"
+done
+
 # The stage `replay` must refuse a summary that lacks a figure or has an impossible one.
 good='{"wait_s_mean": 12.5, "completion_s_mean": 90, "utilisation": {"c1": 0.25, "c2": 0, "c3": 1e-3}}'
-[[ $(jq "$replay_holds" <<<"$good") == true ]] || fail "replay refuses a good summary"
+holds "$replay_holds" "$good" || fail "replay refuses a good summary"
 for damage in 'del(.wait_s_mean)' 'del(.completion_s_mean)' '.wait_s_mean = -1' '.completion_s_mean = 12' \
     'del(.utilisation.c3)' '.utilisation.c1 = 1.5' '.utilisation[] = 0'; do
-    [[ $(jq "$damage | $replay_holds" <<<"$good") == false ]] || fail "replay accepts a summary after $damage"
+    damaged=$(jq "$damage" <<<"$good")
+    ! holds "$replay_holds" "$damaged" 2>/dev/null || fail "replay accepts a summary after $damage"
 done
 
 # touches FILE LINE: `quick` concludes this from a change to that file.

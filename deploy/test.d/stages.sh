@@ -6,8 +6,17 @@ seed=${STARLING_SEED:-$((1000000 + RANDOM * 32768 + RANDOM))}
 
 # ---- Preparation
 
-stage_packages() {
+stage_toolchain() {
     command -v cargo >/dev/null || fail "Rust 1.90 or newer is needed: see https://rustup.rs"
+    hash cc git || fail "a C compiler and Git are needed. On Debian, install gcc, libc6-dev and git."
+    if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then
+        rustup component add rustfmt clippy
+    fi
+    cargo --version
+    cargo fetch --locked
+}
+
+stage_packages() {
     local missing=() pair
     # PROGRAM:PACKAGE. The tests start their own Slurm, Prometheus and podman, and use no system service.
     for pair in cc:gcc strip:binutils awk:mawk jq:jq pgrep:procps mount:mount ip:iproute2 tinyproxy:tinyproxy-bin openssl:openssl \
@@ -21,13 +30,9 @@ stage_packages() {
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     compgen -G '/usr/lib/*/slurm*/auth_jwt.so' >/dev/null || missing+=(slurm-wlm-jwt-plugin)
     if ((${#missing[@]})); then install_packages "${missing[@]}"; fi
-    if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then
-        rustup component add rustfmt clippy
-    fi
     install_minio
     install_provider
-    cargo --version
-    cargo fetch --locked
+    stage_toolchain
 }
 
 # Debian has no MinIO. Without micromamba, the tests of object storage report that they were skipped.
@@ -68,14 +73,8 @@ stage_kubernetes_tools() {
     if simulations/real/kubernetes/cluster.sh check; then simulations/real/kubernetes/cluster.sh fetch; fi
 }
 
-# The unit tests, the binary, and every test target except the simulator's.
-stage_compile() {
-    local targets
-    # shellcheck disable=SC2016  # $simulator is jq's
-    targets=$(metadata '.packages[] | select(.name != $simulator) | .targets[] | select(.kind == ["test"]) | "--test=" + .name')
-    mapfile -t targets <<<"$targets"
-    build_programs programs --exclude starling-world --lib --bins "${targets[@]}"
-}
+# Every target except the simulator's. The benchmarks and examples are built for their lints.
+stage_compile() { build_programs product programs; }
 
 # The binary of the released commit, for the rolling upgrade.
 stage_baseline() {
@@ -87,7 +86,14 @@ stage_baseline() {
 # ---- Static checks
 
 stage_format() { cargo fmt --all --check; }
-stage_lint() { cargo clippy --locked --workspace --all-targets -- -D warnings; }
+
+# Clippy has compiled the targets, so this only looks at what it said. `quick` builds the simulator only if it changed.
+stage_lint() {
+    [[ -e $logs/programs ]] || stage_compile
+    [[ -e $logs/optimised || -v touched ]] || stage_build
+    ! grep -h '' "$logs"/*.warnings || fail "Clippy or the compiler gave the warnings above"
+}
+
 stage_docs() {
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
     stage_site
@@ -169,17 +175,25 @@ stage_units() {
 
 # ---- Test programs
 
+# Most tests wait for real time, so more run at once than there are cores.
+tests_at_once=$(($(nproc) > 4 ? 12 : 3 * $(nproc)))
+
 # Every test program that has no stage of its own, so a new one needs no change here.
 stage_ordinary() {
     [[ -e $logs/programs ]] || stage_compile
-    run_listed programs is_ordinary
+    run_listed programs is_ordinary --jobs "$tests_at_once" --part "$part"
 }
 
+is_system() { [[ $1 == system ]]; }
+
 stage_system() {
-    STARLING_PREVIOUS=$(deploy/build-baseline)
-    STARLING_PREVIOUS=$(realpath "$STARLING_PREVIOUS")
-    export STARLING_PREVIOUS
-    suite system
+    local list=programs
+    [[ -e $logs/$list ]] || { list=programs-system && build_programs named "$list" --test system; }
+    if [[ $part != basic ]]; then
+        STARLING_PREVIOUS=$(deploy/build-baseline)
+        export STARLING_PREVIOUS
+    fi
+    run_listed "$list" is_system --jobs "$tests_at_once" --part "$part"
 }
 
 # Upgrades from the first release, and checks that its peers are kept from what they lack.
@@ -187,6 +201,15 @@ stage_first_release() {
     STARLING_FIRST_RELEASE=$(deploy/build-baseline f094a8781ac9761d18abf42ba0fd612e59ac374a)
     export STARLING_FIRST_RELEASE
     suite system --ignored first_release
+}
+
+second_release=56d6686f109cdf462896305dfc8f0d84d7b3549e
+
+# The same for the second release.
+stage_second_release() {
+    STARLING_SECOND_RELEASE=$(deploy/build-baseline "$second_release")
+    export STARLING_SECOND_RELEASE
+    suite system --ignored second_release
 }
 
 # The job runs as a tenant's user, who may not be able to enter the checkout.
@@ -323,19 +346,19 @@ stage_fuzz() {
 
 # ---- The simulator
 
+# The simulator's package. Its tests only compute, so they are optimised and no load can fail them.
+simulator=starling-sim
+
 # Optimises our own crates, and keeps their overflow checks. The dependencies are those that `compile` built.
 stage_build() {
-    local targets assertions=false
-    # shellcheck disable=SC2016  # $simulator is jq's
-    targets=$(metadata '.packages[] | select(.name == $simulator) | .targets[] | select(.kind == ["test"]) | "--test=" + .name')
-    mapfile -t targets <<<"$targets"
     # Debug assertions decode every record a second time, which only the long run can afford.
+    local assertions=false
     if among simulation-fresh "${asked[*]}"; then assertions=true; fi
-    local optimised=(--config profile.dev.opt-level=2 --config 'profile.dev.package."*".opt-level=0'
-        --config "profile.dev.debug-assertions=$assertions" --config 'profile.dev.package."*".debug-assertions=true')
-    build_programs optimised "${optimised[@]}" --config "profile.dev.package.$simulator.opt-level=1" "${targets[@]}"
+    local optimised=(--config profile.dev.opt-level=2 --config profile.dev.codegen-units=1
+        --config "profile.dev.debug-assertions=$assertions")
+    build_programs simulator optimised "${optimised[@]}"
     # Seeds spend their time in starling-world, so the command around it needs no optimisation.
-    cargo build --locked --workspace "${optimised[@]}" --config "profile.dev.package.$simulator.opt-level=0" --example simulate
+    build_programs named command "${optimised[@]}" --config "profile.dev.package.$simulator.opt-level=0" --example simulate
     # A copy, because a plain `cargo test` puts an unoptimised one at the same path.
     cp "$target/debug/examples/simulate" "$logs/simulate"
 }
@@ -343,22 +366,25 @@ stage_build() {
 # The simulator's and the models' tests, which include the planted bugs.
 stage_pure() {
     [[ -e $logs/optimised ]] || stage_build
-    run_listed optimised true
+    run_listed optimised true --jobs "$(nproc)"
 }
 
-# expect FILTER COMMAND...: runs a command whose last line is a JSON summary, of which the jq filter must be true.
+# holds CONDITION JSON: the condition is Python, and its variables are the fields of the JSON object.
+holds() { python3 -c 'import json, sys; sys.exit(eval(f"({sys.argv[1]})", json.loads(sys.argv[2])) is not True)' "$@"; }
+
+# expect CONDITION COMMAND...: runs a command whose last line is a JSON summary, of which the condition must hold.
 expect() {
     local summary
     echo "Running ${*:2}"
     "${@:2}" | tee "$logs/$stage.output"
     summary=$(tail -n 1 "$logs/$stage.output")
     show "$(cut -c1-200 <<<"$summary")"
-    [[ $(jq "$1" <<<"$summary") == true ]] || fail "this does not hold: $1"
+    holds "$1" "$summary" || fail "this does not hold: $1"
 }
 
-# seeds FILTER FIRST COUNT [OPTION...]: the seeds must also have done something, and every history must be decided.
+# seeds CONDITION FIRST COUNT [OPTION...]: the seeds must also have done something, and every history must be decided.
 seeds() {
-    local check=".seeds == $3 and .violations == 0 and .histories_undecided == 0 and .faults > $3 and .succeeded > $3"
+    local check="seeds == $3 and violations == 0 and histories_undecided == 0 and faults > $3 and succeeded > $3"
     [[ -e $logs/optimised ]] || stage_build
     show "simulate seeds --seed $2 --count $3 ${*:4}"
     expect "$check and $1" "$logs/simulate" seeds --seed "$2" --count "$3" "${@:4}" --json
@@ -366,19 +392,19 @@ seeds() {
 
 # mixed_seeds FIRST COUNT: every pair of features must meet. The longest queue is too costly to be drawn.
 mixed_seeds() {
-    seeds '(.pairs | length > 0 and all(. > 0)) and .faults_by_kind.relocation > 5' "$1" "$2"
-    seeds true 16 1 --only --queue --keys
+    seeds 'min(pairs.values()) > 0 and faults_by_kind["relocation"] > 5' "$1" "$2"
+    seeds True 16 1 --only --queue --keys
 }
 
-stage_simulation_short() { seeds true 1 100; }
+stage_simulation_short() { seeds True 1 100; }
 stage_simulation() { mixed_seeds 1 700; }
 stage_simulation_fresh() { mixed_seeds "$seed" 20000; }
 
 # ---- The binary's own demonstrations
 
-jobs_hold='.submitted > 0 and .succeeded == .submitted and .lost == 0 and .run_twice == 0'
+jobs_hold='submitted > 0 and succeeded == submitted and lost == 0 and run_twice == 0'
 
-# starling FILTER ARGUMENT...: `expect` with the binary under test.
+# starling CONDITION ARGUMENT...: `expect` with the binary under test.
 starling() {
     [[ -e $logs/programs ]] || stage_compile
     expect "$jobs_hold and $1" "$target/debug/starling" "${@:2}" --json
@@ -386,13 +412,13 @@ starling() {
 
 # A peer is killed half way, so a job moves, and so do the requests of a service.
 stage_demo() {
-    starling '.moved >= 1' demo
-    expect '(.after.served | add) > 0 and .after.failed == 0' "$target/debug/starling" demo --scenario serve --json
+    starling 'moved >= 1' demo
+    expect 'sum(after["served"].values()) > 0 and after["failed"] == 0' "$target/debug/starling" demo --scenario serve --json
 }
 
 # Waiting is a part of a job's time. Every cluster is between idle and full, and not all are idle.
-replay_holds='.wait_s_mean >= 0 and .completion_s_mean > .wait_s_mean
-    and (.utilisation | [.c1, .c2, .c3] | all(. >= 0 and . <= 1) and add > 0)'
+replay_holds='wait_s_mean >= 0 and completion_s_mean > wait_s_mean
+    and all(0 <= utilisation[cluster] <= 1 for cluster in ("c1", "c2", "c3")) and sum(utilisation.values()) > 0'
 stage_replay() { starling "$replay_holds" replay generated --clusters 3 --limit 60 --speed 20000; }
 
 # chaos SEED MINUTES
@@ -402,7 +428,7 @@ chaos() {
         return
     fi
     show "starling chaos --seed $1 --minutes $2"
-    starling '.violations == 0 and .overlaps == 0 and .faults >= 5' chaos --seed "$1" --minutes "$2"
+    starling 'violations == 0 and overlaps == 0 and faults >= 5' chaos --seed "$1" --minutes "$2"
 }
 
 stage_chaos() { chaos 1 1; }
@@ -415,6 +441,6 @@ stage_chaos_storage() {
     fi
     [[ -e $logs/programs ]] || stage_compile
     show "starling chaos --storage --peers 4 --seed $seed"
-    expect '.violations == 0 and .peers_replaced == 4 and ([.bits_flipped, .greedy_refusals, .fetched, .restored] | min > 0)' \
+    expect 'violations == 0 and peers_replaced == 4 and min(bits_flipped, greedy_refusals, fetched, restored) > 0' \
         "$target/debug/starling" chaos --storage --peers 4 --seed "$seed" --json
 }

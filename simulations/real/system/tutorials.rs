@@ -59,7 +59,7 @@ impl Shell {
 
     /// Replaces documented ports with free ones, and `cargo run` with this build.
     fn adapt(&self, line: &str) -> String {
-        let mut line = line.replace("cargo run --release --", "starling");
+        let mut line = line.replace("cargo run --", "starling");
         for address in ["--listen", "--api"].map(|flag| value_of(flag, &line)).into_iter().flatten() {
             line = line.replace(&format!(" {address}"), " 127.0.0.1:0");
         }
