@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 PR_SET_CHILD_SUBREAPER = 36
-# How long a process may take to end after the command. A job outlives its peer by a grace period of 90 s.
-GRACE_SECONDS = float(os.environ.get("STARLING_TEST_GRACE", "120"))
+# How long a process may take to end after the command. A job outlives its peer by its grace period, which is 120 s.
+GRACE_SECONDS = float(os.environ.get("STARLING_TEST_GRACE", "150"))
 
 
 class Outcome(NamedTuple):

@@ -343,7 +343,7 @@ const ROWS: &[Row] = &[
         incidents: &[],
         user: &["its buffer keeps 2 of its 4 GPUs free", "lower its schedule.buffer_ratio"],
         remedy: |scene| {
-            scene.replan(|plan| plan.tables = ALERTS.into());
+            scene.replan(|plan| plan.tables = SETTINGS.into());
             scene.all(&[WAIT]);
         },
     },
@@ -400,7 +400,9 @@ const PUT: &str = "data put corpus corpus --copies 1";
 const GREEDY: &str = "run --no-upload --tenant greedy -- true";
 const COMMIT: &str = "$STARLING_BIN checkpoint commit";
 const SMALL_RESERVE: &str = "[limits]\ndisk_reserve = '1MiB'\n";
-const ALERTS: &str = "[alerts]\nrecover_after = '1s'\ndisk_low = '14MiB'\nfor = {quota = '0s'}\n";
+/// With the machine's own runtime, every call of `doctor` would create a container.
+const SETTINGS: &str = "[local]\ncontainer_runtime = '/bin/true'\n\
+    [alerts]\nrecover_after = '1s'\ndisk_low = '14MiB'\nfor = {quota = '0s'}\n";
 /// The only causes that end by themselves, so that `why` may predict a start.
 const BUSY: &str = "0 of 4 GPUs wanted";
 const RESERVED: &str = "4 GPUs are reserved for tenant vision";
@@ -539,7 +541,7 @@ impl Scene {
 
     fn start(names: &[&'static str], tables: &str) -> Self {
         let plan = |name: &&'static str| Plan {
-            tables: format!("{ALERTS}{tables}"),
+            tables: format!("{SETTINGS}{tables}"),
             witness: *name == "beta",
             ..Plan::new(name)
         };
