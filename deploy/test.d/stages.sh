@@ -62,7 +62,7 @@ install_provider() {
 
 install_packages() {
     if [[ $(id -u) != 0 ]] || ! command -v apt-get >/dev/null; then
-        fail "these Debian packages are missing. Install them, or run this as root: $*"
+        fail "these Debian packages are missing. Run this as root on a disposable Debian machine, which installs them: $*"
     fi
     DEBIAN_FRONTEND=noninteractive apt-get update -qq
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
