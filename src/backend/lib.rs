@@ -260,6 +260,11 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
+    /// Why the jobs of a mesh with users can see this real folder of the peer's machine, if they can. Blocks.
+    fn exposure(&self, _folder: &std::path::Path) -> Option<String> {
+        None
+    }
+
     /// Checks for `starling doctor` whether the cluster would accept a job. It changes nothing and ends within seconds.
     async fn checks(&self) -> Vec<starling_model::check::Check> {
         Vec::new()

@@ -118,6 +118,21 @@ impl Scripts {
             || quoted('\'')
     }
 
+    /// The first words that look like plain absolute paths.
+    pub fn absolute_paths(&self) -> impl Iterator<Item = &Path> {
+        // `$HOME/data`, `${OUT}/data` and `https://host/data` are none.
+        let all = [&self.shell, &self.python]
+            .into_iter()
+            .flat_map(|text| text.split([' ', '\t', '\n', '=', ':', '(', '<']));
+        let starts =
+            all.map(|word| word.trim_start_matches(['"', '\''])).filter(|word| word.starts_with('/'));
+        let paths = starts.filter_map(|word| words(word).next());
+        paths
+            .filter(|path| path.len() > 1 && !path.contains("//") && !path.contains(".."))
+            .take(NAMES_MAX)
+            .map(Path::new)
+    }
+
     /// Whether the job seems to give this variable a value or a default.
     pub fn assigns(&self, variable: &str) -> bool {
         let python = self.python.replace('\'', "\"").replace(' ', "");

@@ -103,6 +103,10 @@ pub struct Node {
 }
 
 impl Node {
+    fn is_witness(&self) -> bool {
+        self.members().iter().any(|m| m.witness && m.name == *self.parts.identity.name())
+    }
+
     /// Whether the mesh has known this peer's name with another disk before.
     pub(super) fn had_another_disk(&self) -> bool {
         self.parts.members.list().entry(&self.about().name).is_some_and(|entry| entry.generation > 1)
@@ -399,13 +403,15 @@ impl PeerHandle for Node {
     }
 
     fn isolation(&self) -> Option<starling_model::isolation::Status> {
-        let is_witness = self.members().iter().any(|m| m.witness && m.name == *self.parts.identity.name());
-        if is_witness { None } else { self.parts.backend.isolation() }
+        if self.is_witness() { None } else { self.parts.backend.isolation() }
+    }
+
+    fn exposure(&self, folder: &std::path::Path) -> Option<String> {
+        self.parts.backend.exposure(folder).filter(|_| !self.is_witness())
     }
 
     async fn backend_checks(&self) -> Vec<starling_model::check::Check> {
-        let is_witness = self.members().iter().any(|m| m.witness && m.name == *self.parts.identity.name());
-        if is_witness { Vec::new() } else { self.parts.backend.checks().await }
+        if self.is_witness() { Vec::new() } else { self.parts.backend.checks().await }
     }
 
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {

@@ -198,6 +198,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn isolation(&self) -> Option<starling_model::isolation::Status> {
         None
     }
+    /// Why the jobs of a mesh with users can see this real folder of the peer's machine, if they can. Blocks.
+    fn exposure(&self, _folder: &std::path::Path) -> Option<String> {
+        None
+    }
     /// What the backend finds when it checks its cluster.
     async fn backend_checks(&self) -> Vec<starling_model::check::Check> {
         Vec::new()

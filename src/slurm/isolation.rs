@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_backend::isolation::{Confinement, Method};
+use starling_backend::isolation::{Confinement, Method, exposure};
 use starling_model::config::{IsolationMethod, IsolationMode, SubmitAs};
 use starling_model::isolation::Status;
 use starling_protocol::api::StartCommand;
@@ -106,6 +106,7 @@ pub(super) fn status(config: &SlurmConfig) -> Status {
     let way = if confines(config) { "use srun or sbatch to " } else { "" };
     status.gaps.push(format!("{way}read and change other attempts' files and secrets"));
     status.gaps.push("cancel other jobs, and submit under any account of that user".into());
+    status.gaps.push(exposure::READS_ACCOUNT.into());
     status.advice = USE_REAL_USERS.into();
     if shares_state(config) {
         status.gaps.push(format!(
@@ -116,6 +117,12 @@ pub(super) fn status(config: &SlurmConfig) -> Status {
         status.gaps.push("take over that user, who owns the state folder".into());
     }
     status
+}
+
+/// Why jobs can read a folder of the login node, if they can.
+pub(super) fn exposure(config: &SlurmConfig, folder: &Path) -> Option<String> {
+    (!config.has_real_users() && exposure::is_open_to_account(folder))
+        .then(|| "Slurm runs them as the peer's user, who can read it".into())
 }
 
 #[cfg(test)]
@@ -160,7 +167,11 @@ mod tests {
         let mut required = config("/state", SubmitAs::Peer);
         required.isolation.mode = IsolationMode::Required;
         assert!(check(&required).is_err());
+        assert!(
+            status(&required).to_string().contains("backups") && exposure(&required, "/".as_ref()).is_some()
+        );
         required.access.submit_as = SubmitAs::Jwt;
         assert!(check(&required).is_ok() && status(&required).gaps.is_empty());
+        assert_eq!(exposure(&required, "/".as_ref()), None);
     }
 }

@@ -298,6 +298,10 @@ impl Backend for SlurmBackend {
         Some(isolation::status(&self.keeper.config))
     }
 
+    fn exposure(&self, folder: &std::path::Path) -> Option<String> {
+        isolation::exposure(&self.keeper.config, folder)
+    }
+
     async fn checks(&self) -> Vec<Check> {
         let keeper = self.keeper.clone();
         let caveat = ", if the nodes are set up like this machine; sbatch scripts and jobs that call srun or mpirun always get changing paths";

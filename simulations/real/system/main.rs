@@ -42,6 +42,7 @@ mod nodes;
 mod object_storage;
 mod one_peer;
 mod operations;
+mod peer_account;
 mod peer_image;
 mod planning;
 mod podman;

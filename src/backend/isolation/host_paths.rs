@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use starling_model::config::IsolationConfig;
 
+use super::system_files::{Links, add_links};
 use super::{Policy, User, real};
 
 /// What programs need from /run. The rest of it has the sockets of container runtimes and service managers.
@@ -24,6 +25,9 @@ const RUN_VISIBLE: [&str; 12] = [
     "/etc/resolv.conf",
 ];
 
+/// With one of these in front of an image's name, podman reads the image from the host's files.
+const FILE_TRANSPORTS: [&str; 6] = ["dir", "docker-archive", "oci", "oci-archive", "sif", "tarball"];
+
 /// The configured paths. They are resolved once, so that a job cannot redirect them with links.
 #[derive(Debug)]
 pub struct HostPaths {
@@ -33,6 +37,8 @@ pub struct HostPaths {
     private: Vec<PathBuf>,
     /// The allow-list, and whether each entry is writable.
     allowed: Vec<(PathBuf, bool)>,
+    /// The links by which the operator has named those.
+    pub links: Links,
 }
 
 /// The host as one job may use it. Of the entries above a path, the deepest decides.
@@ -55,7 +61,7 @@ pub struct ContainerMounts {
 }
 
 /// The folder that holds each tenant's own, if the entry ends in the placeholder.
-fn per_tenant(entry: &Path) -> Option<&Path> {
+pub fn per_tenant(entry: &Path) -> Option<&Path> {
     entry.parent().filter(|_| entry.ends_with(IsolationConfig::TENANT))
 }
 
@@ -78,7 +84,27 @@ impl HostPaths {
         private.retain(|path| {
             path.is_absolute() && path.parent().is_some() && allowed.iter().all(|(a, _)| a != path)
         });
-        Self { secret, private, allowed }
+        let mut links = Links::new();
+        config.paths.iter().chain(&config.read_only_paths).for_each(|path| add_links(path, &mut links));
+        Self { secret, private, allowed, links }
+    }
+
+    /// Every path that is opened or hidden by name.
+    pub fn named(&self) -> Vec<PathBuf> {
+        let allowed = self.allowed.iter().map(|(path, _)| path);
+        allowed.chain(&self.secret).chain(&self.private).cloned().collect()
+    }
+
+    /// Where a declared dataset really lies, and the links that lead there. None if a job may have made one of them.
+    pub fn resolve_declared(&self, path: &Path) -> Option<(PathBuf, Links)> {
+        let mut links = Links::new();
+        add_links(path, &mut links);
+        let writable = self.allowed.iter().filter(|(_, is_writable)| *is_writable);
+        let mut unsafe_folders =
+            writable.map(|(entry, _)| per_tenant(entry).unwrap_or(entry)).chain(["/dev".as_ref()]);
+        let is_suspect = unsafe_folders.any(|folder| links.keys().any(|link| link.starts_with(folder)))
+            || links.iter().any(|(link, target)| self.is_secret(link) || self.is_secret(target));
+        (!is_suspect).then(|| (real(path), links))
     }
 
     pub fn is_secret(&self, real: &Path) -> bool {
@@ -145,6 +171,23 @@ impl View {
         match self.has_allow_list {
             true => self.entry(real).is_some_and(|(_, is_writable)| is_writable || !write),
             false => !self.hides(real),
+        }
+    }
+
+    /// Refuses an image that the runtime would read, as the peer's user, from files that are not opened to jobs.
+    /// A folder that jobs write to does not count, because they could put links into it.
+    pub fn check_image(&self, image: &str) -> Result<(), String> {
+        let from_files = image.split_once(':').filter(|(transport, _)| FILE_TRANSPORTS.contains(transport));
+        let Some((transport, rest)) = from_files.filter(|_| self.has_allow_list) else { return Ok(()) };
+        let is_read_only = |path: &Path| self.entry(path).is_some_and(|(_, is_writable)| !is_writable);
+        let mut paths =
+            rest.split(':').take(if transport == "tarball" { usize::MAX } else { 1 }).map(Path::new);
+        match paths.all(|path| is_read_only(path) && path.canonicalize().is_ok_and(|real| real == path)) {
+            true => Ok(()),
+            false => Err(format!(
+                "the image {image} is read from the host's files, so it must name a real path in this cluster's \
+                 isolation.read_only_paths"
+            )),
         }
     }
 
@@ -241,5 +284,20 @@ mod tests {
         }
         assert_eq!(mount(None, "", true).expect("no allow-list without users").options, masked);
         assert!(mount(None, "own/a/link", true).is_err() && mount(None, "x/../shared/state", true).is_err());
+
+        let image =
+            |tenant, name: &str| paths.view(tenant).check_image(&name.replace('~', &root.to_string_lossy()));
+        for refused in
+            ["dir:~/own/b", "oci:~/own/a", "tarball:~/sets:~/own/b", "dir:~/sets/../own/b", "sif:etc"]
+        {
+            assert!(image(Some("a"), refused).is_err() && image(None, refused).is_ok(), "{refused}");
+        }
+        assert!(image(Some("a"), "oci:~/sets:v1").is_ok() && image(Some("a"), "debian:13").is_ok());
+
+        for link in ["by-operator", "own/a/by-job"] {
+            std::os::unix::fs::symlink(root.join("sets"), root.join(link)).expect("linked");
+        }
+        let declared = |name| paths.resolve_declared(&root.join(name)).map(|(real, _)| real);
+        assert_eq!([declared("by-operator"), declared("own/a/by-job")], [Some(root.join("sets")), None]);
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
-use super::{Confinement, Method, ruleset};
+use super::{Confinement, Method, SystemView, ruleset};
 use crate::files::optional;
 
 /// Through these, user id 0 can make the kernel run a program or reveal memory, even without capabilities.
@@ -21,6 +21,8 @@ const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     Hidden,
+    /// Under Landlock: hidden, except for the names in it. The folders above it can thus be listed, as Python needs.
+    NamesOnly,
     ReadOnly,
     Writable,
 }
@@ -56,9 +58,24 @@ impl Confinement {
             deepest.and_then(|(at, is_hidden)| is_hidden.then_some(at))
         };
         let path = Some(path).filter(|path| path.is_absolute())?;
-        let folder = covering(path).or_else(|| covering(&super::real(path)))?;
+        let real = super::real(path);
+        let folder = covering(path)
+            .or_else(|| covering(&real))
+            .or_else(|| self.hidden_by_default(&real).filter(|folder| folder.exists()))?;
         let key = if self.tenancy.is_some() { "read_only_paths" } else { "hide" };
         Some(format!("job isolation hides the host's {}; see the peer's `isolation.{key}`", folder.display()))
+    }
+
+    /// The outermost folder that keeps the job from a real path, if no entry names that path and the system lacks it.
+    pub(super) fn hidden_by_default<'a>(&self, real: &'a Path) -> Option<&'a Path> {
+        let system = self.system()?;
+        let opened = || self.read_only.iter().chain(&self.writable);
+        let named = opened().chain(&self.hidden).map(PathBuf::as_path).chain(TEMPORARY.map(Path::new));
+        if system.shows(real) || named.into_iter().any(|at| real.starts_with(at)) {
+            return None;
+        }
+        let leads_on = |folder: &Path| opened().chain(&system.shown).any(|at| at.starts_with(folder));
+        real.ancestors().take_while(|folder| !system.shows(folder) && !leads_on(folder)).last()
     }
 }
 
@@ -81,6 +98,9 @@ impl Layers {
             }
         }
         let has_mounts = confinement.method == Method::Namespaces;
+        if let Some(system) = confinement.system() {
+            layers.add_system(system, has_mounts);
+        }
         if let Some(tenancy) = &confinement.tenancy {
             for folder in TEMPORARY {
                 match has_mounts {
@@ -111,6 +131,26 @@ impl Layers {
             layers.reveal_public_config();
         }
         Ok(layers)
+    }
+
+    /// Adds the system's folders, except where an earlier layer decides.
+    fn add_system(&mut self, system: &SystemView, has_mounts: bool) {
+        let private = if has_mounts { Access::Hidden } else { Access::NamesOnly };
+        let is_inside = |path: &&PathBuf| path.parent().is_some_and(|parent| system.shows(parent));
+        let mut all: Vec<_> = system.private.iter().filter(is_inside).map(|path| (path, private)).collect();
+        // These get other rights later.
+        let is_writable = |path: &&PathBuf| *path == "/proc" || *path == "/dev" && !has_mounts;
+        all.extend(
+            system.shown.iter().filter(|path| !is_writable(path)).map(|path| (path, Access::ReadOnly)),
+        );
+        all.retain(|(path, _)| {
+            self.covering(path).is_none() && path.canonicalize().is_ok_and(|real| real == **path)
+        });
+        all.into_iter().for_each(|(path, access)| self.add(path.clone(), access, None));
+        // A mount namespace gets a root without the rest.
+        if !has_mounts {
+            self.default = Access::Hidden;
+        }
     }
 
     /// Landlock can hide a file only by tying the rights to its neighbours, up to all of /etc, to their present inodes.

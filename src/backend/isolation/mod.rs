@@ -7,6 +7,7 @@
 //! The guard stays outside, and remains the parent of every rank. So it signals, kills and reaps as it does without
 //! isolation.
 
+pub mod exposure;
 mod host_paths;
 mod layers;
 mod mounts;
@@ -17,6 +18,7 @@ mod probe;
 mod ruleset;
 pub(crate) mod sandbox;
 pub mod stable_paths;
+mod system_files;
 mod users;
 pub mod view;
 
@@ -36,6 +38,7 @@ use self::layers::Layers;
 pub use self::policy::Policy;
 pub(crate) use self::policy::{Isolation, OutputPermit};
 use self::stable_paths::StablePaths;
+use self::system_files::SystemView;
 use crate::files::{optional, read_json, write_json};
 
 /// Tells this binary, run as `starling guard`, to be one of this module's helper processes.
@@ -73,7 +76,7 @@ pub struct Confinement {
 }
 
 /// What keeps tenants apart: private temporary folders, private process and IPC namespaces, and either a user of the
-/// tenant's own or a file system that is read-only by default.
+/// tenant's own or a file system that is hidden by default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenancy {
     /// A folder for the attempt's temporary files. The guard creates and removes it.
@@ -85,6 +88,9 @@ pub struct Tenancy {
     /// For a user without an account: files in /etc, and the line that the job's copy of each one gains.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub entries: Vec<(String, String)>,
+    /// For the guard's user: the rest of what the job sees. Without it, as older peers wrote it, all can be read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    system: Option<SystemView>,
 }
 
 /// The identity of a tenant's processes.
@@ -131,6 +137,10 @@ impl Confinement {
 
     fn user(&self) -> Option<&User> {
         self.tenancy.as_ref()?.user.as_ref()
+    }
+
+    fn system(&self) -> Option<&SystemView> {
+        self.tenancy.as_ref()?.system.as_ref()
     }
 
     /// Whether the job's processes keep user id 0, which owns the machine's devices and kernel settings.
@@ -237,9 +247,16 @@ mod tests {
     /// A guard of another build may read it.
     #[test]
     fn the_stored_form_is_stable() {
-        let text = include_str!("fixtures/confinement.json");
-        let confinement: Confinement = serde_json::from_str(text).expect("parses");
-        assert_eq!(confinement.user().map(|user| user.uid), Some(1_900_000_007));
-        assert_eq!(serde_json::to_string(&confinement).expect("serialises"), text.trim());
+        let read = |text: &str| {
+            let confinement: Confinement = serde_json::from_str(text).expect("parses");
+            assert_eq!(serde_json::to_string(&confinement).expect("serialises"), text.trim());
+            confinement
+        };
+        let own_user = read(include_str!("fixtures/confinement.json"));
+        assert_eq!(own_user.user().map(|user| user.uid), Some(1_900_000_007));
+        let shared_user = read(include_str!("fixtures/shared-user.json"));
+        let hidden = ["/usr/bin", "/etc/key", "/var/backups/a", "/s/attempts/a/run/x"]
+            .map(|path| shared_user.hidden_by_default(Path::new(path)).is_some());
+        assert_eq!(hidden, [false, true, true, false]);
     }
 }

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
@@ -20,8 +20,9 @@ use rustix::process::{getegid, geteuid, umask};
 use starling_base::CompactCollect;
 
 use super::layers::{Access, Layer, Layers};
-use super::stable_paths::StablePaths;
-use super::{Confinement, privileges};
+use super::stable_paths::{self, StablePaths};
+use super::system_files::Links;
+use super::{Confinement, private_root, privileges};
 
 const NONE: Option<&str> = None;
 pub const INERT: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
@@ -69,6 +70,9 @@ pub fn enter(confinement: &Confinement, mut layers: Layers, paths: &mut StablePa
     }
     // A later mount of the host would arrive writable.
     enter_mount_namespace(layers.default == Access::Writable)?;
+    if let (Some(system), Some(tenancy)) = (confinement.system(), &confinement.tenancy) {
+        hide_the_rest(&mut layers, &system.links, &tenancy.tmp())?;
+    }
     paths.make_room(confinement.stays_root());
     if confinement.tenancy.is_some() {
         mount_new("proc", Path::new("/proc"), INERT | MsFlags::MS_NOEXEC, "")?;
@@ -95,9 +99,51 @@ pub fn enter(confinement: &Confinement, mut layers: Layers, paths: &mut StablePa
     for (layer, source) in layers.list.iter().zip(&sources) {
         apply(&layers, layer, source, &mut covers).with_context(|| layer.path.display().to_string())?;
     }
+    for (link, target) in confinement.system().iter().flat_map(|system| &system.links) {
+        restore_link(link, target, &covers).with_context(|| link.display().to_string())?;
+    }
     umask(mask);
     make_read_only(&layers, &covers, confinement.stays_root())?;
     paths.bind();
+    Ok(())
+}
+
+/// Hides what no layer shows. A new root also keeps out the folders that the host gains later.
+fn hide_the_rest(layers: &mut Layers, links: &Links, spare: &Path) -> anyhow::Result<()> {
+    let mut tops = fs::read_dir("/")?.collect::<Result<Vec<_>, _>>()?;
+    tops.retain(|entry| !entry.file_type().is_ok_and(|kind| kind.is_symlink()));
+    let tops: Vec<PathBuf> = tops.iter().map(fs::DirEntry::path).collect();
+    let is_needed = |top: &&Path| {
+        layers.list.iter().map(|layer| &layer.path).chain(links.keys()).any(|path| path.starts_with(top))
+    };
+    let (mut covered, unneeded): (Vec<&Path>, Vec<&Path>) =
+        tops.iter().map(PathBuf::as_path).partition(is_needed);
+    // A machine that runs from its initial RAM disk cannot change its root.
+    if private_root::enter_in_memory(spare, &unneeded).is_err() {
+        covered.extend(unneeded.into_iter().filter(|top| *top != stable_paths::TOP && top.exists()));
+    }
+    covered.retain(|top| layers.covering(top).is_none());
+    covered.into_iter().for_each(|top| layers.add(top.into(), Access::Hidden, None));
+    Ok(())
+}
+
+/// Makes a link again if a cover has hidden it.
+fn restore_link(link: &Path, target: &Path, covers: &BTreeMap<PathBuf, File>) -> anyhow::Result<()> {
+    let cover = covers.iter().rfind(|(top, _)| link.starts_with(top));
+    if let Some((top, folder)) = cover.filter(|_| link.symlink_metadata().is_err() && target.exists()) {
+        let mut inside = by_descriptor(folder);
+        for name in link.parent().unwrap_or(top).strip_prefix(top)? {
+            inside.push(name);
+            let meta = inside
+                .symlink_metadata()
+                .or_else(|_| fs::create_dir(&inside).and_then(|()| inside.metadata()))?;
+            // The host's own folder is visible here, and no longer has the link.
+            if !meta.is_dir() || meta.dev() != folder.metadata()?.dev() {
+                return Ok(());
+            }
+        }
+        symlink(target, inside.join(link.file_name().unwrap_or_default()))?;
+    }
     Ok(())
 }
 
@@ -267,10 +313,14 @@ fn make_read_only(layers: &Layers, covers: &BTreeMap<PathBuf, File>, is_root: bo
     Ok(())
 }
 
-/// The mount points of this process's namespace.
-pub fn mount_points() -> std::io::Result<Vec<PathBuf>> {
+/// The mount points of this process's namespace, each with the type of its file system.
+pub fn file_systems() -> std::io::Result<BTreeMap<PathBuf, String>> {
     let table = fs::read("/proc/self/mountinfo")?;
-    Ok(table.split(|b| *b == b'\n').filter_map(parse_mount).map(|(path, _)| path).collect())
+    Ok(table
+        .split(|b| *b == b'\n')
+        .filter_map(parse_mount)
+        .map(|(path, (_, kind))| (path, kind))
+        .compact_collect())
 }
 
 /// A line of `mountinfo` as its mount point, options and file system type.

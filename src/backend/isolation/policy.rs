@@ -1,4 +1,6 @@
-//! The peer's side of isolation: finds what the machine offers, says so, and decides each attempt's confinement.
+//! The peer's side of isolation: finds what the machine offers, and decides each attempt's confinement.
+
+mod status;
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -9,18 +11,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use starling_model::JobSpec;
 use starling_model::config::{IsolationConfig, IsolationMethod, IsolationMode};
-use starling_model::isolation::Status;
 use starling_protocol::api::StartCommand;
 
 use super::host_paths::{ContainerMounts, HostPaths};
-use super::{Confinement, Method, Tenancy, User, probe, real, ruleset, users};
+use super::system_files::SystemFiles;
+use super::{Confinement, Method, Tenancy, User, probe, real, users};
 use crate::environment;
 use crate::files::GuardSpec;
 use crate::hold::open;
 use crate::job_files::Workspace;
-
-const HOW_TO: &str = "Allow the peer's user to create user namespaces, or run the peer as root; \
-                      docs/how-to/isolation.md explains both.";
 
 /// What the local backend keeps jobs away from.
 #[derive(Debug, Clone, Default)]
@@ -43,6 +42,13 @@ struct Support {
     refusals: Vec<String>,
 }
 
+impl Support {
+    /// Whether only the view of the files keeps a tenant's job from the peer's account.
+    fn shares_account(&self) -> bool {
+        self.keeps_tenants_apart && !self.has_separate_users
+    }
+}
+
 /// Says whether the peer may read a file, given by its real path, for a job.
 pub type OutputPermit = Box<dyn Fn(&Path, &Metadata) -> bool + Send + Sync>;
 
@@ -53,6 +59,7 @@ pub struct Isolation {
     state: PathBuf,
     binary: PathBuf,
     paths: HostPaths,
+    system: SystemFiles,
     has_users: AtomicBool,
     /// Without users, and with them.
     support: [Mutex<Option<Support>>; 2],
@@ -61,11 +68,13 @@ pub struct Isolation {
 impl Isolation {
     /// `state` is a real path.
     pub fn new(policy: &Policy, state: &Path, binary: &Path) -> Self {
+        let paths = HostPaths::new(state, policy);
         Self {
             config: policy.config.clone(),
             state: state.to_owned(),
             binary: binary.to_owned(),
-            paths: HostPaths::new(state, policy),
+            system: SystemFiles::new(paths.named()),
+            paths,
             has_users: AtomicBool::new(false),
             support: Default::default(),
         }
@@ -108,8 +117,13 @@ impl Isolation {
             let uid = self.config.first_uid;
             let user = has_separate_users.then(|| User { uid, gid: uid, groups: Vec::new() });
             let scratch = self.state.join("isolation-trial");
-            let tenancy =
-                has_users.then(|| Tenancy { scratch, user, owned: Vec::new(), entries: Vec::new() });
+            let tenancy = has_users.then(|| Tenancy {
+                scratch,
+                user,
+                owned: Vec::new(),
+                entries: Vec::new(),
+                system: None,
+            });
             let trial = Confinement {
                 method,
                 tenancy,
@@ -130,90 +144,6 @@ impl Isolation {
         }
         let fallback = if has_users { self.support(false)? } else { Support::default() };
         Ok(known.insert(Support { refusals, ..fallback }).clone())
-    }
-
-    pub fn status(&self) -> Status {
-        let has_users = self.has_users.load(Ordering::SeqCst);
-        let support = if self.is_off() { Ok(Support::default()) } else { self.support(has_users) };
-        match support {
-            Ok(support) => self.describe(&support, has_users),
-            Err(why) => {
-                Status { summary: why, gaps: vec!["not start".into()], advice: "Read the peer's log.".into() }
-            }
-        }
-    }
-
-    fn describe(&self, support: &Support, has_users: bool) -> Status {
-        let mut gaps = Vec::new();
-        let mut gap = |applies: bool, text: &str| gaps.extend(applies.then(|| text.to_owned()));
-        let is_landlock = support.method == Some(Method::Landlock);
-        gap(support.method.is_none(), "read the mesh's keys and act as an administrator");
-        gap(has_users && !support.keeps_tenants_apart, "signal the peer and read other tenants' files");
-        gap(is_landlock && !has_users, "list the names of the peer's files");
-        gap(is_landlock, "change the permissions and times of the peer's files");
-        if is_landlock && support.keeps_tenants_apart {
-            gap(
-                true,
-                "use other tenants' shared memory, and see other processes and change their resource limits",
-            );
-            gap(!ruleset::scopes_signals(), "signal the peer and other jobs");
-            gap(
-                !ruleset::covers_sockets(),
-                "connect to the sockets of container runtimes and service managers",
-            );
-        }
-        let mut summary = String::from(match (support.method, support.keeps_tenants_apart) {
-            (None, _) => "jobs are not isolated",
-            (Some(Method::Landlock), _) => "jobs are partly isolated, with Landlock",
-            (Some(Method::Namespaces), false) => "jobs are isolated from the peer, with namespaces",
-            _ if support.has_separate_users => {
-                "jobs are isolated with namespaces, and each tenant has its own user"
-            }
-            _ => "jobs are isolated with namespaces, and all tenants share the peer's user",
-        });
-        if !gaps.is_empty() && !support.refusals.is_empty() {
-            summary.push_str(&format!(" ({})", support.refusals.join("; ")));
-        }
-        let mut advice = match (self.is_off(), self.config.method, gaps.is_empty()) {
-            (true, ..) => "Remove isolation.mode from the configuration.",
-            (_, IsolationMethod::Landlock, _) => "Remove isolation.method from the configuration.",
-            (.., false) => HOW_TO,
-            _ if !has_users && rustix::process::geteuid().is_root() => {
-                "Jobs run as root, so they can still change this machine's files and services. Run the peer as an \
-                 ordinary user, or add users to the mesh."
-            }
-            _ if has_users && !support.has_separate_users && !self.config.users.is_empty() => {
-                "isolation.users has no effect, because only a peer that runs as root can change users."
-            }
-            _ => "",
-        }
-        .to_owned();
-        if is_landlock && !has_users {
-            let state = self.state.display();
-            advice.push_str(&format!(
-                " Until then, jobs cannot create files directly in the folders above {state} or above a credential file."
-            ));
-        }
-        let is_in_the_way =
-            |path: &PathBuf| is_landlock && path.starts_with("/etc") && !ruleset::is_public_config(path);
-        if let Some(path) = self.paths.view(None).hidden.into_iter().find(is_in_the_way) {
-            advice.push_str(&format!(
-                " While {} is hidden, running jobs cannot read files that are replaced in /etc. Keep credentials and \
-                 a configuration that names any in the state folder.",
-                path.display()
-            ));
-        }
-        Status { summary, gaps, advice }
-    }
-
-    /// Fails if isolation is required and incomplete.
-    pub fn check_required(&self) -> Result<(), String> {
-        match (self.config.mode == IsolationMode::Required).then(|| self.status()) {
-            Some(status) if !status.gaps.is_empty() => {
-                Err(format!("isolation.mode is \"required\", but {status}. {}", status.advice))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// The folders that the peer made for this attempt to write to.
@@ -266,7 +196,16 @@ impl Isolation {
         let mut read_only = start.data.mounts.clone();
         // A declared folder is the operator's choice, but a job may have put a link in its place.
         let declared = start.spec.data.iter().filter_map(|name| declared.get(name));
-        read_only.extend(declared.filter(|path| real(path) == **path).cloned());
+        let mut system = support.shares_account().then(|| self.system.view());
+        if let Some(system) = &mut system {
+            system.links.extend(self.paths.links.clone());
+            for (path, links) in declared.filter_map(|path| self.paths.resolve_declared(path)) {
+                read_only.push(path);
+                system.links.extend(links);
+            }
+        } else {
+            read_only.extend(declared.filter(|path| real(path) == **path).cloned());
+        }
         read_only.push(binary.clone());
         read_only.retain(|path| match tenant {
             Some(_) => !view.writable.contains(path),
@@ -293,8 +232,13 @@ impl Isolation {
         if account.home.starts_with(self.state.join(users::HOMES)) {
             confinement.writable.push(account.home.clone());
         }
-        let tenancy =
-            Tenancy { scratch: folder.join("scratch"), user: account.user, owned, entries: account.entries };
+        let tenancy = Tenancy {
+            scratch: folder.join("scratch"),
+            user: account.user,
+            owned,
+            entries: account.entries,
+            system,
+        };
         let tmp = if method == Method::Namespaces { "/tmp".into() } else { tenancy.tmp() };
         let paths = [("HOME", account.home), ("TMPDIR", tmp), ("STARLING_BIN", binary)];
         let names = account.name.iter().flat_map(|name| [("USER", name.clone()), ("LOGNAME", name.clone())]);
@@ -305,7 +249,9 @@ impl Isolation {
                 environment::set(&mut rank.env, name, &value);
             }
         }
-        Ok(Some(Confinement { tenancy: Some(tenancy), ..confinement }))
+        confinement.tenancy = Some(tenancy);
+        status::explain_hidden_paths(&confinement, &start.spec, guard)?;
+        Ok(Some(confinement))
     }
 
     /// A service account often has the state folder as its home. Its jobs get another, which they all share.
@@ -338,6 +284,7 @@ impl Isolation {
         }
         let tenant = self.checked_tenant(&start.spec)?;
         let (view, owned) = (self.paths.view(tenant), self.own_folders(start));
+        start.spec.image.iter().try_for_each(|image| view.check_image(image))?;
         let mut mounts = ContainerMounts::default();
         if let Some(tenant) = tenant {
             self.paths.create_folders(tenant, self.account(tenant, &self.support(true)?)?.user.as_ref());
@@ -362,6 +309,11 @@ impl Isolation {
             }
         }
         Ok(mounts)
+    }
+
+    /// A prefetched image serves every tenant, so it must not come from the files of one. No tenant's name has a dot first.
+    pub fn check_prefetch(&self, image: &str) -> Result<(), String> {
+        self.paths.view((self.has_users() && !self.is_off()).then_some(".shared")).check_image(image)
     }
 
     /// Whether a job can write to a folder of the host that it names.

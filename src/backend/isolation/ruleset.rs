@@ -98,6 +98,7 @@ struct Rules<'a> {
 fn rights(access: Access) -> BitFlags<AccessFs> {
     match access {
         Access::Hidden => BitFlags::EMPTY,
+        Access::NamesOnly => AccessFs::ReadDir.into(),
         Access::ReadOnly => AccessFs::from_read(NEWEST) | AccessFs::ResolveUnix,
         Access::Writable => AccessFs::from_all(NEWEST),
     }

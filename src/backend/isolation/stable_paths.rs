@@ -27,7 +27,7 @@ use crate::scripts::Scripts;
 pub const WORKDIR: &str = starling_spool::STABLE_WORKDIR;
 /// The root of the spool, as the job sees it.
 pub const SPOOL: &str = starling_spool::STABLE_SPOOL;
-const TOP: &str = "/starling";
+pub(super) const TOP: &str = "/starling";
 /// The folder of the stand-ins for Slurm's commands.
 const WRAPPERS: &str = "/starling/attempt/bin";
 /// Holds a [`StablePaths`] as JSON. The program never sees it.

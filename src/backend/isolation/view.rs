@@ -167,7 +167,8 @@ impl View {
         let workdir = std::env::current_dir()?;
         let rank = std::env::var("STARLING_RANK").ok().and_then(|rank| rank.parse::<u32>().ok()).unwrap_or(0);
         let scratch = workdir.join(format!("{PRIVATE_FOLDER}/node-{rank}"));
-        let volumes = if plan.has_own_root { mounts::mount_points()? } else { Vec::new() };
+        let volumes =
+            if plan.has_own_root { mounts::file_systems()?.into_keys().collect() } else { Vec::new() };
         let volume_at = |path: &Path| volumes.iter().find(|at| at.parent().is_some() && path.starts_with(at));
         // An image's home has the image's settings.
         let images_home = std::env::var_os("HOME").map(|home| real(Path::new(&home))).filter(|home| {

@@ -202,6 +202,10 @@ impl Backend for LocalBackend {
         Some(self.keeper.isolation.status())
     }
 
+    fn exposure(&self, folder: &std::path::Path) -> Option<String> {
+        self.keeper.isolation.exposure(&self.keeper.config.datasets, folder)
+    }
+
     async fn checks(&self) -> Vec<Check> {
         let keeper = self.keeper.clone();
         let check = move || {
@@ -225,6 +229,7 @@ impl Backend for LocalBackend {
     ) -> Result<(), String> {
         let runtime =
             self.keeper.runtime.program().ok_or("neither podman nor docker is installed at this cluster")?;
+        self.keeper.isolation.check_prefetch(image)?;
         let login = self.secrets.get().filter(|source| source.has_registry_login());
         let login = login.map(|source| (&**source, self.keeper.config.state_dir.as_path()));
         crate::pull::pull(&runtime, image, login, progress).await

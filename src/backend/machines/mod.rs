@@ -48,6 +48,7 @@ use self::prefetch::{Prefetch, SPARE_MACHINES};
 use self::protocol::{Fetch, PIN_LENGTH, TOKEN_PREFIX, hash, random_secret};
 use crate::checkpoints::{Progress, Snapshots};
 use crate::hold::open;
+use crate::isolation::exposure;
 use crate::job_files::channel::TransferReport;
 use crate::job_files::{SentOutputs, Trees, Workspace};
 use crate::local::LogLimits;
@@ -302,6 +303,17 @@ impl Backend for MachinesBackend {
         let nodes = &mut open(&self.keeper.state).nodes;
         nodes.has_users = has_users;
         nodes.notify_all();
+    }
+
+    fn exposure(&self, folder: &std::path::Path) -> Option<String> {
+        let config = starling_model::config::Config::check(&self.keeper.config.settings).ok()?;
+        let datasets = config.datasets.iter().filter_map(|dataset| dataset.path.as_ref());
+        exposure::by_settings(&config.isolation, datasets, folder).or_else(|| {
+            let nodes = &open(&self.keeper.state).nodes;
+            let is_open = |warning: &String| warning.contains(exposure::READS_ACCOUNT);
+            let link = nodes.links.values().find(|link| link.report.warnings.iter().any(is_open))?;
+            Some(format!("the jobs on {} can read every file that its agent can", link.hello.name))
+        })
     }
 
     async fn checks(&self) -> Vec<Check> {

@@ -10,10 +10,11 @@ use starling_client::documents::{
     BackupItem, BackupKind, BackupRead, BackupReadRequest, Omission, PeerDocument, wall_now,
 };
 use starling_data::{Error, blocks};
+use starling_host::say;
 
 use super::format::{FORMAT, Index, Writer};
 use super::{BackupArgs, Counts, ITEMS_AT_ONCE, Session, about_the_item, config, omissions_text, read_key};
-use crate::{Asking, CommandResult, Failure, Reply, exit};
+use crate::{Asking, CommandResult, Failure, Reply, exit, plain};
 
 /// What a job needs is read after the job, so that the backup has it even if it is new.
 const KINDS: [BackupKind; 5] =
@@ -76,7 +77,15 @@ async fn take(session: &Session, args: &BackupArgs) -> CommandResult {
     let pages = saver.writer.put_items(&items).await?;
     let index = Index { format: FORMAT, taken_at_ms, mesh, salt, pages, left_out };
     let number = saver.writer.put_index(&index).await?;
-    Ok(saver.report(number, &items, &index.left_out))
+    let exposed = session.vault.exposure(session.client()).await;
+    if let Some(reason) = &exposed {
+        say!(
+            "warning: jobs may be able to read every tenant's data in this backup, because {}. Move it to a folder \
+             that they cannot reach, or use a bucket.",
+            plain(reason)
+        );
+    }
+    Ok(saver.report(number, &items, &index.left_out, exposed))
 }
 
 impl Saver<'_> {
@@ -146,7 +155,13 @@ impl Saver<'_> {
         self.writer.put_tree(&manifest, all).await.map_err(Unwritable)
     }
 
-    fn report(&self, number: u64, items: &[BackupItem], left_out: &[Omission]) -> Reply {
+    fn report(
+        &self,
+        number: u64,
+        items: &[BackupItem],
+        left_out: &[Omission],
+        exposed: Option<String>,
+    ) -> Reply {
         let vault = &self.session.vault;
         let [fetched, read, written] =
             [&self.fetched, &vault.read, &vault.written].map(|bytes| bytes.load(Relaxed));
@@ -161,7 +176,7 @@ impl Saver<'_> {
         );
         let document = json!({
             "number": number, "complete": complete, "saved": saved, "left_out": left_out,
-            "fetched_bytes": fetched, "read_bytes": read, "written_bytes": written,
+            "fetched_bytes": fetched, "read_bytes": read, "written_bytes": written, "exposed": exposed,
         });
         Reply::new(&document, text).with_code(if complete { exit::OK } else { exit::PARTIAL })
     }

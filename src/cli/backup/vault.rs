@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use axum::http::Method;
 use starling_client::client::{Client, ClientFailure, Payload, escape};
-use starling_client::documents::{BACKUP_OBJECT_BYTES_MAX, BackupList};
+use starling_client::documents::{BACKUP_OBJECT_BYTES_MAX, BackupExposure, BackupList};
 use starling_data::{Error, ErrorKind, Result};
 use starling_host::private;
 use starling_host::task;
@@ -54,6 +55,22 @@ impl Vault {
         match &self.place {
             Place::Folder(_) => None,
             Place::Bucket(_, address) => Some(address.to_string()),
+        }
+    }
+
+    /// Why the jobs of the peer's cluster can read this folder, if they can. An older peer cannot tell.
+    pub async fn exposure(&self, client: &Client) -> Option<String> {
+        let Place::Folder(root) = &self.place else { return None };
+        let (path, inode) = (root.canonicalize().ok()?, root.metadata().ok()?.ino());
+        let route = format!("/v1/backup/exposure?path={}&inode={inode}", escape(&path.to_string_lossy()));
+        match client.get::<BackupExposure>(&route).await {
+            Ok(answer) => answer.reason,
+            Err(_) => {
+                starling_host::say!(
+                    "warning: the peer could not check whether its jobs can read this backup"
+                );
+                None
+            }
         }
     }
 

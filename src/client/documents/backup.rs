@@ -104,6 +104,13 @@ pub struct BackupListRequest {
     pub next: Option<String>,
 }
 
+/// Whether a cluster's jobs can read a backup's folder.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct BackupExposure {
+    /// Why they can, if so.
+    pub reason: Option<String>,
+}
+
 /// A page of names.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct BackupList {

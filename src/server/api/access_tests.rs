@@ -67,7 +67,7 @@ const POLICY: [(Least, &str); 5] = [
          /v1/storage/verify /v1/local/storage/verify
          /v1/backup/list /v1/backup/read /v1/backup/{kind}/{name}/trees/{tree}/{action}
          /v1/restore/check /v1/restore/items /v1/restore/trees/{tree}/{action}
-         GET /v1/backup/objects /v1/backup/object /v1/local/backup/usage
+         GET /v1/backup/exposure /v1/backup/objects /v1/backup/object /v1/local/backup/usage
          PUT /v1/backup/object
          GET /v1/recovery /v1/members/{name}/removal /v1/users /v1/users/{name} /v1/sso/settings
          PUT /v1/pool /v1/tenants/{name} /v1/sso/settings /v1/sso/suspended/{name}

@@ -68,6 +68,10 @@ const S3_URL: Kind =
 pub(super) const BACKUP_OBJECT: &[Parameter] = &[("url", S3_URL, "The object's address.")];
 pub(super) const BACKUP_FOLDER: &[Parameter] =
     &[("url", S3_URL, "The folder's address."), ("next", Text(2_048), "The `next` of the page before.")];
+pub(super) const BACKUP_PLACE: &[Parameter] = &[
+    ("path", Text(4_096), "The folder's absolute path."),
+    ("inode", Text(20), "Its inode number, which tells it from another machine's folder."),
+];
 pub(super) const USAGE_PIECE: &[Parameter] =
     &[("piece", Text(160), "The piece to get, in place of the list.")];
 

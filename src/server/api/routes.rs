@@ -280,6 +280,8 @@ pub(crate) static ROUTES: &[Route] = &[
         takes binary, gives 200 binary).audited("backup.read"),
     route!("GET" "/v1/local/backup/usage" Administer "List the pieces of this peer's usage history, or get one" USAGE_PIECE, JSON, get(super::backup::usage::local),
         gives 200 object; fails 409).for_peers(),
+    route!("GET" "/v1/backup/exposure" Administer "Get whether this cluster's jobs can read a backup's folder" BACKUP_PLACE, JSON, get(super::backup::exposure::get),
+        gives 200 of::<BackupExposure>),
     route!("GET" "/v1/backup/objects" Administer "List a folder of a backup in object storage" BACKUP_FOLDER, JSON, get(bucket::list),
         gives 200 of::<BackupList>; fails 404 409),
     route!("GET" "/v1/backup/object" Administer "Read an object of a backup from object storage" BACKUP_OBJECT, BYTES, get(bucket::get),

@@ -5,6 +5,7 @@
 //! peer's object storage.
 
 pub(super) mod bucket;
+pub(super) mod exposure;
 pub(super) mod restore;
 pub(super) mod save;
 pub(super) mod spread;

@@ -1,0 +1,30 @@
+//! Tells `starling mesh backup` whether this cluster's jobs can read the folder that it writes to.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use axum::Json;
+use axum::extract::State;
+use serde::Deserialize;
+use starling_client::documents::BackupExposure;
+use starling_host::task;
+
+use crate::api::Api;
+use crate::api::input::Q;
+
+/// A folder on the caller's machine.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Folder {
+    path: PathBuf,
+    inode: u64,
+}
+
+/// `GET /v1/backup/exposure`
+pub async fn get(State(api): State<Api>, Q(folder): Q<Folder>) -> Json<BackupExposure> {
+    let look = move || {
+        let path = folder.path.canonicalize().ok().filter(|_| api.handle.has_users())?;
+        (path.metadata().ok()?.ino() == folder.inode).then(|| api.handle.exposure(&path))?
+    };
+    Json(BackupExposure { reason: task::spawn_blocking(look).await.ok().flatten() })
+}
