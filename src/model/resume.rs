@@ -3,6 +3,8 @@
 //! The old job is not revived, because replicas rely on a final state being final when they forget a record. The new
 //! job waits for the old one like any dependent job, and then takes over its trees.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, JobId};
 
@@ -18,6 +20,9 @@ use crate::{JobRecord, JobSpec};
 pub struct Resumed {
     /// Certifies its id and names its replicas.
     pub birth: Birth,
+    /// The tenants of the jobs whose outputs it read, which may expire before the new job. The accepting peer fills them in.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub source_tenants: BTreeMap<JobId, String>,
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -49,7 +54,7 @@ impl JobRecord {
         let mut spec = JobSpec { after, hold: false, ..JobSpec::clone(&self.spec) };
         spec.requirements.start_by = None;
         let mut options = spec.options();
-        options.resumes = Some(Resumed { birth: self.birth.clone() });
+        options.resumes = Some(Resumed { birth: self.birth.clone(), source_tenants: BTreeMap::new() });
         spec.set_options(&options);
         Ok(spec)
     }

@@ -1,11 +1,12 @@
 //! Jobs and groups of the local backend reach each other through `connect`.
 
+use axum::http::Method;
 use serde_json::json;
 
 use super::as_user::add_user;
 use super::harness::connected::{self, Connected, FETCH};
 use super::harness::resuming::said;
-use super::harness::{cli, ended, job, submit, try_submit, until};
+use super::harness::{ask, cli, ended, job, submit, try_submit, until};
 use super::laptop::fails;
 use super::mesh::{Mesh, Plan};
 use super::podman::{IMAGE, Podman};
@@ -56,6 +57,40 @@ fn a_confined_job_connects_only_to_a_live_job_of_its_submitter() {
         let refusal = format!("{:?}", try_submit(&alpha.state, &spec, None).expect_err(why));
         assert!(refusal.contains(why), "{refusal}");
     }
+}
+
+#[test]
+fn connections_end_with_their_submitters_rights_and_not_with_its_tokens() {
+    let mesh = Mesh::start([Plan::new("alpha"), Plan::new("beta")]);
+    let (alpha, state, (_, port)) = (mesh.peer("alpha"), mesh.state("alpha"), connected::server());
+    let ada = add_user(alpha, "ada", "member", &["vision"]);
+    let start = |cluster: &str, mut spec: serde_json::Value| {
+        spec["placement"] = json!({ "clusters": [cluster] });
+        let taken = ada.ask(alpha, Method::POST, "/v1/jobs", Some(spec.to_string().as_bytes()));
+        taken.expect("accepted")["id"].as_str().expect("an id").to_owned()
+    };
+    // The server's one script never ends its answer.
+    let serve = format!(
+        "mkdir cgi-bin; printf '#!/bin/sh\\necho; while echo tick; do sleep 0.1; done' >cgi-bin/t; chmod +x cgi-bin/t
+        exec busybox httpd -f -p 127.0.0.1:{port}"
+    );
+    let server = start("alpha", json!({ "run": serve }));
+    let run = format!(
+        "n=1; while sleep 0.2; do
+            {FETCH}/cgi-bin/t | {{ read line && echo open $n && cat >/dev/null; }} && echo closed $n && n=$((n+1))
+        done"
+    );
+    let client = start("beta", json!({ "run": run, "connect": { "SERVER": format!("{server}:{port}") } }));
+    said(state, &client, "open 1");
+    ask(state, Method::DELETE, "/v1/users/ada/tokens", None, &[]).expect("revoked");
+    cli(state, &["user", "set", "ada", "--tenant", "speech"]).ok();
+    said(state, &client, "closed 1");
+    said(state, &client, "ada is not a member of tenant vision");
+    cli(state, &["user", "set", "ada", "--tenant", "vision"]).ok();
+    said(state, &client, "open 2");
+    ask(state, Method::DELETE, "/v1/users/ada", None, &[]).expect("removed");
+    said(state, &client, "closed 2");
+    said(state, &client, "ada has been removed");
 }
 
 #[test]

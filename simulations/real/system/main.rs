@@ -31,6 +31,7 @@ mod groups;
 mod honest;
 mod image_files;
 mod images;
+mod inputs;
 mod inside;
 mod isolation;
 mod keys;

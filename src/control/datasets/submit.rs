@@ -45,6 +45,16 @@ impl Lookups {
         Ok(())
     }
 
+    /// The tenant of a version that a job was given, whoever asks. A removed one has none, since its name can pass on.
+    pub async fn tenant_of(&self, cx: &dyn Context, used: &DatasetUse) -> Result<Option<String>> {
+        let dataset = match self.read(cx, &used.name).await? {
+            None => objects::get::<Dataset>(&**cx.peer(), &used.name).await?.map(Arc::new),
+            visible => visible,
+        };
+        let dataset = dataset.filter(|found| found.tree(used.version).is_some_and(|at| at.tree == used.tree));
+        Ok(dataset.map(|dataset| dataset.tenant.clone()))
+    }
+
     async fn read(&self, cx: &dyn Context, name: &str) -> Lookup {
         let known = self.0.lock().await.entry(name.to_owned()).or_default().clone();
         let read = || async { Ok(visible(cx, name).await?.map(Arc::new)) };
@@ -72,7 +82,7 @@ impl Lookups {
     }
 }
 
-/// Fails unless the caller can still read the versions that an earlier job was given.
+/// Fails unless the caller still finds the versions that an earlier job was given.
 pub async fn require_stored(cx: &dyn Context, spec: &JobSpec) -> Result<()> {
     for used in spec.datasets().iter().filter(|used| split_entry(&used.entry).is_some()) {
         let dataset = visible(cx, &used.name).await?.ok_or_else(|| no_dataset(&used.name))?;

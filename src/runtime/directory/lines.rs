@@ -84,6 +84,17 @@ impl Lines {
     }
 }
 
+/// When an entry was last written or removed, by its writer's clock. Older versions did not date a removal.
+pub fn changed_at(lines: &Lines, kind: &str, name: &str) -> Option<WallTime> {
+    Some(WallTime(lines.line(&key(kind, name))?.entry.revision))
+}
+
+/// The same, but only for an entry that has been removed at some time.
+pub fn passed_on_at(lines: &Lines, kind: &str, name: &str) -> Option<WallTime> {
+    let entry = &lines.line(&key(kind, name))?.entry;
+    (entry.generation > 1 || entry.body.is_none()).then_some(WallTime(entry.revision))
+}
+
 fn body<T: DeserializeOwned>(line: &Line) -> Option<T> {
     serde_json::from_str(line.entry.body.as_ref()?.get()).ok()
 }
@@ -142,7 +153,8 @@ impl Edit<'_> {
         let Some(held) = self.before.line(&key).filter(|line| line.entry.body.is_some()) else {
             return false;
         };
-        self.entries.insert(key, Entry { body: None, ..held.entry.clone() });
+        let revision = held.entry.revision.max(self.now.0);
+        self.entries.insert(key, Entry { body: None, revision, ..held.entry.clone() });
         true
     }
 }

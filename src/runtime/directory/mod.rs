@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 pub use line::{Authority, BODY_BYTES_MAX, CurrentRoot};
 use line::{Line, Signed};
-pub use lines::{Edit, Lines};
+pub use lines::{Edit, Lines, changed_at, passed_on_at};
 use starling_base::{CompactCollect, WallTime};
 use tokio::sync::{broadcast, watch};
 

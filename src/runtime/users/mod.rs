@@ -25,7 +25,7 @@ use starling_model::input::words;
 pub use token::{PREFIX, TokenHash};
 pub use verify::{Refusal, Session, Verifier};
 
-use crate::directory::{DirectoryError, Edit, Lines};
+use crate::directory::{DirectoryError, Edit, Lines, changed_at};
 
 /// The most users of a mesh.
 pub const USERS_MAX: usize = 10_000;
@@ -35,7 +35,8 @@ const PRIORITY_MAX: u8 = 100;
 /// How often a token may be renewed within one life. Every peer remembers a replaced token until it would have expired.
 const RENEWALS_PER_LIFE: u64 = 20;
 
-const USER: &str = "user";
+/// The kind of a user's entry.
+pub const USER: &str = "user";
 const RIGHT: &str = "right";
 const TOKEN: &str = "token";
 
@@ -183,6 +184,19 @@ fn user(lines: &Lines, name: &str, entry: &UserEntry) -> Option<User> {
 /// One user.
 pub fn get(lines: &Lines, name: &str) -> Result<User> {
     user(lines, name, &entry(lines, name)?).ok_or_else(|| missing(name))
+}
+
+/// Why a user is known not to control all of these tenants, as words that follow its name, and since when.
+pub fn withdrawal(lines: &Lines, name: &str, tenants: &BTreeSet<String>) -> Option<(String, WallTime)> {
+    if lines.was_removed(USER, name) {
+        return Some(("has been removed".into(), changed_at(lines, USER, name)?));
+    }
+    let user = entry(lines, name).ok()?;
+    let principal = user.principal(lines, name)?;
+    let lost = tenants.iter().find(|tenant| !principal.controls(tenant))?;
+    let rights = ["role".into(), format!("tenant/{lost}"), format!("tenant/{ALL_TENANTS}")];
+    let since = rights.iter().filter_map(|right| changed_at(lines, RIGHT, &user.right(right))).max()?;
+    Some((format!("is not a member of tenant {lost}"), since))
 }
 
 /// All users, sorted by name.

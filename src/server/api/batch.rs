@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::audit::Pending;
 use super::files::upload;
 use super::input::{self, Bounded, Q};
+use super::input_rights::Origin;
 use super::limits::REQUEST_SECS;
 use super::{Api, ApiError, ApiResult, jobs};
 
@@ -68,7 +69,7 @@ async fn one(
     let audited = Pending::new(api, &head.method, "/v1/jobs", &head.uri, &head.extensions);
     let received = wall_now();
     let taken = tokio::time::timeout_at(until, async {
-        let (spec, key) = jobs::read(api, &head.headers, job.get().as_bytes(), named).await?;
+        let (spec, key) = jobs::read(api, &head.headers, job.get().as_bytes(), named, Origin::File).await?;
         let code = spec.code().copied();
         Ok((jobs::take(api, &head.headers, spec, key, received).await?, code))
     });

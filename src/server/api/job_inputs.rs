@@ -20,7 +20,6 @@ pub(super) const RESUMES_MAX: usize = 1_000;
 pub(super) async fn resolve(api: &Api, named: &Named, spec: &mut JobSpec) -> ApiResult<()> {
     for index in 0..spec.data.len() {
         let Some(text) = source_of(&spec.data[index]).map(str::to_owned) else { continue };
-        // The caller finds only jobs whose files it may read.
         let source = latest(api, named, &text).await?;
         let resolved = format!("{JOB_PREFIX}{}", source.id());
         let refused =

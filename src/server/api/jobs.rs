@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use super::files::{download, upload};
 use super::input::{self, Bounded, NoBody, Q, Segment};
+use super::input_rights::{self, Origin};
 use super::limits::{Caller, MoreTime};
 use super::local::report_of;
 use super::why::{QUEUE_ANSWERS_WITHIN, of_job};
@@ -51,7 +52,8 @@ pub async fn submit(
 ) -> ApiResult<Response> {
     let received = wall_now();
     let named = Named::default();
-    let (mut spec, key) = read(&api, &headers, &body.0, &named).await?;
+    let origin = if query.dry_run { Origin::DryRun } else { Origin::File };
+    let (mut spec, key) = read(&api, &headers, &body.0, &named, origin).await?;
     if query.dry_run {
         super::images::pin_for_dry_run(&api, &mut spec).await;
         return Ok(Json(Box::pin(super::why::of_spec(&api, &spec)).await?).into_response());
@@ -76,18 +78,19 @@ pub(super) struct Named {
     parents: Mutex<BTreeMap<String, Arc<OnceCell<Parent>>>>,
     /// A warning for each named job that stands for a later one.
     pub(super) followed: Mutex<BTreeSet<String>>,
-    datasets: starling_control::datasets::submit::Lookups,
+    pub(super) datasets: starling_control::datasets::submit::Lookups,
     secrets: super::secrets::Checks,
     intervals: super::checkpoint_interval::Lookups,
 }
 
 impl Named {
-    /// Looks up a job's datasets and its checkpoint interval, and checks its secrets.
-    pub(super) async fn resolve(&self, api: &Api, spec: &mut JobSpec) -> ApiResult<()> {
+    /// Looks up a job's datasets and its checkpoint interval, and checks its inputs.
+    pub(super) async fn resolve(&self, api: &Api, spec: &mut JobSpec, origin: Origin<'_>) -> ApiResult<()> {
         if !spec.data.is_empty() {
             job_inputs::require_resolved(spec)?;
             Box::pin(self.datasets.resolve(api, spec)).await?;
         }
+        Box::pin(input_rights::require(api, self, spec, origin)).await?;
         if !spec.secrets.is_empty() {
             Box::pin(self.secrets.check(api, spec)).await?;
         }
@@ -110,6 +113,7 @@ pub(super) async fn read(
     headers: &HeaderMap,
     body: &[u8],
     named: &Named,
+    origin: Origin<'_>,
 ) -> ApiResult<(Box<JobSpec>, Option<String>)> {
     let submission = input::submission(headers, body, &super::grace::UNSET)?;
     let mut spec = Box::new(submission.spec);
@@ -121,7 +125,7 @@ pub(super) async fn read(
         let parent = job_inputs::latest(api, named, &text).await?;
         job_inputs::wait_for(api, &mut spec, &parent, on);
     }
-    named.resolve(api, &mut spec).await?;
+    named.resolve(api, &mut spec, origin).await?;
     Box::pin(super::streams::connect::resolve_targets(api, named, &mut spec)).await?;
     Ok((spec, submission.key))
 }
@@ -419,6 +423,10 @@ pub async fn checkpoint(
         )));
     }
     let job = resolve::resolve(&api, &id.0).await?;
+    // The next attempt loads what this names. A cluster's administrator publishes for the jobs that run there.
+    if api.own_cluster().is_none() && !api.principal().sees_all() {
+        input_rights::require_of_job(&api, &resolve::get(&api, job).await?).await?;
+    }
     let request = ClientRequest::Publish { job, epoch: Epoch(epoch), uri: uri.clone() };
     match api.call(request).await? {
         ClientResponse::Published => Ok(Json(PublishedDocument { id: job, epoch, uri })),

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::files::{error, upload};
 use super::input::{self, Bounded, Segment};
+use super::input_rights::{self, Origin};
 use super::limits::MoreTime;
 use super::{Api, ApiError, ApiResult, audit, jobs, resolve, secrets};
 
@@ -110,6 +111,12 @@ async fn submit(
     apply(api, changes, &mut spec)?;
     jobs::admit(api, &mut spec, true, false)?;
     starling_control::datasets::submit::require_stored(api, &spec).await?;
+    let mut options = spec.options();
+    if let Some(resumed) = &mut options.resumes {
+        resumed.source_tenants = input_rights::source_tenants(api, &old).await;
+    }
+    spec.set_options(&options);
+    input_rights::require(api, &jobs::Named::default(), &spec, Origin::Job(&old)).await?;
     if !spec.secrets.is_empty() {
         secrets::Checks::default().check(api, &spec).await?;
     }

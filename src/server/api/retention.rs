@@ -29,7 +29,7 @@ fn refused(message: String, hint: &str) -> ApiError {
 }
 
 /// The record of a job, unless it is gone.
-async fn existing(api: &Api, job: JobId) -> ApiResult<Option<JobRecord>> {
+pub(super) async fn existing(api: &Api, job: JobId) -> ApiResult<Option<JobRecord>> {
     match resolve::get(api, job).await {
         Err(ApiError::Core(ClientError::NoSuchJob(_))) => Ok(None),
         other => other.map(Some),

@@ -143,7 +143,7 @@ impl Api {
     }
 
     /// Whether the caller is a cluster's administrator in a mesh without users, where tenants only account for usage.
-    fn shares_all_tenants(&self) -> bool {
+    pub(super) fn shares_all_tenants(&self) -> bool {
         self.own_cluster().is_some() && !self.handle.has_users()
     }
 
@@ -165,7 +165,7 @@ impl Api {
     /// Fails unless the caller may change this job, which it sees.
     pub fn require_control_of(&self, record: &JobRecord) -> ApiResult<()> {
         match self.own_cluster() {
-            Some(_) if record.spec.submitted_by.as_ref() == Some(&self.principal().name) => Ok(()),
+            Some(_) if self.is_submitter(record.spec.submitted_by.as_deref(), record.submitted_at) => Ok(()),
             Some(_) => Err(self.denied("can only cancel the jobs of others")),
             None => self.require_control(&record.spec.tenant),
         }

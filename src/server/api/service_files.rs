@@ -12,6 +12,7 @@ use starling_serving::{Applied, Service, ServiceFile, Settings, file};
 
 use super::files::upload;
 use super::input::{Bounded, Segment};
+use super::input_rights::Origin;
 use super::jobs::Named;
 use super::services::{self, refused, visible};
 use super::{Api, ApiError, ApiResult, images};
@@ -73,7 +74,8 @@ async fn compare(api: &Api, name: &str, body: ServiceCheckBody) -> ApiResult<Ser
     // The checks of an apply, as far as they can be made before the caller's other changes.
     let is_new = |name: &str| body.new_datasets.iter().any(|new| new == name);
     job.data.retain(|entry| !split_entry(entry).is_some_and(|(name, _)| is_new(name)));
-    Named::default().resolve(api, &mut job).await?;
+    let origin = if body.new_code { Origin::DryRun } else { Origin::File };
+    Named::default().resolve(api, &mut job, origin).await?;
     if !body.new_code {
         upload::check_code(api, &job).await?;
     }

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::files::{error, upload};
 use super::input::{Bounded, NoBody, Segment};
+use super::input_rights::{self, Origin};
 use super::jobs::{self, Named};
 use super::{Api, ApiError, ApiResult, audit};
 use crate::services::{describe, details, redacted};
@@ -147,7 +148,7 @@ pub async fn apply(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Serv
 /// Reads a service file, and checks and resolves its job as a submit would. Also returns warnings.
 async fn read(api: &Api, body: &[u8]) -> ApiResult<(ServiceFile, Vec<String>)> {
     let mut file = admit(api, body, None).await?;
-    Named::default().resolve(api, &mut file.job).await?;
+    Named::default().resolve(api, &mut file.job, Origin::File).await?;
     let warnings = jobs::settle(api, &mut file.job).await?;
     require_a_cluster(api, &file.job, false).await?;
     Ok((file, warnings))
@@ -257,6 +258,33 @@ pub async fn delete(State(api): State<Api>, name: Segment, _: NoBody) -> ApiResu
     Ok(Json(describe(&api, &change(&api, &name.0, mark).await?).await))
 }
 
+/// The job of the revision that `choose` makes current, as the caller's. The caller will answer for its replicas, so its
+/// own rights and limits must allow them.
+async fn take_over(
+    api: &Api,
+    name: &str,
+    choose: impl FnOnce(&mut Service) -> Result<(), String>,
+) -> ApiResult<JobSpec> {
+    let found = objects::get(&*api.handle, name).await?;
+    let object = visible(api, name, found.as_ref())?;
+    api.require_control(&object.tenant)?;
+    let mut service = object.body.clone();
+    choose(&mut service).map_err(refused)?;
+    let mut job = service.current().job.clone();
+    api.accept(&mut job)?;
+    input_rights::require(api, &Named::default(), &job, Origin::Revision(service.current())).await?;
+    Ok(job)
+}
+
+/// Fails if another change has come between [`take_over`] and the write.
+fn require_current(service: &Service, checked: &JobSpec) -> ApiResult<()> {
+    let current = JobSpec { submitted_by: checked.submitted_by.clone(), ..service.current().job.clone() };
+    match current == *checked {
+        true => Ok(()),
+        false => Err(refused("somebody else has just changed the service: try again".into())),
+    }
+}
+
 /// `POST /v1/services/{name}/rollback`
 pub async fn rollback(
     State(api): State<Api>,
@@ -264,24 +292,23 @@ pub async fn rollback(
     body: Bounded,
 ) -> ApiResult<Json<ServiceDocument>> {
     let RollbackBody { revision } = body.json()?;
+    let checked = take_over(&api, &name.0, |service| service.rollback(revision).map(drop)).await?;
     let back = |service: &mut Service| {
         service.rollback(revision).map_err(refused)?;
-        // The caller now answers for that revision's jobs, so its own limits must allow them.
-        api.accept(&mut service.current().job.clone())
+        require_current(service, &checked)
     };
     Ok(Json(describe(&api, &change(&api, &name.0, back).await?).await))
 }
 
 /// `POST /v1/services/{name}/restart`
 pub async fn restart(State(api): State<Api>, name: Segment, _: NoBody) -> ApiResult<Json<ServiceDocument>> {
+    let job = take_over(&api, &name.0, |_| Ok(())).await?;
     let edit = |current: Option<&Object<Service>>| {
         let object = visible(&api, &name.0, current)?;
-        let (mut service, mut job) = (object.body.clone(), object.body.current().job.clone());
-        api.require_control(&object.tenant)?;
-        // The caller now answers for the replicas, so its own limits must allow them.
-        api.accept(&mut job)?;
+        let mut service = object.body.clone();
+        require_current(&service, &job)?;
         let source = job.code().map(|_| holder_of_code(&api, object)).transpose()?;
-        service.restart(job.submitted_by, wall_now()).map_err(refused)?;
+        service.restart(job.submitted_by.clone(), wall_now()).map_err(refused)?;
         Ok(Edit::Put(draft(current, service, source.as_ref())))
     };
     let object = objects::update::<_, ApiError>(&*api.handle, &name.0, edit)

@@ -9,7 +9,7 @@ mod policy;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
@@ -24,8 +24,9 @@ use serde_json::Value;
 use starling_base::WallTime;
 use starling_client::documents::{SSO_PREFIX, SsoSetup};
 use starling_host::clock;
+use starling_model::access::{ALL_TENANTS, Role};
 use starling_runtime::PeerHandle;
-use starling_runtime::directory::{Directory, Lines};
+use starling_runtime::directory::{Directory, Lines, changed_at};
 use tokio::sync::Semaphore;
 
 use crate::auth::{Refusal, Session, TokenVerifier};
@@ -46,6 +47,45 @@ const EXCHANGES_MAX: usize = 16;
 /// The settings, if single sign-on is set up.
 pub(crate) fn settings(lines: &Lines) -> Option<SsoSetup> {
     lines.get(SETTINGS.0, SETTINGS.1)
+}
+
+/// When a user was suspended, if it is. A name may change at the provider, so a user can also be suspended by subject.
+fn suspended_at(lines: &Lines, name: &str, subject: Option<&str>) -> Option<WallTime> {
+    let since = |name: &str| {
+        let name = name.to_ascii_lowercase();
+        lines.get::<Value>(SUSPENDED, &name).and(changed_at(lines, SUSPENDED, &name))
+    };
+    since(name).or_else(|| since(&format!("{SSO_PREFIX}{}", subject?)))
+}
+
+/// Why a user is known not to control all of these tenants, as words that follow its name, and since when. Only a token
+/// names a person's groups, so any group counts.
+pub(crate) fn withdrawal(
+    lines: &Lines,
+    name: &str,
+    tenants: &BTreeSet<String>,
+) -> Option<(String, WallTime)> {
+    if let Some(since) = suspended_at(lines, name, names::subject_of(lines, name).as_deref()) {
+        return Some(("is suspended".into(), since));
+    }
+    let since = changed_at(lines, SETTINGS.0, SETTINGS.1)?;
+    if lines.was_removed(SETTINGS.0, SETTINGS.1) {
+        return Some(("came from single sign-on, which is turned off".into(), since));
+    }
+    let (settings, subject) = (settings(lines)?, name.strip_prefix(SSO_PREFIX)?);
+    let mappings: Vec<_> = match policy::is_machine(&settings, subject) {
+        true => settings.machines.iter().filter(|machine| machine.name == subject).collect(),
+        false => settings.groups.iter().collect(),
+    };
+    let is_granted = |tenant: &str| {
+        mappings.iter().any(|mapping| match mapping.role {
+            Role::Admin => true,
+            Role::Member => mapping.tenants.iter().any(|own| own == tenant || own == ALL_TENANTS),
+            Role::Viewer => false,
+        })
+    };
+    let lost = tenants.iter().find(|tenant| !is_granted(tenant))?;
+    Some((format!("is not a member of tenant {lost}"), since))
 }
 
 /// The version of the directory, and the time at which the keys were fetched.
@@ -164,12 +204,8 @@ impl Sso {
             return Ok(None);
         }
         let principal = policy::principal(&settings, &token.claims)?;
-        // A name may change at the provider, so a user can also be suspended by subject.
-        let subject = token.claims.get("sub").and_then(Value::as_str).map(|sub| format!("{SSO_PREFIX}{sub}"));
-        let suspended = |name: &String| {
-            self.directory.read().get::<Value>(SUSPENDED, &name.to_ascii_lowercase()).is_some()
-        };
-        if suspended(&principal.name) || subject.as_ref().is_some_and(suspended) {
+        let subject = token.claims.get("sub").and_then(Value::as_str);
+        if suspended_at(&self.directory.read(), &principal.name, subject).is_some() {
             return Err(Refusal::Other(format!("an administrator has suspended {}", principal.name)));
         }
         Ok(Some(Session { principal: Arc::new(principal), expires }))

@@ -62,6 +62,11 @@ impl Account {
     }
 }
 
+/// The subject of the account that has this name.
+pub(super) fn subject_of(lines: &Lines, name: &str) -> Option<String> {
+    lines.get::<Account>(NAMES, name).map(|account| account.subject)
+}
+
 fn verdict(owns: bool, name: &str) -> Result<(), Refusal> {
     owns.then_some(()).ok_or_else(|| {
         Refusal::Other(format!(

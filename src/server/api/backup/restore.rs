@@ -29,6 +29,8 @@ use super::{SavedObject, SavedVersion, find_job, large_body, other_kind, spread,
 use crate::api::error::refused;
 use crate::api::files::Bulk;
 use crate::api::files::entitled::Destination;
+use crate::api::input_rights::{self, Origin};
+use crate::api::jobs::Named;
 use crate::api::{Api, ApiError, ApiResult, audit};
 
 /// `POST /v1/restore/check`
@@ -190,6 +192,7 @@ async fn present(
 async fn job(api: &Api, item: &BackupItem, create: bool) -> ApiResult<RestoreStatus> {
     let saved: JobRecord = typed(item)?;
     audit::concerns_job(&saved);
+    input_rights::require_of_job(api, &saved).await?;
     let (restriction, view) = (Restriction::of(&saved.spec.placement), api.handle.view());
     let record = match find_job(api, saved.id()).await? {
         Some(record) => record,
@@ -284,6 +287,9 @@ async fn dataset(api: &Api, item: &BackupItem, create: bool) -> ApiResult<Restor
 
 async fn service(api: &Api, item: &BackupItem, create: bool) -> ApiResult<RestoreStatus> {
     let saved = saved_object::<Service>(item)?;
+    for revision in &saved.value.revisions {
+        input_rights::require(api, &Named::default(), &revision.job, Origin::Revision(revision)).await?;
+    }
     let lacks_code = |revision: &starling_serving::Revision| {
         revision.job.code().is_some_and(|code| !item.trees.contains(code))
     };

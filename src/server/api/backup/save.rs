@@ -1,6 +1,7 @@
 //! Lists and describes the secrets, datasets, jobs and services for a backup, and serves their trees.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -83,8 +84,12 @@ pub async fn read(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Backu
     let mut read = match kind {
         BackupKind::Secret => secret(&api, &name, key).await?,
         BackupKind::Dataset => objects::get(&*api.handle, &name).await?.map(dataset).unwrap_or_default(),
-        BackupKind::Service => objects::get(&*api.handle, &name).await?.map(service).unwrap_or_default(),
-        BackupKind::Job => Box::pin(settled_record(&api, &name)).await?.map(job).unwrap_or_default(),
+        BackupKind::Service => {
+            objects::get(&*api.handle, &name).await?.map(|found| service(&api, found)).unwrap_or_default()
+        }
+        BackupKind::Job => {
+            Box::pin(settled_record(&api, &name)).await?.map(|found| job(&api, found)).unwrap_or_default()
+        }
         BackupKind::Usage => BackupRead { item: usage::read(&api, &name).await?, ..BackupRead::default() },
         other => return Err(other_kind(other)),
     };
@@ -164,8 +169,11 @@ fn dataset(dataset: Object<Dataset>) -> BackupRead {
     BackupRead { item, parts: Vec::new(), left_out }
 }
 
-fn service(mut service: Object<Service>) -> BackupRead {
+fn service(api: &Api, mut service: Object<Service>) -> BackupRead {
     service.body.replicas.clear();
+    for revision in &mut service.body.revisions {
+        api.mark_former_submitter(&mut revision.job, revision.created);
+    }
     let item = (!service.body.deleting).then(|| object(BackupKind::Service, service, |_| true));
     BackupRead { item, ..BackupRead::default() }
 }
@@ -202,7 +210,8 @@ async fn settled_record(api: &Api, name: &str) -> ApiResult<Option<JobRecord>> {
     }
 }
 
-fn job(record: JobRecord) -> BackupRead {
+fn job(api: &Api, mut record: JobRecord) -> BackupRead {
+    api.mark_former_submitter(Arc::make_mut(&mut record.spec), record.submitted_at);
     let (id, ended) = (record.id().to_string(), record.state.is_final());
     // The restored service starts replicas of its own.
     if record.spec.requirements.replica.is_some() && !ended {

@@ -26,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Bulk, Location, OpenTree, error};
 use crate::api::input::{Q, Segment};
-use crate::api::{Api, ApiError, ApiResult, audit, resolve};
+use crate::api::{Api, ApiError, ApiResult, audit, input_rights, resolve};
 
 const LIST_DEFAULT: usize = 1_000;
 const LIST_MAX: usize = 10_000;
@@ -247,9 +247,11 @@ pub async fn read(
     let permit = api.stream_permit()?;
     let record = record(&api, &id).await?;
     let layers = record.result_layers();
-    let mut listed = record.files.trees.iter().chain(layers.iter().map(|layer| &layer.stored));
+    let listed = record.files.trees.iter().chain(layers.iter().map(|layer| &layer.stored));
+    // An input may belong to another tenant, unless the job has the same files in another role.
     let stored = listed
-        .find(|stored| stored.tree.id == route.tree)
+        .filter(|stored| stored.tree.id == route.tree)
+        .min_by_key(|stored| matches!(stored.role, Role::Version { .. }))
         .cloned()
         .or_else(|| api.live_trees.find(record.id(), route.tree));
     let stored =
@@ -259,7 +261,7 @@ pub async fn read(
         Role::Outputs(_) => audit::action("outputs.read"),
         Role::Logs(_) => audit::action("logs.read"),
         Role::Checkpoint(_) => audit::action("checkpoint.read"),
-        Role::Version { .. } => {}
+        Role::Version { .. } => input_rights::require_of_job(&api, &record).await?,
     }
     let (own, flow) = (api.clone(), super::download_of(&record, "files"));
     let work = move |data: DataService| async move {

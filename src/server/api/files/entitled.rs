@@ -26,7 +26,8 @@ pub(in crate::api) enum Destination {
 impl Api {
     /// The caller's proofs of what it has uploaded. It needs none if it may read every tree, or owns this peer's disk.
     fn prover(&self) -> Option<Prover> {
-        (!self.sees_all_here()).then(|| self.datasets.proofs.of(&self.principal().name))
+        let person = || format!("{} {}", self.principal().name, self.has_name_since().map_or(0, |at| at.0));
+        (!self.sees_all_here()).then(|| self.datasets.proofs.of(&person()))
     }
 
     /// Answers a request of the tree protocol that writes a tree. `known` is a similar tree that the caller may read.
@@ -64,7 +65,7 @@ impl Api {
 }
 
 /// Fails unless the caller has uploaded the job's code, or it is the code of an earlier job of that tenant.
-pub(super) async fn require_code(api: &Api, spec: &JobSpec, code: TreeId) -> ApiResult<()> {
+pub(in crate::api) async fn require_code(api: &Api, spec: &JobSpec, code: TreeId) -> ApiResult<()> {
     let Err(refusal) = api.require_uploaded(code) else { return Ok(()) };
     let filter =
         JobFilter { tenant: Some(spec.tenant.clone()), limit: JOBS_SEARCHED, ..JobFilter::default() };

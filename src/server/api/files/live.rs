@@ -21,7 +21,7 @@ use starling_runtime::CallError;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::input::{Bounded, Segment};
-use crate::api::{Api, ApiError, ApiResult, audit, resolve};
+use crate::api::{Api, ApiError, ApiResult, audit, input_rights, resolve};
 
 const REMEMBERED_MAX: usize = 1_024;
 const COPIES_AT_ONCE: usize = 4;
@@ -71,7 +71,7 @@ impl LiveTrees {
 /// `POST /v1/jobs/{id}/live-files`
 pub async fn copy(State(api): State<Api>, id: Segment, body: Bounded) -> ApiResult<Json<Tree>> {
     let record = super::download::record(&api, &id.0).await?;
-    let (cluster, paths) = check(&api, &record, &body)?;
+    let (cluster, paths) = check(&api, &record, &body).await?;
     let store = api.handle.view().members.get(&cluster).map(|member| member.store);
     let store = store.ok_or_else(|| CallError::NoSuchPeer(cluster.clone()))?;
     let tree = if cluster == api.name {
@@ -90,15 +90,16 @@ pub async fn local(State(api): State<Api>, id: Segment, body: Bounded) -> ApiRes
     let job = id.0.parse().map_err(|e: starling_base::IdError| ApiError::BadRequest(e.to_string()))?;
     let record = resolve::get(&api, job).await?;
     audit::concerns_job(&record);
-    match check(&api, &record, &body)? {
+    match check(&api, &record, &body).await? {
         (cluster, paths) if cluster == api.name => here(&api, &record, paths).await.map(Json),
         (cluster, _) => Err(ApiError::Conflict(format!("job {} runs at {cluster}", job.short()))),
     }
 }
 
 /// The cluster at which the job runs, and the paths that are asked for.
-fn check(api: &Api, record: &JobRecord, body: &Bounded) -> ApiResult<(PeerName, Vec<PathBuf>)> {
-    api.require_control_of(record)?;
+async fn check(api: &Api, record: &JobRecord, body: &Bounded) -> ApiResult<(PeerName, Vec<PathBuf>)> {
+    // Mounts put inputs into the working folder.
+    input_rights::require_of_job(api, record).await?;
     let LiveFilesRequest { paths, .. } = body.json()?;
     if !(1..=LIST_MAX).contains(&paths.len()) {
         return Err(ApiError::BadRequest(format!("paths: give 1 to {LIST_MAX} paths")));

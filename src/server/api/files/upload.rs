@@ -23,7 +23,7 @@ use starling_protocol::{ClientRequest, ClientResponse};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::entitled::{Destination, require_code};
+use super::entitled::Destination;
 use super::{Bulk, Location, error, no_storage};
 use crate::api::limits::MoreTime;
 use crate::api::{Api, ApiError, ApiResult, resolve};
@@ -130,7 +130,6 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
 /// Refuses a job whose code was never uploaded or is restricted, before it gets a record or uses up its idempotency key.
 pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     let Some(&code) = spec.code() else { return Ok(()) };
-    Box::pin(require_code(api, spec, code.id)).await?;
     let (data, mut peers) = (api.data()?, candidates(api, &spec.placement, &code.id).await?);
     if spec.restriction().is_some() {
         peers.extend(candidates(api, &spec.upload_placement(), &code.id).await?);

@@ -1,8 +1,9 @@
 //! Resolves the jobs that a job's `connect` names, and opens its streams to them.
 //!
 //! Such a stream is a request to the API in the submitter's name, so it has the checks, limits and audit entries of a
-//! forwarded port.
+//! forwarded port. It has no token, so it lasts until the directory says that the submitter has lost its rights.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use axum::response::IntoResponse;
-use starling_base::JobId;
+use starling_base::{JobId, WallTime};
 use starling_client::documents::ErrorDocument;
 use starling_client::stream::{self, JobSocket, MESSAGE_BYTES_MAX};
 use starling_host::task;
@@ -21,6 +22,7 @@ use starling_model::{JobRecord, JobSpec};
 use starling_protocol::api::{AttemptKey, ClientError};
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::PeerHandle;
+use starling_runtime::directory::Directory;
 use tokio::io::DuplexStream;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
@@ -29,7 +31,8 @@ use super::Handover;
 use crate::api::job_inputs::RESUMES_MAX;
 use crate::api::jobs::Named;
 use crate::api::limits::BODY_BYTES_MAX;
-use crate::api::{Api, ApiError, ApiResult, Caller};
+use crate::api::submitter::{LostRights, lost_rights};
+use crate::api::{Api, ApiError, ApiResult, Caller, Watched, input_rights};
 
 /// Marks a request that this peer makes for one of its jobs.
 #[derive(Clone)]
@@ -44,8 +47,8 @@ pub(in crate::api) async fn resolve_targets(api: &Api, named: &Named, spec: &mut
     for (entry, to) in options.connect.iter_mut().filter(|(_, to)| to.own_group().is_none()) {
         let target = named.parent(api, &to.job).await?;
         let refused = |why: String| ApiError::InvalidSpec(vec![format!("connect.{entry}: {why}")]);
-        check(spec, &target).map_err(refused)?;
-        api.require_control_of(&target)?;
+        check(&target, api.is_submitter_of(&target).await?).map_err(refused)?;
+        input_rights::require(api, named, &target.spec, input_rights::Origin::Job(&target)).await?;
         // Only a peer inside the restriction may open a stream to it.
         if let Some(allowed) = target.spec.restriction()
             && !spec.restrict(allowed)
@@ -62,9 +65,9 @@ pub(in crate::api) async fn resolve_targets(api: &Api, named: &Named, spec: &mut
 }
 
 /// Says why a job can never connect to another.
-fn check(from: &JobSpec, target: &JobRecord) -> Result<(), String> {
+fn check(target: &JobRecord, has_same_submitter: bool) -> Result<(), String> {
     let id = target.id().short();
-    if target.spec.submitted_by != from.submitted_by {
+    if !has_same_submitter {
         Err(format!("job {id} has another submitter; submit both jobs as the same user"))
     } else if target.children() > 0 {
         Err(format!("job {id} consists of several jobs; name one of them, as {id}.INDEX or {id}.GROUP"))
@@ -79,9 +82,30 @@ fn denied(why: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, why.into())
 }
 
+/// The rights on which a job's connection depends.
+struct NeededRights {
+    directory: Option<Arc<Directory>>,
+    submitter: String,
+    submitted_at: WallTime,
+    tenants: BTreeSet<String>,
+}
+
+impl NeededRights {
+    fn lost(&self) -> Option<LostRights> {
+        lost_rights(&self.directory.as_ref()?.read(), &self.submitter, self.submitted_at, &self.tenants)
+    }
+
+    /// Resolves when they are lost.
+    async fn ended(&self) {
+        let Some(directory) = &self.directory else { return std::future::pending().await };
+        let mut changes = directory.watch();
+        while self.lost().is_none() && changes.changed().await.is_ok() {}
+    }
+}
+
 /// Opens streams for the attempts of this peer's cluster.
 pub struct JobConnections {
-    peer: Arc<dyn PeerHandle>,
+    api: Api,
     router: Router,
     stopping: CancellationToken,
 }
@@ -89,20 +113,23 @@ pub struct JobConnections {
 impl JobConnections {
     /// Its streams end when the token is cancelled.
     pub fn new(peer: Arc<dyn PeerHandle>, router: Router, stopping: CancellationToken) -> Self {
-        Self { peer, router, stopping }
+        Self { api: Api::new(peer, Watched::default()), router, stopping }
     }
 
     /// Connects to an entry of the attempt's `connect`. After `PermissionDenied`, another try would not help.
     pub async fn open(&self, from: AttemptKey, entry: &str) -> io::Result<DuplexStream> {
-        let opening = async { self.send(self.request(from, entry).await?).await };
+        let opening = async {
+            let (request, rights) = self.request(from, entry).await?;
+            self.send(request, rights).await
+        };
         let opened = self.stopping.run_until_cancelled(opening).await;
         opened.unwrap_or_else(|| Err(io::Error::other("this cluster's peer is stopping")))
     }
 
     /// The job's record alone says where an entry leads. Its folder does not, because a job may be able to write there.
-    async fn request(&self, from: AttemptKey, entry: &str) -> io::Result<Request<Body>> {
-        let here = self.peer.about().name;
-        if !self.peer.is_interactive() {
+    async fn request(&self, from: AttemptKey, entry: &str) -> io::Result<(Request<Body>, NeededRights)> {
+        let here = self.api.name.clone();
+        if !self.api.handle.is_interactive() {
             return Err(denied(format!(
                 "the operator of {here} allows no streams (jobs.interactive = false), so run the job at another cluster"
             )));
@@ -115,13 +142,29 @@ impl JobConnections {
         let to =
             source.spec.options().connect.remove(entry).ok_or_else(|| denied("the job has no such entry"))?;
         let target = self.target(&source, &to).await?;
-        check(&source.spec, &target).map_err(denied)?;
+        // The stream is refused if the target is that of an earlier person of this name.
+        check(&target, target.spec.submitted_by == source.spec.submitted_by).map_err(denied)?;
         let name = source.spec.submitted_by.clone().ok_or_else(|| denied("the job has no submitter"))?;
+        let mut rights = NeededRights {
+            directory: self.api.handle.directory(),
+            submitter: name.clone(),
+            submitted_at: source.submitted_at,
+            tenants: [source.spec.tenant.clone()].into(),
+        };
+        if self.api.handle.has_users() {
+            rights.tenants.extend(input_rights::tenants_of(&self.api, &target).await);
+        }
+        if let Some(LostRights { why, is_certain }) = rights.lost() {
+            return Err(match is_certain {
+                true => denied(why),
+                false => io::Error::other(format!("as far as {here} has heard, {why}")),
+            });
+        }
         let tenants = [target.spec.tenant.clone()].into();
         let user = Arc::new(Principal { role: Role::Member, tenants, ..Principal::administrator(name) });
         let request = Request::get(stream::path(&target.id().to_string(), 0, Some(to.port)));
         let request = request.extension(Caller::Forwarded { by: here, user }).extension(FromJob(from.job));
-        request.body(Body::empty()).map_err(io::Error::other)
+        Ok((request.body(Body::empty()).map_err(io::Error::other)?, rights))
     }
 
     /// The job that an entry names, or the last one that continues it.
@@ -143,7 +186,7 @@ impl JobConnections {
     }
 
     async fn record(&self, job: JobId) -> io::Result<Box<JobRecord>> {
-        match self.peer.call(ClientRequest::Get { job }).await {
+        match self.api.handle.call(ClientRequest::Get { job }).await {
             Ok(ClientResponse::Job(record)) => Ok(record),
             Ok(ClientResponse::Error(ClientError::NoSuchJob(_))) => {
                 Err(denied(format!("there is no job {}", job.short())))
@@ -152,7 +195,7 @@ impl JobConnections {
         }
     }
 
-    async fn send(&self, request: Request<Body>) -> io::Result<DuplexStream> {
+    async fn send(&self, request: Request<Body>, rights: NeededRights) -> io::Result<DuplexStream> {
         let mut response = self.router.clone().oneshot(request).await.into_response();
         let Some(handover) = response.extensions_mut().remove::<Handover>() else {
             let is_final = response.status() == StatusCode::FORBIDDEN;
@@ -166,7 +209,12 @@ impl JobConnections {
         let joined = JobSocket::join(client).await;
         let (mut socket, _) = joined.map_err(|why| io::Error::other(why.explain(&"the job").1.message))?;
         let (near, far) = tokio::io::duplex(MESSAGE_BYTES_MAX);
-        task::spawn(async move { socket.carry(far).await });
+        task::spawn(async move {
+            tokio::select! { biased;
+                () = rights.ended() => {}
+                _ = socket.carry(far) => {}
+            }
+        });
         Ok(near)
     }
 }

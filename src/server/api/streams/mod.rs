@@ -34,7 +34,7 @@ use super::files::{download_of, error};
 use super::input::{Q, Segment};
 use super::limits::BODY_BYTES_MAX;
 use super::permission::Permission;
-use super::{Api, ApiError, ApiResult, Caller, audit, proxy, resolve};
+use super::{Api, ApiError, ApiResult, Caller, audit, input_rights, proxy, resolve};
 use crate::auth::Authenticator;
 
 /// The query of a request for a stream.
@@ -63,6 +63,10 @@ pub async fn open(
     let entry = request.extensions.get::<EntryPeer>().map(|entry| &entry.0);
     require_access(&api, &record, entry).await?;
     let from_job = request.extensions.get::<connect::FromJob>();
+    // The first peer checks the inputs. For a job's connection it has done so, with rights that this caller does not carry.
+    if entry.is_none() && from_job.is_none() {
+        input_rights::require_of_job(&api, &record).await?;
+    }
     let accept =
         if entry.is_some() || from_job.is_some() { String::new() } else { handshake(&request.headers)? };
     let caller = request.extensions.get::<Caller>().cloned();
@@ -104,8 +108,7 @@ pub async fn open(
 /// A shell has the submitter's account and sees the job's secrets, so belonging to the tenant is not enough.
 async fn require_access(api: &Api, record: &JobRecord, entry: Option<&PeerName>) -> ApiResult<()> {
     let id = record.id().short();
-    if !api.allows(Permission::Administer) && record.spec.submitted_by.as_ref() != Some(&api.principal().name)
-    {
+    if !api.allows(Permission::Administer) && !api.is_submitter_of(record).await? {
         return Err(
             api.denied(format!("cannot enter job {id}, which admits only its submitter and administrators"))
         );
