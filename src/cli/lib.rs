@@ -29,6 +29,7 @@ mod incidents;
 mod job_file;
 mod jobs;
 mod join;
+mod join_tokens;
 mod login;
 mod logs;
 mod lookup;
@@ -256,6 +257,7 @@ pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
         Action::Run(args, flags) => return Box::pin(submit::run(asking, args, flags)).await,
         Action::Resume(args) => return Box::pin(resume::resume(asking, args)).await,
         Action::Storage(args) => return Box::pin(storage::storage(asking, args)).await,
+        Action::JoinToken(command) => return Box::pin(join_tokens::perform(asking, command)).await,
         Action::Backup(args) => return Box::pin(backup::backup(asking, args)).await,
         Action::Restore(args) => return Box::pin(backup::restore(asking, args)).await,
         Action::Job(verb) => return Box::pin(retention::perform(asking, verb)).await,

@@ -54,7 +54,7 @@ pub enum NodeCommand {
         /// The machine
         #[command(flatten)]
         target: Target,
-        /// Revoke it at once. Its jobs lose what they have not handed over
+        /// Revoke it and its join token at once. Its jobs lose what they have not handed over
         #[arg(long)]
         force: bool,
     },
@@ -85,7 +85,7 @@ impl Target {
     }
 }
 
-fn query(cluster: Option<&PeerName>) -> String {
+pub(crate) fn query(cluster: Option<&PeerName>) -> String {
     cluster.map_or_else(String::new, |cluster| format!("?cluster={cluster}"))
 }
 
@@ -126,7 +126,14 @@ pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
             "revoked" => "is revoked. Its jobs run again once their grace period is over",
             _ => "is moving its jobs. Switch it off once `starling node list` no longer shows it",
         };
-        return Ok(Reply::new(&done, format!("{}/{} {effect}\n", done.cluster, plain(&done.node))));
+        let mut text = format!("{}/{} {effect}\n", done.cluster, plain(&done.node));
+        for id in &done.revoked_tokens {
+            text += &format!(
+                "Its join token {} is revoked too. `starling node token` makes a new one\n",
+                plain(id)
+            );
+        }
+        return Ok(Reply::new(&done, text));
     }
     let done: NodeDocument =
         asking.client.send(Method::POST, &path, Some(("application/json", body))).await?;

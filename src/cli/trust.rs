@@ -59,8 +59,8 @@ pub async fn trust(asking: &Asking, command: TrustCommand) -> CommandResult {
                 now.secrets.as_ref().map(|done| format!("\nSecrets: {}", super::secret::rotated(done)));
             let text = status(asking.style, &now)
                 + &secrets.unwrap_or_default()
-                + "\nThe old key and all unused join tokens no longer work. Give clients the new root, which \
-                   `starling trust show --pem` prints, and back up the new identity/ca.key.\n";
+                + "\nThe old key and all join tokens of peers and agents no longer work. Give clients the new root, \
+                   which `starling trust show --pem` prints, and back up the new identity/ca.key.\n";
             (now, text)
         }
         TrustCommand::Accept { fingerprint } => {

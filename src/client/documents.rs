@@ -15,6 +15,7 @@ mod files;
 mod images;
 mod incidents;
 mod job_details;
+mod join_tokens;
 mod mesh;
 mod nodes;
 mod pool;
@@ -48,6 +49,7 @@ pub use files::*;
 pub use images::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
 pub use incidents::*;
 pub use job_details::{JobDetails, JobDetailsList, JobRemoval, ResultState, ResumeRequest, WaitDetails};
+pub use join_tokens::*;
 pub use mesh::*;
 pub use nodes::{
     CordonBody, NodeDocument, NodeList, NodeRemoval, NodeRemovalBody, NodeToken, NodeTokenBody,

@@ -166,6 +166,25 @@ pub enum MachineRequest {
         /// Revoke it at once.
         force: bool,
     },
+    /// List the tokens that can still admit a machine. The answer is a list of [`AgentToken`] in JSON.
+    ListTokens,
+    /// Revoke the token with this id. The answer lists what was revoked, in the same form.
+    RevokeToken(String),
+    /// The same for the token that admitted the machine with this name.
+    RevokeTokenOf(String),
+}
+
+/// A token with which agents join, without its secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AgentToken {
+    /// The first 16 hexadecimal digits of the SHA-256 hash of the token, which is the text before the `@`.
+    pub id: String,
+    /// When it expires.
+    pub expires_at_ms: u64,
+    /// How many more machines it admits.
+    pub uses_left: u32,
+    /// The cluster's machines that are known to have joined with it.
+    pub nodes: Vec<String>,
 }
 
 impl MachineRequest {

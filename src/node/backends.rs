@@ -17,27 +17,31 @@ use starling_model::config::{self, BackendKind, Config, ExtraConfig, S3Credentia
 use starling_model::gpu;
 use starling_model::gpu_share::{self, SharingByModel};
 use starling_model::report::Item;
+use starling_model::report::{Liveness, View};
 use starling_slurm::{self as slurm, SlurmBackend, SlurmConfig};
+use starling_transport::Identity;
+use tokio::sync::watch;
 
 use super::Settings;
 
 pub(super) fn make(
     settings: &Settings,
-    name: &PeerName,
-    mesh: &str,
+    identity: &Arc<Identity>,
+    view: watch::Receiver<Arc<View>>,
     datasets: &[Item],
 ) -> anyhow::Result<Arc<dyn Backend>> {
+    let name = identity.name();
     let exe = match &settings.self_exe {
         Some(exe) => exe.clone(),
         None => std::env::current_exe()?,
     };
     match settings.backend {
         BackendKind::Local => match settings.machines() {
-            Some(section) => machines(settings, name, exe, section),
+            Some(section) => machines(settings, identity.clone(), view, exe, section),
             None => local(settings, name, exe, datasets),
         },
         BackendKind::Slurm => slurm(settings, name, exe),
-        BackendKind::Kubernetes => kubernetes(settings, name, mesh),
+        BackendKind::Kubernetes => kubernetes(settings, name, &identity.mesh().to_string()),
     }
 }
 
@@ -136,9 +140,17 @@ fn agent_settings(settings: &Settings) -> String {
     config::without_defaults(&(config.to_toml() + &extra.to_toml()))
 }
 
+/// A rotation takes a majority, and peers with different roots do not hear each other.
+fn known_root(identity: &Identity, view: &watch::Receiver<Arc<View>>) -> machines::KnownRoot {
+    let view = view.borrow().clone();
+    let unheard = view.members.values().filter(|member| member.liveness != Liveness::Alive).count();
+    machines::KnownRoot { number: identity.root().number, may_be_stale: 2 * unheard > view.members.len() }
+}
+
 fn machines(
     settings: &Settings,
-    name: &PeerName,
+    identity: Arc<Identity>,
+    view: watch::Receiver<Arc<View>>,
     self_exe: PathBuf,
     section: config::MachinesConfig,
 ) -> anyhow::Result<Arc<dyn Backend>> {
@@ -149,7 +161,8 @@ fn machines(
     );
     Ok(Arc::new(MachinesBackend::new(MachinesConfig {
         folder: settings.state.join(machines::KIND),
-        peer: name.clone(),
+        peer: identity.name().clone(),
+        root: Arc::new(move || known_root(&identity, &view)),
         listen: guard_listen(section.listen, section.host.as_deref()),
         host: section.host,
         self_exe,

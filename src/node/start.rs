@@ -146,7 +146,7 @@ impl Startup<'_> {
         let (settings, identity) = (self.settings, &self.opened.identity);
         let kind = settings.backend_name();
         let datasets = datasets::measure(&settings.datasets).await;
-        let backend = backends::make(settings, identity.name(), &identity.mesh().to_string(), &datasets)
+        let backend = backends::make(settings, identity, network.mesh.view(), &datasets)
             .map_err(|e| UpError::Backend(kind, e))?;
         users::tell_backend(&network.directory, &backend, self.tracker, self.cancel);
         let monitor =

@@ -34,6 +34,7 @@ fn backend(folder: &Path) -> Arc<MachinesBackend> {
         leeway: Leeway::DEFAULT,
         logs: Default::default(),
         attempts_kept: 100,
+        root: Arc::new(Default::default),
     };
     Arc::new(MachinesBackend::new(config).expect("a backend"))
 }

@@ -296,6 +296,9 @@ fn every_answer_is_as_the_document_says() {
     let rotated = a.post(&mesh, "/v1/trust/rotate", json!({"members_digest": digest}));
     a.post(&mesh, "/v1/trust/accept", json!({"fingerprint": rotated["fingerprint"]}));
     a.post(&mesh, "/v1/tokens", json!({"ttl": "5m"}));
+    let unused =
+        format!("/v1/tokens/{}", a.get(&mesh, "/v1/tokens")["tokens"][0]["id"].as_str().expect("an id"));
+    a.ask(&mesh, "alpha", Method::DELETE, &unused, Value::Null).expect("revoked");
     a.post(&mesh, &format!("/v1/join/{}", mesh.peer("beta").listen), Value::Null);
     a.post(&mesh, "/v1/silences", json!({"what": "link:x", "for": "1h"}));
 
@@ -371,16 +374,19 @@ fn every_answer_is_as_the_document_says() {
         a.get(&mesh, path);
     }
     let lab = starling_harness::agents::Servers::start(1, "");
-    for (path, body) in
-        [("/v1/nodes/tokens", json!({"uses": 2})), ("/v1/nodes/remove", json!({"node": "m0"}))]
-    {
-        assert_eq!(a.ask(&mesh, "alpha", Method::POST, path, body.clone()), Err("refused".into()));
-        let answer =
-            ask(&lab.peer.state, Method::POST, path, Some(body.to_string().as_bytes()), &[]).expect("done");
-        conforms::answer(&a.document, "POST", path, 200, &answer).expect("as documented");
-        let operation = conforms::operation(&a.document, "POST", path).expect("documented");
+    let mut at_lab = |method: Method, path: &str, body: Value| {
+        assert_eq!(a.ask(&mesh, "alpha", method.clone(), path, body.clone()), Err("refused".into()));
+        let sent = (!body.is_null()).then(|| body.to_string().into_bytes());
+        let answer = ask(&lab.peer.state, method.clone(), path, sent.as_deref(), &[]).expect("done");
+        conforms::answer(&a.document, method.as_str(), path, 200, &answer).expect("as documented");
+        let operation = conforms::operation(&a.document, method.as_str(), path).expect("documented");
         a.done.extend(operation["operationId"].as_str().map(str::to_owned));
-    }
+        answer
+    };
+    at_lab(Method::POST, "/v1/nodes/tokens", json!({"uses": 2}));
+    let listed = at_lab(Method::GET, "/v1/nodes/tokens", Value::Null);
+    at_lab(Method::POST, "/v1/nodes/tokens/remove", json!({"id": listed["tokens"][0]["id"]}));
+    at_lab(Method::POST, "/v1/nodes/remove", json!({"node": "m0"}));
     // Nothing was left out: a job is held, so that it can be released, only after eight lost clusters.
     let mut left = BTreeSet::new();
     for (path, methods) in a.document["paths"].as_object().expect("paths") {

@@ -34,6 +34,7 @@ mod images;
 mod inputs;
 mod inside;
 mod isolation;
+mod join_tokens;
 mod keys;
 mod laptop;
 mod login;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use starling_base::address::Address;
 use starling_base::{Bytes, MilliCpu, PeerName, Span, WallTime};
+use starling_model::node_health::AgentToken;
 use starling_model::spec::limits::GPUS_PER_NODE_MAX;
 use starling_model::{NodeCapacity, architecture, gpu};
 
@@ -14,6 +15,7 @@ const MACHINES_MAX: usize = 1_000;
 /// The cluster's report has a bounded size.
 const KINDS_MAX: usize = 48;
 const TOKENS_MAX: usize = 1_000;
+const TOKEN_ID_LENGTH: usize = 16;
 const TTL_MAX: Span = Span::secs(30 * 86_400);
 
 /// The hash of a machine's credential. Unlike a name, it never passes to another machine.
@@ -29,12 +31,43 @@ pub struct Machine {
     pub is_leaving: bool,
     /// It gets no answers, and stays listed only until its ranks have certainly ended.
     pub is_revoked: bool,
+    /// The hash of the token that admitted it. Earlier releases did not record that.
+    pub token: Option<String>,
+}
+
+/// What the peer knows of the mesh's trust root.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KnownRoot {
+    /// Each rotation raises it.
+    pub number: u64,
+    /// The peer hears too few others to rule out that it has missed a rotation.
+    pub may_be_stale: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Token {
     expires: WallTime,
     uses: u32,
+    /// The number of the only trust root under which it works. A token of an earlier release counts for the first root.
+    root: Option<u64>,
+    #[serde(default)]
+    is_revoked: bool,
+    /// It was made since the peer started.
+    #[serde(skip)]
+    is_fresh: bool,
+}
+
+impl Token {
+    /// Why it admits no machine.
+    fn refusal(&self, root: KnownRoot, now: WallTime) -> Option<&'static str> {
+        Some(match self {
+            Self { is_revoked: true, .. } => "the token was revoked",
+            Self { uses: 0, .. } => "the token has been used already",
+            _ if self.expires <= now => "the token has expired",
+            _ if self.root.unwrap_or(0) != root.number => "the token ended when the trust root was rotated",
+            _ => return None,
+        })
+    }
 }
 
 /// The content of `fleet.json`.
@@ -46,7 +79,14 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    pub fn add_token(&mut self, token: &str, ttl: Span, uses: u32, now: WallTime) -> Result<(), String> {
+    pub fn add_token(
+        &mut self,
+        token: &str,
+        ttl: Span,
+        uses: u32,
+        root: KnownRoot,
+        now: WallTime,
+    ) -> Result<(), String> {
         if ttl == Span::ZERO || ttl > TTL_MAX || !(1..=MACHINES_MAX).contains(&(uses as usize)) {
             return Err(format!(
                 "a token is valid for up to 30 days, and admits 1 to {MACHINES_MAX} machines"
@@ -54,17 +94,58 @@ impl Fleet {
         }
         // Spent ones stay while there is room, so that their refusal can name the cause.
         if self.tokens.len() >= TOKENS_MAX {
-            self.tokens.retain(|_, token| token.expires > now && token.uses > 0);
+            self.tokens.retain(|_, token| token.refusal(root, now).is_none());
         }
         if self.tokens.len() >= TOKENS_MAX {
-            return Err(format!("{TOKENS_MAX} tokens are unused. Wait until some have expired"));
+            return Err(format!("{TOKENS_MAX} tokens are unused. Revoke some with `starling node token rm`"));
         }
-        self.tokens.insert(hash(token), Token { expires: WallTime(now.0 + ttl.as_millis()), uses });
+        let (expires, root) = (WallTime(now.0 + ttl.as_millis()), Some(root.number));
+        self.tokens.insert(hash(token), Token { expires, uses, root, is_revoked: false, is_fresh: true });
         Ok(())
     }
 
+    /// The tokens that can still admit a machine.
+    pub fn tokens(&self, root: KnownRoot, now: WallTime) -> Vec<AgentToken> {
+        let describe = |(hash, token): (&String, &Token)| {
+            let admitted = self.machines.values().filter(|machine| machine.token.as_ref() == Some(hash));
+            AgentToken {
+                id: hash.chars().take(TOKEN_ID_LENGTH).collect(),
+                expires_at_ms: token.expires.0,
+                uses_left: token.uses,
+                nodes: admitted.map(|machine| machine.name.clone()).collect(),
+            }
+        };
+        self.tokens.iter().filter(|(_, token)| token.refusal(root, now).is_none()).map(describe).collect()
+    }
+
+    pub fn revoke_token(&mut self, id: &str) {
+        self.revoke(|hash, _| hash.get(..TOKEN_ID_LENGTH) == Some(id));
+    }
+
+    /// If an earlier release admitted the machine, any token of such a release may have done so.
+    pub fn revoke_token_of(&mut self, node: &str) {
+        let Some(machine) = self.machines.values().find(|machine| machine.name == node) else { return };
+        let own = machine.token.clone();
+        self.revoke(|hash, token| own.as_ref().map_or(token.root.is_none(), |own| own == hash));
+    }
+
+    fn revoke(&mut self, is_meant: impl Fn(&str, &Token) -> bool) {
+        for (_, token) in self.tokens.iter_mut().filter(|(hash, token)| is_meant(hash, token)) {
+            // After a downgrade, only the uses are read.
+            (token.is_revoked, token.uses) = (true, 0);
+        }
+    }
+
+    /// Whether a new machine brings a token that a rotation may have ended while the peer was down.
+    pub fn must_wait(&self, hello: &Hello, root: KnownRoot, now: WallTime) -> bool {
+        let token = hello.token.as_ref().and_then(|token| self.tokens.get(&hash(token)));
+        root.may_be_stale
+            && !self.machines.contains_key(&hash(&hello.credential))
+            && token.is_some_and(|token| !token.is_fresh && token.refusal(root, now).is_none())
+    }
+
     /// Recognises a machine, or adds it in exchange for a token. A refusal changes nothing.
-    pub fn admit(&mut self, hello: &Hello, now: WallTime) -> Result<(), String> {
+    pub fn admit(&mut self, hello: &Hello, root: KnownRoot, now: WallTime) -> Result<(), String> {
         const AGAIN: &str =
             "Run `starling node token` at the cluster's peer, and use the line that it prints";
         let Hello { name, address, .. } = hello;
@@ -82,14 +163,14 @@ impl Fleet {
             .token
             .as_deref()
             .ok_or_else(|| format!("this machine was removed from the cluster. {AGAIN}"))?;
-        let token = match self.tokens.get_mut(&hash(token)) {
-            None => return Err(format!("the cluster does not know this token. {AGAIN}")),
-            Some(token) if token.uses == 0 => {
-                return Err(format!("the token has been used already. {AGAIN}"));
-            }
-            Some(token) if token.expires <= now => return Err(format!("the token has expired. {AGAIN}")),
-            Some(token) => token,
-        };
+        let hashed = hash(token);
+        let token = self
+            .tokens
+            .get_mut(&hashed)
+            .ok_or_else(|| format!("the cluster does not know this token. {AGAIN}"))?;
+        if let Some(why) = token.refusal(root, now) {
+            return Err(format!("{why}. {AGAIN}"));
+        }
         PeerName::new(name).map_err(|error| format!("the machine's name is not valid: {error}"))?;
         if hello.architecture != architecture::own() {
             return Err(format!(
@@ -108,8 +189,15 @@ impl Fleet {
         })?;
         token.uses -= 1;
         let (name, address) = (name.clone(), address.clone());
-        let machine =
-            Machine { name, position, address, hardware: None, is_leaving: false, is_revoked: false };
+        let machine = Machine {
+            name,
+            position,
+            address,
+            hardware: None,
+            is_leaving: false,
+            is_revoked: false,
+            token: Some(hashed),
+        };
         self.machines.insert(hash(&hello.credential), machine);
         Ok(())
     }

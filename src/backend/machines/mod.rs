@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
+use serde_json::json;
 use starling_base::{Bytes, CompactCollect, ContactId, Instant, Leeway, PeerName, Span};
 use starling_data::Hold;
 use starling_host::supervisor::essential;
@@ -42,7 +43,8 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::task::TaskTracker;
 
-pub use self::fleet::kinds;
+use self::fleet::Fleet;
+pub use self::fleet::{KnownRoot, kinds};
 use self::keeper::Keeper;
 use self::prefetch::{Prefetch, SPARE_MACHINES};
 use self::protocol::{Fetch, PIN_LENGTH, TOKEN_PREFIX, hash, random_secret};
@@ -60,7 +62,7 @@ pub const KIND: &str = starling_model::config::MachinesConfig::BACKEND;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// What the backend is told.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct MachinesConfig {
     /// Its own folder.
     pub folder: PathBuf,
@@ -84,6 +86,8 @@ pub struct MachinesConfig {
     pub logs: LogLimits,
     /// How many ended attempts keep their logs.
     pub attempts_kept: usize,
+    /// Gives the trust root of the moment, whose rotation ends the tokens.
+    pub root: Arc<dyn Fn() -> KnownRoot + Send + Sync>,
 }
 
 /// Runs attempts on agents.
@@ -140,7 +144,25 @@ fn change_machines(
 ) -> Result<String, NodeRefusal> {
     let not_saved =
         |error: io::Error| NodeRefusal::NotSaved(format!("the peer cannot write to its disk: {error}"));
+    let (root, now) = ((keeper.config.root)(), clock::wall());
+    let revoke = |revoke: &dyn Fn(&mut Fleet)| {
+        let nodes = &mut open(&keeper.state).nodes;
+        let mut ended = nodes.fleet.tokens(root, now);
+        let saved = nodes.change(|fleet| {
+            revoke(fleet);
+            Ok(())
+        });
+        saved.map_err(not_saved)?.map_err(NodeRefusal::NotSaved)?;
+        let left = nodes.fleet.tokens(root, now);
+        ended.retain(|token| !left.contains(token));
+        Ok(json!(ended).to_string())
+    };
     match request {
+        MachineRequest::ListTokens => {
+            Ok(json!(open(&keeper.state).nodes.fleet.tokens(root, now)).to_string())
+        }
+        MachineRequest::RevokeToken(id) => revoke(&|fleet| fleet.revoke_token(&id)),
+        MachineRequest::RevokeTokenOf(node) => revoke(&|fleet| fleet.revoke_token_of(&node)),
         MachineRequest::Token { ttl, uses } => {
             let token = format!(
                 "{TOKEN_PREFIX}{}{}",
@@ -148,7 +170,7 @@ fn change_machines(
                 random_secret()
             );
             let added =
-                open(&keeper.state).nodes.change(|fleet| fleet.add_token(&token, ttl, uses, clock::wall()));
+                open(&keeper.state).nodes.change(|fleet| fleet.add_token(&token, ttl, uses, root, now));
             added.map_err(not_saved)?.map_err(NodeRefusal::NotSaved)?;
             let named = keeper
                 .config

@@ -80,7 +80,12 @@ impl Session {
             let why = "another agent is connected as this machine. After a crash, that passes within 20 s. If this one is a copy, give it a new token and its own --name";
             return Err((why.into(), false));
         }
-        let admitted = nodes.change(|fleet| fleet.admit(&hello, clock::wall()));
+        let (root, now) = ((self.keeper.config.root)(), clock::wall());
+        if nodes.fleet.must_wait(&hello, root, now) {
+            let why = "the peer has restarted, and reaches too few other peers to know that this token is still valid. Wait, or make a new one with `starling node token`";
+            return Err((why.into(), false));
+        }
+        let admitted = nodes.change(|fleet| fleet.admit(&hello, root, now));
         admitted
             .map_err(|error| (format!("the peer cannot write to its disk: {error}"), false))?
             .map_err(|why| (why, true))?;

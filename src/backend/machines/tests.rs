@@ -34,6 +34,7 @@ async fn peer(folder: &std::path::Path) -> (MachinesBackend, Ear) {
         leeway: Leeway::DEFAULT,
         logs: LogLimits::default(),
         attempts_kept: 1,
+        root: Arc::new(KnownRoot::default),
     };
     let backend = MachinesBackend::new(config).expect("a backend");
     let (ear, running) = Ear::adopt(&backend).await;
@@ -138,4 +139,15 @@ async fn a_silent_machine_is_not_given_up_while_nothing_else_could_run_its_job()
     fs::remove_file(keeper.dir(key(1)).file(crate::extension::FILE)).expect("removed");
     keeper.look();
     assert!(!keeper.is_live(key(1)));
+}
+
+#[test]
+fn a_token_of_an_earlier_release_ends_with_a_rotation_or_with_any_machine_of_that_release() {
+    let stored = include_str!("fixtures/fleet.json").replace("\"uses\":0", "\"uses\":5");
+    let mut fleet: Fleet = serde_json::from_str(&stored).expect("it opens");
+    let (first, now) = (KnownRoot::default(), starling_base::WallTime(0));
+    fleet.add_token("new", Span::secs(60), 1, first, now).expect("room");
+    assert_eq!([first, KnownRoot { number: 1, ..first }].map(|root| fleet.tokens(root, now).len()), [2, 0]);
+    fleet.revoke_token_of("a");
+    assert!(matches!(&fleet.tokens(first, now)[..], [left] if hash("new").starts_with(&left.id)));
 }

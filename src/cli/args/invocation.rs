@@ -11,6 +11,7 @@ use super::agent::{AgentArgs, MACHINES_MARK};
 use super::{ChaosArgs, Cli, Command, Global, JobsArgs, RunArgs};
 use crate::backup::{BackupArgs, RestoreArgs};
 use crate::enter::{EnterCommand, shell_command};
+use crate::join_tokens::JoinTokenCommand;
 use crate::lookup::Lookup;
 use crate::storage::StorageArgs;
 use crate::tenants::SetArgs;
@@ -41,6 +42,7 @@ pub enum Action {
     /// A bare `starling job list`, whose verb may also be the name of a job.
     JobsUnlessNamed(String, JobsArgs),
     Agent(AgentArgs),
+    JoinToken(JoinTokenCommand),
     /// `starling tenant set`, with the value of `--stop-when-idle`.
     SetTenant(SetArgs, String),
     /// `starling chaos --storage`
@@ -151,6 +153,7 @@ impl Action {
             | Self::MoveAnywhere(_)
             | Self::JobsUnlessNamed(..)
             | Self::Agent(_)
+            | Self::JoinToken(_)
             | Self::Resume(_)
             | Self::Job(_)
             | Self::SetTenant(..)

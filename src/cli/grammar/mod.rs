@@ -16,6 +16,7 @@ use clap::{ArgMatches, Command, Error, FromArgMatches, Parser, Subcommand};
 use nouns::{COMMANDS, NOUNS, Verb};
 
 use crate::args::{self, Action, Cli, Global, Invocation, command_line};
+use crate::join_tokens::JoinTokenCommand;
 use crate::lookup::Lookup;
 use crate::states::respell_filter;
 use crate::{help, version};
@@ -37,7 +38,7 @@ pub fn tree() -> Command {
     let nouns = NOUNS.iter().map(|(noun, about, verbs)| {
         let verbs =
             verbs.iter().zip(0..).map(|(verb, place)| verb.command(noun, &sources).display_order(place));
-        let command = Command::new(noun).about(about).subcommands(verbs);
+        let command = JoinTokenCommand::add_to(Command::new(noun).about(about).subcommands(verbs));
         // `job help` shows the job of that name.
         command.subcommand_required(true).arg_required_else_help(true).disable_help_subcommand(*noun == "job")
     });
@@ -120,6 +121,10 @@ fn read(matches: &ArgMatches) -> Result<Invocation, Error> {
         Some((*noun, verbs.iter().find(|verb| verb.name == name)?, given))
     });
     let Some((noun, verb, given)) = verb else { return Invocation::read(matches) };
+    if verb.name == "token" && given.subcommand().is_some() {
+        let action = Action::JoinToken(JoinTokenCommand::read(noun, given)?);
+        return Ok(Invocation { global: Global::from_arg_matches(matches)?, action });
+    }
     let sources = sources();
     let line = verb.translate(noun, given, &sources);
     // The global flags have been read, and may override variables that are not valid.

@@ -78,7 +78,7 @@ fn section(path: &str, command: &Command, like: Option<&(String, &Command)>) -> 
     }
     text += "\n";
     let examples: String = examples_of(path).map(|line| format!("    {line}\n")).collect();
-    if !command.has_subcommands() && examples.trim() != format!("starling {path}") {
+    if !command.is_subcommand_required_set() && examples.trim() != format!("starling {path}") {
         text += &format!("\n{examples}");
     }
     text + &table(arguments(command).map(row).filter(|row| !shared.contains(row)))

@@ -127,4 +127,7 @@ pub struct NodeRemoval {
     pub node: String,
     /// `leaving` while it drains, `revoked` while its jobs' leases run out, or `removed`.
     pub state: String,
+    /// The ids of the join tokens that a forced removal has revoked.
+    #[serde(default)]
+    pub revoked_tokens: Vec<String>,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Instant, Span, WallTime};
 use starling_protocol::api::Now;
 
-use super::{TTL_MAX, Token, id_of};
+use super::{TTL_MAX, Token, UnusedToken, id_of};
 use crate::members::DurableKv;
 
 /// Tokens of this peer that may be open at once.
@@ -72,6 +72,16 @@ struct Open {
     /// Over on the monotonic clock too: setting the clock back does not revive a token.
     deadline: Instant,
     wrong: u32,
+}
+
+impl Open {
+    fn describe(&self, id: &[u8; 8]) -> UnusedToken {
+        UnusedToken {
+            id: data_encoding::HEXLOWER.encode(id),
+            expires: self.row.expires,
+            admit: self.row.admit,
+        }
+    }
 }
 
 struct Books {
@@ -200,6 +210,23 @@ impl TokenBook {
     /// Whether this is a token whose bearer does not get the CA key.
     pub(super) fn withholds_key(&self, token: &Token) -> bool {
         self.books().open.get(&token.id).is_some_and(|open| !open.row.admit)
+    }
+
+    pub(super) fn unused(&self, now: Now) -> Vec<UnusedToken> {
+        let books = self.books();
+        let is_usable =
+            |open: &Open| open.row.spent.is_none() && now.wall < open.row.expires && now.mono < open.deadline;
+        books.open.iter().filter(|(_, open)| is_usable(open)).map(|(id, open)| open.describe(id)).collect()
+    }
+
+    /// Forgets the token with this id, unless it is spent.
+    pub(super) fn revoke(&self, id: &str) -> Result<Option<UnusedToken>, TokenError> {
+        let mut books = self.books();
+        let found =
+            books.open.iter().find(|(own, open)| open.row.spent.is_none() && open.describe(own).id == id);
+        let Some((&id, _)) = found else { return Ok(None) };
+        self.kv.put(&row_key(&id), None)?;
+        Ok(books.open.remove(&id).map(|open| open.describe(&id)))
     }
 
     /// Forgets every token, spent or not.

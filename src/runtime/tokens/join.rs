@@ -122,7 +122,7 @@ pub struct IssuerParts {
 }
 
 /// Makes tokens and answers those who bring one. The lock keeps both from overlapping with a change of the trust root.
-pub struct TokenIssuer(Arc<IssuerParts>, OnceLock<Arc<Directory>>, Arc<RwLock<()>>);
+pub struct TokenIssuer(pub(super) Arc<IssuerParts>, OnceLock<Arc<Directory>>, Arc<RwLock<()>>);
 
 impl TokenIssuer {
     /// Over these parts.

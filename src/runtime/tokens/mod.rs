@@ -13,8 +13,10 @@ pub use book::{TokenBook, TokenError};
 use data_encoding::BASE32_NOPAD;
 pub use join::{IssuerParts, JoinError, Joined, Joiner, TokenIssuer, join, join_from, join_over};
 use ring::digest::{SHA256, digest};
-use starling_base::Span;
+use starling_base::{Span, WallTime};
 use starling_transport::Expected;
+
+use crate::trust::Trust;
 
 /// No token lives longer.
 pub const TTL_MAX: Span = Span::secs(3600);
@@ -34,6 +36,28 @@ pub struct Token {
     pub secret: [u8; SECRET_BYTES],
     /// SHA-256 of the mesh's CA certificate.
     pub ca_fingerprint: [u8; 32],
+}
+
+/// A token that can still admit a peer, without its secret.
+#[derive(Debug)]
+pub struct UnusedToken {
+    /// Its id in hexadecimal.
+    pub id: String,
+    /// When it expires.
+    pub expires: WallTime,
+    /// Its bearer gets the CA key.
+    pub admit: bool,
+}
+
+/// The unused tokens that this peer has made. It may wait for the disk.
+pub fn unused(trust: &Trust) -> Vec<UnusedToken> {
+    let parts = &trust.issuer().0;
+    parts.book.unused((parts.now)())
+}
+
+/// Ends the unused token with this id, if there is one. That is on disk when it returns.
+pub fn revoke(trust: &Trust, id: &str) -> Result<Option<UnusedToken>, TokenError> {
+    trust.issuer().0.book.revoke(id)
 }
 
 /// The id of a new token. The first release's ids are random, so a derived id tells a newcomer, in a token that the

@@ -126,6 +126,10 @@ impl Trust {
         self.parts.net.identity()
     }
 
+    pub(crate) fn issuer(&self) -> &TokenIssuer {
+        &self.parts.issuer
+    }
+
     /// The member list.
     pub fn members(&self) -> Arc<MemberList> {
         self.parts.members.list()

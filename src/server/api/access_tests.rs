@@ -58,7 +58,8 @@ const POLICY: [(Least, &str); 5] = [
     (
         Least::ClusterAdministrator,
         "POST /v1/drain /v1/undrain /v1/cordon /v1/uncordon /v1/nodes/tokens /v1/nodes/remove /v1/join/{address} /v1/api-token/rotate /v1/trust/accept
-         GET /v1/audit /v1/audit/verify /v1/local/config /v1/doctor /v1/trust",
+         /v1/nodes/tokens/remove
+         GET /v1/nodes/tokens /v1/audit /v1/audit/verify /v1/local/config /v1/doctor /v1/trust",
     ),
     (
         Least::Administrator,
@@ -69,11 +70,11 @@ const POLICY: [(Least, &str); 5] = [
          /v1/restore/check /v1/restore/items /v1/restore/trees/{tree}/{action}
          GET /v1/backup/exposure /v1/backup/objects /v1/backup/object /v1/local/backup/usage
          PUT /v1/backup/object
-         GET /v1/recovery /v1/members/{name}/removal /v1/users /v1/users/{name} /v1/sso/settings
+         GET /v1/tokens /v1/recovery /v1/members/{name}/removal /v1/users /v1/users/{name} /v1/sso/settings
          PUT /v1/pool /v1/tenants/{name} /v1/sso/settings /v1/sso/suspended/{name}
          PATCH /v1/users/{name}
          DELETE /v1/members/{name} /v1/tenants/{name} /v1/users/{name} /v1/sso/settings /v1/sso/suspended/{name}
-         /v1/sso/names/{name}",
+         /v1/sso/names/{name} /v1/tokens/{id}",
     ),
 ];
 

@@ -1,13 +1,16 @@
-//! Joining over the API: the command that goes with a token, and giving this peer an address to try.
+//! Joining over the API: this peer's tokens, the command that goes with one, and giving this peer an address to try.
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use starling_base::PeerName;
 use starling_base::address::Address;
-use starling_client::documents::{ErrorBody, JoinDocument, TokenDocument};
+use starling_client::documents::{ErrorBody, JoinDocument, PeerToken, PeerTokenList, TokenDocument};
+use starling_host::task;
 use starling_model::config::LISTEN_PORT;
-use starling_runtime::PeerHandle;
 use starling_runtime::mesh::ReconnectError;
+use starling_runtime::tokens::{self, UnusedToken};
+use starling_runtime::{CallError, PeerHandle};
 
 use super::input::{NoBody, Segment};
 use super::{Api, ApiError, ApiResult};
@@ -30,6 +33,42 @@ pub async fn join(State(api): State<Api>, address: Segment, _: NoBody) -> ApiRes
             Err(ApiError::Passed(StatusCode::SERVICE_UNAVAILABLE, body))
         }
     }
+}
+
+/// `GET /v1/tokens`
+pub async fn list_tokens(State(api): State<Api>) -> ApiResult<Json<PeerTokenList>> {
+    let trust = api.handle.trust();
+    let unused = task::spawn_blocking(move || trust.as_deref().map(tokens::unused)).await;
+    Ok(token_list(&api, unused.map_err(|_| CallError::Interrupted)?.unwrap_or_default()))
+}
+
+/// `DELETE /v1/tokens/{id}`
+pub async fn revoke_token(State(api): State<Api>, id: Segment, _: NoBody) -> ApiResult<Json<PeerTokenList>> {
+    super::audit::object(&format!("{:.16}", id.0));
+    let (trust, missing) = (api.handle.trust(), no_token("peer", &id.0, &api.name));
+    let revoked =
+        task::spawn_blocking(move || trust.map_or(Ok(None), |trust| tokens::revoke(&trust, &id.0))).await;
+    let revoked =
+        revoked.map_err(|_| CallError::Interrupted)?.map_err(|e| ApiError::Conflict(e.to_string()))?;
+    Ok(token_list(&api, vec![revoked.ok_or(missing)?]))
+}
+
+fn token_list(api: &Api, tokens: Vec<UnusedToken>) -> Json<PeerTokenList> {
+    let describe = |UnusedToken { id, expires, admit }| PeerToken { id, expires_at_ms: expires.0, admit };
+    Json(PeerTokenList { peer: api.name.clone(), tokens: tokens.into_iter().map(describe).collect() })
+}
+
+/// `noun` is `peer` or `node`.
+pub(super) fn no_token(noun: &str, id: &str, at: &PeerName) -> ApiError {
+    let body = ErrorBody {
+        code: "not_found".into(),
+        message: format!("{at} has no valid join token with the id {id:.16}"),
+        hint: format!(
+            "`starling {noun} token list` shows the ids, and `starling {noun} list` who has joined"
+        ),
+        details: Vec::new(),
+    };
+    ApiError::Passed(StatusCode::NOT_FOUND, body)
 }
 
 /// Describes a new token, with the command that joins this peer's mesh.

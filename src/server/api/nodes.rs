@@ -8,9 +8,10 @@ use futures::StreamExt;
 use serde::Deserialize;
 use starling_base::{CompactSort, PeerName, Span};
 use starling_client::documents::{
-    CordonBody, NodeDocument, NodeList, NodeRemoval, NodeRemovalBody, NodeToken, NodeTokenBody, UncordonBody,
+    CordonBody, NodeDocument, NodeList, NodeRemoval, NodeRemovalBody, NodeToken, NodeTokenBody,
+    NodeTokenList, NodeTokenRemovalBody, UncordonBody,
 };
-use starling_model::node_health::{MachineRequest, NodeChange, NodeRefusal, REASON_MAX};
+use starling_model::node_health::{AgentToken, MachineRequest, NodeChange, NodeRefusal, REASON_MAX};
 use starling_model::report::Liveness;
 use starling_runtime::CallError;
 use tokio::time::{Instant, timeout_at};
@@ -142,6 +143,45 @@ pub async fn token(
     at_cluster(&api, &query, ("/v1/nodes/tokens", &body), "*", here).await
 }
 
+/// `GET /v1/nodes/tokens`
+pub async fn list_tokens(
+    State(api): State<Api>,
+    Q(query): Q<ClusterQuery>,
+) -> ApiResult<Json<NodeTokenList>> {
+    let cluster = query.cluster()?.unwrap_or_else(|| api.name.clone());
+    api.require_government(&cluster)?;
+    if cluster != api.name {
+        return forward(&api, &cluster, "GET", "/v1/nodes/tokens", Vec::new()).await;
+    }
+    match ask_for_tokens(&api, MachineRequest::ListTokens).await {
+        Ok(tokens) => Ok(Json(NodeTokenList { cluster, tokens })),
+        Err(NodeRefusal::NotSaved(why)) => Err(ApiError::Conflict(why)),
+        Err(NodeRefusal::Unknown) => Err(ApiError::Internal("nodes")),
+    }
+}
+
+/// `POST /v1/nodes/tokens/remove`
+pub async fn revoke_token(
+    State(api): State<Api>,
+    Q(query): Q<ClusterQuery>,
+    body: Bounded,
+) -> ApiResult<Json<NodeTokenList>> {
+    let NodeTokenRemovalBody { id } = body.json()?;
+    let here = async {
+        let tokens = ask_for_tokens(&api, MachineRequest::RevokeToken(id.clone())).await?;
+        Ok(NodeTokenList { cluster: api.name.clone(), tokens })
+    };
+    // It is cut short for the audit log, in case it is the token itself.
+    let done =
+        at_cluster(&api, &query, ("/v1/nodes/tokens/remove", &body), &format!("{id:.16}"), here).await?;
+    if done.tokens.is_empty() { Err(super::join::no_token("node", &id, &done.cluster)) } else { Ok(done) }
+}
+
+async fn ask_for_tokens(api: &Api, request: MachineRequest) -> Result<Vec<AgentToken>, NodeRefusal> {
+    let answer = api.handle.change_machines(request).await?;
+    serde_json::from_str(&answer).map_err(|_| MachineRequest::unsupported())
+}
+
 /// `POST /v1/nodes/remove`
 pub async fn remove(
     State(api): State<Api>,
@@ -150,8 +190,17 @@ pub async fn remove(
 ) -> ApiResult<Json<NodeRemoval>> {
     let NodeRemovalBody { node, force } = body.json()?;
     let here = async {
+        let mut revoked_tokens = Vec::new();
+        // The token goes first, so that the machine cannot come back with it.
+        if force {
+            let revoked = ask_for_tokens(&api, MachineRequest::RevokeTokenOf(node.clone())).await?;
+            revoked_tokens.extend(revoked.into_iter().map(|token| token.id));
+        }
+        if !revoked_tokens.is_empty() {
+            audit::outcome(&format!("revoked the join token {}", revoked_tokens.join(", ")));
+        }
         let state = api.handle.change_machines(MachineRequest::Remove { node: node.clone(), force }).await?;
-        Ok(NodeRemoval { cluster: api.name.clone(), node: node.clone(), state })
+        Ok(NodeRemoval { cluster: api.name.clone(), node: node.clone(), state, revoked_tokens })
     };
     at_cluster(&api, &query, ("/v1/nodes/remove", &body), &node, here).await
 }
@@ -168,12 +217,21 @@ async fn at_cluster<T: serde::de::DeserializeOwned>(
     audit::object(&format!("{cluster}/{node:.253}"));
     api.require_government(&cluster)?;
     if cluster != api.name {
-        let answer =
-            resolve::read_answer(api.forward(&cluster, "POST", path.into(), body.0.to_vec()).await?).await?;
-        return serde_json::from_slice(&answer).map(Json).map_err(|_| ApiError::Internal("nodes"));
+        return forward(api, &cluster, "POST", path, body.0.to_vec()).await;
     }
     here.await.map(Json).map_err(|refusal| match refusal {
         NodeRefusal::Unknown => ApiError::NoNode(format!("{node:.100} at {cluster}")),
         NodeRefusal::NotSaved(why) => ApiError::Conflict(format!("nothing was changed, because {why}")),
     })
+}
+
+async fn forward<T: serde::de::DeserializeOwned>(
+    api: &Api,
+    cluster: &PeerName,
+    method: &'static str,
+    path: &str,
+    body: Vec<u8>,
+) -> ApiResult<Json<T>> {
+    let answer = resolve::read_answer(api.forward(cluster, method, path.into(), body).await?).await?;
+    serde_json::from_slice(&answer).map(Json).map_err(|_| ApiError::Internal("nodes"))
 }

@@ -264,7 +264,7 @@ fn variable(path: &str, name: &'static str) -> Parameter {
         }
         ("puts", "id") => (Pattern("[0-9]{1,20}-[0-9]{1,20}", "1-7"), "A put's id."),
         ("users", "name") => (Pattern("[a-z0-9][a-z0-9._-]{0,62}", "ada"), "A user's name."),
-        ("users", "id") => (Pattern("[0-9a-f]{16}", "9f86d081884c7d65"), "A token's id."),
+        ("users" | "tokens", "id") => (Pattern("[0-9a-f]{16}", "9f86d081884c7d65"), "A token's id."),
         ("backup", "kind") => (Words(&["dataset", "job", "service"]), "The item's kind."),
         ("backup", "name") => (Pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,127}", "corpus"), "The item's name."),
         (_, "name") => (PEER, "The name of a peer and its cluster."),

@@ -218,6 +218,7 @@ fn governed_cluster(request: &Request) -> Option<PeerName> {
                 | "/v1/cordon"
                 | "/v1/uncordon"
                 | "/v1/nodes/tokens"
+                | "/v1/nodes/tokens/remove"
                 | "/v1/nodes/remove"
         )
     });
