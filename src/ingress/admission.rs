@@ -8,7 +8,6 @@ use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, Version};
-use starling_serving::service::KEY_PREFIX;
 use starling_serving::{KeyHash, Service};
 
 use crate::address::{self, Address};
@@ -18,7 +17,8 @@ use crate::problem::Problem;
 use crate::reply::Reply;
 use crate::request::{self, Buffer, Call, Protocol};
 use crate::service::Served;
-use crate::{Shared, affinity, browser, headers, lock, models, now};
+use crate::witness::{self, RequestKind};
+use crate::{Shared, affinity, browser, headers, lock, models, now, tokens};
 
 /// A service that the caller may use.
 pub struct Access {
@@ -32,6 +32,7 @@ pub struct Access {
 pub struct Admitted {
     pub access: Access,
     pub call: Call,
+    pub kind: RequestKind,
     /// Where a WebSocket's caller writes, once it is connected.
     pub socket: Option<PipeWriter>,
 }
@@ -115,7 +116,9 @@ impl Admission<'_> {
         let affinity = affinity::of(&head.headers, &body);
         let sticky = by_host.then(|| browser::sticky(&head.headers)).flatten();
         self.rewrite(&mut head, &access, by_host);
+        let kind = RequestKind::of(&head.method, &path);
         let call = Call {
+            witness: witness::of(&access, caller, kind),
             sticky,
             protocol,
             method: head.method,
@@ -126,13 +129,12 @@ impl Admission<'_> {
             affinity,
             by_host,
         };
-        Ok(Admitted { access, call, socket })
+        Ok(Admitted { access, call, kind, socket })
     }
 
     fn rewrite(&self, head: &mut Parts, access: &Access, by_host: bool) {
         // A public service, or one that a browser has signed in to, may have logins of its own.
-        let is_foreign =
-            |value: &&hyper::header::HeaderValue| value.to_str().is_ok_and(|text| !text.contains(KEY_PREFIX));
+        let is_foreign = |value: &&hyper::header::HeaderValue| tokens::is_foreign(&*self.shared.mesh, value);
         let own = (by_host || access.key.is_none())
             .then(|| head.headers.get(AUTHORIZATION).filter(is_foreign).cloned());
         headers::strip(&mut head.headers);

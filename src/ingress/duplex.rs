@@ -110,6 +110,11 @@ impl Upload {
         lock(&self.0).is_cancelled
     }
 
+    /// Whether the caller has sent all of it.
+    pub fn is_complete(&self) -> bool {
+        lock(&self.0).source.is_none()
+    }
+
     /// When the caller last sent something.
     pub fn moved(&self) -> Instant {
         lock(&self.0).moved

@@ -34,7 +34,7 @@ pub async fn answer(shared: &Arc<Shared>, caller: &Caller, request: Request<Inco
             return problem.response(protocol);
         }
     };
-    let mut visit = Visit::begin(admitted.access.served.clone());
+    let mut visit = Visit::begin(&admitted.access, admitted.kind);
     let mut response = match route(shared, &admitted, &mut visit).await {
         Ok(response) => response,
         Err(problem) => {
@@ -70,10 +70,10 @@ async fn route(
     loop {
         let cluster = visit.next_cluster(&shared.me, home.take(), &service.target().settings).await?;
         let sent = if cluster == shared.me {
-            replica::forward(shared, served, call).await?.map_or(Sent::Refused, Sent::Answered)
+            replica::forward(shared, served, call, visit.insists).await?
         } else {
             // Boxed to keep the future of every request small.
-            Box::pin(hop::forward(shared, served, &cluster, call)).await?
+            Box::pin(hop::forward(shared, served, &cluster, call, visit.insists)).await?
         };
         match sent {
             Sent::Answered(mut response) => {
@@ -82,8 +82,8 @@ async fn route(
                 }
                 return Ok(response);
             }
-            Sent::Refused => visit.refused(true),
-            Sent::Unreachable => visit.refused(false),
+            Sent::Refused(free) => visit.refused(Some(free)),
+            Sent::Unreachable => visit.refused(None),
         }
     }
 }

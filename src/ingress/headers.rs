@@ -28,6 +28,12 @@ pub const PROTOCOL: HeaderName = HeaderName::from_static("starling-protocol");
 pub const BY_HOST: HeaderName = HeaderName::from_static("starling-by-host");
 /// Between peers: the replica that a browser used last.
 pub const STICKY: HeaderName = HeaderName::from_static("starling-sticky");
+/// Between peers: the hash that tells the caller from others.
+pub const CALLER: HeaderName = HeaderName::from_static("starling-caller");
+/// Between peers: if the request fails, no second caller needs to confirm that.
+pub const SUFFICES: HeaderName = HeaderName::from_static("starling-suffices");
+/// Between peers: no other cluster has room, so a replica that the caller doubts will do.
+pub const INSISTS: HeaderName = HeaderName::from_static("starling-insists");
 /// The service of a gRPC call, whose path cannot have a prefix.
 pub const SERVICE: HeaderName = HeaderName::from_static("starling-service");
 /// The caller's name for a conversation.

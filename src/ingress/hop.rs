@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use http_body_util::Either;
 use hyper::body::Incoming;
-use hyper::header::{HeaderName, HeaderValue};
+use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, client, server};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use starling_base::PeerName;
 use starling_model::feature::Feature;
 use starling_model::flow::{Class, Flow};
+use starling_serving::Witness;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -27,9 +28,9 @@ use crate::duplex::Upload;
 use crate::pool::SendError;
 use crate::problem::Problem;
 use crate::reply::Reply;
-use crate::request::{self, Call, HEAD_BYTES_MAX, Payload, Protocol};
+use crate::request::{self, Call, HEAD_BYTES_MAX, Payload, Protocol, RESPONSE_HEAD_BYTES_MAX};
 use crate::service::{Served, is_restricted};
-use crate::{Route, Shared, Stream, headers, http2, lock, now, replica};
+use crate::{Route, Shared, Stream, headers, http2, lock, now, replica, tokens, witness};
 
 /// The serving peer sends this byte first. A QUIC stream opens even if its other end is dead, and a request that was
 /// written to it could not be retried.
@@ -57,6 +58,10 @@ pub const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 const RESETS_MAX: usize = 65_536;
 /// HTTP/2 counts an overhead for each header.
 const HEADER_LIST_MAX: u32 = 2 * HEAD_BYTES_MAX as u32;
+/// Its coding can also make a byte four times as long, and a list that is too long ends every stream of the connection.
+pub const RESPONSE_HEADER_LIST_MAX: u32 = 4 * RESPONSE_HEAD_BYTES_MAX as u32;
+/// The headers of a response that always fit the connection of an earlier release.
+pub const OLDER_HEAD_BYTES_MAX: usize = 16 << 10;
 const PROTOCOLS: [(Protocol, &str); 2] = [(Protocol::Grpc, "grpc"), (Protocol::WebSocket, "websocket")];
 
 pub type Sender = client::conn::http2::SendRequest<Payload>;
@@ -64,7 +69,8 @@ pub type Sender = client::conn::http2::SendRequest<Payload>;
 /// What became of a request that was offered to a cluster. Unless it was answered, no replica has seen it.
 pub enum Sent {
     Answered(Response<Reply>),
-    Refused,
+    /// With the free slots that it has for other callers, at replicas that this one doubts.
+    Refused(u32),
     Unreachable,
 }
 
@@ -93,6 +99,7 @@ pub async fn forward(
     served: &Arc<Served>,
     peer: &PeerName,
     call: &Call,
+    insists: bool,
 ) -> Result<Sent, Problem> {
     if call.protocol != Protocol::Http && lock(&shared.clusters).lacks(peer, Feature::Services2) {
         return Err(Problem::Upgrade);
@@ -111,8 +118,14 @@ pub async fn forward(
     if let Some(replica) = call.sticky {
         request.headers_mut().insert(headers::STICKY, replica.into());
     }
-    if call.by_host {
-        request.headers_mut().insert(headers::BY_HOST, HeaderValue::from_static("1"));
+    request.headers_mut().insert(headers::CALLER, call.witness.caller.into());
+    let flags = [
+        (headers::BY_HOST, call.by_host),
+        (headers::SUFFICES, call.witness.suffices),
+        (headers::INSISTS, insists),
+    ];
+    for (name, _) in flags.into_iter().filter(|(_, is_set)| *is_set) {
+        request.headers_mut().insert(name, HeaderValue::from_static("1"));
     }
     if let Some(affinity) = call.affinity {
         request.headers_mut().insert(headers::AFFINITY, affinity.into());
@@ -128,10 +141,10 @@ pub async fn forward(
     let (mut head, body) = match sent.map_err(SendError::of) {
         Ok(response) => response.into_parts(),
         Err(SendError::NotSent) => return Ok(Sent::Unreachable),
-        Err(SendError::Broken) => return Err(Problem::ClusterLost),
+        Err(SendError::Broken | SendError::TooLarge) => return Err(Problem::ClusterLost),
     };
     if head.headers.contains_key(headers::REFUSED) {
-        return Ok(Sent::Refused);
+        return Ok(Sent::Refused(take_number(&mut head.headers, headers::FREE).unwrap_or(0)));
     }
     if let Some(free) = take_number(&mut head.headers, headers::FREE) {
         let mut state = served.state();
@@ -226,7 +239,7 @@ async fn connect(shared: &Shared, key: &Key) -> io::Result<(Sender, Route)> {
         .initial_stream_window_size(if is_bulk { JOB_STREAM_WINDOW } else { RESPONSE_WINDOW })
         .max_frame_size(is_bulk.then_some(FRAME_BYTES_MAX))
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_header_list_size(HEADER_LIST_MAX)
+        .max_header_list_size(RESPONSE_HEADER_LIST_MAX)
         .max_concurrent_reset_streams(RESETS_MAX)
         .max_local_error_reset_streams(None)
         .handshake(TokioIo::new(stream));
@@ -250,7 +263,7 @@ pub async fn serve(shared: Arc<Shared>, peer: PeerName, mut stream: Stream) {
                 request.headers().contains_key(headers::PROTOCOL),
                 shared.config.client_timeout + TIMEOUT_SLACK,
             );
-            let response = answer(&shared, &peer, request).await.unwrap_or_else(refusal);
+            let response = answer(&shared, &peer, request).await.unwrap_or_else(|| refusal(0));
             Ok::<_, Infallible>(
                 response
                     .map(|reply| if is_duplex { http2::watch(reply, patience) } else { Either::Left(reply) }),
@@ -279,9 +292,10 @@ pub async fn serve(shared: Arc<Shared>, peer: PeerName, mut stream: Stream) {
     }
 }
 
-fn refusal() -> Response<Reply> {
+fn refusal(free: u32) -> Response<Reply> {
     let mut response = Response::new(Reply::Text(None));
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response.headers_mut().insert(headers::FREE, free.into());
     response.headers_mut().insert(headers::REFUSED, HeaderValue::from_static("1"));
     response
 }
@@ -313,7 +327,15 @@ async fn answer(
     };
     let affinity = take_number(&mut head.headers, headers::AFFINITY);
     let by_host = head.headers.remove(headers::BY_HOST).is_some();
+    let caller = take_number(&mut head.headers, headers::CALLER).unwrap_or(witness::UNNAMED);
+    let witness = Witness { caller, suffices: head.headers.remove(headers::SUFFICES).is_some() };
+    // An entry peer of an earlier release would never insist, and removes only services' keys.
+    let insists = head.headers.remove(headers::INSISTS).is_some() || caller == witness::UNNAMED;
+    if head.headers.get(AUTHORIZATION).is_some_and(|value| !tokens::is_foreign(&*shared.mesh, value)) {
+        head.headers.remove(AUTHORIZATION);
+    }
     let call = Call {
+        witness,
         protocol,
         sticky,
         method: head.method,
@@ -324,8 +346,12 @@ async fn answer(
         affinity,
         by_host,
     };
-    let answered = replica::forward(shared, &served, &call).await.transpose()?;
-    let mut response = answered.unwrap_or_else(|problem| problem.response(protocol));
+    let mut response = match replica::forward(shared, &served, &call, insists).await {
+        Ok(Sent::Answered(response)) => response,
+        Ok(Sent::Refused(free)) => return Some(refusal(free)),
+        Ok(Sent::Unreachable) => return None,
+        Err(problem) => problem.response(protocol),
+    };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         // HTTP/2 has no such status.
         *response.status_mut() = StatusCode::OK;

@@ -33,7 +33,9 @@ mod service;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod tokens;
 mod visit;
+mod witness;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -95,6 +97,10 @@ pub trait Mesh: Send + Sync {
     fn publish(&self, page: usize, text: String);
     /// Looks for changed services now, because a caller has named a service or a key that may be new.
     async fn refresh_services(&self);
+    /// Whether a token claims to be from the mesh's identity provider, and meant for Starling.
+    fn is_sign_on_token(&self, _token: &str) -> bool {
+        false
+    }
     /// The value of a tenant's secret, if it can be read now.
     async fn secret(&self, _tenant: &str, _name: &str) -> Option<String> {
         None

@@ -19,15 +19,15 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::{Instant, timeout};
 
 use crate::duplex::{self, Source};
-use crate::request::Payload;
+use crate::request::{Payload, RESPONSE_HEAD_BYTES_MAX};
 use crate::{Connect, Stream, headers, lock};
 
 /// Servers close idle connections after as little as 2 s. A request that crosses such a close could not be retried.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 const DISCARD_WITHIN: Duration = Duration::from_millis(50);
-/// Every open stream keeps a read buffer of this size, which also limits a response's headers. nginx has the same default.
-const READ_BYTES: usize = 4 << 10;
+/// A request may have 100, and its response may echo them.
+const RESPONSE_HEADERS_MAX: usize = 256;
 
 /// Why a request has no response.
 pub enum SendError {
@@ -35,6 +35,8 @@ pub enum SendError {
     NotSent,
     /// The replica may have seen it.
     Broken,
+    /// It has answered, but with too many or too large headers.
+    TooLarge,
 }
 
 pub struct Connection {
@@ -101,7 +103,13 @@ impl Connection {
 
 impl SendError {
     pub fn of<T>(mut error: TrySendError<T>) -> Self {
-        if error.take_message().is_some() { Self::NotSent } else { Self::Broken }
+        if error.take_message().is_some() {
+            Self::NotSent
+        } else if error.into_error().is_parse_too_large() {
+            Self::TooLarge
+        } else {
+            Self::Broken
+        }
     }
 }
 
@@ -132,8 +140,11 @@ impl Pool {
     pub async fn open(&self) -> io::Result<Connection> {
         let stream = TokioIo::new(timeout(CONNECT_WITHIN, self.connect.connect()).await??);
         // Without `writev`, each connection would keep a copy of the largest body that it has sent.
-        let handshake =
-            http1::Builder::new().writev(true).read_buf_exact_size(Some(READ_BYTES)).handshake(stream);
+        let handshake = http1::Builder::new()
+            .writev(true)
+            .max_buf_size(RESPONSE_HEAD_BYTES_MAX)
+            .max_headers(RESPONSE_HEADERS_MAX)
+            .handshake(stream);
         let (sender, io) = handshake.await.map_err(io::Error::other)?;
         Ok(Connection { sender, io: Some(Box::new(io)) })
     }
@@ -143,6 +154,7 @@ impl Pool {
         let handshake = http2::Builder::new(TokioExecutor::new())
             .initial_stream_window_size(crate::http2::STREAM_WINDOW)
             .initial_connection_window_size(crate::hop::CONNECTION_WINDOW)
+            .max_header_list_size(crate::hop::RESPONSE_HEADER_LIST_MAX)
             .handshake(stream);
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;
         tokio::spawn(connection);

@@ -81,7 +81,7 @@ async fn ask(local: &Local, path: &str) -> Result<(StatusCode, bool), Miss> {
     if path == GRPC_PROBE {
         let response = local.pool.call(request).await.map_err(|error| match error {
             SendError::NotSent => Miss::NoConnection,
-            SendError::Broken => Miss::NoAnswer,
+            SendError::Broken | SendError::TooLarge => Miss::NoAnswer,
         })?;
         let status = grpc::health(response).await.ok_or(Miss::NoAnswer)?;
         return Ok((status, status == StatusCode::TOO_MANY_REQUESTS));

@@ -75,7 +75,7 @@ impl Problem {
             Self::ReplicaFailed => (
                 502,
                 "replica_failed",
-                "The replica ended, closed the connection, or sent an invalid response or over 4 KiB of headers. It may \
+                "The replica ended, closed the connection, or sent an invalid response or over 128 KiB of headers. It may \
                  have begun the request. `starling service show NAME` says if it was replaced, as for `dead_after`.",
             ),
             Self::ClusterLost => (

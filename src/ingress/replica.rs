@@ -8,20 +8,21 @@ use hyper::header::{AUTHORIZATION, HOST, HeaderValue};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use starling_base::{Instant, Span};
 use starling_protocol::api::AttemptKey;
-use starling_serving::{Answer, Probe, ReplicaState, Settings, Ticket};
+use starling_serving::{Answer, Probe, ReplicaState, Settings, Ticket, Witness};
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::duplex::{Source, Upload};
+use crate::hop::{OLDER_HEAD_BYTES_MAX, Sent};
 use crate::pool::{Connection, Pool, SendError};
 use crate::problem::Problem;
 use crate::relocate::Relocation;
 use crate::reply::Reply;
-use crate::request::{Call, Payload, Protocol};
+use crate::request::{Call, Payload, Protocol, RESPONSE_HEAD_BYTES_MAX};
 use crate::service::{Member, Served};
-use crate::{Connect, Replica, Shared, browser, deadline, headers, now, probes};
+use crate::{Connect, Replica, Shared, browser, deadline, headers, now, probes, witness};
 
 /// How many drained attempts are remembered, in case their start is reported afterwards.
 const DRAINED_MAX: usize = 1_024;
@@ -180,20 +181,38 @@ pub struct Slot {
     began: Instant,
     has_answered: bool,
     says_busy: bool,
+    witness: Witness,
+    /// The messages of a gRPC call.
+    upload: Option<Upload>,
     /// Missing until the request has run its course.
     answer: Answer,
     _stream: TaskTrackerToken,
 }
 
 impl Slot {
-    fn take(shared: &Arc<Shared>, served: &Arc<Served>, call: &Call, skip: &[u64]) -> Option<Self> {
+    /// The error is the number of slots that are free for other callers.
+    fn take(
+        shared: &Arc<Shared>,
+        served: &Arc<Served>,
+        call: &Call,
+        unreachable: &[u64],
+        insists: bool,
+    ) -> Result<Self, u32> {
         let mut state = served.state();
+        let doubted = state
+            .replicas
+            .iter()
+            .filter(|(_, member)| member.probe.conduct.is_doubted_by(call.witness.caller));
+        let skip: Vec<u64> = doubted.map(|(number, _)| number).chain(unreachable).copied().collect();
         let (began, is_get) = (now(), call.method == hyper::Method::GET);
         let takes =
             |m: &Member| m.state == ReplicaState::Ready || m.draining && is_get && began < m.awaited_until;
         let own = call.sticky.filter(|own| !skip.contains(own) && state.replicas.get(own).is_some_and(takes));
-        let ticket =
-            own.and_then(|own| state.slots.take_at(own)).or_else(|| state.slots.take(call.affinity, skip))?;
+        let ticket = own
+            .and_then(|own| state.slots.take_at(own))
+            .or_else(|| state.slots.take(call.affinity, &skip))
+            .or_else(|| insists.then(|| state.slots.take(call.affinity, unreachable)).flatten())
+            .ok_or_else(|| if unreachable.is_empty() { state.slots.free() } else { 0 })?;
         let member = state.replicas.get_mut(&ticket.replica).expect("slots are removed with their replica");
         if call.sticky.is_some() && !is_get {
             member.awaited_until = began + FOLLOW_UP;
@@ -207,13 +226,21 @@ impl Slot {
             began,
             has_answered: false,
             says_busy: false,
+            witness: call.witness,
+            upload: call.upload.clone().filter(|_| call.protocol == Protocol::Grpc),
             answer: Answer::Missing,
             // Taken under the lock, so a drain either sees this request or has closed the replica before.
             _stream: member.local.streams.token(),
         };
-        state.judge(shared, &slot.local, |member| member.probe.conduct.begun(slot.began));
+        state.judge(shared, &slot.local, |member| member.probe.conduct.begun(slot.began, slot.witness()));
         state.slots_changed(slot.began);
-        Some(slot)
+        Ok(slot)
+    }
+
+    /// A server may rightly wait for the rest of an upload.
+    fn witness(&self) -> Witness {
+        let suffices = self.witness.suffices && self.upload.as_ref().is_none_or(Upload::is_complete);
+        Witness { suffices, ..self.witness }
     }
 
     pub fn first_byte(&mut self) {
@@ -238,6 +265,12 @@ impl Slot {
         };
     }
 
+    /// The response's headers are too large. That limit is Starling's, so the replica has done its part.
+    fn overflow(self) -> Problem {
+        self.complete(StatusCode::OK);
+        Problem::ReplicaFailed
+    }
+
     pub fn fail(mut self) {
         self.answer = Answer::Bad;
     }
@@ -248,7 +281,7 @@ impl Drop for Slot {
         if let Some(ticket) = self.ticket.take() {
             let (now, mut state) = (now(), self.served.state());
             state.judge(&self.shared, &self.local, |member| {
-                member.probe.conduct.ended(now, self.began, self.answer)
+                member.probe.conduct.ended(now, self.began, self.answer, self.witness())
             });
             state.slots.release(ticket);
             state.slots_changed(now);
@@ -256,14 +289,19 @@ impl Drop for Slot {
     }
 }
 
-/// Gives a request to a replica in this cluster. Returns none if no replica has seen it, so that it may go elsewhere.
+/// Gives a request to a replica in this cluster. Unless it `insists`, it passes over those that its caller doubts.
 pub async fn forward(
     shared: &Arc<Shared>,
     served: &Arc<Served>,
     call: &Call,
-) -> Result<Option<Response<Reply>>, Problem> {
+    insists: bool,
+) -> Result<Sent, Problem> {
     let mut unreachable = Vec::new();
-    while let Some(mut slot) = Slot::take(shared, served, call, &unreachable) {
+    loop {
+        let mut slot = match Slot::take(shared, served, call, &unreachable, insists) {
+            Ok(slot) => slot,
+            Err(free) => return Ok(Sent::Refused(free)),
+        };
         let (local, due) = (&slot.local, deadline(slot.began + slot.settings.first_byte_timeout));
         let (request, mut connection) = (local.request(call)?, None::<Connection>);
         let exchange = async {
@@ -283,6 +321,9 @@ pub async fn forward(
                 headers::strip(&mut head.headers);
                 let prefix = if call.by_host { "" } else { served.prefix.to_str().unwrap_or_default() };
                 Relocation { call, prefix, fixed_port: slot.settings.port }.apply(&mut head.headers);
+                if !fits(call, &head.headers) {
+                    return Err(slot.overflow());
+                }
                 head.headers.insert(headers::REPLICA, local.replica.number.into());
                 if call.sticky.is_some_and(|last| last != local.replica.number) {
                     browser::stick_to(local.replica.number, &mut head.headers);
@@ -290,8 +331,9 @@ pub async fn forward(
                 slot.says_busy = probes::says_busy(head.status, &head.headers);
                 let silence = slot.settings.idle_timeout.to_std();
                 let reply = Reply::relay(call, &head, body, due, silence, Some((connection, slot)));
-                return Ok(Some(Response::from_parts(head, reply)));
+                return Ok(Sent::Answered(Response::from_parts(head, reply)));
             }
+            Ok(Some(Err(SendError::TooLarge))) => return Err(slot.overflow()),
             _ if is_unsent || matches!(sent, Ok(Some(Err(SendError::NotSent)))) => {
                 unreachable.push(local.replica.number);
                 slot.fail();
@@ -305,5 +347,11 @@ pub async fn forward(
         }
         return Err(problem);
     }
-    Ok(None)
+}
+
+/// Whether a response's headers, which relocation may have lengthened, can travel to the entry peer.
+fn fits(call: &Call, headers: &HeaderMap) -> bool {
+    let limit =
+        if call.witness.caller == witness::UNNAMED { OLDER_HEAD_BYTES_MAX } else { RESPONSE_HEAD_BYTES_MAX };
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>() <= limit
 }

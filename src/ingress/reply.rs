@@ -159,6 +159,8 @@ impl Relay {
     }
 
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        // A WebSocket or a gRPC call could otherwise carry new requests for ever.
+        self.broken |= self.upload.is_some() && self.visit.as_ref().is_some_and(Visit::is_revoked);
         if self.broken {
             // The server then closes the connection without the end of the body, which is all that HTTP can do by now.
             return Poll::Ready(Some(Err(io::Error::other("the replica's response broke off"))));

@@ -13,6 +13,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::http::uri::PathAndQuery;
 use hyper::{HeaderMap, Method, Request, Uri};
 use starling_base::share::{Party, Permit, Shortage};
+use starling_serving::Witness;
 use tokio::time::{Instant, timeout_at};
 
 use crate::Shared;
@@ -21,6 +22,8 @@ use crate::problem::Problem;
 
 /// The limit on the first line and the headers of a request.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
+/// The same for a response, which may echo them in percent-encoding beside its own.
+pub const RESPONSE_HEAD_BYTES_MAX: usize = 4 * HEAD_BYTES_MAX;
 /// A body must arrive at this many bytes a second on average, after a first `client_timeout`.
 const RATE_MIN: u64 = 4 << 10;
 /// A body of this size takes less memory than its connection, and is not counted.
@@ -48,6 +51,7 @@ pub struct Call {
     pub by_host: bool,
     /// For a browser, the replica that it used last, or 0.
     pub sticky: Option<u64>,
+    pub witness: Witness,
 }
 
 impl Call {

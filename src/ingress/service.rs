@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use crate::metrics::Counters;
 use crate::replica::Local;
+use crate::witness::ProvenKinds;
 use crate::{Known, Shared, lock, now};
 
 pub struct Served {
@@ -42,6 +43,7 @@ pub struct State {
     pub queue: BTreeMap<u64, Arc<Notify>>,
     pub arrivals: u64,
     pub slots: Slots,
+    pub proven: ProvenKinds,
     pub replicas: BTreeMap<u64, Member>,
 }
 
@@ -102,6 +104,7 @@ impl Served {
             queue: BTreeMap::new(),
             arrivals: 0,
             slots: Slots::default(),
+            proven: ProvenKinds::default(),
             replicas: BTreeMap::new(),
         };
         Arc::new(Self {

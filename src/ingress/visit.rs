@@ -4,17 +4,25 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use starling_base::{Instant, PeerName};
-use starling_serving::Settings;
+use starling_serving::{KeyHash, Settings};
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
+use crate::admission::Access;
 use crate::problem::Problem;
 use crate::service::Served;
+use crate::witness::RequestKind;
 use crate::{deadline, now};
 
 /// Dropping it settles all counts, so a caller may leave at any moment.
 pub struct Visit {
     served: Arc<Served>,
+    key: Option<KeyHash>,
+    kind: RequestKind,
+    /// A cluster had room only at replicas that its caller doubts.
+    has_passed_over: bool,
+    /// It takes those too, because waiting for others would hold up the queue.
+    pub insists: bool,
     /// Its rank in the queue, which it keeps when a cluster refuses it.
     rank: u64,
     arrived: Instant,
@@ -38,7 +46,8 @@ enum End {
 }
 
 impl Visit {
-    pub fn begin(served: Arc<Served>) -> Self {
+    pub fn begin(access: &Access, kind: RequestKind) -> Self {
+        let served = access.served.clone();
         let (arrived, mut state) = (now(), served.state());
         state.meter.arrived(arrived);
         state.arrivals += 1;
@@ -47,6 +56,10 @@ impl Visit {
         let (wake, tried, sent) = (None, Vec::new(), None);
         Self {
             served,
+            key: access.key,
+            kind,
+            has_passed_over: false,
+            insists: false,
             rank,
             arrived,
             wake,
@@ -89,6 +102,11 @@ impl Visit {
                     (self.is_remote, self.sent) = (cluster != *me, Some((cluster.clone(), now)));
                     return Ok(cluster);
                 }
+                if self.has_passed_over && !self.insists {
+                    self.insists = true;
+                    self.tried.clear();
+                    continue;
+                }
                 if self.wake.is_none() && state.queue.len() >= settings.queue as usize {
                     return Err(Problem::QueueFull);
                 }
@@ -101,17 +119,22 @@ impl Visit {
         }
     }
 
-    /// The cluster has no slot for it, or could not be reached.
-    pub fn refused(&mut self, reached: bool) {
+    /// The cluster has no slot for it, but `free` for others. Without that number, it could not be reached.
+    pub fn refused(&mut self, free: Option<u32>) {
         let Some((cluster, _)) = self.sent.take() else { return };
         let (now, mut state) = (now(), self.served.state());
         state.meter.refused(now);
-        if reached {
-            state.router.answered(now, &cluster, 0)
+        if let Some(free) = free {
+            self.has_passed_over |= free > 0;
+            state.router.answered(now, &cluster, free)
         } else {
             state.router.unreachable(now, &cluster)
         }
         self.tried.push(cluster);
+    }
+
+    pub fn is_revoked(&self) -> bool {
+        self.key.is_some_and(|key| self.served.state().known.service.key(&key).is_none())
     }
 
     pub fn first_byte(&mut self) {
@@ -144,6 +167,9 @@ impl Drop for Visit {
         let (now, mut state) = (now(), self.served.state());
         if matches!(self.end, End::Abandoned) && !self.has_first_byte {
             state.meter.unanswered();
+        }
+        if matches!(self.end, End::Answered(status) if status.as_u16() < 300) {
+            state.proven.add(self.kind);
         }
         let left_queue = match &self.sent {
             Some((cluster, since)) => {

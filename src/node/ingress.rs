@@ -20,6 +20,7 @@ use starling_ingress::{Certificate, Config, Ingress, IngressThreads, Known, Rout
 use starling_model::secret::SecretRef;
 use starling_protocol::ClientRequest;
 use starling_runtime::data::DataService;
+use starling_runtime::directory::Directory;
 use starling_runtime::gossip::Facet;
 use starling_runtime::handle::PeerHandle;
 use starling_runtime::mesh::Mesh;
@@ -47,6 +48,7 @@ const READS_MAX: usize = 16;
 struct Links {
     net: Net,
     mesh: Mesh,
+    directory: Arc<Directory>,
     tcp: bool,
     /// The peer is assembled after its ingress.
     node: OnceLock<Weak<Node>>,
@@ -80,6 +82,10 @@ impl starling_ingress::Mesh for Links {
         if let Err(error) = self.mesh.publish(Facet::Services(page, text)) {
             tracing::error!("cannot publish this cluster's status: {error}");
         }
+    }
+
+    fn is_sign_on_token(&self, token: &str) -> bool {
+        starling_server::sso::is_for_mesh(&self.directory, token)
     }
 
     async fn secret(&self, tenant: &str, name: &str) -> Option<String> {
@@ -122,11 +128,13 @@ pub(super) fn start(
     net: &Net,
     mesh: &Mesh,
     data: &DataService,
+    directory: Arc<Directory>,
 ) -> Result<Started, UpError> {
     let (tcp, poll_wanted, polls) = (settings.data.tcp, Notify::new(), watch::Sender::new(0));
     let links = Arc::new(Links {
         net: net.clone(),
         mesh: mesh.clone(),
+        directory,
         tcp,
         node: OnceLock::new(),
         poll_wanted,

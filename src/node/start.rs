@@ -135,7 +135,7 @@ impl Startup<'_> {
 
         let keyring = Keyring::open(&settings.state, Some(net.clone())).map_err(UpError::Keyring)?;
         let (data, data_threads) = data_service::start(settings, &net, &mesh)?;
-        let serving = ingress::start(settings, &net, &mesh, &data)?;
+        let serving = ingress::start(settings, &net, &mesh, &data, directory.clone())?;
         let ingress = serving.ingress.clone();
         let network = Network { net, mesh, issuer, trust, directory, keyring, data, ingress };
         Ok((network, incoming, serving, data_threads))

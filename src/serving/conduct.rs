@@ -5,6 +5,7 @@ use starling_base::{Instant, Span};
 use crate::probe::Answer;
 use crate::report::Doubt;
 use crate::settings::Settings;
+use crate::witness::{Witness, Witnesses};
 
 /// An answer is overdue after this many times the slowest recent one, but no sooner than the minimum.
 const OVERDUE_TIMES: u64 = 3;
@@ -40,6 +41,7 @@ pub struct Conduct {
     failures: Option<(u32, Instant)>,
     pause: Option<(Doubt, Instant)>,
     hopeless: Option<Doubt>,
+    witnesses: Witnesses,
 }
 
 fn count(run: &mut Option<(u32, Instant)>, since: Instant) -> u32 {
@@ -49,10 +51,25 @@ fn count(run: &mut Option<(u32, Instant)>, since: Instant) -> u32 {
 }
 
 impl Conduct {
-    /// Why it should get no request while another replica answers. After a pause for silence, it gets a single one.
+    /// What its requests suggest, whoever has caused that. After a pause for silence, a single request is its trial.
     pub fn doubt(&self) -> Option<Doubt> {
         let on_trial = self.silences.and(self.asked).map(|_| Doubt::Silent);
         self.hopeless.or(self.pause.map(|(why, _)| why)).or(on_trial)
+    }
+
+    /// Whether it should get nobody's requests while another replica answers.
+    pub(crate) fn is_at_fault(&self) -> bool {
+        self.doubt().is_some() && self.witnesses.confirmed().is_some()
+    }
+
+    /// Whether this caller alone has reason to prefer other replicas.
+    pub fn is_doubted_by(&self, caller: u64) -> bool {
+        self.doubt().is_some() && self.witnesses.is_latest(caller) && !self.is_at_fault()
+    }
+
+    /// Whether it may be working on a request, even if the caller has left.
+    pub(crate) fn is_occupied(&self) -> bool {
+        self.open > 0 || self.left.is_some()
     }
 
     /// How many requests it has.
@@ -61,7 +78,8 @@ impl Conduct {
     }
 
     /// It is given a request.
-    pub fn begun(&mut self, now: Instant) {
+    pub fn begun(&mut self, now: Instant, witness: Witness) {
+        self.witnesses.wait(now, witness);
         self.open += 1;
         self.asked.get_or_insert(now);
     }
@@ -72,14 +90,27 @@ impl Conduct {
         (self.asked, self.abandoned, self.silences) = (None, 0, None);
         self.pause.take_if(|(why, _)| *why == Doubt::Silent);
         self.hopeless.take_if(|why| *why == Doubt::Silent);
+        self.witnesses.answered();
+        if self.failures.is_none() && self.busy == 0 {
+            self.witnesses.clear();
+        }
     }
 
     /// The request that began at `began` is over.
-    pub fn ended(&mut self, now: Instant, began: Instant, answer: Answer) {
+    pub fn ended(&mut self, now: Instant, began: Instant, answer: Answer, witness: Witness) {
         self.open = self.open.saturating_sub(1);
         self.has_served |= answer == Answer::Good;
         // Callers that leave together count once.
         let unanswered = self.asked.take_if(|asked| *asked <= began || self.open == 0);
+        let was_waiting = self.witnesses.leave(began, witness.caller) || unanswered.is_some();
+        let has_waited = was_waiting && now.since(began) >= WAITED_MIN;
+        match answer {
+            // The end of an old stream does not show that it begins new ones.
+            Answer::Good if self.silences.is_some() => {}
+            Answer::Good => self.witnesses.clear(),
+            Answer::Missing if !has_waited => {}
+            _ => self.witnesses.add(now, witness),
+        }
         match answer {
             Answer::Good => (self.failures, self.busy, self.pause, self.hopeless) = (None, 0, None, None),
             Answer::Busy => {
@@ -113,10 +144,13 @@ impl Conduct {
         if let Some(asked) = self.asked.take_if(|asked| is_not_alone && now.since(*asked) >= patience) {
             self.pause_for_silence(now, asked);
         }
-        let lasts = |run: Option<(u32, Instant)>, least: u32, span: Span| {
-            run.is_some_and(|(count, since)| count >= least && now.since(since) >= span)
-        };
         let silence_max = settings.first_byte_timeout.max(settings.dead_after);
+        self.witnesses.review(now, patience, silence_max.scale(1, 2));
+        let confirmed = self.witnesses.confirmed();
+        let lasts = |run: Option<(u32, Instant)>, least: u32, span: Span| {
+            run.zip(confirmed)
+                .is_some_and(|((count, since), at)| count >= least && now.since(since.max(at)) >= span)
+        };
         // If it has worked before, the fault is more likely that of something that it calls.
         let failing_max = if self.has_served { silence_max } else { settings.dead_after };
         // Without a pause, the evidence is old.
@@ -137,7 +171,7 @@ impl Conduct {
     pub(crate) fn excuses(&mut self, now: Instant, probe: Answer, settings: &Settings) -> bool {
         self.left
             .take_if(|began| probe != Answer::Missing || now.since(*began) >= settings.first_byte_timeout);
-        self.open > 0 || self.left.is_some()
+        self.is_occupied()
     }
 
     fn pause_for_silence(&mut self, now: Instant, since: Instant) {

@@ -21,6 +21,7 @@ pub mod service;
 mod service_tests;
 pub mod settings;
 pub mod slots;
+mod witness;
 
 pub use file::ServiceFile;
 pub use meter::Meter;
@@ -31,3 +32,4 @@ pub use router::Router;
 pub use service::{Applied, Class, Key, KeyHash, Place, Replica, Revision, Service};
 pub use settings::{Scaling, Settings};
 pub use slots::{Slots, Ticket};
+pub use witness::Witness;

@@ -69,15 +69,15 @@ impl Probe {
         }
     }
 
-    /// Whether it is ready, and its requests give no reason for doubt.
+    /// Whether it is ready, and no doubt about it is confirmed.
     pub fn answers(&self) -> bool {
         self.state(true) == ReplicaState::Ready
     }
 
-    /// The replica's state. One that is in doubt stays ready unless another replica, in any cluster, [answers](Self::answers).
+    /// The replica's state. One that is at fault stays ready unless another replica, in any cluster, [answers](Self::answers).
     /// Draining is the caller's own knowledge, and is never returned.
     pub fn state(&self, another_answers: bool) -> ReplicaState {
-        let is_out = self.conduct.doubt().is_some() && another_answers || self.conduct.is_hopeless();
+        let is_out = self.conduct.is_at_fault() && another_answers || self.conduct.is_hopeless();
         if self.state == ReplicaState::Ready && is_out { ReplicaState::Unready } else { self.state }
     }
 
@@ -116,7 +116,7 @@ impl Probe {
         let passes = self.misses.iter().all(|misses| *misses < MISSES_MAX);
         self.state = if passes { ReplicaState::Ready } else { ReplicaState::Unready };
         let is_alive = matches!(answer, Answer::Good | Answer::Busy);
-        if check == Check::Ready && (is_alive || self.conduct.open() > 0) {
+        if check == Check::Ready && (is_alive || self.conduct.is_occupied()) {
             self.ready_at = now;
         }
         if check == Check::Live || settings.live.is_none() {

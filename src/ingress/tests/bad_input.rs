@@ -174,10 +174,10 @@ async fn a_replica_that_lies_about_readiness_is_taken_out() {
     // Only a probe ends a pause.
     let [peer] = mesh([("a", "eu")], &seldom_probed(), &config());
     let mut liar = peer.replica(1).await;
-    let oversized = format!("HTTP/1.1 200 OK\r\nx: {}\r\n\r\n", "x".repeat(100_000));
+    peer.prove(&mut liar).await;
     for (response, status) in [
         ("garbage\r\n\r\n", 502),
-        (&oversized, 502),
+        ("", 502),
         ("HTTP/1.1 200 OK\r\ncontent-length: 1\r\ncontent-length: 2\r\n\r\nab", 502),
         ("HTTP/1.1 101 Switching Protocols\r\n\r\n", 502),
         ("HTTP/1.1 503 Loading\r\nconnection: close\r\ncontent-length: 0\r\n\r\n", 503),

@@ -43,6 +43,19 @@ async fn a_websocket_holds_a_slot_until_either_side_closes_it() {
     .await;
 }
 
+#[tokio::test]
+async fn a_websocket_ends_with_its_key() {
+    both_ways("", &config(), async |entry, _, stub| {
+        let (mut caller, mut replica) = ask_for_socket(entry, stub).await;
+        replica.write("HTTP/1.1 101 X\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n").await;
+        caller.expect(101, "").await;
+        entry.ingress.put_service("chat", 2, Service { keys: Vec::new(), ..service("") });
+        replica.write("too late").await;
+        assert_eq!(caller.rest().await, "");
+    })
+    .await;
+}
+
 /// A gRPC server without a health service. It echoes each message, and fails a call that was broken off.
 struct Echo;
 

@@ -3,6 +3,7 @@
 mod addresses;
 mod bad_input;
 mod browsers;
+mod callers;
 mod clusters;
 mod duplex;
 mod replicas;
@@ -259,6 +260,10 @@ impl Mesh for Plug {
         }
     }
 
+    fn is_sign_on_token(&self, token: &str) -> bool {
+        token == "for.this.mesh"
+    }
+
     async fn secret(&self, tenant: &str, name: &str) -> Option<String> {
         Some(format!("{name}-of-{tenant}\n"))
     }
@@ -387,6 +392,13 @@ impl Peer {
 
     async fn ask(&self, body: &str) -> Wire {
         self.send(&post("", body)).await
+    }
+
+    /// Has the usual request succeed once, after which its failures count against a replica.
+    async fn prove(&self, stub: &mut Stub) {
+        let _caller = self.ask("").await;
+        stub.request().await.1.answer("").await;
+        self.counted("ok", 1).await;
     }
 
     fn queued(&self) -> usize {

@@ -113,6 +113,7 @@ async fn a_failed_connect_is_retried_at_another_replica() {
 async fn a_replica_that_answers_nothing_gives_way_to_another_cluster_until_that_is_gone() {
     let [near, far] = mesh([("a", "eu"), ("b", "us")], &seldom_probed(), &config());
     let (mut hung, mut other) = (near.replica(1).await, far.replica(2).await);
+    near.prove(&mut hung).await;
     for count in 1..=2 {
         let (caller, _unanswered) = (near.ask("").await, hung.request().await);
         // This is the caller's patience.

@@ -88,6 +88,14 @@ pub(crate) fn withdrawal(
     Some((format!("is not a member of tenant {lost}"), since))
 }
 
+/// Whether a token names this mesh's provider and audience. It may be expired or forged.
+pub fn is_for_mesh(directory: &Directory, token: &str) -> bool {
+    Unverified::parse(token).is_ok_and(|token| {
+        settings(&directory.read())
+            .is_some_and(|settings| policy::check_parties(&settings, &token.claims).is_ok())
+    })
+}
+
 /// The version of the directory, and the time at which the keys were fetched.
 type Basis = (u64, Option<WallTime>);
 

@@ -92,19 +92,7 @@ fn why_no_rights(name: &str, from: &str, claims: &Claims) -> String {
 
 /// Checks that the token is meant for this mesh at this time. Returns its expiry.
 pub(super) fn validity(settings: &SsoSetup, claims: &Claims, now: WallTime) -> Result<WallTime, Refusal> {
-    // Google writes its name with or without the scheme.
-    let issuer = claims
-        .get("iss")
-        .and_then(Value::as_str)
-        .map(|issuer| if issuer == "accounts.google.com" { GOOGLE } else { issuer });
-    if issuer != Some(&settings.issuer) {
-        return refuse("the token is not from this mesh's identity provider");
-    }
-    let ours =
-        |audience: &str| is_our_client(settings, audience) || Some(audience) == settings.audience.as_deref();
-    if !strings(claims.get("aud")).any(ours) {
-        return refuse("the token is meant for another audience");
-    }
+    check_parties(settings, claims)?;
     let Some(expiry) = claims.get("exp").and_then(Value::as_f64) else {
         return refuse("the token has no expiry");
     };
@@ -118,6 +106,24 @@ pub(super) fn validity(settings: &SsoSetup, claims: &Claims, now: WallTime) -> R
         return refuse("the token is not valid yet. Check the clocks of this peer and the identity provider");
     }
     Ok(expiry)
+}
+
+/// Checks who has issued a token, and for whom.
+pub(super) fn check_parties(settings: &SsoSetup, claims: &Claims) -> Result<(), Refusal> {
+    // Google writes its name with or without the scheme.
+    let issuer = claims
+        .get("iss")
+        .and_then(Value::as_str)
+        .map(|issuer| if issuer == "accounts.google.com" { GOOGLE } else { issuer });
+    if issuer != Some(&settings.issuer) {
+        return refuse("the token is not from this mesh's identity provider");
+    }
+    let ours =
+        |audience: &str| is_our_client(settings, audience) || Some(audience) == settings.audience.as_deref();
+    if !strings(claims.get("aud")).any(ours) {
+        return refuse("the token is meant for another audience");
+    }
+    Ok(())
 }
 
 /// Whether a provider's name for a user can be a name here.

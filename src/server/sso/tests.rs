@@ -296,3 +296,11 @@ async fn a_new_key_is_fetched_but_a_flood_of_unknown_keys_is_not_passed_on() {
     let allowed = 2 + began.elapsed().as_secs() / keys::DEMAND_EVERY.as_secs();
     assert!(requests.load(Relaxed) as u64 <= 2 * allowed, "{requests:?}");
 }
+
+#[tokio::test]
+async fn an_expired_token_is_still_the_meshs_but_that_of_another_application_is_not() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let sso = verifier(folder.path());
+    let claims = [json!({ "exp": 1 }), json!({ "aud": "wiki" }), json!({ "iss": "https://other.example" })];
+    assert_eq!(claims.map(|claims| is_for_mesh(&sso.directory, &token(claims))), [true, false, false]);
+}

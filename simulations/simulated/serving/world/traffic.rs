@@ -8,6 +8,8 @@ use super::{Event, Fault, World};
 use crate::workload::{CLUSTERS, at, rtt};
 
 const CONNECT_TIMEOUT: Span = Span::secs(1);
+/// The service has one key, and all requests are of one kind.
+const CALLER: starling_serving::Witness = starling_serving::Witness { caller: 1, suffices: true };
 
 /// A request that has not ended.
 pub struct Flight {
@@ -158,7 +160,7 @@ impl World<'_> {
             self.outcome.left_region += usize::from(site / 2 != entry / 2);
         }
         if let Some(process) = self.sites[site].replicas.get_mut(&ticket.replica) {
-            process.probe.conduct.ended(now, began, answer);
+            process.probe.conduct.ended(now, began, answer, CALLER);
         }
         self.sites[site].slots.release(ticket);
         self.note_own_slots(site);
@@ -239,7 +241,7 @@ impl World<'_> {
             "a draining replica got a request"
         );
         let process = self.sites[site].replicas.get_mut(&ticket.replica).expect("it has slots");
-        process.probe.conduct.begun(self.now);
+        process.probe.conduct.begun(self.now, CALLER);
         let answer = process.answer();
         let (first_byte, hold) = match process.fault {
             Some(Fault::Blocking) => (request.hold, request.hold),
