@@ -82,6 +82,9 @@ pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
         progress.set_position(answers.len() as u64);
     }
     progress.finish_and_clear();
+    let mut warnings = std::collections::BTreeSet::new();
+    warnings.extend(answers.iter().flatten().flat_map(|job| &job.warnings));
+    warnings.iter().for_each(|warning| starling_host::say!("starling: warning: {}", plain(warning)));
     let mut reply = reply(asking, &args.files, &answers);
     for (index, job) in all.iter().enumerate() {
         if let Some(upload) = &job.ready.upload {

@@ -13,6 +13,7 @@ use starling_host::say;
 use starling_model::JobState;
 
 use super::args::CancelArgs;
+use super::names::FoundJob;
 use super::output::count;
 use super::{Asking, CommandResult, Failure, Reply, confirm, exit, names, plain, resume};
 
@@ -31,8 +32,9 @@ pub async fn cancel(asking: &Asking, mut args: CancelArgs) -> CommandResult {
     if named.is_empty() && !filtered {
         return Err(Failure::usage("name a job to cancel, or give a filter", "see `starling cancel --help`"));
     }
+    let verb = (!args.yes).then_some("Cancel");
     if let ([id], false) = (&named[..], filtered || args.dry_run) {
-        let done = cancel_latest(asking, id).await?;
+        let done = cancel_latest(asking, id, verb).await?;
         return Ok(Reply::new(&done, sentence(&done)));
     }
     let mut failures = Failures::default();
@@ -41,10 +43,18 @@ pub async fn cancel(asking: &Asking, mut args: CancelArgs) -> CommandResult {
         (jobs, silent) = unfinished(asking, &args).await?;
     } else if filtered || args.dry_run {
         for id in &named {
-            jobs.extend(failures.note(id, fetch(asking, id).await));
+            jobs.extend(failures.note(id, fetch(asking, id, &args, verb).await));
         }
     }
     jobs.retain(|job| matches(job, &args));
+    let mut has_others = false;
+    if named.is_empty() && args.name.is_some() && args.user.is_none() {
+        let matches = jobs.iter().map(|job| &job.job).collect();
+        let selection = names::select(asking, matches, args.tenant.as_deref()).await?;
+        jobs.retain(|job| !selection.spared.contains(&job.id));
+        silent.extend(selection.unanswered);
+        has_others = selection.has_others;
+    }
     let (mut document, mut text) = if args.dry_run {
         let line = |job: &JobDetails| {
             format!("would cancel job {} ({}, {})\n", job.id.short(), plain(&job.name), job.state.as_str())
@@ -54,7 +64,8 @@ pub async fn cancel(asking: &Asking, mut args: CancelArgs) -> CommandResult {
         if named.is_empty() && !args.yes && confirm::is_watched(asking) {
             // If the peer cannot say who asks, any job may be somebody else's.
             let me = own_name(asking).await.unwrap_or_default();
-            if let Some(question) = question(&jobs, &me) {
+            let by_name = has_others.then(|| format!("Cancel {}?", count(jobs.len(), "job")));
+            if let Some(question) = question(&jobs, &me).or(by_name) {
                 confirm::ask(&question, "--mine selects only your own jobs, and --dry-run lists them")
                     .await?;
             }
@@ -65,12 +76,14 @@ pub async fn cancel(asking: &Asking, mut args: CancelArgs) -> CommandResult {
             progress.inc(1);
             // A job may have started or moved since it was listed.
             if changes(&args)
-                && !failures.note(id, fetch(asking, id).await).is_some_and(|job| matches(&job, &args))
+                && !failures
+                    .note(id, resume::latest(asking, id).await)
+                    .is_some_and(|job| matches(&job, &args))
             {
                 continue;
             }
             let cancelled =
-                if filtered { cancel_one(asking, id).await } else { cancel_latest(asking, id).await };
+                if filtered { cancel_one(asking, id).await } else { cancel_latest(asking, id, verb).await };
             done.extend(failures.note(id, cancelled));
         }
         progress.finish_and_clear();
@@ -134,13 +147,34 @@ impl Failures {
     }
 }
 
-async fn fetch(asking: &Asking, id: &str) -> Result<JobDetails, ClientFailure> {
-    resume::latest(asking, &names::resolve(asking, id).await?).await
+/// Reads a job that is named beside filters or for a dry run.
+async fn fetch(
+    asking: &Asking,
+    text: &str,
+    args: &CancelArgs,
+    verb: Option<&str>,
+) -> Result<JobDetails, ClientFailure> {
+    let mut found = FoundJob::newest(asking, text).await?;
+    let job = found.follow(asking).await?;
+    match matches(&job, args) {
+        true => drop(found.confirm(asking, verb.filter(|_| !args.dry_run)).await?),
+        false => found.warn(),
+    }
+    Ok(job)
 }
 
 /// Cancels a job or, if it has been resumed, the job that continues it.
-async fn cancel_latest(asking: &Asking, id: &str) -> Result<CancelDocument, ClientFailure> {
-    let done = cancel_one(asking, id).await?;
+async fn cancel_latest(
+    asking: &Asking,
+    text: &str,
+    verb: Option<&str>,
+) -> Result<CancelDocument, ClientFailure> {
+    let mut found = FoundJob::unfinished(asking, text).await?;
+    if found.is_by_name() {
+        found.follow(asking).await?;
+        return cancel_one(asking, &found.confirm(asking, verb).await?).await;
+    }
+    let done = cancel_one(asking, &found.id).await?;
     if !done.state.is_final() {
         return Ok(done);
     }
@@ -148,7 +182,7 @@ async fn cancel_latest(asking: &Asking, id: &str) -> Result<CancelDocument, Clie
     if latest == done.id { Ok(done) } else { cancel_one(asking, &latest.to_string()).await }
 }
 
-/// Cancels the job with this id or name.
+/// Cancels the job with this id.
 pub async fn cancel_one(asking: &Asking, id: &str) -> Result<CancelDocument, ClientFailure> {
     let path = format!("/v1/jobs/{}/cancel", escape(id));
     asking.client.send(Method::POST, &path, None).await

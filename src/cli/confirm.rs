@@ -7,7 +7,7 @@ use starling_client::documents::ErrorBody;
 use starling_host::say;
 use starling_host::task;
 
-use crate::{Asking, Failure, output};
+use crate::{Asking, output};
 
 /// Whether a person reads the output and can answer.
 pub fn is_watched(asking: &Asking) -> bool {
@@ -15,7 +15,7 @@ pub fn is_watched(asking: &Asking) -> bool {
 }
 
 /// Fails with this hint unless the answer is yes.
-pub async fn ask(question: &str, hint: &str) -> Result<(), Failure> {
+pub async fn ask(question: &str, hint: &str) -> Result<(), ClientFailure> {
     say!("{question} [y/N]");
     // Meanwhile the runtime must notice when the peer closes an idle connection.
     let line = task::spawn_blocking(|| std::io::stdin().lines().next()).await;
@@ -23,5 +23,5 @@ pub async fn ask(question: &str, hint: &str) -> Result<(), Failure> {
         return Ok(());
     }
     let (code, message) = ("refused".into(), "nothing was changed".into());
-    Err(ClientFailure::Api(409, ErrorBody { code, message, hint: hint.into(), details: Vec::new() }).into())
+    Err(ClientFailure::Api(409, ErrorBody { code, message, hint: hint.into(), details: Vec::new() }))
 }

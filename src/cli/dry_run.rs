@@ -12,6 +12,7 @@ use starling_model::spec_input::{Preview, parse_before_upload, parse_spec};
 use starling_serving::ServiceFile;
 
 use super::args::SubmitArgs;
+use super::names::FoundJob;
 use super::upload::{Draft, Reason, Uploaded, Uploader, invalid};
 use super::{Asking, CommandResult, Failure, Reply, error_text, exit, job_file, plain, submit, why};
 
@@ -109,8 +110,15 @@ async fn placement(
     draft: Draft,
 ) -> Result<(WhyDocument, Option<Uploaded>), Failure> {
     let job = uploader.ready(draft).await?;
+    let awaited = parse_spec(&job.document).map(|parsed| parsed.after).unwrap_or_default();
     let body = submit::payload(job.document);
     let mut why: WhyDocument = asking.client.send(Method::POST, "/v1/jobs?dry_run=true", body).await?;
+    // The answer has no warnings, unlike that to a submission.
+    for (text, _) in awaited {
+        if let Ok(found) = FoundJob::newest(asking, &text).await {
+            found.warn();
+        }
+    }
     why::mention_ties(&mut why);
     Ok((why, job.upload))
 }

@@ -268,7 +268,7 @@ pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
             return Box::pin(lookup::perform(asking, what)).await.map_err(Failure::of_a_read);
         }
         Action::MoveAnywhere(id) => {
-            return Box::pin(operator::move_job(asking, &names::resolve(asking, &id).await?, None)).await;
+            return Box::pin(operator::move_job(asking, &id, None)).await;
         }
         Action::JobsUnlessNamed(name, args) => match Box::pin(lookup::job_named(asking, &name)).await {
             Some(job) => return Ok(job),

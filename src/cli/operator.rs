@@ -9,7 +9,7 @@ use starling_host::say;
 
 use super::args::{JobArgs, JobWord};
 use super::output::plain;
-use super::{Asking, CommandResult, Failure, Reply, jobs};
+use super::{Asking, CommandResult, Failure, Reply, jobs, names};
 
 /// `starling job show|confirm-lost|release ID`
 pub async fn job(asking: &Asking, args: JobArgs) -> CommandResult {
@@ -63,7 +63,7 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
 
 /// `starling move ID [CLUSTER]`
 pub async fn move_job(asking: &Asking, id: &str, cluster: Option<PeerName>) -> CommandResult {
-    let path = format!("/v1/jobs/{}/move", super::resume::latest(asking, id).await?.id);
+    let path = format!("/v1/jobs/{}/move", names::latest_to_change(asking, id, "Move").await?.id);
     let to = cluster.map_or_else(|| json!({}), |cluster| json!({ "to": cluster }));
     let job: JobDetails = asking.client.send(Method::POST, &path, body(&to)).await?;
     if let Some(warning) = job.spec.as_ref().and_then(|spec| spec.checkpoint_warning()) {

@@ -3,7 +3,7 @@
 use serde_json::json;
 use starling_base::JobId;
 use starling_client::client::{ClientFailure, escape};
-use starling_client::documents::{ErrorBody, JobDetails, ResumeRequest, SubmitDocument};
+use starling_client::documents::{ErrorBody, JobDetails, JobDocument, ResumeRequest, SubmitDocument};
 use starling_host::say;
 use starling_model::{JobState, Outcome};
 
@@ -16,7 +16,7 @@ const RESUMES_MAX: usize = 10_000;
 
 /// `starling resume ID`
 pub async fn resume(asking: &Asking, args: ResumeArgs) -> CommandResult {
-    let job = latest(asking, &names::resolve(asking, &args.id).await?).await?;
+    let job = names::latest_to_change(asking, &args.id, "Resume").await?;
     let place = async |one: &Asking| place(one, &job, &args).await;
     let (_, (taken, upload)) = asking.at_one_peer(place).await?;
     let (old, head) = match job.resumes.filter(|_| taken.id == job.id) {
@@ -94,7 +94,7 @@ pub async fn latest(asking: &Asking, id: &str) -> Result<JobDetails, ClientFailu
 
 /// As [`latest`], for a job that has been read.
 pub async fn follow(asking: &Asking, mut job: JobDetails) -> Result<JobDetails, ClientFailure> {
-    let first = job.id;
+    let first = job.job.clone();
     for _ in 0..RESUMES_MAX {
         let Some(next) = job.resumed_as else { break };
         let next: JobDetails = asking.client.get(&format!("/v1/jobs/{next}")).await?;
@@ -104,15 +104,17 @@ pub async fn follow(asking: &Asking, mut job: JobDetails) -> Result<JobDetails, 
         }
         job = next;
     }
-    if job.id != first {
-        say_followed(first, job.id);
+    if job.id != first.id {
+        say_followed(&first, job.id, job.submitted_by.as_deref());
     }
     Ok(job)
 }
 
 /// Tells the user that a command goes on with another job than the one that they named.
-pub fn say_followed(old: JobId, new: JobId) {
-    say!("starling: job {} was resumed as {}; using that job", old.short(), new.short());
+pub fn say_followed(old: &JobDocument, new: JobId, by: Option<&str>) {
+    let other = by.filter(|_| by != old.submitted_by.as_deref());
+    let by = other.map(|user| format!(" by {}", plain(user))).unwrap_or_default();
+    say!("starling: job {} was resumed as {}{by}; using that job", old.id.short(), new.short());
 }
 
 /// How to continue a job that has left a checkpoint.

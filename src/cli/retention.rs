@@ -33,7 +33,12 @@ pub async fn perform(asking: &Asking, verb: JobVerb) -> CommandResult {
 }
 
 async fn one(asking: &Asking, verb: &JobVerb, given: &str) -> Result<(Value, String), ClientFailure> {
-    let path = format!("/v1/jobs/{}", escape(&names::resolve(asking, given).await?));
+    let word = match verb {
+        JobVerb::Rm { .. } => "Delete",
+        JobVerb::Keep { undo: false, .. } => "Keep",
+        JobVerb::Keep { undo: true, .. } => "Stop keeping",
+    };
+    let path = format!("/v1/jobs/{}", escape(&names::to_change(asking, given, word).await?));
     let JobVerb::Keep { undo, .. } = verb else { return remove(asking, &path).await };
     let method = if *undo { Method::DELETE } else { Method::PUT };
     let job: JobDetails = asking.client.send(method, &format!("{path}/keep"), None).await?;

@@ -5,8 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use starling_base::CompactSort;
-use starling_client::client::escape;
-use starling_client::documents::{ClusterDocument, ClusterList, JobDocument, JobList, WhoAmI};
+use starling_client::documents::{ClusterDocument, ClusterList, WhoAmI};
 use starling_host::say;
 use starling_import::sbatch::{self, Caller, Converted, Flexible, Site};
 use starling_model::array::AFTER_MAX;
@@ -130,15 +129,9 @@ pub async fn spread(asking: &Asking, mut draft: Draft) -> Result<Draft, Failure>
 /// Makes the job wait for the caller's unfinished jobs of the same name. Returns a note.
 async fn wait_for_namesakes(asking: &Asking, job: &mut Value) -> Result<String, Failure> {
     let name = job["name"].as_str().unwrap_or_default().to_owned();
-    let path = format!("/v1/jobs?limit=2000&state=pending,placed,running&name={}", escape(&name));
-    let list: JobList = asking.client.get(&path).await?;
-    // Peers that have no such route have no users either.
-    let caller = asking.client.get::<WhoAmI>("/v1/whoami").await.ok().map(|caller| caller.name);
-    let is_own = |other: &JobDocument| {
-        other.submitted_by.is_none() || caller.is_none() || other.submitted_by == caller
-    };
+    let list = crate::names::own_unfinished(asking, &name).await?;
     let mut earlier = list.jobs;
-    earlier.retain(|other| other.name == name && !other.done && is_own(other));
+    earlier.retain(|other| other.name == name && !other.done);
     earlier.compact_sort_by_key(|other| std::cmp::Reverse(other.submitted_at_ms));
     let mut after = job["after"].as_array().cloned().unwrap_or_default();
     let mut note =

@@ -21,7 +21,7 @@ pub(super) fn peer(fake: std::sync::Arc<Fake>) -> Peer {
     peer_with(starling_server::router(fake))
 }
 
-fn peer_with(router: axum::Router) -> Peer {
+pub(super) fn peer_with(router: axum::Router) -> Peer {
     let dir = tempfile::tempdir().expect("dir");
     let unix = bind_unix(&dir.path().join("api.sock")).expect("socket");
     let stop = CancellationToken::new();

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::args::WaitArgs;
 use super::jobs::unsaid_problem;
-use super::{Asking, CommandResult, Failure, Reply, exit, plain, resume};
+use super::{Asking, CommandResult, Failure, Reply, exit, names, plain, resume};
 
 /// One long poll; the peer answers within it.
 const POLL_SECS: u64 = 30;
@@ -72,11 +72,17 @@ pub async fn wait_one(
     loop {
         let left = deadline.map(|d| d.saturating_duration_since(Instant::now()).as_millis().max(1));
         let poll_ms = left.unwrap_or(u128::MAX).min(u128::from(poll_secs) * 1_000);
-        let path = format!("/v1/jobs/{}/wait?timeout={poll_ms}ms", escape(&id));
         let within = Duration::from_secs(POLL_SECS + 30);
-        match asking.client.json::<WaitDetails>(Method::GET, &path, None, &[], within).await {
+        let poll = async {
+            // It is still a name if the first look-up found too few peers.
+            id = names::resolve(asking, &id).await?;
+            let path = format!("/v1/jobs/{}/wait?timeout={poll_ms}ms", escape(&id));
+            asking.client.json::<WaitDetails>(Method::GET, &path, None, &[], within).await
+        };
+        match poll.await {
             Ok(WaitDetails { job: JobDetails { job, resumed_as: Some(next), .. }, .. }) => {
-                resume::say_followed(job.id, next);
+                let new = asking.client.get::<JobDocument>(&format!("/v1/jobs/{next}")).await.ok();
+                resume::say_followed(&job, next, new.and_then(|new| new.submitted_by).as_deref());
                 id = next.to_string();
             }
             Ok(answer) if answer.done => return Ok(Some(answer.job)),

@@ -15,6 +15,7 @@ mod files;
 mod images;
 mod incidents;
 mod job_details;
+mod job_names;
 mod join_tokens;
 mod mesh;
 mod nodes;
@@ -49,6 +50,7 @@ pub use files::*;
 pub use images::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
 pub use incidents::*;
 pub use job_details::{JobDetails, JobDetailsList, JobRemoval, ResultState, ResumeRequest, WaitDetails};
+pub use job_names::ResolvedDetails;
 pub use join_tokens::*;
 pub use mesh::*;
 pub use nodes::{
@@ -472,7 +474,7 @@ pub struct WaitDocument {
 pub struct ResolvedDocument {
     /// The job's full id.
     pub id: JobId,
-    /// The job's name, if it was found as the newest job of that name.
+    /// The job's name, if it was found by name.
     pub name: Option<String>,
     /// The array index or group name that followed a dot. It is not checked.
     pub part: Option<String>,

@@ -10,14 +10,23 @@ import sys
 import tempfile
 import threading
 import unittest
+import warnings
 from pathlib import Path
 from unittest import mock
 
 import starling_mesh
-from starling_mesh import Client, IncompleteResult, JobFailed, StarlingError, WaitTimeout
+from starling_mesh import Client, IncompleteResult, JobFailed, JobOwnerWarning, StarlingError, WaitTimeout
 from starling_mesh._command import find_binary
 
 IMPORTS = {"PYTHONPATH": Path(starling_mesh.__file__).parents[1], "PYTHONDONTWRITEBYTECODE": 1}
+
+
+def start_peer(stack: contextlib.ExitStack, state: Path) -> None:
+    up = [find_binary(), "up", "--name=solo", "--listen=127.0.0.1:0", "--api=off", f"--state={state}"]
+    peer = stack.enter_context(subprocess.Popen(up, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True))
+    stack.callback(peer.terminate)
+    assert peer.stdout and any("is up" in line for line in peer.stdout), "the peer did not start"
+    threading.Thread(target=peer.stdout.read, daemon=True).start()
 
 
 class PackageTests(unittest.TestCase):
@@ -28,11 +37,7 @@ class PackageTests(unittest.TestCase):
         for name in ("STARLING_PEER", "STARLING_CONTEXT"):
             os.environ.pop(name, None)
         cls.root = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        up = [find_binary(), "up", "--name=solo", "--listen=127.0.0.1:0", "--api=off", f"--state={cls.root}/state"]
-        peer = stack.enter_context(subprocess.Popen(up, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True))
-        stack.callback(peer.terminate)
-        assert any("is up" in line for line in peer.stdout), "the peer did not start"
-        threading.Thread(target=peer.stdout.read, daemon=True).start()
+        start_peer(stack, cls.root / "state")
         cls.mesh = Client(state=cls.root / "state", quiet=True)
 
     def setUp(self):
@@ -143,6 +148,32 @@ class PackageTests(unittest.TestCase):
         self.fails("timeout", mesh.job("a").metrics)
         self.assertEqual(mesh.sweep(["{n}"], {"n": [1]}).trials()[0].error.code, "timeout")
         self.fails("incomplete_result", mesh.sweep(["{n}"], {"n": [1, 2]}).trials)
+
+    def test_a_name_means_an_own_job_or_comes_with_a_warning(self):
+        with contextlib.ExitStack() as stack:
+            start_peer(stack, state := self.root / "users")
+            command = [find_binary(), f"--state={state}"]
+            subprocess.check_output([*command, "user", "add", "bob", "--tenant=default"])
+            token = subprocess.check_output([*command, "token", "add", "bob"], text=True, stderr=subprocess.PIPE)
+            admin, bob = Client(state=state, quiet=True), Client(state=state, token=token.strip(), quiet=True)
+            theirs = bob.run("true", name="train", hold=True)
+            with self.assertWarnsRegex(JobOwnerWarning, "of bob") as caught:
+                self.assertEqual(admin.job("train").id, theirs.id)
+            self.assertEqual(caught.filename, __file__)
+            with self.assertWarnsRegex(JobOwnerWarning, "of bob"):
+                admin.run("true", name="train", after="train")
+            with warnings.catch_warnings():
+                warnings.simplefilter("error", JobOwnerWarning)
+                self.assertEqual(bob.job("train").id, theirs.id)
+
+    def test_a_colleagues_job_from_an_unsure_search_is_not_changed(self):
+        notice = "train stands for somebody else's job: a of bob; one of yours may be at far, which did not answer"
+        Path("starling").write_text(f"""#!/bin/sh\necho "starling: warning: {notice}" >&2; echo '{{"id": "a"}}'""")
+        Path("starling").chmod(0o755)
+        with self.assertWarns(JobOwnerWarning):
+            job = Client(binary="./starling").job("train")
+        self.fails("timeout", job.cancel)
+        self.fails("timeout", job.resume)
 
     def test_outside_a_job_nothing_happens(self):
         with mock.patch.dict(os.environ, clear=True), contextlib.redirect_stdout(io.StringIO()) as printed:

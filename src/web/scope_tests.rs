@@ -137,6 +137,23 @@ fn main_of(page: &str) -> &str {
 }
 
 #[tokio::test]
+async fn the_page_for_a_name_says_if_the_job_is_a_colleagues() {
+    let scene = scene().await;
+    scene.fake.others.lock().expect("others").clear();
+    let directory = &scene.fake.directory;
+    directory
+        .change(WallTime(1), |edit| starling_runtime::users::add(edit, "ada", Default::default()))
+        .expect("added");
+    for (path, is_named) in [("/jobs/vision-runs", false), ("/jobs/vision-waits", true)] {
+        assert_eq!(
+            scene.page(Role::Member, path).await.contains("stands for somebody else"),
+            is_named,
+            "{path}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn no_view_shows_another_tenant_even_after_an_administrator_filled_the_caches() {
     let scene = scene().await;
     let [own, other] = scene.jobs;

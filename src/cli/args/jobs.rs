@@ -287,7 +287,7 @@ pub struct CancelArgs {
     /// All jobs in these states, such as pending,placed
     #[arg(long, value_parser = states::parse)]
     pub states: Option<String>,
-    /// All jobs with one of these names, separated by commas
+    /// All your jobs with one of these names, separated by commas; other people's if you have none
     #[arg(long, value_name = "NAMES", value_parser = NonEmptyStringValueParser::new())]
     pub name: Option<String>,
     /// All jobs that run, or last ran, on this cluster

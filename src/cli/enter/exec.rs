@@ -31,7 +31,7 @@ enum Ending {
 }
 
 pub async fn exec(asking: &Asking, mut args: ExecArgs) -> CommandResult {
-    args.target.id = names::resolve(asking, &args.target.id).await?;
+    args.target.id = names::to_change(asking, &args.target.id, "Enter").await?;
     let mut connection = SshConnection::open(asking, &args.target).await?;
     Console::new(!args.no_tty)?.run(asking, &mut connection, &args.command).await.map(exit_with)
 }

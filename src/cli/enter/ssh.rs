@@ -12,6 +12,7 @@ use tokio::net::unix::pipe;
 
 use super::connection::Carrier;
 use super::{JobRank, exit_with, quote};
+use crate::names::FoundJob;
 use crate::{Asking, CommandResult, Failure, Global, Reply, exit};
 
 /// Host keys are made for one use. Nothing is forwarded by default, because the job's cluster could use it.
@@ -63,7 +64,11 @@ fn of_host(given: JobRank) -> JobRank {
 }
 
 pub(super) async fn proxy(asking: &Asking, target: JobRank) -> CommandResult {
-    let (mut carrier, stream) = Carrier::open(asking, &of_host(target)).await?;
+    let JobRank { id, rank } = of_host(target);
+    let found = FoundJob::newest(asking, &id).await.map_err(|failure| Failure::from(failure).of_a_read())?;
+    // Standard input belongs to ssh, so nobody can be asked.
+    let id = found.confirm(asking, None).await?;
+    let (mut carrier, stream) = Carrier::open(asking, &JobRank { id, rank }).await?;
     let ((from_job, mut to_job), (input, output)) = (tokio::io::split(stream), standard_streams());
     let receiving = copy(from_job, output);
     let sending = async {

@@ -14,7 +14,9 @@ use super::items;
 use super::select::{Filter, Listing, array_indices, fetch, jobs_of_array};
 use super::users::Caller;
 use crate::cancel::cancel_one;
-use crate::{Asking, CommandResult, Failure, Reply, exit, names, plain};
+use crate::names::FoundJob;
+use crate::output::count;
+use crate::{Asking, CommandResult, Failure, Reply, confirm, exit, names, plain};
 
 /// The jobs of an array are created a moment after it, and a program may cancel one at once.
 const CREATED_WITHIN: Duration = Duration::from_secs(5);
@@ -81,8 +83,9 @@ async fn cancel_when_created(
     id: &str,
     deadline: Instant,
 ) -> Result<CancelDocument, ClientFailure> {
+    let id = FoundJob::unfinished(asking, id).await?.confirm(asking, Some("Cancel")).await?;
     loop {
-        match cancel_one(asking, id).await {
+        match cancel_one(asking, &id).await {
             Err(ClientFailure::Api(_, error))
                 if error.code == "not_made_yet" && Instant::now() < deadline =>
             {
@@ -106,9 +109,18 @@ async fn references(asking: &Asking, text: String) -> Vec<String> {
     else {
         return vec![text];
     };
-    // A job may be named `train_3`.
-    let is_name = names::resolve(asking, &text).await.is_ok_and(|id| id != text);
-    vec![if is_name { text.clone() } else { format!("{id}.{index}") }]
+    // A job may be named `train_3`, but a colleague's must not hide job 3 of the caller's array.
+    let of_array = format!("{id}.{index}");
+    let is_name = match FoundJob::newest(asking, &text).await {
+        Ok(found) if found.owner().is_some() => match FoundJob::newest(asking, id).await {
+            Ok(array) if array.owner().is_none() => {
+                fetch(asking, &array.id).await.is_ok_and(|job| job.array.is_none())
+            }
+            other => matches!(other, Ok(_) | Err(ClientFailure::Api(404, _))),
+        },
+        found => found.is_ok_and(|found| found.id != text),
+    };
+    vec![if is_name { text } else { of_array }]
 }
 
 /// The unfinished jobs that pass the filter, among `ids` if there are any.
@@ -118,8 +130,12 @@ async fn matching(asking: &Asking, filter: &Filter, ids: &[String]) -> Result<Li
     if ids.is_empty() {
         found = filter.list(asking, true).await?;
     }
-    for id in ids {
-        found.jobs.push(fetch(asking, id).await?);
+    let mut given = Vec::new();
+    for text in ids {
+        let named = FoundJob::newest(asking, text).await?;
+        let job = fetch(asking, &named.id).await?;
+        given.push((job.id, named));
+        found.jobs.push(job);
     }
     found.jobs.retain(|job| !job.done && filter.has_name(job));
     let (of_user, others): (Vec<_>, Vec<_>) =
@@ -152,7 +168,28 @@ async fn matching(asking: &Asking, filter: &Filter, ids: &[String]) -> Result<Li
         let name = plain(caller.submitter.as_deref().unwrap_or("an unnamed caller"));
         say!("starling: scancel: no unfinished job matches among those that you can see as {name}");
     }
+    for (id, named) in given {
+        let is_part = |job: &JobDocument| job.array_of.as_ref().is_some_and(|array| array.id == id);
+        if found.jobs.iter().any(|job| job.id == id || is_part(job)) {
+            named.confirm(asking, Some("Cancel")).await?;
+        }
+    }
+    if ids.is_empty() && !filter.names.is_empty() && !filter.me && filter.users.is_empty() {
+        narrow_by_name(asking, &mut found).await?;
+    }
     Ok(found)
+}
+
+/// Keeps the jobs that `--name` means without a user.
+async fn narrow_by_name(asking: &Asking, found: &mut Listing) -> Result<(), ClientFailure> {
+    let selection = names::select(asking, found.jobs.iter().collect(), None).await?;
+    found.jobs.retain(|job| !selection.spared.contains(&job.id));
+    found.complete &= selection.unanswered.is_empty();
+    if selection.has_others && confirm::is_watched(asking) {
+        let question = format!("Cancel {}?", count(found.jobs.len(), "job"));
+        confirm::ask(&question, "--me selects only your own jobs").await?;
+    }
+    Ok(())
 }
 
 /// Fails if the users may have no jobs only because the mesh knows them by other names. `others` are the unfinished

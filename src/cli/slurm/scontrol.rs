@@ -126,7 +126,8 @@ pub async fn scontrol(asking: &Asking, args: &ScontrolArgs) -> CommandResult {
         ["release", _, ..] => {
             let mut released: Vec<JobDocument> = Vec::new();
             for id in items(&args.words[1..]) {
-                let path = format!("/v1/jobs/{}/release", escape(&names::resolve(asking, &id).await?));
+                let path =
+                    format!("/v1/jobs/{}/release", escape(&names::to_change(asking, &id, "Release").await?));
                 released.push(asking.client.send(Method::POST, &path, None).await?);
             }
             Ok(Reply::new(&released, String::new()))

@@ -69,7 +69,7 @@ impl Caller {
 }
 
 /// Whether a submitter is a description, such as `a token holder` or `local user 1000`, rather than a user's name.
-fn is_impersonal(submitter: &str) -> bool {
+pub fn is_impersonal(submitter: &str) -> bool {
     submitter.contains(' ')
 }
 

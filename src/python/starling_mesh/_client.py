@@ -61,5 +61,11 @@ class Client:
         return Sweep(self._command, self.run(script, **{"name": "sweep", **options, "array": array}).id, trials)
 
     def job(self, id: str) -> Job:
-        """Finds a job by its id, the start of its id, or its name."""
-        return Job(self._command, Job(self._command, id).status().id)
+        """Finds a job by its id, the start of its id, or its name.
+
+        A name means your own job. If you have none of that name, it means a colleague's, with a `JobOwnerWarning`.
+        """
+        doubts: list[str] = []
+        job = Job(self._command, self._command.ask("job", "--", id, doubts=doubts)[0]["id"])
+        job._doubt = "".join(doubts)
+        return job

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import threading
+import warnings
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -25,6 +27,8 @@ Option = Union[Value, Sequence[Value], Mapping[str, Value], None]
 USAGE, PARTIAL = 2, 7
 # A longer line is passed on in pieces.
 LINE_CHARACTERS_MAX = 1 << 20
+# What a command says about a colleague's job. The second group is set if the caller may have one of that name too.
+OWNER_NOTICE = re.compile(r"starling: warning: (\S+ stands for somebody else's job: .*?(did not answer)?)$")
 
 
 class StarlingError(Exception):
@@ -53,6 +57,18 @@ class IncompleteResult(StarlingError):
 
 class WaitTimeout(StarlingError):
     """The time to wait has passed. The job goes on."""
+
+
+class JobOwnerWarning(UserWarning):
+    """A name stood for somebody else's job."""
+
+
+def _warn_of_owner(text: str) -> None:
+    """Points at the first caller outside this package."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back and frame.f_globals.get("__package__") == __package__:
+        frame, level = frame.f_back, level + 1
+    warnings.warn(text, JobOwnerWarning, stacklevel=level)
 
 
 def error_from(body: Document) -> StarlingError:
@@ -96,10 +112,17 @@ class CommandLine:
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)
     quiet: bool = False
 
-    def ask(self, *words: str, stdin: str = "") -> tuple[Document, int]:
-        """Returns the document and the exit code, unless the document is an error."""
+    def ask(self, *words: str, stdin: str = "", doubts: list[str] | None = None) -> tuple[Document, int]:
+        """Returns the document and the exit code, unless the document is an error.
+
+        `doubts` gets the warning about a colleague's job that was found by name while a peer did not answer.
+        """
         with self._start(["--json", *words], stdin) as (process, stdout, notices):
             printed, code = stdout.read(), process.wait()
+        for notice in filter(None, map(OWNER_NOTICE.match, notices)):
+            _warn_of_owner(notice[1])
+            if notice[2] and doubts is not None:
+                doubts.append(notice[1])
         try:
             document = json.loads(printed)
         except ValueError:
@@ -137,7 +160,7 @@ class CommandLine:
                 hint = "install the wheel of starling-mesh, or put `starling` on the PATH" if missing else ""
                 raise StarlingError("io", f"cannot run {self.binary}: {error}", hint) from error
         assert process.stdout
-        notices: deque[str] = deque(maxlen=20)
+        notices: deque[str] = deque(maxlen=100)
         relay = threading.Thread(target=self._relay, args=(process.stderr, notices), daemon=True)
         try:
             relay.start()
@@ -154,14 +177,14 @@ class CommandLine:
         with stderr:
             for line in stderr:
                 notices.append(line)
-                if not self.quiet:
+                if not self.quiet and not OWNER_NOTICE.match(line):
                     with suppress(OSError, ValueError):
                         print(line, end="", file=sys.stderr)
 
 
 def _unexplained(code: int, notices: Sequence[str]) -> StarlingError:
     """The error of a command that printed no document."""
-    message = "".join(notices).strip() or f"starling ended with status {code}"
+    message = "".join(list(notices)[-20:]).strip() or f"starling ended with status {code}"
     if code == PARTIAL:
         return IncompleteResult("incomplete_result", message)
     if code == USAGE:

@@ -55,6 +55,9 @@ def submit(
 class Job:
     """A job or an array, as a `Client` returns it. The job outlives this object and this program."""
 
+    # Why the name by which it was found may have meant another job.
+    _doubt = ""
+
     def __init__(self, command: CommandLine, id: str) -> None:
         self._command, self.id = command, id
 
@@ -120,10 +123,15 @@ class Job:
             raise IncompleteResult("incomplete_result", message, f"see `starling job show {self.id}`", notes, document)
         return Path(document["folder"]).absolute()
 
+    def _id_to_change(self) -> str:
+        if self._doubt:
+            raise StarlingError("timeout", self._doubt, "nothing was changed; find the job again, or by its id")
+        return self.id
+
     def cancel(self) -> None:
         """Asks the job to stop. It does nothing to one that has ended."""
-        self._command.ask("cancel", "--", self.id)
+        self._command.ask("cancel", "--", self._id_to_change())
 
     def resume(self, **options: Option) -> Job:
         """Continues an ended job from its checkpoint, and returns the new job."""
-        return Job(self._command, submit(self._command, "resume", options, [self.id]))
+        return Job(self._command, submit(self._command, "resume", options, [self._id_to_change()]))

@@ -71,7 +71,7 @@ async fn one(
     let taken = tokio::time::timeout_at(until, async {
         let (spec, key) = jobs::read(api, &head.headers, job.get().as_bytes(), named, Origin::File).await?;
         let code = spec.code().copied();
-        Ok((jobs::take(api, &head.headers, spec, key, received).await?, code))
+        Ok((jobs::take(api, &head.headers, named, spec, key, received).await?, code))
     });
     let durable = async {
         let (job, code) = taken.await.unwrap_or(Err(ApiError::TooSlow(JOB_SECS)))?;

@@ -27,7 +27,7 @@ use super::input_rights::{self, Origin};
 use super::limits::{Caller, MoreTime};
 use super::local::report_of;
 use super::why::{QUEUE_ANSWERS_WITHIN, of_job};
-use super::{Api, ApiError, ApiResult, job_inputs, resolve};
+use super::{Api, ApiError, ApiResult, job_inputs, job_names, resolve};
 
 const LIST_DEFAULT: usize = 100;
 const WAIT_MAX: Span = Span::secs(600);
@@ -59,7 +59,7 @@ pub async fn submit(
         return Ok(Json(Box::pin(super::why::of_spec(&api, &spec)).await?).into_response());
     }
     let code = spec.code().copied();
-    let mut document = take(&api, &headers, spec, key, received).await?;
+    let mut document = take(&api, &headers, &named, spec, key, received).await?;
     document.warnings.extend(named.followed.into_inner());
     if let Some(code) = code {
         // Boxed, so that jobs without files do not carry this state around.
@@ -79,6 +79,8 @@ pub(super) struct Named {
     /// A warning for each named job that stands for a later one.
     pub(super) followed: Mutex<BTreeSet<String>>,
     pub(super) datasets: starling_control::datasets::submit::Lookups,
+    /// The jobs to which a name has led, with a warning for each that is a colleague's.
+    by_name: Mutex<BTreeMap<JobId, Option<String>>>,
     secrets: super::secrets::Checks,
     intervals: super::checkpoint_interval::Lookups,
 }
@@ -102,7 +104,22 @@ impl Named {
 
     pub(super) async fn parent(&self, api: &Api, id: &str) -> Parent {
         let known = self.parents.lock().await.entry(id.to_owned()).or_default().clone();
-        let read = || async { resolve::get(api, resolve::resolve(api, id).await?).await.map(Arc::new) };
+        let read = || async {
+            let (job, mut found) = resolve::resolve_details(api, id).await?;
+            let record = resolve::get(api, job).await?;
+            let mut by_name = self.by_name.lock().await;
+            // A colleague may have resumed the caller's job.
+            if found.job.name.is_none() && by_name.contains_key(&job) {
+                found = job_names::of_record(api, &record);
+            }
+            if found.job.name.is_some() {
+                by_name.insert(job, found.warning());
+                if let Some(next) = record.resumed_as() {
+                    by_name.entry(next).or_default();
+                }
+            }
+            Ok(Arc::new(record))
+        };
         known.get_or_init(read).await.clone()
     }
 }
@@ -163,11 +180,15 @@ pub(super) async fn settle(api: &Api, spec: &mut JobSpec) -> ApiResult<Vec<Strin
 pub(super) async fn take(
     api: &Api,
     headers: &HeaderMap,
+    named: &Named,
     mut spec: Box<JobSpec>,
     key: Option<String>,
     received: WallTime,
 ) -> ApiResult<SubmitDocument> {
-    let warnings = settle(api, &mut spec).await?;
+    let mut warnings = settle(api, &mut spec).await?;
+    for after in &spec.after {
+        warnings.extend(named.by_name.lock().await.get(&after.birth.id()).cloned().flatten());
+    }
     Ok(SubmitDocument { warnings, ..create(api, headers, spec, key, received).await? })
 }
 
@@ -217,6 +238,7 @@ pub struct ListQuery {
     limit: Option<usize>,
     array: Option<String>,
     reservations: Option<bool>,
+    own: Option<bool>,
 }
 
 impl ListQuery {
@@ -225,6 +247,9 @@ impl ListQuery {
         let limit = self.limit.unwrap_or(LIST_DEFAULT);
         if limit == 0 || limit > resolve::LIST_MAX {
             return Err(ApiError::BadRequest(format!("limit: not 1 to {}", resolve::LIST_MAX)));
+        }
+        if self.own.is_some() {
+            return Err(ApiError::BadRequest("own: only /v1/jobs takes this parameter".into()));
         }
         let texts = [
             ("tenant", &self.tenant, 128),
@@ -270,7 +295,11 @@ pub async fn list(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<J
         Some(text) => Some(resolve::resolve(&api, text).await?.to_string()),
         None => None,
     };
-    resolve::list_details(&api, &ListQuery { array, ..query }.filter()?).await.map(Json)
+    let (own, filter) = (query.own, ListQuery { array, own: None, ..query }.filter()?);
+    match own {
+        Some(true) => job_names::list_own(&api, filter).await.map(Json),
+        _ => resolve::list_details(&api, &filter).await.map(Json),
+    }
 }
 
 /// `GET /v1/jobs/{id}`

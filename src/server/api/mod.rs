@@ -24,6 +24,7 @@ mod incidents;
 pub mod input;
 mod input_rights;
 mod job_inputs;
+mod job_names;
 pub mod jobs;
 mod join;
 pub(crate) mod limits;

@@ -51,6 +51,8 @@ const PLACES: Kind =
 
 pub(super) const SUBMIT: &[Parameter] =
     &[("dry_run", Flag, "Explain where the job could run, and store nothing.")];
+pub(super) const RESOLVE: &[Parameter] =
+    &[("unfinished", Flag, "Let a name stand for its one unfinished job, as it does in a cancel.")];
 pub(super) const WAIT: &[Parameter] = &[(
     "timeout",
     Pattern("([1-5]?[0-9]{1,2}|600)s?|[0-9]{1,5}ms|([0-9]|10)m", "10m"),
@@ -99,7 +101,13 @@ const fn list(array: Kind) -> [Parameter; 12] {
         ("limit", LIMIT, "The most entries to return. The default is 100."),
     ]
 }
-pub(super) const JOBS: &[Parameter] = &list(ID_PREFIX);
+pub(super) const JOBS: &[Parameter] = &{
+    let shared = list(ID_PREFIX);
+    let own = ("own", Flag, "Only the caller's own jobs. In a mesh without users, those are all jobs.");
+    let mut all = [own; LIST.len() + 1];
+    all.split_at_mut(shared.len()).0.copy_from_slice(&shared);
+    all
+};
 /// For the lists that do not look up the start of an array's id.
 pub(super) const LIST: &[Parameter] = &list(FULL_ID);
 
@@ -239,7 +247,7 @@ fn variable(path: &str, name: &'static str) -> Parameter {
     let (kind, description) = match (path.split('/').nth(2).unwrap_or_default(), name) {
         ("jobs", "id") => (
             JOB,
-            "A job's id, its first 4 or more characters, or a name, which means the newest job of that name. `ID.7` is job 7 of an array, and `ID.NAME` is a task group.",
+            "A job's id, its first 4 or more characters, or a name, which means the caller's newest job of that name. If there is none, it means a colleague's, whom the header `starling-job-owner` names. `ID.7` is job 7 of an array, and `ID.NAME` is a task group.",
         ),
         ("local", "id") => (FULL_ID, "A job's full id."),
         ("incidents", "id") => {

@@ -18,7 +18,7 @@ use starling_model::report::Liveness;
 
 use super::access::Access;
 use super::limits::{self, Caller};
-use super::{Api, ApiError, ApiResult};
+use super::{Api, ApiError, ApiResult, job_names};
 use crate::auth::Refusal;
 
 /// Who may call a route.
@@ -184,8 +184,8 @@ async fn enforce(State(gate): State<Gate>, request: Request, next: Next) -> Resp
     });
     let own_cluster = request.extensions().get::<Api>().and_then(Api::own_cluster).cloned();
     match (allowed, own_cluster) {
-        (Ok(()), None) => next.run(request).await,
-        (Ok(()), Some(cluster)) => explain_absence(next.run(request).await, &cluster).await,
+        (Ok(()), None) => job_names::around(request, next).await,
+        (Ok(()), Some(cluster)) => explain_absence(job_names::around(request, next).await, &cluster).await,
         (Err(refusal), _) => refusal.into_response(),
     }
 }

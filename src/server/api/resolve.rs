@@ -3,18 +3,19 @@
 use axum::Json;
 use axum::extract::State;
 use futures::StreamExt;
+use serde::Deserialize;
 use starling_base::{JobId, PeerName, WallTime};
 pub use starling_client::client::escape;
-use starling_client::documents::{ErrorDocument, JobList, ResolvedDocument};
+use starling_client::documents::{ErrorDocument, JobList, ResolvedDetails};
 use starling_model::input::words;
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::{ClientError, JobFilter};
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::ProxyResponse;
 
-use super::input::Segment;
+use super::input::{Q, Segment};
 pub use super::listing::{list, list_details};
-use super::{Api, ApiError, ApiResult};
+use super::{Api, ApiError, ApiResult, job_names};
 
 /// Most jobs that one list holds.
 pub const LIST_MAX: usize = 10_000;
@@ -99,17 +100,32 @@ fn state(text: &str) -> ApiResult<JobState> {
 /// The job that an id, the start of one, a job number or a job name stands for. `ID.7` and `NUMBER_7` are job 7 of an
 /// array, and `ID.NAME` is a group of a job.
 pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
+    Ok(resolve_details(api, text).await?.0)
+}
+
+/// The same, and how the job was found.
+pub async fn resolve_details(api: &Api, text: &str) -> ApiResult<(JobId, ResolvedDetails)> {
     let found = find(api, text).await?;
-    let Some(index) = found.part.as_deref() else { return Ok(found.id) };
-    let (array, record) = (found.id.short(), get(api, found.id).await?);
+    Ok((part_of(api, text, &found).await?, found))
+}
+
+/// The rank of the array's job or the group that `part` names.
+fn rank_of(record: &JobRecord, part: &str) -> Option<u32> {
     let groups = &record.spec.groups.list;
-    let group = groups.iter().position(|g| g.name == index).and_then(|i| u32::try_from(i).ok());
-    let number = index.parse().ok();
-    let rank = match &record.spec.array {
+    let group = groups.iter().position(|g| g.name == part).and_then(|i| u32::try_from(i).ok());
+    let number = part.parse().ok();
+    match &record.spec.array {
         _ if !groups.is_empty() => group.or(number),
         Some(array) => number.and_then(|index| array.rank(index)),
         None => None,
-    };
+    }
+}
+
+async fn part_of(api: &Api, text: &str, found: &ResolvedDetails) -> ApiResult<JobId> {
+    job_names::accept(found)?;
+    let Some(index) = found.job.part.as_deref() else { return Ok(found.job.id) };
+    let (array, record) = (found.job.id.short(), get(api, found.job.id).await?);
+    let (groups, rank) = (&record.spec.groups.list, rank_of(&record, index));
     let goes_on = record.cancel.is_none() && !record.state.is_final();
     let due = record.array.as_ref().zip(rank).filter(|(array, rank)| goes_on && !array.has_ended(*rank));
     let held_from_birth = record.held.is_some() && !record.held_by_recovery() && record.epoch.0 == 0;
@@ -133,63 +149,70 @@ pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
     }
 }
 
-/// As [`resolve`], but a name must mean exactly one unfinished job. The newest may be somebody else's, or have ended.
+/// As [`resolve`], but a name must mean exactly one unfinished job.
 pub(super) async fn resolve_for_cancel(api: &Api, text: &str) -> ApiResult<JobId> {
-    let ResolvedDocument { id, name, part: None } = find(api, text).await? else {
-        return resolve(api, text).await;
-    };
-    let Some(name) = name else { return Ok(id) };
-    let states = [JobState::Pending, JobState::Placed, JobState::Running].into();
-    let filter = JobFilter { names: [name.clone()].into(), states, limit: 5, ..JobFilter::default() };
-    match &list(api, &filter).await?.jobs[..] {
-        [] => Ok(id),
-        [only] => Ok(only.id),
-        several => {
-            let ids = several.iter().map(|job| format!("{} (tenant {})", job.id.short(), job.tenant));
-            Err(ApiError::Conflict(format!(
-                "several unfinished jobs are named {name}, among them {}; give an id, or cancel all with \
-                 `starling cancel --name {name}`",
-                ids.collect::<Vec<_>>().join(", ")
-            )))
-        }
-    }
+    part_of(api, text, &job_names::unfinished(api, find(api, text).await?).await?).await
+}
+
+/// The query of a look-up. Other parameters are ignored, as they were when it had none.
+#[derive(Deserialize)]
+pub struct LookupQuery {
+    #[serde(default)]
+    unfinished: bool,
 }
 
 /// `GET /v1/jobs/{id}/resolve`
-pub async fn lookup(State(api): State<Api>, text: Segment) -> ApiResult<Json<ResolvedDocument>> {
-    find(&api, &text.0).await.map(Json)
+pub async fn lookup(
+    State(api): State<Api>,
+    text: Segment,
+    Q(query): Q<LookupQuery>,
+) -> ApiResult<Json<ResolvedDetails>> {
+    let mut found = find(&api, &text.0).await?;
+    if query.unfinished {
+        found = job_names::unfinished(&api, found).await?;
+    }
+    job_names::accept(&found)?;
+    Ok(Json(found))
 }
 
-/// Splits a reference into a job and a part of it, without reading the job's record.
-async fn find(api: &Api, text: &str) -> ApiResult<ResolvedDocument> {
+/// Splits a reference into a job and a part of it, without checking that the part exists.
+async fn find(api: &Api, text: &str) -> ApiResult<ResolvedDetails> {
     let (first, last) = (text.split_once('.'), text.rsplit_once('.'));
     if let Some((Ok(id), part)) = first.map(|(head, part)| (head.to_ascii_lowercase().parse(), part)) {
-        return Ok(ResolvedDocument { id, name: None, part: Some(part.to_owned()) });
+        return Ok(ResolvedDetails::by_id(id).with_part(Some(part)));
     }
     let numbered = text.split_once(['.', '_']).filter(|(head, _)| JobId::prefix_of_number(head).is_some());
     if let Some((number, part)) = numbered {
         match find_job(api, number).await {
             Err(ApiError::NoJob(_)) => {}
-            found => return found.map(|job| ResolvedDocument { part: Some(part.to_owned()), ..job }),
+            found => return found.map(|job| job.with_part(Some(part))),
         }
     }
     // A name may contain dots, as `train.py` does, so the whole text is tried first.
-    let whole = find_job(api, text).await;
-    // After any other failure, a job with the whole name may exist.
-    if matches!(whole, Err(ApiError::NoJob(_) | ApiError::BadRequest(_))) {
-        for (head, part) in first.into_iter().chain(last.filter(|_| last != first)) {
-            match find_job(api, head).await {
-                Err(ApiError::NoJob(_)) => {}
-                found => return found.map(|job| ResolvedDocument { part: Some(part.to_owned()), ..job }),
-            }
+    let mut best = find_job(api, text).await;
+    for (head, part) in first.into_iter().chain(last.filter(|_| last != first)) {
+        match &best {
+            Err(ApiError::NoJob(_) | ApiError::BadRequest(_)) => {}
+            // A colleague's job named `sweep.3` must not hide job 3 of the caller's array.
+            Ok(found) if found.owner.is_some() => {}
+            // After any other failure, a job with the whole name may exist.
+            _ => break,
+        }
+        let job = match find_job(api, head).await {
+            Err(ApiError::NoJob(_)) => continue,
+            Err(ApiError::BadRequest(_) | ApiError::Ambiguous { .. }) if best.is_ok() => continue,
+            job => job?,
+        };
+        if best.is_err() || (job.own == Some(true) && rank_of(&get(api, job.job.id).await?, part).is_some()) {
+            best = Ok(job.with_part(Some(part)));
         }
     }
-    whole
+    best
 }
 
-/// The job with this id, prefix of an id or number, or else the newest job with this name.
-async fn find_job(api: &Api, text: &str) -> ApiResult<ResolvedDocument> {
-    let by_id = |id| ResolvedDocument { id, name: None, part: None };
+/// The job with this id, prefix of an id or number, or else the one that this name stands for.
+async fn find_job(api: &Api, text: &str) -> ApiResult<ResolvedDetails> {
+    let by_id = ResolvedDetails::by_id;
     let prefix = JobId::prefix_of_number(text).unwrap_or_else(|| text.to_ascii_lowercase());
     if let Ok(id) = prefix.parse() {
         return Ok(by_id(id));
@@ -203,13 +226,11 @@ async fn find_job(api: &Api, text: &str) -> ApiResult<ResolvedDocument> {
     };
     // A short name such as `test` can be the start of another job's id by chance.
     if found.jobs.is_empty() || prefix.len() < PREFIX_UNMISTAKABLE {
-        let named = newest_named(api, text).await?;
-        match named.jobs.first() {
-            // The peers that did not answer may hold a newer job of this name.
-            Some(job) if found.jobs.is_empty() && !may_hide_a_job(api, &named) => {
-                return Ok(ResolvedDocument { name: Some(job.name.clone()), ..by_id(job.id) });
-            }
-            Some(job) if !found.jobs.is_empty() && found.jobs.iter().all(|other| other.id != job.id) => {
+        let (meant, named) = Box::pin(job_names::newest(api, text)).await?;
+        match meant.zip(named.jobs.first()) {
+            // The peers that did not answer may hold a newer job of this name, or the caller's own.
+            Some((meant, _)) if found.jobs.is_empty() && !may_hide_a_job(api, &named) => return Ok(meant),
+            Some((_, job)) if !found.jobs.is_empty() && found.jobs.iter().all(|other| other.id != job.id) => {
                 found.jobs.push(job.clone());
             }
             _ => found.unanswered = named.unanswered,
@@ -248,10 +269,6 @@ fn is_prefix(text: &str) -> bool {
 async fn starting_with(api: &Api, prefix: &str, reservations: bool) -> ApiResult<JobList> {
     list(api, &JobFilter { prefix: Some(prefix.to_owned()), limit: 20, reservations, ..JobFilter::default() })
         .await
-}
-
-async fn newest_named(api: &Api, name: &str) -> ApiResult<JobList> {
-    list(api, &JobFilter { names: [name.to_owned()].into(), limit: 1, ..JobFilter::default() }).await
 }
 
 fn the_only(api: &Api, text: &str, found: &JobList, none: fn(String) -> ApiError) -> ApiResult<JobId> {

@@ -61,13 +61,19 @@ pub async fn job(
                 "the search is longer than {SEARCH_CHARS_MAX} characters; shorten it"
             )));
         }
-        let record = resolve::get(&api, resolve::resolve(&api, &id?.0).await?).await?;
-        Box::pin(render(&api, &record, &query)).await
+        let (job, found) = resolve::resolve_details(&api, &id?.0).await?;
+        let record = resolve::get(&api, job).await?;
+        Box::pin(render(&api, &record, &query, found.warning())).await
     };
     answer(&api, "/jobs", page.await)
 }
 
-async fn render(api: &Api, record: &JobRecord, query: &JobQuery) -> Result<Page, ApiError> {
+async fn render(
+    api: &Api,
+    record: &JobRecord,
+    query: &JobQuery,
+    whose: Option<String>,
+) -> Result<Page, ApiError> {
     let staging = jobs::staging(api, record).await;
     let job = starling_server::api::files::download::shown(api, record).await;
     let why = match job.done || job.array.is_some() {
@@ -92,7 +98,10 @@ async fn render(api: &Api, record: &JobRecord, query: &JobQuery) -> Result<Page,
     let trace = trace::of(api, record, EVENTS_MAX).await;
     // What comes and goes has a slot, so that a refresh leaves the logs and the open folds as they are.
     let body = html! {
-        div.slot { (isolated(api)) }
+        div.slot {
+            (isolated(api))
+            @if let Some(whose) = whose { div.notice.warn role="status" { "The name " (whose) "." } }
+        }
         (heading(record, &job, why.as_ref(), actions::actions(api, record, &job, why.as_ref(), array.as_ref())))
         div.slot {
             @if let Some(sampled) = &sampled { (notices(sampled)) }

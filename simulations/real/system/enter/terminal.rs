@@ -178,3 +178,54 @@ fn a_person_is_asked_before_others_are_harmed() {
     fails(&scene.run("secret show KEY"), 3, "no secret KEY");
     assert_eq!(scene.run("--json context show").ok().json()["user"], "ada");
 }
+
+#[test]
+fn a_name_reaches_a_colleagues_job_only_with_its_owner_and_a_question() {
+    let scene = Scene::of([super::plan("alpha")]);
+    let alpha = scene.mesh.peer("alpha");
+    let bob = super::add_user(alpha, "bob", "member", &["vision"]);
+    let of_bob = |line: &str| {
+        let taken = bob.run(alpha, &format!("--json {line}").split(' ').collect::<Vec<_>>()).ok().json();
+        taken["id"].as_str().expect("an id").to_owned()
+    };
+    let asked = |line: &str| {
+        let mut terminal = Terminal::start(&scene, line);
+        terminal.shows("of bob");
+        terminal.shows("[y/N]");
+        terminal
+    };
+    let answer = |mut terminal: Terminal, word: &str| {
+        writeln!(terminal.master, "{word}").expect("typed");
+        terminal.ends_restored()
+    };
+    let train = "run --hold --name train --output model -- true";
+    let first = of_bob(train);
+    for line in [
+        "job show train",
+        "job keep train",
+        "run --data job:train -- true",
+        "run --dry-run --after train -- true",
+    ] {
+        let out = scene.run(line).ok();
+        assert!(out.err.contains("of bob") && !out.out.contains("of bob"), "{line}: {out:?}");
+    }
+    for line in ["job rm train", "cancel --name train", "slurm scancel train", "slurm scancel -n train"] {
+        assert_eq!(answer(asked(line), "n"), 5, "{line}");
+    }
+    // The answer holds for the job in the question, although the name has passed to another.
+    let (question, second) = (asked("cancel train"), of_bob(train));
+    assert_eq!(answer(question, "y"), 0);
+    assert_eq!(ended(&alpha.state, &first)["state"], "cancelled");
+    assert_eq!(scene.run(&format!("--json job show {second}")).ok().json()["done"], false);
+    assert_eq!(Terminal::start(&scene, &format!("cancel {}", &second[..8])).ends_restored(), 0);
+
+    // Ada's own job leads to the one with which Bob continues it.
+    let script = "test -e kept/x && exec sleep 600; mkdir -p kept; echo 1 >kept/x";
+    let own = scene.submit("--name train --workdir project --checkpoint ./kept", script);
+    assert_eq!(Terminal::start(&scene, "job keep train").ends_restored(), 0);
+    scene.run("wait train").ok();
+    let resumed = of_bob(&format!("resume {own}"));
+    fails(&scene.run("run --after train -- true"), 0, "of bob");
+    assert_eq!(answer(asked("cancel train"), "y"), 0);
+    assert_eq!(ended(&alpha.state, &resumed)["state"], "cancelled");
+}
