@@ -2,6 +2,7 @@
 //!
 //! Each test has mounts of its own, because jobs never see /tmp, and only root can lay out the system's folders.
 
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use nix::sched::{CloneFlags, unshare};
@@ -15,18 +16,18 @@ use super::podman::NOBODY;
 /// `own` makes a private file of the peer's account, and `public` one that everybody can read.
 const TOOLS: &str = r#"set -e; umask 022
     public() { mkdir -p "${1%/*}"; echo text >"$1"; }
-    own() { public "$1"; chown 65534 "$1"; chmod 600 "$1"; }
+    own() { public "$1"; chown $PEER "$1"; chmod 600 "$1"; }
 "#;
 
 const MACHINE: &str = "
     mount --make-rprivate /; for at in /media /usr/src /var/log; do mount -t tmpfs -o mode=755 none $at; done
     : >/media/starling; mount --bind $0 /media/starling
     own /media/second-peer/ca.key; own /var/log/key; own /usr/src/key; own /usr/src/deep/er/still/key
-    public /usr/src/group-key; chgrp 65534 /usr/src/group-key; chmod 640 /usr/src/group-key
+    public /usr/src/group-key; chgrp $PEER /usr/src/group-key; chmod 640 /usr/src/group-key
     public /usr/src/deep/er/still/module.py
     own /media/disk/opened/file; ln -s disk/opened /media/opened
     own /media/disk/set/file; ln -s disk/set /media/set
-    install -d -o 65534 /media/peers /media/backups /media/shared /usr/src/writable";
+    install -d -o $PEER /media/peers /media/backups /media/shared /usr/src/writable";
 
 const PRIVATE: &str =
     "/media/second-peer/ca.key /var/log/key /usr/src/key /usr/src/group-key /usr/src/deep/er/still/key";
@@ -34,6 +35,7 @@ const OPEN: &str = "/etc/passwd /usr/src/deep/er/still/module.py /media/opened/f
 
 fn as_root(script: &str) {
     let mut shell = command_of(Path::new("sh"));
+    shell.env("PEER", NOBODY.to_string());
     let done = shell.arg("-c").arg([TOOLS, script].concat()).arg(starling_exe()).output().expect("a shell");
     assert!(done.status.success(), "{done:?}");
 }
@@ -82,7 +84,6 @@ impl Machine {
 
     /// Takes a backup as the peer's user, and returns why it is exposed.
     fn back_up(&self, folder: &str) -> Option<String> {
-        use std::os::unix::process::CommandExt;
         let mut command = command_of(Path::new("/media/starling"));
         command.uid(NOBODY).gid(NOBODY).current_dir("/").arg("--state").arg(&self.0.state);
         let done = command.args(["mesh", "backup", "--json", folder]).output().expect("it starts");
