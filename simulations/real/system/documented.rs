@@ -151,6 +151,7 @@ fn applying(a: &mut Asker, mesh: &Mesh) {
 
 fn backing_up(a: &mut Asker, mesh: &Mesh) {
     a.get(mesh, "/v1/local/backup/usage");
+    a.get(mesh, "/v1/backup/exposure?path=/");
     // The newest jobs may be replicas that are still stopping, which a backup passes over.
     let names = a.post(mesh, "/v1/backup/list", json!({"kind": "job"}))["names"].take();
     let name = names.as_array().and_then(|names| names.last()).expect("a job");

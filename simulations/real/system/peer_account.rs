@@ -27,6 +27,7 @@ const MACHINE: &str = "
     public /usr/src/deep/er/still/module.py
     own /media/disk/opened/file; ln -s disk/opened /media/opened
     own /media/disk/set/file; ln -s disk/set /media/set
+    mkdir -p /media/venv/bin; ln -s /bin/sh /media/venv/bin/python; ln -s /media/venv /usr/src/current
     install -d -o $PEER /media/peers /media/backups /media/shared /usr/src/writable";
 
 const PRIVATE: &str =
@@ -76,6 +77,17 @@ impl Machine {
         )
     }
 
+    /// The same for a job that waits until its file in /media/shared is removed. It lists a folder of modules, as Python does.
+    fn start_waiting(&self, name: &str, files: &str) -> String {
+        let sign = format!("/media/shared/{name}");
+        let first = format!(
+            "ls /usr/src/deep/er/still >/dev/null && : >{sign}; while [ -e {sign} ]; do sleep 0.02; done"
+        );
+        let id = self.submit(&first, files);
+        until("it runs", || Path::new(&sign).metadata().map_err(|error| error.to_string()));
+        id
+    }
+
     fn read_by(&self, id: &str) -> String {
         succeeded(&self.0.state, id);
         let log = cli(&self.0.state, &["logs", id]).out;
@@ -106,7 +118,13 @@ fn jobs_do_not_inherit_the_account(method: &str) {
     let backup = "/media/backups/mesh/*/*";
     assert_ne!(machine.read_by(&machine.submit(":", backup)), "");
 
+    let earlier = machine.start_waiting("earlier", backup);
     add_user(&machine.0, "ada", "member", &["a"]);
+    machine.until_says("/v1/doctor", &format!("less isolation ({earlier:.8})"));
+    assert!(machine.back_up("/media/backups/mesh").is_some_and(|why| why.contains(&earlier[..8])));
+    as_root("rm /media/shared/earlier");
+    assert_ne!(machine.read_by(&earlier), "");
+
     machine.until_says("/v1/doctor", "/usr/src/writable");
     until("the whole system has been searched", || {
         let said = machine.0.get("/v1/doctor").to_string();
@@ -114,22 +132,30 @@ fn jobs_do_not_inherit_the_account(method: &str) {
     });
     // Neither a file that is newer than that search, nor one that is newer than the job.
     as_root("own /usr/src/new-key");
-    let first = "ls /usr/src/deep/er/still >/dev/null || exit; : >/media/shared/running
-        until [ -e /media/shared/go ]; do sleep 0.02; done";
-    let id = machine
-        .submit(first, &format!("{all} {backup} /usr/src/new-key /media/late/key /usr/src/writable/key"));
-    until("it runs", || Path::new("/media/shared/running").metadata().map_err(|error| error.to_string()));
-    as_root("own /media/late/key; own /usr/src/writable/key; public /media/shared/go");
+    let late = "/usr/src/new-key /media/late/key /usr/src/writable/key";
+    let id = machine.start_waiting("later", &format!("/usr/src/current/none {all} {backup} {late}"));
+    as_root("own /media/late/key; own /usr/src/writable/key; install -d -o $PEER -m 700 /usr/src/late");
+    assert_eq!(machine.back_up("/media/backups/mesh"), None);
+    assert_eq!(
+        machine.back_up("/usr/src/late/mesh").as_deref(),
+        Some("running jobs see what is new in /usr")
+    );
+    as_root("rm /media/shared/later");
     assert_eq!(machine.read_by(&id), OPEN);
     let log = cli(&machine.0.state, &["logs", &id]).out;
-    assert!(log.contains("job isolation hides the host's /media/second-peer, /var/log,"), "{log}");
+    assert!(
+        log.contains("job isolation hides the host's /media/venv, /media/second-peer, /var/log,"),
+        "{log}"
+    );
 
-    assert_eq!(machine.back_up("/media/backups/mesh"), None);
     let exposed = machine.back_up("/media/shared/mesh");
     assert_eq!(exposed.as_deref(), Some("isolation.paths opens /media/shared to them"));
     let inside = json!({ "tenant": "a", "run": "true", "workdir": "/media/backups/mesh" });
     let id = submit(&machine.0.state, &inside.to_string());
     machine.until_says(&format!("/v1/jobs/{id}"), "hides the working directory");
+    let id =
+        submit(&machine.0.state, &json!({ "tenant": "a", "run": ["/media/venv/bin/python"] }).to_string());
+    machine.until_says(&format!("/v1/jobs/{id}"), "job isolation hides the host's /media/venv");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use super::cache::Cache;
 use super::link::Membership;
 use super::{Event, Options};
 use crate::Backend;
-use crate::isolation::Policy;
+use crate::isolation::{Policy, exposure};
 use crate::job_files::{Core, JobFiles, Trees, Workspace};
 use crate::local::{LocalBackend, LocalConfig, LogLimits};
 use crate::machines::protocol::{Hardware, Report, Welcome};
@@ -150,12 +150,10 @@ impl Machine {
             container_runtime: self.backend.container_runtime().and_then(|offered| offered.borrow().clone()),
         });
         report.failed_gpus = self.backend.nodes().pop().map(|node| node.failed_gpus).unwrap_or_default();
-        let gaps = self
-            .backend
-            .isolation()
-            .filter(|status| !status.gaps.is_empty())
-            .map(|status| status.to_string());
-        report.warnings = self.warnings.iter().cloned().chain(gaps).collect();
+        let status = self.backend.isolation().unwrap_or_default();
+        let gaps = (!status.gaps.is_empty()).then(|| status.to_string());
+        let withheld = status.advice.find(exposure::WITHHELD).map(|at| status.advice[at..].to_owned());
+        report.warnings = gaps.into_iter().chain(withheld).chain(self.warnings.iter().cloned()).collect();
         let free =
             rustix::fs::statvfs(&self.state).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
         report.is_disk_full = free < self.disk_reserve.0;

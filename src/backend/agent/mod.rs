@@ -193,7 +193,11 @@ async fn serve(options: &Options) -> Result<(), AgentError> {
             }
         }
         if clock::now().since(described_at) >= MACHINE_EVERY {
+            let known = std::mem::take(&mut ranks.report.warnings);
             ranks.machine.describe(&mut ranks.report);
+            // The warnings change once the agent has heard that the mesh has users.
+            let new = ranks.report.warnings.iter().filter(|warning| !known.contains(warning));
+            new.for_each(|warning| say!("starling: warning: {warning}"));
             described_at = clock::now();
         }
         ranks.reconcile().await;

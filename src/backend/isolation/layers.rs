@@ -16,7 +16,7 @@ const KERNEL_HIDDEN: [&str; 4] =
     ["/proc/sysrq-trigger", "/proc/sys/fs/binfmt_misc", "/sys/kernel/debug", "/sys/kernel/tracing"];
 /// The starts of the names of character devices that reach disks or memory.
 const RAW_DEVICES: [&str; 9] = ["mem", "kmem", "port", "sg", "ng", "nvme", "loop-control", "mtd", "snapshot"];
-const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
+pub const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
@@ -41,42 +41,6 @@ pub struct Layers {
     pub default: Access,
     /// Each path once, and before the paths below it.
     pub list: Vec<Layer>,
-}
-
-impl Confinement {
-    /// Explains why the job cannot see this path of the host, without revealing whether it exists. Call it from outside.
-    pub(crate) fn why_hidden(&self, path: &Path) -> Option<String> {
-        let temporary = TEMPORARY.iter().filter(|_| self.tenancy.is_some()).map(Path::new);
-        let hidden = self.hidden.iter().map(PathBuf::as_path).chain(temporary).map(|at| (at, true));
-        let shown = self.read_only.iter().chain(&self.writable).map(|at| (at.as_path(), false));
-        let covering = |path: &Path| {
-            let deepest = hidden
-                .clone()
-                .chain(shown.clone())
-                .filter(|(at, _)| path.starts_with(at))
-                .max_by_key(|(at, _)| *at);
-            deepest.and_then(|(at, is_hidden)| is_hidden.then_some(at))
-        };
-        let path = Some(path).filter(|path| path.is_absolute())?;
-        let real = super::real(path);
-        let folder = covering(path)
-            .or_else(|| covering(&real))
-            .or_else(|| self.hidden_by_default(&real).filter(|folder| folder.exists()))?;
-        let key = if self.tenancy.is_some() { "read_only_paths" } else { "hide" };
-        Some(format!("job isolation hides the host's {}; see the peer's `isolation.{key}`", folder.display()))
-    }
-
-    /// The outermost folder that keeps the job from a real path, if no entry names that path and the system lacks it.
-    pub(super) fn hidden_by_default<'a>(&self, real: &'a Path) -> Option<&'a Path> {
-        let system = self.system()?;
-        let opened = || self.read_only.iter().chain(&self.writable);
-        let named = opened().chain(&self.hidden).map(PathBuf::as_path).chain(TEMPORARY.map(Path::new));
-        if system.shows(real) || named.into_iter().any(|at| real.starts_with(at)) {
-            return None;
-        }
-        let leads_on = |folder: &Path| opened().chain(&system.shown).any(|at| at.starts_with(folder));
-        real.ancestors().take_while(|folder| !system.shows(folder) && !leads_on(folder)).last()
-    }
 }
 
 impl Layers {

@@ -21,6 +21,7 @@ pub mod stable_paths;
 mod system_files;
 mod users;
 pub mod view;
+mod visibility;
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -256,7 +257,7 @@ mod tests {
         assert_eq!(own_user.user().map(|user| user.uid), Some(1_900_000_007));
         let shared_user = read(include_str!("fixtures/shared-user.json"));
         let hidden = ["/usr/bin", "/etc/key", "/var/backups/a", "/s/attempts/a/run/x"]
-            .map(|path| shared_user.hidden_by_default(Path::new(path)).is_some());
+            .map(|path| !shared_user.shows(Path::new(path)));
         assert_eq!(hidden, [false, true, true, false]);
     }
 }

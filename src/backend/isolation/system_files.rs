@@ -79,6 +79,12 @@ fn is_reachable_by_all(path: &Path) -> bool {
     path.ancestors().skip(1).all(|folder| folder.metadata().is_ok_and(|meta| meta.mode() & 0o001 != 0))
 }
 
+/// The system folder that jobs see and that holds this real path, if there is one.
+pub fn folder_of(path: &Path) -> Option<PathBuf> {
+    let search = Search::new(&[]);
+    search.roots.iter().find(|root| path.starts_with(root) && !search.is_private_now(root)).cloned()
+}
+
 /// One look at the system's folders.
 #[derive(Default)]
 struct Search {

@@ -114,6 +114,11 @@ impl Keeper {
         AttemptDir::new(self.config.attempts().join(key.to_string()))
     }
 
+    /// The folders of the attempts that have not ended.
+    pub(super) fn live_dirs(&self) -> Vec<AttemptDir> {
+        open(&self.live).keys().map(|key| self.dir(*key)).collect()
+    }
+
     fn hold(&self, key: AttemptKey) -> MutexGuard<'_, ()> {
         let spread =
             key.job.0.iter().fold(key.epoch.0, |sum, b| sum.wrapping_mul(31).wrapping_add(u64::from(*b)));

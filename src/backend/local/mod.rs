@@ -199,11 +199,11 @@ impl Backend for LocalBackend {
     }
 
     fn isolation(&self) -> Option<starling_model::isolation::Status> {
-        Some(self.keeper.isolation.status())
+        Some(self.keeper.isolation.status_with(&self.keeper.live_dirs()))
     }
 
     fn exposure(&self, folder: &std::path::Path) -> Option<String> {
-        self.keeper.isolation.exposure(&self.keeper.config.datasets, folder)
+        self.keeper.isolation.exposure(&self.keeper.config.datasets, &self.keeper.live_dirs(), folder)
     }
 
     async fn checks(&self) -> Vec<Check> {

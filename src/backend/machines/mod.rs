@@ -330,12 +330,14 @@ impl Backend for MachinesBackend {
     fn exposure(&self, folder: &std::path::Path) -> Option<String> {
         let config = starling_model::config::Config::check(&self.keeper.config.settings).ok()?;
         let datasets = config.datasets.iter().filter_map(|dataset| dataset.path.as_ref());
-        exposure::by_settings(&config.isolation, datasets, folder).or_else(|| {
-            let nodes = &open(&self.keeper.state).nodes;
-            let is_open = |warning: &String| warning.contains(exposure::READS_ACCOUNT);
-            let link = nodes.links.values().find(|link| link.report.warnings.iter().any(is_open))?;
-            Some(format!("the jobs on {} can read every file that its agent can", link.hello.name))
-        })
+        exposure::by_settings(&config.isolation, datasets, folder)
+            .or_else(|| exposure::by_place(folder))
+            .or_else(|| {
+                let nodes = &open(&self.keeper.state).nodes;
+                let is_open = |warning: &String| warning.contains(exposure::READS_ACCOUNT);
+                let link = nodes.links.values().find(|link| link.report.warnings.iter().any(is_open))?;
+                Some(format!("some jobs on {} can read every file that its agent can", link.hello.name))
+            })
     }
 
     async fn checks(&self) -> Vec<Check> {

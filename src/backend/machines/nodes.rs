@@ -304,8 +304,12 @@ impl Nodes {
             }
             let own = self.links.get(id).into_iter().flat_map(|link| link.report.warnings.clone());
             let all = self.unavailable(id, machine).into_iter().chain(own);
-            checks.extend(all.map(|text| warning(format!("{name}: {text}"), "See docs/how-to/servers.md.")));
+            checks.extend(all.map(|text| match text.starts_with(crate::isolation::exposure::WITHHELD) {
+                true => Check { verdict: Verdict::Passed, ..warning(format!("{name}: {text}"), "") },
+                false => warning(format!("{name}: {text}"), "See docs/how-to/servers.md."),
+            }));
         }
+        checks.compact_sort_by_key(|check| check.verdict == Verdict::Passed);
         checks.truncate(CHECKS_MAX);
         checks
     }

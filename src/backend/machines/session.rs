@@ -26,6 +26,7 @@ use crate::hold::open;
 use crate::replica::tunnel::Tunnel;
 
 const WARNINGS_MAX: usize = 8;
+const WARNING_LENGTH_MAX: usize = 1_500;
 const NOTE_BYTES_MAX: usize = 1_000;
 
 #[derive(Clone)]
@@ -237,11 +238,8 @@ impl Session {
         report.withheld_gpus.retain(|gpu| *gpu < gpus);
         report.failed_gpus.retain(|gpu, _| *gpu < gpus);
         report.warnings.truncate(WARNINGS_MAX);
-        report
-            .warnings
-            .iter_mut()
-            .chain(report.failed_gpus.values_mut())
-            .for_each(|text| *text = words(text, REASON_MAX));
+        report.warnings.iter_mut().for_each(|text| *text = words(text, WARNING_LENGTH_MAX));
+        report.failed_gpus.values_mut().for_each(|text| *text = words(text, REASON_MAX));
         if let Some(link) =
             nodes.links.get_mut(&self.id).filter(|link| (&link.report, &link.problem) != (&report, &problem))
         {

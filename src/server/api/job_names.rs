@@ -32,13 +32,27 @@ fn owns(api: &Api, job: &JobDocument) -> bool {
 }
 
 fn of_listed(api: &Api, job: &JobDocument) -> ResolvedDetails {
-    ResolvedDetails::by_name(job.id, &job.name, job.submitted_by.as_deref(), owns(api, job))
+    mark_namesake(
+        api,
+        ResolvedDetails::by_name(job.id, &job.name, job.submitted_by.as_deref(), owns(api, job)),
+    )
+}
+
+/// Another person's job under the caller's name is that of a removed user.
+fn mark_namesake(api: &Api, mut found: ResolvedDetails) -> ResolvedDetails {
+    if let Some(owner) = found.owner.as_mut().filter(|owner| **owner == api.principal().name) {
+        owner.push_str(super::submitter::REMOVED);
+    }
+    found
 }
 
 /// Describes a job to which a name has led.
 pub(super) fn of_record(api: &Api, record: &JobRecord) -> ResolvedDetails {
     let by = record.spec.submitted_by.as_deref();
-    ResolvedDetails::by_name(record.id(), &record.spec.name, by, is_own(api, by, record.submitted_at))
+    mark_namesake(
+        api,
+        ResolvedDetails::by_name(record.id(), &record.spec.name, by, is_own(api, by, record.submitted_at)),
+    )
 }
 
 /// One page of the caller's own jobs.

@@ -110,13 +110,13 @@ async fn submit(
     })?;
     apply(api, changes, &mut spec)?;
     jobs::admit(api, &mut spec, true, false)?;
-    starling_control::datasets::submit::require_stored(api, &spec).await?;
     let mut options = spec.options();
     if let Some(resumed) = &mut options.resumes {
         resumed.source_tenants = input_rights::source_tenants(api, &old).await;
     }
     spec.set_options(&options);
     input_rights::require(api, &jobs::Named::default(), &spec, Origin::Job(&old)).await?;
+    starling_control::datasets::submit::require_stored(api, &spec).await?;
     if !spec.secrets.is_empty() {
         secrets::Checks::default().check(api, &spec).await?;
     }

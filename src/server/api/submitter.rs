@@ -17,7 +17,7 @@ use super::{Api, ApiResult};
 use crate::sso;
 
 /// Follows a former user's name in a backup. No user's name has a space.
-const REMOVED: &str = " (removed)";
+pub(super) const REMOVED: &str = " (removed)";
 
 /// The kind of the directory's entry that gives this name to a person.
 fn kind_of(name: &str) -> &'static str {

@@ -1,6 +1,7 @@
 //! Tells operators what isolation leaves open, and users what it hides from their jobs.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
@@ -11,7 +12,7 @@ use starling_model::spec::Run;
 
 use super::{Isolation, Support};
 use crate::environment;
-use crate::files::GuardSpec;
+use crate::files::{AttemptDir, GuardSpec};
 use crate::isolation::system_files::{self, SystemView};
 use crate::isolation::{Confinement, Method, exposure, real, ruleset, stable_paths};
 use crate::scripts::Scripts;
@@ -20,10 +21,21 @@ const HOW_TO: &str = "Allow the peer's user to create user namespaces, or run th
                       docs/how-to/isolation.md explains both.";
 const NAMED_MAX: usize = 8;
 
-/// The first few paths, if there are any.
-fn listed(paths: &[PathBuf]) -> Option<String> {
-    let named: Vec<_> = paths.iter().take(NAMED_MAX).map(|path| path.to_string_lossy()).collect();
+/// The first few names, if there are any.
+fn listed(paths: &[impl AsRef<OsStr>]) -> Option<String> {
+    let named: Vec<_> = paths.iter().take(NAMED_MAX).map(|path| path.as_ref().to_string_lossy()).collect();
     (!named.is_empty()).then(|| named.join(", ") + if paths.len() > NAMED_MAX { " and more" } else { "" })
+}
+
+/// Names the jobs whose attempts run as the peer's user, unconfined or with such a confinement.
+fn jobs_of_the_account(running: &[AttemptDir], is_meant: impl Fn(&Confinement) -> bool) -> Option<String> {
+    let meant = running.iter().filter(|dir| match Confinement::read(dir.path()) {
+        Ok(Some(confinement)) => confinement.user().is_none() && is_meant(&confinement),
+        _ => true,
+    });
+    let on_host = meant.filter_map(|dir| dir.spec().ok()).filter(|spec| spec.image.is_none());
+    let ids = on_host.filter_map(|spec| Some(spec.variable("STARLING_JOB_ID")?.get(..8)?.to_owned()));
+    listed(&ids.collect::<Vec<_>>())
 }
 
 impl Isolation {
@@ -130,11 +142,19 @@ impl Isolation {
             }
         }
         let named = listed(&folders)?;
-        Some(format!(" Jobs do not see {named}. Add what they need of that to isolation.read_only_paths."))
+        Some(format!(
+            " {}{named}. Add what they need of that to isolation.read_only_paths.",
+            exposure::WITHHELD
+        ))
     }
 
     /// Why jobs can see a real folder, if they can.
-    pub fn exposure(&self, declared: &BTreeMap<String, PathBuf>, folder: &Path) -> Option<String> {
+    pub fn exposure(
+        &self,
+        declared: &BTreeMap<String, PathBuf>,
+        running: &[AttemptDir],
+        folder: &Path,
+    ) -> Option<String> {
         let support = if self.is_off() { Support::default() } else { self.support(true).unwrap_or_default() };
         let is_own = exposure::is_open_to_account(folder);
         let is_secret = self.paths.is_secret(folder);
@@ -143,15 +163,37 @@ impl Isolation {
                 "they run as its owner, and this machine does not keep them from that user's files".into(),
             );
         }
-        let by_system = || {
-            let parent = folder.parent().filter(|_| is_own && support.shares_account())?;
-            let is_replaced = folder.starts_with("/dev/shm") && support.method == Some(Method::Namespaces);
-            (!is_replaced && self.system.view().shows(parent))
-                .then(|| format!("running jobs see what is new in {}", parent.display()))
+        let by_place = || match folder.starts_with("/dev/shm") {
+            true => {
+                (is_own && support.method == Some(Method::Landlock)).then(|| "they share /dev/shm".into())
+            }
+            false => exposure::by_place(folder).filter(|_| support.shares_account()),
         };
-        exposure::by_settings(&self.config, declared.values(), folder)
-            .or_else(by_system)
-            .filter(|_| !is_secret)
+        let by_attempts = || {
+            let has_own_shm = |c: &Confinement| c.tenancy.is_some() && c.method == Method::Namespaces;
+            let sees =
+                |c: &Confinement| c.shows(folder) && !(has_own_shm(c) && folder.starts_with("/dev/shm"));
+            let jobs = jobs_of_the_account(running, sees).filter(|_| is_own)?;
+            Some(format!("these jobs keep the access with which they started: {jobs}"))
+        };
+        let by_rule = exposure::by_settings(&self.config, declared.values(), folder).or_else(by_place);
+        by_rule.filter(|_| !is_secret).or_else(by_attempts)
+    }
+
+    /// The status, including the attempts that began before the first user or under an older release.
+    pub fn status_with(&self, running: &[AttemptDir]) -> Status {
+        let mut status = self.status();
+        if self.has_users()
+            && status.gaps.iter().all(|gap| gap != exposure::READS_ACCOUNT)
+            && let Some(jobs) = jobs_of_the_account(running, |confinement| confinement.system().is_none())
+        {
+            status.gaps.insert(
+                0,
+                format!("{}, if it started with less isolation ({jobs})", exposure::READS_ACCOUNT),
+            );
+            status.advice = format!("Move those jobs, or let them end. {}", status.advice).trim_end().into();
+        }
+        status
     }
 
     /// Fails if isolation is required and incomplete.
@@ -174,7 +216,7 @@ pub fn explain_hidden_paths(
     if confinement.system().is_none() {
         return Ok(());
     }
-    if confinement.hidden_by_default(&real(&guard.workdir)).is_some_and(Path::exists) {
+    if confinement.obstacle(&guard.workdir).is_some() {
         return Err(format!(
             "this cluster hides the working directory {} from jobs. Upload the folder, or ask the operator to add it \
              to isolation.paths",
@@ -186,19 +228,16 @@ pub fn explain_hidden_paths(
         Run::Argv(argv) => argv,
         Run::Image => &[],
     };
-    let texts: Vec<String> = command.iter().chain(spec.env.values()).cloned().collect();
+    let variables =
+        spec.env.iter().filter(|(name, _)| !name.starts_with("STARLING_") && !name.starts_with("SLURM_"));
+    let texts: Vec<String> = command.iter().chain(variables.map(|(_, value)| value)).cloned().collect();
     let scripts = Scripts::of(&texts, &guard.workdir);
     let is_own = |path: &&Path| spec.requirements.mounts.iter().any(|mount| path.starts_with(&mount.at));
     let mut folders: Vec<PathBuf> = Vec::new();
-    // Only the outermost folder is looked at, so the warning tells nothing about what is in it.
     for path in scripts.absolute_paths().filter(|path| !is_own(path) && !path.starts_with(stable_paths::TOP))
     {
-        if let Some(folder) =
-            confinement.hidden_by_default(path).filter(|at| !folders.iter().any(|known| known == at))
-            && folder.canonicalize().is_ok_and(|real| confinement.hidden_by_default(&real).is_some())
-        {
-            folders.push(folder.into());
-        }
+        let new = confinement.obstacle(path).filter(|folder| !folders.contains(folder));
+        folders.extend(new);
     }
     if let Some(named) = listed(&folders) {
         let text = format!(

@@ -13,18 +13,19 @@ use crate::api::Api;
 use crate::api::input::Q;
 
 /// A folder on the caller's machine.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Folder {
     path: PathBuf,
-    inode: u64,
+    inode: Option<String>,
 }
 
 /// `GET /v1/backup/exposure`
 pub async fn get(State(api): State<Api>, Q(folder): Q<Folder>) -> Json<BackupExposure> {
     let look = move || {
         let path = folder.path.canonicalize().ok().filter(|_| api.handle.has_users())?;
-        (path.metadata().ok()?.ino() == folder.inode).then(|| api.handle.exposure(&path))?
+        let inode = path.metadata().ok()?.ino().to_string();
+        folder.inode.is_none_or(|given| given == inode).then(|| api.handle.exposure(&path))?
     };
     Json(BackupExposure { reason: task::spawn_blocking(look).await.ok().flatten() })
 }
