@@ -115,7 +115,16 @@ pub fn capacity_is_read_rightly_and_jobs_get_what_was_granted(ground: &mut Groun
     shows(&limited, "job", "it will be submitted again: sbatch: AssocMaxSubmitJobLimit");
     fs::write(cluster.dir.join("open"), "").expect("written");
     shows(&filtered, "job", "Every job needs a project.");
-    assert_eq!(of_attempts(&job(state, &filtered).expect("known"), "outcome")[0]["kind"], "not_started");
+    // A queued allocation may have got that refusal before the job has an attempt.
+    let outcome = until("its first attempt has ended", || {
+        let job = job(state, &filtered)?;
+        of_attempts(&job, "outcome")
+            .into_iter()
+            .next()
+            .filter(|outcome| !outcome.is_null())
+            .ok_or(job.to_string())
+    });
+    assert_eq!(outcome["kind"], "not_started");
     cli(state, &["cancel", &filtered]);
     for (id, expected) in jobs {
         succeeded(state, &id);
