@@ -310,7 +310,7 @@ fn namespaces_keep_jobs_out(user: Option<u32>, tenants: &str) {
         if finding.contains(tenants) { Ok(()) } else { Err(finding) }
     });
     let allowed = "can own 'echo >$TOP/tenants/a/new && echo >/dev/shm/new && echo >/tmp/new'\n";
-    let elsewhere = "can write-elsewhere '[ -w $(dirname $STARLING_BIN) ] || [ -w /etc ] || [ -w /var/lock ] || [ -w /dev ]'\n";
+    let elsewhere = "can write-elsewhere '[ -w $(dirname $STARLING_BIN) ] || [ -w /etc ] || [ -w /run/lock ] || [ -w /dev ]'\n";
     assert_eq!(site.successes(&format!("{attempts}{AT_A_TENANT}{elsewhere}{allowed}")), ["own"]);
     assert_eq!(
         site.successes_with(&format!("{attempts}{AT_A_TENANT}{elsewhere}{mounted}"), mounts),
