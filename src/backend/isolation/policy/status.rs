@@ -191,7 +191,10 @@ impl Isolation {
                 0,
                 format!("{}, if it started with less isolation ({jobs})", exposure::READS_ACCOUNT),
             );
-            status.advice = format!("Move those jobs, or let them end. {}", status.advice).trim_end().into();
+            status.advice =
+                format!("Let those jobs end, or move the ones that have checkpoints. {}", status.advice)
+                    .trim_end()
+                    .into();
         }
         status
     }
