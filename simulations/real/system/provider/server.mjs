@@ -1,6 +1,6 @@
 // A real OpenID Connect provider on loopback, for the tests. It prints its issuer, answers each command on its standard
 // input with one line, and ends when that input closes. The first argument is the folder that holds node_modules.
-import { createHash, generateKeyPairSync, randomUUID } from 'node:crypto';
+import { createHash, createPrivateKey, generateKeyPairSync, randomUUID } from 'node:crypto';
 import { once } from 'node:events';
 import { createServer } from 'node:http';
 import { createRequire } from 'node:module';
@@ -103,7 +103,11 @@ const withSecret = (id, grant) => ({
 // Replaces the signing key.
 function useKey(alg) {
   const [type, options] = { ES256: ['ec', { namedCurve: 'P-256' }], EdDSA: ['ed25519'] }[alg] ?? ['rsa', { modulusLength: 2048 }];
-  const key = { ...generateKeyPairSync(type, options).privateKey.export({ format: 'jwk' }), kid: randomUUID() };
+  // Node.js 20 deadlocks if it collects the generator's garbage while it exports the generated key object, because both take
+  // that key's lock. A key that is read from text has a lock of its own.
+  const asText = { publicKeyEncoding: { type: 'spki', format: 'pem' }, privateKeyEncoding: { type: 'pkcs8', format: 'pem' } };
+  const { privateKey } = generateKeyPairSync(type, { ...options, ...asText });
+  const key = { ...createPrivateKey(privateKey).export({ format: 'jwk' }), kid: randomUUID() };
   const machineApi = { scope: 'jobs', audience: 'starling-api', accessTokenFormat: 'jwt', jwt: { sign: { alg } } };
   provider = new Provider(issuer, {
     adapter,
