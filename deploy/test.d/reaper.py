@@ -29,15 +29,23 @@ class Outcome(NamedTuple):
     cpu_seconds: float
 
 
-def children() -> dict[int, str]:
-    """The command lines of this process's children, by id, except the one that podman keeps for the whole account."""
+def children(parent: int) -> dict[int, str]:
+    """The command lines of a process's children, by id, except the one that podman keeps for the whole account."""
     found = {}
     for folder in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             name, fields = (folder / "stat").read_bytes().rsplit(b")", 1)
-            if int(fields.split()[1]) == os.getpid() and not name.endswith((b"(podman pause", b"(catatonit")):
+            if int(fields.split()[1]) == parent and not name.endswith((b"(podman pause", b"(catatonit")):
                 found[int(folder.name)] = (folder / "cmdline").read_text(errors="replace").replace("\0", " ")
     return found
+
+
+def print_descendants(parent: int, log: IO[str], indent: str = "  ") -> None:
+    """Shows what a stuck command was running, and where in the kernel each process waits."""
+    for pid, line in children(parent).items():
+        with contextlib.suppress(OSError):
+            print(f"{indent}[{Path(f'/proc/{pid}/wchan').read_text()}] {line[:300]}", file=log, flush=True)
+        print_descendants(pid, log, indent + "  ")
 
 
 def all_end_within(seconds: float) -> bool:
@@ -47,7 +55,7 @@ def all_end_within(seconds: float) -> bool:
             if os.waitpid(-1, os.WNOHANG)[0] != 0:
                 continue
             time.sleep(0.1)
-            if not children():
+            if not children(os.getpid()):
                 return True
     except ChildProcessError:
         return True
@@ -69,6 +77,7 @@ def run(command: list[str], log: IO[str], timeout_seconds: int = 0) -> Outcome:
 
     def give_up(*_: object) -> None:
         print(f"error: it did not end within {timeout_seconds} s, and is now killed", file=log, flush=True)
+        print_descendants(os.getpid(), log)
         os.kill(child.pid, signal.SIGKILL)
 
     signal.signal(signal.SIGALRM, give_up)
@@ -81,7 +90,7 @@ def run(command: list[str], log: IO[str], timeout_seconds: int = 0) -> Outcome:
     code, grace = child.returncode, 10 if signals else GRACE_SECONDS
     while not all_end_within(grace):
         code, grace = code or 1, 0.5
-        for pid, line in children().items():
+        for pid, line in children(os.getpid()).items():
             print(f"error: a process was left behind, and is now killed: {line[:300]}", file=log, flush=True)
             os.kill(pid, signal.SIGKILL)
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)

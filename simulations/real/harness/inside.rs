@@ -1,13 +1,14 @@
 //! Enters a job with `exec`, `port-forward` and OpenSSH. All three backends' tests use it. The job needs busybox.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Stdio};
 
 use serde_json::{Value, json};
 
+use crate::pipe::ChildPipe;
 use crate::resuming::said;
 use crate::{LONG, Out, cli, command, command_of, of_attempts, submit, succeeded, until};
 
@@ -27,7 +28,10 @@ impl Background {
     pub fn start(state: &Path, args: &[&str]) -> (Self, String) {
         let child = command().arg("--state").arg(state).args(args).stdout(Stdio::piped()).spawn();
         let (mut this, mut line) = (Self(child.expect("the binary starts")), String::new());
-        BufReader::new(this.0.stdout.as_mut().expect("a pipe")).read_line(&mut line).expect("a line");
+        let mut out = ChildPipe::stdout(&mut this.0);
+        out.read_line(&mut line).expect("a line");
+        // The command would end of a closed pipe.
+        this.0.stdout = Some(out.into_inner().into_fd().into());
         (this, line)
     }
 }

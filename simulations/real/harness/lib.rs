@@ -12,6 +12,7 @@ pub mod inside;
 pub mod interrupted;
 pub mod mesh;
 pub mod peers;
+pub mod pipe;
 pub mod process;
 pub mod project;
 pub mod provider;

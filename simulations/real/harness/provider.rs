@@ -7,7 +7,9 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, Command, Stdio};
+
+use crate::pipe::ChildPipe;
 
 /// The public client that people sign in with.
 pub const CLIENT_ID: &str = "starling";
@@ -16,7 +18,7 @@ pub const MACHINE_AUDIENCE: &str = "starling-api";
 
 pub struct Provider {
     process: Child,
-    answers: BufReader<ChildStdout>,
+    answers: BufReader<ChildPipe>,
     issuer: String,
 }
 
@@ -39,7 +41,7 @@ impl Provider {
             .stdout(Stdio::piped())
             .spawn()
             .expect("Node.js starts");
-        let answers = BufReader::new(process.stdout.take().expect("a pipe"));
+        let answers = ChildPipe::stdout(&mut process);
         let mut provider = Self { process, answers, issuer: String::new() };
         provider.issuer = provider.line();
         Some(provider)
@@ -87,6 +89,8 @@ impl Provider {
     }
 
     fn ask(&mut self, command: &str) -> String {
+        // A failed test shows this.
+        println!("to the provider: {command}");
         writeln!(self.process.stdin.as_mut().expect("a pipe"), "{command}").expect("the provider runs");
         self.line()
     }

@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use starling_harness::pipe::ChildPipe;
 
 /// Failure bound of a wait.
 pub const LONG: Duration = Duration::from_secs(40);
@@ -46,7 +47,7 @@ impl Browser {
             .stderr(Stdio::null())
             .spawn()
             .expect("chromedriver starts");
-        let mut said = BufReader::new(child.stdout.take().expect("its output"));
+        let mut said = ChildPipe::stdout(&mut child);
         let port = loop {
             let mut line = String::new();
             assert!(said.read_line(&mut line).expect("its output") > 0, "chromedriver ended");

@@ -3,10 +3,11 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStderr, Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
+use super::harness::pipe::ChildPipe;
 use super::harness::{Out, cli, command_of, starling_exe};
 use super::mesh::{PeerProcess, Plan};
 
@@ -15,7 +16,7 @@ pub struct Laptop(pub PathBuf);
 /// A command that is still running. Dropping it kills it.
 pub struct Running {
     pub child: Child,
-    pub errors: BufReader<ChildStderr>,
+    pub errors: BufReader<ChildPipe>,
 }
 
 /// A peer that serves the API on loopback, both with and without TLS.
@@ -62,7 +63,7 @@ impl Laptop {
         let mut child = command.spawn().expect("the binary starts");
         // A command that fails early does not read it.
         let _ = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
-        let errors = BufReader::new(child.stderr.take().expect("a pipe"));
+        let errors = ChildPipe::stderr(&mut child);
         Running { child, errors }
     }
 
@@ -96,10 +97,13 @@ impl Running {
 
     pub fn end(mut self) -> Out {
         let (mut out, mut err) = (String::new(), String::new());
-        if let Some(mut pipe) = self.child.stdout.take() {
-            pipe.read_to_string(&mut out).expect("text");
-        }
-        self.errors.read_to_string(&mut err).expect("text");
+        // Both are read at once, because a full pipe would block the command.
+        std::thread::scope(|scope| {
+            scope.spawn(|| self.errors.read_to_string(&mut err).expect("text"));
+            if self.child.stdout.is_some() {
+                ChildPipe::stdout(&mut self.child).read_to_string(&mut out).expect("text");
+            }
+        });
         Out { code: self.child.wait().expect("it ends").code().unwrap_or(-1), out, err }
     }
 }

@@ -1,7 +1,7 @@
 //! A laptop logs in with a token, learns the mesh's peers, and keeps working when one of them dies.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::AtomicBool;
@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use serde_json::json;
 
 use super::as_user::add_user;
+use super::harness::pipe::ChildPipe;
 use super::harness::{cli, until};
 use super::laptop::{Laptop, fails, fingerprint, plan, tls_address};
 use super::mesh::{Mesh, PeerProcess};
@@ -83,7 +84,7 @@ fn a_context_fails_over_without_running_a_job_twice() {
         .take();
     let id = id.as_str().expect("an id");
     let (mut logs, waiting) = (laptop.start(&["logs", "-f", id], ""), laptop.start(&["wait", id], ""));
-    let mut lines = BufReader::new(logs.child.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
+    let mut lines = ChildPipe::stdout(&mut logs.child).lines().map_while(Result::ok);
     assert_eq!(lines.next().as_deref(), Some("one"));
     let used = laptop.context()["last"].clone();
     let victim = mesh.peers.iter().find(|peer| used == tls_address(peer)).expect("a peer").name;

@@ -3,10 +3,11 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Stdio};
+use std::process::{Child, Stdio};
 
 use serde_json::json;
 
+use super::harness::pipe::ChildPipe;
 use super::harness::{cli, command, ended, submit, until};
 use super::mesh::{Mesh, Plan};
 
@@ -21,11 +22,11 @@ fn script(mesh: &Mesh, text: &str) -> String {
     submit(mesh.state("alpha"), &json!({ "run": run }).to_string())
 }
 
-fn follow(state: &Path, args: &[&str]) -> (Child, BufReader<ChildStdout>) {
+fn follow(state: &Path, args: &[&str]) -> (Child, BufReader<ChildPipe>) {
     let mut command = command();
     command.arg("--state").arg(state).args(["logs", "--follow"]).args(args);
     let mut child = command.stdout(Stdio::piped()).spawn().expect("the binary starts");
-    let out = BufReader::new(child.stdout.take().expect("a pipe"));
+    let out = ChildPipe::stdout(&mut child);
     (child, out)
 }
 

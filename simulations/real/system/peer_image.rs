@@ -30,6 +30,7 @@ fn is_static(elf: &[u8]) -> bool {
 /// Status of an answer over plain HTTP.
 fn status(address: &str, path: &str) -> String {
     let mut wire = TcpStream::connect(address).expect("it listens");
+    wire.set_read_timeout(Some(LONG)).expect("a timeout");
     write!(wire, "GET {path} HTTP/1.0\r\nhost: {address}\r\n\r\n").expect("asked");
     let mut answer = String::new();
     wire.read_to_string(&mut answer).expect("answered");

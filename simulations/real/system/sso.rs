@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::as_user::User;
 use super::conforms;
-use super::harness::{ask, cli, until};
+use super::harness::{LONG, ask, cli, until};
 use super::laptop::{Laptop, fails, fingerprint, plan, tls_address};
 use super::mesh::{Mesh, PeerProcess};
 use super::provider::{CLIENT_ID, MACHINE_AUDIENCE, Provider};
@@ -126,6 +126,7 @@ fn as_browser(peer: &PeerProcess, path: &str, body: Value) -> Value {
     use std::io::{Read, Write};
     let (address, document) = (address_of(peer), peer.get("/v1/openapi.json"));
     let (mut stream, body) = (std::net::TcpStream::connect(&address).expect("connected"), body.to_string());
+    stream.set_read_timeout(Some(LONG)).expect("a timeout");
     let head = format!("host: {address}\r\nconnection: close\r\ncontent-length: {}", body.len());
     stream.write_all(format!("POST {path} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes()).expect("sent");
     let mut text = String::new();

@@ -6,12 +6,13 @@ mod terminal;
 mod tools;
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, Read, Write};
 use std::net::{Shutdown, TcpStream};
 
 use serde_json::Value;
 
 use super::as_user::{User, add_user};
+use super::harness::pipe::ChildPipe;
 use super::harness::{LONG, Out, in_state, until};
 use super::laptop::{Laptop, Running, fingerprint, plan, tls_address};
 use super::mesh::{Mesh, Plan};
@@ -114,8 +115,7 @@ impl Scene {
     fn forward(&self, id: &str, ports: &[&str]) -> (Running, Vec<String>) {
         let line = ports.iter().fold(format!("--json port-forward {id}"), |line, port| line + " 0:" + port);
         let mut running = self.start(&line, "", "");
-        let lines =
-            BufReader::new(running.child.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
+        let lines = ChildPipe::stdout(&mut running.child).lines().map_while(Result::ok);
         let address =
             |line: String| Some(serde_json::from_str::<Value>(&line).ok()?["local"].as_str()?.to_owned());
         let addresses: Vec<String> = lines.take(ports.len()).filter_map(address).collect();
