@@ -56,7 +56,7 @@ impl Subsystems {
             files: Files::recover(meta)?,
             objects: Objects::recover(meta, seed)?,
             array_cancels: ArrayCancels::default(),
-            inquests: Inquests::default(),
+            inquests: Inquests::recover(meta, now.mono)?,
         })
     }
 }

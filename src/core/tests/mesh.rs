@@ -18,7 +18,7 @@ pub(crate) type Filter = fn(&str, &str, &Message) -> bool;
 
 pub(crate) struct Mesh {
     pub peers: BTreeMap<PeerName, Peer>,
-    disks: BTreeMap<PeerName, DiskImage>,
+    pub disks: BTreeMap<PeerName, DiskImage>,
     /// The messages that members say they read.
     pub wire: BTreeMap<PeerName, u16>,
     pub members: BTreeMap<PeerName, MemberView>,

@@ -4,6 +4,7 @@ pub(crate) mod anti_entropy;
 mod at_rest;
 pub(crate) mod deferred_replication;
 mod events;
+mod inquests;
 mod leases;
 pub(crate) mod members;
 pub(crate) mod mesh;

@@ -78,7 +78,9 @@ impl Peer {
                 result =
                     self.with(|parts, cx| parts.inquests.on_timeout(cx, job, &purpose)).unwrap_or(result);
             }
-            (RecordKey::Job(job), _) => self.parts.inquests.close(&job),
+            (RecordKey::Job(job), _) if self.parts.inquests.is_open(&job) => {
+                self.with(|parts, cx| parts.inquests.close(cx, job))
+            }
             _ => {}
         }
         if let OpResult::Value { value, .. } = &result {
@@ -242,6 +244,7 @@ impl Peer {
         self.with_register(|register| register.resend_surveys());
         self.tend_ledgers();
         self.tend_objects();
+        self.with(|parts, cx| parts.inquests.sweep(cx));
         self.crowding.expire(self.now.mono);
         let leaving = self.parts.register.absences.departing(self.members());
         self.with(|parts, cx| parts.files.tick(cx, leaving));
