@@ -279,7 +279,7 @@ stage_slurm_current() {
 pytorch_version=2.13
 pytorch=${STARLING_PYTORCH:-${XDG_CACHE_HOME:-$HOME/.cache}/starling/pytorch-$pytorch_version}
 
-# with_frameworks COMMAND...: installs PyTorch and two virtual environments that share it, and runs the command.
+# with_frameworks COMMAND...: installs PyTorch and three virtual environments that share it, and runs the command.
 with_frameworks() {
     local name
     if ! "$pytorch/bin/python" -c 'import torch' 2>/dev/null; then
@@ -289,7 +289,7 @@ with_frameworks() {
         }
         micromamba create -q -y -p "$pytorch" -c conda-forge "pytorch=$pytorch_version.*=cpu_generic*" python=3.12
     fi
-    for name in frameworks transformers-4; do
+    for name in frameworks libraries transformers-4; do
         "$pytorch/bin/python" -m venv --system-site-packages --without-pip "$pytorch/venvs/$name"
         "$pytorch/venvs/$name/bin/python" -m pip install --quiet --no-compile \
             --requirement "deploy/test.d/$name-requirements.txt"
@@ -299,7 +299,8 @@ with_frameworks() {
     STARLING_PYTORCH=$pytorch "$@"
 }
 
-# Takes the manual's examples for Trainer, Lightning and Hydra through a crash, a move and a killed cluster.
+# Takes the manual's examples for Trainer, Lightning and Hydra, and programs that save with other libraries, through a
+# crash, a move and a killed cluster.
 stage_frameworks() { with_frameworks suite frameworks --ignored --test-threads 1; }
 
 # The same with imitations of the frameworks. They mostly wait, so all run at once.

@@ -4,6 +4,7 @@
 //! and runs the manual's examples through the same steps.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
+mod libraries;
 mod torchrun;
 mod uv;
 
@@ -39,17 +40,21 @@ fn separate_clusters(grace: &str) -> Mesh {
     mesh
 }
 
+/// Kills a peer and its jobs, and takes its disk away.
+fn lose_cluster(mesh: &mut Mesh, name: &str) {
+    let lost = mesh.folder.path().join("laptop/lost");
+    let peer = mesh.peer_mut(name);
+    peer.kill();
+    harness::kill_attempts(&peer.state);
+    fs::rename(&peer.state, lost).expect("the disk is gone");
+}
+
 fn keeps_its_work(script: &Script) {
     let mut mesh = separate_clusters(if script.is_real { "20s" } else { "10s" });
-    let [state, laptop, channel, lost] =
-        [CLUSTERS[0], "laptop", "channel", "laptop/lost"].map(|name| mesh.folder.path().join(name));
+    let [state, laptop, channel] =
+        [CLUSTERS[0], "laptop", "channel"].map(|name| mesh.folder.path().join(name));
     let route = Route { clusters: CLUSTERS, state: &state, laptop: &laptop, channel: &channel };
-    ends_as_it_does_by_hand(script, &route, || {
-        let peer = mesh.peer_mut(CLUSTERS[2]);
-        peer.kill();
-        harness::kill_attempts(&peer.state);
-        fs::rename(&peer.state, lost).expect("the disk is gone");
-    });
+    ends_as_it_does_by_hand(script, &route, || lose_cluster(&mut mesh, CLUSTERS[2]));
 }
 
 #[test]

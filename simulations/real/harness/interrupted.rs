@@ -98,13 +98,13 @@ fn by_hand(script: &Script, folder: &Path) -> Results {
 }
 
 /// A job, which shows its record and its logs if the test fails.
-struct WatchedJob<'a> {
+pub struct WatchedJob<'a> {
     route: &'a Route<'a>,
-    id: String,
+    pub id: String,
 }
 
 impl<'a> WatchedJob<'a> {
-    fn submit(route: &'a Route<'a>, folder: &Path, line: &[&str]) -> Self {
+    pub fn submit(route: &'a Route<'a>, folder: &Path, line: &[&str]) -> Self {
         let taken = cli_at(folder, route.state, &[&["--json"], line].concat()).ok().json();
         Self { route, id: taken["id"].as_str().unwrap_or_else(|| panic!("no id in {taken:#}")).to_owned() }
     }
@@ -113,14 +113,14 @@ impl<'a> WatchedJob<'a> {
         ["succeeded", "failed", "cancelled"].contains(&job_state(self.route.state, &self.id).as_str())
     }
 
-    fn reaches(&self, moment: &str) {
+    pub fn reaches(&self, moment: &str) {
         let announced = || self.route.channel.join(moment).exists();
         wait_for(moment, || announced() || self.has_ended());
         assert!(announced(), "the job ended before it announced {moment:?}");
     }
 
-    /// Waits until a durable checkpoint has every file that the script has written.
-    fn until_last_save_is_durable(&self) {
+    /// Waits until a durable checkpoint has every file whose checksum the script announced at this moment.
+    pub fn until_last_save_is_durable(&self, moment: &str) {
         let Route { state, laptop, channel, .. } = self.route;
         let newest = || {
             let all = stored(state, &self.id)?;
@@ -135,7 +135,7 @@ impl<'a> WatchedJob<'a> {
             let folder = tempfile::tempdir_in(laptop).expect("a folder");
             let got = cli_at(folder.path(), state, &["get", &self.id, "--checkpoint", "."]);
             let mut check = Command::new("sha256sum");
-            check.args(["--check", "--quiet"]).arg(channel.join("computing")).current_dir(folder.path());
+            check.args(["--check", "--quiet"]).arg(channel.join(moment)).current_dir(folder.path());
             let checked = check.output().expect("sha256sum starts");
             if checked.status.success() { Ok(newest()?.0) } else { Err(format!("{got:?}\n{checked:?}")) }
         });
@@ -162,7 +162,7 @@ impl Drop for WatchedJob<'_> {
 
 impl Route<'_> {
     /// Drains or reopens a cluster, so that the job needs no placement settings to follow the route.
-    fn set_open(&self, cluster: &str, open: bool) {
+    pub fn set_open(&self, cluster: &str, open: bool) {
         cli(self.state, &[if open { "undrain" } else { "drain" }, cluster]).ok();
         until(&format!("{cluster} takes jobs: {open}"), || {
             let list = get(self.state, "/v1/clusters")?;
@@ -208,7 +208,7 @@ fn on_the_mesh<'a>(
     resumed.reaches("computing");
     route.set_open(second, false);
     route.set_open(first, true);
-    resumed.until_last_save_is_durable();
+    resumed.until_last_save_is_durable("computing");
     kill_third_cluster();
 
     wait_for("the job ends", || resumed.has_ended());
