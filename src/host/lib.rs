@@ -10,6 +10,8 @@ pub mod lobby;
 pub mod log_files;
 pub mod network;
 pub mod nfs;
+#[cfg(target_os = "linux")]
+pub mod pause;
 pub mod private;
 #[cfg(target_os = "linux")]
 pub mod processes;

@@ -124,6 +124,7 @@ impl Desk {
     fn offer(&self, pod: &Pod, guard: &str, sequence: u64, scan: &Scan) -> Verdict {
         let taken = Taken { at: clock::wall(), committed: true, took_ms: 0 };
         let offer = Some(SnapshotPart {
+            assessment: None,
             sequence,
             tree: scan.id(),
             taken,

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, Span, WallTime};
 
 use crate::extension::RecordPart;
+use crate::files::assessment::Assessments;
 use crate::files::{CheckpointId, Role, StoredTree};
 use crate::restarts::STABLE_AFTER;
 use crate::stop_cause::StopCause;
@@ -25,6 +26,9 @@ struct Continuation {
     /// The job failed on the checkpoint before `suspect` too, so that snapshot was not the cause.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     cleared: bool,
+    /// `suspect` is torn and the job has no other save, so it starts from the beginning.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    starts_over: bool,
     /// The part of `max_runtime` that attempts have used before a site's limit cut them short.
     #[serde(skip_serializing_if = "Option::is_none")]
     spent: Option<Span>,
@@ -63,37 +67,58 @@ impl JobRecord {
     /// The checkpoint that the placed attempt starts from or, if there is none, the next one.
     pub fn checkpoint_to_restore(&self) -> Option<(CheckpointId, &StoredTree)> {
         let is_earlier = |id: &CheckpointId| self.placement.is_none() || id.epoch < self.epoch;
-        // A suspect snapshot is still better than starting from nothing.
-        let suspect = || self.files.checkpoints().rfind(|(id, _)| is_earlier(id));
+        // Unless it is torn, a suspect snapshot is still better than starting from nothing.
+        let suspect = || {
+            self.files
+                .checkpoints()
+                .rfind(|(id, _)| is_earlier(id) && !self.part::<Continuation>().starts_over)
+        };
         self.trusted_checkpoints().find(|(id, _)| is_earlier(id)).or_else(suspect)
     }
 
     /// The checkpoints from the newest to the oldest, without one that the job has fallen back from.
     pub(crate) fn trusted_checkpoints(&self) -> impl Iterator<Item = (CheckpointId, &StoredTree)> {
         let state: Continuation = self.part();
-        let skipped = state.suspect.filter(|_| !state.cleared);
-        self.files.checkpoints().rev().filter(move |(id, _)| Some(*id) != skipped)
+        let saves: Assessments = self.part();
+        let skipped = state.suspect.filter(|_| !state.cleared).map(|id| saves.of(id).origin);
+        self.files
+            .checkpoints()
+            .rev()
+            .filter(move |(id, stored)| stored.committed() || Some(saves.of(*id).origin) != skipped)
     }
 
     fn made_progress(&self, epoch: Epoch) -> bool {
-        self.files.checkpointing.newest.is_some_and(|id| id.epoch == epoch)
+        self.last_to_save() == Some(epoch)
     }
 
-    /// Whether the attempt before the next one started from the checkpoint before a suspect snapshot.
+    /// Whether the last attempt started from what came before a suspect snapshot, and has saved nothing.
     fn is_falling_back(&self, state: &Continuation) -> bool {
-        !state.cleared && state.suspect.is_some() && state.suspect == self.files.checkpointing.newest
+        let Some((suspect, newest)) = state.suspect.zip(self.files.checkpointing.newest) else {
+            return false;
+        };
+        // Logs are given up with the fallback, which is harmless only for those of one short attempt.
+        let has_only_logs = self.saves_in(newest).origin < suspect && self.epoch.0 <= suspect.epoch.0 + 2;
+        !state.cleared && (suspect == newest || has_only_logs && newest.epoch == self.epoch)
     }
 
-    /// The automatic snapshot that this attempt may have failed on, and the checkpoint before it.
+    /// The automatic snapshot that this attempt may have failed on, and the checkpoint before its saves. Only a torn one
+    /// is given up without that.
     fn fallback(
         &self,
         attempt: &AttemptSummary,
         state: &Continuation,
-    ) -> Option<(CheckpointId, CheckpointId)> {
-        let mut checkpoints = self.trusted_checkpoints();
-        let ((restored, stored), (before, _)) = (checkpoints.next()?, checkpoints.next()?);
-        let is_untried = !stored.committed() && Some(restored) > state.suspect;
-        (is_untried && failed_early(attempt) && !self.made_progress(attempt.epoch))
+    ) -> Option<(CheckpointId, Option<CheckpointId>)> {
+        let (restored, _) = self.trusted_checkpoints().next()?;
+        let saves = self.saves_in(restored);
+        let (same, earlier): (Vec<_>, Vec<_>) =
+            self.trusted_checkpoints().partition(|(id, _)| *id >= saves.origin);
+        let before = earlier.first().map(|(id, _)| *id);
+        let is_untried =
+            same.iter().all(|(_, stored)| !stored.committed()) && Some(saves.origin) > state.suspect;
+        (is_untried
+            && failed_early(attempt)
+            && !self.made_progress(attempt.epoch)
+            && (before.is_some() || saves.is_torn))
             .then_some((restored, before))
     }
 
@@ -148,10 +173,16 @@ impl JobRecord {
                 self.reason = format!("reached its time limit at {cluster}; continues from its checkpoint");
             } else if let Some((suspect, before)) = self.fallback(attempt, &state) {
                 self.drop_confirmed_suspect(&state);
-                (state.suspect, state.cleared) = (Some(suspect), false);
+                (state.suspect, state.cleared, state.starts_over) = (Some(suspect), false, before.is_none());
+                let next = before
+                    .map_or("has no earlier one, so it starts from the beginning".into(), |before| {
+                        format!("falls back to checkpoint {before}")
+                    });
                 self.reason = format!(
-                    "attempt {epoch} failed straight after restoring snapshot {suspect}, which may hold an unfinished \
-                     save, so the job falls back to checkpoint {before} without spending a retry"
+                    "attempt {epoch} failed straight after restoring snapshot {}, which may hold an unfinished \
+                     save{} the job {next} without spending a retry",
+                    self.saves_in(suspect).origin,
+                    if before.is_some() { ", so" } else { ";" },
                 );
                 if self.spec.workdir.is_some() && !self.spec.options().checkpoint_paths.is_empty() {
                     self.reason.push_str(
@@ -160,7 +191,9 @@ impl JobRecord {
                 }
                 self.files.checkpointing.note = Some(self.reason.clone());
             } else {
-                state.cleared |= self.is_falling_back(&state) && failed_early(attempt);
+                if self.is_falling_back(&state) && failed_early(attempt) {
+                    self.clear_suspect(&mut state);
+                }
                 self.settle(outcome.clone(), cluster.as_str(), at);
                 if *outcome == Outcome::TimedOut {
                     self.reason.push_str(NO_PROGRESS);
@@ -171,6 +204,19 @@ impl JobRecord {
             }
         }
         self.set_part(&state);
+    }
+
+    /// Makes the suspect snapshot the newest again, by dropping those that added logs to an earlier one.
+    fn clear_suspect(&mut self, state: &mut Continuation) {
+        (state.cleared, state.starts_over) = (true, false);
+        if let Some(suspect) = state
+            .suspect
+            .filter(|id| self.files.tree(Role::Checkpoint(*id)).is_some_and(|stored| stored.durable))
+        {
+            self.files.trees.retain(|stored| {
+                stored.committed() || !matches!(stored.role, Role::Checkpoint(id) if id > suspect)
+            });
+        }
     }
 
     /// The record remembers one suspect, so an earlier one that the job has overtaken must not become trusted again.

@@ -9,12 +9,14 @@ use crate::array::{After, On};
 use crate::dependency::DependencyStatus;
 use crate::extension::Amendment;
 use crate::files::holders::Plan;
-use crate::files::{CheckpointChange, FilesChange, Snapshot, Taken, Tree};
+use crate::files::{AssessedSnapshot, Assessment, CheckpointChange, FilesChange, Snapshot, Taken, Tree};
 use crate::record::Change;
 use crate::spec_input::{parse_spec, render_spec};
 use crate::{Birth, JobSpec, JobState, Placement};
 
 const CRASH: Outcome = Outcome::Exited(1);
+const TORN: u8 = 50;
+const LOGS: u8 = 60;
 
 fn home() -> Home {
     Home { peer: PeerName::new("a").unwrap(), store: StoreId(Default::default()) }
@@ -39,6 +41,7 @@ fn tree(number: u8) -> Tree {
 }
 
 /// Runs one short attempt whose snapshots are all listed after its exit. A snapshot is committed if its number is odd.
+/// One with the number [`LOGS`] only adds logs to what was restored, and [`TORN`] is torn.
 fn attempt(record: &JobRecord, outcome: Outcome, snapshots: &[u8]) -> JobRecord {
     let (epoch, at, (contact, contact_homes)) = (record.epoch.next(), WallTime(9), Default::default());
     let placement = Placement { cluster: home().peer, contact, incarnation: 1, series: 1, contact_homes, at };
@@ -54,7 +57,11 @@ fn attempt(record: &JobRecord, outcome: Outcome, snapshots: &[u8]) -> JobRecord 
     for &number in snapshots {
         let taken = Taken { at, committed: number % 2 == 1, took_ms: 0 };
         let snapshot = Snapshot { sequence: number.into(), tree: tree(number), taken };
-        record = store(&record, CheckpointChange::Add { epoch, snapshot, plan: plan.clone() }.into());
+        let assessment =
+            Assessment { saved_in: if number == LOGS { 0 } else { number.into() }, is_torn: number == TORN };
+        let added = AssessedSnapshot { epoch, snapshot, plan: plan.clone(), unsaved: None, assessment };
+        let confirm = Change::Files(FilesChange::Report { number: record.files.next, problem: None });
+        record = record.amend(&Amendment::Snapshot(added.into())).unwrap().apply(&confirm).unwrap();
     }
     record = record.apply(&CheckpointChange::Saved { epoch, note: None }.into()).unwrap();
     match record.files.collecting {
@@ -81,6 +88,35 @@ fn a_job_falls_back_once_and_returns_to_a_snapshot_that_was_not_the_cause() {
     let record = attempt(&record, CRASH, &[]);
     assert_eq!(next(&record), (JobState::Pending, 1, tree(6)));
     assert_eq!(next(&attempt(&record, CRASH, &[])), (JobState::Failed, 2, tree(6)));
+}
+
+#[test]
+fn new_logs_are_restored_but_are_no_progress_and_push_no_save_out() {
+    let restored =
+        |record: &JobRecord| (record.failures, record.checkpoint_to_restore().unwrap().0.to_string());
+    let mut record = moved("checkpoint: {keep: 2}, retries: 1, on_time_limit: continue", &[2, 4]);
+    for _ in 0..3 {
+        record = attempt(&record, Outcome::Stopped("drain".into()), &[LOGS]);
+    }
+    assert_eq!(restored(&record), (0, "4.60".into()));
+    assert_eq!(attempt(&record, Outcome::TimedOut, &[LOGS]).state, JobState::Failed);
+    let record = attempt(&record, CRASH, &[LOGS]);
+    assert_eq!(restored(&record), (0, "1.2".into()));
+    assert_eq!(restored(&attempt(&record, CRASH, &[LOGS])), (1, "5.60".into()));
+}
+
+#[test]
+fn a_job_starts_over_only_after_failing_on_a_torn_save_with_none_before_it() {
+    assert_eq!(next(&attempt(&moved("checkpoint: auto", &[2]), CRASH, &[])), (JobState::Failed, 1, tree(2)));
+    let after_a_whole_one = attempt(&moved("checkpoint: {keep: 1}", &[2, TORN]), CRASH, &[LOGS]);
+    assert_eq!(next(&after_a_whole_one), (JobState::Pending, 0, tree(2)));
+    let record = moved("checkpoint: auto", &[TORN]);
+    let stored = r#"[[{"epoch":1,"sequence":50},{"origin":{"epoch":1,"sequence":50},"is_torn":true}]]"#;
+    assert_eq!(record.ext["assessments"], serde_json::from_str::<serde_json::Value>(stored).unwrap());
+    assert_eq!(next(&record), (JobState::Pending, 0, tree(TORN)));
+    let record = attempt(&record, CRASH, &[LOGS]);
+    assert_eq!((record.state, record.failures, record.checkpoint_to_restore()), (JobState::Pending, 0, None));
+    assert_eq!(next(&attempt(&record, CRASH, &[])), (JobState::Failed, 1, tree(LOGS)));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use starling_base::{Epoch, JobId, Span, WallTime};
 
 use crate::array::ArrayChange;
-use crate::files::{OutputsChange, Salvage};
+use crate::files::{AssessedSnapshot, OutputsChange, Salvage};
 use crate::record::{Change, Refused};
 use crate::retention::Retention;
 use crate::{AttemptSummary, JobRecord};
@@ -26,6 +26,8 @@ pub trait RecordPart: Default + PartialEq + Serialize + DeserializeOwned {
 pub enum Amendment {
     /// What is known of the job's outputs changes.
     Outputs(OutputsChange),
+    /// An automatic snapshot is listed.
+    Snapshot(Box<AssessedSnapshot>),
     /// A recovered record gets checkpoints or outputs back.
     Salvage(Box<Salvage>),
     /// An attempt that a recovery gave up has ended at a surviving cluster, which will hand over its work.
@@ -89,6 +91,7 @@ impl JobRecord {
         let mut next = self.clone();
         match amendment {
             Amendment::Outputs(change) => next.outputs_apply(change)?,
+            Amendment::Snapshot(added) => next.add_assessed(added)?,
             Amendment::Salvage(salvage) => next.salvage(salvage)?,
             Amendment::Survivor(attempt) => next.take_survivor(attempt)?,
             Amendment::Retain(wanted) => next.retain_as(*wanted)?,
@@ -109,6 +112,7 @@ impl JobRecord {
     pub fn is_amended(&self, amendment: &Amendment) -> bool {
         match amendment {
             Amendment::Outputs(change) => self.outputs_reflects(change),
+            Amendment::Snapshot(added) => self.files.checkpointing.newest == Some(added.id()),
             Amendment::Salvage(salvage) => salvage.trees(self).is_empty(),
             Amendment::Survivor(attempt) => !self.takes_survivor(attempt.epoch),
             Amendment::Retain(wanted) => self.retention() == *wanted,

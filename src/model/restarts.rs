@@ -42,7 +42,7 @@ impl JobRecord {
     /// The newest attempts that all ended in a setback without making progress, newest first.
     fn setbacks(&self) -> impl Iterator<Item = &AttemptSummary> {
         let published = self.checkpoint.as_ref().map(|checkpoint| checkpoint.epoch);
-        let saved = published.max(self.files.checkpointing.newest.map(|id| id.epoch));
+        let saved = published.max(self.last_to_save());
         self.attempts.iter().rev().take_while(move |attempt| {
             let ran = attempt.started_at.zip(attempt.ended_at).map(|(from, to)| to.0.saturating_sub(from.0));
             // An attempt that hung has shown nothing, however long it ran.

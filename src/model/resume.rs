@@ -10,6 +10,7 @@ use starling_base::{Epoch, JobId};
 
 use crate::array::{After, On};
 use crate::extension::RecordPart;
+use crate::files::assessment::Saves;
 use crate::files::{CheckpointId, Role};
 use crate::record::{Birth, Checkpoint};
 use crate::{JobRecord, JobSpec};
@@ -85,11 +86,12 @@ impl JobRecord {
     pub(crate) fn take_progress(&mut self, from: &JobRecord) {
         let mut checkpoints: Vec<_> = from.trusted_checkpoints().collect();
         if checkpoints.is_empty() {
-            checkpoints.extend(from.checkpoint_to_restore());
+            checkpoints.extend(from.files.checkpoints().next_back());
         }
-        for (sequence, (_, stored)) in (1..).zip(checkpoints.into_iter().rev()) {
+        for (sequence, (old, stored)) in (1..).zip(checkpoints.into_iter().rev()) {
             let id = CheckpointId { epoch: Epoch(0), sequence };
             self.share_tree(Role::Checkpoint(id), stored);
+            self.note_saves(id, Saves { origin: id, ..from.saves_in(old) });
             self.files.checkpointing.newest = Some(id);
             self.files.checkpointing.ever_durable = true;
         }

@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName, TreeId};
 use starling_model::JobSpec;
 use starling_model::files::disk_share::DiskUse;
-use starling_model::files::{AttemptOutputs, CheckpointId, Role, S3Address, Snapshot, Tree, Unsaved};
+use starling_model::files::{
+    Assessment, AttemptOutputs, CheckpointId, Role, S3Address, Snapshot, Tree, Unsaved,
+};
 use starling_model::flow::Flow;
 use starling_model::record::Birth;
 use starling_model::retention::Retention;
@@ -165,6 +167,8 @@ pub enum DataEvent {
         key: AttemptKey,
         /// The snapshot.
         snapshot: Snapshot,
+        /// How it looks, if it is automatic and its supervisor says.
+        assessment: Option<Assessment>,
         /// Whether the attempt had by then written outputs that are not in the snapshot, if that is known.
         unsaved_outputs: Option<Unsaved>,
     },

@@ -1,30 +1,32 @@
-//! Takes periodic snapshots, and says why when one is overdue.
+//! Chooses when to take periodic snapshots and when to pause for one, and says why when one is overdue.
 
 use std::io;
 
 use starling_base::text::words;
 use starling_base::{Instant, Span};
-use starling_data::Error;
 use starling_host::clock;
 
-use crate::copy::{self, Method, PARTIAL};
-use crate::dir::Dir;
+use crate::capture::{Capturer, PAUSE_MAX, Pauser, Seen};
 use crate::rhythm::Rhythm;
+use crate::torn::GAP_MAX;
+use crate::votes::{Tally, Vote, Voter};
 use crate::writers::Writers;
-use crate::{BYPASSED, SPOOL, Spool, commits, not_taken, queue, settings};
+use crate::{BYPASSED, SPOOL, Spool, commits, dir, settings};
 
-/// The fingerprint that rank 0 wants the other nodes of a gang to confirm.
-const PROPOSED: &str = "proposed";
 /// Why a snapshot is overdue, or null.
 const OVERDUE: &str = "overdue";
 const CAUSE_BYTES_MAX: usize = 300;
 const QUIET_MIN: Span = Span::millis(250);
 const QUIET_MAX: Span = Span::secs(5);
-/// Files beside an unfinished one may belong to the same save, so they must be quiet for this many periods.
-const REST_PERIODS: u64 = 12;
 /// A snapshot is overdue once it is late by its interval, kept within these bounds.
 const LATE_MIN: Span = Span::secs(5);
 const LATE_MAX: Span = Span::secs(300);
+/// How often a copy is tried without a pause.
+const TRIES_BEFORE_PAUSE: u32 = 3;
+/// The job runs for at least this many times as long as it is paused.
+const TIME_PER_PAUSE: u64 = 50;
+/// Gives the length of the first pause before it is known.
+const COPIED_PER_MILLISECOND: u64 = 500_000;
 /// How long a job may take for its first save before it is told that it may be saving elsewhere.
 const FIRST_SAVE_WITHIN: Span = Span::secs(1_800);
 const NOTHING_SAVED: &str = "the job has saved nothing in its checkpoint folder. If it saves elsewhere, name that folder in `checkpoint`";
@@ -39,171 +41,238 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    pub(crate) fn quiet(self) -> Span {
+    fn quiet(self) -> Span {
         self.every.scale(1, 4).clamp(QUIET_MIN, QUIET_MAX)
+    }
+
+    fn late(self) -> Span {
+        self.every.clamp(LATE_MIN, LATE_MAX)
     }
 }
 
-/// The result of one look.
+/// The result of one look. It is the same on all nodes of a gang.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Look {
     Taken,
+    /// A copy has shown that the mapped files are unchanged.
+    Same,
     NothingNew,
     Empty,
     HeldBack(String),
+    Failed(String),
+    /// A pause is needed, and the job can afford it only after so long.
+    Postponed(Span),
+    /// The job takes its own checkpoints.
+    Over,
 }
 
 /// Watches the checkpoint folder from one node. Only that node can tell which files its processes have open.
-#[derive(Debug)]
 pub struct Watcher {
-    spool: Spool,
-    /// This node's number, and how many nodes share the folder. Node 0 takes the snapshots.
-    node: u32,
-    nodes: u32,
+    capturer: Capturer,
     schedule: Schedule,
-    writers: Writers,
     rhythm: Rhythm,
-    /// The rhythm of what remains without the unfinished saves.
-    rest: Rhythm,
-    /// What the last snapshot had to leave out, and since when the same has been left out.
-    left_out: Option<(String, Instant)>,
-}
-
-fn confirmation(node: u32) -> String {
-    format!("closed-{node}")
+    started: Instant,
+    /// Since when a snapshot is wanted, and how often copying it has failed.
+    due_since: Option<Instant>,
+    failures: u32,
+    /// How long the last pause that led to a snapshot took.
+    usual_pause: Option<Span>,
 }
 
 impl Watcher {
     /// A watcher for one of the nodes that share a spool. Only processes that started at `since` or later, in ticks
     /// since boot, can be the job's.
-    pub fn new(spool: Spool, (node, nodes): (u32, u32), schedule: Schedule, since: u64) -> Self {
-        let (writers, rhythm) = (Writers { since, with_mappings: true }, Rhythm::new(schedule.quiet()));
-        let rest = Rhythm::new(schedule.quiet().scale(REST_PERIODS, 1));
-        Self { spool, node, nodes, schedule, writers, rhythm, rest, left_out: None }
+    pub fn new(
+        spool: Spool,
+        (node, nodes): (u32, u32),
+        schedule: Schedule,
+        since: u64,
+        pauser: Box<dyn Pauser>,
+    ) -> Self {
+        let lockstep =
+            spool.open(SPOOL).and_then(|spool| settings(&spool)).is_ok_and(|settings| settings.lockstep);
+        let voter = Voter { node, nodes, lockstep, last: Tally::default() };
+        let writers = Writers::new(since, true, schedule.every.min(GAP_MAX));
+        let capturer =
+            Capturer { spool, voter, writers, pauser, paused_since: None, paused: Span::ZERO, rounds: 0 };
+        let rhythm = Rhythm::new(schedule.quiet());
+        Self {
+            capturer,
+            schedule,
+            rhythm,
+            started: clock::now(),
+            due_since: None,
+            failures: 0,
+            usual_pause: None,
+        }
     }
 
-    /// Takes snapshots until the process is killed.
-    pub fn run(mut self) -> ! {
-        if self.spool.has_rounds() {
-            self.spool.run_rounds(self.schedule, self.writers);
-        }
-        let (every, quiet, started) = (self.schedule.every, self.schedule.quiet(), clock::now());
-        let (mut pause, mut held_since, mut is_told) = (every, None, false);
-        loop {
-            std::thread::sleep(pause.to_std());
+    /// Takes snapshots until the job commits its own, or the process is killed.
+    pub fn run(mut self) {
+        let (every, quiet) = (self.schedule.every, self.schedule.quiet());
+        let (mut wait, mut lengthened) = (Some(every), None::<(String, bool)>);
+        while let Some(sleep) = wait {
+            std::thread::sleep(sleep.to_std());
             let now = clock::now();
             let looked = self.look(now);
             // A large folder is looked at less often.
-            let soon = quiet.scale(1, 20).max(clock::now().since(now).scale(4, 1)).min(quiet);
-            let is_late = |since: Instant| now.since(since) >= every.clamp(LATE_MIN, LATE_MAX);
-            held_since = matches!(looked, Ok(Look::HeldBack(_))).then(|| held_since.unwrap_or(now));
+            let soon = quiet.scale(1, 20).max(clock::now().since(now).scale(4, 1));
+            let soon = soon.min(if self.failures > TRIES_BEFORE_PAUSE { every } else { quiet });
+            let is_late = self.due_since.is_some_and(|since| now.since(since) >= self.schedule.late());
             let cause;
-            (pause, cause) = match looked {
-                _ if self.node > 0 => (soon, None),
-                Ok(Look::Taken) => (every, None),
-                Ok(Look::NothingNew) => (quiet, None),
-                Ok(Look::Empty) => {
-                    (quiet, (now.since(started) > every + FIRST_SAVE_WITHIN).then(|| NOTHING_SAVED.into()))
+            (wait, cause) = match looked {
+                Look::Taken | Look::Same => {
+                    // The notice stays for as long as each snapshot has to wait.
+                    lengthened = lengthened.filter(|(_, is_new)| *is_new).map(|(cause, _)| (cause, false));
+                    (Some(every), None)
                 }
-                Ok(Look::HeldBack(cause)) => (soon, held_since.is_some_and(is_late).then_some(cause)),
-                Err(error) => (every, Some(error.message)),
+                Look::NothingNew => (Some(quiet), None),
+                Look::Empty => (
+                    Some(quiet),
+                    (now.since(self.started) > every + FIRST_SAVE_WITHIN).then(|| NOTHING_SAVED.into()),
+                ),
+                Look::HeldBack(cause) => (Some(soon), is_late.then_some(cause)),
+                Look::Failed(cause) => (Some(every), Some(cause)),
+                Look::Postponed(wait) => {
+                    let cause = format!(
+                        "the job writes all the time, so it is paused for each snapshot. The interval is {} longer, to keep pauses within 2 % of its time",
+                        Span::secs(wait.as_millis().div_ceil(1_000))
+                    );
+                    lengthened = (wait > quiet).then_some((cause, true)).or(lengthened);
+                    (
+                        Some(wait),
+                        self.capturer
+                            .spool
+                            .overdue()
+                            .filter(|_| self.failures > TRIES_BEFORE_PAUSE && is_late),
+                    )
+                }
+                Look::Over => (None, None),
             };
-            let left_out = self.left_out.clone().filter(|(_, since)| is_late(*since));
-            let cause = cause.or(left_out.map(|(cause, _)| cause));
-            if cause.is_some() != is_told && self.spool.set_overdue(cause.as_deref()).is_ok() {
-                is_told = cause.is_some();
+            if self.capturer.voter.node == 0 {
+                let lengthened =
+                    lengthened.as_ref().filter(|_| wait.is_some()).map(|(cause, _)| cause.as_str());
+                self.capturer.spool.set_overdue(cause.as_deref().or(lengthened));
             }
         }
     }
 
-    /// Takes a snapshot of the finished saves and the logs, if the job has advanced and is between two saves.
-    pub(crate) fn look(&mut self, now: Instant) -> Result<Look, Error> {
-        match self.try_look(now) {
-            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                Ok(Look::HeldBack(error.to_string()))
-            }
-            Err(error) if crate::dir::is_absent(&error) => Ok(Look::Empty),
-            other => other.map_err(not_taken),
-        }
-    }
-
-    fn is_needless(&self, spool: &Dir, lockstep: bool) -> bool {
-        spool.get::<bool>(BYPASSED).is_some()
-            || lockstep
-            || self.schedule.is_default && commits(spool)
-            || self.node > 0 && spool.get::<String>(PROPOSED) == spool.get(&confirmation(self.node))
-    }
-
-    fn try_look(&mut self, now: Instant) -> io::Result<Look> {
-        let spool = self.spool.open(SPOOL)?;
-        let (settings, sequence) = (settings(&spool)?, queue::next_sequence(&spool));
-        if self.is_needless(&spool, settings.lockstep) {
-            self.left_out = None;
-            return Ok(Look::NothingNew);
-        }
-        let source = self.spool.source()?;
-        let mut survey = source.survey(settings.limits)?;
-        survey.compare(&spool);
-        if !survey.has_advanced() {
-            self.left_out = None;
-            return Ok(if survey.files() == 0 { Look::Empty } else { Look::NothingNew });
-        }
-        let fingerprint = survey.fingerprint_of_saves();
-        self.writers.mark(&source, &mut survey);
-        if self.node > 0 {
-            if !survey.new_saves().any(|(_, item)| item.is_open) {
-                spool.set(&confirmation(self.node), &fingerprint)?;
-            }
-            return Ok(Look::NothingNew);
-        }
-        self.rhythm.observe(&survey, now);
-        let unfinished = self.rhythm.unfinished(&source, &survey);
-        // A file that grows for ever must not hold back the saves that are finished.
-        let rest = unfinished.leave_out(&source, &mut survey);
-        self.rest.observe(&survey, now);
-        let is_ready = match unfinished.cause() {
-            None => self.rhythm.is_between_saves(&survey),
-            Some(_) => {
-                rest.is_some()
-                    && survey.has_advanced()
-                    && survey.holds_progress()
-                    && self.rest.is_between_saves(&survey)
-            }
+    /// Takes a snapshot if anything has changed and this is a good moment.
+    pub(crate) fn look(&mut self, now: Instant) -> Look {
+        let own = match self.vote(now) {
+            Err(error) if dir::is_absent(&error) => Vote::default(),
+            own => own.unwrap_or_else(Vote::from),
         };
-        if !is_ready || survey.has_lost_its_saves(&spool) {
-            let changing = survey
-                .newest_save()
-                .map(|(path, _)| format!("{:.120} keeps changing", path.to_string_lossy()));
-            return Ok(Look::HeldBack(
-                unfinished.cause().or(changing).unwrap_or_else(|| "the job has deleted its saves".into()),
-            ));
+        let all = self.capturer.exchange(own, Span::ZERO);
+        if all.is_over {
+            return Look::Over;
+        } else if !all.has_changed || !all.has_files {
+            (self.due_since, self.failures) = (None, 0);
+            return if all.has_files { Look::NothingNew } else { Look::Empty };
         }
-        if let Some(node) =
-            (1..self.nodes).find(|node| spool.get(&confirmation(*node)).as_ref() != Some(&fingerprint))
+        self.due_since.get_or_insert(now);
+        if all.objection.is_some() {
+            return refused(all);
+        } else if all.wait > Span::ZERO {
+            // What the job saves meanwhile is copied before the pause, and the wait is not one for a good moment.
+            if all.wait > self.schedule.quiet() && self.failures == TRIES_BEFORE_PAUSE {
+                (self.due_since, self.failures) = (None, TRIES_BEFORE_PAUSE - 1);
+            }
+            return Look::Postponed(all.wait);
+        }
+        let (with_pause, paused) = (self.failures >= TRIES_BEFORE_PAUSE, self.capturer.paused);
+        let (is_patient, is_choosy) = (self.is_patient(now), self.failures < 2 * TRIES_BEFORE_PAUSE);
+        let (rhythm, lockstep) = (&self.rhythm, self.capturer.voter.lockstep);
+        let judge = |seen: &Seen| {
+            let has_moved_on = is_choosy && rhythm.has_moved_on(&seen.survey);
+            unfinished(rhythm, seen, lockstep)
+                .or_else(|| has_moved_on.then(|| changing(seen)))
+                .filter(|_| is_patient)
+        };
+        match self.capturer.capture(now, with_pause, &judge) {
+            Ok(is_new) => {
+                self.usual_pause = with_pause.then(|| self.capturer.paused - paused).or(self.usual_pause);
+                (self.rhythm, self.due_since, self.failures) = (Rhythm::new(self.schedule.quiet()), None, 0);
+                if is_new { Look::Taken } else { Look::Same }
+            }
+            Err(all) => {
+                // A pause would not cure an error.
+                self.failures = if all.wait == Span::ZERO { self.failures.saturating_add(1) } else { 0 };
+                refused(all)
+            }
+        }
+    }
+
+    /// Whether it still waits for a good moment. In the end, any state of the folder is better than none.
+    fn is_patient(&self, now: Instant) -> bool {
+        self.due_since.is_none_or(|since| now.since(since) < self.schedule.late() + GAP_MAX)
+    }
+
+    fn vote(&mut self, now: Instant) -> io::Result<Vote> {
+        let (values, lockstep) = (self.capturer.spool.open(SPOOL)?, self.capturer.voter.lockstep);
+        if values.get::<bool>(BYPASSED).is_some()
+            || (self.schedule.is_default || lockstep) && commits(&values)
         {
-            spool.set(PROPOSED, &fingerprint)?;
-            return Ok(Look::HeldBack(format!("node {node} has not confirmed that its files are closed")));
+            return Ok(Vote { is_over: true, ..Vote::default() });
         }
-        let _lock = spool.lock()?;
-        let began = clock::now();
-        // A commit may have held the lock meanwhile.
-        if queue::next_sequence(&spool) != sequence {
-            return Ok(Look::NothingNew);
-        }
-        copy::copy(&source, &survey, &spool, Method::Copy)?;
-        queue::push(&spool, &spool.at(PARTIAL), sequence, false, began)?;
-        let before = self.left_out.take();
-        self.left_out =
-            unfinished.cause().map(|cause| before.filter(|(old, _)| *old == cause).unwrap_or((cause, now)));
-        self.rhythm = Rhythm::new(self.schedule.quiet());
-        self.rest = Rhythm::new(self.schedule.quiet().scale(REST_PERIODS, 1));
-        survey.note_as_saved(&spool).map(|()| Look::Taken)
+        let seen = match self.capturer.see(now) {
+            // Files vanish faster than they can be listed, so there is no moment to wait for.
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy && !self.is_patient(now) => {
+                return Ok(Vote { objection: None, wait: self.wait_for_pause(now, 0), ..error.into() });
+            }
+            seen => seen?,
+        };
+        let survey = &seen.survey;
+        let has_changed = survey.has_changed(&values) || survey.0.values().any(|item| item.is_mapped());
+        self.rhythm.observe(survey, now);
+        let is_saving = has_changed && !self.rhythm.is_between_saves(survey);
+        let objection =
+            unfinished(&self.rhythm, &seen, lockstep).or_else(|| is_saving.then(|| changing(&seen)));
+        let open_bytes =
+            survey.0.values().filter(|item| item.open.is_some()).map(|item| item.meta.len()).sum();
+        Ok(Vote {
+            objection: objection.filter(|_| self.is_patient(now)),
+            has_files: survey.files() > 0,
+            has_changed,
+            wait: self.wait_for_pause(now, open_bytes),
+            ..Vote::default()
+        })
+    }
+
+    /// How long the job must still run before it can afford the pause that it needs, if any.
+    fn wait_for_pause(&self, now: Instant, open_bytes: u64) -> Span {
+        let next =
+            self.usual_pause.unwrap_or(Span::millis(open_bytes / COPIED_PER_MILLISECOND)).min(PAUSE_MAX);
+        let affordable_at = self.started + (self.capturer.paused + next).scale(TIME_PER_PAUSE, 1);
+        if self.failures >= TRIES_BEFORE_PAUSE { affordable_at.since(now) } else { Span::ZERO }
     }
 }
 
+fn refused(all: Vote) -> Look {
+    let why = all.objection.unwrap_or_default();
+    if all.wait == Span::FOREVER { Look::Failed(why) } else { Look::HeldBack(why) }
+}
+
+fn unfinished(rhythm: &Rhythm, seen: &Seen, lockstep: bool) -> Option<String> {
+    let torn = rhythm.unfinished(&seen.source, &seen.survey);
+    let torn = if lockstep { torn.of_one_rank(&seen.survey) } else { torn };
+    torn.cause().or_else(|| {
+        seen.survey.has_lost_its_saves(&seen.values).then(|| "the job has deleted its saves".into())
+    })
+}
+
+fn changing(seen: &Seen) -> String {
+    let newest = seen.survey.newest_save().map(|(path, _)| path.to_string_lossy());
+    format!("{:.120} keeps changing", newest.unwrap_or("the folder".into()))
+}
+
 impl Spool {
-    pub(crate) fn set_overdue(&self, cause: Option<&str>) -> io::Result<()> {
-        self.open(SPOOL)?.set(OVERDUE, &cause.map(|cause| words(cause, CAUSE_BYTES_MAX)))
+    pub(crate) fn set_overdue(&self, cause: Option<&str>) {
+        let cause = cause.map(|cause| words(cause, CAUSE_BYTES_MAX));
+        if cause != self.overdue() {
+            // The next look tries again.
+            let _ = self.open(SPOOL).and_then(|spool| spool.set(OVERDUE, &cause));
+        }
     }
 
     /// Why a periodic snapshot is overdue, while it is.

@@ -14,7 +14,7 @@ use crate::copy::{self, Method, PARTIAL};
 use crate::dir::{self, Dir};
 use crate::source::Source;
 use crate::survey::Survey;
-use crate::{AWAITED, BYPASSED, Progress, SPOOL, Spool, not_taken, queue, settings};
+use crate::{AWAITED, BYPASSED, Progress, SPOOL, Spool, not_taken, queue, settings, writers};
 
 /// A background writer may touch the folder during a copy. Only what changed is copied again.
 const TRIES: u32 = 4;
@@ -76,7 +76,7 @@ impl Spool {
                     return Err(invalid(format!("there are no files in {}", path.display())));
                 }
                 let sequence = if settings.lockstep {
-                    crate::rounds::commit_number(round.number)
+                    queue::commit_number(round.number)
                 } else {
                     queue::next_sequence(&spool)
                 };
@@ -102,7 +102,9 @@ impl Spool {
             });
         // None of these steps decides whether the snapshot counts.
         let _ = match (&outcome, other, prepared) {
-            (Ok(_), None, Ok((_, survey))) => survey.note_as_saved(&spool),
+            (Ok(Committed { sequence, .. }), None, Ok((_, survey))) => self
+                .source_in_job(&spool)
+                .and_then(|source| survey.note_as_saved(&spool, survey.saved(&source, &spool, *sequence))),
             (Ok(_), Some(folder), _) if !renamed => dir::remove(&folder),
             (Err(_), Some(folder), _) if renamed => fs::rename(spool.at(PARTIAL), folder),
             _ => dir::remove(&spool.at(PARTIAL)),
@@ -191,9 +193,13 @@ impl Spool {
 
 /// Copies a folder, and fails if anything but its logs changes meanwhile.
 fn copy_unchanged(source: &Source, spool: &Dir, limits: Limits) -> io::Result<Survey> {
-    let survey = source.survey(limits)?;
-    copy::copy(source, &survey, spool, Method::Copy)?;
-    let is_same = source.survey(limits)?.fingerprint_of_saves() == survey.fingerprint_of_saves();
+    let mut survey = source.survey(limits)?;
+    // A mapped file changes without a new version, so its earlier copy is of no use.
+    writers::find(0, true, &mut survey);
+    survey.0.values_mut().for_each(|item| item.open = item.open.filter(|open| open.is_mapped));
+    copy::copy(source, &survey, spool, Method::Committed)?;
+    let fingerprint = |survey: &Survey| survey.fingerprint_of(|item| !item.is_log());
+    let is_same = fingerprint(&source.survey(limits)?) == fingerprint(&survey);
     if is_same { Ok(survey) } else { Err(dir::changed()) }
 }
 

@@ -1,9 +1,10 @@
 //! Makes a snapshot of a folder: a copy that reuses unchanged files, or the folder itself.
 
+use std::cmp::Ordering;
 use std::collections::HashSet;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 
@@ -11,121 +12,181 @@ use starling_host::nfs;
 use starling_host::shared_folder::Pinned;
 
 use crate::dir::{self, Dir};
+use crate::instant::{self, Before};
 use crate::source::Source;
-use crate::survey::{Item, Survey, version};
-use crate::times;
+use crate::survey::{Item, Survey, is_cached, is_settled, version};
+use crate::{CACHE, times};
 
 /// Where a snapshot is built.
 pub(crate) const PARTIAL: &str = "partial";
-pub(crate) const CACHE: &str = "cache";
 /// With more files, one sync of the whole file system is faster than one of each file.
 const SYNCED_SINGLY_MAX: u64 = 1_000;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Method {
-    Copy,
-    /// A file that does not fit gets a hard link. Nobody may write to the folder any more.
-    CopyOrLink,
+/// Who knows that the files stand still.
+#[derive(Clone, Copy)]
+pub(crate) enum Method<'a> {
+    /// The job says so, except of its logs.
+    Committed,
+    /// The job has ended. A file that does not fit gets a hard link.
+    Ended,
+    /// Nobody, so the copies are checked.
+    Running { before: &'a Before, is_paused: bool },
 }
 
 /// Copies what a survey lists to [`PARTIAL`] in the spool, and syncs the copy. It fails if a file has changed since the
-/// survey, except that a log may have grown. The caller holds the spool's lock.
-pub(crate) fn copy(from: &Source, survey: &Survey, spool: &Dir, method: Method) -> io::Result<()> {
-    let versions: HashSet<OsString> = survey.0.values().map(|item| version(&item.meta).into()).collect();
-    dir::remove(&spool.at(PARTIAL))?;
+/// survey, except that a log may have grown. Here and below, the caller holds the spool's lock.
+pub(crate) fn copy(from: &Source, survey: &Survey, spool: &Dir, method: Method<'_>) -> io::Result<()> {
+    stage(from, survey, spool, method).and_then(|()| assemble(from, survey, spool))
+}
+
+/// The name in the cache of a copy that serves only one snapshot.
+fn single_use(path: &Path) -> String {
+    format!("once-{:.32}", blake3::hash(path.as_os_str().as_encoded_bytes()).to_hex().as_str())
+}
+
+/// Opens the cache, and removes all that a survey cannot use.
+fn pruned_cache(survey: &Survey, spool: &Dir) -> io::Result<Dir> {
+    let closed = survey.0.values().filter(|item| item.open.is_none());
+    let versions: HashSet<OsString> = closed.map(|item| version(&item.meta).into()).collect();
     let cache = spool.sub(CACHE).or_else(|_| spool.make(CACHE))?;
     for outdated in cache.names()?.iter().filter(|name| !versions.contains(*name)) {
         dir::remove(&cache.at(outdated))?;
     }
-    let copied = fill(from, survey, spool, &cache, method).and_then(|snapshot| {
-        times::record(survey, &snapshot)?;
-        sync(&snapshot, survey)
-    });
-    if let Err(error) = &copied {
-        // A full disk gets its space back. What cannot be removed now is removed by the next snapshot.
-        let _ = dir::remove(&spool.at(PARTIAL));
-        if error.kind() != io::ErrorKind::ResourceBusy {
-            let _ = dir::remove(&spool.at(CACHE));
-        }
-    }
-    copied
+    Ok(cache)
 }
 
-fn fill(source: &Source, survey: &Survey, spool: &Dir, cache: &Dir, method: Method) -> io::Result<Dir> {
-    let snapshot = spool.make(PARTIAL)?;
-    let begun = snapshot.0.metadata()?;
-    let mut levels = vec![(source.dir.sub(".")?, snapshot)];
-    let mut add = |path: &Path, item: &Item| {
-        levels.truncate(path.iter().count());
-        let Some(((from, to), name)) = levels.last().zip(path.file_name()) else { return Ok(()) };
-        let cached = cache.at(version(&item.meta));
-        if item.meta.is_dir() {
-            let next = (from.sub(name)?, to.make(name)?);
-            levels.push(next);
-        } else if item.meta.is_symlink() {
-            let target = fs::read_link(from.at(name))?;
-            if version(&from.at(name).symlink_metadata()?) != version(&item.meta) {
-                return Err(dir::changed());
-            }
-            symlink(source.link_target(path, target), to.at(name))?;
-        } else if fs::hard_link(&cached, to.at(name)).is_err() {
-            match copy_file(from, name, item, to) {
-                // Without hard links, every snapshot is a full copy.
-                Ok(()) if is_settled(&item.meta, &begun) => drop(fs::hard_link(to.at(name), cached)),
-                Err(error) if method == Method::CopyOrLink && is_full(&error) => {
-                    dir::remove(&to.at(name))?;
-                    fs::hard_link(from.at(name), to.at(name)).map_err(|_| error)?;
-                }
-                copied => copied?,
+/// Copies the files that the cache lacks. Afterwards the job may write again.
+pub(crate) fn stage(from: &Source, survey: &Survey, spool: &Dir, method: Method<'_>) -> io::Result<()> {
+    dir::remove(&spool.at(PARTIAL))?;
+    let (cache, now) = (pruned_cache(survey, spool)?, spool.now()?);
+    let mut files = survey.files_newest_first().into_iter();
+    let staged = files.try_for_each(|(path, item)| {
+        stage_file(from, (path, item), &cache, &now, method).map_err(|error| dir::named(path, error))
+    });
+    staged.inspect_err(|error| discard(spool, error))
+}
+
+/// Copies whatever stands still, so that the next try has less to do.
+pub(crate) fn prefill(from: &Source, survey: &Survey, spool: &Dir) -> io::Result<()> {
+    let (cache, now) = (pruned_cache(survey, spool)?, spool.now()?);
+    let method = Method::Running { before: &Before::default(), is_paused: false };
+    let is_still = |item: &Item| item.meta.is_file() && item.open.is_none() && is_settled(&item.meta, &now);
+    for (path, item) in survey.0.iter().filter(|(_, item)| is_still(item)) {
+        // The next try reports what still fails.
+        let _ = stage_file(from, (path, item), &cache, &now, method);
+    }
+    pruned_cache(survey, spool).map(drop)
+}
+
+/// A full disk gets its space back. What cannot be removed now is removed by the next snapshot.
+fn discard(spool: &Dir, error: &io::Error) {
+    let _ = dir::remove(&spool.at(PARTIAL));
+    if error.kind() != io::ErrorKind::ResourceBusy {
+        let _ = dir::remove(&spool.at(CACHE));
+    }
+}
+
+fn stage_file(
+    source: &Source,
+    (path, item): (&Path, &Item),
+    cache: &Dir,
+    now: &Metadata,
+    method: Method<'_>,
+) -> io::Result<()> {
+    if is_cached(cache, item) {
+        return Ok(());
+    }
+    let ((parent, name), aside) = (source.dir.parent_of(path)?, single_use(path));
+    let (before, may_grow, is_paused) = match method {
+        Method::Running { before, is_paused } => (before.0.get(path), before.may_grow(path, item), is_paused),
+        _ => (None, item.is_log(), false),
+    };
+    let file = parent.read(name)?;
+    let is_unchanged = || match file.metadata()? {
+        now if version(&now) == version(&item.meta) => Ok(true),
+        now if may_grow && item.has_become(&now) => Ok(false),
+        _ => Err(dir::changed()),
+    };
+    is_unchanged()?;
+    match copy_file(&file, &item.meta, cache, &aside, is_paused) {
+        Err(error) if matches!(method, Method::Ended) && is_full(&error) => {
+            dir::remove(&cache.at(&aside))?;
+            return fs::hard_link(parent.at(name), cache.at(&aside)).map_err(|_| error);
+        }
+        copied => copied?,
+    }
+    if let Some((length, hash)) = before
+        && instant::hash(cache.read(&aside)?, *length)? != *hash
+    {
+        return Err(dir::changed());
+    }
+    nfs::refresh(&parent.at(name));
+    if is_unchanged()? && item.open.is_none() && is_settled(&item.meta, now) {
+        fs::rename(cache.at(&aside), cache.at(version(&item.meta)))?;
+    }
+    Ok(())
+}
+
+/// Builds [`PARTIAL`] of the staged files, and syncs it.
+pub(crate) fn assemble(source: &Source, survey: &Survey, spool: &Dir) -> io::Result<()> {
+    let build = || {
+        let (cache, mut levels) = (spool.sub(CACHE)?, vec![spool.make(PARTIAL)?]);
+        for (path, item) in &survey.0 {
+            levels.truncate(path.iter().count());
+            let Some((to, name)) = levels.last().zip(path.file_name()) else { continue };
+            let cached = version(&item.meta);
+            if item.meta.is_dir() {
+                let next = to.make(name)?;
+                levels.push(next);
+            } else if let Some(target) = &item.target {
+                symlink(source.link_target(path, target.clone()), to.at(name))?;
+            } else if !is_cached(&cache, item) {
+                fs::rename(cache.at(single_use(path)), to.at(name))?;
+            } else if fs::hard_link(cache.at(&cached), to.at(name)).is_err() {
+                copy_file(&cache.read(cached)?, &item.meta, to, name, false)?;
             }
         }
-        Ok(())
+        times::record(survey, &levels[0])?;
+        sync(&levels[0], survey)
     };
-    for (path, item) in &survey.0 {
-        add(path, item).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle | io::ErrorKind::ResourceBusy => {
-                io::Error::new(io::ErrorKind::ResourceBusy, format!("{path:?} changed while it was copied"))
-            }
-            kind => io::Error::new(kind, format!("{path:?}: {error}")),
-        })?;
-    }
-    Ok(levels.swap_remove(0).1)
+    build().inspect_err(|error| discard(spool, error))
+}
+
+/// The copy that [`stage`] has made of an open file.
+pub(crate) fn staged(spool: &Dir, path: &Path) -> io::Result<File> {
+    spool.sub(CACHE)?.read(single_use(path))
 }
 
 fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Whether a later write would certainly give the file another version. Time stamps advance in ticks, and on some
-/// file systems in whole seconds.
-fn is_settled(file: &Metadata, now: &Metadata) -> bool {
-    let millis = |meta: &Metadata| meta.ctime().saturating_mul(1_000) + meta.ctime_nsec() / 1_000_000;
-    millis(now) - millis(file) > if file.ctime_nsec() == 0 { 2_000 } else { 20 }
-}
-
-fn copy_file(from: &Dir, name: &OsStr, item: &Item, to: &Dir) -> io::Result<()> {
-    let source = from.read(name)?;
-    let is_same = |file: &File| {
-        let has_grown = |now: &Metadata| now.ino() == item.meta.ino() && now.len() >= item.meta.len();
-        file.metadata().map(|now| version(&now) == version(&item.meta) || item.is_log() && has_grown(&now))
-    };
-    if !is_same(&source)? {
-        return Err(dir::changed());
-    }
-    let target = to.create(name, if item.meta.mode() & 0o100 == 0 { 0o644 } else { 0o755 })?;
-    if rustix::fs::ioctl_ficlone(&target, &source).is_err() {
+fn copy_file(
+    source: &File,
+    meta: &Metadata,
+    to: &Dir,
+    name: impl AsRef<Path>,
+    is_paused: bool,
+) -> io::Result<()> {
+    let mut target = to.create(name, if meta.mode() & 0o100 == 0 { 0o644 } else { 0o755 })?;
+    if rustix::fs::ioctl_ficlone(&target, source).is_err() {
         // The peer's records may be on this disk, so a copy that cannot fit must not fill it.
         let disk = rustix::fs::fstatvfs(&target)?;
-        if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < item.meta.len() {
+        if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < meta.len() {
             return Err(rustix::io::Errno::NOSPC.into());
+        } else if is_paused {
+            // The job need not wait for the disk.
+            io::copy(&mut source.take(meta.len()), &mut target)?;
+        } else {
+            starling_data::copy_flushing(source, &target, meta.len(), |_| {})?;
         }
-        starling_data::copy_flushing(&source, &target, item.meta.len(), |_| {})?;
-    } else {
-        target.set_len(item.meta.len())?;
     }
     nfs::flush(&target)?;
-    nfs::refresh(&from.at(name));
-    if is_same(&source)? { Ok(()) } else { Err(dir::changed()) }
+    match target.metadata()?.len().cmp(&meta.len()) {
+        Ordering::Less => Err(dir::changed()),
+        Ordering::Equal => Ok(()),
+        Ordering::Greater => target.set_len(meta.len()),
+    }
 }
 
 /// Prepares a folder to be a snapshot itself. Unlike [`copy`], it must not run beside a less privileged job.

@@ -81,11 +81,30 @@ impl Dir {
 
     /// Waits for an exclusive lock. A file system without locks grants it.
     pub fn lock(&self) -> io::Result<FileLock> {
-        let _ = self.create("lock", 0o666);
-        let file = File::from(rustix::fs::open(self.at("lock"), SAFELY | OFlags::RDWR, Mode::empty())?);
-        let lock = FileLock::wait(file);
+        let lock = FileLock::wait(self.lock_file()?);
         nfs::refresh(&self.at("."));
         Ok(lock)
+    }
+
+    /// The same without waiting, because a paused process may hold it.
+    pub fn try_lock(&self) -> io::Result<FileLock> {
+        let lock = FileLock(self.lock_file()?);
+        if lock.try_lock().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "the job is committing"));
+        }
+        nfs::refresh(&self.at("."));
+        Ok(lock)
+    }
+
+    fn lock_file(&self) -> io::Result<File> {
+        let _ = self.create("lock", 0o666);
+        Ok(rustix::fs::open(self.at("lock"), SAFELY | OFlags::RDWR, Mode::empty())?.into())
+    }
+
+    /// Its metadata, with the present time on its file system's clock.
+    pub fn now(&self) -> io::Result<Metadata> {
+        self.touch();
+        self.0.metadata()
     }
 
     /// Makes other machines look at its names again. NFS 3 knows a change by its time stamp, so a client that looked
@@ -186,6 +205,16 @@ impl Dir {
 
 pub(crate) fn changed() -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, "files changed while they were copied")
+}
+
+/// Adds the path to an error. A file that has vanished counts as one that has changed.
+pub(crate) fn named(path: &Path, error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle | io::ErrorKind::ResourceBusy => {
+            io::Error::new(io::ErrorKind::ResourceBusy, format!("{path:?} changed while it was copied"))
+        }
+        kind => io::Error::new(kind, format!("{path:?}: {error}")),
+    }
 }
 
 /// Whether the error means that there is no folder, or something else in its place.

@@ -21,6 +21,11 @@ fn read(file: &File, at: u64, length: u64) -> Option<Vec<u8>> {
 
 /// None for an unknown format. It knows zip (`torch.save`, Keras, npz), safetensors, pickle and JSON.
 pub(crate) fn is_whole(file: &File, path: &Path, size: u64) -> Option<bool> {
+    if size == 0 {
+        let is_known = ["pt", "pth", "ckpt", "npz", "h5", "keras", "safetensors", "pkl", "json"]
+            .contains(&path.extension()?.to_str()?);
+        return is_known.then_some(false);
+    }
     let head = read(file, 0, size.min(16))?;
     let tail = |most: u64| read(file, size.saturating_sub(most), size.min(most));
     if head.starts_with(b"PK\x03\x04") {

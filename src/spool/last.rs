@@ -1,24 +1,27 @@
-//! The last snapshot of an attempt, which keeps its finished saves however it has ended.
+//! The last snapshot of an attempt, which is its folder as the attempt has left it.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use starling_host::clock;
+use starling_model::files::Assessment;
 
 use crate::copy::{self, Method, PARTIAL};
 use crate::dir::{self, Dir};
 use crate::observer::Evidence;
 use crate::source::Source;
 use crate::survey::{Item, Survey};
-use crate::unfinished::{Doubts, Unfinished};
-use crate::{BYPASSED, SAVED, SPOOL, Spool, barrier, commits, formats, names, queue, settings};
+use crate::torn::{Doubts, Torn};
+use crate::{BYPASSED, CACHE, SPOOL, Spool, barrier, commits, cut, names, queue, settings};
 
 /// Set once the last snapshot is in the queue.
 const TAKEN: &str = "last-taken";
 const LAST_PART: &str = "last-part";
 /// The job can write the number of its ranks.
 const RANKS_MAX: u32 = 4_096;
+/// How many of the newest restored files are taken for the newest save.
+const NEWEST_FILES: usize = 4;
 
 /// How a rank's programs ended, from the best to the worst for the files that they were writing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -43,20 +46,18 @@ pub struct Exit {
     pub ranks: u32,
     /// How it ended.
     pub ending: Ending,
-    /// New logs alone make no snapshot, because the job's record would take that for progress.
-    pub needs_progress: bool,
 }
 
 impl Exit {
-    const UNKNOWN: Self = Self { ranks: 1, ending: Ending::Killed, needs_progress: true };
+    const UNKNOWN: Self = Self { ranks: 1, ending: Ending::Killed };
 }
 
 /// With `lockstep`, every rank gives its part of the last snapshot. Whoever merges them decides whether it counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastPart {
-    /// This rank ended in such a way that the snapshot counts only if some rank has advanced.
+    /// The snapshot counts only if some rank has advanced. Only older supervisors clear this.
     pub needs_progress: bool,
-    /// The part holds more than new logs.
+    /// The rank has changed something in this attempt.
     pub has_advanced: bool,
 }
 
@@ -77,8 +78,12 @@ impl Spool {
             // This is what older supervisors leave.
             let (ranks, is_orderly): (u32, bool) = Dir::open(&self.0).ok()?.get(&name)?;
             let ending = if is_orderly { Ending::Stopped } else { Ending::Killed };
-            Some(Exit { ranks, ending, needs_progress: !is_orderly })
+            Some(Exit { ranks, ending })
         })
+    }
+
+    pub(crate) fn ending(&self, rank: u32) -> Option<Ending> {
+        self.exit(rank).map(|exit| exit.ending)
     }
 
     /// Whether all of so many ranks have ended.
@@ -89,19 +94,17 @@ impl Spool {
     fn worst_exit(&self) -> Exit {
         let first = self.exit(0).unwrap_or(Exit::UNKNOWN);
         let ranks = first.ranks.min(RANKS_MAX);
-        (1..ranks).map(|rank| self.exit(rank).unwrap_or(Exit::UNKNOWN)).fold(first, |all, one| Exit {
-            ranks,
-            ending: all.ending.max(one.ending),
-            needs_progress: all.needs_progress || one.needs_progress,
-        })
+        (1..ranks)
+            .map(|rank| self.exit(rank).unwrap_or(Exit::UNKNOWN))
+            .fold(first, |all, one| Exit { ranks, ending: all.ending.max(one.ending) })
     }
 
-    /// Puts the finished saves into the spool, if there are new ones. The checkpoint folder is moved, and kept folders
+    /// Puts the folder into the spool, if it has changed. The checkpoint folder is moved, and kept folders
     /// are copied. Call it only when no process of the attempt is left. It may be repeated.
     pub fn take_last(&self) -> io::Result<()> {
         self.queue_last()?;
         // The store can take over a file that has no second name.
-        let _ = self.open(SPOOL).and_then(|spool| dir::remove(&spool.at(copy::CACHE)));
+        let _ = self.open(SPOOL).and_then(|spool| dir::remove(&spool.at(CACHE)));
         Ok(())
     }
 
@@ -125,36 +128,49 @@ impl Spool {
         if (!survey.compare(&spool) || has_failed_commit) && has_crashed {
             return Ok(());
         }
-        let unfinished = unfinished(&source, &survey, &Evidence::read(&spool, exit.ranks), exit.ending);
-        let unfinished = if settings.lockstep { unfinished.of_one_rank(&survey) } else { unfinished };
-        let ended_during_a_save = || match unfinished.cause().filter(|_| !commits(&spool)) {
-            Some(cause) => Err(io::Error::other(format!("the attempt ended during a save: {cause}"))),
-            None => Ok(()),
+        let evidence = Evidence::read(&spool, exit.ranks);
+        let find = |survey: &Survey, is_strict: bool| {
+            let torn = find_torn(&source, survey, &evidence, exit.ending, is_strict);
+            if settings.lockstep { torn.of_one_rank(survey) } else { torn }
         };
-        let Some(mut left_out) = unfinished.leave_out(&source, &mut survey) else {
-            return ended_during_a_save();
-        };
-        if exit.ending > Ending::Succeeded {
-            left_out.extend(remove_torn_documents(&source, &mut survey));
+        let mut torn = find(&survey, true);
+        // The other ranks of a gang would keep their shares of the save.
+        let left_out =
+            cut::find(&source, &survey, &torn, &evidence).filter(|_| !settings.lockstep).unwrap_or_default();
+        for path in &left_out {
+            survey.0.remove(path);
         }
-        let is_wanted = if settings.lockstep {
-            let has_advanced = survey.has_advanced() && !survey.has_lost_its_saves(&spool);
-            spool.set(LAST_PART, &LastPart { needs_progress: exit.needs_progress, has_advanced })?;
-            true
-        } else if survey.has_lost_its_saves(&spool) && exit.ending > Ending::Stopped {
-            false
-        } else if exit.needs_progress || !left_out.is_empty() {
-            survey.has_advanced()
+        // The snapshot before is the better one if it has whole what this save has destroyed, or is the job's own choice.
+        torn.0.retain(|path, _| {
+            survey
+                .0
+                .get(path)
+                .is_some_and(|item| item.saved.is_some_and(|(_, size)| size > 0) || commits(&spool))
+        });
+        let has_lost_its_saves = exit.ending > Ending::Stopped && survey.has_lost_its_saves(&spool);
+        match torn.cause() {
+            Some(_) if commits(&spool) => return Ok(()),
+            Some(cause) => return Err(io::Error::other(format!("the attempt ended during a save: {cause}"))),
+            None if has_lost_its_saves && !settings.lockstep => return Ok(()),
+            None => {}
+        }
+        let is_first = queue::next_sequence(&spool) == 1;
+        let sequence = if settings.lockstep {
+            // An earlier round may not have become complete.
+            let has_advanced = (survey.has_changed(&spool) || !is_first) && !has_lost_its_saves;
+            spool.set(LAST_PART, &LastPart { needs_progress: true, has_advanced })?;
+            queue::commit_number(barrier::rounds(&spool)).saturating_add(1)
+        } else if survey.files() > 0 && survey.has_changed(&spool) {
+            queue::next_sequence(&spool)
         } else {
-            survey.files() > 0 && spool.get(SAVED) != Some(survey.fingerprint())
-        };
-        if !settings.lockstep && !survey.holds_progress() {
-            // If its only save was left out, the job's owner must hear why there is no checkpoint.
-            ended_during_a_save()?;
-        }
-        if !is_wanted {
             return Ok(());
-        }
+        };
+        let assessment = if is_first && has_crashed && has_kept_a_torn_save(&source, &survey) {
+            Assessment { saved_in: 0, is_torn: true }
+        } else {
+            let is_torn = left_out.is_empty() && !find(&survey, false).0.is_empty();
+            Assessment { saved_in: survey.saved(&source, &spool, sequence).saved_in, is_torn }
+        };
         let folder = if source.kept.is_empty() {
             for path in left_out.iter().rev() {
                 let (parent, name) = source.dir.parent_of(path)?;
@@ -163,13 +179,10 @@ impl Spool {
             copy::prepare_in_place(&source, &survey)?;
             self.folder()
         } else {
-            copy::copy(&source, &survey, &spool, Method::CopyOrLink)?;
+            copy::copy(&source, &survey, &spool, Method::Ended)?;
             spool.at(PARTIAL)
         };
-        let sequence = match settings.lockstep {
-            true => crate::rounds::commit_number(barrier::rounds(&spool)).saturating_add(1),
-            false => queue::next_sequence(&spool),
-        };
+        spool.set(&queue::assessment(sequence), &assessment)?;
         queue::push(&spool, &folder, sequence, false, began)?;
         // At worst, the same snapshot is taken again.
         let _ = spool.set(TAKEN, &true);
@@ -177,43 +190,48 @@ impl Spool {
     }
 }
 
-/// Settings and metrics hold no save back, but half of a JSON document would fail the program that reads it.
-fn remove_torn_documents(source: &Source, survey: &mut Survey) -> Vec<PathBuf> {
-    let mut torn = Vec::new();
-    survey.0.retain(|path, item| {
-        let is_torn = item.is_log()
-            && item.is_changed()
-            && path.extension().is_some_and(|extension| extension == "json")
-            && source
-                .read(path)
-                .is_ok_and(|file| formats::is_whole(&file, path, item.meta.len()) == Some(false));
-        torn.extend(is_torn.then(|| path.clone()));
-        !is_torn
-    });
-    torn
+/// Whether the newest restored save is torn, and the attempt has written nothing like it. Whatever else the attempt wrote
+/// before it failed is then no progress.
+fn has_kept_a_torn_save(source: &Source, survey: &Survey) -> bool {
+    let restored =
+        survey.files_newest_first().into_iter().filter(|(_, item)| !item.is_changed() && !item.is_log());
+    restored.take(NEWEST_FILES).any(|(path, item)| {
+        source.is_whole(path, item) == Some(false)
+            && !names::is_temporary(path)
+            && survey.new_saves().all(|(new, _)| new.extension() != path.extension())
+    })
 }
 
-fn unfinished(source: &Source, survey: &Survey, evidence: &Evidence, ending: Ending) -> Unfinished {
+/// Unless it `is_strict`, a file also counts as torn if nobody has seen it closed.
+fn find_torn(source: &Source, survey: &Survey, evidence: &Evidence, ending: Ending, is_strict: bool) -> Torn {
     if ending == Ending::Succeeded {
-        return Unfinished::default();
+        return Torn::default();
     }
     let is_unseen = |item: &Item| item.modified() > evidence.seen_until;
+    let was_cut_off = |item: &Item| matches!(ending, Ending::Killed | Ending::Interrupted) && is_unseen(item);
     let is_doubtful = |path: &Path, item: &Item| {
         let (size, saved) = (item.meta.len(), item.saved.map(|(_, size)| size));
         let usual = evidence.sizes.get(&names::series(path)).copied().or(saved);
-        let is_short = match ending {
-            Ending::Killed | Ending::Interrupted if is_unseen(item) => {
-                usual.map_or(ending == Ending::Killed, |usual| size < usual)
-            }
-            _ => size == 0 && usual > Some(0),
-        };
-        ending > Ending::Stopped && (is_short || evidence.open.contains(&item.stamp))
+        let was_open = evidence.open.contains(&item.stamp) || was_cut_off(item);
+        let is_short = usual.is_some_and(|usual| size < usual && (was_open || size == 0));
+        ending > Ending::Stopped && (is_short || was_open && !is_strict)
     };
     let is_at_rest = evidence.is_at_rest && !survey.new_saves().any(|(_, item)| is_unseen(item));
     let doubts = Doubts {
         file: &is_doubtful,
         missing_files: ending > Ending::Stopped && !is_at_rest,
-        first_save: &|item| matches!(ending, Ending::Killed | Ending::Interrupted) && is_unseen(item),
+        first_save: &|item| !is_strict && was_cut_off(item),
     };
-    Unfinished::find(source, survey, &doubts)
+    let mut torn = Torn::find(source, survey, &doubts);
+    // No program resumes from these.
+    torn.0.retain(|path, _| {
+        !names::is_temporary(path) || path.parent().and_then(|folder| source.save_folder(folder)).is_some()
+    });
+    let is_document =
+        |path: &Path| !is_strict && path.extension().is_some_and(|extension| extension == "json");
+    let documents =
+        survey.0.iter().filter(|(path, item)| item.is_log() && item.is_changed() && is_document(path));
+    let documents = documents.filter(|(path, item)| source.is_whole(path, item) == Some(false));
+    torn.0.extend(documents.map(|(path, _)| (path.clone(), "was not written to its end")));
+    torn
 }

@@ -20,23 +20,26 @@
 
 mod automatic;
 mod barrier;
+mod capture;
 mod commit;
 mod copy;
+mod cut;
 mod dir;
 mod formats;
+mod instant;
 mod last;
 mod names;
 mod observer;
 mod queue;
 mod rhythm;
-mod rounds;
 mod source;
 mod survey;
 #[cfg(test)]
 mod tests;
 mod times;
-mod unfinished;
+mod torn;
 mod user_folder;
+mod votes;
 mod writers;
 
 use std::os::unix::fs::DirBuilderExt;
@@ -47,6 +50,7 @@ use serde::{Deserialize, Serialize};
 use starling_data::{Error, ErrorKind, Limits};
 
 pub use self::automatic::{Schedule, Watcher};
+pub use self::capture::{PAUSE_MAX, Pauser};
 pub use self::commit::{Commit, Committed};
 use self::dir::Dir;
 pub use self::last::{Ending, Exit, LastPart};
@@ -54,6 +58,7 @@ pub use self::names::is_diagnostic;
 pub use self::observer::{Observation, Observer, Saving};
 pub use self::queue::Spooled;
 pub use self::times::Times;
+pub use self::votes::{Ballot, Tally};
 
 /// The environment variable that names the root of the attempt's spool.
 pub const SPOOL_VARIABLE: &str = "STARLING_CHECKPOINT_SPOOL";
@@ -67,6 +72,7 @@ pub const STABLE_SPOOL: &str = "/starling/checkpoints";
 const JOB: &str = "job";
 const FOLDER: &str = "checkpoint";
 const SPOOL: &str = "spool";
+const CACHE: &str = "cache";
 const CLAIMED: &str = "claimed";
 
 // The small values in the spool.
@@ -78,8 +84,6 @@ const SEQUENCE: &str = "sequence";
 const LAST_COMMIT: &str = "last-commit";
 /// The sequence number that `commit --wait` last waited for.
 const AWAITED: &str = "awaited";
-/// The fingerprint of the checkpoint folder when it was restored or last copied.
-const SAVED: &str = "saved";
 /// Set once the job has committed another folder. The checkpoint folder is then older than its last checkpoint.
 const BYPASSED: &str = "bypassed";
 /// Set if an earlier attempt of the job has committed.

@@ -1,4 +1,4 @@
-//! What a file's path says about its purpose.
+//! What a file's path suggests about its purpose. No file is ever left out of a snapshot for that.
 
 use std::path::Path;
 
@@ -8,12 +8,12 @@ const STATE_WORDS: &str = "checkpoint ckpt model optimizer state tmp weights";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// It counts only when it is whole.
+    /// It is of use only when it is whole, so a snapshot waits for that.
     Save,
     /// Data that grows by rows, such as `results.jsonl`.
     Rows,
-    /// An SQLite file. It stays open, and is valid whenever it stands still.
-    Database,
+    /// A file that the job keeps open and up to date, such as a database or a mapped array.
+    Store,
     /// A log, or settings that a framework writes when it starts. It is no sign of progress.
     Diagnostic,
 }
@@ -41,7 +41,7 @@ pub(crate) fn kind(path: &Path, in_save: bool) -> Kind {
     if name.contains(".tfevents") || is_among("log wandb lock pid", extension) || below(".hydra") {
         return Kind::Diagnostic;
     } else if is_among("db sqlite sqlite3", extension.split('-').next().unwrap_or_default()) {
-        return Kind::Database;
+        return Kind::Store;
     } else if in_save || mentions(STATE_WORDS) {
         return Kind::Save;
     }
@@ -74,6 +74,11 @@ pub(crate) fn may_be_log(path: &Path) -> bool {
     let is_state =
         |word| [STATE_WORDS, SAVE_WORDS, "best last latest"].iter().any(|list| is_among(list, word));
     name.ends_with(".txt") && !words(&name).any(is_state) && !path.ancestors().any(is_save_folder)
+}
+
+/// Whether a log of JSON lines under this name may be the job's state, as Optuna's journal is.
+pub(crate) fn may_be_journal(path: &Path) -> bool {
+    name(path).ends_with(".log") && path.iter().all(|part| part != "wandb")
 }
 
 /// Whether a folder's name says that it holds one numbered save.

@@ -3,15 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Instant, Span};
 
 use crate::dir::Dir;
 use crate::rhythm::Rhythm;
-use crate::survey::Survey;
-use crate::unfinished::PAUSE_MAX;
+use crate::source::Source;
+use crate::survey::{Item, Survey, key};
+use crate::torn::GAP_MAX;
 use crate::writers::Writers;
 use crate::{BYPASSED, LAST_COMMIT, SPOOL, Spool, names, settings};
 
@@ -20,8 +23,8 @@ const QUIET: Span = Span::secs(2);
 const ABANDONED_AFTER: Span = Span::secs(10);
 /// A save stands still while it is synced, so it gets a further second for each so many bytes.
 const SYNCED_PER_SECOND: u64 = 10 << 20;
-/// A file that stays open for this long is a store that the job keeps up to date, and not a save in progress.
-const OPEN_MAX: Span = Span::secs(600);
+/// How much of a log's beginning and end is compared, to tell appending from rewriting.
+const SAMPLE_BYTES: u64 = 4 << 10;
 /// Bounds each list of the evidence.
 const FILES_MAX: usize = 1_000;
 
@@ -37,9 +40,46 @@ pub(crate) struct Evidence {
     pub sizes: BTreeMap<u64, u64>,
     /// No save had changed for a long time.
     pub is_at_rest: bool,
+    /// Each log as it was first seen since it was last rewritten, by the hash of its path.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub logs: BTreeMap<u64, Sample>,
+}
+
+/// One state of a log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sample {
+    modified: SystemTime,
+    length: u64,
+    hash: u64,
+}
+
+impl Sample {
+    fn take(source: &Source, path: &Path, item: &Item, length: u64) -> Option<Self> {
+        let (file, size) = (source.read(path).ok()?, length.min(SAMPLE_BYTES));
+        let mut bytes = vec![0; 2 * size as usize];
+        let (head, tail) = bytes.split_at_mut(size as usize);
+        file.read_exact_at(head, 0).and_then(|()| file.read_exact_at(tail, length - size)).ok()?;
+        Some(Self {
+            modified: item.meta.modified().ok()?,
+            length,
+            hash: names::hash(&bytes) ^ item.meta.ino(),
+        })
+    }
+
+    /// Whether the file still begins with what it held then.
+    fn begins(&self, source: &Source, path: &Path, item: &Item) -> bool {
+        Self::take(source, path, item, self.length).is_some_and(|now| now.hash == self.hash)
+    }
 }
 
 impl Evidence {
+    /// Whether a log is known to have only grown since before this time.
+    pub fn was_only_appended_to(&self, source: &Source, path: &Path, item: &Item, since: SystemTime) -> bool {
+        self.logs.get(&key(path)).is_some_and(|seen| {
+            seen.modified <= since && seen.length <= item.meta.len() && seen.begins(source, path, item)
+        })
+    }
+
     fn name(node: u32) -> String {
         format!("evidence-{node}.json")
     }
@@ -86,8 +126,8 @@ pub struct Observer {
     node: u32,
     writers: Writers,
     rhythm: Rhythm,
-    /// Since when each inode is open.
-    open_since: BTreeMap<u64, Instant>,
+    /// The latest state of each log.
+    logs: BTreeMap<u64, Sample>,
     /// The job may have been dead at the latest look, so what that clears counts only at the next one.
     latest: Evidence,
     stored: Evidence,
@@ -96,9 +136,9 @@ pub struct Observer {
 impl Observer {
     /// Only processes that started at `since` or later, in ticks since boot, can be the job's.
     pub fn new(spool: Spool, node: u32, since: u64) -> Self {
-        let (writers, rhythm) = (Writers { since, with_mappings: false }, Rhythm::new(QUIET));
-        let (open_since, latest, stored) = Default::default();
-        Self { spool, node, writers, rhythm, open_since, latest, stored }
+        let (writers, rhythm) = (Writers::new(since, false, GAP_MAX), Rhythm::new(QUIET));
+        let (logs, latest, stored) = Default::default();
+        Self { spool, node, writers, rhythm, logs, latest, stored }
     }
 
     /// It fails with `ResourceBusy` if a file vanishes meanwhile.
@@ -106,13 +146,8 @@ impl Observer {
         let (spool, source) = (self.spool.open(SPOOL)?, self.spool.source()?);
         let mut survey = source.survey(settings(&spool)?.limits)?;
         survey.compare(&spool);
-        self.writers.mark(&source, &mut survey);
-        let before = std::mem::take(&mut self.open_since);
-        for item in survey.0.values_mut().filter(|item| item.is_open) {
-            let since = before.get(&item.meta.ino()).copied().unwrap_or(now);
-            self.open_since.insert(item.meta.ino(), since);
-            item.is_open = now.since(since) < OPEN_MAX;
-        }
+        self.writers.mark(&source, &mut survey, now);
+        self.follow_logs(&source, &survey);
         self.rhythm.observe(&survey, now);
         self.record(&spool, &survey);
         let saving = if spool.get::<bool>(BYPASSED).is_some() {
@@ -120,8 +155,8 @@ impl Observer {
         } else if self.rhythm.unfinished(&source, &survey).cause().is_some() {
             let largest = survey.new_saves().map(|(_, item)| item.meta.len()).max().unwrap_or(0);
             let patience = ABANDONED_AFTER + Span::secs(largest / SYNCED_PER_SECOND);
-            if self.rhythm.pause() < patience { Saving::Yes } else { Saving::Stuck }
-        } else if self.rhythm.pause() < QUIET
+            if self.rhythm.gap() < patience { Saving::Yes } else { Saving::Stuck }
+        } else if self.rhythm.gap() < QUIET
             && survey.newest_save().is_some_and(|(path, _)| names::is_temporary(path))
         {
             Saving::Yes
@@ -134,16 +169,33 @@ impl Observer {
         Ok(Observation { fingerprint, saving })
     }
 
+    fn follow_logs(&mut self, source: &Source, survey: &Survey) {
+        for (path, item) in
+            survey.0.iter().filter(|(_, item)| item.is_log() && item.is_changed() && item.meta.len() > 0)
+        {
+            let last = self.logs.get(&key(path));
+            if last
+                .map_or(self.logs.len() < FILES_MAX, |last| item.meta.modified().ok() != Some(last.modified))
+                && let Some(now) = Sample::take(source, path, item, item.meta.len())
+            {
+                if last.is_none_or(|last| !last.begins(source, path, item)) {
+                    self.latest.logs.insert(key(path), now);
+                }
+                self.logs.insert(key(path), now);
+            }
+        }
+    }
+
     fn record(&mut self, spool: &Dir, survey: &Survey) {
         let mut evidence = self.latest.clone();
         let latest = &mut self.latest;
         latest.open.clear();
-        latest.is_at_rest = self.rhythm.pause() >= PAUSE_MAX;
+        latest.is_at_rest = self.rhythm.gap() >= GAP_MAX;
         for (path, item) in survey.new_saves() {
             latest.seen_until = latest.seen_until.max(item.modified());
-            if item.is_open && latest.open.len() < FILES_MAX {
+            if item.open.is_some() && latest.open.len() < FILES_MAX {
                 latest.open.insert(item.stamp);
-            } else if !item.is_open && item.meta.len() > 0 && latest.sizes.len() < FILES_MAX {
+            } else if item.open.is_none() && item.meta.len() > 0 && latest.sizes.len() < FILES_MAX {
                 latest.sizes.insert(names::series(path), item.meta.len());
             }
         }

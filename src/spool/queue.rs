@@ -7,7 +7,7 @@ use starling_base::text::words;
 use starling_base::{CompactSort, Instant, Span, WallTime};
 use starling_data::{Error, ErrorKind, Limits, Scan, SkipReason, scan_folder};
 use starling_host::clock;
-use starling_model::files::Taken;
+use starling_model::files::{Assessment, Taken};
 
 use crate::dir::{self, Dir};
 use crate::{CLAIMED, LAST_COMMIT, PROGRESS, Progress, SEQUENCE, SPOOL, Spool};
@@ -28,8 +28,10 @@ pub struct Spooled {
     pub path: PathBuf,
     /// With `lockstep`: it is the checkpoint folder, and not another folder that the job named.
     pub whole_folder: bool,
-    /// For a part of a gang's periodic snapshot: names what the rank has saved in this attempt, and is 0 for nothing.
+    /// Set for a part of a gang's periodic snapshot. The peer drops a round in which no rank's value is new and above 0.
     pub round_saves: Option<u64>,
+    /// How an automatic snapshot looks.
+    pub assessment: Option<Assessment>,
 }
 
 impl Spooled {
@@ -85,6 +87,16 @@ pub(crate) fn other_folder(sequence: u64) -> String {
 /// The value that holds [`Spooled::round_saves`].
 pub(crate) fn round_saves(sequence: u64) -> String {
     format!("round-{sequence}")
+}
+
+/// The value that holds [`Spooled::assessment`].
+pub(crate) fn assessment(sequence: u64) -> String {
+    format!("assessment-{sequence}")
+}
+
+/// With `lockstep`, the number of the snapshot of the n-th call of `commit`. It is above those of all periodic ones.
+pub(crate) fn commit_number(calls: u64) -> u64 {
+    calls.saturating_mul(2).saturating_add(10_000_000_000)
 }
 
 fn parse(text: &str) -> Option<(u64, Taken)> {
@@ -144,6 +156,7 @@ pub(crate) fn push(
         {
             let _ = dir::remove(&spool.at("dropped"));
             let _ = dir::remove(&spool.at(round_saves(older)));
+            let _ = dir::remove(&spool.at(assessment(older)));
         }
     }
     Ok(())
@@ -153,7 +166,7 @@ impl Spool {
     /// The oldest snapshot with a number above `after`. It is returned again, also after a restart, until it is released.
     pub fn next(&self, after: u64) -> io::Result<Option<Spooled>> {
         let (claimed, wanted) = (self.0.join(CLAIMED), |(sequence, _): &(u64, Taken)| *sequence > after);
-        let spooled = |(sequence, taken)| {
+        let spooled = |(sequence, taken): (u64, Taken)| {
             let other = self.open(SPOOL).ok().and_then(|spool| spool.get::<bool>(&other_folder(sequence)));
             Spooled {
                 sequence,
@@ -161,6 +174,11 @@ impl Spool {
                 path: claimed.join(name(sequence, taken)),
                 whole_folder: other.is_none(),
                 round_saves: self.open(SPOOL).ok().and_then(|spool| spool.get(&round_saves(sequence))),
+                assessment: self
+                    .open(SPOOL)
+                    .ok()
+                    .filter(|_| !taken.committed)
+                    .and_then(|spool| spool.get(&assessment(sequence))),
             }
         };
         if let Some(found) = list(&Dir::open(&claimed)?)?.into_iter().find(wanted) {
@@ -188,7 +206,7 @@ impl Spool {
             claimed.0.sync_all()?;
             dir::remove(&released)?;
             // The job may have removed its part of the spool.
-            for value in [other_folder(sequence), round_saves(sequence)] {
+            for value in [other_folder(sequence), round_saves(sequence), assessment(sequence)] {
                 let _ = self.open(SPOOL).and_then(|spool| dir::remove(&spool.at(value)));
             }
         }

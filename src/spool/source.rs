@@ -125,7 +125,7 @@ impl Spool {
         let mut stored = checkpoint.survey(Limits::NONE)?;
         // A link in a kept folder's place is not restored.
         stored.0.retain(|path, item| !(item.meta.is_symlink() && source.kept.contains(path)));
-        let resumed = stored.holds_progress();
+        let resumed = stored.files() > 0;
         for path in &source.kept {
             let named = |e: io::Error| io::Error::new(e.kind(), format!("the kept folder {path:?}: {e}"));
             put_in_place(&checkpoint.dir, &source.dir, path).map_err(named)?;
@@ -138,7 +138,9 @@ impl Spool {
 
     /// Takes the files as they are now for the restored ones, so that a change of their owner is no new checkpoint.
     pub fn note_as_restored(&self) -> io::Result<()> {
-        self.source()?.survey(Limits::NONE)?.note_as_saved(&self.open(SPOOL)?)
+        let (source, spool) = (self.source()?, self.open(SPOOL)?);
+        let survey = source.survey(Limits::NONE)?;
+        survey.note_as_saved(&spool, survey.saved(&source, &spool, 0))
     }
 
     /// Creates the kept folders, before [`Self::restored`]. This is only for a job without code: a script may take the
@@ -149,7 +151,7 @@ impl Spool {
         absent.try_for_each(|path| make_all(&source.dir, path).map(drop))
     }
 
-    /// Whether the attempt got no checkpoint, or one with nothing but logs.
+    /// Whether the attempt got no checkpoint.
     pub fn began_empty(&self) -> bool {
         self.open(SPOOL).is_ok_and(|spool| spool.get(RESUMED) == Some(false))
     }

@@ -7,18 +7,29 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use starling_base::Bytes;
+use serde::{Deserialize, Serialize};
+use starling_base::{Bytes, CompactSort};
 use starling_data::Limits;
 
-use crate::SAVED;
 use crate::dir::Dir;
 use crate::names::{self, Kind};
 use crate::source::Source;
+use crate::{formats, settings};
 
 /// The stamp and size of each file when the folder was restored or last copied, by the hash of its path.
 const SAVED_FILES: &str = "saved-files.json";
 /// How many of them were more than logs, or 0 if none was a save.
 const SAVED_COUNT: &str = "saved-count";
+const SAVED: &str = "saved-stamps";
+
+/// The folder when it was restored or last copied.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Saved {
+    all: u64,
+    /// The stamp of all but the logs, and the number of the first snapshot that had it.
+    work: u64,
+    pub saved_in: u64,
+}
 
 /// A file, link or folder.
 #[derive(Debug, Clone)]
@@ -29,16 +40,48 @@ pub(crate) struct Item {
     pub stamp: u64,
     /// Its stamp and size in the last snapshot, once [`Survey::compare`] has run.
     pub saved: Option<(u64, u64)>,
-    /// A process has it open for writing.
-    pub is_open: bool,
+    /// How processes have it open for writing, if any has.
+    pub open: Option<Open>,
+    /// Where a link leads.
+    pub target: Option<PathBuf>,
+}
+
+/// How a file is open for writing.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Open {
+    pub is_mapped: bool,
+    /// Some writer can also read it.
+    pub is_read: bool,
+    /// Some writer can do more than append.
+    pub is_overwritten: bool,
+    /// Some writer is not stopped.
+    pub is_running: bool,
+}
+
+fn stamp(path: &Path, meta: &Metadata) -> u64 {
+    let state = [key(path), meta.ino(), meta.len(), meta.mtime() as u64, meta.mtime_nsec() as u64];
+    names::hash(state.map(u64::to_le_bytes).as_flattened())
 }
 
 impl Item {
+    pub fn update(&mut self, path: &Path, meta: Metadata) {
+        (self.stamp, self.meta) = (stamp(path, &meta), meta);
+    }
+
+    /// Whether it is open, but only in processes that are stopped.
+    pub fn is_held(&self) -> bool {
+        self.open.is_some_and(|open| !open.is_running)
+    }
+
+    pub fn is_mapped(&self) -> bool {
+        self.open.is_some_and(|open| open.is_mapped)
+    }
+
     pub fn is_changed(&self) -> bool {
         !self.meta.is_dir() && self.saved.is_none_or(|(stamp, _)| stamp != self.stamp)
     }
 
-    /// Whether it may be copied while it grows.
+    /// Whether it is expected to grow between saves too.
     pub fn is_log(&self) -> bool {
         matches!(self.kind, Kind::Rows | Kind::Diagnostic)
     }
@@ -70,7 +113,19 @@ pub(crate) fn version(meta: &Metadata) -> String {
     )
 }
 
-fn key(path: &Path) -> u64 {
+/// Whether a later write would certainly give the file another version. Time stamps advance in ticks, and on some
+/// file systems in whole seconds.
+pub(crate) fn is_settled(file: &Metadata, now: &Metadata) -> bool {
+    let millis = |meta: &Metadata| meta.ctime().saturating_mul(1_000) + meta.ctime_nsec() / 1_000_000;
+    millis(now) - millis(file) > if file.ctime_nsec() == 0 { 2_000 } else { 20 }
+}
+
+/// Whether the cache has a copy that is known to be up to date.
+pub(crate) fn is_cached(cache: &Dir, item: &Item) -> bool {
+    item.open.is_none() && cache.at(version(&item.meta)).symlink_metadata().is_ok()
+}
+
+pub(crate) fn key(path: &Path) -> u64 {
     names::hash(path.as_os_str().as_bytes())
 }
 
@@ -87,9 +142,11 @@ impl Source {
                 bytes = bytes.saturating_add(if meta.is_file() { meta.len() } else { 0 });
                 names::kind(path, path.parent().and_then(|folder| self.save_folder(folder)).is_some())
             };
-            let state = [key(path), meta.ino(), meta.len(), meta.mtime() as u64, meta.mtime_nsec() as u64];
-            let stamp = names::hash(state.map(u64::to_le_bytes).as_flattened());
-            items.insert(path.to_owned(), Item { meta, kind, stamp, saved: None, is_open: false });
+            let target = meta.is_symlink().then(|| std::fs::read_link(entry.location())).transpose()?;
+            items.insert(
+                path.to_owned(),
+                Item { stamp: stamp(path, &meta), meta, kind, saved: None, open: None, target },
+            );
             let limit = if bytes > limits.bytes {
                 format!("{} (data.checkpoint_bytes)", Bytes(limits.bytes))
             } else if files > limits.files || folders > limits.files.max(1_000) {
@@ -124,12 +181,12 @@ impl Survey {
         self.fingerprint_of(|_| true)
     }
 
-    /// The same for all but the logs.
+    /// The same for the saves alone.
     pub fn fingerprint_of_saves(&self) -> String {
-        self.fingerprint_of(|item| !item.is_log())
+        self.fingerprint_of(|item| item.kind == Kind::Save)
     }
 
-    fn fingerprint_of(&self, counts: fn(&Item) -> bool) -> String {
+    pub fn fingerprint_of(&self, counts: fn(&Item) -> bool) -> String {
         let mut hasher = blake3::Hasher::new();
         for (path, item) in self.0.iter().filter(|(_, item)| counts(item)) {
             hasher.update(path.as_os_str().as_bytes()).update(b"\0");
@@ -139,6 +196,13 @@ impl Survey {
             hasher.update(b"\0");
         }
         format!("{:.32}", hasher.finalize().to_hex().as_str())
+    }
+
+    /// The regular files. Those that were written last are the likeliest to change again.
+    pub fn files_newest_first(&self) -> Vec<(&PathBuf, &Item)> {
+        let mut files: Vec<_> = self.0.iter().filter(|(_, item)| item.meta.is_file()).collect();
+        files.compact_sort_by_key(|(_, item)| std::cmp::Reverse(item.modified()));
+        files
     }
 
     /// The item at a path, and all below it.
@@ -155,22 +219,35 @@ impl Survey {
         self.new_saves().max_by_key(|(_, item)| item.modified())
     }
 
-    pub fn holds_progress(&self) -> bool {
-        self.0.values().any(Item::is_progress)
-    }
-
-    /// Names the state of the new saves and results. It is 0 if there are none.
-    pub fn progress_stamp(&self) -> u64 {
+    /// Names the state of all files, and which folders there are.
+    fn stamp(&self) -> u64 {
         self.0
-            .values()
-            .filter(|item| item.is_changed() && item.is_progress())
-            .fold(0, |all, item| all ^ item.stamp)
+            .iter()
+            .fold(0, |all, (path, item)| all ^ if item.meta.is_dir() { key(path) } else { item.stamp })
     }
 
-    /// Whether a snapshot would be progress. A job that writes nothing but logs may resume from those.
-    pub fn has_advanced(&self) -> bool {
-        let only_logs = !self.holds_progress();
-        self.0.values().any(|item| item.is_changed() && (only_logs || item.is_progress()))
+    /// Whether anything differs from the last snapshot, or from what was restored.
+    pub fn has_changed(&self, spool: &Dir) -> bool {
+        spool.get::<Saved>(SAVED).is_none_or(|saved| saved.all != self.stamp())
+    }
+
+    /// What [`Self::note_as_saved`] notes for a snapshot with this number.
+    pub fn saved(&self, source: &Source, spool: &Dir, sequence: u64) -> Saved {
+        let is_journal = |path: &Path, item: &Item| {
+            names::may_be_journal(path)
+                && source.read(path).is_ok_and(|file| formats::is_json_lines(&file, item.meta.len()))
+        };
+        let is_work = |(path, item): &(&PathBuf, &Item)| {
+            !item.meta.is_dir()
+                && item.meta.len() > 0
+                && (item.kind != Kind::Diagnostic || is_journal(path, item))
+        };
+        let work = self.0.iter().filter(is_work).map(|(_, item)| item.stamp).reduce(|all, one| all ^ one);
+        // A job that writes nothing but logs may resume from those, but one rank's logs say nothing about its gang.
+        let is_alone = settings(spool).is_ok_and(|settings| !settings.lockstep);
+        let work = work.unwrap_or(if is_alone { self.stamp() } else { 0 });
+        let before = spool.get::<Saved>(SAVED).filter(|before| before.work == work);
+        Saved { all: self.stamp(), work, saved_in: before.map_or(sequence, |before| before.saved_in) }
     }
 
     /// Fills in what the last snapshot had. Returns false if that is unknown, as in the spool of an older peer.
@@ -206,13 +283,15 @@ impl Survey {
         !self.holds_saves() && spool.get::<usize>(SAVED_COUNT).is_some_and(|count| stored < count)
     }
 
-    pub fn note_as_saved(&self, spool: &Dir) -> io::Result<()> {
+    pub fn note_as_saved(&self, spool: &Dir, saved: Saved) -> io::Result<()> {
         spool.set(
             SAVED_COUNT,
             &if self.holds_saves() { self.0.values().filter(|item| item.is_progress()).count() } else { 0 },
         )?;
-        spool.set(SAVED, &self.fingerprint())?;
-        let files = self.0.iter().map(|(path, item)| (key(path), (item.stamp, item.meta.len())));
+        spool.set(SAVED, &saved)?;
+        // The size of a store is no measure of a whole save.
+        let size = |item: &Item| if item.kind == Kind::Store { 0 } else { item.meta.len() };
+        let files = self.0.iter().map(|(path, item)| (key(path), (item.stamp, size(item))));
         spool.store(SAVED_FILES, &files.collect::<HashMap<_, _>>())?.sync_all()
     }
 }

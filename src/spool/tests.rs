@@ -8,6 +8,7 @@ use starling_base::{Instant, Span};
 use super::automatic::Look;
 use super::*;
 
+mod history;
 mod saves;
 
 const ALONE: Commit<'static> = Commit { folder: None, rank: 0, ranks: 1, patience: Span::secs(60) };
@@ -43,8 +44,21 @@ fn drain(spool: &Spool) -> Vec<(u64, bool, usize)> {
     std::iter::from_fn(next).collect()
 }
 
-fn watcher_of(spool: &Spool, node: u32, nodes: u32) -> Watcher {
-    Watcher::new(spool.clone(), (node, nodes), Schedule { every: Span::secs(20), is_default: false }, 0)
+const SCHEDULE: Schedule = Schedule { every: Span::secs(20), is_default: false };
+
+/// In these tests nothing writes during a copy, so a pause would be needless.
+struct NoPause;
+
+impl Pauser for NoPause {
+    fn pause(&mut self) -> io::Result<()> {
+        panic!("a needless pause")
+    }
+
+    fn resume(&mut self) {}
+}
+
+fn watcher_of(spool: &Spool) -> Watcher {
+    Watcher::new(spool.clone(), (0, 1), SCHEDULE, 0, Box::new(NoPause))
 }
 
 /// Advances this test's clock.
@@ -55,11 +69,11 @@ fn after(span: Span) -> Instant {
 }
 
 fn looks(watcher: &mut Watcher) -> bool {
-    (0..2).any(|_| watcher.look(after(Span::secs(10))) == Ok(Look::Taken))
+    (0..2).any(|_| watcher.look(after(Span::secs(10))) == Look::Taken)
 }
 
 fn ended(spool: &Spool, ending: Ending) {
-    spool.note_exit(0, Exit { ranks: 1, ending, needs_progress: ending >= Ending::Failed }).expect("noted");
+    spool.note_exit(0, Exit { ranks: 1, ending }).expect("noted");
 }
 
 #[test]
@@ -69,7 +83,7 @@ fn the_spool_is_bounded_and_an_automatic_snapshot_replaces_no_commit() {
         save(&spool, step);
         assert_eq!(spool.commit(&ALONE).expect("committed").sequence, step as u64);
     }
-    let mut watcher = watcher_of(&spool, 0, 1);
+    let mut watcher = watcher_of(&spool);
     for step in 5..=7 {
         save(&spool, step);
         assert!(looks(&mut watcher));
@@ -115,7 +129,7 @@ fn links_into_the_folder_and_modification_times_survive() {
         |name| new.folder().join(name).metadata().and_then(|meta| meta.modified()).expect("a time");
     assert_eq!([modified("run/step-900"), modified("run/step-1000")], [time(1_000), time(2_000)]);
     assert_eq!(fs::read_dir(new.folder()).expect("listed").count(), 1, "the list of times is gone");
-    assert!(!looks(&mut watcher_of(&new, 0, 1)), "a restored folder is not new");
+    assert!(!looks(&mut watcher_of(&new)), "a restored folder is not new");
 }
 
 #[test]
@@ -143,7 +157,7 @@ fn a_committed_folder_is_moved_and_the_stale_checkpoint_folder_is_never_taken() 
     let next = folder.path().join("next");
     write(next.join("step"), "xx");
     spool.commit(&Commit { folder: Some(&next), ..ALONE }).expect("committed");
-    assert!(!next.exists() && !looks(&mut watcher_of(&spool, 0, 1)));
+    assert!(!next.exists() && !looks(&mut watcher_of(&spool)));
     ended(&spool, Ending::Stopped);
     spool.take_last().expect("nothing to take");
     assert_eq!(drain(&spool), [(1, true, 2)]);
@@ -176,7 +190,6 @@ fn ranks_with_separate_spools_number_their_snapshots_alike() {
         spool.commit(&ALONE).expect("committed");
     }
     spool.commit(&Commit { patience: Span::ZERO, ..ALONE }).expect_err("none may be dropped to make room");
-    assert!(!looks(&mut watcher_of(&spool, 0, 1)));
     ended(&spool, Ending::Stopped);
     spool.take_last().expect("taken");
     assert_eq!(
@@ -186,25 +199,37 @@ fn ranks_with_separate_spools_number_their_snapshots_alike() {
 }
 
 #[test]
-fn a_periodic_snapshot_waits_until_the_files_are_quiet_and_closed_on_every_node() {
+fn a_periodic_snapshot_waits_until_the_saves_are_quiet_and_closed() {
     let (spool, _folder) = spool(false);
-    let (mut first, mut second) = (watcher_of(&spool, 0, 2), watcher_of(&spool, 1, 2));
-    let mut both = || (0..3).any(|_| looks(&mut first) | looks(&mut second));
-    assert!(!both(), "the folder is empty");
+    let mut watcher = watcher_of(&spool);
+    assert!(!looks(&mut watcher), "the folder is empty");
     save(&spool, 1);
     let writer = fs::File::options().append(true).open(spool.folder().join("step")).expect("opened");
-    assert!(!both(), "a file is open");
+    assert!(!looks(&mut watcher), "a file is open");
     drop(writer);
     let _reader = fs::File::open(spool.folder().join("step")).expect("opened");
-    assert!(both());
-    assert!(!both(), "nothing is new");
-    let mut alone = watcher_of(&spool, 0, 1);
+    assert!(looks(&mut watcher));
+    assert!(!looks(&mut watcher), "nothing is new");
     for step in 2..6 {
         save(&spool, step);
-        assert_eq!(alone.look(after(Span::secs(1))), Ok(Look::HeldBack("step keeps changing".into())));
+        assert_eq!(watcher.look(after(Span::secs(1))), Look::HeldBack("step keeps changing".into()));
     }
-    assert!(!looks(&mut first) && !looks(&mut first), "the other node has not confirmed");
     assert_eq!(drain(&spool), [(1, false, 1)]);
+}
+
+#[test]
+fn ballots_keep_their_format_and_a_restarted_peer_repeats_the_last_tally() {
+    let ballot = |step: u64, vote: &str| {
+        serde_json::from_str::<Ballot>(&format!(r#"{{"vote":{vote},"after":{{"step":{step},"all":{{}}}}}}"#))
+            .ok()
+    };
+    let (behind, ahead) = (ballot(1, "{}"), ballot(2, r#"{"objection":"busy","growing":1}"#));
+    let repeated = Tally::of(&[behind.clone(), ahead.clone(), None]).unwrap();
+    assert!(repeated.answers(&behind.unwrap()) && !repeated.answers(ahead.as_ref().unwrap()));
+    assert_eq!(
+        serde_json::to_string(&Tally::of(&[ballot(2, r#"{"has_files":true,"growing":1}"#), ahead])).unwrap(),
+        r#"{"step":3,"all":{"objection":"busy","is_over":false,"has_files":true,"has_changed":false,"wait":0,"growing":2}}"#
+    );
 }
 
 #[test]
@@ -264,7 +289,7 @@ fn links_that_the_job_makes_are_not_followed() {
     symlink(&outside, spool.folder()).expect("a link");
     ended(&spool, Ending::Stopped);
     spool.take_last().expect("nothing to take");
-    assert!(!looks(&mut watcher_of(&spool, 0, 1)) && drain(&spool).is_empty());
+    assert!(!looks(&mut watcher_of(&spool)) && drain(&spool).is_empty());
 
     fs::remove_dir_all(&values).expect("removed");
     symlink(&outside, &values).expect("a link");

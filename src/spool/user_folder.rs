@@ -5,7 +5,10 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 
+use starling_data::Limits;
+
 use crate::dir::{self, Dir, Entry};
+use crate::source::Source;
 use crate::{FOLDER, Spool, times};
 
 impl Spool {
@@ -15,12 +18,18 @@ impl Spool {
         let (checkpoint, workdir) = (self.open(FOLDER)?, Dir::open(workdir)?);
         let began = self.open(crate::SPOOL)?.0.metadata()?.modified()?;
         times::apply(&checkpoint)?;
+        // A folder that has gone on since the checkpoint must not get back what the job has deleted, such as a journal.
+        let stored = Source::whole(&self.folder())?.survey(Limits::NONE)?;
+        let has_gone_on = stored.files_newest_first().first().is_some_and(|(path, item)| {
+            let found = workdir.parent_of(path).and_then(|(parent, name)| parent.at(name).symlink_metadata());
+            found.is_ok_and(|found| (found.mtime(), found.mtime_nsec()) > item.modified())
+        });
         checkpoint.walk(&mut |entry| {
             let is_kept = |path: &String| {
                 entry.path.starts_with(path)
                     || (entry.meta.is_dir() && Path::new(path).starts_with(entry.path))
             };
-            if !paths.iter().any(is_kept) {
+            if has_gone_on || !paths.iter().any(is_kept) {
                 return Ok(());
             }
             let mut above = entry.path.parent().into_iter().flatten();

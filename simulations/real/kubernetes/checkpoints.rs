@@ -111,7 +111,7 @@ pub fn a_gang_that_never_commits_resumes_from_a_periodic_snapshot() {
     let runtime = runtime();
     let ground = runtime.block_on(Ground::make());
     let (kube, _) = peer_and_laptop(&ground);
-    // The crash tears the only save, so there is no last snapshot.
+    // The ranks never stop writing, so they must be paused together. The crash tears the only save, so there is no last snapshot.
     let id = submit(
         &kube.state,
         r#"
@@ -123,7 +123,7 @@ run: |
   cd $CHECKPOINT_PATH; mkdir -p results
   if [ $STARLING_EPOCH = 2 ]; then echo found $(cat results/*).; exit; fi
   echo whole-$RANK >results/shard-$RANK
-  until [ -e /tmp/crash ]; do sleep 0.1; done
+  until [ -e /tmp/crash ]; do echo row; sleep 0.002; done >rows-$RANK.db
   exec 3>results/shard-$RANK; kill -9 $$
 "#,
     );

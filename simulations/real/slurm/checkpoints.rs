@@ -49,11 +49,11 @@ pub fn the_nodes_of_a_gang_save_together(ground: &mut Ground) {
     succeeded(loc, &id);
     said(loc, &id, "rank 1 found 0 1");
 
-    // Rank 1 takes longer to save, and Slurm must not kill it when rank 0 exits.
+    // Rank 1 takes longer to save, and Slurm must not kill it when rank 0 exits. The open files need a pause.
     let script = r#"cd "$CHECKPOINT_PATH"
         if [ $STARLING_EPOCH != 1 ]; then echo "found" $(cat 0 1); exit; fi
         trap 'sleep $((RANK * 2)); echo late >$RANK; exit 1' TERM
-        echo early >$RANK; echo "rank $RANK runs"; while :; do sleep 0.1; done"#;
+        echo early >$RANK; echo "rank $RANK runs"; while :; do echo row; sleep 0.1; done >rows-$RANK.db"#;
     let id = gang("{every: 1s}", script);
     said(loc, &id, "rank 0 runs");
     said(loc, &id, "rank 1 runs");

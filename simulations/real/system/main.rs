@@ -86,6 +86,7 @@ mod upgrade;
 mod usage;
 mod user_files;
 mod users;
+mod whole_snapshots;
 
 use starling_harness::{
     self as harness, cordoned, mesh, project, provider, registry, resuming, round_trip, secret_jobs,

@@ -25,7 +25,8 @@ fn a_retry_finds_the_finished_save_or_says_that_it_has_none() {
     let mesh = Mesh::start([Plan::new("alpha")]);
     let state = mesh.state("alpha");
     let script = r#"[ $STARLING_EPOCH = 1 ] || { echo found $(ls results).; exit; }
-        mkdir -p results/step-1 results/step-2; cd results; echo 1 | tee step-1/a step-1/b step-2/a; exit 1"#;
+        mkdir -p results/step-1; cd results; echo 1 | tee step-1/a step-1/b
+        until touch ../now; [ ../now -nt step-1/b ]; do :; done; mkdir step-2; echo 2 >step-2/a; exit 1"#;
     let [kept, elsewhere, none] = ["checkpoint: ./results", "checkpoint: auto", ""]
         .map(|more| run(state, &format!("retries: 1\n{more}"), script));
     assert_eq!(said(state, &kept, "found"), "found step-1.");

@@ -33,7 +33,12 @@ pub fn commit(key: AttemptKey, n: usize, work: Span, now: Instant) -> DataEvent 
     let name = [n as u64, sequence].map(u64::to_be_bytes).concat();
     let tree = Tree { id: TreeId::from_bytes(std::array::from_fn(|i| name[i % 16])), files: 1, bytes: SIZE };
     let taken = Taken { at: WallTime(now.0 / 1000), committed: true, took_ms: 0 };
-    DataEvent::Snapshot { key, snapshot: Snapshot { sequence, tree, taken }, unsaved_outputs: None }
+    DataEvent::Snapshot {
+        key,
+        snapshot: Snapshot { sequence, tree, taken },
+        assessment: None,
+        unsaved_outputs: None,
+    }
 }
 
 /// What the data service answers. No job has outputs or logs.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use starling_base::{JobId, Rng, Span, TreeId, WallTime};
 use starling_model::feature::Feature;
-use starling_model::files::{CheckpointId, Checkpointing, Role, Snapshot, Taken, Unsaved};
+use starling_model::files::{Assessment, CheckpointId, Checkpointing, Role, Snapshot, Taken, Unsaved};
 use starling_model::spec::CheckpointSpec;
 use starling_model::{JobRecord, JobSpec, JobState, Outcome};
 use starling_protocol::api::{AttemptKey, StartCommand};
@@ -56,6 +56,15 @@ impl CheckpointsSeen {
 
 fn tree_of(job: JobId, id: CheckpointId) -> starling_model::files::Tree {
     tree(4, &job.0, id.epoch.0 << 20 | id.sequence)
+}
+
+/// For half of the jobs, every other snapshot only adds logs, and some saves look torn.
+fn assess(job: JobId, sequence: u64) -> Assessment {
+    let is_mixed = job.0[0].is_multiple_of(2);
+    Assessment {
+        saved_in: if is_mixed { sequence & !1 } else { sequence },
+        is_torn: is_mixed && sequence % 4 == 2,
+    }
 }
 
 /// Leaves the checkpoints of most jobs to the mesh.
@@ -110,6 +119,7 @@ impl World {
                     Some(snapshot) => Some(DataEvent::Snapshot {
                         key,
                         snapshot: *snapshot,
+                        assessment: (!snapshot.taken.committed).then(|| assess(key.job, snapshot.sequence)),
                         unsaved_outputs: Some(if has_unsaved(key.job, snapshot.sequence) {
                             Unsaved::Files
                         } else {

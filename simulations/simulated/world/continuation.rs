@@ -123,10 +123,7 @@ impl World {
         let Some(record) = record else { return depends || self.continuations.timed_out.contains(&job) };
         match record.attempts.last() {
             None => depends,
-            Some(last) => {
-                last.outcome == Some(Outcome::TimedOut)
-                    && record.files.checkpointing.newest.is_none_or(|id| id.epoch < last.epoch)
-            }
+            Some(last) => last.outcome == Some(Outcome::TimedOut) && record.last_to_save() < Some(last.epoch),
         }
     }
 }

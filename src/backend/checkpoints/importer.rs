@@ -234,7 +234,8 @@ impl Importer {
 
     fn store(&self, spooled: Spooled) -> Step {
         let (trees, snapshot, has_ended) = (self.trees.clone(), spooled.clone(), self.took_last);
-        let (spool, Spooled { sequence, taken, .. }) = (self.workspace.spool(self.key), spooled.clone());
+        let (spool, Spooled { sequence, taken, assessment, .. }) =
+            (self.workspace.spool(self.key), spooled.clone());
         let previous = self.previous;
         let task = task::spawn(async move {
             let unsaved_outputs = blocking(move || Ok(Baseline::has_changed(&spool))).await?;
@@ -255,7 +256,12 @@ impl Importer {
                 imported => imported?,
             };
             let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
-            Ok(StoredSnapshot { snapshot: Snapshot { sequence, tree, taken }, hold, unsaved_outputs })
+            Ok(StoredSnapshot {
+                snapshot: Snapshot { sequence, tree, taken },
+                hold,
+                assessment,
+                unsaved_outputs,
+            })
         });
         Step::Storing(spooled, AbortOnDropHandle::new(task))
     }

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
@@ -10,11 +11,12 @@ use std::process::{Command, ExitCode, Stdio};
 use rustix::process::{Pid, Signal, WaitStatus, kill_process};
 use starling_base::{Instant, Span};
 use starling_host::clock;
+use starling_host::processes::ProcessId;
 use starling_model::Outcome;
-use starling_model::stop_cause::StopCause;
 use starling_spool::{Ending, Exit, RANKS_VARIABLE, SPOOL_VARIABLE, Schedule, Spool, Watcher};
 
 use super::monitor::Monitor;
+use super::pauses::Requests;
 use super::watchdog::Watchdog;
 use super::{Guard, logs, outcome_of};
 use crate::files::{AttemptDir, GuardSpec};
@@ -46,14 +48,17 @@ fn every(spec: &GuardSpec) -> Option<Span> {
 }
 
 impl Guard {
+    /// Returns the socket on which the watcher asks for pauses, if there is to be a watcher.
+    pub(super) fn serve_pauses(&self, own: ProcessId) -> std::io::Result<Option<UnixStream>> {
+        share(&self.spec).and(every(&self.spec)).map(|_| self.pauses.serve(&self.spec, own)).transpose()
+    }
+
     /// `stderr` is the first rank's. The watcher ends with the job's other processes.
-    pub(super) fn start_watcher(&mut self, stderr: OwnedFd) {
-        if share(&self.spec).is_none() || every(&self.spec).is_none() {
-            return;
-        }
+    pub(super) fn start_watcher(&mut self, pause_requests: Option<UnixStream>, stderr: OwnedFd) {
+        let Some(stdin) = pause_requests.map(OwnedFd::from) else { return };
         let mut command = Command::new("/proc/self/exe");
         command.arg("guard").arg(self.dir.path()).env(WATCHER_VARIABLE, std::process::id().to_string());
-        match command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).process_group(0).spawn() {
+        match command.stdin(stdin).stdout(Stdio::null()).stderr(stderr).process_group(0).spawn() {
             Ok(child) => self.watcher = Some(Pid::from_child(&child)),
             Err(error) => logs::note(&format!("{} gets no periodic snapshots: {error}", self.spec.key)),
         }
@@ -111,17 +116,10 @@ impl Guard {
         }
     }
 
-    /// Notes in the spool how the ranks ended. This decides what the last snapshot holds.
+    /// Notes in the spool how the ranks ended. That tells whether the last save may be torn.
     pub(super) fn note_exit(&self, ending: Ending) {
         let Some(Share { spool, first, ranks }) = share(&self.spec) else { return };
-        let outcome = self.stopping.as_ref().map(|stopping| &stopping.outcome);
-        let is_planned = outcome.is_none_or(|outcome| {
-            *outcome == Outcome::Cancelled
-                || outcome
-                    .stop_cause()
-                    .is_some_and(|cause| !matches!(cause, StopCause::Stalled | StopCause::SiteLimit))
-        });
-        let exit = Exit { ranks, ending, needs_progress: !is_planned || self.running_since.is_none() };
+        let exit = Exit { ranks, ending };
         let mut own = (first..).take(self.spec.ranks.len());
         if let Err(error) = own.try_for_each(|rank| spool.note_exit(rank, exit)) {
             logs::note(&format!("{} cannot note how its ranks ended: {error}", self.spec.key));
@@ -159,5 +157,7 @@ pub fn watch(dir: &Path, guard: &str) -> ExitCode {
     let schedule = Schedule { every, is_default: spec.variable(DEFAULT_INTERVAL_VARIABLE).is_some() };
     let since =
         AttemptDir::new(dir.to_owned()).guarded().ok().flatten().map_or(0, |guarded| guarded.guard.start);
-    Watcher::new(share.spool, (share.first, nodes), schedule, since).run()
+    let Ok(socket) = rustix::stdio::stdin().try_clone_to_owned() else { return ExitCode::FAILURE };
+    Watcher::new(share.spool, (share.first, nodes), schedule, since, Box::new(Requests(socket.into()))).run();
+    ExitCode::SUCCESS
 }

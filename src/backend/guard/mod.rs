@@ -22,6 +22,7 @@ mod monitor;
 pub mod node_probe;
 pub(crate) mod notice;
 pub(crate) mod output_files;
+mod pauses;
 mod pod;
 mod rank;
 pub(crate) mod reaper;
@@ -43,7 +44,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
-use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, wait};
+use rustix::process::{Pid, Signal, WaitStatus};
 use rustix::time::{TimerfdClockId, TimerfdFlags, Timespec, timerfd_create};
 use starling_base::text::node_list;
 use starling_base::{Instant, Span, WallTime};
@@ -231,6 +232,7 @@ struct Guard {
     has_left_containers: bool,
     /// The process that takes periodic snapshots, until it is reaped.
     watcher: Option<Pid>,
+    pauses: pauses::Pauses,
     running_since: Option<(Instant, WallTime)>,
     heartbeat: Option<Heartbeat>,
     stopping: Option<Stopping>,
@@ -290,6 +292,7 @@ impl Guard {
             has_forked: false,
             has_left_containers: false,
             watcher: None,
+            pauses: Default::default(),
             running_since: None,
             heartbeat: None,
             stopping: None,
@@ -364,9 +367,9 @@ impl Guard {
         }
     }
 
-    /// When `max_runtime` is over.
+    /// When `max_runtime` is over. Pauses do not count.
     fn limit(&self) -> Option<Instant> {
-        Some(self.running_since?.0 + self.spec.max_runtime?)
+        Some(self.running_since?.0 + self.spec.max_runtime? + self.pauses.total())
     }
 
     /// Without notice, where there is no other reason yet: its time is over.
@@ -419,9 +422,11 @@ impl Guard {
                 Some(watchdog.map_err(|e| format!("the supervisor cannot start its watchdog thread: {e}"))?);
         }
         // No thread can be started after the sandbox.
-        self.monitor = Monitor::start(&self.spec, &self.dir, &self.wake, own.start)
+        self.monitor = Monitor::start(&self.spec, &self.dir, &self.wake, own.start, &self.pauses)
             .map_err(|e| format!("the supervisor cannot start its monitor thread: {e}"))?;
         self.sampler = Sampler::new(&self.spec, &self.dir, self.monitor.clone());
+        let mut pause_requests =
+            self.serve_pauses(own).map_err(|e| format!("the supervisor cannot start a thread: {e}"))?;
         self.sandbox.start()?;
         let latest = self.deadline.map_or(clock::now() + EXEC_TIME_MAX, |d| d.kill_at());
         let mut output = self.open_output_files(latest.min(clock::now() + EXEC_TIME_MAX));
@@ -443,7 +448,7 @@ impl Guard {
                     .chain(&output.warnings)
                     .for_each(|text| checkpoints::warn(&rank.warnings, text));
                 self.serving.addresses.warn_to(&rank.warnings);
-                self.start_watcher(rank.warnings);
+                self.start_watcher(pause_requests.take(), rank.warnings);
             }
             let stream = |pipe, name, to| {
                 let number = u64::from(self.spec.first_rank) + index as u64;
@@ -757,6 +762,7 @@ impl Guard {
 
     /// Kills whatever is left, until nothing is; what cannot be killed keeps the attempt open.
     fn end_tree(&mut self) {
+        self.pauses.forbid();
         if self.spec.containers.is_some() && self.has_forked {
             self.watchdog = None;
             self.has_left_containers = !self.tree().end(&self.dir);
@@ -867,7 +873,7 @@ impl Rank {
 fn reaped() -> (Vec<(Pid, WaitStatus)>, bool) {
     let mut found = Vec::new();
     loop {
-        match wait(WaitOptions::NOHANG) {
+        match starling_host::pause::reap_child() {
             Ok(Some(child)) => found.push(child),
             Err(rustix::io::Errno::INTR) => {}
             Err(rustix::io::Errno::CHILD) => return (found, true),

@@ -15,6 +15,7 @@ use starling_host::{clock, shared_folder};
 use starling_spool::{Observer, Saving, Spool};
 
 use super::checkpoints::share;
+use super::pauses::Pauses;
 use super::remote::Asker;
 use crate::files::{AttemptDir, GuardSpec};
 use crate::hold::open;
@@ -33,7 +34,7 @@ const REPORT_EVERY: Span = Span::secs(2);
 
 #[derive(Default)]
 struct State {
-    /// When the job last wrote anything. None until it runs.
+    /// When the job last wrote anything, by [`Pauses::job_time`]. None until it runs.
     active_at: Option<Instant>,
     /// What the latest look found, and when it began.
     saving: Option<(Saving, Instant)>,
@@ -49,6 +50,7 @@ struct State {
 #[derive(Clone)]
 pub(super) struct Monitor {
     state: Arc<Mutex<State>>,
+    pauses: Pauses,
     nudges: SyncSender<()>,
     /// What the guard's ranks have asked for together.
     memory: Option<Bytes>,
@@ -56,7 +58,13 @@ pub(super) struct Monitor {
 
 impl Monitor {
     /// None if there is nothing to follow. A write to `wake` makes the guard look.
-    pub fn start(spec: &GuardSpec, dir: &AttemptDir, wake: &File, since: u64) -> io::Result<Option<Self>> {
+    pub fn start(
+        spec: &GuardSpec,
+        dir: &AttemptDir,
+        wake: &File,
+        since: u64,
+        pauses: &Pauses,
+    ) -> io::Result<Option<Self>> {
         let (share, stall_timeout) = (share(spec), spec.options().stall_timeout);
         let memory = spec.variable(MEMORY_VARIABLE).and_then(|bytes| bytes.parse::<u64>().ok());
         let memory = memory.map(|bytes| Bytes(bytes.saturating_mul(spec.ranks.len() as u64)));
@@ -69,6 +77,7 @@ impl Monitor {
         let (state, (nudges, nudged)) = (Arc::<Mutex<State>>::default(), sync_channel(1));
         let thread = Thread {
             state: state.clone(),
+            pauses: pauses.clone(),
             dir: dir.clone(),
             wake: wake.try_clone()?,
             asker: line.map(|line| Asker::new(spec.key, line, dir.clone())),
@@ -83,7 +92,7 @@ impl Monitor {
             report_due: Instant(0),
         };
         std::thread::Builder::new().name("monitor".into()).spawn(move || thread.run(&nudged))?;
-        Ok(Some(Self { state, nudges, memory }))
+        Ok(Some(Self { state, pauses: pauses.clone(), nudges, memory }))
     }
 
     fn nudge(&self) {
@@ -93,7 +102,7 @@ impl Monitor {
 
     /// The job has started, or has written to its log.
     pub fn note_activity(&self) {
-        open(&self.state).active_at = Some(clock::now());
+        open(&self.state).active_at = Some(self.pauses.job_time());
     }
 
     /// Says whether a notice waits for the end of a save.
@@ -142,6 +151,7 @@ impl Monitor {
 
 struct Thread {
     state: Arc<Mutex<State>>,
+    pauses: Pauses,
     dir: AttemptDir,
     wake: File,
     /// The way to a peer that cannot read the guard's folder.
@@ -168,14 +178,14 @@ impl Thread {
         let shortest = if has_work { PAUSE_MIN.scale(self.guards.into(), 1) } else { PAUSE_MAX };
         let mut cost = Span::ZERO;
         while !open(&self.state).is_over {
-            let began = clock::now();
-            self.look(began);
+            let (began, job_time) = (clock::now(), self.pauses.job_time());
+            self.look(began, job_time);
             // One look that a busy machine has delayed must not leave the job unobserved for long.
             cost = clock::now().since(began).min(cost.scale(2, 1) + Span::millis(1));
             let pause = cost.scale(PAUSE_PER_LOOK, 1).max(shortest).min(longest);
             let is_urgent = open(&self.state).is_urgent;
             if !is_urgent {
-                self.report(began);
+                self.report(began, job_time);
             }
             let state = open(&self.state);
             let is_between_saves = state.saving.is_some_and(|(saving, _)| saving != Saving::Yes);
@@ -188,8 +198,8 @@ impl Thread {
         }
     }
 
-    fn look(&mut self, now: Instant) {
-        let (saving, fingerprint) = match self.observer.as_mut().map(|observer| observer.look(now)) {
+    fn look(&mut self, now: Instant, job_time: Instant) {
+        let (saving, fingerprint) = match self.observer.as_mut().map(|observer| observer.look(job_time)) {
             Some(Ok(seen)) => (seen.saving, seen.fingerprint),
             Some(Err(error)) if error.kind() == io::ErrorKind::ResourceBusy => {
                 (Saving::Yes, now.0.to_string())
@@ -201,17 +211,18 @@ impl Thread {
         let mut state = open(&self.state);
         state.saving = Some((saving, now));
         if fingerprint != self.fingerprint {
-            (self.fingerprint, state.active_at) = (fingerprint, state.active_at.map(|at| at.max(now)));
+            (self.fingerprint, state.active_at) = (fingerprint, state.active_at.map(|at| at.max(job_time)));
         }
     }
 
-    fn report(&mut self, now: Instant) {
+    fn report(&mut self, now: Instant, job_time: Instant) {
         let overdue = self.spool.as_ref().and_then(Spool::overdue);
         let overdue = overdue.map(|cause| format!("a snapshot is overdue: {cause:.300}"));
         let mut state = open(&self.state);
         state.unlogged.extend(overdue.clone().filter(|_| self.overdue.is_none()));
         self.overdue = overdue;
-        let is_silent = self.stall_timeout.zip(state.active_at).is_some_and(|(limit, at)| now >= at + limit);
+        let is_silent =
+            self.stall_timeout.zip(state.active_at).is_some_and(|(limit, at)| job_time >= at + limit);
         let notices = self.overdue.iter().chain(&state.memory).cloned().collect();
         state.has_stalled |= is_silent && self.guards == 1;
         drop(state);

@@ -122,6 +122,7 @@ impl Guard {
     }
 
     fn hold(&mut self, wait: Span, notice: Option<Span>, now: Instant) {
+        self.pauses.forbid();
         let monitor = self.monitor.as_ref().filter(|_| share(&self.spec).is_some() && wait > Span::ZERO);
         monitor.inspect(|monitor| monitor.set_urgent(true));
         let until = if monitor.is_some() { now + wait } else { now };

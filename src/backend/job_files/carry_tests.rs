@@ -164,7 +164,7 @@ async fn a_last_snapshot_that_cannot_be_taken_or_stored_is_reported_and_its_file
             .expect("created");
         let spool = workspace.spool(key(1));
         write(&spool.folder().join("weights"), &"x".repeat(101));
-        spool.note_exit(0, Exit { ranks: 1, ending: Ending::Stopped, needs_progress: false }).expect("noted");
+        spool.note_exit(0, Exit { ranks: 1, ending: Ending::Stopped }).expect("noted");
         let problem = finish_checkpoints(&desk).await.expect("a problem");
         let root = spool.root().display().to_string();
         assert!(problem.contains("over the limit") && problem.ends_with(&root), "{problem}");

@@ -16,9 +16,9 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Span, TreeId};
 use starling_data::{Error, ErrorKind, Limits, Remote};
-use starling_model::files::{StageMode, Taken, Unsaved};
+use starling_model::files::{Assessment, StageMode, Taken, Unsaved};
 use starling_protocol::api::AttemptKey;
-use starling_spool::{LastPart, Problem, Progress, Settings};
+use starling_spool::{Ballot, LastPart, Problem, Progress, Settings, Tally};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::files::{optional, read_json, sync, write_json};
@@ -125,6 +125,9 @@ pub struct SnapshotPart {
     /// See [`starling_spool::Spooled::round_saves`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_saves: Option<u64>,
+    /// How an automatic snapshot looks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub assessment: Option<Assessment>,
     /// Whether the rank had by then written outputs that are not in the snapshot, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsaved_outputs: Option<Unsaved>,
@@ -145,6 +148,9 @@ pub struct TransferReport {
     /// What its part of a gang's last snapshot holds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_part: Option<LastPart>,
+    /// Its latest vote on a step of the gang's periodic snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ballot: Option<Ballot>,
     /// It will send no more snapshots.
     pub done: bool,
 }
@@ -157,6 +163,9 @@ pub struct TransferNews {
     pub verdict: Verdict,
     /// How far the attempt's snapshots have come.
     pub progress: Progress,
+    /// What the gang has voted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tally: Option<Tally>,
     /// The newest version of each followed dataset that the peer has, by name.
     pub versions: BTreeMap<String, (u64, TreeId)>,
 }

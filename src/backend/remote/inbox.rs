@@ -251,6 +251,7 @@ mod tests {
             taken: Taken { at: WallTime(0), committed, took_ms: 0 },
             whole_folder: true,
             round_saves: None,
+            assessment: None,
         }
     }
 

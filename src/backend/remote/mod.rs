@@ -198,7 +198,7 @@ impl dyn RemoteAttempts {
     ) -> TransferNews {
         let versions =
             self.plan(key).filter(|_| self.is_live(key)).map(|(_, files)| self.files().followed(key, &files));
-        let (verdict, progress) = self.snapshots_reported(key, rank, report, self.is_superseded(key));
-        TransferNews { verdict, progress, versions: versions.into_iter().flatten().compact_collect() }
+        let news = self.snapshots_reported(key, rank, report, self.is_superseded(key));
+        TransferNews { versions: versions.into_iter().flatten().compact_collect(), ..news }
     }
 }

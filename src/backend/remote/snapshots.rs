@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex};
 use crate::checkpoints::{Snapshots, StoredSnapshot};
 use crate::files::{read_json, sync, write_json};
 use crate::hold::open;
-use crate::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferReport, Verdict};
+use crate::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferNews, TransferReport, Verdict};
 use starling_base::{Bytes, CompactCollect, Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Rewrites};
 use starling_host::clock;
 use starling_host::task;
 use starling_model::files::{Snapshot, Taken, Tree};
 use starling_protocol::api::AttemptKey;
-use starling_spool::Progress;
+use starling_spool::{Ballot, Progress, Tally};
 
 use super::inbox::Inbox;
 use super::rewrites;
@@ -40,6 +40,8 @@ pub(super) struct Received {
     pods: BTreeMap<u32, String>,
     /// When each rank was last heard.
     heard: BTreeMap<u32, Instant>,
+    /// Each rank's latest vote. Reports repeat it, so it is not stored.
+    ballots: Vec<Option<Ballot>>,
     finishing_since: Option<Instant>,
 }
 
@@ -65,6 +67,7 @@ impl dyn RemoteAttempts {
             merged: BTreeMap::new(),
             pods: BTreeMap::new(),
             heard: BTreeMap::new(),
+            ballots: vec![None; parts as usize],
             finishing_since: None,
         };
         self.refresh(key, &mut received);
@@ -97,12 +100,13 @@ impl dyn RemoteAttempts {
         (rank, guard): (u32, &str),
         report: &TransferReport,
         superseded: bool,
-    ) -> (Verdict, Progress) {
-        let Some(received) = self.received(key) else { return (Verdict::Skip, Progress::default()) };
+    ) -> TransferNews {
+        let skip = TransferNews { verdict: Verdict::Skip, ..TransferNews::default() };
+        let Some(received) = self.received(key) else { return skip };
         let received = &mut *open(&received);
         self.refresh(key, received);
         if received.pods.get(&rank).is_none_or(|uid| uid != guard) {
-            return (Verdict::Skip, Progress::default());
+            return skip;
         }
         received.heard.insert(rank, clock::now());
         let (index, known) = (rank as usize, received.inbox.progress().problem);
@@ -119,7 +123,11 @@ impl dyn RemoteAttempts {
         if let Some(problem) = progress.problem.as_ref().filter(|problem| Some(*problem) != known.as_ref()) {
             tracing::warn!(%key, trace = self.dir(key).trace(), "a rank cannot send a checkpoint: {:.300}", problem.why);
         }
-        (verdict, Progress { fenced: progress.fenced || superseded, ..progress })
+        if let Some(ballot) = received.ballots.get_mut(index) {
+            *ballot = report.ballot;
+        }
+        let progress = Progress { fenced: progress.fenced || superseded, ..progress };
+        TransferNews { verdict, progress, tally: Tally::of(&received.ballots), ..skip }
     }
 
     /// Finds the snapshots that are complete. `finishing` has a way to tell whether a pod is over, once the attempt has
@@ -226,6 +234,11 @@ impl dyn RemoteAttempts {
         Ok(StoredSnapshot {
             snapshot: Snapshot { sequence: parts[0].sequence, tree, taken },
             hold,
+            assessment: parts
+                .iter()
+                .map(|part| part.assessment)
+                .reduce(|all, one| Some(all?.merge(one?)))
+                .flatten(),
             unsaved_outputs,
         })
     }

@@ -9,7 +9,8 @@ use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_model::JobRecord;
 use starling_model::extension::Amendment;
 use starling_model::files::{
-    CheckpointChange, CheckpointId, DropCause, OutputsChange, Snapshot, Unsaved, holders,
+    AssessedSnapshot, Assessment, CheckpointChange, CheckpointId, DropCause, OutputsChange, Snapshot,
+    Unsaved, holders,
 };
 use starling_model::record::Birth;
 use starling_model::report::{Liveness, View};
@@ -79,6 +80,7 @@ fn add(
     key: AttemptKey,
     reporter: &Reporter,
     snapshot: Snapshot,
+    assessment: Option<Assessment>,
     unsaved: Option<Unsaved>,
     destination: Option<&PeerName>,
 ) -> Option<Task> {
@@ -97,11 +99,18 @@ fn add(
         *last = member.home();
     }
     let epoch = key.epoch;
-    (!plan.add.is_empty()).then(|| match unsaved {
-        Some(unsaved) => {
+    (!plan.add.is_empty()).then(|| match (assessment, unsaved) {
+        (Some(assessment), unsaved) => Task::Amend(Amendment::Snapshot(Box::new(AssessedSnapshot {
+            epoch,
+            snapshot,
+            plan,
+            unsaved,
+            assessment,
+        }))),
+        (None, Some(unsaved)) => {
             Task::Amend(Amendment::Outputs(OutputsChange::Snapshot { epoch, snapshot, plan, unsaved }))
         }
-        None => Task::Job(CheckpointChange::Add { epoch, snapshot, plan }.into()),
+        (None, None) => Task::Job(CheckpointChange::Add { epoch, snapshot, plan }.into()),
     })
 }
 
@@ -120,9 +129,11 @@ impl Checkpoints {
     ) {
         let Some(reporter) = reporter else { return fence(cx, key) };
         let (step, task) = match event {
-            DataEvent::Snapshot { snapshot, unsaved_outputs, .. } => {
+            DataEvent::Snapshot { snapshot, assessment, unsaved_outputs, .. } => {
                 let to = self.0.get(&key).and_then(|attempt| attempt.destination.as_ref());
-                let Some(task) = add(cx, key, &reporter, snapshot, unsaved_outputs, to) else { return };
+                let Some(task) = add(cx, key, &reporter, snapshot, assessment, unsaved_outputs, to) else {
+                    return;
+                };
                 (Step::Add(snapshot.sequence), task)
             }
             DataEvent::CheckpointCorrupt { checkpoint, why, .. } => {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::Epoch;
 use starling_base::text::words;
 
+use super::assessment::Assessments;
 use super::holders::Plan;
 use super::{CheckpointId, Files, FilesChange, NOTE_BYTES_MAX, Role, Snapshot, StoredTree};
 use crate::record::{Change, Refused};
@@ -102,13 +103,22 @@ impl Files {
     }
 
     /// Drops the checkpoints that newer ones have made needless.
-    fn prune_checkpoints(&mut self, keep: usize) {
+    fn prune_checkpoints(&mut self, keep: usize, saves: &Assessments) {
         let ids = |wanted: &dyn Fn(&StoredTree) -> bool| -> Vec<CheckpointId> {
             self.checkpoints().rev().filter(|(_, stored)| wanted(stored)).map(|(id, _)| id).collect()
         };
         let (durable, mut copying) = (ids(&|stored| stored.durable), ids(&|stored| !stored.durable));
         copying.retain(|id| Some(id) > durable.first());
-        let mut kept: Vec<CheckpointId> = durable.iter().take(keep).copied().collect();
+        // Neither new logs nor a torn save push an earlier save out.
+        let mut kept: Vec<CheckpointId> = Vec::new();
+        for id in &durable {
+            if kept.iter().all(|newer| saves.of(*newer).origin != saves.of(*id).origin) {
+                kept.push(*id);
+            }
+        }
+        let whole = kept.iter().copied().find(|id| !saves.of(*id).is_torn);
+        kept.truncate(keep);
+        kept.extend(whole);
         // The oldest that is being copied stays, so that some copy finishes even if snapshots come faster than they travel.
         kept.extend(copying.first().into_iter().chain(copying.last()));
         // An automatic snapshot may have caught the files half written, so it never displaces the last commit.
@@ -137,7 +147,11 @@ impl JobRecord {
     /// have failed on its newest.
     pub(super) fn prune_checkpoints(&mut self) {
         if let Some(keep) = self.spec.checkpointing().map(|wanted| wanted.keep) {
-            self.files.prune_checkpoints(if self.state == JobState::Succeeded { 1 } else { keep.into() });
+            let (keep, saves) = match self.state {
+                JobState::Succeeded => (1, Assessments::default()),
+                _ => (keep.into(), self.part()),
+            };
+            self.files.prune_checkpoints(keep, &saves);
         }
     }
 
@@ -157,7 +171,9 @@ impl JobRecord {
                     added.taken = Some(snapshot.taken);
                 }
                 self.files.checkpointing.newest = Some(id);
-                self.losses_in_a_row = 0;
+                if self.last_to_save() == Some(*epoch) {
+                    self.losses_in_a_row = 0;
+                }
                 None
             }
             CheckpointChange::Saved { epoch, note } => {

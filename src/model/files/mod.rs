@@ -5,6 +5,7 @@
 //! confirmed by a change that requires the entry. A holder unpins only after it has seen its number dropped, so a late
 //! confirmation can never name deleted bytes. docs/development/files.md explains the protocol.
 
+pub(crate) mod assessment;
 mod change;
 mod checkpoint;
 mod checkpoint_change;
@@ -28,6 +29,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+pub use assessment::{AssessedSnapshot, Assessment};
 pub use change::FilesChange;
 pub use checkpoint::{
     CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX, CheckpointId, CheckpointState, Checkpointing, Snapshot,

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use starling_base::{CompactSort, Epoch};
 
+use super::assessment::Assessments;
 use super::outputs::{Gap, OutputsHistory, Shortfall, not_handed_over};
 use super::{Role, StoredTree, TreeCopy};
 use crate::extension::RecordPart;
@@ -168,13 +169,15 @@ impl JobRecord {
         }
     }
 
-    /// Whether `new` differs from this record only as it may after one [`OutputsChange`](super::OutputsChange).
+    /// Whether `new` differs from this record only as it may after one [`OutputsChange`](super::OutputsChange) or snapshot.
     pub fn differs_in_outputs_only(&self, new: &JobRecord) -> bool {
         let reported = self.files.collecting.is_some() && new.files.collecting.is_none();
-        let noted = self.ext.get(OutputsHistory::KEY) != new.ext.get(OutputsHistory::KEY);
+        let noted =
+            [OutputsHistory::KEY, Assessments::KEY].iter().any(|key| self.ext.get(*key) != new.ext.get(*key));
         let mut same = JobRecord { files: new.files.clone(), version: new.version, ..self.clone() };
         same.losses_in_a_row = new.losses_in_a_row;
         same.set_part(&new.part::<OutputsHistory>());
+        same.set_part(&new.part::<Assessments>());
         (reported || noted) && same == *new
     }
 

@@ -1,4 +1,4 @@
-//! Tests of which files count as finished saves, and of kept folders.
+//! Tests of what snapshots hold after a crash, and of kept folders.
 
 use std::io::Write;
 
@@ -20,51 +20,97 @@ fn stored(spool: &Spool) -> String {
     files.map(|(path, _)| path.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
-/// The last snapshot of an attempt that restored some files, wrote others, and ended before anybody had looked.
+/// Writes each file in a later tick of the file system's clock than the one before it.
+fn put_in_turn(spool: &Spool, files: &[(&str, &str)]) {
+    let now = || spool.open(SPOOL).and_then(|values| values.now()?.modified()).unwrap();
+    for file in files {
+        let later = now() + Duration::from_millis(11);
+        while now() < later {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        put(&spool.folder(), &[*file]);
+    }
+}
+
+/// The files of the last snapshot and how it looks, or why there is none.
+fn taken_last(spool: &Spool, ending: Ending) -> String {
+    ended(spool, ending);
+    if let Err(error) = spool.take_last() {
+        return error.to_string();
+    }
+    let looks = spool.next(0).unwrap().unwrap().assessment.unwrap();
+    stored(spool)
+        + if looks.is_torn { ", torn" } else { "" }
+        + if looks.saved_in == 0 { ", no progress" } else { "" }
+}
+
+/// The same for an attempt that restored some files, wrote others, and ended before anybody had looked.
 fn last(restored: &[(&str, &str)], written: &[(&str, &str)], ending: Ending) -> String {
     let (spool, _folder) = spool(false);
     put(&spool.folder(), restored);
     spool.restored().expect("restored");
-    put(&spool.folder(), written);
-    ended(&spool, ending);
-    spool.take_last().map_or_else(|error| error.to_string(), |()| stored(&spool))
+    put_in_turn(&spool, written);
+    taken_last(&spool, ending)
 }
 
 #[test]
-fn a_crash_keeps_the_finished_saves_and_no_torn_one() {
+fn a_crash_keeps_the_whole_folder_or_the_snapshot_before() {
     use Ending::{Failed, Killed};
     assert_eq!(last(&[], &[("state", "40")], Failed), "state");
-    assert!(last(&[], &[("state", "4")], Killed).ends_with("state was not written to its end"));
-    let documents = [("a.pt", ZIP), ("config.json", "{\"a"), ("metrics.json", "{}\n{\"a")];
-    assert_eq!(last(&[], &documents, Failed), "a.pt metrics.json");
-    assert_eq!(last(&[("state", "9")], &[("state", "40")], Killed), "state");
-    assert_eq!(last(&[], &[("e1.pt", ZIP), ("e2.pt", HALF_ZIP), ("opt2.pt", ZIP)], Killed), "e1.pt");
-    assert_eq!(last(&[], &[("last.pt", ZIP), ("last.tmp", HALF_ZIP)], Killed), "last.pt");
-    assert!(last(&[], &[("step-1/a", ZIP), ("step-1/b", HALF_ZIP)], Failed).contains("during a save"));
-    assert_eq!(
-        last(&[], &[("step-1/a", ZIP), ("step-1/b", ZIP), ("step-2/a", ZIP)], Failed),
-        "step-1/a step-1/b"
-    );
-    assert!(last(&[], &[("checkpoint-5/training_args.bin", ZIP)], Failed).ends_with("is incomplete"));
+    assert_eq!(last(&[], &[("state", "4")], Killed), "state, torn");
+    assert_eq!(last(&[], &[("a.pt", ZIP), ("config.json", "{\"a")], Failed), "a.pt config.json, torn");
+    assert_eq!(last(&[], &[("epoch.json", "{}"), ("w.pt", HALF_ZIP)], Killed), "epoch.json w.pt, torn");
+    assert_eq!(last(&[], &[("last.pt", ZIP), ("last.tmp", HALF_ZIP)], Killed), "last.pt last.tmp");
+    assert_eq!(last(&[], &[("step-1/a", ZIP), ("step-1/b", HALF_ZIP)], Failed), "step-1/a step-1/b, torn");
+    assert!(last(&[], &[("checkpoint-5/training_args.bin", ZIP)], Failed).ends_with(", torn"));
     let (old, anew) =
         ([("a.csv", "1\n2\n"), ("b.txt", "1\n2\n")], [("a.csv", "3"), ("b.txt", "3"), ("c.pt", ZIP)]);
     assert_eq!(last(&old, &anew, Killed), "a.csv b.txt c.pt");
     let overwritten = last(&[("last.pt", ZIP)], &[("last.pt", HALF_ZIP), ("results.csv", "1\n")], Failed);
     assert_eq!(overwritten, "the attempt ended during a save: last.pt was not written to its end");
-    let tensors = "\x1c\0\0\0\0\0\0\0{\"w\":{\"data_offsets\":[0,4]}}1234";
-    assert_eq!(
-        last(&[], &[("1.safetensors", tensors), ("2.safetensors", &tensors[..38])], Killed),
-        "1.safetensors"
-    );
+    assert_eq!(last(&[("a.pt", HALF_ZIP)], &[("flags", "1")], Failed), "a.pt flags, torn, no progress");
 }
 
 #[test]
-fn new_logs_are_no_progress_but_new_results_are() {
-    let logs = ["events.out.tfevents.17.n.0", "train.log", ".hydra/overrides.yaml", "version_1/hparams.yaml"];
-    let (save, logs) = ([("last.pt", ZIP)], logs.map(|name| (name, "x")));
-    assert_eq!(last(&save, &logs, Ending::Failed), "");
-    assert_eq!(last(&save, &logs[1..2], Ending::Stopped), "last.pt train.log");
-    assert_eq!(last(&save, &[("results.jsonl", "{}\n")], Ending::Killed), "last.pt results.jsonl");
+fn a_torn_save_is_cut_only_whole_and_only_if_all_else_was_appended_to() {
+    let killed = |written| last(&[], written, Ending::Killed);
+    assert_eq!(killed(&[("e1.pt", ZIP), ("opt2.pt", ZIP), ("e2.pt", HALF_ZIP)]), "e1.pt");
+    assert_eq!(killed(&[("step-1/a", ZIP), ("step-1/b", ZIP), ("step-2/a", ZIP)]), "step-1/a step-1/b");
+    assert_eq!(killed(&[("e1.pt", ZIP), ("e2.pt", HALF_ZIP), ("latest", "2")]), "e1.pt e2.pt latest, torn");
+    assert_eq!(killed(&[("e0.pt", ZIP), ("e1.pt", ZIP), ("e0.pt", HALF_ZIP)]), "e0.pt e1.pt, torn");
+    let tensors = "\x1c\0\0\0\0\0\0\0{\"w\":{\"data_offsets\":[0,4]}}1234";
+    assert_eq!(killed(&[("1.safetensors", tensors), ("2.safetensors", &tensors[..38])]), "1.safetensors");
+    for (log, expected) in [("1\n2\n", "a.log e1.pt"), ("2\n3\n", "a.log e1.pt e2.pt, torn")] {
+        let (spool, _folder) = spool(false);
+        put_in_turn(&spool, &[("e1.pt", ZIP), ("a.log", "1\n")]);
+        Observer::new(spool.clone(), 0, 0).look(Instant(0)).unwrap();
+        put_in_turn(&spool, &[("e2.pt", HALF_ZIP), ("a.log", log)]);
+        assert_eq!(taken_last(&spool, Ending::Killed), expected);
+    }
+}
+
+#[test]
+fn new_logs_are_kept_but_only_new_results_are_progress() {
+    let after = |name, text| last(&[("a.pt", ZIP)], &[(name, text)], Ending::Failed);
+    for log in
+        ["events.out.tfevents.17.n.0", "train.log", "b/.hydra/overrides.yaml", "version_1/hparams.yaml"]
+    {
+        assert_eq!(after(log, "x"), format!("a.pt {log}, no progress"));
+    }
+    for results in ["results.jsonl", "journal.log"] {
+        assert_eq!(after(results, "{}\n{}\n"), format!("a.pt {results}"));
+    }
+}
+
+#[test]
+fn a_users_folder_that_has_gone_on_gets_no_deleted_file_back() {
+    let ((old, work), (new, _second)) = (spool(false), spool(false));
+    put_in_turn(&old, &[("results/a.db-journal", "undo"), ("results/a.db", "1")]);
+    old.commit(&ALONE).unwrap();
+    fs::rename(old.next(0).unwrap().unwrap().path, new.folder()).unwrap();
+    put_in_turn(&old, &[("../../../results/a.db", "2")]);
+    new.restore_into_user_folder(work.path(), &["results".into()]).unwrap();
+    assert_eq!(fs::read_dir(work.path().join("results")).unwrap().count(), 1);
 }
 
 #[test]
@@ -73,7 +119,7 @@ fn what_was_seen_closed_survives_a_killed_supervisor_and_what_was_open_does_not(
     let mut observer = Observer::new(spool.clone(), 0, 0);
     let mut saving = |seconds| observer.look(after(Span::secs(seconds))).expect("looked").saving;
     assert_eq!(saving(0), Saving::No);
-    put(&spool.folder(), &[("weights-1", "whole")]);
+    put_in_turn(&spool, &[("weights-1", "both of its halves"), ("../later", "")]);
     assert_eq!([saving(1), saving(1), saving(1)], [Saving::Yes, Saving::Yes, Saving::No]);
     let mut open = fs::File::create(spool.folder().join("weights-2")).expect("created");
     open.write_all(b"the first half").expect("written");
@@ -88,35 +134,41 @@ fn what_was_seen_closed_survives_a_killed_supervisor_and_what_was_open_does_not(
 }
 
 #[test]
-fn growing_logs_and_an_endless_file_hold_nothing_back() {
+fn growing_logs_and_an_endless_file_are_copied_without_a_pause() {
     let (spool, _folder) = spool(false);
     let open =
         |name| fs::File::options().create(true).append(true).open(spool.folder().join(name)).expect("opened");
-    let mut watcher = watcher_of(&spool, 0, 1);
+    let mut watcher = watcher_of(&spool);
     let mut snapshot = |files: &mut [fs::File]| {
         for _ in 0..8 {
             files.iter_mut().for_each(|file| file.write_all(b"line\n").expect("written"));
-            watcher.look(after(Span::secs(10))).expect("looked");
+            watcher.look(after(Span::secs(10)));
         }
         stored(&spool)
     };
     save(&spool, 1);
     assert_eq!(snapshot(&mut ["a.log", "b.csv", "notes"].map(open)), "a.log b.csv notes step");
     snapshot(&mut []);
-    assert_eq!(snapshot(&mut [open("a.log")]), "");
+    assert_eq!(snapshot(&mut []), "");
+    assert_eq!(snapshot(&mut [open("a.log")]), "a.log b.csv notes step");
     save(&spool, 2);
-    assert_eq!(snapshot(&mut [open("video.mp4")]), "a.log b.csv notes step");
+    assert_eq!(snapshot(&mut [open("video.mp4")]), "a.log b.csv notes step video.mp4");
 }
 
 #[test]
 fn a_job_that_is_never_quiet_gets_snapshots_by_default_until_it_commits() {
     let (spool, _folder) = spool(false);
-    let mut watcher =
-        Watcher::new(spool.clone(), (0, 1), Schedule { every: Span::secs(300), is_default: true }, 0);
+    let mut watcher = Watcher::new(
+        spool.clone(),
+        (0, 1),
+        Schedule { every: Span::secs(300), is_default: true },
+        0,
+        Box::new(NoPause),
+    );
     let mut is_taken = || {
         (1..20).any(|step| {
             save(&spool, step);
-            (0..4).any(|_| watcher.look(after(Span::millis(250))) == Ok(Look::Taken))
+            (0..4).any(|_| watcher.look(after(Span::millis(250))) == Look::Taken)
         })
     };
     assert!(is_taken());
@@ -145,7 +197,7 @@ fn kept_folders_are_stored_and_restored_in_place() {
     symlink(Path::new(STABLE_WORKDIR).join("results/model"), from.join("a/b/best")).expect("a link");
     ended(&old, Ending::Succeeded);
     let exit = fs::read_link(old.shared().join("spool/exit-0")).expect("noted");
-    assert_eq!(exit, Path::new(r#"{"ranks":1,"ending":"succeeded","needs_progress":false}"#));
+    assert_eq!(exit, Path::new(r#"{"ranks":1,"ending":"succeeded"}"#));
     old.take_last().expect("taken");
     fs::rename(old.next(0).expect("read").expect("a snapshot").path, new.folder()).expect("checked out");
     new.restored().expect("restored");
@@ -155,28 +207,7 @@ fn kept_folders_are_stored_and_restored_in_place() {
             && to.join("a/code").exists()
             && !to.join("results/uploaded").exists()
     );
-    assert!(old.began_empty() && !new.began_empty() && !looks(&mut watcher_of(&new, 0, 1)));
-}
-
-#[test]
-fn a_pod_gives_its_part_of_a_round_only_while_it_is_not_saving_and_until_it_commits() {
-    let (spool, folder) = spool(true);
-    spool.keep(folder.path(), &["results".into()]).expect("kept");
-    let part = |round, meanwhile: &[(&str, &str)]| {
-        let wait = || {
-            put(folder.path(), meanwhile);
-            true
-        };
-        spool.give_part(round, Default::default(), wait).expect("looked");
-        spool.next(round - 1).expect("read").and_then(|found| found.round_saves)
-    };
-    assert_eq!([part(1, &[]), part(2, &[("results/last.pt", ZIP)])], [Some(0), None]);
-    let saved = part(3, &[]);
-    assert!(saved > Some(0) && part(4, &[("results/train.log", "x")]) == saved);
-    put(folder.path(), &[("results/last.pt", HALF_ZIP)]);
-    assert!(part(5, &[]).is_none() && spool.take_last().is_err());
-    assert_eq!(spool.commit(&ALONE).expect("committed").sequence, 10_000_000_002);
-    assert_eq!(spool.give_part(6, Default::default(), || true).expect("looked"), Look::NothingNew);
+    assert!(old.began_empty() && !new.began_empty() && !looks(&mut watcher_of(&new)));
 }
 
 #[test]
@@ -188,21 +219,4 @@ fn a_kept_path_that_the_job_makes_a_file_is_kept_too() {
     fs::rename(old.next(0).expect("read").expect("a snapshot").path, new.folder()).expect("checked out");
     new.keep(second.path(), &["out/model.pt".into()]).and_then(|()| new.restored()).expect("restored");
     assert_eq!(fs::read_to_string(second.path().join("out/model.pt")).expect("the file"), ZIP);
-}
-
-#[test]
-fn the_margin_of_a_round_fits_between_the_saves_of_a_busy_job() {
-    let quiet = Span::secs(5);
-    for (period, margin) in [(5, Span::millis(500)), (17, Span::secs(2)), (60, quiet)] {
-        let (spool, _folder) = spool(true);
-        let mut rhythm = crate::rhythm::Rhythm::new(quiet.scale(crate::rounds::MARGINS_PER_PAUSE, 1));
-        for second in 0..200 {
-            if second % period == 0 {
-                put(&spool.folder(), &[("state", &"x".repeat(second + 1))]);
-            }
-            let survey = spool.source().and_then(|source| source.survey(LIMITS)).expect("listed");
-            rhythm.observe(&survey, starling_base::Instant::default() + Span::secs(second as u64));
-        }
-        assert_eq!(crate::rounds::margin(&rhythm, quiet), margin, "a save every {period} s");
-    }
 }

@@ -5,12 +5,12 @@
 
 use std::thread;
 
-use starling_base::Span;
 use starling_base::text::words;
+use starling_base::{Instant, Span};
 use starling_data::{Error, ErrorKind};
 use starling_host::clock;
 use starling_model::files::NOTE_BYTES_MAX;
-use starling_spool::{Problem, Spool, Spooled};
+use starling_spool::{Ballot, Problem, Spool, Spooled};
 
 use super::{Courier, PAUSE, SEND_PATIENCE, patiently};
 use crate::guard::logs;
@@ -21,6 +21,8 @@ use crate::job_files::selection::Baseline;
 
 /// How often the spool is looked at, and how often the peer is asked while a commit is not durable.
 const LOOK_EVERY: Span = Span::millis(100);
+/// How often it is asked just after a vote.
+const VOTE_EVERY: Span = Span::millis(5);
 /// How often the peer is asked otherwise.
 const REPORT_EVERY: Span = Span::secs(2);
 /// While the program runs, the guard's lease decides how long the peer may be away.
@@ -31,7 +33,7 @@ const ROOM_PATIENCE: Span = Span::secs(60);
 impl Courier {
     /// Reports until the attempt is over. This also tells the peer that the pod is alive during a long scan.
     pub(super) fn report_regularly(&self) {
-        let mut due = clock::now();
+        let (mut due, mut ballot, mut voted_at) = (clock::now(), None, Instant(0));
         while !self.milestones.forgotten.is_cancelled() {
             let last_commit = self.last_commit();
             let awaited = {
@@ -39,14 +41,27 @@ impl Courier {
                 let failed = progress.problem.as_ref().is_some_and(|problem| problem.sequence >= last_commit);
                 progress.durable < last_commit && !progress.fenced && !failed
             };
+            if std::mem::replace(&mut ballot, self.ballot()) != ballot {
+                (due, voted_at) = (Instant(0), clock::now());
+            }
+            // The gang may be paused while it waits for a tally, and one vote is soon followed by the next.
+            let soon = clock::now().since(voted_at).scale(1, 10).clamp(VOTE_EVERY, REPORT_EVERY);
             if awaited || clock::now() >= due {
-                due = clock::now() + REPORT_EVERY;
                 if self.report(None).is_err() {
                     thread::sleep(PAUSE.to_std());
                 }
+                let tally = &open(&self.news).tally;
+                let is_voting = ballot
+                    .as_ref()
+                    .is_some_and(|ballot| tally.as_ref().is_none_or(|tally| !tally.answers(ballot)));
+                due = clock::now() + if is_voting { soon } else { REPORT_EVERY };
             }
-            thread::sleep(LOOK_EVERY.to_std());
+            thread::sleep(soon.min(LOOK_EVERY).to_std());
         }
+    }
+
+    fn ballot(&self) -> Option<Ballot> {
+        self.spool()?.ballot(0)
     }
 
     fn last_commit(&self) -> u64 {
@@ -54,13 +69,24 @@ impl Courier {
     }
 
     pub(super) fn report(&self, offer: Option<SnapshotPart>) -> Result<Verdict, Error> {
-        let report = TransferReport { offer, last_commit: self.last_commit(), ..open(&self.state).clone() };
+        let report = TransferReport {
+            offer,
+            last_commit: self.last_commit(),
+            ballot: self.ballot(),
+            ..open(&self.state).clone()
+        };
         let news = self.say(What::Files(report))?.unwrap_or_default();
         let (verdict, mut known) = (news.verdict, open(&self.news));
         let published = |spool: Spool| spool.publish(&news.progress).is_ok();
         // If the disk is too full for it, the next report tries again.
         if news.progress == known.progress || self.spool().is_none_or(published) {
             known.progress = news.progress;
+        }
+        if let Some((tally, spool)) =
+            news.tally.filter(|tally| known.tally.as_ref() != Some(tally)).zip(self.spool())
+            && spool.announce(&tally).is_ok()
+        {
+            known.tally = Some(tally);
         }
         known.versions = news.versions;
         Ok(verdict)
@@ -148,7 +174,7 @@ impl Courier {
         let Some(checkpoints) = &self.transfers.checkpoints else { return Ok(()) };
         let unsaved_outputs = self.spool().and_then(|spool| Baseline::has_changed(&spool));
         let (scan, peer) = (snapshot.scan(checkpoints.settings.limits)?, self.connect()?);
-        let Spooled { sequence, taken, whole_folder, round_saves, .. } = *snapshot;
+        let Spooled { sequence, taken, whole_folder, round_saves, assessment, .. } = *snapshot;
         let offer = || {
             self.report(Some(SnapshotPart {
                 sequence,
@@ -156,6 +182,7 @@ impl Courier {
                 taken,
                 whole_folder,
                 round_saves,
+                assessment,
                 unsaved_outputs,
             }))
         };

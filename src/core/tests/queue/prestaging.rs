@@ -40,7 +40,7 @@ impl Training {
     fn save(&mut self, number: u8) -> PeerName {
         let taken = Taken { committed: true, at: WallTime(1), took_ms: 1 };
         let snapshot = Snapshot { sequence: number.into(), tree: tree(number), taken };
-        let event = DataEvent::Snapshot { key: self.key, snapshot, unsaved_outputs: None };
+        let event = DataEvent::Snapshot { key: self.key, snapshot, assessment: None, unsaved_outputs: None };
         self.mesh.input(&self.here, Input::Data(event));
         self.mesh.settle();
         self.mesh.end_fetches(None).into_iter().find(|peer| *peer != self.here).unwrap()

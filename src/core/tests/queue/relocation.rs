@@ -48,7 +48,10 @@ impl Obstacle {
         let tree = Tree { id: TreeId::from_bytes([self.saves; 32]), files: 1, bytes: Bytes(1) };
         let taken = Taken { committed, at: self.mesh.time().wall, took_ms: 1 };
         let snapshot = Snapshot { sequence: self.saves.into(), tree, taken };
-        self.mesh.input(&here, Input::Data(DataEvent::Snapshot { key, snapshot, unsaved_outputs: None }));
+        self.mesh.input(
+            &here,
+            Input::Data(DataEvent::Snapshot { key, snapshot, assessment: None, unsaved_outputs: None }),
+        );
         self.run(8);
         self.mesh.stops.contains(&key)
     }

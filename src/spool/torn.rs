@@ -1,6 +1,6 @@
-//! Finds the saves that were not written to their end, and leaves them out of a snapshot.
+//! Guesses whether a save is unfinished. The guess chooses when to take a snapshot and which one to restore.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use starling_base::{CompactSort, Span};
@@ -10,8 +10,8 @@ use crate::names::{self, Kind};
 use crate::source::Source;
 use crate::survey::{Item, Survey};
 
-/// The longest pause between two files of one save.
-pub(crate) const PAUSE_MAX: Span = Span::secs(60);
+/// The longest gap between two files of one save.
+pub(crate) const GAP_MAX: Span = Span::secs(60);
 /// How many of the newest files are looked into.
 const INSPECTED_MAX: usize = 256;
 /// Hugging Face's Trainer writes this file after the weights and the optimizer.
@@ -31,26 +31,20 @@ pub(crate) struct Doubts<'a> {
 
 /// Files and folders, each with the end of a sentence that says what is wrong with it.
 #[derive(Default)]
-pub(crate) struct Unfinished(BTreeMap<PathBuf, &'static str>);
+pub(crate) struct Torn(pub BTreeMap<PathBuf, &'static str>);
 
-fn are_close(a: &Item, b: &Item) -> bool {
-    a.modified().0.abs_diff(b.modified().0) <= PAUSE_MAX.as_millis() / 1_000
-}
-
-impl Unfinished {
+impl Torn {
     pub fn find(source: &Source, survey: &Survey, doubts: &Doubts<'_>) -> Self {
         let mut files: Vec<_> = survey.new_saves().collect();
         files.compact_sort_by_key(|(_, item)| std::cmp::Reverse(item.modified()));
         let mut found = BTreeMap::new();
         for (index, (path, item)) in files.iter().enumerate() {
-            let is_whole = || {
-                let known =
-                    source.read(path).ok().and_then(|file| formats::is_whole(&file, path, item.meta.len()));
-                known.unwrap_or_else(|| !(doubts.file)(path, item))
-            };
-            if item.is_open {
+            let is_recent =
+                item.modified().0.abs_diff(files[0].1.modified().0) <= GAP_MAX.as_millis() / 1_000;
+            let is_whole = || source.is_whole(path, item).unwrap_or_else(|| !(doubts.file)(path, item));
+            if item.open.is_some() {
                 found.insert((*path).clone(), "is open for writing");
-            } else if index < INSPECTED_MAX && are_close(item, files[0].1) && !is_whole() {
+            } else if index < INSPECTED_MAX && is_recent && !is_whole() {
                 found.insert((*path).clone(), "was not written to its end");
             }
         }
@@ -73,38 +67,12 @@ impl Unfinished {
     pub fn cause(&self) -> Option<String> {
         self.0.first_key_value().map(|(path, what)| format!("{:.120} {what}", path.to_string_lossy()))
     }
+}
 
-    /// Removes them from the survey, each with the rest of its save, and returns what it removed. It returns None if
-    /// such a save has overwritten a part of the last snapshot, which is then the better one.
-    pub fn leave_out(&self, source: &Source, survey: &mut Survey) -> Option<BTreeSet<PathBuf>> {
-        let mut all = BTreeSet::new();
-        for (path, item) in self.0.keys().filter_map(|path| survey.0.get_key_value(path)) {
-            let parent = path.parent()?;
-            let folder = source.save_folder(if item.meta.is_dir() { path } else { parent });
-            // A file that is added to a stored save, such as its evaluation, does not spoil that save.
-            let is_new = |folder: &&Path| {
-                survey.below(folder).all(|(_, item)| item.meta.is_dir() || item.is_changed())
-            };
-            if let Some(folder) = folder.filter(is_new) {
-                all.extend(survey.below(folder).map(|(path, _)| path.clone()));
-            } else if names::is_temporary(path) {
-                all.insert(path.clone());
-            } else {
-                let belongs = |(other, about): &(&PathBuf, &Item)| {
-                    (other.parent(), other.extension()) == (Some(parent), path.extension())
-                        && names::numbers(other) == names::numbers(path)
-                        && are_close(about, item)
-                };
-                all.extend(survey.new_saves().filter(belongs).map(|(path, _)| path.clone()));
-            }
-        }
-        let mut has_overwritten = false;
-        for path in &all {
-            let was_saved =
-                survey.0.remove(path).is_some_and(|item| item.saved.is_some() && !item.meta.is_dir());
-            has_overwritten |= was_saved && !names::is_temporary(path);
-        }
-        (!has_overwritten).then_some(all)
+impl Source {
+    /// None for a file of an unknown format.
+    pub fn is_whole(&self, path: &Path, item: &Item) -> Option<bool> {
+        formats::is_whole(&self.read(path).ok()?, path, item.meta.len())
     }
 }
 

@@ -1,0 +1,114 @@
+//! What a record remembers about the saves in its automatic snapshots.
+//!
+//! These are guesses, and they only choose among whole snapshots: which to keep, and which to fall back to.
+
+use serde::{Deserialize, Serialize};
+use starling_base::Epoch;
+
+use super::holders::Plan;
+use super::{CheckpointChange, CheckpointId, FilesChange, OutputsChange, Role, Snapshot, Unsaved};
+use crate::JobRecord;
+use crate::extension::RecordPart;
+use crate::record::Refused;
+
+/// How a snapshot looked to whoever took it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assessment {
+    /// The number of the attempt's last snapshot in which more than logs had changed, or 0 if there is none.
+    pub saved_in: u64,
+    /// Its newest save seems to be unfinished.
+    pub is_torn: bool,
+}
+
+impl Assessment {
+    /// Joins those of two ranks.
+    pub fn merge(self, other: Self) -> Self {
+        Self { saved_in: self.saved_in.max(other.saved_in), is_torn: self.is_torn || other.is_torn }
+    }
+}
+
+/// A snapshot for the record, with all that is known about it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AssessedSnapshot {
+    /// The attempt.
+    pub epoch: Epoch,
+    /// The snapshot.
+    pub snapshot: Snapshot,
+    /// Its first holders.
+    pub plan: Plan,
+    /// What the attempt has written outside it.
+    pub unsaved: Option<Unsaved>,
+    /// How it looks.
+    pub assessment: Assessment,
+}
+
+impl AssessedSnapshot {
+    pub(crate) fn id(&self) -> CheckpointId {
+        CheckpointId { epoch: self.epoch, sequence: self.snapshot.sequence }
+    }
+}
+
+/// The saves in one checkpoint.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Saves {
+    /// The first checkpoint that had them. Only logs have changed since.
+    pub origin: CheckpointId,
+    pub is_torn: bool,
+}
+
+/// It lists only the checkpoints that are torn or are not their own origin.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Assessments(Vec<(CheckpointId, Saves)>);
+
+impl RecordPart for Assessments {
+    const KEY: &'static str = "assessments";
+}
+
+impl Assessments {
+    pub fn of(&self, id: CheckpointId) -> Saves {
+        self.0
+            .iter()
+            .find(|(of, _)| *of == id)
+            .map_or(Saves { origin: id, is_torn: false }, |(_, saves)| *saves)
+    }
+}
+
+impl JobRecord {
+    pub(crate) fn saves_in(&self, id: CheckpointId) -> Saves {
+        self.part::<Assessments>().of(id)
+    }
+
+    /// The attempt that wrote the saves in the newest checkpoint.
+    pub fn last_to_save(&self) -> Option<Epoch> {
+        self.files.checkpointing.newest.map(|id| self.saves_in(id).origin.epoch)
+    }
+
+    pub(crate) fn note_saves(&mut self, id: CheckpointId, saves: Saves) {
+        let mut all: Assessments = self.part();
+        all.0.retain(|(of, _)| self.files.tree(Role::Checkpoint(*of)).is_some());
+        if all.of(id) != saves {
+            all.0.push((id, saves));
+        }
+        self.set_part(&all);
+    }
+
+    pub(crate) fn add_assessed(&mut self, added: &AssessedSnapshot) -> Result<(), Refused> {
+        let AssessedSnapshot { epoch, snapshot, plan, unsaved, assessment } = added.clone();
+        let Assessment { saved_in, is_torn } = assessment;
+        // That is the restored checkpoint, or a later one with the same saves.
+        let restored = self.trusted_checkpoints().next().filter(|_| saved_in == 0);
+        let saves = match restored.map(|(id, _)| self.saves_in(id)) {
+            Some(saves) => Saves { is_torn: saves.is_torn || is_torn, ..saves },
+            None => {
+                Saves { origin: CheckpointId { epoch, sequence: saved_in.min(snapshot.sequence) }, is_torn }
+            }
+        };
+        self.note_saves(added.id(), saves);
+        match unsaved {
+            Some(unsaved) => self.outputs_apply(&OutputsChange::Snapshot { epoch, snapshot, plan, unsaved }),
+            None => {
+                self.files_apply(&FilesChange::Checkpoint(CheckpointChange::Add { epoch, snapshot, plan }))
+            }
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! The one way in which a snapshot may differ from its folder: without a torn save that was the last thing written.
+//!
+//! The result is the folder as it was when that save began, apart from what was appended to logs.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use crate::names;
+use crate::observer::Evidence;
+use crate::source::Source;
+use crate::survey::{Item, Survey};
+use crate::torn::Torn;
+
+/// A new entry and its folder get their times separately, so those may be one tick of the kernel's clock apart.
+const TICK: Duration = Duration::from_millis(10);
+
+/// Everything that belongs to the torn save, if it can be left out and an earlier save remains.
+pub(crate) fn find(
+    source: &Source,
+    survey: &Survey,
+    torn: &Torn,
+    evidence: &Evidence,
+) -> Option<Vec<PathBuf>> {
+    let (path, item) = survey.0.get_key_value(torn.0.keys().next()?)?;
+    let top = source.save_folder(if item.meta.is_dir() { path } else { path.parent()? }).unwrap_or(path);
+    let (parent, number) = (top.parent()?, names::numbers(top));
+    let beside = survey.below(parent).filter(|(other, _)| other.parent() == Some(parent));
+    let (tops, mut earlier): (Vec<_>, Vec<_>) =
+        beside.partition(|(other, _)| names::numbers(other) == number);
+    earlier.retain(|(other, _)| names::series(other) == names::series(top));
+    let belongs = |path: &Path| tops.iter().any(|(top, _)| path.starts_with(top));
+    let (save, rest): (Vec<_>, Vec<_>) = survey.0.iter().partition(|(path, _)| belongs(path));
+
+    let earlier_end =
+        earlier.iter().flat_map(|(top, _)| survey.below(top)).map(|(_, item)| written(item)).max()?;
+    let born = |(_, item): &(&PathBuf, &Item)| item.meta.created().ok();
+    // Without birth times, the save may have begun at any time after the one before it.
+    let began = save.iter().map(born).min()?.unwrap_or(earlier_end + Duration::from_nanos(1));
+    let last_added = tops.iter().map(|top| born(top).unwrap_or_else(|| written(top.1))).max()?;
+    let folder =
+        survey.0.get(parent).map(|item| item.meta.clone()).or_else(|| source.dir.0.metadata().ok())?;
+
+    let is_new = save.iter().all(|(_, item)| item.saved.is_none() && written(item) > earlier_end);
+    // A later rename or deletion shows only in the time of its folder.
+    let is_untouched = |(path, item): &(&PathBuf, &Item)| {
+        *path == parent
+            || item.saved.is_some_and(|(stamp, _)| stamp == item.stamp)
+            || written(item) < began
+            || evidence.was_only_appended_to(source, path, item, began)
+    };
+    let is_top_untouched = parent == Path::new("")
+        || !source.kept.is_empty()
+        || source.dir.0.metadata().ok()?.modified().ok()? < began;
+    let is_last =
+        is_top_untouched && folder.modified().ok()? <= last_added + TICK && rest.iter().all(is_untouched);
+    (!number.is_empty() && is_new && is_last && torn.0.keys().all(|path| belongs(path)))
+        .then(|| save.into_iter().map(|(path, _)| path.clone()).collect())
+}
+
+/// A copy may have an older modification time than its birth.
+fn written(item: &Item) -> SystemTime {
+    item.meta.modified().ok().max(item.meta.created().ok()).unwrap_or(SystemTime::UNIX_EPOCH)
+}
