@@ -38,7 +38,8 @@ pub async fn fetch(asking: &Asking, job: &JobDetails) -> Result<Option<SamplesWi
     })?;
     let document: SamplesWithNotices =
         answer.map_err(|error| Failure::from(error).of_a_read().document().error)?;
-    Ok((document.samples.is_some() || !document.notices.is_empty()).then_some(document))
+    Ok((document.samples.is_some() || !document.notices.is_empty() || document.metrics_problem.is_some())
+        .then_some(document))
 }
 
 pub fn text(style: Style, document: &SamplesWithNotices) -> String {
@@ -60,7 +61,14 @@ pub fn text(style: Style, document: &SamplesWithNotices) -> String {
             .map(|why| ("Ignored", format!("{}; the last: {why}", count(all.ignored, "reported value")))),
     );
     rows.extend(all.gpu_fault.iter().map(|fault| ("GPU fault", fault.why.clone())));
-    rows.extend(document.idle.iter().chain(&document.notices).map(|notice| ("Notice", notice.clone())));
+    rows.extend(
+        document
+            .idle
+            .iter()
+            .chain(&document.notices)
+            .chain(&document.metrics_problem)
+            .map(|notice| ("Notice", notice.clone())),
+    );
     let lines = rows
         .iter()
         .map(|(title, value)| format!("{} {}\n", style.dim(&format!("{title:<11}")), plain(value)));

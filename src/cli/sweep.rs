@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use starling_base::CompactCollect;
-use starling_client::documents::{JobDetails, SamplesDocument};
+use starling_client::documents::{JobDetails, SamplesWithNotices};
 use starling_model::samples;
 use tokio::task::JoinSet;
 
@@ -21,6 +21,8 @@ const COLUMNS_MAX: usize = 8;
 struct Reported {
     job: JobDetails,
     metrics: BTreeMap<String, f64>,
+    /// Why some may be missing.
+    problem: Option<String>,
 }
 
 /// Adds a table of the metrics to the list's text, and `metrics` to each job of its document.
@@ -34,12 +36,17 @@ pub async fn add_metrics(asking: &Asking, jobs: &[JobDetails], reply: &mut Reply
     let names: BTreeSet<&String> =
         by_index.values().flat_map(|report| report.metrics.keys()).compact_collect();
     let shown = || names.iter().take(if on_terminal() { COLUMNS_MAX } else { usize::MAX });
+    for (index, report) in by_index.iter().filter(|(_, report)| report.metrics.len() < names.len().max(1)) {
+        if let Some(problem) = &report.problem {
+            starling_host::say!("starling: warning: index {index}: {}", super::plain(problem));
+        }
+    }
     if !names.is_empty() {
         let titles: Vec<String> = shown().map(|name| fit(name, 24)).collect();
         let headings: Vec<&str> =
             ["INDEX", "ID", "STATE"].into_iter().chain(titles.iter().map(String::as_str)).collect();
         let mut table = Table::new(asking.style, &headings);
-        for (index, Reported { job, metrics }) in &by_index {
+        for (index, Reported { job, metrics, .. }) in &by_index {
             let values = shown()
                 .map(|name| metrics.get(*name).map_or_else(|| "-".into(), |last| samples::number(*last)));
             table.row(
@@ -85,10 +92,12 @@ async fn gather(asking: &Asking, jobs: &[JobDetails]) -> (Vec<(usize, Reported)>
 
 async fn read(asking: Asking, job: JobDetails) -> Option<Reported> {
     let job = resume::follow(&asking, job).await.ok()?;
-    let document: SamplesDocument = asking.client.get(&format!("/v1/jobs/{}/samples", job.id)).await.ok()?;
-    let series = document.samples.into_iter().flat_map(|samples| samples.metrics);
+    let document: SamplesWithNotices =
+        asking.client.get(&format!("/v1/jobs/{}/samples", job.id)).await.ok()?;
+    let series = document.sampled.samples.into_iter().flat_map(|samples| samples.metrics);
     Some(Reported {
         job,
+        problem: document.metrics_problem,
         metrics: series.filter_map(|(name, series)| Some((name, series.newest()?))).compact_collect(),
     })
 }

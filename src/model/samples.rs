@@ -305,6 +305,14 @@ impl Samples {
     }
 }
 
+/// Gives `samples` the last value of each metric that only an earlier attempt has reported, as a series of one point.
+pub fn carry_over(samples: &mut Samples, earlier: Samples) {
+    for (name, series) in earlier.metrics {
+        let points = vec![series.newest().map(|last| last as f32)];
+        samples.metrics.entry(name).or_insert(Series { points, ..series });
+    }
+}
+
 fn is_name(name: &str) -> bool {
     (1..=NAME_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_./-".contains(&byte))

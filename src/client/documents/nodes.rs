@@ -71,12 +71,15 @@ pub struct SamplesWithNotices {
     /// For example, that a snapshot is overdue, or that the job uses more memory than it asked for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
+    /// Why metrics that only an earlier attempt has reported may be missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics_problem: Option<String>,
 }
 
 impl SamplesWithNotices {
     /// Adds notices to samples.
     pub fn new(sampled: SamplesDocument, notices: Vec<String>) -> Self {
-        Self { sampled, notices }
+        Self { sampled, notices, metrics_problem: None }
     }
 }
 

@@ -63,6 +63,10 @@ class JobOwnerWarning(UserWarning):
     """A name stood for somebody else's job."""
 
 
+class TrialWarning(UserWarning):
+    """A comparison left out some of a sweep's trials."""
+
+
 def _warn_of_owner(text: str) -> None:
     """Points at the first caller outside this package."""
     frame, level = sys._getframe(), 1

@@ -96,7 +96,7 @@ class Job:
             raise
 
     def metrics(self) -> dict[str, float]:
-        """The last value of each metric that the newest attempt has reported, unless that is NaN or infinite."""
+        """The last value of each metric that any attempt has reported, unless that is NaN or infinite."""
         return {name: float(one["last"]) for name, one in self._series().items() if one["points"][-1:] != [None]}
 
     def history(self) -> dict[str, list[float | None]]:

@@ -6,11 +6,12 @@ import itertools
 import math
 import re
 import shlex
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Union
 
-from ._command import CommandLine, Document, IncompleteResult, StarlingError, Value, flags
+from ._command import CommandLine, Document, IncompleteResult, StarlingError, TrialWarning, Value, flags
 from ._job import Job
 
 Parameters = Union[Mapping[str, Iterable[Any]], Iterable[Mapping[str, Any]]]
@@ -19,6 +20,7 @@ Parameters = Union[Mapping[str, Iterable[Any]], Iterable[Mapping[str, Any]]]
 TRIALS_MAX = 10_000
 SCRIPT_BYTES_MAX = 32_000
 PAGE_JOBS = 500
+TRIALS_NAMED = 10
 
 
 @dataclass(frozen=True)
@@ -62,15 +64,27 @@ class Sweep(Job):
         return trials
 
     def best(self, metric: str, *, highest: bool = False) -> Trial:
-        """The trial with the lowest last value, among those that have succeeded and have not diverged."""
-        trials = [trial for trial in self.trials() if trial.state == "succeeded"]
-        for trial in trials:
-            if trial.error:
+        """The trial with the lowest last value, among those that have succeeded and have not diverged.
+
+        A `TrialWarning` names the others.
+        """
+        trials, left_out = [], []
+        for index, trial in enumerate(self.trials()):
+            if trial.state != "succeeded":
+                left_out.append(f"{index} ({trial.state})")
+            elif trial.error:
                 raise trial.error
-        trials = [trial for trial in trials if metric in trial.metrics]
+            elif metric in trial.metrics:
+                trials.append(trial)
+            else:
+                left_out.append(f"{index} (no finite {metric} is known)")
         if not trials:
             message = f"no trial has succeeded with a finite value of {metric}"
             raise StarlingError("not_found", message, f"see `starling jobs --array {self.id}`")
+        if left_out:
+            named = ", ".join(left_out[:TRIALS_NAMED]) + (", ..." if len(left_out) > TRIALS_NAMED else "")
+            message = f"the comparison leaves out {len(left_out)} of {len(self.parameters)} trials: {named}"
+            warnings.warn(f"{message}; see `starling jobs --array {self.id}`", TrialWarning, stacklevel=2)
         return (max if highest else min)(trials, key=lambda trial: trial.metrics[metric])
 
     def _list(self) -> dict[int, Document]:
