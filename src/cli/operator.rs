@@ -69,7 +69,24 @@ pub async fn move_job(asking: &Asking, id: &str, cluster: Option<PeerName>) -> C
     if let Some(warning) = job.spec.as_ref().and_then(|spec| spec.checkpoint_warning()) {
         say!("starling: warning: {}", plain(&warning));
     }
+    if let Some(warning) = restart_warning(&job) {
+        say!("starling: warning: job {} {}", job.id.short(), plain(&warning));
+    }
     Ok(said(&job))
+}
+
+/// For a job that has run, and has no work that is known to follow it.
+fn restart_warning(job: &JobDetails) -> Option<String> {
+    let has_run = job.attempts.iter().any(|attempt| attempt.started_at_ms.is_some());
+    let spec = job.spec.as_ref().filter(|_| has_run && !job.done && job.checkpoint.is_none())?;
+    if spec.checkpoint.is_none() {
+        return Some("has no checkpoint folder, so it starts again from the beginning, unless it saves to storage that both clusters share".into());
+    }
+    let folders = match job.kept_folders() {
+        [] => "$CHECKPOINT_PATH".into(),
+        kept => kept.join(", "),
+    };
+    job.files.as_ref()?.checkpoints.as_ref()?.kept.is_empty().then(|| format!("has no stored checkpoint yet; unless it has saved into {folders} by the time it stops, it starts again from the beginning"))
 }
 
 /// `starling checkpoint rm ID [NAME]`

@@ -3,6 +3,7 @@
 //! It is a rearrangement of [`command_line`], whose shape is released. A verb is translated to its command there, so both
 //! spellings run the same code. A line that the grammar does not know is tried there as it stands.
 
+mod advice;
 pub mod nouns;
 #[cfg(test)]
 pub mod tests;
@@ -180,5 +181,5 @@ pub fn parse(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Invo
         };
         return Ok(Invocation { global, action });
     }
-    parsed
+    parsed.map_err(|error| advice::improve(error, &line))
 }

@@ -93,6 +93,9 @@ impl ApiError {
     fn parts(&self) -> (StatusCode, &'static str, &'static str) {
         use StatusCode as S;
         match self {
+            Self::BadRequest(text) if text.starts_with("id: no job") || text.starts_with("id: not a job") => {
+                (S::BAD_REQUEST, "bad_request", "`starling jobs` lists the names and ids of your jobs")
+            }
             Self::BadRequest(_) => {
                 (S::BAD_REQUEST, "bad_request", "see /v1/openapi.json for the accepted parameters")
             }
