@@ -94,6 +94,9 @@ pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     if !args.wait || reply.code != exit::OK {
         return Ok(reply);
     }
+    super::interrupt::explain(
+        "the jobs go on; `starling jobs` lists them, and `starling cancel ID` stops one".into(),
+    );
     let table = reply.text.trim_end();
     super::submit::announce(table, (!asking.json).then(|| table.to_owned()));
     let ids = answers.iter().flatten().map(|job| job.id.to_string()).collect();
@@ -210,7 +213,7 @@ mod tests {
     #[test]
     fn a_batch_is_bounded_by_count_and_by_quoted_bytes() {
         for (text, wanted) in [("x".repeat(9), 64), ("x".repeat(16_000), 4), ("\n".repeat(16_000), 2)] {
-            let ready = || Ready { document: text.clone().into(), upload: None, fallback: None };
+            let ready = || Ready { document: text.clone().into(), ..Ready::default() };
             let jobs: Vec<_> = (0..70).map(|_| Job::new(ready())).collect();
             assert_eq!(next_batch(&jobs).len(), wanted);
             assert!(body(next_batch(&jobs)).len() <= BODY_BYTES_MAX);

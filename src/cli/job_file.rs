@@ -19,7 +19,7 @@ use starling_model::spec_input::{
 
 use super::args::SubmitArgs;
 use super::upload::{self, Draft, Reason};
-use super::{Asking, Failure, alternatives, mounts, plain, sbatch};
+use super::{Asking, Failure, alternatives, mounts, named_files, plain, sbatch, shell_script};
 
 /// The job in a file of any kind, with the folder that it takes along and the variables of `--env`.
 pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Draft, Failure> {
@@ -37,6 +37,13 @@ pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Dra
         say_notes(file, hint.as_slice());
     }
     let mut draft = spread(asking, made?, args.dry_run).await?;
+    draft.no_upload = args.no_upload;
+    // The scripts of other formats are wrapped in generated ones.
+    if matches!(format, Format::Job | Format::Sbatch) {
+        for warning in shell_script::warnings(&draft.document) {
+            say!("starling: {}: {warning}", file.display());
+        }
+    }
     draft.notes.extend(warnings);
     if let Some(tenant) = &args.tenant {
         let keys = serde_json::json!({ "tenant": tenant });
@@ -222,7 +229,9 @@ fn script(file: &Path, job: &Value, notes: Vec<String>, no_upload: bool) -> Draf
         if command.len() > 3 {
             command.remove(3);
         }
-        if upload::names_a_file(&command, &folder) {
+        if named_files::names_a_file(&command, &folder, job["image"].is_null())
+            || named_files::implies_a_file(&command, &folder)
+        {
             return Some((folder, Reason::Implicit));
         }
         // A folder that --chdir names must be there.

@@ -195,6 +195,12 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
     } else {
         rows.extend(job.spec.iter().flat_map(command_rows));
     }
+    rows.extend(
+        job.spec
+            .as_ref()
+            .and_then(starling_model::origin::GitState::of)
+            .map(|git| ("commit", git.commit + if git.dirty { ", with uncommitted changes" } else { "" })),
+    );
     rows.extend(options.connect.iter().map(|(entry, to)| ("connect", plain(&format!("{entry} to {to}")))));
     rows.extend(job.resumes.map(|earlier| ("resumes", format!("job {}", earlier.short()))));
     rows.extend(job.resumed_as.map(|next| ("resumed as", format!("job {}", next.short()))));

@@ -26,6 +26,7 @@ mod grammar;
 mod help;
 mod image;
 mod incidents;
+mod interrupt;
 mod job_file;
 mod jobs;
 mod join;
@@ -36,6 +37,7 @@ mod lookup;
 mod membership;
 mod mesh;
 mod mounts;
+mod named_files;
 mod names;
 mod nodes;
 mod operator;
@@ -52,6 +54,7 @@ mod sbatch;
 mod secret;
 mod service;
 mod service_text;
+mod shell_script;
 mod slurm;
 mod sso;
 mod states;
@@ -291,7 +294,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
     if let Err(failure) = names::resolve_in(asking, &mut command).await {
         // `why` also explains a service.
         return match command {
-            Command::Why(args) if failure.code() == exit::NOT_FOUND => {
+            Command::Why(args) if matches!(failure.code(), exit::NOT_FOUND | exit::USAGE) => {
                 service::status(asking, &args.id).await.map_err(|_| failure)
             }
             _ => Err(failure),

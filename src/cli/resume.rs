@@ -55,11 +55,14 @@ async fn place(
     // Unless the job that a resume has made came to a bad end, this may be that same command again.
     let is_on_track = job.state == JobState::Succeeded || (!job.done && job.cancelled_by.is_none());
     let mut target = job.resumes.filter(|_| is_on_track).unwrap_or(job.id);
+    let mut takes_commit = true;
     loop {
         let mut changes = ResumeRequest::default();
         (changes.max_runtime, changes.retries) = (args.max_runtime.clone(), args.retries);
         changes.memory.clone_from(&args.memory);
         changes.code = upload.as_ref().map(Uploaded::code);
+        let git = upload.as_ref().and_then(|upload| upload.git.clone()).filter(|_| takes_commit);
+        (changes.git_commit, changes.git_dirty) = git.map(|git| (git.commit, git.dirty)).unzip();
         let code = changes.code.or_else(|| job.spec.as_ref()?.code().copied());
         let (path, body) = (format!("/v1/jobs/{target}/resume"), json!(changes).to_string());
         // The notice about copying code would be untrue while the peer waits for the old job.
@@ -69,6 +72,8 @@ async fn place(
         };
         match error.code.as_str() {
             "conflict" | "no_such_job" if target != job.id && job.done => target = job.id,
+            // An older peer does not know these fields.
+            "bad_request" if changes.git_commit.is_some() => takes_commit = false,
             // The peer paces this loop.
             "outputs_not_ready" if has_waited => {}
             "outputs_not_ready" => {

@@ -1,6 +1,6 @@
 //! `starling submit` and `starling run`: submit a job from a file or from a command.
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,7 +19,10 @@ use starling_model::spec_input::{parse_before_upload, with_code};
 use super::args::{LogsArgs, RunArgs, RunFlags, SubmitArgs, WaitArgs};
 pub use super::run_document::document;
 use super::upload::{self, Draft, Ready, Reason, Uploaded, Uploader};
-use super::{Asking, CommandResult, Failure, Reply, batch, dry_run, exit, job_file, logs, progress, wait};
+use super::{
+    Asking, CommandResult, Failure, Reply, batch, dry_run, exit, interrupt, job_file, logs, named_files,
+    progress, shell_script, wait,
+};
 
 /// A submission may wait for a majority of homes.
 const SUBMIT_WITHIN: Duration = Duration::from_secs(40);
@@ -31,7 +34,7 @@ pub const MAY_BE_THERE: &str = "the job may have been accepted; check `starling 
 const COPYING: &str = "copying the code to a second cluster; the job is already recorded and may still run if you \
                        interrupt this, so look in `starling jobs` before you submit it again";
 
-/// What `run` says if the user may have expected an upload.
+/// What `run` says after a failure, if the user may have expected an upload.
 const NO_FOLDER: &str = "starling: in case the job needs files from here: no folder was uploaded, because the command names no file in this one; `--workdir .` uploads it";
 
 /// What to do with a job once it is taken.
@@ -58,8 +61,9 @@ pub async fn draft(asking: &Asking, draft: Draft, dry_run: bool) -> CommandResul
 /// `starling run -- CMD…`
 pub async fn run(asking: &Asking, args: RunArgs, flags: RunFlags) -> CommandResult {
     let here = Path::new(".");
-    let names_a_file =
-        upload::names_a_file(&args.command, here) || upload::names_a_file(flags.setup.as_slice(), here);
+    // In an image, an absolute path is the image's own.
+    let names = |command| named_files::names_a_file(command, here, args.image.is_none());
+    let names_a_file = names(&args.command) || names(flags.setup.as_slice());
     run_in(asking, args, flags, names_a_file).await
 }
 
@@ -87,18 +91,15 @@ pub async fn run_in(
         document["workdir"] = json!(upload::in_place(&folder)?);
     }
     let document = document.to_string().into_bytes();
+    shell_script::warnings(&document).iter().for_each(|warning| say!("starling: {warning}"));
     let after = After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow };
     let may_miss_folder = folder.is_none()
         && !(args.no_upload || args.image.is_some() || asking.json)
         && here.read_dir().is_ok_and(|mut entries| entries.next().is_some());
-    // A person is told at once. A script's log gets the notice only if it may explain a failure.
-    let at_once = std::io::stderr().is_terminal();
-    if may_miss_folder && at_once {
-        say!("{NO_FOLDER}");
-    }
-    let reply = send(asking, Draft { folder, ..Draft::new(document) }, after).await?;
+    let reply =
+        send(asking, Draft { folder, no_upload: args.no_upload, ..Draft::new(document) }, after).await?;
     let is_explained = reply.text.contains("job isolation hides");
-    if may_miss_folder && !at_once && reply.code == exit::JOB_FAILED && !is_explained {
+    if may_miss_folder && reply.code == exit::JOB_FAILED && !is_explained {
         say!("{NO_FOLDER}");
     }
     Ok(reply)
@@ -155,8 +156,17 @@ pub async fn post_fallback(
     asking: &Asking,
     job: &mut Ready,
     key: Option<String>,
-    refusal: ClientFailure,
+    mut refusal: ClientFailure,
 ) -> Result<SubmitDocument, ClientFailure> {
+    // An older peer refuses the variables that describe the folder, and a job at a limit has no room for them.
+    let may_be_origin = matches!(&refusal, ClientFailure::Api(status, error) if *status == 413 || error.code == "invalid_spec");
+    if let Some(document) = job.without_origin.take().filter(|_| may_be_origin) {
+        job.document.clone_from(&document);
+        match post(asking, "/v1/jobs", document, key.clone(), job.upload.as_ref().map(Uploaded::code)).await {
+            Err(again) => refusal = again,
+            taken => return taken,
+        }
+    }
     let (Some(mut document), ClientFailure::Api(_, error)) = (job.fallback.take(), &refusal) else {
         return Err(refusal);
     };
@@ -173,7 +183,13 @@ pub async fn post_fallback(
             }
         }
         // A copy that failed or went missing is not among these, because the network may be the cause.
-        "no_storage" | "fits_nowhere" | "too_large" => {}
+        "no_storage" | "fits_nowhere" | "too_large" => {
+            if job.upload.is_some()
+                && named_files::fails_without_folder(asking, &document, Path::new(".")).await.is_some()
+            {
+                return Err(refusal);
+            }
+        }
         // An older peer does not know the key `outputs`.
         "invalid_spec" if job.upload.is_none() => {}
         _ => return Err(refusal),
@@ -266,7 +282,10 @@ async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
 
 /// Prints the id of a job that was just submitted, and waits for it. With `follow`, it streams the logs meanwhile.
 pub async fn attend(asking: &Asking, job: JobId, follow: bool) -> CommandResult {
-    let id = job.to_string();
+    let (id, short) = (job.to_string(), job.short());
+    interrupt::explain(format!(
+        "job {short} goes on; `starling logs {short} -f` follows it, and `starling cancel {short}` stops it"
+    ));
     // With --follow, standard output carries the job's own output.
     announce(&format!("job {id}"), (!follow && !asking.json).then(|| format!("job {id}")));
     if follow && !asking.json {

@@ -1,12 +1,13 @@
 //! Decides which folder is sent with a job, uploads it, and names it in the job's document.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Component, Path, PathBuf};
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use axum::http::Method;
 use serde::Serialize;
-use starling_base::{Bytes, CompactCollect, TreeId};
+use starling_base::{Bytes, TreeId};
 use starling_client::client::ClientFailure;
 use starling_client::documents::{ErrorBody, UploadLimitsDocument, size_words};
 use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER};
@@ -15,11 +16,12 @@ use starling_host::say;
 use starling_host::task;
 use starling_model::JobSpec;
 use starling_model::files::Tree;
-use starling_model::spec::{PlacementSpec, Run};
-use starling_model::spec_input::{SpecErrors, parse_before_upload, with_code};
+use starling_model::origin::{self, GitState};
+use starling_model::spec::PlacementSpec;
+use starling_model::spec_input::{SpecErrors, parse_before_upload, with_code, with_env};
 use starling_serving::ServiceFile;
 
-use super::{Asking, Failure, mounts, plain, progress};
+use super::{Asking, Failure, mounts, named_files, plain, progress};
 
 const LIMITS_WITHIN: Duration = Duration::from_secs(40);
 /// How many skipped paths are printed for each reason.
@@ -32,7 +34,7 @@ pub enum Reason {
     Named,
     /// A SkyPilot task names it. That is the same, except that SkyPilot's ignore rules apply.
     Task,
-    /// The command names a file in it. Credentials are left out, and a folder that cannot be taken is only a warning.
+    /// The command names a file in it. Credentials are left out, and a folder that cannot be taken stops only a job that must fail without it.
     Implicit,
     /// A script names no file in it. It is sent without its content, so that a cluster that lacks it makes an empty one.
     Empty,
@@ -60,6 +62,8 @@ pub struct Draft {
     pub alternatives: Vec<serde_json::Value>,
     /// The folder at which the relative sources of its mounts start. Empty means the current one.
     pub base: PathBuf,
+    /// The user has said that it needs no files from here.
+    pub no_upload: bool,
 }
 
 impl Draft {
@@ -70,6 +74,7 @@ impl Draft {
 }
 
 /// A job whose folder, if any, has been uploaded.
+#[derive(Default)]
 pub struct Ready {
     /// The job file to send.
     pub document: Vec<u8>,
@@ -77,6 +82,19 @@ pub struct Ready {
     pub upload: Option<Uploaded>,
     /// The job file without the upload or a script's output files, if the job may be submitted that way.
     pub fallback: Option<Vec<u8>>,
+    /// The job file without the variables that describe the uploaded folder, if it has any.
+    pub without_origin: Option<Vec<u8>>,
+}
+
+impl Ready {
+    fn without_folder(document: Vec<u8>) -> Self {
+        match super::sbatch::with_output_files(&document) {
+            Some(with_outputs) => {
+                Self { document: with_outputs, fallback: Some(document), ..Self::default() }
+            }
+            None => Self { document, ..Self::default() },
+        }
+    }
 }
 
 /// An upload, as `--json` reports it.
@@ -90,9 +108,23 @@ pub struct Uploaded {
     sent_bytes: u64,
     skipped: Vec<Skipped>,
     skipped_count: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub git: Option<GitState>,
 }
 
 impl Uploaded {
+    /// The variables that tell a job where its code came from.
+    fn origin(&self, spec: &JobSpec) -> BTreeMap<String, String> {
+        let mut variables = BTreeMap::new();
+        self.git.iter().for_each(|git| git.write(&mut variables));
+        if origin::is_script_with_folder(spec)
+            && let Ok(folder) = std::fs::metadata(&self.folder)
+        {
+            variables.insert(origin::INODE_VARIABLE.into(), folder.ino().to_string());
+        }
+        variables
+    }
+
     /// The tree that the job names.
     pub fn code(&self) -> Tree {
         Tree { id: self.tree, files: self.files, bytes: Bytes(self.bytes) }
@@ -108,8 +140,8 @@ pub struct Uploader<'a> {
     dry_run: bool,
     /// The service file that its draft comes from, if it is a service's.
     service: Option<&'a Path>,
-    /// None stands for an optional upload that failed.
-    done: BTreeMap<Destination, Option<Uploaded>>,
+    /// The error says why an optional upload failed.
+    done: BTreeMap<Destination, Result<Uploaded, String>>,
 }
 
 impl<'a> Uploader<'a> {
@@ -126,11 +158,10 @@ impl<'a> Uploader<'a> {
     /// Uploads the draft's folder and returns the job to submit.
     pub async fn ready(&mut self, draft: Draft) -> Result<Ready, Failure> {
         let draft = mounts::resolve(self.asking, draft, self.dry_run).await?;
-        let as_is = |document: Vec<u8>| match super::sbatch::with_output_files(&document) {
-            Some(with_outputs) => Ready { document: with_outputs, upload: None, fallback: Some(document) },
-            None => Ready { document, upload: None, fallback: None },
+        let Some((folder, reason)) = draft.folder.clone() else {
+            named_files::check_without_folder(self.asking, &draft).await?;
+            return Ok(Ready::without_folder(draft.document));
         };
-        let Some((folder, reason)) = draft.folder else { return Ok(as_is(draft.document)) };
         let spec = match self.service {
             Some(_) => ServiceFile::parse_before_upload(&draft.document).map_err(invalid)?.job,
             None => parse_before_upload(&draft.document).map_err(invalid)?.spec,
@@ -143,31 +174,40 @@ impl<'a> Uploader<'a> {
             (folder, reason, limits_of(&spec.placement), draft.parts, spec.options().checkpoint_paths);
         if !self.done.contains_key(&destination) {
             let uploaded = match self.upload(&destination, &spec.tenant).await {
-                Ok(uploaded) => Some(uploaded),
-                Err(failure) if !reason.is_optional() || blocks_the_submit(&failure) => {
-                    return Err(failure);
-                }
-                Err(failure) => {
-                    warn_not_uploaded(&failure.to_string());
-                    None
-                }
+                Err(failure) if !reason.is_optional() || blocks_the_submit(&failure) => return Err(failure),
+                uploaded => uploaded.map_err(|failure| failure.to_string()),
             };
             self.done.insert(destination.clone(), uploaded);
         }
-        let Some(upload) = self.done[&destination].clone() else { return Ok(as_is(draft.document)) };
-        let mut named = BTreeSet::new();
-        for spec in starling_model::group_program::specs(&spec) {
-            let command = match &spec.run {
-                Run::Script(script) => std::slice::from_ref(script),
-                Run::Argv(words) => words,
-                Run::Image => &[],
-            };
-            require_program(&spec, &upload.skipped)?;
-            named.extend(named_files(command, &destination.0));
+        let folder = &destination.0;
+        let upload = match self.done[&destination].clone() {
+            Ok(upload) => upload,
+            Err(why) => {
+                if let Some(file) =
+                    named_files::fails_without_folder(self.asking, &draft.document, folder).await
+                {
+                    return Err(Failure::usage(
+                        format!("the job needs {file:?}, but its folder cannot be uploaded: {why}"),
+                        "if its cluster shares this folder, --no-upload runs it there",
+                    ));
+                }
+                warn_not_uploaded(&why);
+                return Ok(Ready::without_folder(draft.document));
+            }
+        };
+        named_files::check_upload(&spec, folder, &upload.skipped)?;
+        let mut document = with_code(&draft.document, &upload.code()).map_err(invalid)?.into_bytes();
+        let (variables, mut without_origin) = (upload.origin(&spec), None);
+        if !variables.is_empty() && !self.dry_run && self.service.is_none() {
+            let described = with_env(&document, &variables).map_err(invalid)?.into_bytes();
+            without_origin = Some(std::mem::replace(&mut document, described));
         }
-        warn_of_skipped(&named, &upload.skipped);
-        let document = with_code(&draft.document, &upload.code()).map_err(invalid)?.into_bytes();
-        Ok(Ready { document, upload: Some(upload), fallback: reason.is_optional().then_some(draft.document) })
+        Ok(Ready {
+            document,
+            upload: Some(upload),
+            without_origin,
+            fallback: reason.is_optional().then_some(draft.document),
+        })
     }
 
     /// Uploads a folder as new code for a job that exists already.
@@ -218,16 +258,41 @@ impl<'a> Uploader<'a> {
         if has_content && !(self.dry_run && self.service.is_some()) {
             shown = announce(if self.dry_run { "would upload" } else { "uploading" }, folder, &scan);
             parts.iter().skip(1).for_each(|(_, source)| say!("  including {source:?}"));
+            warn_of_surprises(folder, &scan);
             for kept in kept.iter().filter(|kept| arrives_emptied(folder, Path::new(kept), &scan)) {
                 say!(
                     "  {kept:?} is uploaded as an empty folder, so the job does not see the files that it has here"
                 );
             }
         }
+        // A service would get a rolling update for every commit.
+        let head = (has_content && self.service.is_none()).then(|| starling_data::git_head(folder)).flatten();
+        let git = head.and_then(|(commit, dirty)| GitState::new(&commit, dirty));
         let sent_bytes =
             if self.dry_run { 0 } else { send(self.asking, "/v1/uploads", &headers, &scan).await? };
         let (skipped, skipped_count) = (scan.skipped().to_vec(), scan.skipped_count());
-        Ok(Uploaded { folder: shown, tree: scan.id(), files, bytes, sent_bytes, skipped, skipped_count })
+        Ok(Uploaded { folder: shown, tree: scan.id(), files, bytes, sent_bytes, skipped, skipped_count, git })
+    }
+}
+
+/// Warns of links that may lead nowhere in the copy, and of files that the user hides from Git.
+fn warn_of_surprises(folder: &Path, scan: &Scan) {
+    for (link, target) in scan.outward_links().take(SKIPPED_SHOWN) {
+        let effect = if target.is_absolute() {
+            "works only at clusters that have that path"
+        } else {
+            "leads nowhere in the job's copy; upload a folder that holds both"
+        };
+        say!("starling: warning: the link {link:?} to {target:?} leaves the uploaded folder, so it {effect}");
+    }
+    if let more @ 1.. = scan.outward_links().skip(SKIPPED_SHOWN).count() {
+        say!("starling: warning: the same holds for {}", super::output::count(more, "more link"));
+    }
+    let excluded = starling_data::git_excluded(folder);
+    for path in excluded.iter().filter(|path| scan.manifest().entry(path).is_some()).take(SKIPPED_SHOWN) {
+        say!(
+            "starling: warning: {path:?} is uploaded although .git/info/exclude lists it; .starlingignore leaves it out"
+        );
     }
 }
 
@@ -302,33 +367,6 @@ fn blocks_the_submit(failure: &Failure) -> bool {
     }
 }
 
-/// Refuses a job whose program is left out of its upload, unless something else may provide it.
-fn require_program(spec: &JobSpec, skipped: &[Skipped]) -> Result<(), Failure> {
-    // The program of a job with a setup script is the shell.
-    let Run::Argv(words) = &spec.run else { return Ok(()) };
-    let has_only_upload = spec.workdir.is_none() && spec.requirements.mounts.is_empty();
-    let Some(program) = words.first().filter(|word| has_only_upload && word.contains('/')) else {
-        return Ok(());
-    };
-    let path = Path::new(program.trim_start_matches("./"));
-    match skipped.iter().find(|skipped| path.is_relative() && path.starts_with(&skipped.path)) {
-        Some(skipped) => Err(Failure::usage(
-            format!("the program {program:?} would be missing, because the upload skips {skipped}"),
-            "create it in the job with --setup or setup:, or run in this folder itself with --no-upload",
-        )),
-        None => Ok(()),
-    }
-}
-
-/// Warns of files that the command names and the upload leaves out.
-fn warn_of_skipped(named: &BTreeSet<PathBuf>, skipped: &[Skipped]) {
-    for file in named {
-        if let Some(Skipped { reason, .. }) = skipped.iter().find(|skipped| file.starts_with(&skipped.path)) {
-            say!("starling: warning: the command names {file:?}, which is not uploaded: {reason}");
-        }
-    }
-}
-
 fn limits_of(placement: &PlacementSpec) -> [String; 2] {
     [placement.regions.join(","), placement.compliance.join(",")]
 }
@@ -382,37 +420,6 @@ fn skipped_lines(scan: &Scan) -> Vec<String> {
         .collect()
 }
 
-/// Whether a command names a file in `folder`.
-pub fn names_a_file(command: &[String], folder: &Path) -> bool {
-    !named_files(command, folder).is_empty()
-}
-
-/// The files in `folder` that a command, or a script among its arguments, names by a relative path. A Python module
-/// after `-m` counts as its file.
-fn named_files(command: &[String], folder: &Path) -> BTreeSet<PathBuf> {
-    let lines = command.iter().flat_map(|argument| argument.lines());
-    let lines = lines.filter(|line| !line.trim_start().starts_with('#'));
-    let mut names = BTreeSet::new();
-    let mut previous = "";
-    for line in lines {
-        // An argument or a quoted word may be a name with spaces in it.
-        names.extend(line.split(['"', '\'']).chain([line]).map(PathBuf::from));
-        let separator = |c: char| c.is_whitespace() || "\"'`;|&()<>=,".contains(c);
-        for word in line.split(separator).filter(|word| !word.is_empty()) {
-            names.insert(word.into());
-            if previous == "-m" {
-                let module = word.replace('.', "/");
-                names.extend([format!("{module}.py").into(), format!("{module}/__main__.py").into()]);
-            }
-            previous = word;
-        }
-    }
-    let inside =
-        |name: &Path| name.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
-    let files = names.iter().filter(|name| inside(name) && folder.join(name).is_file());
-    files.map(|name| name.components().filter(|part| *part != Component::CurDir).collect()).compact_collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -428,33 +435,6 @@ mod tests {
             (ErrorKind::DiskFull, false),
         ] {
             assert_eq!(blocks_the_submit(&starling_data::Error::new(kind, "").into()), blocks, "{kind:?}");
-        }
-    }
-
-    #[test]
-    fn only_a_relative_file_of_the_folder_counts() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let project = folder.path().join("project");
-        std::fs::create_dir_all(project.join("pkg")).expect("made");
-        for file in ["train.py", "my script.sh", "pkg/fit.py", "../outside.py"] {
-            std::fs::write(project.join(file), "").expect("written");
-        }
-        let absolute = project.join("train.py").display().to_string();
-        for (command, wanted) in [
-            (&["python", "train.py"][..], true),
-            (&["./my script.sh"], true),
-            (&["python", "-m", "pkg.fit"], true),
-            (&["tool", "--script=pkg/fit.py"], true),
-            (&["sh", "-c", "cd .;python ./train.py>log"], true),
-            (&["sh", "-c", "sh 'my script.sh' 1"], true),
-            (&["sh", "-c", "#SBATCH -o train.py\nnvidia-smi"], false),
-            (&["python", &absolute], false),
-            (&["python", "../outside.py"], false),
-            (&["ls", "pkg", "."], false),
-            (&["python", "other.py"], false),
-        ] {
-            let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
-            assert_eq!(names_a_file(&command, &project), wanted, "{command:?}");
         }
     }
 }

@@ -66,6 +66,8 @@ pub enum Purpose {
     Rebind(AttemptKey, (ContactId, u64)),
     /// The executor extends a grace period.
     ExtendGrace(AttemptKey, starling_base::Span),
+    /// The executor ties a script to its folder.
+    Tie(AttemptKey),
     /// The executor says that the attempt runs.
     Started(AttemptKey),
     /// The executor says how the attempt ended.
@@ -161,6 +163,7 @@ impl Peer {
             Purpose::ExtendGrace(key, grace) => {
                 self.with(|parts, cx| parts.executor.on_grace_extended(cx, key, grace, result))
             }
+            Purpose::Tie(key) => self.parts.executor.on_tied(key, &result),
             Purpose::Started(key) => self.with(|parts, cx| parts.executor.on_start_recorded(cx, key, result)),
             Purpose::Close(key) => self.with(|parts, cx| parts.executor.on_end_recorded(cx, key, result)),
             Purpose::Upkeep(upkeep) => self.upkeep_done(upkeep, result),

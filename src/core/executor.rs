@@ -14,6 +14,7 @@ mod cluster;
 mod contention;
 mod elsewhere;
 mod grace;
+mod in_place;
 mod lines;
 mod native_queue;
 mod nodes;
@@ -506,6 +507,7 @@ impl Executor {
         if attempt.busy {
             return;
         }
+        attempt.propose_tie(cx, key);
         match (attempt.phase, &attempt.row.closed) {
             (Phase::Closed, Some(closed)) => {
                 attempt.busy = true;
@@ -647,6 +649,9 @@ fn start_command(
     spec.max_runtime = spec.max_runtime.map(|limit| limit.min(record.runtime_left().unwrap_or(limit)));
     if record.follows_only_failed_starts() {
         spec.env.insert(starling_model::options::FIRST_RUN_VARIABLE.into(), "1".into());
+    }
+    if record.birth.minter == cx.cfg.name && spec.code().is_some() && spec.workdir.is_some() {
+        spec.env.insert(starling_model::origin::SUBMITTED_HERE_VARIABLE.into(), "1".into());
     }
     let mut start = StartCommand {
         key: AttemptKey { job: record.id(), epoch: record.epoch },

@@ -175,6 +175,9 @@ impl Peer {
             }
             Input::Data(DataEvent::FolderSizes(sizes)) => self.on_folder_sizes(&sizes),
             Input::Data(DataEvent::NativeQueue(queue)) => self.parts.executor.on_native_queue(queue),
+            Input::Data(DataEvent::RunsInPlace(key)) => {
+                self.with(|parts, cx| parts.executor.on_in_place(cx, key))
+            }
             Input::Data(DataEvent::AllocationErased(key)) => {
                 self.with(|parts, cx| parts.executor.on_allocation_erased(cx, key))
             }

@@ -38,8 +38,9 @@ pub use manifest::{Entries, Entry, Kind, Manifest};
 pub use progress::{Progress, Transfer};
 pub use reader::FileStream;
 pub use scan::{
-    Outputs, Permit, Scan, SkipReason, Skipped, UploadOptions, fingerprint_outputs, scan_files, scan_folder,
-    scan_outputs, scan_parts, scan_permitted_outputs, scan_upload,
+    Outputs, Permit, Scan, SkipReason, Skipped, UploadOptions, fingerprint_outputs, git_excluded, git_head,
+    holds_tree, is_environment, scan_files, scan_folder, scan_outputs, scan_parts, scan_permitted_outputs,
+    scan_upload,
 };
 pub use store::merge::{Layer, Rewrites};
 pub use store::{CacheReservation, Capture, Collected, Garbage, Hold, Store, StoreConfig, StoredTree, View};

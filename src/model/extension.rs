@@ -43,6 +43,8 @@ pub enum Amendment {
         /// At least so long. [`Span::FOREVER`] means `never`.
         grace: Span,
     },
+    /// This attempt of a script runs in the user's own folder, so the job stays at its cluster.
+    TieToFolder(Epoch),
     /// A coordinator has waited out an extended grace period.
     FreeAfter {
         /// That period.
@@ -97,6 +99,7 @@ impl JobRecord {
             Amendment::Retain(wanted) => next.retain_as(*wanted)?,
             Amendment::ResumedAs(job) => next.note_resumed_as(*job),
             Amendment::ExtendGrace { epoch, grace } => next.extend_grace(*epoch, *grace)?,
+            Amendment::TieToFolder(epoch) => next.tie_to_folder(*epoch)?,
             Amendment::FreeAfter { waited, free } => return self.free_after(*waited, free),
             Amendment::Inherit { which, from } => next.inherit(*which, from)?,
             Amendment::Unmet { which, why, at } => {
@@ -120,6 +123,7 @@ impl JobRecord {
             Amendment::ExtendGrace { epoch, grace } => {
                 self.epoch == *epoch && crate::grace::extension(&self.spec) >= Some(*grace)
             }
+            Amendment::TieToFolder(_) => crate::origin::is_tied(&self.spec),
             Amendment::FreeAfter { free, .. } => self.reflects(free),
             Amendment::Inherit { which, .. } => self.waits_for().all(|(waiting, _)| waiting != *which),
             Amendment::Unmet { .. } => false,

@@ -60,7 +60,7 @@ pub fn earned(default: Span, ran: Span) -> Span {
 /// The spec without the reserved entries.
 pub fn unmarked(mut spec: JobSpec) -> JobSpec {
     spec.env.retain(|name, _| name != DEFAULT_VARIABLE && name != EXTENDED_VARIABLE);
-    spec
+    crate::origin::untied(spec)
 }
 
 /// The extension that must pass before the job is freed. No attempt follows a cancel, so it waits for none.

@@ -40,6 +40,7 @@ pub mod mounts;
 pub mod node_health;
 pub mod object;
 pub mod options;
+pub mod origin;
 #[cfg(test)]
 mod pages_tests;
 pub mod partition_limits;

@@ -816,6 +816,7 @@ impl JobRecord {
                     return Err(Refused::Here(placed.cluster.clone()));
                 }
                 next.moving = Some(intent.clone());
+                next.untie();
                 next.reason = format!("moves to {} at the request of {}", intent.to, intent.by);
             }
             Change::MoveOver { intent } => {
@@ -913,6 +914,7 @@ impl JobRecord {
             last.ended_at = Some(at);
             last.outcome = Some(outcome.clone());
         }
+        self.untie_if_unstarted(epoch);
         if let Some(of) = &mut self.group_of {
             of.halt = None;
             self.losses = self.losses.saturating_add(u32::from(outcome == Outcome::Lost));
@@ -1024,7 +1026,7 @@ impl JobRecord {
     /// steps they hold is not known here.
     pub fn lost_its_work(&self, attempt: &AttemptSummary) -> bool {
         let interrupted = matches!(attempt.outcome, Some(Outcome::Lost | Outcome::Stopped(_)));
-        interrupted && attempt.started_at.is_some() && !self.saves()
+        interrupted && attempt.started_at.is_some() && !self.saves() && !crate::origin::is_tied(&self.spec)
     }
 
     /// Where its next attempt begins, in words.
@@ -1036,6 +1038,8 @@ impl JobRecord {
             && self.attempts.last().is_some_and(|last| last.outcome == Some(Outcome::Lost));
         if self.checkpoint.is_some() || self.files.checkpoints().next().is_some() {
             "its checkpoint"
+        } else if crate::origin::is_tied(&self.spec) {
+            "what it has left in its folder there"
         } else if !self.saves() || knows_all {
             "the beginning, since it has no checkpoint"
         } else {

@@ -52,7 +52,7 @@ impl JobRecord {
             return Err(why);
         }
         let after = vec![After { birth: self.birth.clone(), on: On::Any }];
-        let mut spec = JobSpec { after, hold: false, ..JobSpec::clone(&self.spec) };
+        let mut spec = JobSpec { after, hold: false, ..crate::origin::untied(JobSpec::clone(&self.spec)) };
         spec.requirements.start_by = None;
         let mut options = spec.options();
         options.resumes = Some(Resumed { birth: self.birth.clone(), source_tenants: BTreeMap::new() });

@@ -138,6 +138,8 @@ pub enum DataEvent {
     NativeQueue(crate::allocation::NativeQueue),
     /// Nothing is left of a queued allocation.
     AllocationErased(AttemptKey),
+    /// An attempt of a script is about to start in the user's own folder.
+    RunsInPlace(AttemptKey),
     /// A verification has ended.
     Verified {
         /// The tree.

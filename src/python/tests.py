@@ -56,6 +56,7 @@ class PackageTests(unittest.TestCase):
             "saved = pathlib.Path(os.environ['CHECKPOINT_PATH'], 'step')\n"
             "if not saved.exists():\n"
             "    saved.write_text('7')\n"
+            "    starling_mesh.report(step=1, early=2)\n"
             "    raise SystemExit('committed ' + starling_mesh.commit(wait=True))\n"
             "starling_mesh.report(step=int(saved.read_text()), **{'val loss': 1e-7})\n"
             "pathlib.Path('model').write_text('trained')\n"
@@ -65,7 +66,7 @@ class PackageTests(unittest.TestCase):
         self.assertIn("committed 1.1", list(first.logs()))
         second = first.resume(max_runtime="1h")
         self.assertEqual(second.wait().state, "succeeded")
-        self.assertEqual(second.metrics(), {"step": 7, "val_loss": 1e-7})
+        self.assertEqual(second.metrics(), {"step": 7, "early": 2, "val_loss": 1e-7})
         self.assertIn(7, second.history()["step"])
         self.assertEqual((second.get("-out") / "model").read_text(), "trained")
 
@@ -90,6 +91,15 @@ class PackageTests(unittest.TestCase):
         self.fails("incomplete_result", job.wait, kind=IncompleteResult)
         self.assertIn("absent", str(self.fails("incomplete_result", job.get, "out", kind=IncompleteResult)))
         self.assertEqual(Path("out/made").read_text(), "text")
+
+    def test_a_submit_uploads_warns_and_refuses_as_the_command_line_does(self):
+        Path("train.sh").write_text("touch model")
+        with contextlib.redirect_stderr(io.StringIO()) as notices:
+            job = Client(state=self.root / "state").run(f"sh {Path('train.sh').absolute()}\necho done")
+        self.assertIn("set -e", notices.getvalue())
+        job.wait()
+        self.assertTrue((job.get() / "model").exists())
+        self.assertIn("workdir", self.fails("usage", self.mesh.submit, {"run": "sh train.sh"}).hint)
 
     def test_each_trial_gets_its_own_values_unchanged(self):
         Path("trial.sh").write_text('printf "%s|" "$@" >arguments; echo "starling-metrics: $1"; [ "$1" != n=3 ]')
@@ -116,7 +126,8 @@ class PackageTests(unittest.TestCase):
         script = "echo starling-metrics: loss=0.1; echo starling-metrics: loss=$0"
         sweep = self.mesh.sweep(["sh", "-c", script, "{last}"], {"last": ["nan", "0.5"]})
         sweep.wait()
-        self.assertEqual(sweep.best("loss").metrics, {"loss": 0.5})
+        with self.assertWarnsRegex(starling_mesh.TrialWarning, r"1 of 2 trials: 0 \(no finite loss"):
+            self.assertEqual(sweep.best("loss").metrics, {"loss": 0.5})
         self.assertEqual(sweep.trials()[0].job.metrics(), {})
         self.fails("not_found", sweep.best, "accuracy")
 

@@ -73,6 +73,7 @@ mod sso;
 mod staging;
 mod stored_copies;
 mod strangers;
+mod submitted_code;
 mod three_peers;
 mod trace;
 mod training_commands;

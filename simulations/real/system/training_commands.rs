@@ -15,46 +15,46 @@ const STEP: &str =
     "mkdir -p results; n=$(($(cat results/step 2>/dev/null || echo 0) + 1)); echo $n >results/step";
 
 /// A project folder, from which commands are run against the first peer of a mesh.
-struct Project {
-    mesh: Mesh,
-    folder: PathBuf,
+pub struct Project {
+    pub mesh: Mesh,
+    pub folder: PathBuf,
 }
 
 impl Project {
-    fn on<const N: usize>(plans: [Plan; N]) -> Self {
+    pub fn on<const N: usize>(plans: [Plan; N]) -> Self {
         let mesh = Mesh::start(plans);
         Self { folder: mesh.folder.path().join("project"), mesh }
     }
 
-    fn state(&self) -> &Path {
+    pub fn state(&self) -> &Path {
         &self.mesh.peers[0].state
     }
 
-    fn write(&self, name: &str, content: &str) {
+    pub fn write(&self, name: &str, content: &str) {
         let path = self.folder.join(name);
         fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
         fs::write(path, content).expect("a file");
     }
 
-    fn read(&self, name: &str) -> String {
+    pub fn read(&self, name: &str) -> String {
         fs::read_to_string(self.folder.join(name)).expect(name).trim().to_owned()
     }
 
-    fn has(&self, name: &str) -> bool {
+    pub fn has(&self, name: &str) -> bool {
         self.folder.join(name).exists()
     }
 
     /// Runs a command line whose words are separated by spaces.
-    fn run(&self, line: &str) -> Out {
+    pub fn run(&self, line: &str) -> Out {
         cli_in(&self.folder, self.state(), &line.split(' ').collect::<Vec<_>>())
     }
 
-    fn submit(&self, line: &str) -> String {
+    pub fn submit(&self, line: &str) -> String {
         self.run(&format!("--json {line}")).ok().json()["id"].as_str().expect("an id").to_owned()
     }
 
     #[track_caller]
-    fn expect(&self, line: &str, code: i32, words: &str) {
+    pub fn expect(&self, line: &str, code: i32, words: &str) {
         let done = self.run(line);
         assert!(
             done.code == code && (done.out.contains(words) || done.err.contains(words)),

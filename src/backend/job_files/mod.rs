@@ -11,6 +11,7 @@ pub mod datasets;
 mod earlier;
 mod folder;
 mod group_addresses;
+mod in_place;
 mod leftovers;
 mod parts;
 mod prefetch;
@@ -196,6 +197,11 @@ impl JobFiles {
 
     /// Carries out one command. Commands must come one at a time; none of them waits for bulk work.
     pub async fn command(self: &Arc<Self>, command: BackendCommand) {
+        if let BackendCommand::Start(start) = &command
+            && start.spec.code().is_none()
+        {
+            self.report_in_place(start).await;
+        }
         match command {
             BackendCommand::Start(start)
                 if start.spec.files.is_some()

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_base::Span;
-use starling_data::{Error, ErrorKind, Hold, Kind, Manifest};
+use starling_data::{Error, ErrorKind, Hold};
 use starling_host::clock;
 use starling_model::files::CheckpointId;
 use starling_model::flow::{Class, Flow};
@@ -151,7 +151,14 @@ impl JobFiles {
                     Restore::From { tree, .. } => hold(tree.id),
                     Restore::Nothing | Restore::Outputs(_) | Restore::Lost(_) => None,
                 };
-                let place = Place::Backend { _code: code.and_then(hold) };
+                let here = workspace.clone();
+                // An allocation may have been staged in place before this peer restarted.
+                let is_in_place = workspace.shared
+                    && code.is_some()
+                    && start.spec.workdir.is_some()
+                    && blocking(move || Ok(!here.has(key))).await.unwrap_or(false);
+                let place =
+                    if is_in_place { Place::Workdir } else { Place::Backend { _code: code.and_then(hold) } };
                 Staged {
                     place,
                     restored: checkpoint_of(&start),
@@ -163,6 +170,9 @@ impl JobFiles {
                 }
             }
         };
+        if matches!(staged.place, Place::Workdir) {
+            self.report_in_place(&start).await;
+        }
         match &staged.place {
             Place::Workdir => name_submit_dir(&mut start.spec),
             Place::Folder(folder) => run_in(&mut start.spec, folder),
@@ -367,28 +377,6 @@ impl JobFiles {
         workspace.create(key, code.as_ref(), spec.image.clone()).await?;
         Ok(Place::Folder(workspace.files(key)))
     }
-
-    /// Whether the job is an sbatch script whose `workdir` at this cluster is the folder that was uploaded. Slurm runs a
-    /// script there. Every other job that uploads its folder runs in a copy.
-    async fn shares_workdir(&self, workspace: &Workspace, start: &StartCommand) -> Result<bool, Error> {
-        let (Some(workdir), Some(code)) = (&start.spec.workdir, start.spec.code()) else { return Ok(false) };
-        if sbatch::batch_script(&start.spec.run).is_none() && sbatch::Script::of(&start.spec.run).is_none() {
-            return Ok(false);
-        }
-        let (workdir, probe) = (PathBuf::from(workdir), PathBuf::from(workdir));
-        let (here, spec) = (workspace.clone(), start.spec.clone());
-        let is_usable = move || {
-            probe.is_absolute()
-                && probe.is_dir()
-                && here.allows(&spec, &probe)
-                && (kept(&spec).is_empty() || here.user_folder(&spec).is_ok())
-        };
-        if !blocking(move || Ok(is_usable())).await? {
-            return Ok(false);
-        }
-        let manifest = self.trees.manifest(code.id, &start.code_from).await?;
-        blocking(move || Ok(resembles(&workdir, &manifest))).await
-    }
 }
 
 /// The folder into which the peer restores the attempt's files, if there is one.
@@ -417,18 +405,6 @@ fn needs_folder(workspace: &Workspace, spec: &JobSpec) -> bool {
     workspace.shared
         && spec.workdir.is_none()
         && (has_outputs || !kept(spec).is_empty() || !spec.requirements.mounts.is_empty())
-}
-
-/// Whether a folder has most of a tree's top-level entries. Asking for all of them would move a job out of its folder
-/// just because somebody deleted an old log file while it was queued. Blocks.
-fn resembles(folder: &Path, tree: &Manifest) -> bool {
-    let (mut all, mut found) = (0, 0);
-    for entry in tree.entries().iter().filter(|entry| entry.path.iter().count() == 1) {
-        let meta = folder.join(&entry.path).symlink_metadata();
-        all += 1;
-        found += usize::from(meta.is_ok_and(|meta| meta.is_dir() == (entry.kind == Kind::Folder)));
-    }
-    all == 0 || found * 2 > all
 }
 
 fn name_submit_dir(spec: &mut JobSpec) {

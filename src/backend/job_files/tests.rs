@@ -360,7 +360,6 @@ async fn only_an_sbatch_script_runs_in_place_and_only_where_its_folder_is_shared
     let mut spec = job(desk.code().await, &[]);
     spec.workdir = Some(project.display().to_string());
     spec.env.insert("PWD".into(), project.display().to_string());
-    fs::remove_file(project.join("old.log")).expect("removed");
     assert_ne!(desk.run_in(3, &spec).await, project);
     spec.run = script("#!/bin/sh\n#SBATCH -n 1\ntrue").run;
     assert_eq!(desk.run_in(1, &spec).await, project);
@@ -374,7 +373,7 @@ async fn only_an_sbatch_script_runs_in_place_and_only_where_its_folder_is_shared
     assert!(project.join("new").exists());
 
     // Another folder under the same path.
-    fs::remove_file(project.join("train.py")).expect("removed");
+    write(&project.join("train.py"), "old!");
     let started = desk.run(2, &spec).await;
     let copy = desk.backend.workspace.files(key(2)).display().to_string();
     assert_eq!((started.workdir.as_ref(), &started.env["SLURM_SUBMIT_DIR"]), (Some(&copy), &copy));

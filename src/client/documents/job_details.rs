@@ -276,6 +276,12 @@ pub struct ResumeRequest {
     /// An uploaded folder that replaces the job's code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<Tree>,
+    /// The full hash of the Git commit from which `code` was uploaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub git_commit: Option<String>,
+    /// Whether that folder had uncommitted changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub git_dirty: Option<bool>,
     /// The time limit for each attempt, such as `2h`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_runtime: Option<String>,

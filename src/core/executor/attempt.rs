@@ -91,6 +91,8 @@ pub(super) struct Attempt {
     pub(super) started_at: Option<WallTime>,
     /// The record says that it runs.
     pub(super) recorded: bool,
+    /// It runs in its own folder, and the record may not say so yet.
+    pub(super) owes_tie: bool,
     pub(super) rebinding: bool,
     pub(super) busy: bool,
     pub(super) survivor: super::survivors::Survivor,
@@ -117,6 +119,7 @@ impl Attempt {
             admitted: now.mono,
             started_at: None,
             recorded: false,
+            owes_tie: false,
             rebinding: false,
             busy: false,
             survivor: Default::default(),

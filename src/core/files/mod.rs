@@ -262,6 +262,7 @@ impl Files {
             | DataEvent::Retain { .. }
             | DataEvent::FolderSizes(_)
             | DataEvent::NativeQueue(_)
+            | DataEvent::RunsInPlace(_)
             | DataEvent::AllocationErased(_) => return,
             DataEvent::Damaged(tree) => self.pins.damaged(tree),
             DataEvent::Repaired(tree) => self.pins.records(&tree),

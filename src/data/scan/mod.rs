@@ -1,5 +1,6 @@
 //! Describes files on disk as a tree: a folder to upload, a whole folder, a job's outputs, or a list of files.
 
+mod git;
 mod outputs;
 mod parts;
 mod report;
@@ -17,13 +18,15 @@ use std::sync::Arc;
 
 use starling_base::TreeId;
 
+pub use self::git::{git_excluded, git_head};
 pub use self::outputs::{
     Outputs, Permit, fingerprint_outputs, scan_files, scan_outputs, scan_permitted_outputs,
 };
 pub use self::parts::scan_parts;
 use self::report::Report;
 pub use self::report::{SkipReason, Skipped};
-pub use self::upload::{UploadOptions, scan_upload};
+pub use self::rules::is_environment;
+pub use self::upload::{UploadOptions, holds_tree, scan_upload};
 pub use self::whole::scan_folder;
 pub(crate) use self::whole::{is_left_out, scan_folder_with};
 use crate::chunker::{Chunker, Hash};

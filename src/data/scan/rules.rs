@@ -25,7 +25,7 @@ pub(super) fn is_state_folder(folder: &Path) -> bool {
 }
 
 /// Whether a folder is a Python or conda environment. Its scripts name its absolute path, so a copy acts on the original.
-pub(super) fn is_environment(folder: &Path) -> bool {
+pub fn is_environment(folder: &Path) -> bool {
     ["pyvenv.cfg", "conda-meta"].iter().any(|name| folder.join(name).symlink_metadata().is_ok())
 }
 
@@ -100,6 +100,14 @@ impl Ignores {
     pub fn asks_for(&self, name: &OsStr) -> bool {
         self.active.iter().any(|(file, reason, below)| {
             *reason == SkipReason::StarlingIgnore && file.matched(below.join(name), true).is_whitelist()
+        })
+    }
+
+    /// Whether `.starlingignore` asks for `.git` by name. A wildcard does not count, because `.git` may hold credentials.
+    pub fn asks_for_git(&self) -> bool {
+        self.active.iter().any(|(file, reason, below)| {
+            *reason == SkipReason::StarlingIgnore
+                && matches!(file.matched(below.join(".git"), true), Match::Whitelist(glob) if glob.original().trim_end_matches('/').ends_with(".git"))
         })
     }
 

@@ -1,6 +1,7 @@
 //! Scans a project folder for upload.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,10 +10,11 @@ use starling_base::Bytes;
 
 use super::rules::{Ignores, is_environment, is_secret, is_state_folder};
 use super::walk::{Filter, Walk};
-use super::{Hasher, Origin, Scan, SkipReason, open_root};
+use super::{Hasher, Origin, Scan, SkipReason, git, open_root};
 use crate::error::{Error, ErrorKind, Result};
+use crate::folder::Folder;
 use crate::limits::{Limits, Size};
-use crate::manifest::{Kind, write_entry};
+use crate::manifest::{Kind, Manifest, write_entry};
 use crate::progress::Progress;
 
 /// How many of the largest entries an error names.
@@ -50,21 +52,20 @@ impl Default for UploadOptions {
 
 /// Lists and hashes a folder. Blocks.
 ///
-/// `.gitignore` and `.starlingignore` apply, and `.git`, virtual environments and peers' state folders are left out. The
-/// limits are checked before any file is read.
+/// `.starlingignore` applies, and so does `.gitignore` to what Git does not track. `.git`, virtual environments and peers'
+/// state folders are left out. The limits are checked before any file is read.
 pub fn scan_upload(folder: &Path, options: &UploadOptions, progress: impl Fn(Progress)) -> Result<Scan> {
     let root = open_root(folder)?;
     check_root(root.path(), options)?;
-    let ignores =
-        if options.skypilot_rules { Ignores::of_skypilot(root.path()) } else { Ignores::above(root.path())? };
-    let mut filter = UploadFilter { ignores, options };
-    let mut walk = Walk::new(root, options.limits);
-    walk.descend(Path::new(""), &mut filter)?;
-    options.kept_folders.iter().for_each(|kept| add_kept_folder(&mut walk, kept));
-    let size = walk.found.iter().fold(Size::default(), |sum, (_, kind)| sum.plus(kind.size()));
-    if walk.truncated || options.limits.check(size).is_err() {
-        return Err(too_large(&walk, size, options.limits));
-    }
+    let tracked = git::tracked(root.path());
+    let has_tracked = !tracked.is_empty();
+    let (mut walk, size) = match list(root, options, tracked) {
+        // Large files that are both tracked and ignored must not cost the job its code. They are reported as skipped.
+        Err(error) if error.kind == ErrorKind::TooLarge && has_tracked => {
+            list(open_root(folder)?, options, HashSet::new())?
+        }
+        listed => listed?,
+    };
     let mut hasher = Hasher::new(size.bytes, &progress);
     let mut records = Vec::new();
     walk.found.sort_unstable_by(|a, b| a.0.cmp(&b.0));
@@ -77,6 +78,39 @@ pub fn scan_upload(folder: &Path, options: &UploadOptions, progress: impl Fn(Pro
     // Files may have grown since the walk.
     options.limits.check(scan.manifest.size())?;
     Ok(scan)
+}
+
+fn list(root: Folder, options: &UploadOptions, tracked: HashSet<PathBuf>) -> Result<(Walk, Size)> {
+    let ignores =
+        if options.skypilot_rules { Ignores::of_skypilot(root.path()) } else { Ignores::above(root.path())? };
+    let mut filter =
+        UploadFilter { ignores, options, tracked, ignored: RefCell::default(), root: root.path().to_owned() };
+    let mut walk = Walk::new(root, options.limits);
+    walk.descend(Path::new(""), &mut filter)?;
+    options.kept_folders.iter().for_each(|kept| add_kept_folder(&mut walk, kept));
+    let size = walk.found.iter().fold(Size::default(), |sum, (_, kind)| sum.plus(kind.size()));
+    if walk.truncated || options.limits.check(size).is_err() {
+        return Err(too_large(&walk, size, options.limits));
+    }
+    Ok((walk, size))
+}
+
+/// Whether a folder has every entry of a tree, with the same content. It may have more. Blocks.
+pub fn holds_tree(folder: &Path, tree: &Manifest) -> bool {
+    let Ok(mut root) = open_root(folder) else { return false };
+    let mut hasher = Hasher::new(0, &|_| {});
+    tree.entries().all(|entry| match &entry.kind {
+        Kind::Folder => root.directory(&entry.path).is_ok(),
+        Kind::Symlink { target } => root.read_link(&entry.path).is_ok_and(|found| found == *target),
+        Kind::File { size, .. } => {
+            root.stat(&entry.path).ok().flatten().is_some_and(|stat| stat.st_size as u64 == *size)
+                && hasher
+                    .entry(&mut root, &entry.path, entry.kind.clone())
+                    .ok()
+                    .flatten()
+                    .is_some_and(|(kind, chunks)| kind == entry.kind && tree.content(&entry).eq(chunks))
+        }
+    })
 }
 
 /// A program that finds its folder when it is run by hand must also find it in the copy.
@@ -115,6 +149,23 @@ fn check_root(root: &Path, options: &UploadOptions) -> Result<()> {
 struct UploadFilter<'a> {
     ignores: Ignores,
     options: &'a UploadOptions,
+    root: PathBuf,
+    tracked: HashSet<PathBuf>,
+    /// The ignored folders that are entered only for their tracked files.
+    ignored: RefCell<HashSet<PathBuf>>,
+}
+
+impl UploadFilter<'_> {
+    fn ignore_reason(&self, folder: &Path, name: &OsStr, is_folder: bool) -> Option<SkipReason> {
+        let inherited = || self.ignored.borrow().contains(folder).then_some(SkipReason::GitIgnore);
+        let reason = self.ignores.reason(name, is_folder).or_else(inherited)?;
+        let path = folder.join(name);
+        if reason != SkipReason::GitIgnore || !self.tracked.contains(&path) {
+            return Some(reason);
+        }
+        self.ignored.borrow_mut().extend(is_folder.then_some(path));
+        None
+    }
 }
 
 impl Filter for UploadFilter<'_> {
@@ -124,7 +175,9 @@ impl Filter for UploadFilter<'_> {
 
     fn skip(&self, folder: &Path, name: &OsStr, is_folder: bool) -> Option<SkipReason> {
         if name == ".git" {
-            return Some(SkipReason::Git);
+            return (!self.ignores.asks_for_git()).then_some(SkipReason::Git);
+        } else if folder.strip_prefix(&self.root).is_ok_and(|below| below.iter().any(|part| part == ".git")) {
+            return None;
         } else if self.options.service_file.as_ref().is_some_and(|file| *file == folder.join(name)) {
             return Some(SkipReason::ServiceFile);
         }
@@ -133,7 +186,7 @@ impl Filter for UploadFilter<'_> {
             let skips = is_folder && is_environment(&folder.join(name)) && !self.ignores.asks_for(name);
             skips.then_some(SkipReason::Environment)
         };
-        self.ignores.reason(name, is_folder).or_else(secret).or_else(environment)
+        self.ignore_reason(folder, name, is_folder).or_else(secret).or_else(environment)
     }
 
     fn unreadable(&self, path: &Path, error: io::Error) -> Result<()> {

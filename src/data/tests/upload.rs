@@ -116,3 +116,25 @@ fn a_missing_folder_is_named() {
         assert_fails(scan_implicitly(&folder.path().join(name), None), ErrorKind::NotFound, name);
     }
 }
+
+#[test]
+fn what_git_tracks_is_taken_from_an_ignored_folder_and_nothing_else() {
+    let folder = folder_with(&["lab/data/deep/a.py", "lab/data/b.py", "lab/data/big", "kept.log"]);
+    for words in [&["init", "-q"][..], &["add", "-f", "."]] {
+        let done = std::process::Command::new("git").args(words).current_dir(folder.path()).status();
+        assert!(done.expect("git is installed").success());
+    }
+    write(folder.path(), "lab/data/deep/untracked", "");
+    write(folder.path(), ".gitignore", "data/\n*.log\nHEAD\n");
+    write(folder.path(), ".starlingignore", "big\n!.*\n.*ignore\n");
+    assert_eq!(files(&scan(folder.path())), ["kept.log", "lab/data/b.py", "lab/data/deep/a.py"]);
+    assert_eq!(files(&scan(&folder.path().join("lab"))), ["data/b.py", "data/deep/a.py"]);
+
+    let options =
+        UploadOptions { limits: Limits { files: 2, ..Limits::default() }, ..UploadOptions::default() };
+    let small = scan_upload(folder.path(), &options, |_| {}).expect("it fits without them");
+    assert!(skipped(&small).contains(&("lab/data", GitIgnore)));
+
+    write(folder.path(), ".starlingignore", "!.git\n");
+    assert!(files(&scan(folder.path())).contains(&".git/HEAD".to_owned()));
+}

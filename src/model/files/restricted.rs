@@ -46,7 +46,8 @@ impl JobSpec {
 
     /// The spec without what the accepting peer has filled in, which may differ when the same job file is sent again.
     pub fn as_submitted(&self) -> Self {
-        let mut spec = Self { image_digest: None, submitted_by: None, ..self.clone() };
+        let mut spec = Self { image_digest: None, submitted_by: None, ..crate::origin::untied(self.clone()) };
+        crate::origin::forget_folder(&mut spec);
         spec.env.remove(crate::architecture::VARIABLE);
         let mut options = spec.options();
         if !options.groups.is_empty() {

@@ -335,6 +335,8 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
         || (old.retention() != new.retention()
             && old.amend(&Amendment::Retain(new.retention())).as_ref() == Ok(new))
         || has_inherited(old, new)
+        || (crate::origin::is_tied(&new.spec)
+            && old.amend(&Amendment::TieToFolder(new.epoch)).as_ref() == Ok(new))
         || old.differs_in_outputs_only(new)
         || crate::grace::extension(&new.spec).is_some_and(|grace| {
             old.amend(&Amendment::ExtendGrace { epoch: new.epoch, grace }).as_ref() == Ok(new)

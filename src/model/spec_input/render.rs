@@ -21,6 +21,7 @@ pub fn render_spec(spec: &JobSpec) -> String {
 }
 
 fn document(spec: &JobSpec) -> Vec<(String, Value)> {
+    let spec = &crate::origin::untied(spec.clone());
     let mut doc: Vec<(String, Value)> = vec![("name".into(), json!(spec.name))];
     let options = spec.options();
     let mut put = |key: &str, value: Value| doc.push((key.to_owned(), value));

@@ -67,8 +67,11 @@ pub async fn move_job(
     let MoveBody { to } = body.json()?;
     let job = resolve::resolve(&api, &id.0).await?;
     let record = resolve::get(&api, job).await?;
-    let ClientResponse::Why(why) =
-        api.call(ClientRequest::WhySpec { spec: Box::new((*record.spec).clone()) }).await?
+    let ClientResponse::Why(why) = api
+        .call(ClientRequest::WhySpec {
+            spec: Box::new(starling_model::origin::untied((*record.spec).clone())),
+        })
+        .await?
     else {
         return Err(ApiError::Internal("why"));
     };

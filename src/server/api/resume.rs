@@ -12,6 +12,7 @@ use serde_json::json;
 use starling_base::JobId;
 use starling_client::documents::{ResumeRequest, SubmitDocument, wall_now};
 use starling_model::files::{Role, StoredTree};
+use starling_model::origin::{self, GitState};
 use starling_model::report::Liveness;
 use starling_model::sbatch::{self, batch_script};
 use starling_model::{JobRecord, JobSpec};
@@ -175,6 +176,17 @@ fn apply(api: &Api, changes: &ResumeRequest, spec: &mut JobSpec) -> ApiResult<()
             "code: cannot be replaced, because it also holds the job's mounts; resume without new code"
                 .into(),
         );
+    }
+    let git =
+        changes.git_commit.as_ref().map(|commit| GitState::new(commit, changes.git_dirty == Some(true)));
+    if git == Some(None) {
+        return invalid("git_commit: must be a full hash, as `git rev-parse HEAD` prints it".into());
+    }
+    if spec.code() != Some(&code) {
+        origin::forget_folder(spec);
+        git.iter().flatten().for_each(|git| git.write(&mut spec.env));
+        // The new code may come from any folder, so a script runs in its own only if that has the same contents.
+        spec.env.extend(batch_script(&spec.run).map(|_| (origin::INODE_VARIABLE.into(), "0".into())));
     }
     spec.files.get_or_insert_default().code = Some(code);
     // Only an sbatch script runs in a folder that it has also uploaded.

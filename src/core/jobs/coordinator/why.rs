@@ -105,7 +105,8 @@ impl Coordinator {
                     }
                     None => why,
                 };
-                format!("pending ({}): {why}", record.reason)
+                let tie = starling_model::origin::explain_tie(record).map(|tie| tie + "; ");
+                format!("pending ({}): {}{why}", record.reason, tie.unwrap_or_default())
             }
         };
         let policy = self.placer.weights_of(&record.spec);

@@ -1,0 +1,164 @@
+//! Where a job's code came from, and the folder with which a script stays.
+//!
+//! All of these facts are entries of the spec's `env`, which peers of every version keep. A script is tied to a cluster
+//! by narrowing its `placement.clusters`, so that every coordinator obeys.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Epoch, PeerName};
+
+use crate::record::Refused;
+use crate::{JobRecord, JobSpec, sbatch};
+
+/// The commit that was checked out in the uploaded folder.
+pub const COMMIT_VARIABLE: &str = "STARLING_GIT_COMMIT";
+/// `1` if that folder had uncommitted changes, and `0` if not.
+pub const DIRTY_VARIABLE: &str = "STARLING_GIT_DIRTY";
+/// The inode number of a script's uploaded folder, which tells it from another folder under the same path.
+pub const INODE_VARIABLE: &str = "STARLING_SUBMIT_INODE";
+/// Tells the backend that its own peer took the script's submission.
+pub const SUBMITTED_HERE_VARIABLE: &str = "STARLING_GUARD_SUBMITTED_HERE";
+const TIE_VARIABLE: &str = "STARLING_GUARD_TIE";
+
+/// The state of the repository from which a job's code was uploaded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct GitState {
+    /// The full hash of `HEAD`.
+    pub commit: String,
+    /// Whether the folder had changed or untracked files.
+    pub dirty: bool,
+}
+
+impl GitState {
+    /// None unless `commit` is a full hash.
+    pub fn new(commit: &str, dirty: bool) -> Option<Self> {
+        let is_hash = matches!(commit.len(), 40 | 64) && commit.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_hash.then(|| Self { commit: commit.into(), dirty })
+    }
+
+    /// What a job's variables say.
+    pub fn of(spec: &JobSpec) -> Option<Self> {
+        Self::new(
+            spec.env.get(COMMIT_VARIABLE)?,
+            spec.env.get(DIRTY_VARIABLE).is_some_and(|dirty| dirty == "1"),
+        )
+    }
+
+    /// Sets those variables.
+    pub fn write(&self, env: &mut BTreeMap<String, String>) {
+        env.insert(COMMIT_VARIABLE.into(), self.commit.clone());
+        env.insert(DIRTY_VARIABLE.into(), u8::from(self.dirty).to_string());
+    }
+}
+
+/// Removes what the client has said about the uploaded folder.
+pub fn forget_folder(spec: &mut JobSpec) {
+    spec.env.retain(|name, _| ![COMMIT_VARIABLE, DIRTY_VARIABLE, INODE_VARIABLE].contains(&name.as_str()));
+}
+
+/// Whether the job is an sbatch script with a folder of its own, in which it may run.
+pub fn is_script_with_folder(spec: &JobSpec) -> bool {
+    spec.workdir.is_some()
+        && (sbatch::batch_script(&spec.run).is_some() || sbatch::Script::of(&spec.run).is_some())
+}
+
+/// Whether running in its own folder would tie the job to that cluster. With `checkpoint`, it has said where its state is.
+pub fn needs_tie(spec: &JobSpec) -> bool {
+    spec.checkpoint.is_none() && !is_tied(spec) && is_script_with_folder(spec)
+}
+
+#[derive(Serialize, Deserialize)]
+struct FolderTie {
+    /// The first attempt in the folder.
+    epoch: Epoch,
+    /// The job's own `placement.clusters`.
+    asked: Vec<PeerName>,
+}
+
+fn tie_of(spec: &JobSpec) -> Option<FolderTie> {
+    serde_json::from_str(spec.env.get(TIE_VARIABLE)?).ok()
+}
+
+/// Whether the job has run in its own folder at the one cluster that it may now use.
+pub fn is_tied(spec: &JobSpec) -> bool {
+    spec.env.contains_key(TIE_VARIABLE)
+}
+
+/// The spec with the clusters that its submitter allowed.
+pub fn untied(mut spec: JobSpec) -> JobSpec {
+    if let Some(tie) = tie_of(&spec) {
+        spec.env.remove(TIE_VARIABLE);
+        spec.placement.clusters = tie.asked;
+    }
+    spec
+}
+
+/// Says why a job waits for one cluster alone, if it is tied.
+pub fn explain_tie(record: &JobRecord) -> Option<String> {
+    let cluster = record.spec.placement.clusters.first().filter(|_| is_tied(&record.spec))?;
+    let id = record.id().short();
+    Some(format!(
+        "it stays with its folder at {cluster}, in which it has run (`starling move {id} CLUSTER` lets it leave)"
+    ))
+}
+
+impl JobRecord {
+    pub(crate) fn tie_to_folder(&mut self, epoch: Epoch) -> Result<(), Refused> {
+        let may_stay = self.epoch == epoch && self.moving.is_none() && self.group_of.is_none();
+        let placement = self.placement.as_ref().filter(|_| may_stay).ok_or(Refused::Stale(epoch))?;
+        if !is_tied(&self.spec) {
+            let spec = Arc::make_mut(&mut self.spec);
+            let asked = std::mem::replace(&mut spec.placement.clusters, vec![placement.cluster.clone()]);
+            spec.env.insert(TIE_VARIABLE.into(), serde_json::json!(FolderTie { epoch, asked }).to_string());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn untie(&mut self) {
+        if is_tied(&self.spec) {
+            self.spec = Arc::new(untied(JobSpec::clone(&self.spec)));
+        }
+    }
+
+    /// An attempt that has ended without starting has left nothing in the folder.
+    pub(crate) fn untie_if_unstarted(&mut self, epoch: Epoch) {
+        let has_started = self.attempts.iter().any(|a| a.epoch == epoch && a.started_at.is_some());
+        if !has_started && tie_of(&self.spec).is_some_and(|tie| tie.epoch == epoch) {
+            self.untie();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::{ContactId, TraceId, WallTime};
+
+    use super::*;
+    use crate::extension::Amendment;
+    use crate::record::{Birth, Change};
+    use crate::{Outcome, Placement};
+
+    #[test]
+    fn only_an_attempt_that_has_started_keeps_its_job_at_the_cluster() {
+        let (cluster, at) = (PeerName::new("a").unwrap(), WallTime(1));
+        let birth =
+            Birth { tenant: "t".into(), minter: cluster.clone(), sequence: 1, homes: Default::default() };
+        let (contact, contact_homes) = (ContactId([1; 20]), Default::default());
+        let placement = Placement { cluster, contact, incarnation: 1, series: 1, contact_homes, at };
+        let spec = crate::spec_input::parse_spec(b"run: x\nplacement: {clusters: [a, b]}").unwrap().spec;
+        let mut record = JobRecord::new(birth, spec.clone(), TraceId::default(), at);
+        for (started_at, clusters) in [(None, 2), (Some(at), 1), (None, 1)] {
+            let (epoch, outcome) = (record.epoch.next(), Outcome::Stopped("preempted".into()));
+            record = record.apply(&Change::Place { placement: placement.clone(), epoch }).unwrap();
+            record = record.amend(&Amendment::TieToFolder(epoch)).unwrap();
+            record = record
+                .apply(&Change::Close { epoch, outcome, started_at, at, note: None, nodes: None })
+                .unwrap();
+            assert_eq!(record.spec.placement.clusters.len(), clusters, "{epoch}");
+            assert_eq!(record.spec.as_submitted(), spec);
+            assert!(record.amend(&Amendment::TieToFolder(epoch)).is_err());
+        }
+    }
+}
