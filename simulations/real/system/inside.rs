@@ -21,6 +21,7 @@ fn files_travel_and_commands_end_with_their_client() {
     job.reaches_no_other_listener();
     job.with_openssh(ECHO).ok();
     let files = "mkdir -p tree/sub; seq 200000 >tree/sub/a; chmod 750 tree/sub/a; touch -d @1000000 tree/sub/a
+        for name in '\\326\\320' '\\316\\304' é; do echo $name >tree/$(printf $name); done
         printf '%s\n' 'put -rp tree' 'rename tree moved' 'ln -s sub/a moved/link' 'get -p moved/link' 'rm moved/link' \
             'get -r moved' | sftp -F config -b - $JOB >&2
         diff -r tree moved; stat -c '%a %Y' link";

@@ -1,15 +1,18 @@
 //! Serves version 3 of SFTP on the standard streams. It is a process of its own, so that a slow disk delays no shell.
 //!
-//! It checks no paths, because it has only the job's rights.
+//! It checks no paths, because it has only the job's rights. The library takes paths for UTF-8, so it gets each of
+//! their bytes as one character.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::{self, File, Metadata, OpenOptions, ReadDir};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{
     DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink,
 };
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use russh_sftp::extensions::{FSYNC, FsyncExtension, HARDLINK, HardlinkExtension};
 use russh_sftp::protocol::{self, Attrs, Data, FileAttributes, Handle, Name, Packet, StatusCode, Version};
@@ -35,7 +38,7 @@ pub fn run() -> anyhow::Result<()> {
         );
         let mut packet = vec![0; length as usize];
         input.read_exact(&mut packet)?;
-        let request = Packet::try_from(&mut Bytes::from(packet))?;
+        let request = Packet::try_from(&mut Bytes::from(widen_paths(packet)))?;
         let id = request.get_request_id();
         let answer = files.answer(id, request).unwrap_or_else(|error| {
             let code = match error.kind() {
@@ -47,7 +50,7 @@ pub fn run() -> anyhow::Result<()> {
             };
             Packet::status(id, code, &error.to_string(), "en")
         });
-        output.write_all(&Bytes::try_from(answer)?)?;
+        output.write_all(&encode(answer)?)?;
     }
     Ok(())
 }
@@ -66,8 +69,9 @@ struct OpenFiles {
 impl OpenFiles {
     fn answer(&mut self, id: u32, request: Packet) -> io::Result<Packet> {
         let about = |meta: Metadata| Attrs { id, attrs: attributes(&meta) }.into();
-        let name =
-            |path: &Path| Name { id, files: vec![protocol::File::dummy(path.to_string_lossy())] }.into();
+        let name = |path: &Path| {
+            Name { id, files: vec![protocol::File::dummy(widen(path.as_os_str().as_bytes()))] }.into()
+        };
         Ok(match request {
             Packet::Init(_) => {
                 let extensions = [POSIX_RENAME, HARDLINK, FSYNC].map(|name| (name.into(), "1".into())).into();
@@ -96,7 +100,7 @@ impl OpenFiles {
                 };
                 let describe = |entry: fs::DirEntry| {
                     Ok(protocol::File::new(
-                        entry.file_name().to_string_lossy(),
+                        widen(entry.file_name().as_bytes()),
                         attributes(&entry.metadata()?),
                     ))
                 };
@@ -127,7 +131,7 @@ impl OpenFiles {
             }
             Packet::Write(write) => self.file(&write.handle)?.write_all_at(&write.data, write.offset),
             Packet::SetStat(set) => {
-                let path = local(&set.path);
+                let path = &local(&set.path);
                 set.attrs
                     .size
                     .map_or(Ok(()), |size| File::options().write(true).open(path)?.set_len(size))?;
@@ -138,22 +142,24 @@ impl OpenFiles {
                 set.attrs.size.map_or(Ok(()), |size| file.set_len(size))?;
                 set_attributes(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())), &set.attrs)
             }
-            Packet::Remove(remove) => fs::remove_file(remove.filename),
+            Packet::Remove(remove) => fs::remove_file(exact(&remove.filename)),
             Packet::MkDir(make) => {
-                fs::DirBuilder::new().mode(make.attrs.permissions.unwrap_or(0o777)).create(make.path)
+                fs::DirBuilder::new().mode(make.attrs.permissions.unwrap_or(0o777)).create(exact(&make.path))
             }
-            Packet::RmDir(remove) => fs::remove_dir(remove.path),
-            Packet::Rename(rename) if fs::symlink_metadata(&rename.newpath).is_ok() => {
+            Packet::RmDir(remove) => fs::remove_dir(exact(&remove.path)),
+            Packet::Rename(rename) if fs::symlink_metadata(exact(&rename.newpath)).is_ok() => {
                 Err(ErrorKind::AlreadyExists.into())
             }
-            Packet::Rename(rename) => fs::rename(rename.oldpath, rename.newpath),
+            Packet::Rename(rename) => fs::rename(exact(&rename.oldpath), exact(&rename.newpath)),
             // OpenSSH swaps the two paths, and other clients follow it.
-            Packet::Symlink(link) => symlink(link.linkpath, link.targetpath),
+            Packet::Symlink(link) => symlink(exact(&link.linkpath), exact(&link.targetpath)),
             Packet::Extended(more) => match more.request.as_str() {
-                POSIX_RENAME => parse(more.data)
-                    .and_then(|both: HardlinkExtension| fs::rename(both.oldpath, both.newpath)),
-                HARDLINK => parse(more.data)
-                    .and_then(|both: HardlinkExtension| fs::hard_link(both.oldpath, both.newpath)),
+                POSIX_RENAME => parse(more.data).and_then(|both: HardlinkExtension| {
+                    fs::rename(exact(&both.oldpath), exact(&both.newpath))
+                }),
+                HARDLINK => parse(more.data).and_then(|both: HardlinkExtension| {
+                    fs::hard_link(exact(&both.oldpath), exact(&both.newpath))
+                }),
                 FSYNC => self.file(&parse::<FsyncExtension>(more.data)?.handle)?.sync_all(),
                 _ => Err(ErrorKind::Unsupported.into()),
             },
@@ -179,8 +185,57 @@ fn parse<T: serde::de::DeserializeOwned>(data: Vec<u8>) -> io::Result<T> {
     russh_sftp::de::from_bytes(&mut data.into()).map_err(io::Error::other)
 }
 
-fn local(path: &str) -> &Path {
-    Path::new(if path.is_empty() { "." } else { path })
+fn local(path: &str) -> PathBuf {
+    exact(if path.is_empty() { "." } else { path })
+}
+
+fn exact(path: &str) -> PathBuf {
+    OsString::from_vec(narrow(path)).into()
+}
+
+fn widen(bytes: &[u8]) -> String {
+    bytes.iter().copied().map(char::from).collect()
+}
+
+fn narrow(text: &str) -> Vec<u8> {
+    text.chars().map(|character| character as u8).collect()
+}
+
+fn with_length(bytes: &[u8]) -> Vec<u8> {
+    [&(bytes.len() as u32).to_be_bytes(), bytes].concat()
+}
+
+/// A request's paths follow its type and its id. What is malformed is left for the library to refuse.
+fn widen_paths(packet: Vec<u8>) -> Vec<u8> {
+    let strings = match packet.first() {
+        // OPEN, LSTAT, SETSTAT, OPENDIR, REMOVE to STAT, and READLINK.
+        Some(3 | 7 | 9 | 11 | 13..=17 | 19) => 1,
+        // RENAME and SYMLINK.
+        Some(18 | 20) => 2,
+        // EXTENDED, whose own name comes first.
+        Some(200) => 3,
+        _ => return packet,
+    };
+    let (head, mut rest) = packet.split_at(packet.len().min(5));
+    let mut wide = head.to_vec();
+    for _ in 0..strings {
+        let Some((length, after)) = rest.split_first_chunk() else { break };
+        let Some((path, after)) = after.split_at_checked(u32::from_be_bytes(*length) as usize) else { break };
+        wide.extend(with_length(widen(path).as_bytes()));
+        rest = after;
+    }
+    [&wide, rest].concat()
+}
+
+fn encode(answer: Packet) -> anyhow::Result<Bytes> {
+    const NAME: u8 = 104;
+    let Packet::Name(Name { id, files }) = answer else { return Ok(answer.try_into()?) };
+    let mut packet = [&[NAME][..], &id.to_be_bytes(), &(files.len() as u32).to_be_bytes()].concat();
+    for file in files {
+        packet.extend([file.filename, file.longname].iter().flat_map(|name| with_length(&narrow(name))));
+        packet.extend(russh_sftp::ser::to_bytes(&file.attrs)?);
+    }
+    Ok(with_length(&packet).into())
 }
 
 fn unless_empty<T>(items: Vec<T>) -> io::Result<Vec<T>> {
