@@ -52,7 +52,13 @@ impl Coordinator {
         }
         let over_quota = spread_quota(quota, &record.spec.tenant, &mut clusters);
         drop_unfounded_estimates(&mut clusters, &told);
-        let obstacle = obstacle(cx, quota, record);
+        let awaited = record
+            .waits_for()
+            .filter(|_| record.state == JobState::Pending)
+            .find_map(|(_, after)| self.arrays.awaited_result(after.birth.id()));
+        let reason =
+            if awaited.is_some() && record.held.is_none() { "waits for a result" } else { &record.reason };
+        let obstacle = awaited.or_else(|| obstacle(cx, quota, record));
         for row in clusters.iter_mut().filter(|_| obstacle.is_some()) {
             (row.fits_now, row.estimate) = (false, None);
         }
@@ -106,7 +112,7 @@ impl Coordinator {
                     None => why,
                 };
                 let tie = starling_model::origin::explain_tie(record).map(|tie| tie + "; ");
-                format!("pending ({}): {}{why}", record.reason, tie.unwrap_or_default())
+                format!("pending ({reason}): {}{why}", tie.unwrap_or_default())
             }
         };
         let policy = self.placer.weights_of(&record.spec);

@@ -349,3 +349,31 @@ fn no_start_is_predicted_for_a_job_that_is_held_or_waits_for_another() {
     assert_predicts_no_start(&mesh.explained(held), "it waits for `starling job");
     assert_predicts_no_start(&mesh.explained(next), &format!("it waits for job {} to end", held.short()));
 }
+
+#[test]
+fn the_wait_for_an_incomplete_result_is_explained_and_ends() {
+    use starling_model::array::{After, On};
+    use starling_model::files::{AttemptOutputs, FilesSpec, Shortfall};
+    use starling_protocol::data::{DataCommand, DataEvent};
+
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    let files = Some(FilesSpec { outputs: vec!["o".into()], ..FilesSpec::default() });
+    let first = mesh.submit("a", JobSpec { files, ..job(1, 50) });
+    let after = vec![After { birth: mesh.get("a", first).birth, on: On::Ok }];
+    let next = mesh.submit("a", JobSpec { after, ..job(1, 50) });
+    mesh.run(Span::secs(3));
+    mesh.finish(first);
+    mesh.run(Span::secs(3));
+    for (peer, command) in std::mem::take(&mut mesh.data) {
+        let DataCommand::Collect { key, .. } = command else { continue };
+        let mut outputs = Box::<AttemptOutputs>::default();
+        outputs.lacks(Shortfall::LeftBehind, "no room");
+        mesh.input(&peer, Input::Data(DataEvent::Collected { key, outputs, logs: None, logs_left: false }));
+    }
+    mesh.run(Span::secs(40));
+    let summary = mesh.explained(next).summary;
+    assert!(summary.ends_with("no room") && !summary.contains("to end"), "{summary}");
+    mesh.now = mesh.now + Span::secs(24 * 3_600);
+    mesh.run(Span::secs(40));
+    assert_eq!(mesh.get("a", next).state, JobState::Cancelled);
+}
