@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use starling_backend::hold::open;
+use starling_backend::job_files::datasets::stream::ENDED_EARLY;
 use starling_backend::remote::samples;
 use starling_backend::status::{self, Status};
 use starling_base::CompactCollect;
@@ -108,7 +109,9 @@ impl Keeper {
         let running: Vec<u32> = {
             let mut all = open(&self.live);
             let live = all.get_mut(&key)?;
-            if let Some(text) = status.note.clone().filter(|_| live.note.is_none()) {
+            if let Some(text) =
+                status.note.clone().filter(|note| live.note.is_none() || note.starts_with(ENDED_EARLY))
+            {
                 live.note = Some(text.clone());
                 self.out.say(BackendEvent::Note { key, text });
             }

@@ -487,7 +487,7 @@ impl Keeper {
 
     fn say_end(&self, key: AttemptKey, ended: Ended) {
         let Ended { outcome, started_at, at, .. } = ended;
-        self.say_limit(key, &outcome);
+        self.say_last_note(key, &outcome);
         self.out.say(BackendEvent::Ended { key, outcome, started_at, at });
     }
 

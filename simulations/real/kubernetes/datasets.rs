@@ -55,7 +55,8 @@ run: |
     put(&ground, &home, "fixed", &[("a", b"too late")]);
     put(&ground, &home, "news", &[("a", b"two")]);
     logged(&home, &id, 1, "still waited.");
-    succeeded(&home.state, &id);
+    let job = succeeded(&home.state, &id);
+    assert!(job["reason"].to_string().contains("before the stream of dataset slow did"), "{job:#}");
 }
 
 pub fn pods_mount_datasets_from_the_nodes_cache_or_a_shared_volume() {

@@ -90,6 +90,14 @@ fn a_stream_starts_at_once_and_goes_on_after_a_restart() {
         source.display()
     );
     let id = at_beta(&mesh, "data: [{uri: clips, stage: stream}]", &script);
+    let hasty = at_beta(&mesh, "data: [{uri: clips, stage: stream}]", "true");
+    for command in ["wait", "job", "logs"] {
+        let said = cli(mesh.state("alpha"), &[command, &hasty]).ok();
+        assert!(
+            [&said.out, &said.err].iter().any(|text| text.contains("before the stream of dataset clips")),
+            "{said:?}"
+        );
+    }
     logged(&mesh, &id, "got 1");
     mesh.peer_mut("beta").kill();
     mesh.peer_mut("beta").restart();

@@ -359,6 +359,7 @@ impl Guard {
         Limits::remove(&self.spec);
         self.log_notices();
         self.note_exit(ending);
+        self.warn_of_unfinished_streams();
         crate::other_user::hand_back(&self.dir);
         match (begun, self.stopping.take()) {
             (_, Some(stopping)) => stopping.outcome,

@@ -1,11 +1,13 @@
-//! The warnings that an attempt begins with, in its log and in the job's record.
+//! The warnings that an attempt begins or ends with, in its log and in the job's record.
 
 use std::{fs, io};
 
+use starling_model::Outcome;
 use starling_model::options::FIRST_RUN_VARIABLE;
 
-use super::Guard;
 use super::checkpoints::share;
+use super::{Guard, Rank};
+use crate::job_files::datasets::stream;
 use crate::status::Status;
 
 /// The peer's own warnings, one on each line.
@@ -34,6 +36,25 @@ impl Guard {
             }
         }
         all.iter().map(|(note, advice)| format!("starling: warning: {note}{advice}\n")).collect()
+    }
+
+    /// Warns if the program has exited by itself while a dataset was still arriving.
+    pub(super) fn warn_of_unfinished_streams(&mut self) {
+        let has_exited =
+            self.stopping.as_ref().is_none_or(|stopping| matches!(stopping.outcome, Outcome::Exited(_)));
+        let data = self.spec.variable("STARLING_DATA").filter(|_| has_exited);
+        let (Some(warning), Some(Rank { streams: [_, stderr], .. })) =
+            (data.and_then(stream::early_end), self.ranks.first_mut())
+        else {
+            return;
+        };
+        stderr.warn(&warning);
+        let note = Vec::from_iter([warning].into_iter().chain(self.dir.note())).join("; ");
+        // The log has the warning in any case.
+        let _ = self.dir.write_note(&note);
+        if self.spec.remote.is_some() {
+            self.tell(Status { note: Some(note), ..Status::default() }.message());
+        }
     }
 
     /// What a later attempt says if it has nothing to resume from, and how the line in its log goes on.

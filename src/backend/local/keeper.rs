@@ -26,6 +26,7 @@ use crate::environment::{self, Host};
 use crate::files::{self, AttemptDir, Binding, Ended, Stop};
 use crate::hold::open;
 use crate::isolation::Isolation;
+use crate::job_files::datasets::stream::ENDED_EARLY;
 use crate::lease::Lease;
 use crate::provisions::Provider;
 use crate::{container, guard, limits, secrets};
@@ -477,7 +478,8 @@ impl Keeper {
 
     fn say_ended(&self, key: AttemptKey, ended: Ended) {
         let Ended { outcome, started_at, at, .. } = ended;
-        if let Some(text) = self.dir(key).note().filter(|note| note.starts_with(limits::KILLED)) {
+        let is_new = |note: &String| note.starts_with(limits::KILLED) || note.starts_with(ENDED_EARLY);
+        if let Some(text) = self.dir(key).note().filter(is_new) {
             self.say(BackendEvent::Note { key, text });
         }
         // Podman and Docker report their own failures as 125 or 126.

@@ -4,6 +4,7 @@ use starling_backend::allocation::{AllocationRules, PREEMPTED, PREEMPTION_NOTICE
 use starling_backend::files::{Ended, Stop};
 use starling_backend::guard::BY_SCHEDULER;
 use starling_backend::hold::open;
+use starling_backend::job_files::datasets::stream::ENDED_EARLY;
 use starling_base::Span;
 use starling_host::clock;
 use starling_model::Outcome;
@@ -70,11 +71,12 @@ impl Keeper {
         outcome
     }
 
-    /// Passes on the site's time limit, if the guard has named it as the cause.
-    pub(super) fn say_limit(&self, key: AttemptKey, outcome: &Outcome) {
-        if *outcome == Outcome::TimedOut
-            && let Some(text) =
-                self.dir(key).note().filter(|note| StopCause::of(note) == StopCause::SiteLimit)
+    /// Passes on what the guard has noted at the end: the site's time limit as the cause, or an unfinished stream.
+    pub(super) fn say_last_note(&self, key: AttemptKey, outcome: &Outcome) {
+        let is_limit =
+            |note: &str| *outcome == Outcome::TimedOut && StopCause::of(note) == StopCause::SiteLimit;
+        if let Some(text) =
+            self.dir(key).note().filter(|note| is_limit(note) || note.starts_with(ENDED_EARLY))
         {
             self.out.say(BackendEvent::Note { key, text });
         }

@@ -4,9 +4,31 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use starling_base::TreeId;
 use starling_model::files::{STREAM_FAILED_SUFFIX, STREAMING_SUFFIX};
 
 use crate::files::optional;
+
+/// Begins the warning for a job that has outrun a stream.
+pub const ENDED_EARLY: &str = "it ended before the stream of dataset";
+
+/// That warning, if one of the folders in `STARLING_DATA` is not complete.
+pub fn early_end(data: &str) -> Option<String> {
+    let unfinished = data.lines().map(Path::new).filter(|root| root.is_absolute()).filter_map(|root| {
+        let StreamMarkers { streaming, failed } = StreamMarkers::of(root);
+        starling_host::nfs::refresh(root.parent()?);
+        // A mirror is NAME/TREE/files, and a pod's copy is INDEX/NAME.
+        let is_mirror = root.iter().nth_back(1)?.to_str()?.parse::<TreeId>().is_ok();
+        root.iter()
+            .nth_back(if is_mirror { 2 } else { 0 })?
+            .to_str()
+            .filter(|_| streaming.exists() || failed.exists())
+    });
+    let names = Vec::from_iter(unfinished).join(", ");
+    let advice = "`starling data wait` waits for them";
+    (!names.is_empty())
+        .then(|| format!("{ENDED_EARLY} {names:.100} did, so it may have missed files; {advice}"))
+}
 
 /// The files beside a dataset's folder that `starling data wait` reads. Without them, the dataset is complete.
 #[derive(Debug, Clone)]
