@@ -246,7 +246,16 @@ async fn fetch(
             other.unwrap_or_default()
         );
     }
-    result.remarks.iter().for_each(|remark| say!("starling: warning: {}", plain(remark)));
+    let harmless = job
+        .files
+        .iter()
+        .flat_map(|files| &files.outputs_note)
+        .filter(|_| job.done && has_outputs && download.problems.is_empty());
+    result
+        .remarks
+        .iter()
+        .chain(harmless.filter(|note| !result.remarks.contains(note)))
+        .for_each(|remark| say!("starling: warning: {}", plain(remark)));
     download.finish()
 }
 

@@ -151,6 +151,10 @@ return Err(Error::new(ErrorKind::InTheWay, message));
             }
             let staging = assembly.folder.path();
             std::fs::remove_dir_all(staging).map_err(|e| Error::io("remove", staging, e))?;
+            let placed = assembly.manifest.entries().zip(&*steps).filter(|(_, step)| **step != Step::Omit);
+            let times =
+                placed.filter_map(|(entry, _)| Some((assembly.manifest.modified(&entry.path)?, entry.path)));
+            crate::set_times(target.path(), times.collect());
             for parent in parents.iter().filter(|_| *durable) {
                 let synced = target.directory(parent).and_then(|fd| Ok(rustix::fs::fsync(fd)?));
                 synced.map_err(|e| target.error("sync", parent, e))?;

@@ -99,7 +99,9 @@ pub(crate) fn check_entry(
 
 fn extra_in(manifest: &Manifest, folder: &mut Folder, parent: &Path) -> io::Result<Option<PathBuf>> {
     for path in folder.names(parent, NAMES_MAX)?.into_iter().map(|name| parent.join(name)) {
+        // An older build writes out the folders that hold the times.
         if manifest.entry(&path).is_none()
+            && path != Path::new(crate::manifest::times::FOLDER)
             && folder.stat(&path)?.is_some_and(|stat| is_left_out(folder, &path, &stat).is_none())
         {
             return Ok(Some(path));

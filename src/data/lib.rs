@@ -26,22 +26,25 @@ mod scan;
 mod store;
 #[cfg(test)]
 mod tests;
+mod times;
 mod write_behind;
 
 pub use encryption::Key;
 pub use error::{Error, ErrorKind, Result};
 pub use http::{
-    Body, FetchError, Proofs, Prover, Remote, Route, blocks, fetch, handle, handle_arriving, serve,
+    Body, FetchError, Proofs, Prover, Remote, Route, blocks, fetch, handle, handle_arriving, handle_manifest,
+    serve,
 };
 pub use limits::Limits;
-pub use manifest::{Entries, Entry, Kind, Manifest};
+pub use manifest::{Entries, Entry, Kind, Manifest, path_text};
 pub use progress::{Progress, Transfer};
 pub use reader::FileStream;
 pub use scan::{
-    Outputs, Permit, Scan, SkipReason, Skipped, UploadOptions, fingerprint_outputs, git_excluded, git_head,
-    holds_tree, is_environment, scan_files, scan_folder, scan_outputs, scan_parts, scan_permitted_outputs,
-    scan_upload,
+    ListedOutput, OutputListing, Outputs, Permit, Scan, SkipReason, Skipped, UploadOptions, git_excluded,
+    git_head, holds_tree, is_environment, scan_files, scan_folder, scan_outputs, scan_parts,
+    scan_permitted_outputs, scan_upload,
 };
 pub use store::merge::{Layer, Rewrites};
 pub use store::{CacheReservation, Capture, Collected, Garbage, Hold, Store, StoreConfig, StoredTree, View};
+pub use times::{TIME_LIST_BYTES_MAX, TIME_LIST_PREFIX, listed_times, order_change_times, set_times};
 pub use write_behind::copy_flushing;

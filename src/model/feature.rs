@@ -108,6 +108,8 @@ features! {
     GroupPrograms = "group-programs", None;
     /// Fetches the files of a job that is about to leave another cluster.
     Prestaging = "prestaging", None;
+    /// Reads the modification times in a tree of outputs.
+    FileTimes = "file-times", None;
 }
 
 impl Feature {

@@ -7,6 +7,7 @@ use starling_base::{Instant, PeerName, Span};
 use starling_control::objects;
 use starling_host::clock;
 use starling_model::dataset::Dataset;
+use starling_model::feature::Feature;
 use starling_model::files::{DatasetUse, Restriction, dataset_sources};
 use starling_model::flow::Flow;
 use starling_model::object::Object;
@@ -31,6 +32,11 @@ pub struct DatasetLookup {
 impl DatasetLookup {
     pub fn new(name: PeerName, view: watch::Receiver<Arc<View>>) -> Self {
         Self { name, view, node: OnceLock::new(), reads: Mutex::default() }
+    }
+
+    /// Whether no member is known to lack a feature.
+    pub fn mesh_supports(&self, feature: Feature) -> bool {
+        !self.view.borrow().members.values().any(|member| member.supports(feature).is_no())
     }
 
     pub fn read_through(&self, node: &Arc<Node>) {

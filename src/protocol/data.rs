@@ -5,7 +5,7 @@ use starling_base::{JobId, PeerName, TreeId};
 use starling_model::JobSpec;
 use starling_model::files::disk_share::DiskUse;
 use starling_model::files::{
-    Assessment, AttemptOutputs, CheckpointId, Role, S3Address, Snapshot, Tree, Unsaved,
+    Assessment, AttemptOutputs, CheckpointId, Role, S3Address, Snapshot, Tree, UnsavedOutputs,
 };
 use starling_model::flow::Flow;
 use starling_model::record::Birth;
@@ -172,7 +172,7 @@ pub enum DataEvent {
         /// How it looks, if it is automatic and its supervisor says.
         assessment: Option<Assessment>,
         /// Whether the attempt had by then written outputs that are not in the snapshot, if that is known.
-        unsaved_outputs: Option<Unsaved>,
+        unsaved_outputs: Option<UnsavedOutputs>,
     },
     /// Asks for [`DataCommand::CheckpointProgress`], while a committed checkpoint is not known to be durable.
     CheckpointProgress(AttemptKey),

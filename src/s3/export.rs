@@ -13,7 +13,7 @@ use object_store::{
 };
 use serde::Serialize;
 use starling_base::TreeId;
-use starling_data::{Error, ErrorKind, FileStream, Hold, Kind, Manifest, Progress, Result};
+use starling_data::{Error, ErrorKind, FileStream, Hold, Kind, Manifest, Progress, Result, path_text};
 use starling_model::files::S3Address;
 
 use crate::bucket::Bucket;
@@ -29,6 +29,8 @@ const PARTS_MAX: u64 = 10_000;
 const LINKS_MAX: usize = 1_000;
 /// The metadata key that names the tree which an object came from.
 const TREE_METADATA: &str = "starling-tree";
+/// The one with a file's modification time, in seconds, as rclone names it.
+const TIME_METADATA: &str = "mtime";
 
 /// The content of the marker.
 #[derive(Serialize)]
@@ -67,7 +69,7 @@ pub(crate) async fn export(
     files.try_for_each_concurrent(OBJECTS_AT_ONCE, |(path, size)| export.file(path, size)).await?;
     export.check_count(marker.files).await?;
     let text = serde_json::to_vec_pretty(&marker).expect("a marker has only plain fields");
-    export.put(&marker_key, text.into()).await
+    export.put(&marker_key, Path::new(""), text.into()).await
 }
 
 /// The paths and sizes of the files to write. The marker counts them as they pass.
@@ -80,7 +82,7 @@ fn files_of<'a>(manifest: &'a Manifest, marker: &'a mut Marker) -> stream::BoxSt
             Some((entry.path.clone(), *size))
         }
         Kind::Symlink { target } if marker.links.len() < LINKS_MAX => {
-            marker.links.insert(entry.path.display().to_string(), target.display().to_string());
+            marker.links.insert(path_text(&entry.path), path_text(target));
             None
         }
         _ => None,
@@ -96,15 +98,22 @@ impl Export<'_> {
             plain.unwrap_or_else(|| name.as_bytes().into()).as_ref().to_owned()
         };
         let name = path.iter().map(encoded).collect::<Vec<_>>().join("/");
-        if Path::new(&name) != path && self.manifest.entry(Path::new(&name)).is_some() {
-            let message = format!("the files {path:?} and {name:?} would get the same key. Rename one");
-            return Err(Error::new(ErrorKind::Invalid, message));
+        for own in path.ancestors() {
+            let other = own.with_file_name(own.file_name().map(encoded).unwrap_or_default());
+            if other != own && self.manifest.entry(&other).is_some() {
+                let message = format!("the files {own:?} and {other:?} would get the same key. Rename one");
+                return Err(Error::new(ErrorKind::Invalid, message));
+            }
         }
         self.bucket.key(&self.to.join(name).key)
     }
 
-    fn attributes(&self) -> Attributes {
-        Attributes::from_iter([(Attribute::Metadata(TREE_METADATA.into()), self.tree.id().to_string())])
+    fn attributes(&self, path: &Path) -> Attributes {
+        let time = self.manifest.modified(path).filter(|time| *time >= 0);
+        let time =
+            time.map(|time| (TIME_METADATA, format!("{}.{:09}", time / 1_000_000_000, time % 1_000_000_000)));
+        let all = [(TREE_METADATA, self.tree.id().to_string())].into_iter().chain(time);
+        all.map(|(name, value)| (Attribute::Metadata(name.into()), value)).collect()
     }
 
     fn failed(&self, key: &Key, error: &object_store::Error) -> Error {
@@ -124,8 +133,8 @@ impl Export<'_> {
         }
     }
 
-    async fn put(&self, key: &Key, content: PutPayload) -> Result<()> {
-        let options = PutOptions { attributes: self.attributes(), ..PutOptions::default() };
+    async fn put(&self, key: &Key, path: &Path, content: PutPayload) -> Result<()> {
+        let options = PutOptions { attributes: self.attributes(path), ..PutOptions::default() };
         self.bucket.client.put_opts(key, content, options).await.map(drop).map_err(|e| self.failed(key, &e))
     }
 
@@ -133,10 +142,10 @@ impl Export<'_> {
         let key = self.key_of(&path)?;
         if size <= PART_BYTES {
             let _room = self.transfer.room(size).await;
-            self.put(&key, self.read(&path, 0, size).await?).await?;
+            self.put(&key, &path, self.read(&path, 0, size).await?).await?;
         } else if !self.is_there(&key).await? {
             let options =
-                PutMultipartOptions { attributes: self.attributes(), ..PutMultipartOptions::default() };
+                PutMultipartOptions { attributes: self.attributes(&path), ..PutMultipartOptions::default() };
             let upload = self.bucket.client.put_multipart_opts(&key, options).await;
             let mut upload = upload.map_err(|error| self.failed(&key, &error))?;
             let written = self.parts(&mut *upload, &key, &path, size).await;

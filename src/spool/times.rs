@@ -1,6 +1,6 @@
 //! Carries modification times through a checkpoint, because scripts often resume from "the newest file".
 //!
-//! A tree has no times, so a snapshot with several entries gets a hidden file that lists them. Restoring applies and
+//! Its tree has no times, so a snapshot with several entries gets a hidden file that lists them. Restoring applies and
 //! removes that file.
 
 use std::collections::HashMap;
@@ -9,23 +9,23 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+use starling_data::{TIME_LIST_BYTES_MAX, TIME_LIST_PREFIX, listed_times, set_times};
 
 use crate::dir::{self, Dir};
 use crate::source::Source;
 use crate::survey::Survey;
 
 /// The name ends in a hash, so that the files of a gang's ranks can be merged into one folder.
-const PREFIX: &[u8] = b".starling-times-";
+const PREFIX: &[u8] = TIME_LIST_PREFIX;
 /// Beyond this size, only the entries directly in the folder are listed.
 const DEEP_BYTES_MAX: usize = 4 << 20;
-const BYTES_MAX: usize = 8 << 20;
+const BYTES_MAX: usize = TIME_LIST_BYTES_MAX;
 /// Bounds the memory that restoring takes.
 const ENTRIES_MAX: usize = 200_000;
 
 /// The modification times that a snapshot lists, as restoring it would set them.
 #[derive(Debug, Default)]
-pub struct Times(HashMap<Vec<u8>, (i64, i64)>);
+pub struct Times(HashMap<Vec<u8>, i64>);
 
 impl Times {
     /// How much of one list is read.
@@ -38,7 +38,8 @@ impl Times {
 
     /// Adds the content of one list.
     pub fn add(&mut self, list: &[u8]) {
-        for (path, time) in list.split(|byte| *byte == 0).filter_map(parse) {
+        for (time, path) in listed_times(list) {
+            let path = path.as_os_str().as_bytes();
             if self.0.len() < ENTRIES_MAX && path.len() <= 255 {
                 // A rank also lists its stale copies of the other ranks' files.
                 self.0.entry(path.to_vec()).and_modify(|known| *known = time.max(*known)).or_insert(time);
@@ -47,14 +48,15 @@ impl Times {
     }
 
     pub(crate) fn apply(&self, folder: &Source) -> io::Result<()> {
+        let mut times = Vec::new();
         folder.walk(&mut |entry| {
-            if let Some((seconds, nanos)) = self.0.get(entry.path.as_os_str().as_bytes()) {
-                let time = Timespec { tv_sec: *seconds, tv_nsec: *nanos as _ };
-                let times = Timestamps { last_access: time, last_modification: time };
-                let _ = utimensat(CWD, entry.location(), &times, AtFlags::SYMLINK_NOFOLLOW);
-            }
+            times.extend(
+                self.0.get(entry.path.as_os_str().as_bytes()).map(|time| (*time, entry.path.to_owned())),
+            );
             Ok(())
-        })
+        })?;
+        set_times(&folder.dir.at("."), times);
+        Ok(())
     }
 
     /// Whether a file was written after it was restored with the times of `restored`. None if either lacks its time.
@@ -62,7 +64,7 @@ impl Times {
         let path = path.as_os_str().as_bytes();
         let (now, before) = (*self.0.get(path)?, *restored.0.get(path)?);
         // Some file systems keep only whole seconds.
-        Some(now != before && now != (before.0, 0))
+        Some(now != before && now != before - before % 1_000_000_000)
     }
 }
 
@@ -105,9 +107,17 @@ pub(crate) fn take(folder: &Dir) -> io::Result<Times> {
     Ok(times)
 }
 
-fn parse(line: &[u8]) -> Option<(&[u8], (i64, i64))> {
-    let mut fields = line.splitn(3, |byte| *byte == b' ');
-    let mut number = || std::str::from_utf8(fields.next()?).ok()?.parse::<i64>().ok();
-    let time = (number()?, number()?);
-    Some((fields.next()?, time))
+/// In nanoseconds.
+pub(crate) fn modified(meta: &std::fs::Metadata) -> i64 {
+    meta.mtime().saturating_mul(1_000_000_000).saturating_add(meta.mtime_nsec())
+}
+
+/// Sets the times of what was placed into a user's kept folders. The newer files that were there stay the newest.
+pub(crate) fn merge_into(workdir: &Dir, kept: &[String], placed: Vec<(i64, std::path::PathBuf)>) {
+    if !placed.is_empty() {
+        set_times(&workdir.at("."), placed);
+        for folder in kept.iter().filter_map(|path| workdir.sub(path).ok()) {
+            starling_data::order_change_times(&folder.at("."));
+        }
+    }
 }

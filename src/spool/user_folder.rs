@@ -24,6 +24,7 @@ impl Spool {
             let found = workdir.parent_of(path).and_then(|(parent, name)| parent.at(name).symlink_metadata());
             found.is_ok_and(|found| (found.mtime(), found.mtime_nsec()) > item.modified())
         });
+        let mut placed = Vec::new();
         checkpoint.walk(&mut |entry| {
             let is_kept = |path: &String| {
                 entry.path.starts_with(path)
@@ -41,9 +42,11 @@ impl Spool {
                     Ok(())
                 }
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => place(entry, &parent),
+                _ => place(entry, &parent)
+                    .map(|()| placed.push((times::modified(entry.meta), entry.path.to_owned()))),
             }
         })?;
+        times::merge_into(&workdir, paths, placed);
         let has_content = |path: &String| {
             workdir.sub(path).and_then(|kept| kept.names()).is_ok_and(|names| !names.is_empty())
         };

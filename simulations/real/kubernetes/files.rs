@@ -83,7 +83,7 @@ pub fn the_outputs_of_a_failed_gang_are_merged() {
     // Rank 1 fails. Rank 0 writes its file only when it is told to stop on that account.
     let spec = format!(
         "workdir: .\nnodes: 2\nretries: 0\noutputs: [out, first, absent]\nrun: |\n  \
-         mkdir out; echo $RANK >out/$RANK; echo $RANK >out/both\n  \
+         mkdir out; echo $RANK >out/$RANK; echo $RANK >out/both; TZ=UTC touch -t 197001010000 out/$RANK\n  \
          if [ $RANK = 1 ]; then until [ -e {ready} ]; do sleep 0.1; done; exit 3; fi\n  \
          trap 'echo saved >first; exit 0' TERM; touch {ready}\n  while :; do sleep 0.1; done\n",
         ready = ground.shared().join("ready").display()
@@ -91,10 +91,17 @@ pub fn the_outputs_of_a_failed_gang_are_merged() {
     let id = submit_file(&laptop.join("project"), &kube.state, "job.yaml", &spec);
     let job = settled(&kube.state, &id);
     assert_eq!(of_attempts(&job, "outcome"), [exited(3)], "{job:#}");
-    assert_eq!(job["files"]["outputs_note"], "not kept: \"absent\" (it does not exist)");
+    assert_eq!(
+        job["files"]["outputs_note"],
+        "ranks wrote different files under one name, so some were renamed: out/both.rank-1; \
+         not kept: \"absent\" (it does not exist)"
+    );
     let results = fetch(&laptop, &kube.state, &id);
-    let content = ["out/0", "out/1", "out/both", "first"].map(|name| text(&results.join(name)));
-    assert_eq!(content, ["0", "1", "0", "saved"]);
+    let content =
+        ["out/0", "out/1", "out/both", "out/both.rank-1", "first"].map(|name| text(&results.join(name)));
+    assert_eq!(content, ["0", "1", "0", "1", "saved"]);
+    let time = results.join("out/1").metadata().and_then(|meta| meta.modified()).expect("a time");
+    assert_eq!(time, std::time::UNIX_EPOCH);
 }
 
 /// Lets a job write a file and exit while its peer is dead, calls `meanwhile` with the name of its pod, and starts the

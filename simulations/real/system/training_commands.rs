@@ -1,7 +1,7 @@
 //! The commands around a training run: resuming it, reading its files, chaining jobs and comparing a sweep.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use super::as_user::add_user;
@@ -38,6 +38,10 @@ impl Project {
 
     pub fn read(&self, name: &str) -> String {
         fs::read_to_string(self.folder.join(name)).expect(name).trim().to_owned()
+    }
+
+    fn modified(&self, name: &str) -> i64 {
+        self.folder.join(name).metadata().expect(name).mtime()
     }
 
     pub fn has(&self, name: &str) -> bool {
@@ -149,7 +153,7 @@ fn single_paths_come_from_a_running_job_and_from_an_older_checkpoint() {
 #[test]
 fn a_kept_folder_can_be_fetched_although_it_is_no_output() {
     let project = Project::on([Plan::new("alpha")]);
-    project.write("train.sh", &format!("{STEP}; touch model"));
+    project.write("train.sh", &format!("{STEP}; touch -d @77 model results/step"));
     cli(
         project.state(),
         &["run", "--name", "bare", "--checkpoint", "results", "--wait", "--", "sh", "-c", STEP],
@@ -159,13 +163,14 @@ fn a_kept_folder_can_be_fetched_although_it_is_no_output() {
     project.run("run --name named --checkpoint results --output model --wait -- sh train.sh").ok();
     project.expect("get named ../named --path results", 0, "1 file");
     assert_eq!(["../bare/results/step", "../named/results/step"].map(|name| project.read(name)), ["1"; 2]);
+    assert_eq!(project.modified("../named/results/step"), 77);
 }
 
 #[test]
 fn a_job_reads_the_outputs_of_another() {
     let project = Project::on(["alpha", "beta"].map(Plan::new));
-    project.write("train.sh", STEP);
-    project.write("test.sh", "echo \"found $(cat \"$STARLING_DATA/results/step\")\"");
+    project.write("train.sh", &format!("{STEP}; ln -s $PWD/results/step last; touch -d @77 results/step"));
+    project.write("test.sh", "cd $STARLING_DATA; echo found $(cat last; stat -Lc %Y last; ls -A)");
     project.submit("run --hold --name train --cluster alpha -- sh train.sh");
     let reader = project.submit("run --cluster beta --data job:train --setup true -- sh test.sh");
     let bare = project.submit(&format!("run --after {reader} -- true"));
@@ -173,7 +178,9 @@ fn a_job_reads_the_outputs_of_another() {
     project.expect(&format!("run --data job:{bare} -- true"), 2, "keeps no outputs");
     project.expect(&format!("run --data job:{array} -- true"), 2, "is an array");
     project.run("job train release").ok();
-    said(project.state(), &reader, "found 1");
+    said(project.state(), &reader, "found 1 77 last results");
+    project.run("get train ../train").ok();
+    assert_eq!(project.modified("../train/last"), 77);
     succeeded(project.state(), &bare);
 }
 

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use starling_client::client::{Client, Target};
 
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
@@ -27,6 +28,18 @@ fn result(mesh: &Mesh, id: &str, code: i32) -> PathBuf {
     mesh.folder.path().join(id)
 }
 
+/// It would write them out as a folder.
+fn a_client_of_version_0_1_gets_no_times(state: &Path, id: &str, folder: &Path) {
+    let (path, version) = (format!("/v1/jobs/{id}/outputs"), [("user-agent", "starling/0.1.0")]);
+    let list = ask(state, Default::default(), &path, None, &version).expect("a list");
+    let tree = serde_json::from_value(list["tree"].clone()).expect("a tree");
+    let client = Client::new(Target::Unix(state.join("api.sock")), None, None).expect("a client");
+    let download =
+        async { client.trees(&format!("/v1/jobs/{id}/trees"))?.download(tree, folder, |_| {}).await };
+    let (manifest, _) = tokio::runtime::Runtime::new().expect("a runtime").block_on(download).expect("files");
+    assert!(manifest.times().is_empty() && text(&folder.join("curve")) == "2");
+}
+
 #[test]
 fn outputs_follow_a_move_and_a_retry_and_outlast_a_cancel_while_the_job_waits() {
     let mesh = Mesh::start(["alpha", "beta"].map(Plan::new));
@@ -39,6 +52,7 @@ fn outputs_follow_a_move_and_a_retry_and_outlast_a_cancel_while_the_job_waits() 
     assert_eq!(wait(state, &restarted), 0);
     let got = result(&mesh, &restarted, 0);
     assert_eq!(["only-1", "curve"].map(|name| text(&got.join(name))), ["1", "2"]);
+    a_client_of_version_0_1_gets_no_times(state, &restarted, &got.join("older"));
 
     let script = r#"mkdir -p saves; echo $STARLING_EPOCH | tee -a saves/steps >>curve
         echo "ready $STARLING_EPOCH at $STARLING_CLUSTER"; exec sleep 600"#;
@@ -62,10 +76,10 @@ fn a_lost_cluster_makes_a_result_incomplete_only_if_it_took_outputs() {
     let state = &mesh.state("alpha").to_owned();
     let run = |then: &str, also: &str| {
         let keys = format!(
-            "checkpoint: saves\nplacement: {{clusters: [gamma]}}\non_lost_contact: {{grace: 6s, then: {then}}}"
+            "setup: touch built-$STARLING_EPOCH\ncheckpoint: saves\nplacement: {{clusters: [gamma]}}\non_lost_contact: {{grace: 6s, then: {then}}}"
         );
         let save = r#"mkdir -p saves; echo 1 >saves/step; "$STARLING_BIN" checkpoint commit; exec sleep 600"#;
-        start(&mesh, &keys, &format!("[ -e saves/step ] && exit; {also}; {save}"))
+        start(&mesh, &keys, &format!("echo 1 >again; [ -e saves/step ] && exit; {also}; {save}"))
     };
     let jobs = [
         (run("restart", "echo 1 >train.log"), [0, 0]),
@@ -81,6 +95,8 @@ fn a_lost_cluster_makes_a_result_incomplete_only_if_it_took_outputs() {
         in_state(state, id, &["pending", "failed"]);
     }
     mesh.peer_mut("gamma").restart();
+    let said = cli(state, &["wait", &jobs[1].0]).out;
+    assert!(said.contains("lost at gamma: best;"), "{said}");
     for (id, [waited, code]) in jobs {
         assert_eq!(wait(state, &id), waited);
         assert_eq!(text(&result(&mesh, &id, code).join("saves/step")), "1");

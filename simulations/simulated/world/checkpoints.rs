@@ -121,9 +121,9 @@ impl World {
                         snapshot: *snapshot,
                         assessment: (!snapshot.taken.committed).then(|| assess(key.job, snapshot.sequence)),
                         unsaved_outputs: Some(if has_unsaved(key.job, snapshot.sequence) {
-                            Unsaved::Files
+                            Unsaved::Files.into()
                         } else {
-                            Unsaved::Nothing
+                            Unsaved::Nothing.into()
                         }),
                     }),
                     None if spool.finishing => Some(DataEvent::CheckpointsFinished(key, None)),

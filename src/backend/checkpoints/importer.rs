@@ -14,7 +14,7 @@ use starling_spool::{Problem, Progress, Spool, Spooled};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Snapshots, StoredSnapshot};
-use crate::job_files::selection::Baseline;
+use crate::job_files::unsaved::Baseline;
 use crate::job_files::{Trees, Workspace, blocking};
 
 /// The pause before a snapshot that could not be stored is tried again.

@@ -14,7 +14,7 @@ use starling_base::{Instant, Span};
 use starling_data::Hold;
 use starling_host::clock;
 use starling_host::task::SpawnBoxed;
-use starling_model::files::{Assessment, Snapshot, Unsaved};
+use starling_model::files::{Assessment, Snapshot, UnsavedOutputs};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 use starling_spool::Problem;
@@ -47,7 +47,7 @@ pub struct StoredSnapshot {
     /// How an automatic snapshot looks.
     pub assessment: Option<Assessment>,
     /// Whether the attempt had by then written outputs that are not in it, if that is known.
-    pub unsaved_outputs: Option<Unsaved>,
+    pub unsaved_outputs: Option<UnsavedOutputs>,
 }
 
 /// The snapshots of an attempt that are in the peer's store and not yet in the job's record.
@@ -243,13 +243,14 @@ impl Reporter {
                 if finishing {
                     return None;
                 }
-            } else if let Some(&StoredSnapshot { snapshot, assessment, unsaved_outputs, .. }) = next {
+            } else if let Some(&StoredSnapshot { snapshot, assessment, ref unsaved_outputs, .. }) = next {
                 let now = clock::now();
                 // The job's next attempt waits for the snapshots of one that has ended.
                 let take_turn = || (snapshot.sequence, open(&self.pacer).take_turn(now));
                 if (finishing || turn.get_or_insert_with(take_turn).1 <= now)
                     && offers.is_due(snapshot.sequence)
                 {
+                    let unsaved_outputs = unsaved_outputs.clone();
                     self.core.tell(DataEvent::Snapshot { key, snapshot, assessment, unsaved_outputs }).await;
                 }
             } else if finishing && found.finished {

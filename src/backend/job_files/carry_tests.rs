@@ -49,7 +49,8 @@ async fn a_resumed_attempt_has_its_outputs_and_takes_kept_folders_from_the_check
     let spec = keeping(job(desk.code().await, &[]), "saves");
     let earlier = desk.earlier(&[("log", "1"), ("scratch", "x"), ("saves/torn", "t")]).await;
     let folder = desk.resume(&spec, &[("saves/1", "s")], &earlier).await;
-    let has_unsaved = || selection::Baseline::has_changed(&desk.backend.workspace.spool(key(1)));
+    let has_unsaved =
+        || unsaved::Baseline::has_changed(&desk.backend.workspace.spool(key(1))).map(|unsaved| unsaved.kind);
     write(&folder.join("saves/2"), "s");
     assert_eq!(has_unsaved(), Some(Unsaved::Nothing));
     write(&folder.join("log"), "12");
@@ -59,6 +60,37 @@ async fn a_resumed_attempt_has_its_outputs_and_takes_kept_folders_from_the_check
     let outputs = desk.collect(1, &spec, &earlier).await;
     assert_eq!(desk.content(outputs.tree).await, ["best=x", "log=12", "saves/1=s", "saves/2=s"]);
     assert_eq!((outputs.includes, outputs.shortfall), (vec![earlier[0].tree.id], None));
+}
+
+#[tokio::test]
+async fn a_later_attempt_makes_up_only_for_the_files_that_it_writes_anew() {
+    let spec = keeping(job(None, &["."]), "saves");
+    let attempt = async |own: &str| {
+        let mut desk = Desk::new(true);
+        let earlier = desk.earlier(&[("restored", "0")]).await;
+        let folder = desk.resume(&spec, &[("saves/1", "s")], &earlier).await;
+        ["best", "rows", own].iter().for_each(|name| write(&folder.join(name), "1"));
+        write(&folder.join("runs.db"), "SQLite format 3\0");
+        (desk, folder, earlier)
+    };
+    let (lost, folder, _) = attempt("restored").await;
+    let look = || unsaved::Baseline::has_changed(&lost.backend.workspace.spool(key(1))).expect("known").files;
+    fs::File::open(folder.join("restored"))
+        .and_then(|file| file.set_modified(std::time::UNIX_EPOCH))
+        .expect("set");
+    look();
+    write(&folder.join("best"), "22");
+    write(&folder.join("rows"), "12");
+    let (later, _, earlier) = attempt("other").await;
+    let written = later.collect(1, &spec, &earlier).await.written;
+    let missing = look().into_iter().filter(|file| file.key.is_none_or(|key| !written.contains(&key)));
+    assert_eq!(Vec::from_iter(missing.map(|file| file.name)), ["restored", "rows", "runs.db"]);
+
+    let many: Vec<PathBuf> = (0..40).map(|n| format!("cache/{n}").into()).collect();
+    many.iter().for_each(|path| write(&folder.join(path), ""));
+    let whole =
+        look().into_iter().find(|file| file.name == "cache/").and_then(|file| file.key).expect("a key");
+    assert!(unsaved::keys(&many).contains(&whole) && !unsaved::keys(&many[1..]).contains(&whole));
 }
 
 #[tokio::test]

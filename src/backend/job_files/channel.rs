@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Span, TreeId};
 use starling_data::{Error, ErrorKind, Limits, Remote};
-use starling_model::files::{Assessment, StageMode, Taken, Unsaved};
+use starling_model::files::{Assessment, StageMode, Taken, Unsaved, UnsavedFile};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Ballot, LastPart, Problem, Progress, Settings, Tally};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -47,6 +47,9 @@ pub struct Transfers {
     /// The outputs of earlier attempts, to fetch into the working folder after the code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier_outputs: Option<TreeId>,
+    /// The outputs are sent with their modification times.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub with_times: bool,
     /// The peer's certificate, as DER in base64.
     pub certificate: String,
     /// Present if the mesh keeps the job's checkpoints.
@@ -143,6 +146,9 @@ pub struct TransferReport {
     pub last_commit: u64,
     /// The part that it wants to send.
     pub offer: Option<SnapshotPart>,
+    /// The outputs that its latest part lacks, if they are known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsaved_files: Option<Vec<UnsavedFile>>,
     /// The last snapshot that it had to give up.
     pub problem: Option<Problem>,
     /// What its part of a gang's last snapshot holds.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use starling_base::Bytes;
 use starling_data::{
-    Error, ErrorKind, Hold, Kind, Layer, Limits, Manifest, Rewrites, Scan, SkipReason, Store, scan_files,
+    Error, ErrorKind, Hold, Kind, Layer, Limits, Scan, SkipReason, Store, path_text, scan_files,
 };
 use starling_model::JobSpec;
 use starling_model::files::{AttemptOutputs, Shortfall, Tree};
@@ -100,12 +100,19 @@ impl JobFiles {
         if let Err(error) = stored {
             found.not_stored(&error);
         }
+        if let Some(tree) =
+            found.tree.as_ref().filter(|_| restored.is_some() && spec.checkpointing().is_some())
+        {
+            // Without it, what an earlier attempt has lost stays lost.
+            found.report.written =
+                self.written(workspace, key, tree, spec, earlier).await.unwrap_or_default();
+        }
         self.add_earlier(&mut found, spec, earlier, restored.as_ref()).await;
         let Found { tree, mut report, mut absent, left } = found;
         if let Some(tree) = &tree
             && let Ok(manifest) = tree.manifest().await
         {
-            absent.retain(|(path, reason)| *reason != SkipReason::Missing || !has(&manifest, path));
+            absent.retain(|(path, reason)| *reason != SkipReason::Missing || !manifest.leads_to(path));
             let (kept, mut files) =
                 (kept(spec), manifest.entries().iter().filter(|entry| entry.kind != Kind::Folder));
             report.only_kept = files.all(|file| kept.iter().any(|folder| file.path.starts_with(folder)));
@@ -136,6 +143,7 @@ impl JobFiles {
             found.folder_is_gone(key);
             return Ok(());
         };
+        selection.with_times = self.trees.keeps_times();
         let folder = selection.folder.display().to_string();
         if selection.paths.is_empty() && selection.code.is_none() {
             // The folder is the user's own, so nothing tells this job's files from those of others.
@@ -237,34 +245,39 @@ impl JobFiles {
         }
         let _turn = self.outputs.take(&spec.tenant).await;
         if ranks.iter().any(|sent| sent.all.is_some()) {
-            let all = ranks.iter().filter_map(|sent| sent.all.clone().or_else(|| sent.tree.clone()));
-            found.left.served = self.merge_ranks(all.collect(), restored).await?;
+            let all = ranks.iter().map(|sent| sent.all.clone().or_else(|| sent.tree.clone()));
+            found.left.served = self.merge_ranks(all.collect(), restored).await?.0;
         }
-        found.tree =
-            self.merge_ranks(ranks.into_iter().filter_map(|sent| sent.tree).collect(), restored).await?;
+        let (tree, renamed) =
+            self.merge_ranks(ranks.into_iter().map(|sent| sent.tree).collect(), restored).await?;
+        found.tree = tree;
+        if let [first, rest @ ..] = &renamed[..] {
+            let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+            found.report.remark(&format!(
+                "ranks wrote different files under one name, so some were renamed: {:.120}{more}",
+                path_text(first)
+            ));
+        }
         Ok(())
     }
 
-    /// Where ranks wrote the same name, the lowest wins. Each began with the restored files of all, so only its changes count.
+    /// Each rank began with the restored files of all, so only its changes count. Also returns the files that had to be
+    /// renamed.
     async fn merge_ranks(
         &self,
-        mut trees: Vec<Hold>,
+        trees: Vec<Option<Hold>>,
         restored: Option<&Restored>,
-    ) -> Result<Option<Hold>, Error> {
+    ) -> Result<(Option<Hold>, Vec<PathBuf>), Error> {
+        let mut trees: Vec<_> =
+            trees.into_iter().enumerate().filter_map(|(rank, tree)| Some((rank, tree?))).collect();
         if trees.len() < 2 {
-            return Ok(trees.pop());
+            return Ok((trees.pop().map(|(_, tree)| tree), Vec::new()));
         }
         let store = self.trees.store();
         let base = restored.iter().flat_map(|restored| &restored.base).filter_map(|tree| store.hold(*tree));
         let base: Vec<Layer> = base.map(Layer::whole).collect();
         let base = if base.is_empty() { None } else { Some(store.overlay(base).await?) };
-        match store.merge(base.as_ref(), &trees, Rewrites::default(), Limits::NONE).await {
-            // One rank has a file where another has a folder.
-            Err(error) if error.kind == ErrorKind::Invalid => {
-                store.overlay(trees.into_iter().rev().map(Layer::whole).collect()).await.map(Some)
-            }
-            merged => merged.map(Some),
-        }
+        store.unite(base, trees).await.map(|(tree, renamed)| (Some(tree), renamed))
     }
 
     async fn store_logs(&self, key: AttemptKey) -> Result<Option<Tree>, Error> {
@@ -348,6 +361,7 @@ pub(crate) fn select(
         kept: kept(spec),
         limits,
         unnamed_limits,
+        with_times: true,
         readable: readable.map_err(|why| Error::new(ErrorKind::Denied, why))?,
     }))
 }
@@ -358,13 +372,6 @@ async fn import(store: &Store, scan: &Scan, by_links: bool) -> Result<Option<Hol
         _ if by_links => store.import_by_links(scan).await.map(Some),
         _ => store.import(scan).await.map(Some),
     }
-}
-
-/// Whether a tree has a named path, or a link through which that path leads.
-fn has(tree: &Manifest, path: &Path) -> bool {
-    let is_link =
-        |above: &Path| tree.entry(above).is_some_and(|entry| matches!(entry.kind, Kind::Symlink { .. }));
-    path == Path::new(".") || tree.entry(path).is_some() || path.ancestors().any(is_link)
 }
 
 /// A tree without files counts as none.

@@ -6,15 +6,15 @@ use starling_data::{Error, ErrorKind, Hold, Kind, Layer};
 use starling_model::JobSpec;
 use starling_model::files::Shortfall;
 use starling_model::flow::{Class, Flow};
-use starling_protocol::api::StartCommand;
+use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::data::{EarlierOutputs, Restore};
 
 use super::collect::Found;
 use super::folder::Folder;
 use super::parts::Parts;
-use super::selection::kept;
+use super::selection::{declared, kept};
 use super::staging::NotStaged;
-use super::{JobFiles, Workspace, blocking};
+use super::{JobFiles, Workspace, blocking, unsaved};
 
 /// What the working folder of an attempt that resumes was given.
 #[derive(Default, Serialize, Deserialize)]
@@ -117,6 +117,41 @@ impl JobFiles {
             workspace.note_restored(start.key, Restored { outputs, base }).await?;
         }
         Ok(tree.filter(|_| !workspace.shared))
+    }
+
+    /// The keys of the outputs outside the checkpoint that an attempt wrote itself, and did not merely get restored.
+    pub(super) async fn written(
+        &self,
+        workspace: &Workspace,
+        key: AttemptKey,
+        own: &Hold,
+        spec: &JobSpec,
+        all: &[EarlierOutputs],
+    ) -> Result<Vec<u32>, Error> {
+        let (own, named, kept, mut before) = (own.manifest().await?, declared(spec), kept(spec), Vec::new());
+        for earlier in all {
+            before.push(self.trees.manifest(earlier.tree.id, &earlier.from).await?);
+        }
+        // Named outputs may include uploaded files.
+        if let Some(code) = spec.code().filter(|_| !named.is_empty()) {
+            let here = workspace.clone();
+            before.push(match blocking(move || here.code(key)).await? {
+                Some(manifest) => manifest.into(),
+                None => self.trees.manifest(code.id, &[]).await?,
+            });
+        }
+        blocking(move || {
+            let written = own.entries().filter(|entry| {
+                let (path, time) = (&entry.path, own.modified(&entry.path));
+                let is_newer = |old: Option<i64>| old.is_some() && time > old;
+                entry.kind != Kind::Folder
+                    && !kept.iter().any(|folder| path.starts_with(folder))
+                    && !unsaved::is_log(&named, path)
+                    && before.iter().all(|old| !old.has_same(&own, entry) || is_newer(old.modified(path)))
+            });
+            Ok(unsaved::keys(&Vec::from_iter(written.map(|entry| entry.path))))
+        })
+        .await
     }
 
     /// Adds the earlier outputs that the attempt's folder did not have. The record keeps those that cannot be reached.

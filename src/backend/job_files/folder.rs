@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_data::{Error, Hold};
+use starling_data::{Error, Hold, order_change_times, set_times};
 use starling_host::shared_folder;
 use starling_model::JobSpec;
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
 
-use super::selection::{Baseline, declared, kept};
+use super::selection::{declared, kept};
+use super::unsaved::Baseline;
 use super::workspace::{failed, open_to_any_user};
 use super::{Workspace, blocking};
 use crate::container::ownership::give_to_image_user;
@@ -31,7 +32,9 @@ impl Folder {
         if for_image && matches!(self, Self::Own(_)) {
             let (path, manifest) = (path.clone(), tree.manifest().await?);
             blocking(move || {
-                open_to_any_user(&path, Some(&manifest)).map_err(|e| failed("write to", &path, &e))
+                open_to_any_user(&path, Some(&manifest)).map_err(|e| failed("write to", &path, &e))?;
+                set_times(&path, manifest.times());
+                Ok(())
             })
             .await?;
         }
@@ -76,13 +79,19 @@ impl Workspace {
     ) -> Result<(), Error> {
         let (spool, spec) = (self.spool(start.key), start.spec.clone());
         let commits = matches!(start.restore, Restore::From { job_commits: true, .. });
+        let resumes = start.restore.outputs().is_some();
         let runtime = self.container_runtime.clone();
         blocking(move || {
             let own = if let Some(Folder::Own(folder)) = &folder { Some(folder.clone()) } else { None };
             let change_owner = |checkpoint: Option<PathBuf>| {
                 let folders: Vec<PathBuf> = own.clone().into_iter().chain(checkpoint).collect();
-                (runtime.as_ref().zip(spec.image.as_ref()))
-                    .is_some_and(|(runtime, image)| give_to_image_user(runtime, image, &folders))
+                let has_changed = (runtime.as_ref().zip(spec.image.as_ref()))
+                    .is_some_and(|(runtime, image)| give_to_image_user(runtime, image, &folders));
+                folders
+                    .iter()
+                    .filter(|_| has_changed && resumes)
+                    .for_each(|folder| order_change_times(folder));
+                has_changed
             };
             if spec.checkpointing().is_none() {
                 change_owner(None);

@@ -21,6 +21,7 @@ pub(crate) mod selection;
 mod staging;
 #[cfg(test)]
 mod tests;
+pub(crate) mod unsaved;
 mod workspace;
 
 use std::collections::BTreeMap;
@@ -69,6 +70,10 @@ pub trait Trees: Send + Sync + 'static {
     fn named_output_limits(&self) -> Limits {
         let (unnamed, checkpoint) = (self.output_limits(), self.checkpoint_limits());
         Limits { bytes: unnamed.bytes.max(checkpoint.bytes), files: unnamed.files.max(checkpoint.files) }
+    }
+    /// Whether outputs get their modification times. An older peer would show those to jobs as a folder.
+    fn keeps_times(&self) -> bool {
+        true
     }
     /// The runtime for bulk work.
     fn runtime(&self) -> &tokio::runtime::Handle;

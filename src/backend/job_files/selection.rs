@@ -1,26 +1,20 @@
 //! Decides which files of a working folder are outputs, and names those that are left out. The peer and pods share it.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
 use starling_base::Bytes;
 use starling_base::text::words;
 use starling_data::{
-    Error, Kind, Limits, Manifest, Outputs, Scan, SkipReason, fingerprint_outputs, scan_permitted_outputs,
+    Error, Kind, Limits, Manifest, Outputs, Scan, SkipReason, path_text, scan_permitted_outputs,
 };
-use starling_model::files::Unsaved;
 use starling_model::{JobSpec, Outcome};
-use starling_spool::{Spool, is_diagnostic};
 
-use crate::files::{AttemptDir, read_json, write_json_unsynced};
+use crate::files::AttemptDir;
 use crate::isolation::{OutputPermit, real};
 
 /// How many lost paths a note names, and in how many bytes each.
 const LOSSES_NAMED: usize = 3;
 const PATH_BYTES_MAX: usize = 60;
-/// The file in a spool's root that holds its [`Baseline`].
-const BASELINE: &str = "outputs.json";
 
 /// The outputs that a job names.
 pub(super) fn declared(spec: &JobSpec) -> Vec<PathBuf> {
@@ -45,6 +39,8 @@ pub(crate) struct Selection {
     pub unnamed_limits: Limits,
     /// Present if the folder may hold more than the job could read.
     pub readable: Option<OutputPermit>,
+    /// The tree gets the modification times.
+    pub with_times: bool,
 }
 
 /// The outputs that fit, and the paths that were left out.
@@ -89,7 +85,8 @@ impl Selection {
             limits,
             self.readable.as_deref().map(|permit| permit as _),
             |_| {},
-        )
+        )?
+        .portable(&self.folder, self.code.as_ref(), self.with_times)
     }
 
     /// Blocks.
@@ -145,52 +142,9 @@ impl Selection {
 
 pub(crate) fn note_of(lost: &[(PathBuf, SkipReason)]) -> Option<String> {
     let name = |(path, reason): &(PathBuf, SkipReason)| {
-        format!("\"{}\" ({reason})", words(&path.to_string_lossy(), PATH_BYTES_MAX))
+        format!("\"{}\" ({reason})", words(&path_text(path), PATH_BYTES_MAX))
     };
     let named: Vec<String> = lost.iter().take(LOSSES_NAMED).map(name).collect();
     let more = if lost.len() > LOSSES_NAMED { " and more" } else { "" };
     (!lost.is_empty()).then(|| format!("not kept: {}{more}", named.join(", ")))
-}
-
-/// The outputs outside an attempt's checkpoint as they were at its start. It tells whether a snapshot has all that
-/// would be lost with the cluster.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Baseline {
-    folder: PathBuf,
-    paths: Vec<PathBuf>,
-    kept: Vec<PathBuf>,
-    fingerprint: Option<[String; 2]>,
-}
-
-impl Baseline {
-    /// Call it just before the start. There is no `folder` if the outputs go to one that outlasts the attempt. Blocks.
-    pub fn record(
-        spool: &Spool,
-        folder: Option<PathBuf>,
-        paths: Vec<PathBuf>,
-        kept: Vec<PathBuf>,
-    ) -> io::Result<()> {
-        let baseline = folder.map(|folder| {
-            let fingerprint = fingerprint(&folder, &paths, &kept);
-            Self { folder, paths, kept, fingerprint }
-        });
-        write_json_unsynced(&spool.root().join(BASELINE), &baseline)
-    }
-
-    /// Which outputs have been written since. None means that nothing was recorded. Blocks.
-    pub fn has_changed(spool: &Spool) -> Option<Unsaved> {
-        let baseline: Option<Self> = read_json(&spool.root().join(BASELINE)).ok()?;
-        let Some(old) = baseline else { return Some(Unsaved::Nothing) };
-        Some(match (fingerprint(&old.folder, &old.paths, &old.kept), old.fingerprint) {
-            (now, before) if now == before => Unsaved::Nothing,
-            (Some([now, _]), Some([before, _])) if now == before => Unsaved::Logs,
-            _ => Unsaved::Files,
-        })
-    }
-}
-
-/// A log that the job names as an output counts like any other file. Blocks.
-fn fingerprint(folder: &Path, paths: &[PathBuf], kept: &[PathBuf]) -> Option<[String; 2]> {
-    let is_log = |path: &Path| paths.is_empty() && (is_diagnostic(path) || path.starts_with("wandb"));
-    fingerprint_outputs(folder, paths, kept, is_log).ok()
 }

@@ -192,6 +192,7 @@ impl JobFiles {
         start.data = staged.data.clone();
         start.secrets = std::mem::take(&mut staged.secrets);
         if has_checkpoints {
+            super::unsaved::mark_end_of_setup(&mut start.spec.run);
             start.checkpoint = workspace.shared.then(|| workspace.spool(key).folder().display().to_string());
         }
         open(&self.stages).insert(key, Stage { state: State::Ready(Box::new(staged)), task: None });

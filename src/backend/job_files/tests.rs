@@ -400,16 +400,26 @@ async fn a_workdir_gives_away_neither_hidden_files_nor_their_names() {
 }
 
 #[tokio::test]
-async fn the_outputs_of_ranks_are_merged_and_the_lowest_rank_wins() {
+async fn the_outputs_of_ranks_are_merged_and_none_is_lost() {
     let desk = Desk::new(false);
-    let first = desk.tree("0", &[("out/a", "0"), ("out/both", "0")]).await.1;
-    let second = desk.tree("1", &[("out/b", "1"), ("out/both", "1"), ("only", "1")]).await.1;
+    let first = desk.tree("0", &[("out/a", "0"), ("out/both", "0"), ("kind", "0"), ("same", "s")]).await.1;
+    let second = desk
+        .tree("1", &[("out/b", "1"), ("out/both", "1"), ("only", "1"), ("kind/a", "1"), ("same", "s")])
+        .await
+        .1;
     let lost = SentOutputs { note: Some("its pod is gone".into()), is_lost: true, ..SentOutputs::default() };
     let sent = |tree| SentOutputs { tree: Some(tree), lacks_paths: true, ..SentOutputs::default() };
     *open(&desk.backend.sent) = vec![sent(first), sent(second), lost];
     let (kept, note) = desk.outputs(1, &job(None, &["out", "only", "absent"])).await;
-    assert_eq!(kept, ["only=1", "out/a=0", "out/b=1", "out/both=0"]);
-    assert_eq!(note, "rank 2: its pod is gone; not kept: \"absent\" (it does not exist)");
+    assert_eq!(
+        kept.join(" "),
+        "kind/a=1 kind.rank-0=0 only=1 out/a=0 out/b=1 out/both=0 out/both.rank-1=1 same=s"
+    );
+    assert_eq!(
+        note,
+        "rank 2: its pod is gone; ranks wrote different files under one name, so some were renamed: \
+         kind.rank-0 and 1 more; not kept: \"absent\" (it does not exist)"
+    );
 }
 
 #[tokio::test]

@@ -8,18 +8,42 @@ use starling_base::Span;
 use starling_base::text::words;
 use starling_host::clock;
 use starling_host::task;
-use starling_model::files::NOTE_BYTES_MAX;
+use starling_model::files::{NOTE_BYTES_MAX, Unsaved, UnsavedFile, UnsavedOutputs};
 use starling_protocol::api::AttemptKey;
 
 use super::{Begun, IsOver, RemoteAttempts};
 use crate::files::{optional, read_json, sync, write_json};
 use crate::hold::open;
 use crate::job_files::SentOutputs;
-use crate::job_files::channel::OutputsReport;
+use crate::job_files::channel::{OutputsReport, SnapshotPart, TransferReport};
 
 /// Outputs are given up after this time, even if their sender may still be there.
 const WAIT_MAX: Span = Span::secs(6 * 3_600);
 const LOOK_EVERY: Span = Span::millis(200);
+
+/// The outputs that each rank last had outside its checkpoint.
+#[derive(Default)]
+pub(super) struct UnsavedByRank(BTreeMap<u32, Vec<UnsavedFile>>);
+
+impl UnsavedByRank {
+    pub fn note(&mut self, rank: u32, report: &TransferReport) {
+        self.0.extend(report.unsaved_files.as_ref().map(|files| (rank, UnsavedFile::bounded(files))));
+    }
+
+    /// What the snapshot with these parts lacks. It names files only if every rank that has any has named its own.
+    pub fn of(&self, parts: &[SnapshotPart]) -> Option<UnsavedOutputs> {
+        let (kind, mut files) = (parts.iter().map(|part| part.unsaved_outputs).max()??, Vec::new());
+        for (rank, _) in (0..).zip(parts).filter(|(_, part)| part.unsaved_outputs == Some(Unsaved::Files)) {
+            let Some(own) = self.0.get(&rank).filter(|own| !own.is_empty()) else { return Some(kind.into()) };
+            for file in own {
+                if files.len() <= UnsavedFile::LISTED_MAX && !files.contains(file) {
+                    files.push(file.clone());
+                }
+            }
+        }
+        Some(UnsavedOutputs { kind, files })
+    }
+}
 
 impl dyn RemoteAttempts {
     fn report_file(&self, key: AttemptKey, rank: u32) -> PathBuf {

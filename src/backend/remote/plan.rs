@@ -49,6 +49,7 @@ pub fn plan(
             .then(|| trees.output_limits()),
         // Staging has made them one tree.
         earlier_outputs: start.restore.outputs().and_then(|all| Some(all.first()?.tree.id)),
+        with_times: trees.keeps_times(),
         certificate: certificate.to_owned(),
         checkpoints,
         datasets: files.datasets.iter().enumerate().map(dataset).collect(),

@@ -20,6 +20,7 @@ use starling_protocol::api::AttemptKey;
 use starling_spool::{Ballot, Progress, Tally};
 
 use super::inbox::Inbox;
+use super::outputs::UnsavedByRank;
 use super::rewrites;
 use super::{IsOver, RemoteAttempts};
 
@@ -38,6 +39,7 @@ pub(super) struct Received {
     merged: BTreeMap<u64, StoredSnapshot>,
     /// The pods that have the right to run, by rank.
     pods: BTreeMap<u32, String>,
+    unsaved: UnsavedByRank,
     /// When each rank was last heard.
     heard: BTreeMap<u32, Instant>,
     /// Each rank's latest vote. Reports repeat it, so it is not stored.
@@ -66,6 +68,7 @@ impl dyn RemoteAttempts {
             parts: BTreeMap::new(),
             merged: BTreeMap::new(),
             pods: BTreeMap::new(),
+            unsaved: UnsavedByRank::default(),
             heard: BTreeMap::new(),
             ballots: vec![None; parts as usize],
             finishing_since: None,
@@ -109,6 +112,7 @@ impl dyn RemoteAttempts {
             return skip;
         }
         received.heard.insert(rank, clock::now());
+        received.unsaved.note(rank, report);
         let (index, known) = (rank as usize, received.inbox.progress().problem);
         let before = received.inbox.ranks.get(index).cloned();
         let report = TransferReport { offer: report.offer.filter(|_| !superseded), ..report.clone() };
@@ -230,7 +234,7 @@ impl dyn RemoteAttempts {
         let at = parts.iter().map(|part| part.taken.at).max().unwrap_or_default();
         let took_ms = parts.iter().map(|part| part.taken.took_ms).max().unwrap_or(0);
         let taken = Taken { at, committed: parts.iter().all(|part| part.taken.committed), took_ms };
-        let unsaved_outputs = parts.iter().map(|part| part.unsaved_outputs).max().flatten();
+        let unsaved_outputs = open(received).unsaved.of(parts);
         Ok(StoredSnapshot {
             snapshot: Snapshot { sequence: parts[0].sequence, tree, taken },
             hold,

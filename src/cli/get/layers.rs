@@ -1,11 +1,13 @@
 //! Downloads several trees of a job into one folder, newest first, so that no file is fetched only to be replaced.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures::TryStreamExt;
 use starling_base::JobId;
 use starling_client::documents::LayerDocument;
-use starling_data::{Kind, Manifest};
+use starling_data::{Kind, Manifest, TIME_LIST_BYTES_MAX, TIME_LIST_PREFIX, listed_times, set_times};
 use starling_host::say;
 
 use super::running::{self, LiveFiles};
@@ -14,8 +16,6 @@ use crate::{Asking, Failure};
 
 /// How many broken links a warning names.
 const LINKS_SHOWN: usize = 10;
-/// Begins the file in which a snapshot notes the times of the others. The job did not write it.
-const TIMES_PREFIX: &[u8] = b".starling-times-";
 
 /// A tree that has been downloaded.
 #[derive(Clone)]
@@ -45,6 +45,7 @@ pub(super) struct Download<'a> {
     layers: Vec<Layer>,
     live: Arc<LiveFiles>,
     links: Vec<(PathBuf, PathBuf)>,
+    times: BTreeMap<PathBuf, i64>,
     files: u64,
     bytes: u64,
     received_bytes: u64,
@@ -55,8 +56,20 @@ pub(super) struct Download<'a> {
 impl<'a> Download<'a> {
     pub fn new(job: JobId, folder: &'a Path, paths: &'a [PathBuf]) -> Self {
         let paths = paths.iter().map(|path| (path.as_path(), false)).collect();
-        let (layers, live, links, problems) = Default::default();
-        Self { job, folder, paths, layers, live, links, files: 0, bytes: 0, received_bytes: 0, problems }
+        let (layers, live, links, times, problems) = Default::default();
+        Self {
+            job,
+            folder,
+            paths,
+            layers,
+            live,
+            links,
+            times,
+            files: 0,
+            bytes: 0,
+            received_bytes: 0,
+            problems,
+        }
     }
 
     /// Whether nothing has been read.
@@ -78,6 +91,7 @@ impl<'a> Download<'a> {
             self.bytes += size;
             self.received_bytes += size;
         }
+        self.times.extend(self.live.times.iter().cloned());
         self.problems.extend(self.live.problem.clone());
         Ok(())
     }
@@ -90,14 +104,20 @@ impl<'a> Download<'a> {
             (asked.is_empty() || asked.iter().any(|above| path.starts_with(above)))
                 && own.includes(path)
                 && !live.hides(path)
-                && !path.as_os_str().as_encoded_bytes().starts_with(TIMES_PREFIX)
+                && !is_time_list(path)
                 && !newer.iter().any(|layer| layer.hides(path))
         };
         let (prefix, what) = (format!("/v1/jobs/{}/trees", self.job), self.job.short());
         let (manifest, received) =
             download_selected(asking, &prefix, listed.tree, self.folder, &what, select.clone()).await?;
         self.received_bytes += received.content_bytes;
+        let saved = snapshot_times(asking, &prefix, &manifest).await.unwrap_or_else(|failure| {
+            say!("starling: warning: the files did not get their modification times: {failure}");
+            BTreeMap::new()
+        });
         for entry in manifest.entries().filter(|entry| select(&entry.path)) {
+            let time = manifest.modified(&entry.path).or_else(|| saved.get(&entry.path).copied());
+            self.times.extend(time.map(|time| (entry.path.clone(), time)));
             self.paths.iter_mut().for_each(|(path, found)| *found |= entry.path.starts_with(path));
             match entry.kind {
                 Kind::Folder => continue,
@@ -125,6 +145,7 @@ impl<'a> Download<'a> {
         let tree = self.layers.first().map(|layer| layer.listed.tree);
         self.problems.extend((!missing.is_empty()).then_some(message));
         self.warn_of_broken_links();
+        set_times(self.folder, self.times.into_iter().map(|(path, time)| (time, path)).collect());
         let Self { job: id, files, bytes, received_bytes, .. } = self;
         let note = (!self.problems.is_empty()).then(|| self.problems.join("; "));
         Ok(Fetched {
@@ -158,4 +179,31 @@ impl<'a> Download<'a> {
             say!("starling: warning: {more} more links point to files that were not downloaded");
         }
     }
+}
+
+/// A snapshot notes the times of its files in such a file. The job did not write it.
+fn is_time_list(path: &Path) -> bool {
+    path.as_os_str().as_encoded_bytes().starts_with(TIME_LIST_PREFIX)
+}
+
+async fn snapshot_times(
+    asking: &Asking,
+    prefix: &str,
+    manifest: &Arc<Manifest>,
+) -> Result<BTreeMap<PathBuf, i64>, Failure> {
+    let mut times = BTreeMap::new();
+    let fits =
+        |kind: &Kind| matches!(kind, Kind::File { size, .. } if *size <= 2 * TIME_LIST_BYTES_MAX as u64);
+    for entry in manifest.entries().filter(|entry| is_time_list(&entry.path) && fits(&entry.kind)) {
+        let read = async |one: &Asking| {
+            let stream = one.client.trees(prefix)?.read_file(manifest, &entry.path, 0).await?;
+            Ok(stream.try_collect::<Vec<_>>().await?.concat())
+        };
+        let list: Vec<u8> = asking.at_one_peer(read).await?.1;
+        for (time, path) in listed_times(&list).filter(|(_, path)| manifest.entry(path).is_some()) {
+            // A rank also lists its stale copies of the other ranks' files.
+            times.entry(path.to_owned()).and_modify(|known| *known = time.max(*known)).or_insert(time);
+        }
+    }
+    Ok(times)
 }

@@ -27,6 +27,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub(super) struct LiveFiles {
     /// The size of each path, which a folder lacks.
     pub entries: BTreeMap<PathBuf, Option<u64>>,
+    /// Their modification times, in nanoseconds.
+    pub times: Vec<(PathBuf, i64)>,
     /// The first reason why something that exists is missing.
     pub problem: Option<String>,
 }
@@ -65,8 +67,7 @@ pub(super) async fn fetch(
         let concerns_one_file = matches!(error, Error::Status(_));
         let is_absent =
             matches!(&error, Error::Status(status) if status.status_code == StatusCode::NoSuchFile);
-        // A name that is not UTF-8 arrives changed, and then only seems to be absent.
-        if !is_absent || path.contains(char::REPLACEMENT_CHARACTER) {
+        if !is_absent {
             walk.files.problem.get_or_insert(format!("cannot fetch {path} from the running job: {error}"));
         }
         if !concerns_one_file {
@@ -86,6 +87,12 @@ struct Walk<'a> {
 impl Walk<'_> {
     async fn visit(&mut self, path: &str) -> Result<(), Error> {
         let (metadata, relative) = (self.sftp.symlink_metadata(path).await?, Path::new(path));
+        if metadata.file_type().is_symlink() {
+            let target = self.sftp.read_link(path).await?;
+            if self.refuses(path, &target) {
+                return Ok(());
+            }
+        }
         let size = match metadata.file_type() {
             FileType::Dir => {
                 self.make_folders(relative)?;
@@ -95,7 +102,10 @@ impl Walk<'_> {
                     } else if self.waiting.len() + self.files.entries.len() >= ENTRIES_MAX {
                         return Err(Error::Limited(format!("more than {ENTRIES_MAX} files; use rsync")));
                     }
-                    self.waiting.push(format!("{path}/{name}"));
+                    let below = format!("{path}/{name}");
+                    if !self.refuses(&below, &name) {
+                        self.waiting.push(below);
+                    }
                 }
                 None
             }
@@ -110,7 +120,18 @@ impl Walk<'_> {
             _ => return Ok(()),
         };
         self.files.entries.insert(path.into(), size);
+        self.files.times.extend(metadata.mtime.map(|time| (path.into(), i64::from(time) * 1_000_000_000)));
         Ok(())
+    }
+
+    /// The library replaces the bytes of a name that are not UTF-8, so it could stand for another file.
+    fn refuses(&mut self, path: &str, name: &str) -> bool {
+        let is_changed = name.contains(char::REPLACEMENT_CHARACTER);
+        if is_changed {
+            let why = format!("cannot fetch {path} from the running job: a name is not UTF-8; use scp");
+            self.files.problem.get_or_insert(why);
+        }
+        is_changed
     }
 
     async fn copy(&self, path: &str, metadata: &Metadata, to: &Path) -> Result<u64, Error> {

@@ -10,7 +10,7 @@ use starling_model::JobRecord;
 use starling_model::extension::Amendment;
 use starling_model::files::{
     AssessedSnapshot, Assessment, CheckpointChange, CheckpointId, DropCause, OutputsChange, Snapshot,
-    Unsaved, holders,
+    UnsavedOutputs, holders,
 };
 use starling_model::record::Birth;
 use starling_model::report::{Liveness, View};
@@ -81,7 +81,7 @@ fn add(
     reporter: &Reporter,
     snapshot: Snapshot,
     assessment: Option<Assessment>,
-    unsaved: Option<Unsaved>,
+    unsaved: Option<UnsavedOutputs>,
     destination: Option<&PeerName>,
 ) -> Option<Task> {
     let (placement, me) = (&reporter.placement, &cx.cfg.name);

@@ -25,5 +25,5 @@ pub use self::fetch::{FetchError, fetch};
 pub use self::proof::{Proofs, Prover};
 pub use self::remote::Remote;
 pub use self::route::Route;
-pub use self::server::{handle, handle_arriving, serve};
+pub use self::server::{handle, handle_arriving, handle_manifest, serve};
 pub use self::wire::Body;

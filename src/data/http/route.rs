@@ -46,6 +46,11 @@ impl Route {
         Ok(Self { tree: tree.parse().map_err(Error::invalid)?, action })
     }
 
+    /// Whether the request is for pages of the tree's manifest.
+    pub fn reads_manifest(&self) -> bool {
+        self.action == Action::Pages
+    }
+
     /// Whether the request adds the tree to the store, as opposed to reading it.
     pub fn writes(&self) -> bool {
         matches!(self.action, Action::Offer | Action::Upload)

@@ -73,6 +73,18 @@ where
     respond(frames.map(with_heartbeats))
 }
 
+/// Answers a request for pages of a manifest that is in no store.
+pub async fn handle_manifest<B>(manifest: &Manifest, body: B) -> Response<Body>
+where
+    B: hyper::body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    respond(only_frame(wire::frames(wire::boxed(body), IDLE)).await.and_then(|frame| match frame {
+        Frame::WantPages(hashes) => Ok(wire::whole(page_frames(manifest, &hashes))),
+        _ => Err(unexpected()),
+    }))
+}
+
 /// A body of these frames, with heartbeats while the next one takes long.
 pub(super) fn with_heartbeats(frames: Frames) -> Body {
     wire::body(stream::unfold(frames, |mut frames| async move {

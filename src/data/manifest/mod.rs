@@ -14,6 +14,7 @@
 //! records follow a header. On the wire they travel as [`pages`], whose root hash is the tree's id.
 
 pub(crate) mod pages;
+pub(crate) mod times;
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -34,7 +35,7 @@ const MAGIC: &[u8; 8] = b"STRLTREE";
 /// The magic, the version, and the numbers of files and bytes, which a store reads when it opens.
 pub(crate) const HEADER_BYTES: usize = 25;
 pub(crate) const PATH_BYTES_MAX: usize = 4095;
-const NAME_BYTES_MAX: usize = 255;
+pub(crate) const NAME_BYTES_MAX: usize = 255;
 
 const FOLDER: u8 = 0;
 const FILE: u8 = 1;
@@ -51,6 +52,8 @@ pub struct Manifest {
     chunks: Vec<ChunkAt>,
     pages: Pages,
     size: Size,
+    /// One for each entry, or none at all.
+    times: Vec<i64>,
 }
 
 #[derive(Clone, Copy)]
@@ -134,6 +137,9 @@ pub enum Kind {
     },
 }
 
+/// An entry with the lengths and hashes of its chunks.
+pub(crate) type Content = (Kind, Vec<(u32, Hash)>);
+
 /// A piece of a file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Chunk {
@@ -176,8 +182,24 @@ impl Manifest {
 
     /// The entry at a path.
     pub fn entry(&self, path: &Path) -> Option<Entry> {
-        let found = self.entries.binary_search_by(|at| self.name_at(at.position as usize + 1).cmp(path));
-        found.ok().map(|index| self.entry_at(index))
+        self.position_of(path).map(|index| self.entry_at(index))
+    }
+
+    fn position_of(&self, path: &Path) -> Option<usize> {
+        self.entries.binary_search_by(|at| self.name_at(at.position as usize + 1).cmp(path)).ok()
+    }
+
+    /// Whether it has a path, or a link through which that path leads.
+    pub fn leads_to(&self, path: &Path) -> bool {
+        let is_link =
+            |above: &Path| self.entry(above).is_some_and(|entry| matches!(entry.kind, Kind::Symlink { .. }));
+        path.iter().all(|name| name == ".") || self.entry(path).is_some() || path.ancestors().any(is_link)
+    }
+
+    /// Whether it has an entry of another tree, with the same content.
+    pub fn has_same(&self, other: &Self, entry: &Entry) -> bool {
+        self.entry(&entry.path)
+            .is_some_and(|own| own.kind == entry.kind && self.content(&own).eq(other.content(entry)))
     }
 
     /// The number of files and symlinks.
@@ -338,8 +360,14 @@ impl Manifest {
             entries.push(EntryAt { position: position as u32, first_chunk: chunks.len() as u32 });
             previous = Some((path, tag));
         }
-        Ok(Self { pages: pager.finish(), records, entries, chunks, size })
+        Ok(Self { pages: pager.finish(), records, entries, chunks, size, times: Vec::new() }.read_times())
     }
+}
+
+/// A path as text. A byte that is not UTF-8 becomes `\xNN`, so that different names stay different.
+pub fn path_text(path: &Path) -> String {
+    let chunks = path.as_os_str().as_bytes().utf8_chunks();
+    chunks.map(|chunk| chunk.valid().to_owned() + &chunk.invalid().escape_ascii().to_string()).collect()
 }
 
 /// The numbers of entries and of chunks.

@@ -3,6 +3,7 @@
 mod git;
 mod outputs;
 mod parts;
+mod portable;
 mod report;
 mod rules;
 mod upload;
@@ -20,7 +21,7 @@ use starling_base::TreeId;
 
 pub use self::git::{git_excluded, git_head};
 pub use self::outputs::{
-    Outputs, Permit, fingerprint_outputs, scan_files, scan_outputs, scan_permitted_outputs,
+    ListedOutput, OutputListing, Outputs, Permit, scan_files, scan_outputs, scan_permitted_outputs,
 };
 pub use self::parts::scan_parts;
 use self::report::Report;

@@ -14,7 +14,7 @@ use super::walk::{Filter, Walk};
 use super::{Hashed, Hasher, Origin, Scan, SkipReason, open_root};
 use crate::error::{Error, ErrorKind, Result};
 use crate::folder::Folder;
-use crate::freshness::modified_at;
+use crate::freshness::{changed_at, modified_at};
 use crate::limits::{Limits, Size};
 use crate::manifest::{Kind, Manifest, check_path};
 use crate::progress::Progress;
@@ -119,29 +119,49 @@ fn lies_in(folders: &[PathBuf], path: &Path) -> bool {
     folders.iter().any(|folder| path.starts_with(folder))
 }
 
-/// Two values that change when an output outside `except` is written: the second for logs, and the first for all
-/// others. Without `paths`, every file counts. It reads no content. Blocks.
-pub fn fingerprint_outputs(
-    workdir: &Path,
-    paths: &[PathBuf],
-    except: &[PathBuf],
-    is_log: impl Fn(&Path) -> bool,
-) -> Result<[String; 2]> {
-    let mut walk = Walk::new(open_root(workdir)?, Limits::default());
-    if paths.is_empty() {
-        walk.descend(Path::new(""), &mut OutputFilter { named: false })?;
+/// An output that is a file or a link.
+pub struct ListedOutput {
+    /// Relative to the working folder.
+    pub path: PathBuf,
+    /// In bytes.
+    pub size: u64,
+    /// Its modification time, in nanoseconds.
+    pub modified: i128,
+    /// Its change time.
+    pub changed: i128,
+}
+
+/// A working folder whose outputs have been listed without reading them.
+pub struct OutputListing(Folder);
+
+impl OutputListing {
+    /// Lists the outputs outside `except`, the shallowest first. Without `paths`, every file counts. Blocks.
+    pub fn of(workdir: &Path, paths: &[PathBuf], except: &[PathBuf]) -> Result<(Self, Vec<ListedOutput>)> {
+        let mut walk = Walk::new(open_root(workdir)?, Limits::default());
+        if paths.is_empty() {
+            walk.descend(Path::new(""), &mut OutputFilter { named: false })?;
+        }
+        paths.iter().filter(|path| !lies_in(except, path)).try_for_each(|path| add_named(&mut walk, path))?;
+        walk.found.retain(|(path, kind)| *kind != Kind::Folder && !lies_in(except, path));
+        walk.found.sort_by_cached_key(|(path, _)| (path.iter().count(), path.clone()));
+        walk.found.dedup_by(|a, b| a.0 == b.0);
+        let describe = |(path, kind): (PathBuf, Kind)| {
+            let stat = walk.root.stat(&path).ok()??;
+            Some(ListedOutput {
+                path,
+                size: kind.size().bytes,
+                modified: modified_at(&stat),
+                changed: changed_at(&stat),
+            })
+        };
+        let files = walk.found.into_iter().filter_map(describe).collect();
+        Ok((Self(walk.root), files))
     }
-    paths.iter().filter(|path| !lies_in(except, path)).try_for_each(|path| add_named(&mut walk, path))?;
-    walk.found.retain(|(path, kind)| *kind != Kind::Folder && !lies_in(except, path));
-    walk.found.sort_by(|a, b| a.0.cmp(&b.0));
-    let mut hashers = [blake3::Hasher::new(), blake3::Hasher::new()];
-    for (path, kind) in walk.found {
-        let modified = walk.root.stat(&path).ok().flatten().map_or(0, |stat| modified_at(&stat));
-        let hasher = &mut hashers[usize::from(is_log(&path))];
-        hasher.update(path.as_os_str().as_encoded_bytes());
-        hasher.update(format!("\0{} {modified}\0", kind.size().bytes).as_bytes());
+
+    /// Opens one of them, without following links.
+    pub fn open(&mut self, path: &Path) -> io::Result<std::fs::File> {
+        self.0.read(path)
     }
-    Ok(hashers.map(|hasher| hasher.finalize().to_hex().to_string()))
 }
 
 fn hash_permitted(
@@ -265,7 +285,7 @@ fn resolve(root: &Path, named: &Path) -> std::result::Result<PathBuf, SkipReason
         return Err(SkipReason::Outside);
     }
     starling_host::nfs::refresh_below(root, named);
-    let real = root.join(named).canonicalize().map_err(|error| reason(&error))?;
+    let real = super::portable::as_the_job_saw(root, named).canonicalize().map_err(|error| reason(&error))?;
     let inside = real.strip_prefix(root).map_err(|_| SkipReason::Outside)?;
     if inside.ancestors().any(|above| is_state_folder(&root.join(above))) {
         return Err(SkipReason::StateFolder);

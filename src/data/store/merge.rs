@@ -1,17 +1,15 @@
 //! Merges stored trees, which are different edits of one base or layers above each other, into a new tree.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{Hold, Need, Store};
-use crate::chunker::Hash;
 use crate::error::{Error, ErrorKind, Result, blocking};
 use crate::limits::Limits;
-use crate::manifest::{Entry, Kind, Manifest, write_entry};
-
-/// An entry with the lengths and hashes of its chunks.
-type Content = (Kind, Vec<(u32, Hash)>);
+use crate::manifest::{Content, Entry, Kind, Manifest, NAME_BYTES_MAX};
 
 /// What a merge cannot see in the trees: the base's files that parts wrote again, perhaps with the same bytes.
 #[derive(Debug, Default)]
@@ -69,6 +67,14 @@ impl Store {
         self.assemble(manifest, parts).await
     }
 
+    /// Merges the outputs of ranks, and loses none. Where they differ, the first keeps the name, and the others are
+    /// put beside it. It also returns their new paths.
+    pub async fn unite(&self, base: Option<Hold>, parts: Vec<(usize, Hold)>) -> Result<(Hold, Vec<PathBuf>)> {
+        let sources: Vec<Hold> = parts.iter().map(|(_, tree)| tree.clone()).collect();
+        let (manifest, renamed) = blocking(move || united(base.as_ref(), &parts)).await?;
+        Ok((self.assemble(Arc::new(manifest), &sources).await?, renamed))
+    }
+
     /// Stores the tree that has the entries of all `layers`. Where they disagree about a path, the last one wins.
     pub async fn overlay(&self, layers: Vec<Layer>) -> Result<Hold> {
         let sources: Vec<Hold> = layers.iter().map(|layer| layer.tree.clone()).collect();
@@ -90,7 +96,7 @@ fn content(manifest: &Manifest, entry: &Entry) -> Content {
 }
 
 /// Loads one part at a time, because there may be thousands. Blocks.
-fn merged(base: Option<&Hold>, parts: &[Hold], rewrites: &Rewrites) -> Result<Manifest> {
+fn changes(base: Option<&Hold>, parts: &[Hold], rewrites: &Rewrites) -> Result<BTreeMap<PathBuf, Content>> {
     let base = base.map(Hold::load_manifest).transpose()?;
     let in_base = |path: &Path| base.as_ref().and_then(|base| Some(content(base, &base.entry(path)?)));
     let (mut entries, mut deleted) = (BTreeMap::<PathBuf, Content>::new(), BTreeSet::new());
@@ -112,21 +118,29 @@ fn merged(base: Option<&Hold>, parts: &[Hold], rewrites: &Rewrites) -> Result<Ma
             entries.entry(entry.path.clone()).or_insert_with(|| content(base, &entry));
         }
     }
+    Ok(entries)
+}
+
+fn folders_above(entries: &BTreeMap<PathBuf, Content>) -> BTreeSet<PathBuf> {
+    let above = entries.keys().flat_map(|path| path.ancestors().skip(1));
+    above.filter(|path| *path != Path::new("")).map(Path::to_owned).collect()
+}
+
+/// Blocks.
+fn merged(base: Option<&Hold>, parts: &[Hold], rewrites: &Rewrites) -> Result<Manifest> {
+    let mut entries = changes(base, parts, rewrites)?;
     // One part may have deleted a folder to which another has added.
-    let above =
-        entries.keys().flat_map(|path| path.ancestors().skip(1)).filter(|path| *path != Path::new(""));
-    let folders: BTreeSet<PathBuf> = above.map(Path::to_owned).collect();
-    for folder in folders {
+    for folder in folders_above(&entries) {
         if entries.entry(folder.clone()).or_insert((Kind::Folder, Vec::new())).0 != Kind::Folder {
             return Err(Error::invalid(format!("{folder:?} is a file in one part and a folder in another")));
         }
     }
-    manifest_of(entries)
+    Manifest::with_times(&entries, &mut |_| None)
 }
 
 /// Blocks.
 fn overlaid(layers: &[Layer]) -> Result<Manifest> {
-    let mut entries = BTreeMap::<PathBuf, Content>::new();
+    let (mut entries, mut times) = (BTreeMap::<PathBuf, Content>::new(), BTreeMap::new());
     for layer in layers.iter().rev() {
         let manifest = layer.tree.load_manifest()?;
         for entry in manifest.entries().filter(|entry| layer.has(entry)) {
@@ -135,18 +149,51 @@ fn overlaid(layers: &[Layer]) -> Result<Manifest> {
             if parent.is_none_or(|parent| entries.get(parent).is_some_and(|(kind, _)| *kind == Kind::Folder))
             {
                 entries.entry(entry.path.clone()).or_insert_with(|| content(&manifest, &entry));
+                times.entry(entry.path).or_insert_with_key(|path| manifest.modified(path));
             }
         }
     }
-    manifest_of(entries)
+    Manifest::with_times(&entries, &mut |path| *times.get(path)?)
 }
 
-fn manifest_of(entries: BTreeMap<PathBuf, Content>) -> Result<Manifest> {
-    let mut records = Vec::new();
-    for (path, (kind, chunks)) in entries {
-        write_entry(&mut records, &path, &kind, &chunks);
+/// Like [`merged`], but a change that loses is kept under another name. Also returns those names. Blocks.
+fn united(base: Option<&Hold>, parts: &[(usize, Hold)]) -> Result<(Manifest, Vec<PathBuf>)> {
+    let trees: Vec<Hold> = parts.iter().map(|(_, tree)| tree.clone()).collect();
+    let mut entries = changes(base, &trees, &Rewrites::default())?;
+    // Where one part has a file and another a folder, the file gives way.
+    entries.extend(folders_above(&entries).into_iter().map(|folder| (folder, (Kind::Folder, Vec::new()))));
+    let base = base.map(Hold::load_manifest).transpose()?;
+    let (mut times, mut renamed) = (BTreeMap::<PathBuf, Option<i64>>::new(), Vec::new());
+    for (rank, part) in parts {
+        let part = part.load_manifest()?;
+        for entry in part.entries() {
+            let (own, mut path) = (content(&part, &entry), entry.path.clone());
+            if entries.get(&path) != Some(&own) {
+                if entry.kind == Kind::Folder
+                    || base.as_ref().is_some_and(|base| base.has_same(&part, &entry))
+                {
+                    continue;
+                }
+                let mut names = (1..).map(|number| beside(&entry.path, *rank, number));
+                path = names.find(|name| entries.get(name).is_none_or(|taken| *taken == own)).unwrap_or(path);
+                entries.insert(path.clone(), own);
+                renamed.push(path.clone());
+            }
+            let time = times.entry(path).or_default();
+            *time = part.modified(&entry.path).max(*time);
+        }
     }
-    Manifest::from_records(records.into())
+    Ok((Manifest::with_times(&entries, &mut |path| *times.get(path)?)?, renamed))
+}
+
+/// `NAME.rank-N`, and then `NAME.rank-N.2` and so on.
+fn beside(path: &Path, rank: usize, number: u64) -> PathBuf {
+    let suffix = if number == 1 { format!(".rank-{rank}") } else { format!(".rank-{rank}.{number}") };
+    let name = path.file_name().unwrap_or_default().as_bytes();
+    let room = NAME_BYTES_MAX - suffix.len();
+    let end = str::from_utf8(name)
+        .map_or(name.len().min(room), |name| (0..=room).rfind(|at| name.is_char_boundary(*at)).unwrap_or(0));
+    path.with_file_name(OsStr::from_bytes(&[&name[..end], suffix.as_bytes()].concat()))
 }
 
 #[cfg(test)]

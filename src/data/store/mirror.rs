@@ -18,6 +18,7 @@ use crate::freshness::{Stamp, check_entry};
 use crate::manifest::{Entry, Kind, Manifest};
 use crate::progress::Progress;
 use crate::reader::{Files, Reader, sized};
+use crate::times;
 
 /// Tells work on a blocking thread that nobody waits for it any more.
 #[derive(Default)]
@@ -116,6 +117,7 @@ impl Mirror {
             Arrival::Whole(mut reader) => {
                 let manifest = reader.manifest.clone();
                 self.place(&mut reader, manifest.entries().len(), progress)?;
+                times::set_times(self.folder.path(), manifest.times());
                 self.sync(&manifest)?;
                 store.hold_for_reading(tree).map(Some)
             }
@@ -162,7 +164,13 @@ impl Mirror {
             };
             let is_linked =
                 found.is_some_and(|found| (found.st_dev, found.st_ino) == (stored.st_dev, stored.st_ino));
-            if is_linked || self.link(from, entry, found.is_some()).is_ok() {
+            let may_share = reader
+                .manifest
+                .modified(&entry.path)
+                .is_none_or(|time| times::claim(from, &entry.path, time));
+            if is_linked && !may_share {
+                return self.copy(reader, entry);
+            } else if is_linked || (may_share && self.link(from, entry, found.is_some()).is_ok()) {
                 return Ok(());
             }
         }
@@ -210,6 +218,10 @@ impl Mirror {
             file.write_all(bytes).map_err(failed)?;
         }
         starling_host::nfs::flush(&file).map_err(failed)?;
+        if let Some(time) = reader.manifest.modified(&entry.path) {
+            // A file without its time is better than none.
+            let _ = rustix::fs::futimens(&file, &times::timestamps(time));
+        }
         rustix::fs::fchmod(&file, read_only(entry.kind.is_executable())).map_err(|e| failed(e.into()))
     }
 

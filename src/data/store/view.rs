@@ -8,10 +8,15 @@ use std::sync::{Arc, Mutex};
 use super::mirror::{CancelOnDrop, Mirror};
 use super::space::ENTRY_BYTES;
 use super::{FILES, Form, Hold, VIEWED, now};
+use crate::assembly::sync_tree;
 use crate::error::{Error, Result, blocking, lock};
 use crate::folder::{Folder, make_writable, read_only};
 use crate::freshness::{Stamp, first_difference};
 use crate::manifest::{Kind, Manifest};
+use crate::times;
+
+/// Up to this size, a view with times shares no files with other folders.
+const PRIVATE_BYTES_MAX: u64 = 1 << 30;
 
 /// Keeps the plain files of a tree at one path while it exists. The path is the same after a restart.
 #[derive(Debug, Clone)]
@@ -84,12 +89,60 @@ impl Hold {
                 }
             }
         }
+        let times = self.claim_files(&manifest, &files)?;
         if !self.path(VIEWED).exists() {
             protect(&manifest, &files)?;
             fs::write(self.path(VIEWED), b"").map_err(|e| Error::io("write", &self.path(VIEWED), e))?;
         }
+        times::set_times(&files, times);
         self.with_slot(|slot| slot.viewed = now());
         Ok(files)
+    }
+
+    /// Returns the times that can be set without changing another view.
+    ///
+    /// Hard links share their times, and removing one renews the change time. So the first view copies the shared
+    /// files if they are small, and otherwise only those that another view shows with another time.
+    fn claim_files(&self, manifest: &Manifest, files: &Path) -> Result<Vec<(i64, PathBuf)>> {
+        let mut folder = Folder::open(files).map_err(|e| Error::io("open", files, e))?;
+        let (mut times, mut shared) = (manifest.times(), Vec::new());
+        let is_file =
+            |path: &Path| manifest.entry(path).is_some_and(|entry| matches!(entry.kind, Kind::File { .. }));
+        if !self.path(VIEWED).exists() {
+            let is_small = manifest.bytes() + manifest.files() * ENTRY_BYTES <= PRIVATE_BYTES_MAX;
+            for (time, path) in times.iter().filter(|(_, path)| is_file(path)) {
+                if let Ok(Some(stat)) = folder.stat(path)
+                    && stat.st_nlink > 1
+                    && (is_small || !times::claim(&mut folder, path, *time))
+                {
+                    shared.push((path.as_path(), stat.st_size as u64));
+                }
+            }
+        }
+        if !shared.is_empty()
+            && let Err(error) = self.unshare(manifest, files, &shared)
+        {
+            tracing::warn!("some files in {files:?} may not have their own times: {error}");
+        }
+        times.retain(|(time, path)| !is_file(path) || times::claim(&mut folder, path, *time));
+        Ok(times)
+    }
+
+    /// Replaces files of these sizes with durable copies.
+    fn unshare(&self, manifest: &Manifest, files: &Path, shared: &[(&Path, u64)]) -> Result<()> {
+        let _claim = self.store.claim_space(shared.iter().map(|(_, size)| size + ENTRY_BYTES).sum())?;
+        let (scratch, failed) =
+            (self.store.scratch()?, |error: std::io::Error| Error::io("copy", files, error));
+        for (path, _) in shared {
+            let copy = scratch.path.join(path);
+            copy.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed)?;
+            fs::copy(files.join(path), copy).map_err(failed)?;
+        }
+        sync_tree(manifest, &mut Folder::open(&scratch.path).map_err(failed)?)?;
+        shared
+            .iter()
+            .try_for_each(|(path, _)| fs::rename(scratch.path.join(path), files.join(path)))
+            .map_err(failed)
     }
 
     fn decrypt(&self, manifest: &Manifest, cancelled: Arc<AtomicBool>) -> Result<()> {

@@ -9,6 +9,7 @@ mod outputs;
 mod proof;
 mod sharing;
 mod store;
+mod times;
 mod transfer;
 mod upload;
 

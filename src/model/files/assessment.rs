@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::Epoch;
 
 use super::holders::Plan;
-use super::{CheckpointChange, CheckpointId, FilesChange, OutputsChange, Role, Snapshot, Unsaved};
+use super::{CheckpointChange, CheckpointId, FilesChange, OutputsChange, Role, Snapshot, UnsavedOutputs};
 use crate::JobRecord;
 use crate::extension::RecordPart;
 use crate::record::Refused;
@@ -37,7 +37,7 @@ pub struct AssessedSnapshot {
     /// Its first holders.
     pub plan: Plan,
     /// What the attempt has written outside it.
-    pub unsaved: Option<Unsaved>,
+    pub unsaved: Option<UnsavedOutputs>,
     /// How it looks.
     pub assessment: Assessment,
 }

@@ -26,6 +26,7 @@ mod result;
 mod salvage;
 #[cfg(test)]
 mod tests;
+mod unsaved;
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,7 @@ pub use dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageM
 pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
 pub use health::{CopyFault, Custody, loss};
 pub use locality::dataset_sources;
-pub use outputs::{AttemptOutputs, OutputsChange, Shortfall, Unsaved};
+pub use outputs::{AttemptOutputs, OutputsChange, Shortfall};
 pub use restricted::Restricted;
 pub use restriction::Restriction;
 pub use result::{ResultLayer, ResultStatus};
@@ -48,6 +49,7 @@ pub use salvage::{FilesBackup, Salvage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Epoch, Home, PeerName, TreeId};
+pub use unsaved::{Unsaved, UnsavedFile, UnsavedOutputs};
 
 use crate::{JobRecord, JobSpec};
 

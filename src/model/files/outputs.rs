@@ -12,7 +12,7 @@ use starling_base::{CompactCollect, CompactSort, Epoch, Home, TreeId};
 use super::holders::Plan;
 use super::{
     CheckpointChange, CheckpointId, Files, FilesChange, FilesSpec, NOTE_BYTES_MAX, Role, Snapshot,
-    StoredTree, Tree,
+    StoredTree, Tree, Unsaved, UnsavedFile, UnsavedOutputs,
 };
 use crate::extension::RecordPart;
 use crate::record::Refused;
@@ -55,21 +55,8 @@ pub enum OutputsChange {
         /// Its first holders.
         plan: Plan,
         /// The outputs that are not in the snapshot.
-        unsaved: Unsaved,
+        unsaved: UnsavedOutputs,
     },
-}
-
-/// The outputs that an attempt had written outside its checkpoint when a snapshot was taken.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum Unsaved {
-    /// There were none.
-    Nothing,
-    /// Only logs that the job does not name as outputs.
-    Logs,
-    /// Files without which the result is incomplete.
-    Files,
 }
 
 /// What a cluster has found of an attempt's outputs. Start from the default, and assign to the fields.
@@ -88,6 +75,8 @@ pub struct AttemptOutputs {
     pub note: Option<String>,
     /// With [`Shortfall::LeftBehind`]: a tree with all of the attempt's files, which only its cluster serves.
     pub left: Option<Tree>,
+    /// The [keys](UnsavedFile::key) of what the attempt wrote itself, if it may follow one that was lost.
+    pub written: Vec<u32>,
 }
 
 impl AttemptOutputs {
@@ -99,6 +88,11 @@ impl AttemptOutputs {
     /// Notes that something is missing.
     pub fn lacks(&mut self, shortfall: Shortfall, why: &str) {
         self.shortfall = self.shortfall.max(Some(shortfall));
+        self.remark(why);
+    }
+
+    /// Adds to the note.
+    pub fn remark(&mut self, why: &str) {
         let all: Vec<&str> = self.note.as_deref().into_iter().chain([why]).collect();
         self.note = Some(words(&all.join("; "), NOTE_BYTES_MAX));
     }
@@ -109,7 +103,7 @@ impl AttemptOutputs {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Shortfall {
-    /// The attempt handed nothing over, and is not known to have written more than logs.
+    /// The attempt handed nothing over, and nothing but logs is known to be missing.
     Unknown,
     /// A named path does not exist. A later attempt may still write it.
     Absent,
@@ -130,6 +124,9 @@ pub(super) struct Gap {
     /// Who serves the files that were left behind, and as which tree.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left: Option<(Home, Tree)>,
+    /// The lost files that no later attempt has written again, if they are known.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<UnsavedFile>,
 }
 
 /// What is known of a listed tree of outputs.
@@ -164,6 +161,9 @@ pub(super) struct OutputsHistory {
     /// The newest attempt that listed snapshots, and the first of them at which it had unsaved outputs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unsaved_from: Option<(Epoch, Option<u64>)>,
+    /// Those outputs at its newest snapshot.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unsaved_files: Vec<UnsavedFile>,
     /// The newest attempt that had unsaved logs at a snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unsaved_logs: Option<Epoch>,
@@ -200,7 +200,15 @@ impl OutputsHistory {
         {
             self.gaps.remove(least);
         }
-        self.gaps.push(Gap { epoch, kind, why: words(why, NOTE_BYTES_MAX), left: None });
+        self.gaps.push(Gap { epoch, kind, why: words(why, NOTE_BYTES_MAX), left: None, files: Vec::new() });
+    }
+
+    /// Adds a gap that a later attempt closes by writing these files again.
+    pub fn add_lost_files(&mut self, epoch: Epoch, kind: Shortfall, why: &str, files: Vec<UnsavedFile>) {
+        self.add_gap(epoch, kind, why);
+        if let Some(gap) = self.gaps.last_mut().filter(|_| !files.is_empty()) {
+            gap.name_files(files);
+        }
     }
 }
 
@@ -307,7 +315,7 @@ impl JobRecord {
                         "the outputs that attempt {epoch} wrote outside its checkpoint were lost at {cluster}; \
                          name their folder as a checkpoint to keep them"
                     );
-                    history.add_gap(*epoch, Shortfall::Lost, &why);
+                    history.add_lost_files(*epoch, Shortfall::Lost, &why, history.unsaved_files.clone());
                 }
                 Some(_) if history.unsaved_logs == Some(*epoch) => {
                     let why = format!(
@@ -346,10 +354,13 @@ impl JobRecord {
             OutputsChange::Snapshot { epoch, snapshot, plan, unsaved } => {
                 let mut history = self.judged_before(*epoch);
                 let known = history.unsaved_from.filter(|(of, _)| of == epoch).and_then(|(_, from)| from);
-                history.unsaved_from =
-                    Some((*epoch, known.or((*unsaved == Unsaved::Files).then_some(snapshot.sequence))));
+                history.unsaved_from = Some((
+                    *epoch,
+                    (unsaved.kind == Unsaved::Files).then(|| known.unwrap_or(snapshot.sequence)),
+                ));
+                history.unsaved_files = UnsavedFile::bounded(&unsaved.files);
                 history.unsaved_logs =
-                    history.unsaved_logs.max((*unsaved == Unsaved::Logs).then_some(*epoch));
+                    history.unsaved_logs.max((unsaved.kind == Unsaved::Logs).then_some(*epoch));
                 self.set_part(&history);
                 let add = CheckpointChange::Add { epoch: *epoch, snapshot: *snapshot, plan: plan.clone() };
                 self.files_apply(&FilesChange::Checkpoint(add))?;
@@ -402,6 +413,11 @@ impl JobRecord {
         }
         history.listed = self.listed_after(&history, epoch, outputs);
         if let Some(tree) = outputs.tree {
+            for gap in history.gaps.iter_mut().filter(|gap| gap.epoch < epoch) {
+                if gap.make_up(&outputs.written) && epoch == history.reported {
+                    self.files.outputs_note.get_or_insert_with(|| gap.why.clone());
+                }
+            }
             self.files.drop_outputs(epoch);
             self.files.add(Role::Outputs(epoch), tree, plan);
             // Older versions take the first tree of outputs for the result.

@@ -44,14 +44,14 @@ impl Job {
         self.apply(place(epoch.0)).apply(Change::Started { epoch, at: AT, nodes: None })
     }
 
-    fn snapshot(&mut self, sequence: u64, unsaved: Unsaved) -> &mut Self {
+    fn snapshot(&mut self, sequence: u64, unsaved: impl Into<UnsavedOutputs>) -> &mut Self {
         let snapshot =
             Snapshot { sequence, tree: TREE, taken: Taken { at: AT, committed: true, took_ms: 0 } };
         self.amend(OutputsChange::Snapshot {
             epoch: self.0.epoch,
             snapshot,
             plan: plan(&["c", "a"]),
-            unsaved,
+            unsaved: unsaved.into(),
         })
         .copy()
     }
@@ -129,6 +129,28 @@ fn a_failover_loses_outputs_only_if_the_restored_checkpoint_lacks_some() {
         assert_eq!(job.is_complete(), unsaved != Unsaved::Files || rejected);
         assert_eq!(job.0.result_remarks().len(), usize::from(unsaved == Unsaved::Logs));
     }
+}
+
+#[test]
+fn lost_files_are_named_and_count_only_until_they_are_written_again() {
+    let files = [("best.pt", 1), ("plot.png", 2)]
+        .map(|(name, key)| UnsavedFile { name: name.into(), key: Some(key) });
+    let unsaved = UnsavedOutputs { kind: Unsaved::Files, files: files.into() };
+    let after = |written: &[u32]| {
+        let mut job = Job::new("checkpoint: auto");
+        job.start().snapshot(1, unsaved.clone()).lose().start().snapshot(1, Unsaved::Nothing).exit(0);
+        job.report(2, AttemptOutputs { written: written.into(), ..AttemptOutputs::whole(Some(tree(2))) });
+        (job.0.result_problem(), job.0.result_remarks().concat())
+    };
+    assert!(after(&[3]).0.unwrap().contains(": best.pt, plot.png; name their folder"));
+    assert!(after(&[1]).0.unwrap().contains(": plot.png; name their folder"));
+    assert!(
+        matches!(after(&[1, 2]), (None, remark) if remark.contains("plot.png; a later attempt wrote them"))
+    );
+
+    let mut job = Job::new("checkpoint: auto");
+    job.start().snapshot(1, unsaved).snapshot(2, Unsaved::Nothing).lose();
+    assert!(job.start().exit(0).hand_over(2, &[]).is_complete(), "the job had deleted them itself");
 }
 
 #[test]

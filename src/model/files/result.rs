@@ -151,8 +151,9 @@ impl JobRecord {
         old.add_unmerged(&mut history);
         let mut own = OutputsHistory { has_new_code: self.spec.code() != old.spec.code(), ..self.part() };
         let lasting = |gap: &&Gap| gap.kind != Shortfall::Absent && old.spoils_result(gap);
-        if let Some(gap) = history.gaps.iter().find(lasting) {
-            own.add_gap(Epoch(0), Shortfall::Dropped, &format!("in job {}, {}", old.id().short(), gap.why));
+        for gap in history.gaps.iter().filter(lasting) {
+            let why = format!("in job {}, {}", old.id().short(), gap.why);
+            own.add_lost_files(Epoch(0), Shortfall::Dropped, &why, gap.files.clone());
         }
         self.set_part(&own);
     }

@@ -165,3 +165,25 @@ async fn keys_come_from_a_file_and_refusals_name_their_cause() {
     let stranger = Peer::new(&format!("{store}anonymous = true"));
     assert!(stranger.import("s3://bucket/x").await.unwrap_err().message.contains("AccessDenied"));
 }
+
+#[tokio::test]
+async fn an_export_has_the_files_times_and_merges_no_names() {
+    use std::os::unix::ffi::OsStrExt;
+
+    let Some(minio) = Minio::start() else { return };
+    let proxy = Proxy::start(Some(&minio.endpoint)).await;
+    let (peer, folder) = (Peer::new(&section(&proxy.endpoint)), tempfile::tempdir().unwrap());
+    let export_with = async |name: &[u8]| {
+        let path = folder.path().join(std::ffi::OsStr::from_bytes(name));
+        std::fs::create_dir(path.parent().unwrap()).unwrap();
+        let time = std::time::UNIX_EPOCH + std::time::Duration::new(77, 5);
+        std::fs::File::create(path).unwrap().set_modified(time).unwrap();
+        let scan = starling_data::scan_folder(folder.path(), Limits::NONE, |_| {}).unwrap();
+        let tree = peer.store.import(&scan.portable(folder.path(), None, true).unwrap()).await.unwrap();
+        peer.export(&tree, "s3://bucket/out").await
+    };
+    export_with(b"\xff/%FE").await.unwrap();
+    let sent = proxy.seen("PUT");
+    assert_eq!(Vec::from_iter(sent.iter().map(|put| put.header("x-amz-meta-mtime"))), ["77.000000005", ""]);
+    assert_eq!(export_with(b"%FF/\xfe").await.unwrap_err().kind, ErrorKind::Invalid);
+}

@@ -17,6 +17,7 @@ use crate::Backend;
 use crate::guard::remote::What;
 use crate::hold::open;
 use crate::job_files::channel::{OutputsReport, Transfers};
+use crate::job_files::selection::Selection;
 use crate::job_files::{Workspace, select};
 
 /// Marks an attempt's folder once the peer has all that the rank wrote.
@@ -135,7 +136,9 @@ impl Delivery {
         match select(&*self.backend, &self.workspace, self.key, &self.job, outputs.clone(), limits)? {
             // In the user's own folder, nothing tells this job's files from those of others.
             Some(selection) if selection.paths.is_empty() && selection.code.is_none() => Ok(true),
-            Some(selection) => courier.send_selection(selection),
+            Some(selection) => {
+                courier.send_selection(Selection { with_times: self.transfers.with_times, ..selection })
+            }
             None => Err(anyhow::anyhow!("its working folder is gone")),
         }
     }

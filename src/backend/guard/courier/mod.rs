@@ -30,7 +30,8 @@ use super::{logs, pod};
 use crate::files::{AttemptDir, GuardSpec, read_json, write_json_unsynced};
 use crate::hold::open;
 use crate::job_files::channel::{self, OutputsReport, TransferNews, TransferReport, Transfers};
-use crate::job_files::selection::{Baseline, Selection};
+use crate::job_files::selection::Selection;
+use crate::job_files::unsaved::Baseline;
 
 /// Tells the child which [`Step`] to take.
 pub const STEP_VARIABLE: &str = "STARLING_GUARD_TRANSFER";
@@ -285,6 +286,7 @@ impl Courier {
             limits: *limits,
             unnamed_limits: unnamed_limits.unwrap_or(*limits),
             readable: None,
+            with_times: self.transfers.with_times,
         };
         self.send_selection(selection).map(drop)
     }

@@ -17,7 +17,7 @@ use crate::guard::logs;
 use crate::guard::remote::What;
 use crate::hold::open;
 use crate::job_files::channel::{SnapshotPart, TransferReport, Verdict};
-use crate::job_files::selection::Baseline;
+use crate::job_files::unsaved::Baseline;
 
 /// How often the spool is looked at, and how often the peer is asked while a commit is not durable.
 const LOOK_EVERY: Span = Span::millis(100);
@@ -172,7 +172,9 @@ impl Courier {
 
     fn send_snapshot(&self, snapshot: &Spooled, patience: Span) -> Result<(), Error> {
         let Some(checkpoints) = &self.transfers.checkpoints else { return Ok(()) };
-        let unsaved_outputs = self.spool().and_then(|spool| Baseline::has_changed(&spool));
+        let unsaved = self.spool().and_then(|spool| Baseline::has_changed(&spool));
+        let unsaved_outputs = unsaved.as_ref().map(|unsaved| unsaved.kind);
+        open(&self.state).unsaved_files = unsaved.map(|unsaved| unsaved.files);
         let (scan, peer) = (snapshot.scan(checkpoints.settings.limits)?, self.connect()?);
         let Spooled { sequence, taken, whole_folder, round_saves, assessment, .. } = *snapshot;
         let offer = || {

@@ -58,8 +58,15 @@ impl Mirror {
     /// Makes the tree's files appear as they arrive in the store, and replaces any that are wrong.
     pub async fn fill(&self, store: &Store) -> Result<(), Error> {
         self.set_folder_modes(0o755).await?;
-        store.mirror(self.tree, &self.files(), |_| {}).await?;
-        self.set_folder_modes(0o555).await
+        let files = self.files();
+        let manifest = store.mirror(self.tree, &files, |_| {}).await?.manifest().await?;
+        self.set_folder_modes(0o555).await?;
+        // The new modes have renewed the folders' change times.
+        blocking(move || {
+            starling_data::set_times(&files, manifest.times());
+            Ok(())
+        })
+        .await
     }
 
     async fn set_folder_modes(&self, mode: u32) -> Result<(), Error> {

@@ -200,12 +200,16 @@ fn redirect(rank: &mut RankSpec, shared: &str, local: &str) {
 }
 
 fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
-    let mut folders = vec![PathBuf::new()];
+    let (mut folders, mut times) = (vec![PathBuf::new()], Vec::new());
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(from.join(&folder))? {
             let entry = entry?;
             let (kind, path) = (entry.file_type()?, folder.join(entry.file_name()));
-            let copy = to.join(&path);
+            let (copy, meta) = (to.join(&path), entry.metadata()?);
+            times.push((
+                meta.mtime().saturating_mul(1_000_000_000).saturating_add(meta.mtime_nsec()),
+                path.clone(),
+            ));
             if kind.is_dir() {
                 fs::create_dir(copy)?;
                 folders.push(path);
@@ -213,10 +217,10 @@ fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
                 std::os::unix::fs::symlink(fs::read_link(entry.path())?, copy)?;
             } else if kind.is_file() {
                 fs::copy(entry.path(), &copy)?;
-                let mode = if entry.metadata()?.mode() & 0o100 == 0 { 0o444 } else { 0o555 };
+                let mode = if meta.mode() & 0o100 == 0 { 0o444 } else { 0o555 };
                 fs::set_permissions(copy, fs::Permissions::from_mode(mode))?;
             }
         }
     }
-    set_folder_modes(to, 0o555)
+    set_folder_modes(to, 0o555).map(|()| starling_data::set_times(to, times))
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{self, RawQuery, Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use starling_base::JobId;
@@ -16,7 +16,7 @@ use starling_client::documents::{
     JobDetails, OutputDocument, OutputList, OutputsState, ResultDocument, ResultState,
 };
 use starling_control::datasets::inside::require_inside_for;
-use starling_data::{Entry, Kind, Route};
+use starling_data::{Entry, Kind, Route, path_text};
 use starling_host::task::SpawnBoxed;
 use starling_model::files::{ResultLayer, Role};
 use starling_model::{JobRecord, JobState};
@@ -24,7 +24,7 @@ use starling_protocol::api::{ClientError, JobFilter};
 use starling_runtime::data::DataService;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Bulk, Location, OpenTree, error};
+use super::{Bulk, Location, OpenTree, error, untimed};
 use crate::api::input::{Q, Segment};
 use crate::api::{Api, ApiError, ApiResult, audit, input_rights, resolve};
 
@@ -103,12 +103,15 @@ pub async fn list(
     State(api): State<Api>,
     id: Segment,
     Q(query): Q<ListQuery>,
+    headers: HeaderMap,
 ) -> ApiResult<Json<OutputList>> {
     let limit = query.limit.unwrap_or(LIST_DEFAULT);
     if !(1..=LIST_MAX).contains(&limit) {
         return Err(ApiError::BadRequest(format!("limit: not 1 to {LIST_MAX}")));
     }
-    listing(&api, &record(&api, &id.0).await?, query.offset, limit).await.map(Json)
+    let record = record(&api, &id.0).await?;
+    let list = listing(&api, &record, query.offset, limit).await?;
+    Ok(Json(OutputList { tree: untimed::tree_for(api, &headers, record).await.unwrap_or(list.tree), ..list }))
 }
 
 /// One page of a job's output files.
@@ -149,14 +152,14 @@ pub async fn listing(api: &Api, record: &JobRecord, offset: usize, limit: usize)
 }
 
 fn describe(job: JobId, entry: &Entry) -> OutputDocument {
-    let path = entry.path.to_string_lossy().into_owned();
+    let path = path_text(&entry.path);
     let mut file = OutputDocument { path, bytes: 0, link: None, url: None };
     match &entry.kind {
         Kind::File { size, .. } => {
             let path = escape_bytes(entry.path.as_os_str().as_bytes());
             (file.bytes, file.url) = (*size, Some(format!("/v1/jobs/{job}/output?path={path}")));
         }
-        Kind::Symlink { target } => file.link = Some(target.to_string_lossy().into_owned()),
+        Kind::Symlink { target } => file.link = Some(path_text(target)),
         Kind::Folder => {}
     }
     file
@@ -254,8 +257,11 @@ pub async fn read(
         .min_by_key(|stored| matches!(stored.role, Role::Version { .. }))
         .cloned()
         .or_else(|| api.live_trees.find(record.id(), route.tree));
-    let stored =
-        stored.ok_or_else(|| ApiError::NotFound(format!("tree {} in job {}", route.tree, record.id())))?;
+    let Some(stored) = stored else {
+        audit::action("outputs.read");
+        let work = |data| untimed::read(api.clone(), data, record, route, request.into_body());
+        return bulk.answer(&api, permit, work).await;
+    };
     match stored.role {
         Role::Code => audit::action("code.read"),
         Role::Outputs(_) => audit::action("outputs.read"),
