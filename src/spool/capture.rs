@@ -31,8 +31,8 @@ const AFTER_ERROR: Span = Span::FOREVER;
 pub trait Pauser: Send {
     /// Returns once they have stopped. The pause may end early, for example after [`PAUSE_MAX`].
     fn pause(&mut self) -> io::Result<()>;
-    /// Lets them go on.
-    fn resume(&mut self);
+    /// Lets them go on. Returns whether the pause has lasted until now.
+    fn resume(&mut self) -> bool;
 }
 
 /// The folder at one look.
@@ -145,8 +145,8 @@ impl Capturer {
         self.meet(queued).map(|()| all.has_changed)
     }
 
-    fn resume(&mut self) {
-        resume(&mut *self.pauser, &mut self.paused_since, &mut self.paused);
+    fn resume(&mut self) -> bool {
+        resume(&mut *self.pauser, &mut self.paused_since, &mut self.paused)
     }
 
     /// Every node passes through the same votes here, or leaves at the same one.
@@ -179,7 +179,9 @@ impl Capturer {
         let mut own = own.and_then(|(had_grown, before, seen)| {
             Ok((self.copy(&seen, &before, is_paused)? || had_grown, seen))
         });
-        self.resume();
+        if is_paused && !self.resume() {
+            own = Err(busy(format!("the pause, of at most {PAUSE_MAX}, ended before the files were copied")));
+        }
         if self.voter.nodes > 1 {
             own = Ok(self.meet(own)?);
         }
@@ -231,9 +233,7 @@ impl Capturer {
             second.0.retain(|path, _| survey.0.get(path).is_some_and(|item| item.is_held()));
             writers::find(self.writers.since, true, &mut second);
             if let Some((path, _)) = second.0.iter().find(|(_, item)| !item.is_held()) {
-                return Err(busy(format!(
-                    "the pause, of at most {PAUSE_MAX}, ended before {path:?} was copied"
-                )));
+                return Err(busy(format!("a process that writes {path:?} has not stayed paused")));
             }
         }
         Ok(has_grown)
@@ -257,9 +257,8 @@ impl Capturer {
     }
 }
 
-fn resume(pauser: &mut dyn Pauser, since: &mut Option<Instant>, total: &mut Span) {
-    if let Some(since) = since.take() {
-        pauser.resume();
-        *total += clock::now().since(since).min(PAUSE_MAX);
-    }
+fn resume(pauser: &mut dyn Pauser, since: &mut Option<Instant>, total: &mut Span) -> bool {
+    let Some(since) = since.take() else { return false };
+    *total += clock::now().since(since).min(PAUSE_MAX);
+    pauser.resume()
 }

@@ -69,6 +69,7 @@ pub(crate) fn stage(from: &Source, survey: &Survey, spool: &Dir, method: Method<
 /// Copies whatever stands still, so that the next try has less to do.
 pub(crate) fn prefill(from: &Source, survey: &Survey, spool: &Dir) -> io::Result<()> {
     let (cache, now) = (pruned_cache(survey, spool)?, spool.now()?);
+    instant::expose_mappings(from, survey);
     let method = Method::Running { before: &Before::default(), is_paused: false };
     let is_still = |item: &Item| item.meta.is_file() && item.open.is_none() && is_settled(&item.meta, &now);
     for (path, item) in survey.0.iter().filter(|(_, item)| is_still(item)) {
@@ -121,7 +122,8 @@ fn stage_file(
         return Err(dir::changed());
     }
     nfs::refresh(&parent.at(name));
-    if is_unchanged()? && item.open.is_none() && is_settled(&item.meta, now) {
+    // A pause has no time to expose hidden mappings, so its copies are not used again.
+    if is_unchanged()? && !is_paused && item.open.is_none() && is_settled(&item.meta, now) {
         fs::rename(cache.at(&aside), cache.at(version(&item.meta)))?;
     }
     Ok(())

@@ -8,6 +8,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW};
+use rustix::io::Errno;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_base::CompactSort;
@@ -150,7 +151,7 @@ impl Dir {
                 continue;
             }
             let named = |error: io::Error| match error.kind() {
-                io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle => changed(),
+                _ if was_replaced(&error) => changed(),
                 io::ErrorKind::FileTooLarge | io::ErrorKind::ResourceBusy => error,
                 kind => io::Error::new(kind, format!("{path:?}: {error}")),
             };
@@ -207,10 +208,18 @@ pub(crate) fn changed() -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, "files changed while they were copied")
 }
 
-/// Adds the path to an error. A file that has vanished counts as one that has changed.
+/// Whether an entry has vanished since it was listed, or has become another kind of entry.
+fn was_replaced(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::NOENT | Errno::STALE | Errno::LOOP | Errno::NOTDIR | Errno::ISDIR)
+    )
+}
+
+/// Adds the path to an error of a copy.
 pub(crate) fn named(path: &Path, error: io::Error) -> io::Error {
     match error.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle | io::ErrorKind::ResourceBusy => {
+        kind if kind == io::ErrorKind::ResourceBusy || was_replaced(&error) => {
             io::Error::new(io::ErrorKind::ResourceBusy, format!("{path:?} changed while it was copied"))
         }
         kind => io::Error::new(kind, format!("{path:?}: {error}")),

@@ -30,20 +30,31 @@ pub(crate) fn hash(file: File, length: u64) -> io::Result<blake3::Hash> {
     Ok(blake3::Hasher::new().update_reader(file.take(length))?.finalize())
 }
 
+/// The mappings of other users cannot be seen. After a sync, a write to one changes the file's version.
+pub(crate) fn expose_mappings(source: &Source, survey: &Survey) {
+    let closed =
+        survey.files_newest_first().into_iter().filter(|(_, item)| item.open.is_none() && !item.is_log());
+    for (path, _) in closed.take(SYNCED_MAX) {
+        // The copy reports a file that cannot be read.
+        let _ = source.read(path).and_then(|file| file.sync_data());
+    }
+}
+
 impl Before {
     pub fn read(source: &Source, survey: &Survey, spool: &Dir, is_paused: bool) -> io::Result<Self> {
-        let (now, cache, mut before, mut synced) = (spool.now()?, spool.sub(CACHE).ok(), Self::default(), 0);
+        if !is_paused {
+            expose_mappings(source, survey);
+        }
+        let (now, cache, mut before) = (spool.now()?, spool.sub(CACHE).ok(), Self::default());
         for (path, item) in survey.files_newest_first() {
             if cache.as_ref().is_some_and(|cache| is_cached(cache, item)) || is_paused && item.is_held() {
                 continue;
             }
-            let read = || source.read(path).map_err(|error| dir::named(path, error));
             if item.open.is_some() || item.is_log() || !is_settled(&item.meta, &now) {
-                before.0.insert(path.clone(), (item.meta.len(), hash(read()?, item.meta.len())?));
-            } else if !is_paused && synced < SYNCED_MAX {
-                // The mappings of other users cannot be seen. After a sync, a write to one changes the file's version.
-                let _ = read()?.sync_data();
-                synced += 1;
+                let hash = source.read(path).and_then(|file| hash(file, item.meta.len()));
+                before
+                    .0
+                    .insert(path.clone(), (item.meta.len(), hash.map_err(|error| dir::named(path, error))?));
             }
         }
         Ok(before)

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, CompactSort};
 use starling_data::Limits;
 
-use crate::dir::Dir;
+use crate::dir::{self, Dir};
 use crate::names::{self, Kind};
 use crate::source::Source;
 use crate::{formats, settings};
@@ -142,7 +142,11 @@ impl Source {
                 bytes = bytes.saturating_add(if meta.is_file() { meta.len() } else { 0 });
                 names::kind(path, path.parent().and_then(|folder| self.save_folder(folder)).is_some())
             };
-            let target = meta.is_symlink().then(|| std::fs::read_link(entry.location())).transpose()?;
+            let target = meta
+                .is_symlink()
+                .then(|| std::fs::read_link(entry.location()))
+                .transpose()
+                .map_err(|_| dir::changed())?;
             items.insert(
                 path.to_owned(),
                 Item { stamp: stamp(path, &meta), meta, kind, saved: None, open: None, target },

@@ -54,7 +54,9 @@ impl Pauser for NoPause {
         panic!("a needless pause")
     }
 
-    fn resume(&mut self) {}
+    fn resume(&mut self) -> bool {
+        false
+    }
 }
 
 fn watcher_of(spool: &Spool) -> Watcher {

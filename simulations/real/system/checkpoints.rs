@@ -101,15 +101,17 @@ fn a_program_may_save_during_the_notice_but_a_crash_or_a_kill_displaces_no_commi
 fn the_file_of_a_crashed_rank_gets_no_periodic_snapshot_while_another_rank_lingers() {
     let mesh = two();
     let state = mesh.state("alpha");
-    // Rank 0 outlives rank 1 by several of the watcher's looks.
+    // Rank 0 outlives rank 1 by several of the watcher's looks. Only the last snapshot knows that the file may be torn.
     let script = r#"cd $CHECKPOINT_PATH
         case $STARLING_EPOCH.$RANK in
         1.0) trap 'sleep 3; exit' TERM; touch ready; while :; do sleep 0.1; done;;
         1.1) until [ -e ready ]; do sleep 0.1; done; exec 3>step; echo half >&3; kill -9 $$;;
-        2.0) echo "attempt 2 found [$(cat step 2>/dev/null)]";;
+        2.0) [ "$(cat step)" != half ];;
+        3.0) echo "attempt 3 found [$(cat step 2>/dev/null)]";;
         esac"#;
     let id = submit(state, &spec("nodes: 2\nretries: 1\ncheckpoint: {every: 1s}", script));
-    assert!(said(state, &id, "attempt 2 found").ends_with("found []"));
+    succeeded(state, &id);
+    assert!(said(state, &id, "attempt 3 found").ends_with("found []"));
 }
 
 #[test]

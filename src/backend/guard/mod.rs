@@ -96,6 +96,9 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     if let Ok(role) = std::env::var(crate::inside::ROLE_VARIABLE) {
         return crate::inside::main(&role);
     }
+    if std::env::var_os(pauses::CONTAINER_VARIABLE).is_some() {
+        return pauses::in_container();
+    }
     if let Ok(command) = std::env::var(init::COMMAND_VARIABLE) {
         return init::main(&command);
     }

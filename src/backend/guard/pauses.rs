@@ -4,22 +4,33 @@
 //! leases and logs go on. A pause ends with the watcher, with the guard, with a notice, and at [`PAUSE_MAX`].
 
 use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitCode, Stdio};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use starling_base::{Instant, Span};
 use starling_host::processes::{self, ProcessId};
 use starling_host::{clock, pause};
 use starling_spool::{PAUSE_MAX, Pauser};
 
+use crate::checkpoints::binary;
+use crate::container::client;
 use crate::files::GuardSpec;
 use crate::hold::open;
 
-/// The watcher's two requests. The answer to the first is one line, which is empty or says why the job is not paused.
+/// Makes this binary pause the container in which it runs.
+pub(super) const CONTAINER_VARIABLE: &str = "STARLING_GUARD_PAUSES";
+/// The two requests. Each answer is one line, which is empty or says why the job is not paused.
 const PAUSE: u8 = b'p';
 const RESUME: u8 = b'r';
-const POLL: Duration = Duration::from_millis(20);
+const ANSWER_BYTES_MAX: u64 = 300;
+const POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
+/// How long a container's runtime may take to answer.
+const RUNTIME_WITHIN: Span = Span::secs(10);
 
 #[derive(Default)]
 struct State {
@@ -52,59 +63,107 @@ impl Pauses {
 
     /// Starts the thread, and returns the watcher's end of its socket.
     pub fn serve(&self, spec: &GuardSpec, guard: ProcessId) -> io::Result<UnixStream> {
-        let (this, spec, (mut socket, watchers)) = (self.clone(), spec.clone(), UnixStream::pair()?);
-        let serve = move || -> io::Result<()> {
-            let mut request = [0];
-            loop {
-                socket.set_read_timeout(None)?;
-                socket.read_exact(&mut request)?;
-                if request == [PAUSE]
-                    && let Err(why) = this.pause(&spec, guard, &socket)
-                {
-                    writeln!(socket, "{why}")?;
-                }
-            }
+        let (this, spec, (socket, watchers)) = (self.clone(), spec.clone(), UnixStream::pair()?);
+        let serve = move || {
+            this.answer(socket.as_fd(), socket.as_fd(), &|hold| match &spec.containers {
+                _ if spec.replica => Err(io::Error::other("it serves requests")),
+                Some(runtime) => pause_containers(runtime, &spec, hold),
+                None => pause::while_paused(&|| processes_of(&spec, guard), hold),
+            })
         };
         std::thread::Builder::new().name("pauses".into()).spawn(serve)?;
         Ok(watchers)
     }
 
-    fn pause(&self, spec: &GuardSpec, guard: ProcessId, mut socket: &UnixStream) -> io::Result<()> {
-        if open(&self.0).is_forbidden || spec.replica {
-            return Err(io::Error::other(if spec.replica {
-                "it serves requests"
-            } else {
-                "it is about to end"
-            }));
+    /// Answers requests until they end. `paused` runs its argument while the job is paused.
+    fn answer(
+        &self,
+        requests: BorrowedFd<'_>,
+        answers: BorrowedFd<'_>,
+        paused: &dyn Fn(Hold<'_>) -> io::Result<bool>,
+    ) {
+        let say = |line: &str| rustix::io::write(answers, format!("{line}\n").as_bytes()).is_ok();
+        let (mut request, mut has_lasted) = ([0], false);
+        while rustix::io::retry_on_intr(|| rustix::io::read(requests, &mut request)) == Ok(1) {
+            if request == [RESUME] {
+                say(if std::mem::take(&mut has_lasted) { "" } else { "the pause has ended" });
+                continue;
+            } else if open(&self.0).is_forbidden {
+                say("it is about to end");
+                continue;
+            }
+            let since = *open(&self.0).since.insert(clock::now());
+            let held = paused(&|| {
+                say("");
+                while !open(&self.0).is_forbidden && clock::now() < since + PAUSE_MAX {
+                    if poll(&mut [PollFd::new(&requests, PollFlags::IN)], Some(&POLL)) == Ok(1) {
+                        return true;
+                    }
+                }
+                false
+            });
+            has_lasted = held.inspect_err(|why| _ = say(&why.to_string())).unwrap_or(false);
+            let mut state = open(&self.0);
+            (state.since, state.total) = (None, state.total + clock::now().since(since));
         }
-        let containers =
-            spec.ranks.iter().filter_map(|rank| spec.containers.as_ref().zip(rank.container.as_ref()));
-        let containers: Vec<i32> =
-            containers.filter_map(|(runtime, name)| crate::container::pid(runtime, name)).collect();
-        let since = *open(&self.0).since.insert(clock::now());
-        let held = pause::while_paused(&|| processes_of(spec, guard, &containers), || {
-            socket.set_read_timeout(Some(POLL))?;
-            socket.write_all(b"\n")?;
-            let is_silent = |error: io::Error| {
-                matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
-            };
-            while socket.read(&mut [0]).is_err_and(is_silent)
-                && !open(&self.0).is_forbidden
-                && clock::now() < since + PAUSE_MAX
-            {}
-            Ok(())
-        });
-        let mut state = open(&self.0);
-        (state.since, state.total) = (None, state.total + clock::now().since(since));
-        held?
     }
 }
 
+/// Waits until a pause must end, and returns whether it has lasted for as long as it was wanted.
+type Hold<'a> = &'a (dyn Fn() -> bool + Sync);
+
+/// A container's processes often belong to another user, so a helper inside pauses them. It ends with its socket.
+fn pause_containers(runtime: &Path, spec: &GuardSpec, hold: Hold<'_>) -> io::Result<bool> {
+    let start = |name: &String| {
+        let (ours, theirs) = UnixStream::pair()?;
+        ours.set_read_timeout(Some(RUNTIME_WITHIN.to_std()))?;
+        let mut command = Command::new(runtime);
+        command.args([
+            "exec",
+            "-i",
+            "-e",
+            &format!("{CONTAINER_VARIABLE}=1"),
+            name,
+            binary::IN_CONTAINER,
+            "guard",
+            "/",
+        ]);
+        command
+            .env_clear()
+            .envs(client::environment())
+            .current_dir("/")
+            .process_group(0)
+            .stderr(Stdio::null());
+        // The guard reaps it with its other children.
+        command.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs)).spawn()?;
+        Ok(Requests(ours))
+    };
+    let mut helpers = spec
+        .ranks
+        .iter()
+        .filter_map(|rank| rank.container.as_ref())
+        .map(start)
+        .collect::<io::Result<Vec<_>>>()?;
+    helpers.iter_mut().try_for_each(Requests::pause)?;
+    Ok(hold() && helpers.iter_mut().all(Requests::resume))
+}
+
+/// That helper. The container's first process keeps running, because it ends the container if the guard dies.
+pub(super) fn in_container() -> ExitCode {
+    let cookie = std::env::var(processes::COOKIE_VARIABLE).unwrap_or_default();
+    Pauses::default().answer(rustix::stdio::stdin(), rustix::stdio::stdout(), &|hold| {
+        if !processes::has_cookie(1, &cookie)? {
+            return Err(io::Error::other("its container has no process namespace of its own"));
+        }
+        pause::while_paused(&|| processes::descendants(1).iter().map(|process| process.id).collect(), hold)
+    });
+    ExitCode::SUCCESS
+}
+
 /// The job's processes on this machine, parents first.
-fn processes_of(spec: &GuardSpec, guard: ProcessId, containers: &[i32]) -> Vec<ProcessId> {
-    // A daemon's containers do not descend from the guard, and neither do the steps that a script starts with `srun`.
-    let mut all: Vec<_> =
-        [guard.pid].iter().chain(containers).flat_map(|root| processes::descendants(*root)).collect();
+fn processes_of(spec: &GuardSpec, guard: ProcessId) -> Vec<ProcessId> {
+    let mut all = processes::descendants(guard.pid);
+    // The steps that a script starts with `srun` do not descend from the guard.
     if spec.inherit && spec.guards() == 1 {
         let later = processes::all().into_iter().filter(|process| process.id.start > guard.start);
         all.extend(
@@ -118,20 +177,31 @@ fn processes_of(spec: &GuardSpec, guard: ProcessId, containers: &[i32]) -> Vec<P
     all.into_iter().map(|process| process.id).filter(|id| !is_helper(id)).collect()
 }
 
-/// The watcher's end.
+/// The end of the socket that asks.
 pub(super) struct Requests(pub UnixStream);
+
+impl Requests {
+    fn ask(&mut self, request: u8) -> io::Result<()> {
+        let mut answer = String::new();
+        // Any failure leaves the answer empty.
+        let _ = self
+            .0
+            .write_all(&[request])
+            .and_then(|()| BufReader::new((&self.0).take(ANSWER_BYTES_MAX)).read_line(&mut answer));
+        match answer.strip_suffix('\n').unwrap_or("its supervisor or container runtime does not answer") {
+            "" => Ok(()),
+            why => Err(io::Error::other(why)),
+        }
+    }
+}
 
 impl Pauser for Requests {
     fn pause(&mut self) -> io::Result<()> {
-        self.0.write_all(&[PAUSE])?;
-        let mut answer = String::new();
-        BufReader::new(&self.0).read_line(&mut answer)?;
-        if answer == "\n" { Ok(()) } else { Err(io::Error::other(answer.trim_end().to_owned())) }
+        self.ask(PAUSE)
     }
 
-    fn resume(&mut self) {
-        // Without a guard there is no pause.
-        let _ = self.0.write_all(&[RESUME]);
+    fn resume(&mut self) -> bool {
+        self.ask(RESUME).is_ok()
     }
 }
 
@@ -157,6 +227,7 @@ mod tests {
             let pauses = Pauses::default();
             let mut watcher =
                 Requests(pauses.serve(&spec, processes::read(guard.id() as i32).unwrap().id).unwrap());
+            assert!(watcher.pause().is_ok() && watcher.resume() && !pause::is_stopped(job));
             watcher.pause().unwrap();
             let time = pauses.job_time();
             assert!(pause::is_stopped(job) && pauses.job_time() == time);
@@ -168,7 +239,8 @@ mod tests {
             while open(&pauses.0).since.is_some() {
                 std::thread::yield_now();
             }
-            assert!(!pause::is_stopped(job) && pauses.total() < PAUSE_MAX && watcher.pause().is_err());
+            assert!(!pause::is_stopped(job) && pauses.total() < PAUSE_MAX);
+            assert!(!watcher.resume() && watcher.pause().is_err());
         }
         assert!(guard.wait().unwrap().success());
     }

@@ -30,10 +30,10 @@ impl Pauser for Tracer {
         is_paused.recv().map_err(io::Error::other)
     }
 
-    fn resume(&mut self) {
+    fn resume(&mut self) -> bool {
         let (resume, tracer) = self.1.take().unwrap();
         drop(resume);
-        tracer.join().unwrap();
+        tracer.join().is_ok()
     }
 }
 
