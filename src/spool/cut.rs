@@ -13,6 +13,8 @@ use crate::torn::Torn;
 
 /// A new entry and its folder get their times separately, so those may be one tick of the kernel's clock apart.
 const TICK: Duration = Duration::from_millis(10);
+/// A busy disk can put more time between them.
+const CREATION_MAX: Duration = Duration::from_secs(2);
 
 /// Everything that belongs to the torn save, if it can be left out and an earlier save remains.
 pub(crate) fn find(
@@ -36,7 +38,14 @@ pub(crate) fn find(
     let born = |(_, item): &(&PathBuf, &Item)| item.meta.created().ok();
     // Without birth times, the save may have begun at any time after the one before it.
     let began = save.iter().map(born).min()?.unwrap_or(earlier_end + Duration::from_nanos(1));
-    let last_added = tops.iter().map(|top| born(top).unwrap_or_else(|| written(top.1))).max()?;
+    // An entry was added to its folder before anything was put into it.
+    let added = |top: &(&PathBuf, &Item)| {
+        let first_inside = survey.below(top.0).skip(1).filter_map(|entry| born(&entry)).min();
+        first_inside
+            .or_else(|| Some(written(top.1).min(born(top)? + CREATION_MAX)))
+            .unwrap_or_else(|| written(top.1))
+    };
+    let last_added = tops.iter().map(added).max()?;
     let folder =
         survey.0.get(parent).map(|item| item.meta.clone()).or_else(|| source.dir.0.metadata().ok())?;
 
