@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use starling_base::{Instant, JobId, Span, WallTime};
+use starling_base::{Instant, JobId, Span};
 use starling_model::array::{ArrayChange, End, On};
 use starling_model::dependency::DependencyStatus;
 use starling_model::extension::Amendment;
@@ -34,8 +34,6 @@ const OPEN_MAX: u32 = 64;
 /// The first and the longest interval between reads of a dependency.
 const AFTER_FIRST: Span = Span::secs(2);
 const AFTER_MAX: Span = Span::secs(30);
-/// How long after a job's end others wait for its incomplete result, which an administrator may still complete.
-const INCOMPLETE_WAITS: Span = Span::secs(24 * 3_600);
 /// The most ended dependencies that are remembered.
 const UNSETTLED_MAX: usize = 1_024;
 
@@ -69,20 +67,14 @@ impl Arrays {
         Some(match self.unsettled.get(&other)? {
             None => format!("job {id} has ended, and its result is being stored"),
             Some(why) => format!(
-                "job {id} has ended with an incomplete result, and this job is cancelled unless the rest is stored \
-                 within {INCOMPLETE_WAITS} of that end: {why}"
+                "job {id} has ended with an incomplete result, and this job waits until the rest is stored: {why}"
             ),
         })
     }
 
-    /// Remembers an ended dependency that is waited for, and bounds that wait.
-    fn await_result(&mut self, id: JobId, other: &JobRecord, now: WallTime) -> DependencyStatus {
-        let age = Span::millis(now.0.saturating_sub(other.finished_at.unwrap_or(now).0));
+    /// Remembers an ended dependency that is waited for.
+    fn await_result(&mut self, id: JobId, other: &JobRecord) {
         let problem = match other.result_status() {
-            ResultStatus::Incomplete(why) if age >= INCOMPLETE_WAITS => {
-                let why = format!("never started: the result of job {} is incomplete: {why}", id.short());
-                return DependencyStatus::Unmet(why);
-            }
             ResultStatus::Incomplete(why) => Some(why),
             _ => None,
         };
@@ -91,7 +83,6 @@ impl Arrays {
             self.unsettled.clear();
         }
         self.unsettled.insert(id, problem);
-        DependencyStatus::Waiting
     }
 }
 
@@ -143,7 +134,7 @@ impl Coordinator {
         if let Some(other) =
             other.as_ref().filter(|other| status == DependencyStatus::Waiting && other.state.is_final())
         {
-            status = self.arrays.await_result(after.birth.id(), other, cx.now.wall);
+            self.arrays.await_result(after.birth.id(), other);
         }
         if (&status, after.on) == (&DependencyStatus::Met, On::Ok)
             && let Some(group) = other.as_ref().and_then(|other| other.next_group_with_files())
