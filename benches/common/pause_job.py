@@ -1,12 +1,11 @@
 """The job of the pause benchmark. It writes until it has enough snapshots, and notes how it was paused."""
 
-import ctypes
+import collections
 import itertools
 import json
 import mmap
 import os
 import random
-import select
 import subprocess
 import sys
 import threading
@@ -21,12 +20,23 @@ pauses: list[float] = []
 
 
 def count_pauses() -> None:
-    """Any stop makes `epoll_wait` fail, which tells a pause from a busy machine."""
-    libc, epoll, event = ctypes.CDLL(None), select.epoll(), ctypes.create_string_buffer(16)
+    """Only a pause wakes a thread that waits for ever, which tells it from a busy machine."""
+    sleeper = threading.Thread(target=os.read, args=(os.pipe()[0], 1), daemon=True)
+    sleeper.start()
+    time.sleep(1)
+
+    def wakes() -> str:
+        return Path(f"/proc/self/task/{sleeper.native_id}/status").read_text().split("\nvoluntary")[1].split()[1]
+
+    seen, times = wakes(), collections.deque([time.monotonic()], maxlen=3)
     while True:
-        began = time.monotonic()
-        if libc.epoll_wait(epoll.fileno(), event, 1, 20) < 0:
-            pauses.append(time.monotonic() - began)
+        time.sleep(0.005)
+        now = wakes()
+        times.append(time.monotonic())
+        if now != seen:
+            pauses.append(times[-1] - times[0])
+            time.sleep(0.1)
+            seen = wakes()
 
 
 def snapshots() -> int:

@@ -79,6 +79,31 @@ fn has_state(pid: i32, thread: i32, states: &[u8]) -> bool {
     state.is_none_or(|state| states.contains(state))
 }
 
+/// The kernel restarts most calls after a stop, but lets some waits fail with `EINTR`. This has those restarted too, unless
+/// a signal's handler runs.
+#[cfg(target_arch = "x86_64")]
+fn hide_interruption(thread: i32) {
+    use nix::libc::{self, c_long};
+    /// The kernel's own `ERESTARTNOHAND`.
+    const RESTART: c_long = 514;
+    /// These have had an effect even if they fail.
+    const NOT_REPEATABLE: [c_long; 2] = [libc::SYS_close, libc::SYS_connect];
+    let tracee = nix::unistd::Pid::from_raw(thread);
+    if let Ok(mut registers) = ptrace::getregs(tracee)
+        && let (call @ 0.., result) = (registers.orig_rax as c_long, registers.rax as c_long)
+        && result == -c_long::from(libc::EINTR)
+        && !NOT_REPEATABLE.contains(&call)
+    {
+        registers.rax = -RESTART as u64;
+        // It fails only if the thread has been killed.
+        let _ = ptrace::setregs(tracee, registers);
+    }
+}
+
+/// Elsewhere the call's first argument is lost by now.
+#[cfg(not(target_arch = "x86_64"))]
+fn hide_interruption(_: i32) {}
+
 struct Pause {
     /// Those that got SIGSTOP.
     signalled: Vec<ProcessId>,
@@ -110,6 +135,7 @@ impl Pause {
             let was_stopped = is_stopped(id.pid);
             let new: Vec<i32> = threads(id.pid).into_iter().filter(|thread| asked.insert(*thread)).collect();
             if was_stopped && new.is_empty() {
+                asked.into_iter().for_each(hide_interruption);
                 break;
             }
             for thread in new {
@@ -151,6 +177,20 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
+
+    #[test]
+    #[cfg(target_arch = "x86_64")]
+    fn a_wait_does_not_fail_because_of_a_pause() {
+        let script = "import ctypes, select; poll = select.epoll(); poll.register(0)\nexit(ctypes.CDLL(None).epoll_wait(poll.fileno(), bytes(16), 1, -1) + 10)";
+        let mut child = Command::new("python3").args(["-c", script]).stdin(Stdio::piped()).spawn().unwrap();
+        let id = processes::read(child.id() as i32).unwrap().id;
+        let waiting = format!("{} ", nix::libc::SYS_epoll_wait);
+        while !fs::read_to_string(format!("/proc/{}/syscall", id.pid)).unwrap().starts_with(&waiting) {
+            assert_eq!(child.try_wait().unwrap(), None);
+        }
+        while_paused(&|| vec![id], || ()).unwrap();
+        assert_eq!(child.wait().unwrap().code(), Some(11));
+    }
 
     #[test]
     fn only_its_holder_ends_a_pause_and_no_signal_is_lost() {

@@ -112,13 +112,16 @@ impl JobRecord {
         let saves = self.saves_in(restored);
         let (same, earlier): (Vec<_>, Vec<_>) =
             self.trusted_checkpoints().partition(|(id, _)| *id >= saves.origin);
+        // That says nothing against the save, so it is no reason to give up all work.
+        let was_killed = matches!(attempt.outcome, Some(Outcome::Signaled(9) | Outcome::Exited(137)));
         let before = earlier.first().map(|(id, _)| *id);
         let is_untried =
             same.iter().all(|(_, stored)| !stored.committed()) && Some(saves.origin) > state.suspect;
         (is_untried
             && failed_early(attempt)
             && !self.made_progress(attempt.epoch)
-            && (before.is_some() || saves.is_torn))
+            && !self.has_unstored_snapshot(attempt.epoch)
+            && (before.is_some() || saves.is_torn && !was_killed))
             .then_some((restored, before))
     }
 

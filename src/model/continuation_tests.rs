@@ -57,8 +57,11 @@ fn attempt(record: &JobRecord, outcome: Outcome, snapshots: &[u8]) -> JobRecord 
     for &number in snapshots {
         let taken = Taken { at, committed: number % 2 == 1, took_ms: 0 };
         let snapshot = Snapshot { sequence: number.into(), tree: tree(number), taken };
-        let assessment =
-            Assessment { saved_in: if number == LOGS { 0 } else { number.into() }, is_torn: number == TORN };
+        let assessment = Assessment {
+            saved_in: if number == LOGS { 0 } else { number.into() },
+            is_torn: number == TORN,
+            note: None,
+        };
         let added = AssessedSnapshot { epoch, snapshot, plan: plan.clone(), unsaved: None, assessment };
         let confirm = Change::Files(FilesChange::Report { number: record.files.next, problem: None });
         record = record.amend(&Amendment::Snapshot(added.into())).unwrap().apply(&confirm).unwrap();
@@ -114,6 +117,7 @@ fn a_job_starts_over_only_after_failing_on_a_torn_save_with_none_before_it() {
     let stored = r#"[[{"epoch":1,"sequence":50},{"origin":{"epoch":1,"sequence":50},"is_torn":true}]]"#;
     assert_eq!(record.ext["assessments"], serde_json::from_str::<serde_json::Value>(stored).unwrap());
     assert_eq!(next(&record), (JobState::Pending, 0, tree(TORN)));
+    assert_eq!(next(&attempt(&record, Outcome::Signaled(9), &[])), (JobState::Failed, 1, tree(TORN)));
     let record = attempt(&record, CRASH, &[LOGS]);
     assert_eq!((record.state, record.failures, record.checkpoint_to_restore()), (JobState::Pending, 0, None));
     assert_eq!(next(&attempt(&record, CRASH, &[])), (JobState::Failed, 1, tree(LOGS)));

@@ -9,7 +9,7 @@ use starling_host::clock;
 use crate::capture::{Capturer, PAUSE_MAX, Pauser, Seen};
 use crate::rhythm::Rhythm;
 use crate::torn::GAP_MAX;
-use crate::votes::{Tally, Vote, Voter};
+use crate::votes::{AFTER_ERROR, Tally, Vote, Voter};
 use crate::writers::Writers;
 use crate::{BYPASSED, SPOOL, Spool, commits, dir, settings};
 
@@ -93,8 +93,7 @@ impl Watcher {
             spool.open(SPOOL).and_then(|spool| settings(&spool)).is_ok_and(|settings| settings.lockstep);
         let voter = Voter { node, nodes, lockstep, last: Tally::default() };
         let writers = Writers::new(since, true, schedule.every.min(GAP_MAX));
-        let capturer =
-            Capturer { spool, voter, writers, pauser, paused_since: None, paused: Span::ZERO, rounds: 0 };
+        let capturer = Capturer { spool, voter, writers, pauser, paused_since: None, paused: Span::ZERO };
         let rhythm = Rhythm::new(schedule.quiet());
         Self {
             capturer,
@@ -159,6 +158,9 @@ impl Watcher {
 
     /// Takes a snapshot if anything has changed and this is a good moment.
     pub(crate) fn look(&mut self, now: Instant) -> Look {
+        if self.capturer.voter.last == Tally::default() {
+            self.capturer.voter.rejoin(&self.capturer.spool);
+        }
         let own = match self.vote(now) {
             Err(error) if dir::is_absent(&error) => Vote::default(),
             own => own.unwrap_or_else(Vote::from),
@@ -172,7 +174,7 @@ impl Watcher {
         }
         self.due_since.get_or_insert(now);
         if all.objection.is_some() {
-            return refused(all);
+            return self.refused(all);
         } else if all.wait > Span::ZERO {
             // What the job saves meanwhile is copied before the pause, and the wait is not one for a good moment.
             if all.wait > self.schedule.quiet() && self.failures == TRIES_BEFORE_PAUSE {
@@ -196,9 +198,8 @@ impl Watcher {
                 if is_new { Look::Taken } else { Look::Same }
             }
             Err(all) => {
-                // A pause would not cure an error.
-                self.failures = if all.wait == Span::ZERO { self.failures.saturating_add(1) } else { 0 };
-                refused(all)
+                self.failures = self.failures.saturating_add(1);
+                self.refused(all)
             }
         }
     }
@@ -246,11 +247,16 @@ impl Watcher {
         let affordable_at = self.started + (self.capturer.paused + next).scale(TIME_PER_PAUSE, 1);
         if self.failures >= TRIES_BEFORE_PAUSE { affordable_at.since(now) } else { Span::ZERO }
     }
-}
 
-fn refused(all: Vote) -> Look {
-    let why = all.objection.unwrap_or_default();
-    if all.wait == Span::FOREVER { Look::Failed(why) } else { Look::HeldBack(why) }
+    fn refused(&mut self, all: Vote) -> Look {
+        let why = all.objection.unwrap_or_default();
+        if all.wait != AFTER_ERROR {
+            return Look::HeldBack(why);
+        }
+        // A pause would not cure an error.
+        self.failures = 0;
+        Look::Failed(why)
+    }
 }
 
 fn unfinished(rhythm: &Rhythm, seen: &Seen, lockstep: bool) -> Option<String> {

@@ -14,7 +14,7 @@ use crate::source::Source;
 use crate::survey::{Survey, version};
 use crate::votes::{Vote, Voter};
 use crate::writers::{self, Writers};
-use crate::{SPOOL, Spool, commits, names, not_taken, queue, settings};
+use crate::{SPOOL, Spool, commits, names, queue, settings};
 
 /// The longest pause. Libraries begin to give up on a silent rank after 100 s.
 pub const PAUSE_MAX: Span = Span::secs(60);
@@ -24,8 +24,6 @@ const OTHERS_WITHIN: Span = Span::secs(10);
 const SILENCE_MAX: Span = Span::secs(600);
 const SILENT: &str =
     "not all of the job's nodes answer. One may have ended, or may run an older version of Starling";
-/// The wait after an error that another try would meet too, such as a full disk.
-const AFTER_ERROR: Span = Span::FOREVER;
 
 /// Pauses the job's processes on this node.
 pub trait Pauser: Send {
@@ -59,22 +57,10 @@ pub(crate) struct Capturer {
     pub paused_since: Option<Instant>,
     /// For how long the job has been paused in all.
     pub paused: Span,
-    /// How many snapshots the gang has agreed on.
-    pub rounds: u64,
 }
 
 fn busy(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, why.into())
-}
-
-impl From<io::Error> for Vote {
-    fn from(error: io::Error) -> Self {
-        let (why, wait) = match error.kind() {
-            io::ErrorKind::ResourceBusy => (error.to_string(), Span::ZERO),
-            _ => (not_taken(error).message, AFTER_ERROR),
-        };
-        Self { objection: Some(why), wait, has_files: true, has_changed: true, ..Self::default() }
-    }
 }
 
 impl Capturer {
@@ -139,9 +125,11 @@ impl Capturer {
             }
             vote
         })?;
-        self.rounds += u64::from(all.has_changed);
-        let queued =
-            if all.has_changed && self.voter.node == 0 { self.enqueue(&seen, began) } else { Ok(()) };
+        let queued = if all.has_changed && self.voter.node == 0 {
+            self.enqueue(&seen, all.sequence, began)
+        } else {
+            Ok(())
+        };
         self.meet(queued).map(|()| all.has_changed)
     }
 
@@ -194,6 +182,7 @@ impl Capturer {
             let vote = Vote {
                 has_changed: seen.survey.has_changed(&seen.values),
                 growing: has_grown.into(),
+                sequence: seen.sequence,
                 ..Vote::default()
             };
             Ok((seen, vote))
@@ -239,16 +228,15 @@ impl Capturer {
         Ok(has_grown)
     }
 
-    fn enqueue(&self, seen: &Seen, began: Instant) -> io::Result<()> {
+    fn enqueue(&self, seen: &Seen, sequence: u64, began: Instant) -> io::Result<()> {
         let Seen { values, source, survey, .. } = seen;
         let _lock = values.try_lock()?;
         if queue::next_sequence(values) != seen.sequence || self.voter.lockstep && commits(values) {
             return Err(busy("the job is committing"));
         }
-        let sequence = if self.voter.lockstep { self.rounds } else { seen.sequence };
         copy::assemble(source, survey, values)?;
         let saved = survey.saved(source, values, sequence);
-        values.set(&queue::assessment(sequence), &Assessment { saved_in: saved.saved_in, is_torn: false })?;
+        values.set(&queue::assessment(sequence), &Assessment::whole(saved.saved_in))?;
         if self.voter.lockstep {
             values.set(&queue::round_saves(sequence), &sequence)?;
         }

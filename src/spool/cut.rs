@@ -50,12 +50,16 @@ pub(crate) fn find(
         survey.0.get(parent).map(|item| item.meta.clone()).or_else(|| source.dir.0.metadata().ok())?;
 
     let is_new = save.iter().all(|(_, item)| item.saved.is_none() && written(item) > earlier_end);
+    // A save whose files are all whole may just be a small one, and a later line of a log may say that it is done.
+    let ended = save.iter().map(|(_, item)| written(item)).max()?;
+    let has_torn_file = save.iter().any(|(path, item)| item.meta.is_file() && torn.0.contains_key(*path));
     // A later rename or deletion shows only in the time of its folder.
     let is_untouched = |(path, item): &(&PathBuf, &Item)| {
         *path == parent
             || item.saved.is_some_and(|(stamp, _)| stamp == item.stamp)
             || written(item) < began
-            || evidence.was_only_appended_to(source, path, item, began)
+            || (has_torn_file || written(item) < ended)
+                && evidence.was_only_appended_to(source, path, item, began)
     };
     let is_top_untouched = parent == Path::new("")
         || !source.kept.is_empty()

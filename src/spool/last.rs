@@ -140,19 +140,24 @@ impl Spool {
         for path in &left_out {
             survey.0.remove(path);
         }
-        // The snapshot before is the better one if it has whole what this save has destroyed, or is the job's own choice.
+        // The snapshot before is the better one if the job has committed it, or if all that is new has only destroyed it.
         torn.0.retain(|path, _| {
             survey
                 .0
                 .get(path)
                 .is_some_and(|item| item.saved.is_some_and(|(_, size)| size > 0) || commits(&spool))
         });
+        let has_other_work = survey.0.iter().any(|(path, item)| {
+            item.is_changed() && source.is_work(path, item) && !torn.0.contains_key(path)
+        });
         let has_lost_its_saves = exit.ending > Ending::Stopped && survey.has_lost_its_saves(&spool);
-        match torn.cause() {
+        let deleted = (has_lost_its_saves && !settings.lockstep).then(|| "it had deleted its saves".into());
+        match torn.cause().or(deleted) {
             Some(_) if commits(&spool) => return Ok(()),
-            Some(cause) => return Err(io::Error::other(format!("the attempt ended during a save: {cause}"))),
-            None if has_lost_its_saves && !settings.lockstep => return Ok(()),
-            None => {}
+            Some(cause) if !has_other_work || has_lost_its_saves => {
+                return Err(io::Error::other(format!("the attempt ended during a save: {cause}")));
+            }
+            _ => {}
         }
         let is_first = queue::next_sequence(&spool) == 1;
         let sequence = if settings.lockstep {
@@ -165,11 +170,14 @@ impl Spool {
         } else {
             return Ok(());
         };
+        let note = left_out
+            .first()
+            .map(|path| format!("leaves out the unfinished save {:.120}", path.to_string_lossy()));
         let assessment = if is_first && has_crashed && has_kept_a_torn_save(&source, &survey) {
-            Assessment { saved_in: 0, is_torn: true }
+            Assessment { saved_in: 0, is_torn: true, note }
         } else {
             let is_torn = left_out.is_empty() && !find(&survey, false).0.is_empty();
-            Assessment { saved_in: survey.saved(&source, &spool, sequence).saved_in, is_torn }
+            Assessment { saved_in: survey.saved(&source, &spool, sequence).saved_in, is_torn, note }
         };
         let folder = if source.kept.is_empty() {
             for path in left_out.iter().rev() {

@@ -130,6 +130,15 @@ pub(crate) fn key(path: &Path) -> u64 {
 }
 
 impl Source {
+    /// Whether a file seems to hold more than logs.
+    pub fn is_work(&self, path: &Path, item: &Item) -> bool {
+        let is_journal = || {
+            names::may_be_journal(path)
+                && self.read(path).is_ok_and(|file| formats::is_json_lines(&file, item.meta.len()))
+        };
+        !item.meta.is_dir() && item.meta.len() > 0 && (item.kind != Kind::Diagnostic || is_journal())
+    }
+
     pub fn survey(&self, limits: Limits) -> io::Result<Survey> {
         let (mut items, mut files, mut folders, mut bytes) = (BTreeMap::new(), 0u64, 0u64, 0u64);
         self.walk(&mut |entry| {
@@ -225,9 +234,12 @@ impl Survey {
 
     /// Names the state of all files, and which folders there are.
     fn stamp(&self) -> u64 {
-        self.0
-            .iter()
-            .fold(0, |all, (path, item)| all ^ if item.meta.is_dir() { key(path) } else { item.stamp })
+        // Only the fingerprint shows a rewrite that has put the modification time back.
+        self.stamp_of_files() ^ names::hash(self.fingerprint().as_bytes())
+    }
+
+    fn stamp_of_files(&self) -> u64 {
+        self.0.values().filter(|item| !item.meta.is_dir()).fold(0, |all, item| all ^ item.stamp)
     }
 
     /// Whether anything differs from the last snapshot, or from what was restored.
@@ -237,19 +249,11 @@ impl Survey {
 
     /// What [`Self::note_as_saved`] notes for a snapshot with this number.
     pub fn saved(&self, source: &Source, spool: &Dir, sequence: u64) -> Saved {
-        let is_journal = |path: &Path, item: &Item| {
-            names::may_be_journal(path)
-                && source.read(path).is_ok_and(|file| formats::is_json_lines(&file, item.meta.len()))
-        };
-        let is_work = |(path, item): &(&PathBuf, &Item)| {
-            !item.meta.is_dir()
-                && item.meta.len() > 0
-                && (item.kind != Kind::Diagnostic || is_journal(path, item))
-        };
+        let is_work = |(path, item): &(&PathBuf, &Item)| source.is_work(path, item);
         let work = self.0.iter().filter(is_work).map(|(_, item)| item.stamp).reduce(|all, one| all ^ one);
         // A job that writes nothing but logs may resume from those, but one rank's logs say nothing about its gang.
         let is_alone = settings(spool).is_ok_and(|settings| !settings.lockstep);
-        let work = work.unwrap_or(if is_alone { self.stamp() } else { 0 });
+        let work = work.unwrap_or(if is_alone { self.stamp_of_files() } else { 0 });
         let before = spool.get::<Saved>(SAVED).filter(|before| before.work == work);
         Saved { all: self.stamp(), work, saved_in: before.map_or(sequence, |before| before.saved_in) }
     }

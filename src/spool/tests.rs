@@ -230,7 +230,7 @@ fn ballots_keep_their_format_and_a_restarted_peer_repeats_the_last_tally() {
     assert!(repeated.answers(&behind.unwrap()) && !repeated.answers(ahead.as_ref().unwrap()));
     assert_eq!(
         serde_json::to_string(&Tally::of(&[ballot(2, r#"{"has_files":true,"growing":1}"#), ahead])).unwrap(),
-        r#"{"step":3,"all":{"objection":"busy","is_over":false,"has_files":true,"has_changed":false,"wait":0,"growing":2}}"#
+        r#"{"step":3,"all":{"objection":"busy","is_over":false,"has_files":true,"has_changed":false,"wait":0,"growing":2,"sequence":0}}"#
     );
 }
 

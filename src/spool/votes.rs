@@ -10,11 +10,13 @@ use starling_base::Span;
 use starling_base::text::words;
 use starling_host::clock;
 
-use crate::{Ending, SPOOL, Spool};
+use crate::{Ending, SPOOL, Spool, not_taken};
 
 const TALLY: &str = "tally";
 /// A ballot has two causes, and must fit in a link's target.
 const CAUSE_BYTES_MAX: usize = 160;
+/// The wait after an error that another try would meet too, such as a full disk.
+pub(crate) const AFTER_ERROR: Span = Span::FOREVER;
 
 /// What a node says about one step.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +32,18 @@ pub(crate) struct Vote {
     pub wait: Span,
     /// On how many nodes logs have grown during the copy.
     pub growing: u32,
+    /// The number for the snapshot.
+    pub sequence: u64,
+}
+
+impl From<io::Error> for Vote {
+    fn from(error: io::Error) -> Self {
+        let (why, wait) = match error.kind() {
+            io::ErrorKind::ResourceBusy => (error.to_string(), Span::ZERO),
+            _ => (not_taken(error).message, AFTER_ERROR),
+        };
+        Self { objection: Some(why), wait, has_files: true, has_changed: true, ..Self::default() }
+    }
 }
 
 impl Vote {
@@ -41,6 +55,7 @@ impl Vote {
             has_changed: self.has_changed || other.has_changed,
             wait: self.wait.max(other.wait),
             growing: self.growing.saturating_add(other.growing),
+            sequence: self.sequence.max(other.sequence),
         }
     }
 }
@@ -101,6 +116,19 @@ pub(crate) struct Voter {
 }
 
 impl Voter {
+    /// After a restart, finishes the vote that was under way, and makes all nodes begin anew.
+    pub fn rejoin(&mut self, spool: &Spool) {
+        if let Some(Ballot { vote, after }) = spool.ballot(self.node) {
+            self.last = after;
+            self.exchange(spool, vote, &mut |_| ());
+            self.exchange(
+                spool,
+                io::Error::other("the process that takes snapshots was killed").into(),
+                &mut |_| (),
+            );
+        }
+    }
+
     /// Returns all votes together. It never gives up, so the nodes stay in step. `waiting` hears how long it has taken.
     pub fn exchange(&mut self, spool: &Spool, vote: Vote, waiting: &mut dyn FnMut(Span)) -> Vote {
         if self.nodes == 1 && !self.lockstep {

@@ -111,7 +111,7 @@ pub fn a_gang_that_never_commits_resumes_from_a_periodic_snapshot() {
     let runtime = runtime();
     let ground = runtime.block_on(Ground::make());
     let (kube, _) = peer_and_laptop(&ground);
-    // The ranks never stop writing, so they must be paused together. The crash tears the only save, so there is no last snapshot.
+    // The ranks never stop writing, so they must be paused together. The crash tears the only save, so the job falls back.
     let id = submit(
         &kube.state,
         r#"
@@ -121,9 +121,11 @@ retries: 1
 checkpoint: {every: 2s}
 run: |
   cd $CHECKPOINT_PATH; mkdir -p results
-  if [ $STARLING_EPOCH = 2 ]; then echo found $(cat results/*).; exit; fi
-  echo whole-$RANK >results/shard-$RANK
+  if [ $STARLING_EPOCH = 2 ]; then for f in results/*; do [ -s $f ] || exit 1; done; fi
+  if [ $STARLING_EPOCH != 1 ]; then echo found $(cat results/*).; exit; fi
+  echo $RANK >shared; echo whole-$RANK >results/shard-$RANK
   until [ -e /tmp/crash ]; do echo row; sleep 0.002; done >rows-$RANK.db
+  echo last >>rows-$RANK.db
   exec 3>results/shard-$RANK; kill -9 $$
 "#,
     );
@@ -133,9 +135,13 @@ run: |
         let has_both = (0..2).all(|rank| got.join(format!("results/shard-{rank}")).exists());
         if has_both { Ok(()) } else { Err(format!("{said:?}")) }
     });
+    until("the user is warned", || {
+        let shown = cli(&kube.state, &["job", &id]).out;
+        if shown.contains("has only the lowest rank's shared") { Ok(()) } else { Err(shown) }
+    });
     // The pod may end before the command has.
     let _ = in_pod(running_pod().lines().next().expect("a pod"), "touch /tmp/crash");
-    logged(&kube, &id, 2, "found whole-0 whole-1.");
+    logged(&kube, &id, 3, "found whole-0 whole-1.");
     succeeded(&kube.state, &id);
 }
 

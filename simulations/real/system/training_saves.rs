@@ -30,6 +30,7 @@ fn a_retry_finds_the_finished_save_or_says_that_it_has_none() {
     let [kept, elsewhere, none] = ["checkpoint: ./results", "checkpoint: auto", ""]
         .map(|more| run(state, &format!("retries: 1\n{more}"), script));
     assert_eq!(said(state, &kept, "found"), "found step-1.");
+    assert!(cli(state, &["job", &kept]).out.contains("leaves out the unfinished save results/step-2"));
     assert!(!cli(state, &["logs", &kept]).err.contains("from the beginning"));
     for id in [elsewhere, none] {
         is_shown(state, &id, "starts from the beginning");

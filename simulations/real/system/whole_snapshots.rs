@@ -5,7 +5,7 @@ use serde_json::json;
 use super::harness::interrupted::Route;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
-use super::resuming::{said, stored};
+use super::resuming::{durable, said, stored};
 
 const WRITER: &str = include_str!("../../../src/spool/tests/random_writer.py");
 
@@ -67,4 +67,13 @@ fn a_job_starts_from_the_beginning_only_when_it_has_failed_on_its_one_torn_save(
     assert_eq!(said(state, &id, "found"), "found .");
     let shown = cli(state, &["job", &id]).out;
     assert!(shown.contains("has no earlier one, so it starts from the beginning"), "{shown}");
+}
+
+#[test]
+fn snapshots_go_on_after_their_process_was_killed() {
+    let mesh = Mesh::start([Plan { tables: "[isolation]\nmode = \"off\"\n".into(), ..Plan::new("alpha") }]);
+    let script = r#"until found=$(grep -lzxs "STARLING_GUARD_WATCHER=$PPID" /proc/[0-9]*/environ); [ -n "$found" ]; do sleep 0.1; done
+        kill -9 $(echo $found | cut -d/ -f3) && echo 1 >results/state && while echo alive; do sleep 0.2; done"#;
+    let spec = json!({ "run": script, "checkpoint": { "path": "./results", "every": "1s" } });
+    durable(mesh.state("alpha"), &submit(mesh.state("alpha"), &spec.to_string()), "1.1");
 }

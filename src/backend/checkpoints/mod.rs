@@ -243,14 +243,14 @@ impl Reporter {
                 if finishing {
                     return None;
                 }
-            } else if let Some(&StoredSnapshot { snapshot, assessment, ref unsaved_outputs, .. }) = next {
+            } else if let Some(&StoredSnapshot { snapshot, ref assessment, ref unsaved_outputs, .. }) = next {
                 let now = clock::now();
                 // The job's next attempt waits for the snapshots of one that has ended.
                 let take_turn = || (snapshot.sequence, open(&self.pacer).take_turn(now));
                 if (finishing || turn.get_or_insert_with(take_turn).1 <= now)
                     && offers.is_due(snapshot.sequence)
                 {
-                    let unsaved_outputs = unsaved_outputs.clone();
+                    let (assessment, unsaved_outputs) = (assessment.clone(), unsaved_outputs.clone());
                     self.core.tell(DataEvent::Snapshot { key, snapshot, assessment, unsaved_outputs }).await;
                 }
             } else if finishing && found.finished {

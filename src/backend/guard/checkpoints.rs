@@ -7,6 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::mpsc::SyncSender;
 
 use rustix::process::{Pid, Signal, WaitStatus, kill_process};
 use starling_base::{Instant, Span};
@@ -29,6 +30,18 @@ const DEFAULT_INTERVAL_VARIABLE: &str = "STARLING_GUARD_DEFAULT_INTERVAL";
 pub const SAVING_POLL: Span = Span::millis(50);
 /// The signals of a crash or a kill. A shell reports them as 128 plus their number.
 const FATAL: [Signal; 6] = [Signal::ILL, Signal::ABORT, Signal::BUS, Signal::FPE, Signal::KILL, Signal::SEGV];
+/// The least time between two starts of the watcher.
+const RESTART_AFTER: Span = Span::secs(2);
+
+/// The process that takes periodic snapshots.
+#[derive(Default)]
+pub(super) struct Watching {
+    /// Its id, until it is reaped.
+    pid: Option<Pid>,
+    /// Takes the socket on which it asks for pauses. None if no watcher is wanted.
+    sockets: Option<SyncSender<UnixStream>>,
+    due: Instant,
+}
 
 /// This guard's place among the ranks that share a spool.
 pub(super) struct Share {
@@ -48,18 +61,30 @@ fn every(spec: &GuardSpec) -> Option<Span> {
 }
 
 impl Guard {
-    /// Returns the socket on which the watcher asks for pauses, if there is to be a watcher.
-    pub(super) fn serve_pauses(&self, own: ProcessId) -> std::io::Result<Option<UnixStream>> {
-        share(&self.spec).and(every(&self.spec)).map(|_| self.pauses.serve(&self.spec, own)).transpose()
+    /// Starts the thread that pauses the job, if there is to be a watcher.
+    pub(super) fn serve_pauses(&mut self, own: ProcessId) -> std::io::Result<()> {
+        self.watcher.sockets = share(&self.spec)
+            .and(every(&self.spec))
+            .map(|_| self.pauses.serve(&self.spec, own))
+            .transpose()?;
+        Ok(())
     }
 
-    /// `stderr` is the first rank's. The watcher ends with the job's other processes.
-    pub(super) fn start_watcher(&mut self, pause_requests: Option<UnixStream>, stderr: OwnedFd) {
-        let Some(stdin) = pause_requests.map(OwnedFd::from) else { return };
-        let mut command = Command::new("/proc/self/exe");
-        command.arg("guard").arg(self.dir.path()).env(WATCHER_VARIABLE, std::process::id().to_string());
-        match command.stdin(stdin).stdout(Stdio::null()).stderr(stderr).process_group(0).spawn() {
-            Ok(child) => self.watcher = Some(Pid::from_child(&child)),
+    /// Starts the watcher, also after it was killed. It ends with the job's other processes.
+    pub(super) fn keep_watcher(&mut self, now: Instant) {
+        let Watching { pid: pid @ None, sockets: Some(sockets), due } = &mut self.watcher else { return };
+        if now < *due || self.stopping.is_some() {
+            return;
+        }
+        *due = now + RESTART_AFTER;
+        let started = UnixStream::pair().and_then(|(ours, theirs)| {
+            sockets.try_send(ours).map_err(std::io::Error::other)?;
+            let mut command = Command::new("/proc/self/exe");
+            command.arg("guard").arg(self.dir.path()).env(WATCHER_VARIABLE, std::process::id().to_string());
+            command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).process_group(0).spawn()
+        });
+        match started {
+            Ok(child) => *pid = Some(Pid::from_child(&child)),
             Err(error) => logs::note(&format!("{} gets no periodic snapshots: {error}", self.spec.key)),
         }
     }
@@ -67,14 +92,18 @@ impl Guard {
     /// Ends periodic snapshots as soon as one of the `reaped` children is a rank that failed. A file that the rank was
     /// writing is now closed and quiet, so the watcher would take it for a finished one.
     pub(super) fn stop_watcher_after_failure(&mut self, reaped: &[(Pid, WaitStatus)]) {
-        self.watcher.take_if(|watcher| reaped.iter().any(|(pid, _)| pid == watcher));
+        if let Some((_, status)) = reaped.iter().find(|(pid, _)| Some(*pid) == self.watcher.pid) {
+            self.watcher.pid = None;
+            self.watcher.sockets.take_if(|_| status.exit_status() == Some(0));
+        }
         let failed = reaped.iter().any(|(pid, status)| {
             self.ranks.iter().any(|rank| rank.pid == *pid) && outcome_of(*status) != Outcome::Exited(0)
         });
         if failed && !self.had_notice() {
             self.monitor.iter().for_each(Monitor::end);
         }
-        if let Some(watcher) = self.watcher.take_if(|_| failed) {
+        self.watcher.sockets.take_if(|_| failed);
+        if let Some(watcher) = self.watcher.pid.take_if(|_| failed) {
             // An error means that it has ended already.
             let _ = kill_process(watcher, Signal::KILL);
         }

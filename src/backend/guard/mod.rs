@@ -233,8 +233,7 @@ struct Guard {
     has_forked: bool,
     /// Its containers are not known to have stopped, so it must not report an end, even if its folder comes back.
     has_left_containers: bool,
-    /// The process that takes periodic snapshots, until it is reaped.
-    watcher: Option<Pid>,
+    watcher: checkpoints::Watching,
     pauses: pauses::Pauses,
     running_since: Option<(Instant, WallTime)>,
     heartbeat: Option<Heartbeat>,
@@ -294,7 +293,7 @@ impl Guard {
             ranks: Vec::new(),
             has_forked: false,
             has_left_containers: false,
-            watcher: None,
+            watcher: Default::default(),
             pauses: Default::default(),
             running_since: None,
             heartbeat: None,
@@ -334,6 +333,7 @@ impl Guard {
                     }
                     break;
                 }
+                self.keep_watcher(clock::now());
                 self.keep_courier(clock::now());
                 self.keep_forwarder(clock::now());
                 self.wait();
@@ -429,8 +429,7 @@ impl Guard {
         self.monitor = Monitor::start(&self.spec, &self.dir, &self.wake, own.start, &self.pauses)
             .map_err(|e| format!("the supervisor cannot start its monitor thread: {e}"))?;
         self.sampler = Sampler::new(&self.spec, &self.dir, self.monitor.clone());
-        let mut pause_requests =
-            self.serve_pauses(own).map_err(|e| format!("the supervisor cannot start a thread: {e}"))?;
+        self.serve_pauses(own).map_err(|e| format!("the supervisor cannot start a thread: {e}"))?;
         self.sandbox.start()?;
         let latest = self.deadline.map_or(clock::now() + EXEC_TIME_MAX, |d| d.kill_at());
         let mut output = self.open_output_files(latest.min(clock::now() + EXEC_TIME_MAX));
@@ -452,7 +451,6 @@ impl Guard {
                     .chain(&output.warnings)
                     .for_each(|text| checkpoints::warn(&rank.warnings, text));
                 self.serving.addresses.warn_to(&rank.warnings);
-                self.start_watcher(pause_requests.take(), rank.warnings);
             }
             let stream = |pipe, name, to| {
                 let number = u64::from(self.spec.first_rank) + index as u64;

@@ -31,6 +31,8 @@ const PAUSE_MAX: Span = Span::secs(60);
 const PAUSE_URGENT: Span = Span::millis(20);
 /// How often a silent guard asks about the rest of its gang, and how often a failed report is repeated.
 const REPORT_EVERY: Span = Span::secs(2);
+/// The least time between two lines about overdue snapshots in the job's log.
+const LOG_EVERY: Span = Span::secs(600);
 
 #[derive(Default)]
 struct State {
@@ -90,6 +92,7 @@ impl Monitor {
             overdue: None,
             reported: Status::default(),
             report_due: Instant(0),
+            log_due: Instant(0),
         };
         std::thread::Builder::new().name("monitor".into()).spawn(move || thread.run(&nudged))?;
         Ok(Some(Self { state, pauses: pauses.clone(), nudges, memory }))
@@ -168,6 +171,7 @@ struct Thread {
     overdue: Option<String>,
     reported: Status,
     report_due: Instant,
+    log_due: Instant,
 }
 
 impl Thread {
@@ -219,7 +223,10 @@ impl Thread {
         let overdue = self.spool.as_ref().and_then(Spool::overdue);
         let overdue = overdue.map(|cause| format!("a snapshot is overdue: {cause:.300}"));
         let mut state = open(&self.state);
-        state.unlogged.extend(overdue.clone().filter(|_| self.overdue.is_none()));
+        if overdue.is_some() && self.overdue.is_none() && now >= self.log_due {
+            self.log_due = now + LOG_EVERY;
+            state.unlogged.extend(overdue.clone());
+        }
         self.overdue = overdue;
         let is_silent =
             self.stall_timeout.zip(state.active_at).is_some_and(|(limit, at)| job_time >= at + limit);

@@ -9,6 +9,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -61,15 +62,17 @@ impl Pauses {
         open(&self.0).is_forbidden = true;
     }
 
-    /// Starts the thread, and returns the watcher's end of its socket.
-    pub fn serve(&self, spec: &GuardSpec, guard: ProcessId) -> io::Result<UnixStream> {
-        let (this, spec, (socket, watchers)) = (self.clone(), spec.clone(), UnixStream::pair()?);
+    /// Starts the thread, which serves the socket of one watcher after the other.
+    pub fn serve(&self, spec: &GuardSpec, guard: ProcessId) -> io::Result<SyncSender<UnixStream>> {
+        let (this, spec, (watchers, sockets)) = (self.clone(), spec.clone(), sync_channel::<UnixStream>(4));
         let serve = move || {
-            this.answer(socket.as_fd(), socket.as_fd(), &|hold| match &spec.containers {
-                _ if spec.replica => Err(io::Error::other("it serves requests")),
-                Some(runtime) => pause_containers(runtime, &spec, hold),
-                None => pause::while_paused(&|| processes_of(&spec, guard), hold),
-            })
+            for socket in sockets {
+                this.answer(socket.as_fd(), socket.as_fd(), &|hold| match &spec.containers {
+                    _ if spec.replica => Err(io::Error::other("it serves requests")),
+                    Some(runtime) => pause_containers(runtime, &spec, hold),
+                    None => pause::while_paused(&|| processes_of(&spec, guard), hold),
+                });
+            }
         };
         std::thread::Builder::new().name("pauses".into()).spawn(serve)?;
         Ok(watchers)
@@ -225,8 +228,13 @@ mod tests {
             BufReader::new(guard.stdout.take().unwrap()).lines().next().unwrap().unwrap().parse().unwrap();
         for has_notice in [true, false] {
             let pauses = Pauses::default();
-            let mut watcher =
-                Requests(pauses.serve(&spec, processes::read(guard.id() as i32).unwrap().id).unwrap());
+            let (ours, theirs) = UnixStream::pair().unwrap();
+            pauses
+                .serve(&spec, processes::read(guard.id() as i32).unwrap().id)
+                .unwrap()
+                .send(theirs)
+                .unwrap();
+            let mut watcher = Requests(ours);
             assert!(watcher.pause().is_ok() && watcher.resume() && !pause::is_stopped(job));
             watcher.pause().unwrap();
             let time = pauses.job_time();

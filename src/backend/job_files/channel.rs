@@ -115,7 +115,7 @@ pub struct Mount {
 }
 
 /// One rank's files in a snapshot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotPart {
     /// The snapshot's number, which is the same in every rank.
     pub sequence: u64,

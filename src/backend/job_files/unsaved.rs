@@ -153,7 +153,7 @@ struct Seen {
     accumulates: bool,
 }
 
-/// The keys of the databases, and of the files that were appended to between two snapshots. A later attempt that makes
+/// The keys of the databases, and of the files that seem to be appended to. A later attempt that makes
 /// a file of that name does not bring back what this one held.
 fn accumulating(spool: &Spool, listing: &mut OutputListing, files: &[ListedOutput]) -> Vec<u32> {
     let path = spool.root().join(SEEN);
@@ -162,7 +162,9 @@ fn accumulating(spool: &Spool, listing: &mut OutputListing, files: &[ListedOutpu
         let (file, key, mut head) = (listing.open(path).ok()?, key(path), [0; SQLITE.len()]);
         let old =
             before.iter().find(|old| old.key == key && old.size > 0 && tail(&file, old.size) == old.tail);
+        let is_new = before.iter().all(|old| old.key != key || old.size == 0);
         let accumulates = old.is_some_and(|old| old.accumulates || old.size < *size)
+            || (is_new && may_have_rows(&file, path, *size))
             || (file.read_exact_at(&mut head, 0).is_ok() && head == *SQLITE);
         Some(Seen { key, size: *size, tail: tail(&file, *size), accumulates })
     };
@@ -170,6 +172,16 @@ fn accumulating(spool: &Spool, listing: &mut OutputListing, files: &[ListedOutpu
     // If this fails, the next look compares with an earlier one.
     let _ = write_json_unsynced(&path, &now);
     now.iter().filter(|seen| seen.accumulates).map(|seen| seen.key).collect()
+}
+
+/// Whether a file that is seen for the first time is a table, or has lines that were not all written at once.
+fn may_have_rows(file: &File, path: &Path, size: u64) -> bool {
+    let (extension, mut last) = (path.extension().and_then(|name| name.to_str()).unwrap_or_default(), [0]);
+    let age =
+        file.metadata().ok().and_then(|meta| meta.modified().ok()?.duration_since(meta.created().ok()?).ok());
+    let ends_a_line = file.read_exact_at(&mut last, size.saturating_sub(1)).is_ok() && last == *b"\n";
+    matches!(extension, "csv" | "tsv" | "jsonl" | "ndjson")
+        || (ends_a_line && age.is_some_and(|age| age.as_secs() > 1))
 }
 
 fn tail(file: &File, end: u64) -> Option<u64> {

@@ -74,6 +74,7 @@ impl Inbox {
         let is_wanted = |offer: &SnapshotPart| offer.taken.committed || !self.is_last_needless();
         report
             .offer
+            .clone()
             .filter(|offer| !report.done && is_wanted(offer))
             .map_or(Verdict::Skip, |offer| self.offer(rank, offer))
     }
@@ -97,7 +98,7 @@ impl Inbox {
             if parts.len() >= PARTS_MAX && !self.drop_oldest(rank) {
                 return Verdict::Wait;
             }
-            self.ranks[rank].parts.push(offer);
+            self.ranks[rank].parts.push(offer.clone());
         }
         if self.arrived.contains(&offer.tree) { Verdict::Skip } else { Verdict::Send }
     }
@@ -128,7 +129,7 @@ impl Inbox {
     /// The snapshots of which every rank's part has arrived, oldest first.
     pub fn complete(&self) -> Vec<Vec<SnapshotPart>> {
         let arrived =
-            |rank: &Rank, sequence| rank.part(sequence).filter(|p| self.arrived.contains(&p.tree)).copied();
+            |rank: &Rank, sequence| rank.part(sequence).filter(|p| self.arrived.contains(&p.tree)).cloned();
         let all = |part: &SnapshotPart| self.ranks.iter().map(|rank| arrived(rank, part.sequence)).collect();
         let mut before = self.listed_saves.clone();
         // A round without new saves would pass for progress, and push older checkpoints out.
@@ -258,8 +259,8 @@ mod tests {
     /// Offers a part, and sends it if the peer asks for it.
     fn send(inbox: &mut Inbox, rank: usize, sequence: u64, committed: bool) -> Verdict {
         let (offer, last_commit) = (part(rank, sequence, committed), if committed { sequence } else { 0 });
-        let verdict =
-            inbox.report(rank, &TransferReport { offer: Some(offer), last_commit, ..Default::default() });
+        let verdict = inbox
+            .report(rank, &TransferReport { offer: Some(offer.clone()), last_commit, ..Default::default() });
         inbox.arrived.extend((verdict == Verdict::Send).then_some(offer.tree));
         verdict
     }
@@ -274,7 +275,7 @@ mod tests {
         for (round, saves) in [(1, &[0, 0][..]), (2, &[7]), (3, &[7, 0]), (4, &[7, 0]), (5, &[8])] {
             for (rank, saves) in saves.iter().enumerate() {
                 let offer = SnapshotPart { round_saves: Some(*saves), ..part(rank, round, false) };
-                inbox.report(rank, &TransferReport { offer: Some(offer), ..Default::default() });
+                inbox.report(rank, &TransferReport { offer: Some(offer.clone()), ..Default::default() });
                 inbox.arrived.insert(offer.tree);
             }
         }

@@ -15,7 +15,7 @@ use starling_base::{Bytes, CompactCollect, Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Rewrites};
 use starling_host::clock;
 use starling_host::task;
-use starling_model::files::{Snapshot, Taken, Tree};
+use starling_model::files::{Assessment, Snapshot, Taken, Tree};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Ballot, Progress, Tally};
 
@@ -115,7 +115,7 @@ impl dyn RemoteAttempts {
         received.unsaved.note(rank, report);
         let (index, known) = (rank as usize, received.inbox.progress().problem);
         let before = received.inbox.ranks.get(index).cloned();
-        let report = TransferReport { offer: report.offer.filter(|_| !superseded), ..report.clone() };
+        let report = TransferReport { offer: report.offer.clone().filter(|_| !superseded), ..report.clone() };
         let verdict = received.inbox.report(index, &report);
         if let Some(now) = received.inbox.ranks.get(index).filter(|now| Some(*now) != before.as_ref())
             && let Err(error) =
@@ -212,6 +212,11 @@ impl dyn RemoteAttempts {
                 parts.iter().map(|part| received.parts.get(&part.tree).cloned()).collect();
             (trees.ok_or_else(|| missing("a rank's part"))?, received.base.clone(), received.plan.clone())
         };
+        let mut assessment = parts
+            .iter()
+            .map(|part| part.assessment.clone())
+            .reduce(|all, one| Some(all?.merge(one?)))
+            .flatten();
         let hold = match (&trees[..], self.files().trees.get()) {
             ([only], _) => only.clone(),
             (_, Some(service)) => {
@@ -223,6 +228,13 @@ impl dyn RemoteAttempts {
                     Some(base) => rewrites::find(base, &trees).await?,
                     None => Rewrites::default(),
                 };
+                let clashes = service.store().clashes(base.clone(), &trees).await?;
+                if let Some(path) = clashes.iter().min_by_key(|path| starling_spool::is_diagnostic(path)) {
+                    assessment.get_or_insert(Assessment::whole(parts[0].sequence)).note = Some(format!(
+                        "has only the lowest rank's {:.100}, which other ranks wrote differently; name such files after their rank",
+                        starling_data::path_text(path)
+                    ));
+                }
                 service.store().merge(base.as_ref(), &trees, rewritten, plan.settings.limits).await?
             }
             (_, None) => return Err(missing("the store")),
@@ -238,11 +250,7 @@ impl dyn RemoteAttempts {
         Ok(StoredSnapshot {
             snapshot: Snapshot { sequence: parts[0].sequence, tree, taken },
             hold,
-            assessment: parts
-                .iter()
-                .map(|part| part.assessment)
-                .reduce(|all, one| Some(all?.merge(one?)))
-                .flatten(),
+            assessment,
             unsaved_outputs,
         })
     }

@@ -75,6 +75,25 @@ impl Store {
         Ok((self.assemble(Arc::new(manifest), &sources).await?, renamed))
     }
 
+    /// The paths at which [`Self::merge`] drops one part's change for another's.
+    pub async fn clashes(&self, base: Option<Hold>, parts: &[Hold]) -> Result<Vec<PathBuf>> {
+        let parts = parts.to_vec();
+        blocking(move || {
+            let kept = changes(base.as_ref(), &parts, &Rewrites::default())?;
+            let (base, mut paths) = (base.as_ref().map(Hold::load_manifest).transpose()?, BTreeSet::new());
+            for part in &parts {
+                let part = part.load_manifest()?;
+                let is_dropped = |entry: &Entry| {
+                    kept.get(&entry.path) != Some(&content(&part, entry))
+                        && !base.as_ref().is_some_and(|base| base.has_same(&part, entry))
+                };
+                paths.extend(part.entries().filter(is_dropped).map(|entry| entry.path));
+            }
+            Ok(paths.into_iter().collect())
+        })
+        .await
+    }
+
     /// Stores the tree that has the entries of all `layers`. Where they disagree about a path, the last one wins.
     pub async fn overlay(&self, layers: Vec<Layer>) -> Result<Hold> {
         let sources: Vec<Hold> = layers.iter().map(|layer| layer.tree.clone()).collect();

@@ -4,26 +4,41 @@
 
 use serde::{Deserialize, Serialize};
 use starling_base::Epoch;
+use starling_base::text::words;
 
 use super::holders::Plan;
-use super::{CheckpointChange, CheckpointId, FilesChange, OutputsChange, Role, Snapshot, UnsavedOutputs};
+use super::{
+    CheckpointChange, CheckpointId, FilesChange, NOTE_BYTES_MAX, OutputsChange, Role, Snapshot,
+    UnsavedOutputs,
+};
 use crate::JobRecord;
 use crate::extension::RecordPart;
 use crate::record::Refused;
 
 /// How a snapshot looked to whoever took it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assessment {
     /// The number of the attempt's last snapshot in which more than logs had changed, or 0 if there is none.
     pub saved_in: u64,
     /// Its newest save seems to be unfinished.
     pub is_torn: bool,
+    /// What it lacks, as the end of a sentence about it.
+    pub note: Option<String>,
 }
 
 impl Assessment {
+    /// That of a snapshot with nothing wrong.
+    pub fn whole(saved_in: u64) -> Self {
+        Self { saved_in, is_torn: false, note: None }
+    }
+
     /// Joins those of two ranks.
     pub fn merge(self, other: Self) -> Self {
-        Self { saved_in: self.saved_in.max(other.saved_in), is_torn: self.is_torn || other.is_torn }
+        Self {
+            saved_in: self.saved_in.max(other.saved_in),
+            is_torn: self.is_torn || other.is_torn,
+            note: self.note.or(other.note),
+        }
     }
 }
 
@@ -94,7 +109,11 @@ impl JobRecord {
 
     pub(crate) fn add_assessed(&mut self, added: &AssessedSnapshot) -> Result<(), Refused> {
         let AssessedSnapshot { epoch, snapshot, plan, unsaved, assessment } = added.clone();
-        let Assessment { saved_in, is_torn } = assessment;
+        let Assessment { saved_in, is_torn, note } = assessment;
+        if let Some(note) = note {
+            self.files.checkpointing.note =
+                Some(words(&format!("checkpoint {} {note}", added.id()), NOTE_BYTES_MAX));
+        }
         // That is the restored checkpoint, or a later one with the same saves.
         let restored = self.trusted_checkpoints().next().filter(|_| saved_in == 0);
         let saves = match restored.map(|(id, _)| self.saves_in(id)) {

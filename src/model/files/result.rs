@@ -163,6 +163,11 @@ impl JobRecord {
         stored.role == Role::Outputs(Epoch(0)) && self.part::<OutputsHistory>().has_new_code
     }
 
+    /// Whether this attempt has saved more than the job's checkpoint holds.
+    pub(crate) fn has_unstored_snapshot(&self, epoch: Epoch) -> bool {
+        self.part::<OutputsHistory>().unstored_snapshot == Some(epoch)
+    }
+
     /// Notes that the job's checkpoint is older than this attempt's last save.
     pub(crate) fn note_unstored_snapshot(&mut self, epoch: Epoch) {
         if self.spec.checkpointing().is_some() {
@@ -179,7 +184,8 @@ impl JobRecord {
         same.losses_in_a_row = new.losses_in_a_row;
         same.set_part(&new.part::<OutputsHistory>());
         same.set_part(&new.part::<Assessments>());
-        (reported || noted) && same == *new
+        let (before, after) = (&self.files.checkpointing, &new.files.checkpointing);
+        (reported || noted || before.note != after.note && before.newest < after.newest) && same == *new
     }
 
     /// Whether no attempt follows. A task group cannot know that, so its success counts.

@@ -47,7 +47,10 @@ fn script(mode: &str, history: &Path) -> Command {
 fn take_together(watchers: &mut [Watcher], spools: &[Spool]) {
     let take = |watcher: &mut Watcher| {
         let mut looks = (1..2_000).map(|hours| watcher.look(clock::now() + Span::secs(3_600 * hours)));
-        assert_eq!(looks.find(|look| matches!(look, Look::Taken | Look::Failed(_))), Some(Look::Taken));
+        let is_final = |look: &Look| {
+            *look == Look::Taken || matches!(look, Look::Failed(why) if !why.contains("was killed"))
+        };
+        assert_eq!(looks.find(is_final), Some(Look::Taken));
     };
     thread::scope(|scope| {
         let all: Vec<_> = watchers.iter_mut().map(|watcher| scope.spawn(|| take(watcher))).collect();
@@ -82,7 +85,7 @@ fn unreal_snapshots(seed: u64, layout: Layout, spoil: &dyn Fn(&Path)) -> usize {
     let watcher = |spool: &Spool, place, own: &[ProcessId]| {
         Watcher::new(spool.clone(), place, SCHEDULE, workers[0].start, Box::new(Tracer(own.into(), None)))
     };
-    let mut watchers = match layout {
+    let start = || match layout {
         Layout::OneNode => vec![watcher(&spools[0], (0, 1), &workers)],
         Layout::SharedFolder => {
             vec![watcher(&spools[0], (0, 2), &workers[..1]), watcher(&spools[0], (1, 2), &workers[1..])]
@@ -94,6 +97,7 @@ fn unreal_snapshots(seed: u64, layout: Layout, spoil: &dyn Fn(&Path)) -> usize {
     let (mut observer, mut snapshots) = (Observer::new(spools[0].clone(), 0, workers[0].start), Vec::new());
     let claim =
         |after| spools.iter().map(|spool| Some(spool.next(after).unwrap()?.path)).collect::<Option<Vec<_>>>();
+    let mut watchers = start();
     let length = || history.metadata().map_or(0, |meta| meta.len());
     for taken in 0..=SNAPSHOTS {
         let enough = length() + 1_000;
@@ -101,6 +105,11 @@ fn unreal_snapshots(seed: u64, layout: Layout, spoil: &dyn Fn(&Path)) -> usize {
             assert_eq!(writer.try_wait().unwrap(), None);
             let _ = observer.look(clock::now());
             thread::sleep(Duration::from_millis(5));
+        }
+        if taken == 2 {
+            // One watcher is restarted.
+            let node = seed as usize % watchers.len();
+            watchers[node] = start().remove(node);
         }
         if taken < SNAPSHOTS {
             take_together(&mut watchers, &spools);

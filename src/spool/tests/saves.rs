@@ -66,7 +66,9 @@ fn a_crash_keeps_the_whole_folder_or_the_snapshot_before() {
     let (old, anew) =
         ([("a.csv", "1\n2\n"), ("b.txt", "1\n2\n")], [("a.csv", "3"), ("b.txt", "3"), ("c.pt", ZIP)]);
     assert_eq!(last(&old, &anew, Killed), "a.csv b.txt c.pt");
-    let overwritten = last(&[("last.pt", ZIP)], &[("last.pt", HALF_ZIP), ("results.csv", "1\n")], Failed);
+    let overwritten = last(&[("last.pt", ZIP)], &[("last.pt", HALF_ZIP), ("train.log", "1\n")], Failed);
+    let beside = last(&[("history", "123"), ("m.pt", "1")], &[("m.pt", ZIP), ("history", "4")], Killed);
+    assert_eq!(beside, "history m.pt, torn", "a file that looks torn costs no other save");
     assert_eq!(overwritten, "the attempt ended during a save: last.pt was not written to its end");
     assert_eq!(last(&[("a.pt", HALF_ZIP)], &[("flags", "1")], Failed), "a.pt flags, torn, no progress");
 }
@@ -80,11 +82,14 @@ fn a_torn_save_is_cut_only_whole_and_only_if_all_else_was_appended_to() {
     assert_eq!(killed(&[("e0.pt", ZIP), ("e1.pt", ZIP), ("e0.pt", HALF_ZIP)]), "e0.pt e1.pt, torn");
     let tensors = "\x1c\0\0\0\0\0\0\0{\"w\":{\"data_offsets\":[0,4]}}1234";
     assert_eq!(killed(&[("1.safetensors", tensors), ("2.safetensors", &tensors[..38])]), "1.safetensors");
-    for (log, expected) in [("1\n2\n", "a.log e1.pt"), ("2\n3\n", "a.log e1.pt e2.pt, torn")] {
+    let (cut, whole) = ("a.log step-1/a step-1/b", "a.log step-1/a step-1/b step-2/a, torn");
+    for (save, log, expected) in
+        [(HALF_ZIP, "1\n2\n", cut), (HALF_ZIP, "2\n3\n", whole), (ZIP, "1\n2\n", whole)]
+    {
         let (spool, _folder) = spool(false);
-        put_in_turn(&spool, &[("e1.pt", ZIP), ("a.log", "1\n")]);
+        put_in_turn(&spool, &[("step-1/a", ZIP), ("step-1/b", ZIP), ("a.log", "1\n")]);
         Observer::new(spool.clone(), 0, 0).look(Instant(0)).unwrap();
-        put_in_turn(&spool, &[("e2.pt", HALF_ZIP), ("a.log", log)]);
+        put_in_turn(&spool, &[("step-2/a", save), ("a.log", log)]);
         assert_eq!(taken_last(&spool, Ending::Killed), expected);
     }
 }
@@ -99,6 +104,16 @@ fn new_logs_are_kept_but_only_new_results_are_progress() {
     }
     for results in ["results.jsonl", "journal.log"] {
         assert_eq!(after(results, "{}\n{}\n"), format!("a.pt {results}"));
+    }
+}
+
+#[test]
+fn a_rewrite_with_the_old_size_and_time_is_a_change() {
+    let (spool, _folder) = spool(false);
+    for text in ["1", "2"] {
+        put_in_turn(&spool, &[("state", text)]);
+        fs::File::open(spool.folder().join("state")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        assert!(looks(&mut watcher_of(&spool)), "{text}");
     }
 }
 

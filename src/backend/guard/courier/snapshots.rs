@@ -176,7 +176,7 @@ impl Courier {
         let unsaved_outputs = unsaved.as_ref().map(|unsaved| unsaved.kind);
         open(&self.state).unsaved_files = unsaved.map(|unsaved| unsaved.files);
         let (scan, peer) = (snapshot.scan(checkpoints.settings.limits)?, self.connect()?);
-        let Spooled { sequence, taken, whole_folder, round_saves, assessment, .. } = *snapshot;
+        let Spooled { sequence, taken, whole_folder, round_saves, .. } = *snapshot;
         let offer = || {
             self.report(Some(SnapshotPart {
                 sequence,
@@ -184,7 +184,7 @@ impl Courier {
                 taken,
                 whole_folder,
                 round_saves,
-                assessment,
+                assessment: snapshot.assessment.clone(),
                 unsaved_outputs,
             }))
         };
