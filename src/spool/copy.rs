@@ -6,13 +6,14 @@ use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use starling_host::nfs;
 use starling_host::shared_folder::Pinned;
 
 use crate::dir::{self, Dir};
 use crate::instant::{self, Before};
+use crate::patch::patch;
 use crate::source::Source;
 use crate::survey::{Item, Survey, is_cached, is_settled, version};
 use crate::{CACHE, times};
@@ -46,8 +47,10 @@ fn single_use(path: &Path) -> String {
 
 /// Opens the cache, and removes all that a survey cannot use.
 fn pruned_cache(survey: &Survey, spool: &Dir) -> io::Result<Dir> {
-    let closed = survey.0.values().filter(|item| item.open.is_none());
-    let versions: HashSet<OsString> = closed.map(|item| version(&item.meta).into()).collect();
+    let name = |(path, item): (&PathBuf, &Item)| {
+        if item.open.is_some() { single_use(path) } else { version(&item.meta) }
+    };
+    let versions: HashSet<OsString> = survey.0.iter().map(name).map(OsString::from).collect();
     let cache = spool.sub(CACHE).or_else(|_| spool.make(CACHE))?;
     for outdated in cache.names()?.iter().filter(|name| !versions.contains(*name)) {
         dir::remove(&cache.at(outdated))?;
@@ -66,7 +69,7 @@ pub(crate) fn stage(from: &Source, survey: &Survey, spool: &Dir, method: Method<
     staged.inspect_err(|error| discard(spool, error))
 }
 
-/// Copies whatever stands still, so that the next try has less to do.
+/// Copies whatever stands still or is open, so that the next try has less to do.
 pub(crate) fn prefill(from: &Source, survey: &Survey, spool: &Dir) -> io::Result<()> {
     let (cache, now) = (pruned_cache(survey, spool)?, spool.now()?);
     instant::expose_mappings(from, survey);
@@ -75,6 +78,10 @@ pub(crate) fn prefill(from: &Source, survey: &Survey, spool: &Dir) -> io::Result
     for (path, item) in survey.0.iter().filter(|(_, item)| is_still(item)) {
         // The next try reports what still fails.
         let _ = stage_file(from, (path, item), &cache, &now, method);
+    }
+    for (path, item) in survey.0.iter().filter(|(_, item)| item.open.is_some()) {
+        let _ =
+            from.read(path).and_then(|file| update_copy(&file, &item.meta, &cache, &single_use(path), false));
     }
     pruned_cache(survey, spool).map(drop)
 }
@@ -109,7 +116,7 @@ fn stage_file(
         _ => Err(dir::changed()),
     };
     is_unchanged()?;
-    match copy_file(&file, &item.meta, cache, &aside, is_paused) {
+    match update_copy(&file, &item.meta, cache, &aside, is_paused) {
         Err(error) if matches!(method, Method::Ended) && is_full(&error) => {
             dir::remove(&cache.at(&aside))?;
             return fs::hard_link(parent.at(name), cache.at(&aside)).map_err(|_| error);
@@ -161,6 +168,15 @@ pub(crate) fn staged(spool: &Dir, path: &Path) -> io::Result<File> {
 
 fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Uses what an earlier try has copied, unless most of the file is new.
+fn update_copy(source: &File, meta: &Metadata, cache: &Dir, name: &str, is_paused: bool) -> io::Result<()> {
+    let is_useful = |old: Metadata| old.len() > meta.len() / 2 && (old.mode() ^ meta.mode()) & 0o100 == 0;
+    match cache.own_file(name).filter(|old| old.metadata().is_ok_and(is_useful)) {
+        Some(old) => patch(source, &old, meta.len()).and_then(|()| nfs::flush(&old)),
+        None => dir::remove(&cache.at(name)).and_then(|()| copy_file(source, meta, cache, name, is_paused)),
+    }
 }
 
 fn copy_file(

@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW};
@@ -72,6 +72,14 @@ impl Dir {
 
     pub fn read(&self, name: impl AsRef<Path>) -> io::Result<File> {
         Ok(rustix::fs::open(self.at(name), SAFELY | OFlags::RDONLY, Mode::empty())?.into())
+    }
+
+    /// Opens a file of this user for writing, unless it has a second name.
+    pub fn own_file(&self, name: &str) -> Option<File> {
+        let file = File::from(rustix::fs::open(self.at(name), SAFELY | OFlags::RDWR, Mode::empty()).ok()?);
+        let meta = file.metadata().ok()?;
+        (meta.is_file() && meta.nlink() == 1 && meta.uid() == rustix::process::geteuid().as_raw())
+            .then_some(file)
     }
 
     pub fn create(&self, name: impl AsRef<Path>, mode: u32) -> io::Result<File> {

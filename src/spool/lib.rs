@@ -30,6 +30,7 @@ mod instant;
 mod last;
 mod names;
 mod observer;
+mod patch;
 mod queue;
 mod rhythm;
 mod source;

@@ -156,7 +156,7 @@ pub struct TransferReport {
     pub last_part: Option<LastPart>,
     /// Its latest vote on a step of the gang's periodic snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ballot: Option<Ballot>,
+    pub ballot: Option<Box<Ballot>>,
     /// It will send no more snapshots.
     pub done: bool,
 }

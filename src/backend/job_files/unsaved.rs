@@ -189,3 +189,23 @@ fn tail(file: &File, end: u64) -> Option<u64> {
     file.read_exact_at(&mut bytes, end.saturating_sub(TAIL_BYTES)).ok()?;
     Some(hash(&bytes))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_can_be_written_again_only_once_it_was_seen_rewritten() {
+        let [root, work] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let spool = Spool::at(root.path());
+        Baseline::record(&spool, Some(work.path().into()), Vec::new(), Vec::new()).unwrap();
+        for (rows, is_replaceable) in [("1\n", false), ("1\n2\n", false), ("3\n", true)] {
+            std::fs::write(work.path().join("preds.csv"), rows).unwrap();
+            assert_eq!(
+                Baseline::has_changed(&spool).unwrap().files[0].key.is_some(),
+                is_replaceable,
+                "{rows}"
+            );
+        }
+    }
+}

@@ -128,7 +128,7 @@ impl dyn RemoteAttempts {
             tracing::warn!(%key, trace = self.dir(key).trace(), "a rank cannot send a checkpoint: {:.300}", problem.why);
         }
         if let Some(ballot) = received.ballots.get_mut(index) {
-            *ballot = report.ballot;
+            *ballot = report.ballot.map(|ballot| *ballot);
         }
         let progress = Progress { fenced: progress.fenced || superseded, ..progress };
         TransferNews { verdict, progress, tally: Tally::of(&received.ballots), ..skip }

@@ -72,7 +72,7 @@ impl Courier {
         let report = TransferReport {
             offer,
             last_commit: self.last_commit(),
-            ballot: self.ballot(),
+            ballot: self.ballot().map(Box::new),
             ..open(&self.state).clone()
         };
         let news = self.say(What::Files(report))?.unwrap_or_default();
