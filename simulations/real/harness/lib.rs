@@ -57,12 +57,17 @@ pub fn starling_exe() -> &'static str {
 pub const LONG: Duration = Duration::from_secs(90);
 
 /// Waits until `look` finds something, and says what was last seen where it never does.
-pub fn until<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
+pub fn until<T>(what: &str, look: impl FnMut() -> Result<T, String>) -> T {
+    until_within(LONG, what, look)
+}
+
+/// The same for something that the product itself puts off for long.
+pub fn until_within<T>(limit: Duration, what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
     let begun = Instant::now();
     loop {
         match look() {
             Ok(found) => return found,
-            Err(seen) if begun.elapsed() > LONG => panic!("{what}: not within {LONG:?}; last seen: {seen}"),
+            Err(seen) if begun.elapsed() > limit => panic!("{what}: not within {limit:?}; last seen: {seen}"),
             // Each look costs a request or a process, so a long wait looks less often.
             Err(_) => std::thread::sleep(
                 (begun.elapsed() / 10).clamp(Duration::from_millis(50), Duration::from_millis(300)),

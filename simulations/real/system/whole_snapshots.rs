@@ -27,10 +27,16 @@ fn random_writers_find_a_real_state_after_a_kill_a_move_and_a_lost_cluster() {
         });
         submit(state, &spec.to_string())
     });
+    // A move and a snapshot each wait for up to a minute for a gap between saves.
+    let patience = LONG * 2;
     let found = |attempt: u32| {
         for id in &jobs {
             let words = format!("attempt {attempt} found");
-            assert_eq!(said(state, id, &words), format!("{words} a real state"));
+            let log = until_within(patience, &words, || {
+                let log = cli(state, &["logs", id]).out;
+                if log.contains("writing with") && log.contains(&words) { Ok(log) } else { Err(log) }
+            });
+            assert!(log.contains(&format!("{words} a real state")), "{log}");
         }
     };
     found(2);
@@ -40,7 +46,7 @@ fn random_writers_find_a_real_state_after_a_kill_a_move_and_a_lost_cluster() {
     }
     found(3);
     for id in &jobs {
-        until("a periodic snapshot is durable", || {
+        until_within(patience, "a periodic snapshot is durable", || {
             let all = stored(state, id)?;
             let is_there =
                 all.iter().any(|kept| kept["name"].as_str() > Some("3") && kept["stored"]["durable"] == true);
