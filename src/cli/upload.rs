@@ -175,6 +175,19 @@ impl<'a> Uploader<'a> {
         if !self.done.contains_key(&destination) {
             let uploaded = match self.upload(&destination, &spec.tenant).await {
                 Err(failure) if !reason.is_optional() || blocks_the_submit(&failure) => return Err(failure),
+                // Scripts know this refusal by its code.
+                Err(Failure::Client(ClientFailure::Api(status, error)))
+                    if error.code == "over_quota"
+                        && named_files::fails_without_folder(
+                            self.asking,
+                            &draft.document,
+                            &destination.0,
+                        )
+                        .await
+                        .is_some() =>
+                {
+                    return Err(ClientFailure::Api(status, error).into());
+                }
                 uploaded => uploaded.map_err(|failure| failure.to_string()),
             };
             self.done.insert(destination.clone(), uploaded);
