@@ -120,7 +120,7 @@ impl JobRecord {
         (is_untried
             && failed_early(attempt)
             && !self.made_progress(attempt.epoch)
-            && !self.has_unstored_snapshot(attempt.epoch)
+            && !self.ended_during_a_save(attempt.epoch)
             && (before.is_some() || saves.is_torn && !was_killed))
             .then_some((restored, before))
     }

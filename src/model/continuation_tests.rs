@@ -43,6 +43,15 @@ fn tree(number: u8) -> Tree {
 /// Runs one short attempt whose snapshots are all listed after its exit. A snapshot is committed if its number is odd.
 /// One with the number [`LOGS`] only adds logs to what was restored, and [`TORN`] is torn.
 fn attempt(record: &JobRecord, outcome: Outcome, snapshots: &[u8]) -> JobRecord {
+    attempt_with_note(record, outcome, snapshots, None)
+}
+
+fn attempt_with_note(
+    record: &JobRecord,
+    outcome: Outcome,
+    snapshots: &[u8],
+    note: Option<String>,
+) -> JobRecord {
     let (epoch, at, (contact, contact_homes)) = (record.epoch.next(), WallTime(9), Default::default());
     let placement = Placement { cluster: home().peer, contact, incarnation: 1, series: 1, contact_homes, at };
     let ran = if outcome.stop_cause() == Some(StopCause::SiteLimit) { 60_000 } else { 0 };
@@ -66,7 +75,7 @@ fn attempt(record: &JobRecord, outcome: Outcome, snapshots: &[u8]) -> JobRecord 
         let confirm = Change::Files(FilesChange::Report { number: record.files.next, problem: None });
         record = record.amend(&Amendment::Snapshot(added.into())).unwrap().apply(&confirm).unwrap();
     }
-    record = record.apply(&CheckpointChange::Saved { epoch, note: None }.into()).unwrap();
+    record = record.apply(&CheckpointChange::Saved { epoch, note }.into()).unwrap();
     match record.files.collecting {
         Some(epoch) => store(
             &record,
@@ -121,6 +130,14 @@ fn a_job_starts_over_only_after_failing_on_a_torn_save_with_none_before_it() {
     let record = attempt(&record, CRASH, &[LOGS]);
     assert_eq!((record.state, record.failures, record.checkpoint_to_restore()), (JobState::Pending, 0, None));
     assert_eq!(next(&attempt(&record, CRASH, &[])), (JobState::Failed, 1, tree(LOGS)));
+}
+
+#[test]
+fn an_attempt_that_came_as_far_as_a_save_did_not_fail_on_its_checkpoint() {
+    for (note, restored) in [(Assessment::ENDED_DURING_A_SAVE, 4), ("a rank sent no files", 2)] {
+        let record = attempt_with_note(&moved("checkpoint: auto", &[2, 4]), CRASH, &[], Some(note.into()));
+        assert_eq!(next(&record).2, tree(restored), "{note}");
+    }
 }
 
 #[test]

@@ -155,7 +155,7 @@ impl Spool {
         match torn.cause().or(deleted) {
             Some(_) if commits(&spool) => return Ok(()),
             Some(cause) if !has_other_work || has_lost_its_saves => {
-                return Err(io::Error::other(format!("the attempt ended during a save: {cause}")));
+                return Err(io::Error::other(format!("{}: {cause}", Assessment::ENDED_DURING_A_SAVE)));
             }
             _ => {}
         }

@@ -27,6 +27,9 @@ pub struct Assessment {
 }
 
 impl Assessment {
+    /// Opens the reason why a torn last snapshot was not taken. The record knows that case by these words.
+    pub const ENDED_DURING_A_SAVE: &str = "the attempt ended during a save";
+
     /// That of a snapshot with nothing wrong.
     pub fn whole(saved_in: u64) -> Self {
         Self { saved_in, is_torn: false, note: None }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use starling_base::{CompactSort, Epoch};
 
-use super::assessment::Assessments;
+use super::assessment::{Assessment, Assessments};
 use super::outputs::{Gap, OutputsHistory, Shortfall, not_handed_over};
 use super::{Role, StoredTree, TreeCopy};
 use crate::extension::RecordPart;
@@ -163,9 +163,15 @@ impl JobRecord {
         stored.role == Role::Outputs(Epoch(0)) && self.part::<OutputsHistory>().has_new_code
     }
 
-    /// Whether this attempt has saved more than the job's checkpoint holds.
-    pub(crate) fn has_unstored_snapshot(&self, epoch: Epoch) -> bool {
+    /// Whether this attempt came as far as a save, which it left torn and which was therefore not stored.
+    pub(crate) fn ended_during_a_save(&self, epoch: Epoch) -> bool {
         self.part::<OutputsHistory>().unstored_snapshot == Some(epoch)
+            && self
+                .files
+                .checkpointing
+                .note
+                .as_ref()
+                .is_some_and(|note| note.contains(Assessment::ENDED_DURING_A_SAVE))
     }
 
     /// Notes that the job's checkpoint is older than this attempt's last save.
