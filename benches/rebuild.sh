@@ -2,7 +2,7 @@
 # Measures the time from an edit to the result of one unit test, in a checkout whose edits it undoes.
 #
 #   benches/rebuild.sh CHECKOUT FILE TEST [CARGO ARGUMENT...]
-#   benches/rebuild.sh . src/core/peer.rs tests::retry -p starling-core
+#   benches/rebuild.sh . src/decisions/core/peer.rs tests::retry -p starling-core
 #
 # It prints the wall, user and system seconds of each round. The first run, which warms the cache, is not counted.
 set -euo pipefail

@@ -16,9 +16,9 @@ use starling_base::{Epoch, JobId, Now, Rng, WallTime};
 use starling_harness::bench as common;
 use starling_harness::starling_exe;
 use starling_model::Outcome;
+use starling_peering::usage::{HOUR_MS, Ledger};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::usage::AttemptUsage;
-use starling_runtime::usage::{HOUR_MS, Ledger};
 
 const HELP: &str = "usage: the time of `starling usage` over a long history, and that history's size
   --jobs 1000000  spread over 29 days
@@ -59,7 +59,7 @@ fn attempt(number: u64, started_ms: u64, rng: &mut Rng) -> AttemptUsage {
 
 /// Books the jobs into `dir`, and returns their GPU-hours.
 fn book(dir: &Path, jobs: u64) -> anyhow::Result<f64> {
-    let first_ms = starling_host::clock::wall().0 - PERIOD_MS - 6 * HOUR_MS;
+    let first_ms = starling_os::clock::wall().0 - PERIOD_MS - 6 * HOUR_MS;
     let at = |ms: u64| Now { mono: starling_base::Instant((ms - first_ms) * 1_000), wall: WallTime(ms) };
     let site = serde_json::from_value(json!({
         "backend": "local", "region": "", "zone": "", "labels": {}, "price_milli": 2_500, "pue_milli": 1_300,

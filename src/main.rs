@@ -11,7 +11,7 @@ use starling::surface::fleet::{chaos, demo, replay};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    starling_cli::describe_build(starling_version::commit!());
+    starling_commands::describe_build(starling_version::commit!());
     cli::main(Wiring {
         guard: guard::main,
         up: starling::app::command::main,

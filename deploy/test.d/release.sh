@@ -12,7 +12,7 @@ python_tests() {
 stage_python() {
     [[ -n ${STARLING_BINARY:-} || -e $logs/programs ]] || stage_compile
     # Without site packages, an installed wheel cannot take the place of the binary under test.
-    STARLING_BIN=$(realpath "${STARLING_BINARY:-$target/debug/starling}") python_tests python3 -B -S src/python/tests.py
+    STARLING_BIN=$(realpath "${STARLING_BINARY:-$target/debug/starling}") python_tests python3 -B -S src/interfaces/python/tests.py
 }
 
 # Uses the wheel as a newcomer would. STARLING_RELEASE names a folder of release files that exist.
@@ -29,7 +29,7 @@ stage_wheel() {
     rm -f "$home"/bin/{cargo*,rust*,starling}
     python3 -m venv "$home/venv"
     local outside=(env --ignore-environment --chdir "$home" HOME="$home" PATH="$home/venv/bin:$home/bin")
-    cp deploy/test.d/first_day.py docs/how-to/python.md src/python/tests.py "$home"
+    cp deploy/test.d/first_day.py docs/how-to/python.md src/interfaces/python/tests.py "$home"
     "${outside[@]}" python first_day.py "$files"/*manylinux*"$(uname -m)".whl | tee -a "$logs/$stage.shown"
     expect "$jobs_hold and moved >= 1" "${outside[@]}" starling demo --json
     # As in a notebook, the environment is not on the PATH.

@@ -128,10 +128,10 @@ stage_python_lint() {
     tools=$(python_tools python-lint)
     mapfile -t files < <(find benches deploy docs simulations src -name '*.py' -not -path '*/target/*' | sort)
     "$tools/bin/ruff" check --no-cache "${files[@]}"
-    "$tools/bin/mypy" --cache-dir "$tools/strict-cache" --no-error-summary --strict src/python/starling_mesh
+    "$tools/bin/mypy" --cache-dir "$tools/strict-cache" --no-error-summary --strict src/interfaces/python/starling_mesh
     # One at a time, because several scripts have the same name.
     for file in "${files[@]}"; do
-        [[ $file != src/python/starling_mesh/* ]] || continue
+        [[ $file != src/interfaces/python/starling_mesh/* ]] || continue
         "$tools/bin/mypy" --cache-dir "$tools/cache" --no-error-summary --ignore-missing-imports "$file"
     done
 }

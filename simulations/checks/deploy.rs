@@ -9,7 +9,7 @@ use clap::Parser;
 use serde_json::Value;
 use starling::model::config::Config;
 use starling::surface::cli::{Cli, Command};
-use starling_cli::exit;
+use starling_commands::exit;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -192,7 +192,7 @@ fn the_units_start_what_the_binary_takes() {
         let value =
             |key: &str| text.lines().find_map(|l| l.strip_prefix(key)?.strip_prefix('=')).unwrap_or_default();
         let line: Vec<&str> = value("ExecStart").split_whitespace().collect();
-        let parsed = starling_cli::command_line().try_get_matches_from(&line);
+        let parsed = starling_commands::command_line().try_get_matches_from(&line);
         let parsed = parsed.unwrap_or_else(|e| panic!("{name}: {line:?}: {e}"));
         let state: &PathBuf = parsed.get_one("state").expect("it says where its state is");
         assert_eq!(*state, Path::new("/var/lib").join(value("StateDirectory")), "{name}");

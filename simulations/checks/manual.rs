@@ -75,7 +75,7 @@ fn every_command_and_flag_exists() {
         for line in lines.chain(inline).filter(|line| line.starts_with("starling ")) {
             // A sentence may leave arguments out, or put placeholders in their place.
             if checked.insert(line.to_owned())
-                && let Err(error) = starling_cli::check_spelling(command_words(line))
+                && let Err(error) = starling_commands::check_spelling(command_words(line))
                 && matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument)
             {
                 wrong.push(format!("{}: {line}", path.display()));

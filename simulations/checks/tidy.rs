@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 /// The crates that do no I/O. Cargo keeps imports going one way.
 const PURE: [&str; 9] =
-    ["base", "model", "import", "scheduler", "protocol", "alerts", "serving", "membership", "core"];
+    ["base", "model", "import", "scheduler", "protocol", "alerts", "serving", "removal", "core"];
 /// Source files with an `impl Peer` block. New subsystems borrow a `Context` instead, so this only shrinks.
 const IMPL_PEER_FILES: usize = 8;
 const LINES_MAX: usize = 500;
@@ -143,7 +143,7 @@ fn is_test(path: &str) -> bool {
 
 /// The crate that a file belongs to.
 fn member(path: &str) -> &str {
-    path.split('/').next().unwrap_or_default()
+    path.split('/').nth(usize::from(path.matches('/').count() > 1)).unwrap_or_default()
 }
 
 fn lines_with<'a>(code: &'a str, words: &'a str) -> impl Iterator<Item = usize> + 'a {
@@ -172,12 +172,12 @@ fn the_core_is_a_function() {
 
 /// An edit to the core must rebuild little, and the simulator must build without the network code.
 #[test]
-fn only_the_driver_and_the_node_depend_on_the_core() {
+fn only_the_event_loop_and_the_daemon_depend_on_the_core() {
     let uses_core = |s: &&Source| member(&s.path) != "facade" && s.code.contains("starling_core");
     let sources = sources();
     let mut users: Vec<&str> = sources.iter().filter(uses_core).map(|s| member(&s.path)).collect();
     users.dedup();
-    assert_eq!(users, ["driver", "node"]);
+    assert_eq!(users, ["event_loop", "daemon"]);
 }
 
 /// A member that is missing from `default-members` is silently left out of `cargo test`.
@@ -230,21 +230,22 @@ fn subsystems_import_only_what_is_below_them() {
     ];
     let (sources, mut wrong) = (sources(), Vec::new());
     for (folder, below) in layers {
-        let inside = |s: &&Source| s.path.starts_with(&format!("core/{folder}/")) && !is_test(&s.path);
-        assert!(sources.iter().any(|s| inside(&s)), "src/core/{folder} has moved");
+        let inside =
+            |s: &&Source| s.path.starts_with(&format!("decisions/core/{folder}/")) && !is_test(&s.path);
+        assert!(sources.iter().any(|s| inside(&s)), "src/decisions/core/{folder} has moved");
         for source in sources.iter().filter(inside) {
             let allowed = |path: &str| [folder, "members"].iter().chain(below).any(|ok| path.starts_with(ok));
             let upward = crate_paths(&source.code).filter(|path| !allowed(path));
             wrong.extend(upward.map(|path| format!("src/{}: crate::{path}", source.path)));
             // `super` must not lead out of the folder either.
-            let depth = source.path.matches('/').count() - usize::from(source.path.ends_with("/mod.rs"));
+            let depth = source.path.matches('/').count() - 1 - usize::from(source.path.ends_with("/mod.rs"));
             let escapes = "super::".repeat(depth);
             wrong.extend(
                 lines_with(&source.code, &escapes).map(|l| format!("src/{}:{l}: {escapes}", source.path)),
             );
         }
     }
-    report("connect subsystems in src/core/wiring instead", wrong);
+    report("connect subsystems in src/decisions/core/wiring instead", wrong);
 }
 
 #[test]
@@ -272,7 +273,7 @@ fn long_files_say_why() {
 #[test]
 fn bincode_stays_in_the_codec() {
     let mut wrong = Vec::new();
-    for source in sources().iter().filter(|s| s.path != "protocol/codec.rs") {
+    for source in sources().iter().filter(|s| s.path != "decisions/protocol/codec.rs") {
         wrong.extend(lines_with(&source.code, "bincode").map(|l| format!("src/{}:{l}", source.path)));
     }
     report("only protocol/codec.rs knows bincode", wrong);

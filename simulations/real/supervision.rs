@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use starling::app::{Settings, UpError, Wish, up};
 use starling::base::PeerName;
-use starling_host::supervisor::essential;
+use starling_os::supervisor::essential;
 use tokio::net::TcpStream;
 
 #[tokio::test(flavor = "multi_thread")]

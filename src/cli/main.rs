@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
-use starling_cli::{Wiring, exit};
+use starling_commands::{Wiring, exit};
 
 fn needs_peer<Arguments>(_: Arguments) -> ExitCode {
-    starling_host::say!(
+    starling_os::say!(
         "starling: this is the client-only build, which cannot run peers or jobs\n\
          hint: connect to a mesh with `starling login`, or install the full build on Linux"
     );
@@ -13,7 +13,7 @@ fn needs_peer<Arguments>(_: Arguments) -> ExitCode {
 }
 
 fn main() -> ExitCode {
-    starling_cli::describe_build(&format!("{}, client only", starling_version::commit!()));
+    starling_commands::describe_build(&format!("{}, client only", starling_version::commit!()));
     let wiring = Wiring {
         up: needs_peer,
         demo: needs_peer,
@@ -21,5 +21,5 @@ fn main() -> ExitCode {
         chaos: needs_peer,
         guard: |_, entry| needs_peer(entry),
     };
-    starling_cli::run(std::env::args_os(), wiring, needs_peer, needs_peer, needs_peer)
+    starling_commands::run(std::env::args_os(), wiring, needs_peer, needs_peer, needs_peer)
 }

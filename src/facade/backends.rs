@@ -77,7 +77,7 @@ pub mod local {
 
     /// A monotonic clock that keeps running through suspend, and the id of the boot that it belongs to.
     pub mod clock {
-        pub use starling_host::clock::{
+        pub use starling_os::clock::{
             TEST_CLOCK, TestClock, boot_id, is_test, machine, machine_time, now, wall,
         };
     }
@@ -121,7 +121,7 @@ pub mod local {
 
     /// Identifies processes and their descendants, and kills exactly those.
     pub mod processes {
-        pub use starling_host::processes::{
+        pub use starling_os::processes::{
             COOKIE_VARIABLE, OwnGroup, Process, ProcessId, all, confined_clients, descendants, has_cookie,
             inner_pid, kill_all, leftovers, mark, mark_confined, own, read, signal, signal_group,
         };

@@ -20,7 +20,7 @@ pub mod auth {
 
 /// The command line.
 pub mod cli {
-    pub use starling_cli::{
+    pub use starling_commands::{
         ChaosArgs, Cli, Command, DemoArgs, DemoScenario, EXIT_CODES, Failure, Global, ReplayArgs, RunArgs,
         Style, Table, UP_EXIT_CODES, UpArgs, Wiring, WorkCommand, brief, command_line, page_link, plain,
         state_folder,
@@ -33,18 +33,18 @@ pub mod cli {
 
     /// Carries out the given command line and returns its exit code.
     pub fn run(line: impl IntoIterator<Item = std::ffi::OsString>, wiring: Wiring) -> std::process::ExitCode {
-        starling_cli::run(
+        starling_commands::run(
             line,
             wiring,
             starling_lab::work::main,
             starling_lab::fleet::chaos::storage::main,
-            starling_node::agent::main,
+            starling_daemon::agent::main,
         )
     }
 
     /// Defines the exit codes and maps each failure to one of them.
     pub mod exit {
-        pub use starling_cli::exit::{
+        pub use starling_commands::exit::{
             EXIT_CODES, FAULT, Failure, JOB_FAILED, NOT_FOUND, OK, PARTIAL, REFUSED, UNKNOWN, UNREACHABLE,
             UP_DISK, UP_EXIT_CODES, UP_FAULT, USAGE,
         };
@@ -61,7 +61,7 @@ pub mod client {
 
 /// Keeps an operator's decisions about one peer, such as a drain or a silence, across restarts.
 pub mod decisions {
-    pub use starling_control::decisions::DecisionFile;
+    pub use starling_controllers::decisions::DecisionFile;
 }
 
 /// The JSON documents of the API, shared by the server and the client.
@@ -174,10 +174,10 @@ pub mod measure {
 pub mod objects {
     use std::collections::BTreeMap;
 
-    use starling_control::objects;
-    pub use starling_control::objects::Listing;
+    use starling_controllers::objects;
+    pub use starling_controllers::objects::Listing;
     use starling_model::object::{Draft, Edit, Kind, Object};
-    use starling_runtime::PeerHandle;
+    use starling_peering::PeerHandle;
     use starling_server::api::ApiResult;
 
     /// Reads an object. The result reflects every write that was acknowledged before, at any peer.
@@ -254,10 +254,10 @@ pub mod seams {
 /// Stores and reads tenants' secrets, and spreads and rotates their keys.
 pub mod secrets {
     use starling_client::documents::SecretKeyDocument;
-    use starling_control::secrets;
-    pub use starling_control::secrets::keep_keys;
+    use starling_controllers::secrets;
+    pub use starling_controllers::secrets::keep_keys;
     use starling_model::secret::{SecretRef, SecretValues};
-    use starling_runtime::PeerHandle;
+    use starling_peering::PeerHandle;
     use starling_server::api::ApiResult;
 
     /// A secret's value, or none if there is no such secret.
@@ -289,7 +289,7 @@ pub mod serve {
 
 /// Runs the controllers of inference services.
 pub mod services {
-    pub use starling_control::services::{Board, Reports, Traffic};
+    pub use starling_controllers::services::{Board, Reports, Traffic};
     pub use starling_server::controllers::control_services as control;
 }
 

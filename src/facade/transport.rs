@@ -37,5 +37,5 @@ pub mod keys {
 /// Creates files and folders that only their owner can read, whatever the umask, because a peer stores jobs'
 /// secrets.
 pub mod private {
-    pub use starling_host::private::{folder, make, options, replace, tighten, tighten_secret};
+    pub use starling_os::private::{folder, make, options, replace, tighten, tighten_secret};
 }

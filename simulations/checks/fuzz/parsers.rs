@@ -4,19 +4,19 @@
 //! after it has been written and read again. `target.rs` runs them under libFuzzer, and `seeded.rs` in every test run.
 
 // The server keeps this parser private, so its source is compiled here too.
-#[path = "../../../src/server/sso/jwt.rs"]
+#[path = "../../../src/interfaces/server/sso/jwt.rs"]
 mod jwt;
 
 use starling_data::Manifest;
 use starling_model::config::Config;
 use starling_model::{sbatch, spec_input};
+use starling_peering::gossip::envelope::Envelope;
+use starling_peering::gossip::facet::Facet;
+use starling_peering::tokens::Token;
+use starling_peering::users::TokenHash;
 use starling_protocol::api::Flash;
 use starling_protocol::codec::{self, FRAME_BYTES_MAX, HEADER_BYTES, Kind};
 use starling_protocol::message::Message;
-use starling_runtime::gossip::envelope::Envelope;
-use starling_runtime::gossip::facet::Facet;
-use starling_runtime::tokens::Token;
-use starling_runtime::users::TokenHash;
 
 pub type Parser = fn(&[u8]) -> bool;
 

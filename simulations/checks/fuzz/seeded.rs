@@ -8,12 +8,12 @@ use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use starling_base::{Epoch, JobId, PeerName, Rng};
 use starling_model::QueueReport;
+use starling_peering::gossip::envelope::{Envelope, KeyWrite, NodeDelta};
+use starling_peering::gossip::facet::Facet;
+use starling_peering::tokens::Token;
 use starling_protocol::api::Flash;
 use starling_protocol::codec::{self, Kind};
 use starling_protocol::message::Message;
-use starling_runtime::gossip::envelope::{Envelope, KeyWrite, NodeDelta};
-use starling_runtime::gossip::facet::Facet;
-use starling_runtime::tokens::Token;
 
 const MUTATIONS: usize = 2_000;
 
@@ -22,7 +22,7 @@ fn file(path: &str) -> Vec<u8> {
 }
 
 fn frames() -> Vec<Vec<u8>> {
-    let objects = String::from_utf8(file("src/protocol/objects.golden")).expect("text");
+    let objects = String::from_utf8(file("src/decisions/protocol/objects.golden")).expect("text");
     let objects = objects.lines().map(|line| Message::Object(serde_json::from_str(line).expect("a message")));
     let job = JobId([9; 20]);
     let plain = [Message::Locate { job }, Message::Withdraw { job, epoch: Epoch(1) }];
@@ -73,7 +73,7 @@ fn valid(parser: &str) -> Vec<Vec<u8>> {
         }
         "bearer" => bearer_tokens(),
         "manifest" => {
-            let mut hex = file("src/data/tests/manifest-1.hex");
+            let mut hex = file("src/storage/data/tests/manifest-1.hex");
             hex.retain(u8::is_ascii_hexdigit);
             vec![HEXLOWER.decode(&hex).expect("hex")]
         }

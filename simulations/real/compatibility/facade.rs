@@ -20,9 +20,10 @@ fn sources(folder: &Path) -> String {
 
 /// Whether the module at this path, such as `starling_model::files`, declares a public module of this name.
 fn declares_module(parent: &str, name: &str) -> bool {
-    let path = source_folder().join(parent.trim_start_matches("starling_").replace("::", "/"));
-    let files = [path.with_extension("rs"), path.join("mod.rs"), path.join("lib.rs")];
-    let text: String = files.iter().flat_map(fs::read_to_string).collect();
+    let wings = fs::read_dir(source_folder()).expect("a folder").flatten();
+    let paths = wings.map(|wing| wing.path().join(parent.trim_start_matches("starling_").replace("::", "/")));
+    let files = paths.flat_map(|path| [path.with_extension("rs"), path.join("mod.rs"), path.join("lib.rs")]);
+    let text: String = files.flat_map(fs::read_to_string).collect();
     text.contains(&format!("pub mod {name};")) || text.contains(&format!("pub mod {name} {{"))
 }
 

@@ -408,7 +408,7 @@ async fn after_a_restart_of_the_machine_nothing_is_killed_and_all_has_ended() {
     let mut spec = dir.spec().expect("reads");
     spec.boot = "another".into();
     starling::backends::local::files::write_json(&dir.path().join("spec.json"), &spec).expect("writes");
-    let off_at = starling_host::clock::wall();
+    let off_at = starling_os::clock::wall();
     machine.start_peer().await;
     let (mut ear, running) = Ear::adopt(&*machine.backend).await;
     assert!(running.is_empty());

@@ -12,8 +12,8 @@ use starling::backends::local::files::{Remote, Stop};
 use starling::core::BackendEvent;
 use starling::model::JobSpec;
 use starling_backend::guard::remote::{From, claimed, seal};
-use starling_host::pause::is_stopped;
 use starling_model::pause;
+use starling_os::pause::is_stopped;
 use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Settings, Spool};
 
 use super::podman::{IMAGE, Podman};

@@ -56,9 +56,9 @@ fn offers(state: &Path, runtime: Option<&str>) {
 pub fn kill_supervisor(folder: &Path) {
     let guarded = starling_backend::files::AttemptDir::new(folder.into()).guarded();
     let guard =
-        starling_host::processes::read(guarded.expect("read").expect("a guard").guard.pid).expect("alive");
-    let reaper = starling_host::processes::read(guard.parent).expect("alive");
-    starling_host::processes::kill_all([&reaper, &guard]);
+        starling_os::processes::read(guarded.expect("read").expect("a guard").guard.pid).expect("alive");
+    let reaper = starling_os::processes::read(guard.parent).expect("alive");
+    starling_os::processes::kill_all([&reaper, &guard]);
 }
 
 fn started(state: &Path) -> String {

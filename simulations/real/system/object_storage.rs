@@ -1,6 +1,6 @@
 //! Object storage as a user meets it, with real peers and a real MinIO.
 
-#[path = "../../../src/s3/tests/minio.rs"]
+#[path = "../../../src/storage/s3/tests/minio.rs"]
 pub mod minio;
 
 use std::net::TcpListener;

@@ -104,16 +104,21 @@ fn a_followed_job_says_why_it_cannot_start_while_it_is_still_retried() {
 /// Every `starling …` in backquotes in the sources of the doctor and of incidents, so that no rare hint is missed.
 fn hinted_commands() -> BTreeSet<String> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut files = ["model/alert.rs", "model/files_alert.rs", "server/api/doctor.rs", "cli/incidents.rs"]
-        .map(|file| source.join(file))
-        .to_vec();
-    for folder in ["server/api/doctor", "server/incidents", "alerts"] {
+    let mut files = [
+        "decisions/model/alert.rs",
+        "decisions/model/files_alert.rs",
+        "interfaces/server/api/doctor.rs",
+        "interfaces/commands/incidents.rs",
+    ]
+    .map(|file| source.join(file))
+    .to_vec();
+    for folder in ["interfaces/server/api/doctor", "interfaces/server/incidents", "decisions/alerts"] {
         files.extend(
             fs::read_dir(source.join(folder)).expect("a folder").map(|entry| entry.expect("a file").path()),
         );
     }
     let mut commands = BTreeSet::new();
-    for file in files.iter().filter(|file| file.is_file()) {
+    for file in files.iter().filter(|file| !file.is_dir()) {
         let text = fs::read_to_string(file).expect("a source file");
         for line in text.lines().filter(|line| !line.trim_start().starts_with("//")) {
             let quoted = line.split("`starling ").skip(1);

@@ -300,7 +300,7 @@ fn sources(folder: &Path, text: &mut String) {
 fn counters_of_the_core_that_are_not_shown_are_real_ones_and_all_others_are_shown() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut text = String::new();
-    sources(&root.join("src/core"), &mut text);
+    sources(&root.join("src/decisions/core"), &mut text);
     let counted = |text: &str| -> BTreeSet<String> {
         let after = |mark: &str| -> Vec<String> {
             text.split(mark).skip(1).filter_map(|rest| rest.split('"').next()).map(str::to_owned).collect()
@@ -312,7 +312,7 @@ fn counters_of_the_core_that_are_not_shown_are_real_ones_and_all_others_are_show
     };
     let mut real = counted(&text);
     assert!(real.len() > 25, "{real:?}");
-    let model = fs::read_to_string(root.join("src/model/invariants.rs")).expect("UTF-8");
+    let model = fs::read_to_string(root.join("src/decisions/model/invariants.rs")).expect("UTF-8");
     real.extend(model.split("=> \"").skip(1).filter_map(|rest| rest.split('"').next()).map(str::to_owned));
     let shown = named("grafana/starling.json");
     let hidden: BTreeSet<String> = not_shown();

@@ -7,7 +7,7 @@ use super::harness::*;
 use super::mesh::{Mesh, Plan};
 use super::resuming::{durable, said, stored};
 
-const WRITER: &str = include_str!("../../../src/spool/tests/random_writer.py");
+const WRITER: &str = include_str!("../../../src/storage/spool/tests/random_writer.py");
 
 #[test]
 fn random_writers_find_a_real_state_after_a_kill_a_move_and_a_lost_cluster() {

@@ -5,16 +5,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Instant, JobId, PeerName, Rng, Span, TreeId};
-use starling_membership::census::{ANSWERS_WITHIN, Mesh, Round};
-use starling_membership::recovery::Recovery;
-use starling_membership::removal::Evacuation;
-use starling_membership::{Input as Outcome, Machine, Output};
 use starling_model::JobRecord;
 use starling_model::feature::Feature;
 use starling_model::recovery::{JUMP, recoveries};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::census::{Census, CensusAction, CensusRequest};
 use starling_protocol::{ClientRequest, ClientResponse, Input};
+use starling_removal::census::{ANSWERS_WITHIN, Mesh, Round};
+use starling_removal::recovery::Recovery;
+use starling_removal::removal::Evacuation;
+use starling_removal::{Input as Outcome, Machine, Output};
 
 use super::scenario::{Bug, Fixed};
 use super::users::{Act, UserJob};

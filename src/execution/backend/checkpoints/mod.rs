@@ -1,0 +1,300 @@
+//! Reports the snapshots of running attempts to the core, and tells each job how far they have come.
+//!
+//! The core keeps no state for this, so events are repeated until they are answered. Nothing here needs to survive a
+//! restart either: a snapshot stays in the attempt's spool, or with the backend, until the job's record lists it.
+
+pub(crate) mod binary;
+mod importer;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use starling_base::{Instant, Span};
+use starling_data::Hold;
+use starling_model::files::{Assessment, Snapshot, UnsavedOutputs};
+use starling_os::clock;
+use starling_os::task::SpawnBoxed;
+use starling_protocol::api::AttemptKey;
+use starling_protocol::data::DataEvent;
+use starling_spool::Problem;
+pub use starling_spool::Progress;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use self::importer::Importer;
+use crate::Backend;
+use crate::hold::open;
+use crate::job_files::{Core, Trees, Workspace};
+
+/// How often an attempt's spool is looked at, and the first pause before an event is repeated.
+const POLL: Span = Span::millis(100);
+/// With many attempts each is looked at less often, which bounds the load on a shared file system.
+const POLL_PER_ATTEMPT: Span = Span::millis(5);
+const REPEAT_MAX: Span = Span::secs(1);
+/// The longest pause between two new snapshots of this peer's running attempts.
+const SPACING_MAX: Span = Span::secs(2);
+/// How long a commit must be stuck before `--wait` fails. A holder tries again, and another one may take its place.
+const STUCK_AFTER: Span = Span::secs(30);
+
+/// A snapshot in the peer's store.
+#[derive(Clone)]
+pub struct StoredSnapshot {
+    /// What the record will list.
+    pub snapshot: Snapshot,
+    /// Keeps its tree.
+    pub hold: Hold,
+    /// How an automatic snapshot looks.
+    pub assessment: Option<Assessment>,
+    /// Whether the attempt had by then written outputs that are not in it, if that is known.
+    pub unsaved_outputs: Option<UnsavedOutputs>,
+}
+
+/// The snapshots of an attempt that are in the peer's store and not yet in the job's record.
+#[derive(Default)]
+pub struct Snapshots {
+    /// Each has the files of all ranks. The oldest comes first.
+    pub ready: Vec<StoredSnapshot>,
+    /// The number of the last committed snapshot, or 0 if nobody waits to hear that it is durable.
+    pub last_commit: u64,
+    /// The attempt has ended, and no further snapshot will come.
+    pub finished: bool,
+    /// The newest snapshot that was not stored. It matters once the attempt is `finished`, unless a later one is listed.
+    pub problem: Option<Problem>,
+}
+
+/// Follows the attempts whose checkpoints the mesh keeps.
+pub struct Reporter {
+    backend: Arc<dyn Backend>,
+    trees: Arc<dyn Trees>,
+    core: Arc<dyn Core>,
+    workspace: Option<Workspace>,
+    attempts: Mutex<BTreeMap<AttemptKey, Arc<Attempt>>>,
+    pacer: Mutex<Pacer>,
+    cancel: CancellationToken,
+}
+
+struct Attempt {
+    answers: Mutex<Answers>,
+    finishing: AtomicBool,
+    news: Notify,
+    cancel: CancellationToken,
+}
+
+/// What the core has said about an attempt.
+#[derive(Default)]
+struct Answers {
+    /// None until the first answer in this run of the peer.
+    progress: Option<Progress>,
+    /// Why commits do not become durable, and since when.
+    stuck: Option<(Problem, Instant)>,
+}
+
+impl Answers {
+    fn take(&mut self, news: Progress, now: Instant) {
+        let progress = self.progress.get_or_insert_default();
+        // Answers may overtake each other.
+        if news.listed >= progress.listed {
+            let known = self.stuck.take().filter(|(known, _)| Some(known) == news.stuck.as_ref());
+            self.stuck = known.or_else(|| news.stuck.map(|problem| (problem, now)));
+            let lasting = self.stuck.as_ref().filter(|(_, since)| now.since(*since) >= STUCK_AFTER);
+            (progress.listed, progress.stuck) = (news.listed, lasting.map(|(problem, _)| problem.clone()));
+        }
+        progress.durable = progress.durable.max(news.durable);
+        progress.fenced |= news.fenced;
+    }
+}
+
+/// Spaces new snapshots by the time that the record took to list the last one. Jobs that commit very often then
+/// skip snapshots, and do not crowd out the renewal of leases.
+#[derive(Default)]
+struct Pacer {
+    last_turn: Option<Instant>,
+    spacing: Span,
+}
+
+impl Pacer {
+    /// When the caller may offer its snapshot.
+    fn take_turn(&mut self, now: Instant) -> Instant {
+        *self.last_turn.insert(self.last_turn.map_or(now, |last| now.max(last + self.spacing)))
+    }
+
+    fn listed_within(&mut self, time: Span) {
+        self.spacing = time.clamp(POLL, SPACING_MAX);
+    }
+}
+
+/// Repeats an event at intervals that grow slowly, so that asking adds little to the time that a job waits.
+#[derive(Default)]
+struct Repeater(Option<(u64, Instant, Span)>);
+
+impl Repeater {
+    /// Whether to send the event about this snapshot now.
+    fn is_due(&mut self, sequence: u64) -> bool {
+        let now = clock::now();
+        let pause = match self.0.filter(|(last, ..)| *last == sequence) {
+            Some((_, sent, pause)) if now < sent + pause => return false,
+            Some((.., pause)) => pause.scale(9, 8).min(REPEAT_MAX),
+            None => POLL,
+        };
+        self.0 = Some((sequence, now, pause));
+        true
+    }
+}
+
+impl Reporter {
+    pub(crate) fn new(
+        backend: Arc<dyn Backend>,
+        trees: Arc<dyn Trees>,
+        core: Arc<dyn Core>,
+        cancel: CancellationToken,
+    ) -> Arc<Self> {
+        let workspace = backend.workspace();
+        Arc::new(Self {
+            backend,
+            trees,
+            core,
+            workspace,
+            attempts: Mutex::default(),
+            pacer: Mutex::default(),
+            cancel,
+        })
+    }
+
+    /// Follows the attempts that an earlier run of the peer started. Call it after the backend's `adopt`.
+    pub async fn resume(self: &Arc<Self>) {
+        let Some(workspace) = &self.workspace else { return };
+        for key in workspace.started_with_spools().await {
+            self.follow(key, false);
+        }
+    }
+
+    /// Takes the core's answer about an attempt's snapshots.
+    pub fn answer(
+        &self,
+        key: AttemptKey,
+        listed: u64,
+        durable: u64,
+        fenced: bool,
+        problem: Option<(u64, String)>,
+    ) {
+        let Some(attempt) = open(&self.attempts).get(&key).cloned() else { return };
+        let stuck = problem.map(|(sequence, why)| Problem { sequence, why });
+        open(&attempt.answers).take(Progress { listed, durable, fenced, problem: None, stuck }, clock::now());
+        attempt.news.notify_one();
+    }
+
+    /// Reports what an ended attempt has left, and then `CheckpointsFinished`.
+    pub fn finish(self: &Arc<Self>, key: AttemptKey) {
+        self.follow(key, true);
+    }
+
+    pub(crate) fn forget(&self, key: AttemptKey) {
+        if let Some(attempt) = open(&self.attempts).remove(&key) {
+            attempt.cancel.cancel();
+        }
+    }
+
+    pub(crate) fn follow(self: &Arc<Self>, key: AttemptKey, finishing: bool) {
+        let mut attempts = open(&self.attempts);
+        if let Some(attempt) = attempts.get(&key) {
+            attempt.finishing.fetch_or(finishing, Ordering::SeqCst);
+            return attempt.news.notify_one();
+        }
+        let (this, cancel) = (self.clone(), self.cancel.child_token());
+        let attempt = Arc::new(Attempt {
+            answers: Mutex::default(),
+            finishing: finishing.into(),
+            news: Notify::new(),
+            cancel: cancel.clone(),
+        });
+        attempts.insert(key, attempt.clone());
+        self.trees.runtime().spawn_boxed(cancel.run_until_cancelled_owned(async move {
+            let problem = match &this.workspace {
+                Some(workspace) => this.report(workspace, key, &attempt).await,
+                None => None,
+            };
+            open(&this.attempts).remove(&key);
+            this.core.tell(DataEvent::CheckpointsFinished(key, problem)).await;
+        }));
+    }
+
+    /// Returns when the attempt has ended and all of its snapshots are listed, or with the reason why the last is not.
+    async fn report(&self, workspace: &Workspace, key: AttemptKey, attempt: &Attempt) -> Option<String> {
+        let mut importer =
+            workspace.shared.then(|| Importer::new(key, workspace.clone(), self.trees.clone()));
+        let (mut offers, mut questions) = (Repeater::default(), Repeater::default());
+        // The snapshot that is being offered, and from when on.
+        let mut turn: Option<(u64, Instant)> = None;
+        loop {
+            let answer = open(&attempt.answers).progress.clone();
+            let (answered, finishing) = (answer.is_some(), attempt.finishing.load(Ordering::SeqCst));
+            let progress = answer.unwrap_or_default();
+            if let Some((_, from)) = turn.take_if(|(sequence, _)| *sequence <= progress.listed) {
+                open(&self.pacer).listed_within(clock::now().since(from));
+            }
+            let found = match &mut importer {
+                Some(importer) => importer.poll(&progress, finishing).await,
+                None => self.backend.sent_snapshots(key, &progress, finishing).await,
+            };
+            // The record refuses a lower number after a higher one, so snapshots are offered one at a time.
+            let next = found.ready.iter().find(|stored| stored.snapshot.sequence > progress.listed);
+            if progress.fenced {
+                if finishing {
+                    return None;
+                }
+            } else if let Some(&StoredSnapshot { snapshot, ref assessment, ref unsaved_outputs, .. }) = next {
+                let now = clock::now();
+                // The job's next attempt waits for the snapshots of one that has ended.
+                let take_turn = || (snapshot.sequence, open(&self.pacer).take_turn(now));
+                if (finishing || turn.get_or_insert_with(take_turn).1 <= now)
+                    && offers.is_due(snapshot.sequence)
+                {
+                    let (assessment, unsaved_outputs) = (assessment.clone(), unsaved_outputs.clone());
+                    self.core.tell(DataEvent::Snapshot { key, snapshot, assessment, unsaved_outputs }).await;
+                }
+            } else if finishing && found.finished {
+                let problem = found.problem.as_ref().filter(|problem| problem.sequence > progress.listed)?;
+                if answered {
+                    return Some(problem.why.clone());
+                }
+                // After a restart, only the record knows whether a later snapshot is listed.
+                if questions.is_due(problem.sequence) {
+                    self.core.tell(DataEvent::CheckpointProgress(key)).await;
+                }
+            } else if progress.durable < found.last_commit && questions.is_due(found.last_commit) {
+                self.core.tell(DataEvent::CheckpointProgress(key)).await;
+            }
+            let pause = POLL_PER_ATTEMPT.scale(open(&self.attempts).len() as u64, 1).max(POLL);
+            let _ = tokio::time::timeout(pause.to_std(), attempt.news.notified()).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshots_take_turns_that_follow_the_speed_of_the_record() {
+        let (mut pacer, at) = (Pacer::default(), |millis| Instant(0) + Span::millis(millis));
+        pacer.listed_within(Span::millis(5));
+        assert_eq!([0, 0, 0, 900].map(|now| pacer.take_turn(at(now))), [0, 100, 200, 900].map(at));
+        pacer.listed_within(Span::secs(60));
+        assert_eq!(pacer.take_turn(at(900)), at(2_900));
+    }
+
+    #[test]
+    fn the_job_hears_of_stuck_commits_only_while_that_lasts() {
+        let (mut answers, problem) = (Answers::default(), Problem { sequence: 0, why: "full".into() });
+        let mut stuck = |listed, stuck: Option<&Problem>, after: Span| {
+            answers
+                .take(Progress { listed, stuck: stuck.cloned(), ..Progress::default() }, Instant(0) + after);
+            answers.progress.as_ref().is_some_and(|progress| progress.stuck.is_some())
+        };
+        assert!(!stuck(1, Some(&problem), Span::ZERO));
+        assert!(stuck(1, Some(&problem), STUCK_AFTER));
+        assert!(!stuck(2, None, STUCK_AFTER));
+        assert!(!stuck(1, Some(&problem), STUCK_AFTER.scale(3, 1)), "this answer was overtaken");
+    }
+}

@@ -1,0 +1,198 @@
+//! What a guard does for checkpoints: it runs the watcher that takes periodic snapshots, and notes how the job ended.
+
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::mpsc::SyncSender;
+
+use rustix::process::{Pid, Signal, WaitStatus, kill_process};
+use starling_base::{Instant, Span};
+use starling_model::Outcome;
+use starling_os::clock;
+use starling_os::processes::ProcessId;
+use starling_spool::{Ending, Exit, RANKS_VARIABLE, SPOOL_VARIABLE, Schedule, Spool, Watcher};
+
+use super::monitor::Monitor;
+use super::pauses::Requests;
+use super::watchdog::Watchdog;
+use super::{Guard, logs, outcome_of};
+use crate::files::{AttemptDir, GuardSpec};
+
+/// Tells this binary, run once more, to be the watcher. Its value is the guard's process id.
+pub const WATCHER_VARIABLE: &str = "STARLING_GUARD_WATCHER";
+/// The job's run time in microseconds. Without it, frequent pauses of the lease would put off every snapshot.
+const RAN_VARIABLE: &str = "STARLING_GUARD_RAN";
+/// Set if the job has not chosen the interval of its snapshots.
+const DEFAULT_INTERVAL_VARIABLE: &str = "STARLING_GUARD_DEFAULT_INTERVAL";
+/// How often the guard looks whether others have finished saving.
+pub const SAVING_POLL: Span = Span::millis(50);
+/// The signals of a crash or a kill. A shell reports them as 128 plus their number.
+const FATAL: [Signal; 6] = [Signal::ILL, Signal::ABORT, Signal::BUS, Signal::FPE, Signal::KILL, Signal::SEGV];
+/// The least time between two starts of the watcher.
+const RESTART_AFTER: Span = Span::secs(2);
+
+/// The process that takes periodic snapshots.
+#[derive(Default)]
+pub(super) struct Watching {
+    /// Its id, until it is reaped.
+    pid: Option<Pid>,
+    /// Takes the socket on which it asks for pauses. None if no watcher is wanted.
+    sockets: Option<SyncSender<UnixStream>>,
+    due: Instant,
+}
+
+/// This guard's place among the ranks that share a spool.
+pub(super) struct Share {
+    pub spool: Spool,
+    pub first: u32,
+    ranks: u32,
+}
+
+pub(super) fn share(spec: &GuardSpec) -> Option<Share> {
+    let ranks = spec.variable(RANKS_VARIABLE)?.parse().ok()?;
+    let first = if ranks == 1 { 0 } else { spec.first_rank };
+    Some(Share { spool: Spool::at(spec.variable(SPOOL_VARIABLE)?), first, ranks })
+}
+
+fn every(spec: &GuardSpec) -> Option<Span> {
+    spec.variable("STARLING_CHECKPOINT_EVERY")?.parse().ok().map(Span::secs)
+}
+
+impl Guard {
+    /// Starts the thread that pauses the job, if there is to be a watcher.
+    pub(super) fn serve_pauses(&mut self, own: ProcessId) -> std::io::Result<()> {
+        self.watcher.sockets = share(&self.spec)
+            .and(every(&self.spec))
+            .map(|_| self.pauses.serve(&self.spec, own))
+            .transpose()?;
+        Ok(())
+    }
+
+    /// Starts the watcher, also after it was killed. It ends with the job's other processes.
+    pub(super) fn keep_watcher(&mut self, now: Instant) {
+        let Watching { pid: pid @ None, sockets: Some(sockets), due } = &mut self.watcher else { return };
+        if now < *due || self.stopping.is_some() {
+            return;
+        }
+        *due = now + RESTART_AFTER;
+        let ran = self.running_since.map_or(Span::ZERO, |(since, _)| self.pauses.job_time().since(since));
+        let started = UnixStream::pair().and_then(|(ours, theirs)| {
+            sockets.try_send(ours).map_err(std::io::Error::other)?;
+            let mut command = Command::new("/proc/self/exe");
+            command.arg("guard").arg(self.dir.path()).env(WATCHER_VARIABLE, std::process::id().to_string());
+            command.env(RAN_VARIABLE, ran.0.to_string());
+            command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).process_group(0).spawn()
+        });
+        match started {
+            Ok(child) => *pid = Some(Pid::from_child(&child)),
+            Err(error) => logs::note(&format!("{} gets no periodic snapshots: {error}", self.spec.key)),
+        }
+    }
+
+    /// Ends periodic snapshots as soon as one of the `reaped` children is a rank that failed. A file that the rank was
+    /// writing is now closed and quiet, so the watcher would take it for a finished one.
+    pub(super) fn stop_watcher_after_failure(&mut self, reaped: &[(Pid, WaitStatus)]) {
+        if let Some((_, status)) = reaped.iter().find(|(pid, _)| Some(*pid) == self.watcher.pid) {
+            self.watcher.pid = None;
+            self.watcher.sockets.take_if(|_| status.exit_status() == Some(0));
+        }
+        let failed = reaped.iter().any(|(pid, status)| {
+            self.ranks.iter().any(|rank| rank.pid == *pid) && outcome_of(*status) != Outcome::Exited(0)
+        });
+        if failed && !self.had_notice() {
+            self.monitor.iter().for_each(Monitor::end);
+        }
+        self.watcher.sockets.take_if(|_| failed);
+        if let Some(watcher) = self.watcher.pid.take_if(|_| failed) {
+            // An error means that it has ended already.
+            let _ = kill_process(watcher, Signal::KILL);
+        }
+    }
+
+    /// Whether a rank that ended like this was neither killed nor crashed.
+    pub(super) fn is_orderly(&self, outcome: &Outcome) -> bool {
+        match outcome {
+            Outcome::Exited(code) => FATAL.iter().all(|signal| *code != 128 + signal.as_raw()),
+            Outcome::Signaled(signal) => {
+                self.had_notice()
+                    && [self.notice_signal(), Signal::TERM].iter().any(|notice| notice.as_raw() == *signal)
+            }
+            _ => false,
+        }
+    }
+
+    /// How the ranks ended. Ask before the rest is killed.
+    pub(super) fn ending(&self) -> Ending {
+        let mut outcomes = self.ranks.iter().map(|rank| rank.status.map(outcome_of));
+        // After one rank has failed, the guard ends the others.
+        let by_guard = self.notice.told_to_end.then(|| Outcome::Signaled(self.notice_signal().as_raw()));
+        let is_orderly = |outcome: Option<Outcome>| {
+            outcome.is_some_and(|outcome| self.is_orderly(&outcome) || Some(outcome) == by_guard)
+        };
+        if self.running_since.is_none()
+            || !outcomes.clone().all(is_orderly)
+            || self.is_saving()
+            || self.is_out_of_memory
+            || self.watchdog.as_ref().is_some_and(Watchdog::fired)
+        {
+            Ending::Killed
+        } else if self.had_notice() {
+            if self.notice.interrupted { Ending::Interrupted } else { Ending::Stopped }
+        } else if outcomes.all(|outcome| outcome == Some(Outcome::Exited(0))) {
+            Ending::Succeeded
+        } else {
+            Ending::Failed
+        }
+    }
+
+    /// Notes in the spool how the ranks ended. That tells whether the last save may be torn.
+    pub(super) fn note_exit(&self, ending: Ending) {
+        let Some(Share { spool, first, ranks }) = share(&self.spec) else { return };
+        let exit = Exit { ranks, ending };
+        let mut own = (first..).take(self.spec.ranks.len());
+        if let Err(error) = own.try_for_each(|rank| spool.note_exit(rank, exit)) {
+            logs::note(&format!("{} cannot note how its ranks ended: {error}", self.spec.key));
+        }
+    }
+
+    /// When one guard of a gang exits, Slurm kills the others. So it stays until their ranks have saved too.
+    pub(super) fn wait_for_other_nodes(&self, until: Instant) {
+        let Some(share) = share(&self.spec).filter(|share| share.ranks as usize > self.spec.ranks.len())
+        else {
+            return;
+        };
+        while !share.spool.have_exited(share.ranks) && clock::now() < until {
+            std::thread::sleep(SAVING_POLL.to_std());
+        }
+    }
+}
+
+/// Writes a warning to a rank's standard error.
+pub fn warn(stderr: &OwnedFd, text: &str) {
+    // The guard is the pipe's only reader, so it must not wait for room.
+    if logs::has_room(std::os::fd::AsFd::as_fd(stderr), 0) {
+        let _ = stderr.try_clone().and_then(|pipe| File::from(pipe).write_all(text.as_bytes()));
+    }
+}
+
+/// The watcher's process. It is apart from the guard, so that a long copy cannot delay a deadline.
+pub fn watch(dir: &Path, guard: &str) -> ExitCode {
+    let tied = super::rank::tie_to(guard).is_ok();
+    let Some(spec) = AttemptDir::new(dir.to_owned()).spec().ok().filter(|_| tied) else {
+        return ExitCode::FAILURE;
+    };
+    let (Some(share), Some(every)) = (share(&spec), every(&spec)) else { return ExitCode::FAILURE };
+    let nodes = if share.ranks as usize > spec.ranks.len() { share.ranks } else { 1 };
+    let schedule = Schedule { every, is_default: spec.variable(DEFAULT_INTERVAL_VARIABLE).is_some() };
+    let since =
+        AttemptDir::new(dir.to_owned()).guarded().ok().flatten().map_or(0, |guarded| guarded.guard.start);
+    let Ok(socket) = rustix::stdio::stdin().try_clone_to_owned() else { return ExitCode::FAILURE };
+    let ran = std::env::var(RAN_VARIABLE).ok().and_then(|ran| ran.parse().ok()).map_or(Span::ZERO, Span);
+    Watcher::new(share.spool, (share.first, nodes), schedule, since, Box::new(Requests(socket.into())))
+        .run(ran);
+    ExitCode::SUCCESS
+}

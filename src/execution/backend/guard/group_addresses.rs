@@ -1,0 +1,70 @@
+//! Waits for the addresses of a job's other groups, and puts them into the environment of the guard's ranks.
+
+use starling_base::Span;
+use starling_model::group_address::VARIABLE;
+use starling_os::clock;
+
+use super::Guard;
+use super::remote::{Asker, What};
+use crate::environment::set;
+use crate::files::{AttemptDir, GuardSpec, read_json, write_json_unsynced};
+use crate::group_addresses::ASK_EVERY;
+
+/// Carries the addresses from the guard to its ranks' steps.
+const FILE: &str = "group-addresses.json";
+
+fn waits(spec: &GuardSpec) -> bool {
+    spec.remote.is_some() && spec.ranks.iter().flat_map(|rank| &rank.env).any(|(name, _)| name == VARIABLE)
+}
+
+/// In the step: gives the ranks what the guard has learned.
+pub(super) fn fill(dir: &AttemptDir, spec: &mut GuardSpec) -> Result<(), String> {
+    if waits(spec) {
+        let list: String =
+            read_json(&dir.file(FILE)).map_err(|e| format!("the groups' addresses cannot be read: {e}"))?;
+        spec.ranks.iter_mut().for_each(|rank| set(&mut rank.env, VARIABLE, &list));
+    }
+    spec.ranks.iter_mut().for_each(|rank| crate::site_variables::exempt_groups(&mut rank.env));
+    Ok(())
+}
+
+impl Guard {
+    /// Waits for as long as the peer answers. If another group fails to start, this attempt is told to stop.
+    pub(super) fn obtain_group_addresses(&mut self) -> Result<(), String> {
+        if !waits(&self.spec) {
+            return Ok(());
+        }
+        let patience = self.spec.remote.as_ref().map_or(Span::ZERO, |remote| remote.patience);
+        let mut until = clock::now() + patience;
+        loop {
+            let question = What::Addresses(self.first_node());
+            if let Some(told) = self.asker.as_mut().and_then(|asker| asker.confirm(question)) {
+                until = clock::now() + patience;
+                if let Some(list) = told.addresses {
+                    return write_json_unsynced(&self.dir.file(FILE), &list?)
+                        .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"));
+                }
+            }
+            self.look();
+            if self.stopping.is_some() {
+                return Err("the attempt was stopped while it waited for the job's other groups".into());
+            }
+            if clock::now() >= until {
+                return Err(format!(
+                    "the groups' addresses need a TCP connection from this node to the peer (guard_host, guard_listen): {}",
+                    self.asker.as_ref().map(Asker::trouble).unwrap_or_default()
+                ));
+            }
+            std::thread::sleep(ASK_EVERY);
+        }
+    }
+
+    /// The first pod's IP address, or this Slurm node's name. On Slurm the first node's guard asks before the others
+    /// exist, and only the first announcement counts.
+    fn first_node(&mut self) -> Option<String> {
+        match self.spec.remote.as_ref()?.begin {
+            true => self.asker.as_mut()?.begin()?.master,
+            false => std::env::var("SLURMD_NODENAME").ok(),
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Adds up the CPU time and the memory of an attempt's processes.
+//!
+//! It follows the kernel's lists of children, so its cost does not grow with the other processes of the machine.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use rustix::param::{clock_ticks_per_second, page_size};
+use starling_base::Bytes;
+use starling_os::processes;
+
+/// A larger tree is counted in part.
+const PROCESSES_MAX: usize = 4_096;
+
+/// What some processes use.
+#[derive(Debug, Clone, Default)]
+pub struct Usage {
+    /// It includes the processes that have ended.
+    pub cpu_seconds: f64,
+    pub memory_bytes: f64,
+    processes: BTreeSet<i32>,
+}
+
+impl Usage {
+    /// What would count against a limit: no mapped files, and the pages that forked workers share only once.
+    pub fn unreclaimable_memory(&self) -> Bytes {
+        let field = |text: &str, name| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<u64>().ok())
+        };
+        let (mut own, mut foreign) = (0, 0);
+        for pid in &self.processes {
+            if let Ok(text) = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")) {
+                own +=
+                    field(&text, "Pss:").unwrap_or(0).saturating_sub(field(&text, "Pss_File:").unwrap_or(0));
+            } else if let Ok(text) = fs::read_to_string(format!("/proc/{pid}/status")) {
+                // What another user's processes share is not shown, so only the largest of them counts.
+                foreign = foreign.max(field(&text, "RssAnon:").unwrap_or(0));
+            }
+        }
+        Bytes((own + foreign) * 1_024)
+    }
+}
+
+/// The fields of `/proc/PID/stat` that count here.
+struct Stat {
+    own_ticks: u64,
+    /// Those of the children that it has waited for.
+    child_ticks: u64,
+    threads: u64,
+    pages: u64,
+}
+
+fn stat(pid: i32) -> Option<Stat> {
+    let bytes = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    // The name is in parentheses and may hold anything.
+    let rest = std::str::from_utf8(&bytes[memchr::memrchr(b')', &bytes)? + 1..]).ok()?;
+    let fields: Vec<&str> = rest.split_ascii_whitespace().take(22).collect();
+    let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
+    Some(Stat {
+        own_ticks: number(11)? + number(12)?,
+        child_ticks: number(13)? + number(14)?,
+        threads: number(17)?,
+        pages: number(21)?,
+    })
+}
+
+fn children(pid: i32, threads: u64) -> Vec<i32> {
+    let tasks = Path::new("/proc").join(pid.to_string()).join("task");
+    let all = match threads {
+        1 => vec![tasks.join(pid.to_string())],
+        _ => fs::read_dir(&tasks).into_iter().flatten().flatten().map(|task| task.path()).collect(),
+    };
+    let lists: String =
+        all.iter().filter_map(|task| fs::read_to_string(task.join("children")).ok()).collect();
+    lists.split_ascii_whitespace().filter_map(|child| child.parse().ok()).collect()
+}
+
+/// The usage of everything below `guard`, and of the trees of `others`, which a container daemon has started.
+pub fn usage(guard: i32, others: &[i32]) -> Usage {
+    let mut next: Vec<i32> = others.iter().copied().chain([guard]).collect();
+    let has_lists = Path::new("/proc/thread-self/children").exists();
+    if !has_lists {
+        let below = next.iter().flat_map(|root| processes::descendants(*root)).map(|process| process.id.pid);
+        next.extend(below.collect::<Vec<_>>());
+    }
+    let (mut seen, mut ticks, mut pages) = (BTreeSet::new(), 0, 0);
+    while let Some(pid) = next.pop().filter(|_| seen.len() < PROCESSES_MAX) {
+        let Some(found) = seen.insert(pid).then(|| stat(pid)).flatten() else { continue };
+        ticks += found.child_ticks;
+        if pid != guard {
+            (ticks, pages) = (ticks + found.own_ticks, pages + found.pages);
+        }
+        if has_lists {
+            next.extend(children(pid, found.threads));
+        }
+    }
+    seen.remove(&guard);
+    Usage {
+        processes: seen,
+        cpu_seconds: ticks as f64 / clock_ticks_per_second() as f64,
+        memory_bytes: pages as f64 * page_size() as f64,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn ended_children_and_living_grandchildren_are_counted_but_the_guard_is_not() {
+        // The first child uses one second of CPU time, which `ulimit` would only estimate. The second one holds 8 MB.
+        let script = "python3 -c 'import time\nwhile time.process_time() < 1: pass'; \
+                      (big=$(head -c 8000000 /dev/zero | tr '\\0' x); echo ready; read line); true";
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut guard = command.spawn().expect("starts");
+        BufReader::new(guard.stdout.as_mut().expect("piped")).read_line(&mut String::new()).expect("ready");
+        let pid = i32::try_from(guard.id()).expect("a pid");
+        let found = usage(pid, &[]);
+        assert!(found.cpu_seconds > 0.9 && found.memory_bytes > 8e6, "{found:?}");
+        guard.wait().expect("ends with its input");
+        assert_eq!(usage(pid, &[]).memory_bytes, 0.0);
+    }
+}

@@ -1,0 +1,48 @@
+//! The parts that are being staged for one attempt, as users see their progress.
+
+use std::sync::Mutex;
+
+use starling_base::{Bytes, TreeId};
+use starling_model::files::Tree;
+use starling_model::staging::{Part, PartKind, PartState, Staging};
+use starling_os::clock;
+
+use super::Trees;
+use crate::hold::open;
+
+#[derive(Default)]
+pub(super) struct Parts(Mutex<Vec<(Part, TreeId)>>);
+
+impl Parts {
+    /// Adds a tree that is on its way, and returns its index.
+    pub fn begin(&self, name: &str, tree: &Tree) -> usize {
+        let mut part = Part::needed(PartKind::Data, name);
+        (part.state, part.from, part.total) = (PartState::Comes, Some(clock::wall()), Some(tree.bytes));
+        let mut parts = open(&self.0);
+        parts.push((part, tree.id));
+        parts.len() - 1
+    }
+
+    pub fn update(&self, index: usize, change: impl FnOnce(&mut Part)) {
+        if let Some((part, _)) = open(&self.0).get_mut(index) {
+            change(part);
+        }
+    }
+
+    pub fn done(&self, index: usize) {
+        self.update(index, |part| {
+            (part.state, part.done, part.to) = (PartState::There, part.total, Some(clock::wall()));
+            part.note.clear();
+        });
+    }
+
+    /// None if there are no parts.
+    pub fn report(&self, trees: &dyn Trees) -> Option<Staging> {
+        let with_progress = |(part, tree): &(Part, TreeId)| Part {
+            done: part.done.or_else(|| Some(Bytes(trees.progress(*tree)?.done))),
+            ..part.clone()
+        };
+        let parts: Vec<Part> = open(&self.0).iter().map(with_progress).collect();
+        (!parts.is_empty()).then(|| Staging { parts, at: clock::wall() })
+    }
+}

@@ -1,0 +1,222 @@
+//! Serves the TCP connections ("lines") on which guards ask how long their attempts may run and report what became of
+//! them.
+//!
+//! Each guard keeps one connection open. The guard asks a few times per grace period, and the peer can prompt it to ask
+//! at any time, such as after a stop request or a new binding to a lease. A caller that does not know the attempt's
+//! secret gets no answer.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use starling_base::address::Address;
+use starling_os::clock;
+use starling_os::task::{self, SpawnBoxed};
+use starling_protocol::api::AttemptKey;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, broadcast};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::files::{read_json, write_json};
+use crate::group_addresses::AddressSource;
+use crate::guard::remote::{
+    Answer, From, FullAnswer, FullQuestion, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal,
+};
+use crate::job_files::channel::TLS_FIRST_BYTE;
+use crate::replica::tunnel::Tunnels;
+use crate::secrets::{SecretSource, exchange};
+
+/// Guards that may be connected at once; more use the files.
+const CONNECTIONS_MAX: usize = 16_384;
+/// Without a secret nothing is kept open for longer than a guard ever is silent.
+const SILENCE: std::time::Duration = std::time::Duration::from_secs(120);
+
+/// Who answers guards.
+pub trait Hears: Send + Sync + 'static {
+    /// The secret of an attempt's guards; none of one that is not known.
+    fn secret(&self, key: AttemptKey) -> Option<Vec<u8>>;
+    /// The secret of one of those guards, where each has its own.
+    fn secret_of_part(&self, key: AttemptKey, _part: &str) -> Option<Vec<u8>> {
+        self.secret(key)
+    }
+    /// A guard spoke, and proved that it is one.
+    fn heard(&self, question: Question) -> Answer;
+    /// The extended grace period for a guard that shares no folder with the peer. Blocks.
+    fn extension(&self, _key: AttemptKey) -> Option<starling_base::Span> {
+        None
+    }
+    /// A guard would have to stop its attempt when the lease runs out.
+    fn cannot_pause(&self, _key: AttemptKey, _why: &str) {}
+    /// The peer's secrets, if it has any to deliver.
+    fn secret_source(&self) -> Option<Arc<dyn SecretSource>> {
+        None
+    }
+    /// What knows the addresses of a job's groups.
+    fn address_source(&self) -> Option<Arc<dyn AddressSource>> {
+        None
+    }
+    /// Where the tunnels to replicas are kept.
+    fn tunnels(&self) -> Option<&Tunnels> {
+        None
+    }
+    /// Takes a connection on which a guard wants to move files. By default it is closed.
+    fn transfer(self: Arc<Self>, _stream: std::net::TcpStream) {}
+}
+
+/// Listens where the last run of the peer did, if that is free: guards know that address.
+pub async fn listen(wanted: SocketAddr, file: &Path) -> io::Result<TcpListener> {
+    let before: Option<LineFile> = read_json(file).ok();
+    if wanted.port() == 0
+        && let Some(before) = before
+        && let Ok(listener) = TcpListener::bind((wanted.ip(), before.port)).await
+    {
+        return Ok(listener);
+    }
+    TcpListener::bind(wanted).await
+}
+
+/// Writes down where guards find the peer.
+pub fn announce(local: SocketAddr, host: &str, file: &Path) -> io::Result<()> {
+    write_json(file, &line_file(local, host)?)
+}
+
+/// Where guards find the peer.
+pub fn line_file(local: SocketAddr, host: &str) -> io::Result<LineFile> {
+    let address = if local.ip().is_unspecified() {
+        let wrong =
+            |e| io::Error::other(format!("jobs cannot find this peer at {host:?}, so set guard_host: {e}"));
+        host.parse::<Address>().map_err(wrong)?.or_port(local.port())
+    } else {
+        local.into()
+    };
+    Ok(LineFile { addresses: vec![address.to_string()], boot: clock::boot_id()?, port: local.port() })
+}
+
+/// Serves guards until it is stopped.
+pub async fn serve(
+    listener: TcpListener,
+    keeper: Arc<impl Hears>,
+    wake: broadcast::Sender<AttemptKey>,
+    stop: CancellationToken,
+) {
+    let (tasks, room) = (TaskTracker::new(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+    loop {
+        let accepted = tokio::select! { biased;
+            () = stop.cancelled() => break,
+            accepted = listener.accept() => accepted,
+        };
+        match accepted {
+            Ok((stream, _)) => {
+                let Ok(permit) = room.clone().try_acquire_owned() else { continue };
+                let (keeper, wake, stop) = (keeper.clone(), wake.subscribe(), stop.clone());
+                tasks.spawn_boxed(async move {
+                    let _permit = permit;
+                    tokio::select! { biased;
+                        () = stop.cancelled() => {}
+                        _ = converse(stream, keeper, wake) => {}
+                    }
+                });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot read from an attempt's supervisor");
+                tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            }
+        }
+    }
+    tasks.close();
+    tasks.wait().await;
+}
+
+async fn converse(
+    stream: TcpStream,
+    keeper: Arc<impl Hears>,
+    mut wake: broadcast::Receiver<AttemptKey>,
+) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let mut first = [0];
+    tokio::time::timeout(SILENCE, stream.peek(&mut first)).await??;
+    if first == [TLS_FIRST_BYTE] {
+        keeper.transfer(stream.into_std()?);
+        return Ok(());
+    }
+    let (reader, mut writer) = stream.into_split();
+    let mut reader = BufReader::new(reader);
+    let mut about: Option<AttemptKey> = None;
+    let mut line = Vec::new();
+    loop {
+        tokio::select! {
+            key = wake.recv() => {
+                // Told too much, it asks once too often; told too little, it asks by itself.
+                let all = matches!(key, Err(broadcast::error::RecvError::Lagged(_)));
+                if all || key.is_ok_and(|key| about == Some(key)) {
+                    writer.write_all(b"{}\n").await?;
+                }
+            }
+            read = tokio::time::timeout(SILENCE, next(&mut reader, &mut line)) => {
+                if !read.map_err(|_| io::ErrorKind::TimedOut)?? {
+                    return Ok(());
+                }
+                let Some(question) = claimed(&line) else { return Ok(()) };
+                let text = std::mem::take(&mut line);
+                let (hears, source, groups) = (keeper.clone(), keeper.secret_source(), keeper.address_source());
+                let heard = task::spawn_blocking(move || {
+                    let secret = hears.secret_of_part(question.key, &question.part)?;
+                    let FullQuestion { question, takes_visits, for_visit, pause_obstacle } = open(&secret, From::Guard, &text)?;
+                    // Each time, because a restarted core may not know the attempt yet.
+                    if let Some(why) = pause_obstacle.filter(|_| question.what == What::Ask) {
+                        hears.cannot_pause(question.key, &why);
+                    }
+                    let rank = question.part.strip_prefix("node-").and_then(|n| n.parse().ok()).unwrap_or(0);
+                    let is_visited = hears.tunnels().is_some_and(|all| all.is_visited(question.key, rank, takes_visits));
+                    let (key, what) = (question.key, question.what.clone());
+                    let answer = match what {
+                        // A forwarder's word says nothing about its guard.
+                        What::Tunnel => Answer { nonce: question.nonce, ..Answer::default() },
+                        _ => hears.heard(question),
+                    };
+                    Some((key, secret, what, answer, hears.extension(key), is_visited, for_visit.then_some(rank)))
+                });
+                let Some((key, secret, what, mut answer, extended_grace, is_visited, rank)) =
+                    heard.await.map_err(io::Error::other)?
+                else {
+                    return Ok(());
+                };
+                let tunnels = keeper.tunnels().filter(|_| what == What::Tunnel);
+                answer.certificate = tunnels.map(Tunnels::certificate).transpose()?;
+                match (what, groups) {
+                    _ if answer.stop.is_some() => {}
+                    (What::Secrets(public), _) => answer.secrets = Some(exchange::answer(source, key, &public).await),
+                    (What::Addresses(node), Some(groups)) => answer.addresses = groups.addresses(key, node).await,
+                    _ => {}
+                }
+                let answer = FullAnswer { answer, extended_grace, is_visited };
+                let Some(answer) = seal(&secret, From::Peer, &answer) else { return Ok(()) };
+                about = Some(key);
+                writer.write_all(&answer).await?;
+                if let Some(tunnels) = tunnels {
+                    let socket = reader.into_inner().reunite(writer).map_err(io::Error::other)?;
+                    return tunnels.accept(key, rank, &secret, socket).await;
+                }
+            }
+        }
+    }
+}
+
+/// One line; false at the end. What was read before a wake-up stays in `line`.
+async fn next(
+    reader: &mut BufReader<tokio::net::tcp::OwnedReadHalf>,
+    line: &mut Vec<u8>,
+) -> io::Result<bool> {
+    let left = LINE_BYTES_MAX.saturating_sub(line.len()) as u64;
+    if left == 0 {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let n = reader.take(left).read_until(b'\n', line).await?;
+    if n == 0 {
+        return Ok(false);
+    }
+    if line.last() == Some(&b'\n') { Ok(true) } else { Err(io::ErrorKind::InvalidData.into()) }
+}

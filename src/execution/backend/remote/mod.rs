@@ -1,0 +1,212 @@
+//! Serves a job's files to ranks that share no disk with the peer, and receives their snapshots, outputs and samples.
+//! The Kubernetes and machines backends share it.
+//!
+//! An attempt's token allows reading its own code, checkpoint, earlier outputs and datasets until it ends, and writing
+//! the trees that its ranks have announced on the line: one snapshot at a time, and the outputs. It is void once the attempt
+//! is superseded or forgotten.
+
+mod datasets;
+mod inbox;
+mod outputs;
+mod plan;
+mod rewrites;
+pub mod samples;
+mod snapshots;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use hyper::body::Incoming;
+use hyper::header::AUTHORIZATION;
+use hyper::{Request, Response};
+use serde::{Deserialize, Serialize};
+use starling_base::{CompactCollect, TreeId};
+use starling_data::{Body, Error, ErrorKind, Hold, Limits, Route};
+use starling_os::task::{self, SpawnBoxed};
+use starling_protocol::api::{AttemptKey, StopReason};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_rustls::TlsAcceptor;
+
+pub use self::plan::plan;
+use crate::files::AttemptDir;
+use crate::hold::open;
+use crate::job_files::Trees;
+use crate::job_files::channel::{
+    CONNECT_TIME, OutputsReport, ServerKey, TransferNews, TransferReport, Transfers,
+};
+use crate::replica::tunnel::Tunnel;
+
+/// More connections are closed at once, and their guards try again.
+const CONNECTIONS_MAX: usize = 256;
+
+/// A rank's report, and its trees that have arrived. A rank may finish hours before its gang, so they are held.
+type Reported = (OutputsReport, [Option<Hold>; 2]);
+
+/// Says whether the rank with this number and guard will send nothing more.
+pub type IsOver = Arc<dyn Fn(u32, &str) -> bool + Send + Sync>;
+
+/// Which guards have the right to run. It is written once, to `begun.json`, before any of them is told.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Begun {
+    /// Their names by rank. A pod's guard has the pod's identity.
+    pub pods: BTreeMap<u32, String>,
+}
+
+/// What a backend knows of its attempts. The methods may block.
+pub trait RemoteAttempts: Send + Sync + 'static {
+    /// Its end of the channel.
+    fn files(&self) -> &FileServer;
+    /// The folder of an attempt.
+    fn dir(&self, key: AttemptKey) -> AttemptDir;
+    /// The number of ranks and the files of an attempt that has files and is not forgotten.
+    fn plan(&self, key: AttemptKey) -> Option<(u32, Transfers)>;
+    /// Whether the attempt has not ended.
+    fn is_live(&self, key: AttemptKey) -> bool;
+    /// The limits within which the token allows the request, if it does.
+    fn authorize(&self, token: &str, tree: TreeId, writes: bool) -> Option<Limits>;
+}
+
+/// The peer's end of the channel.
+pub struct FileServer {
+    /// The peer's trees.
+    pub trees: OnceLock<Arc<dyn Trees>>,
+    /// What the other end is told to trust.
+    pub certificate: String,
+    /// What messages call the other end.
+    sender: &'static str,
+    acceptor: TlsAcceptor,
+    connections: Arc<Semaphore>,
+    /// By attempt and rank. A report is also on disk, unless the disk was full.
+    reports: Mutex<BTreeMap<(AttemptKey, u32), Reported>>,
+    /// The outputs for which the disk was too full just now, and when.
+    refused: Mutex<BTreeMap<TreeId, starling_base::Instant>>,
+    snapshots: Mutex<BTreeMap<AttemptKey, Arc<Mutex<snapshots::Received>>>>,
+    datasets: Mutex<BTreeMap<AttemptKey, datasets::Versions>>,
+}
+
+impl FileServer {
+    /// Reads or makes its key. `sender` is what messages call the other end. Blocks.
+    pub fn open(key_file: &Path, sender: &'static str) -> io::Result<Self> {
+        let key = ServerKey::open(key_file)?;
+        Ok(Self {
+            trees: OnceLock::new(),
+            sender,
+            acceptor: key.acceptor()?,
+            certificate: key.certificate,
+            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            reports: Mutex::default(),
+            refused: Mutex::default(),
+            snapshots: Mutex::default(),
+            datasets: Mutex::default(),
+        })
+    }
+
+    /// Lets go of an attempt's trees.
+    pub fn forget(&self, key: AttemptKey) {
+        open(&self.reports).retain(|(of, _), _| *of != key);
+        open(&self.snapshots).remove(&key);
+        open(&self.datasets).remove(&key);
+    }
+
+    /// Has the plan of an attempt that has not begun read again.
+    pub fn forget_snapshots(&self, key: AttemptKey) {
+        open(&self.snapshots).remove(&key);
+    }
+
+    fn hold(&self, tree: Option<TreeId>) -> Option<Hold> {
+        self.trees.get()?.store().hold(tree?)
+    }
+
+    /// Does the TLS handshake, and has `serve` go on. Both run on the runtime for bulk work.
+    pub fn accept<F: Future<Output = ()> + Send>(
+        &self,
+        stream: std::net::TcpStream,
+        serve: impl FnOnce(Tunnel, OwnedSemaphorePermit) -> F + Send + 'static,
+    ) {
+        let Ok(permit) = self.connections.clone().try_acquire_owned() else { return };
+        let runtime =
+            self.trees.get().map_or_else(tokio::runtime::Handle::current, |trees| trees.runtime().clone());
+        let acceptor = self.acceptor.clone();
+        runtime.spawn_boxed(async move {
+            let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { return };
+            if let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_TIME, acceptor.accept(stream)).await {
+                serve(stream, permit).await;
+            }
+        });
+    }
+}
+
+impl dyn RemoteAttempts {
+    /// Serves one connection.
+    pub async fn serve_files(self: Arc<Self>, stream: Tunnel, _permit: OwnedSemaphorePermit) {
+        let Some(trees) = self.files().trees.get().cloned() else { return };
+        let answer = |request| self.clone().answer_files(trees.clone(), request);
+        if let Err(error) = starling_data::serve(stream, answer).await {
+            tracing::debug!(%error, "a rank's transfer was interrupted");
+        }
+    }
+
+    async fn answer_files(
+        self: Arc<Self>,
+        trees: Arc<dyn Trees>,
+        request: Request<Incoming>,
+    ) -> Response<Body> {
+        let route = match Route::parse(request.method(), request.uri().path()) {
+            Ok(route) => route,
+            Err(error) => return error.response(),
+        };
+        let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let token = header.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default().to_owned();
+        let allowed = task::spawn_blocking(move || self.authorize(&token, route.tree, route.writes()));
+        let Ok(Some(limits)) = allowed.await else {
+            let message = "the credential does not allow this tree, or its attempt is over";
+            return Error::new(ErrorKind::Denied, message).response();
+        };
+        // A streamed dataset is passed on while the peer is still fetching it.
+        starling_data::handle_arriving(trees.store(), route, limits, request.into_body()).await
+    }
+
+    fn is_superseded(&self, key: AttemptKey) -> bool {
+        self.dir(key).stop().ok().flatten().is_some_and(|stop| stop.reason == StopReason::Superseded)
+    }
+
+    /// The limits within which an attempt may read or write a tree, if it may.
+    pub fn allows(&self, key: AttemptKey, tree: TreeId, writes: bool) -> Option<Limits> {
+        let (ranks, files) = self.plan(key).filter(|_| !self.is_superseded(key))?;
+        if !writes {
+            let restore = files.checkpoints.as_ref().and_then(|checkpoints| checkpoints.restore);
+            let followed = self.files().followed(key, &files).into_iter().map(|(_, (_, tree))| tree);
+            let datasets = files.datasets.iter().map(|dataset| dataset.tree).chain(followed);
+            let is_own =
+                datasets.chain(files.code).chain(restore).chain(files.earlier_outputs).any(|own| own == tree);
+            return (is_own && self.is_live(key)).then_some(files.limits);
+        }
+        if let Some(checkpoints) = files.checkpoints.filter(|_| self.expects_part(key, tree)) {
+            return Some(checkpoints.settings.limits);
+        }
+        let mut reports = (0..ranks).filter_map(|rank| self.report(key, rank));
+        reports
+            .any(|report| [report.tree, report.all].contains(&Some(tree)) && !report.done)
+            .then_some(files.limits)
+    }
+
+    /// After a restart, holds the snapshots again that an attempt has been given or has sent.
+    pub fn hold_snapshots(&self, key: AttemptKey) {
+        self.received(key);
+    }
+
+    /// Takes a report from the rank with this number and guard.
+    pub fn files_reported(
+        &self,
+        key: AttemptKey,
+        rank: (u32, &str),
+        report: &TransferReport,
+    ) -> TransferNews {
+        let versions =
+            self.plan(key).filter(|_| self.is_live(key)).map(|(_, files)| self.files().followed(key, &files));
+        let news = self.snapshots_reported(key, rank, report, self.is_superseded(key));
+        TransferNews { versions: versions.into_iter().flatten().compact_collect(), ..news }
+    }
+}

@@ -1,0 +1,265 @@
+//! Receives the snapshots of pods and agents, and merges those of a gang into one tree.
+//!
+//! A rank's parts are noted in the attempt's folder before it may send them, and their trees are synced before the pod
+//! hears that they have arrived. A restarted peer therefore finds every part that a pod no longer has.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use crate::checkpoints::{Snapshots, StoredSnapshot};
+use crate::files::{read_json, sync, write_json};
+use crate::hold::open;
+use crate::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferNews, TransferReport, Verdict};
+use starling_base::{Bytes, CompactCollect, Instant, Span, TreeId};
+use starling_data::{Error, ErrorKind, Hold, Rewrites};
+use starling_model::files::{Assessment, Snapshot, Taken, Tree};
+use starling_os::clock;
+use starling_os::task;
+use starling_protocol::api::AttemptKey;
+use starling_spool::{Ballot, Progress, Tally};
+
+use super::inbox::Inbox;
+use super::outputs::UnsavedByRank;
+use super::rewrites;
+use super::{IsOver, RemoteAttempts};
+
+/// After the attempt's end, a pod that is silent for so long is not waited for, because the job's next attempt waits.
+const SILENCE_MAX: Span = Span::secs(60);
+
+/// The snapshots of one attempt.
+pub(super) struct Received {
+    inbox: Inbox,
+    plan: CheckpointTransfers,
+    /// The restored checkpoint. Pods fetch it, and a gang's parts are edits of it.
+    base: Option<Hold>,
+    /// The same for the restored outputs.
+    _outputs: Option<Hold>,
+    parts: BTreeMap<TreeId, Hold>,
+    merged: BTreeMap<u64, StoredSnapshot>,
+    /// The pods that have the right to run, by rank.
+    pods: BTreeMap<u32, String>,
+    unsaved: UnsavedByRank,
+    /// When each rank was last heard.
+    heard: BTreeMap<u32, Instant>,
+    /// Each rank's latest vote. Reports repeat it, so it is not stored.
+    ballots: Vec<Option<Ballot>>,
+    finishing_since: Option<Instant>,
+}
+
+impl dyn RemoteAttempts {
+    fn parts_file(&self, key: AttemptKey, rank: u32) -> PathBuf {
+        self.dir(key).file(&format!("snapshots-{rank}.json"))
+    }
+
+    /// None if the attempt is unknown or has no checkpoints. The first call reads what is on disk, and holds its trees.
+    pub(super) fn received(&self, key: AttemptKey) -> Option<Arc<Mutex<Received>>> {
+        if let Some(known) = open(&self.files().snapshots).get(&key) {
+            return Some(known.clone());
+        }
+        let (parts, transfers) = self.plan(key)?;
+        let plan = transfers.checkpoints?;
+        let ranks = (0..parts).map(|rank| read_json(&self.parts_file(key, rank)).unwrap_or_default());
+        let mut received = Received {
+            inbox: Inbox::new(ranks.collect()),
+            plan,
+            base: None,
+            _outputs: self.files().hold(transfers.earlier_outputs),
+            parts: BTreeMap::new(),
+            merged: BTreeMap::new(),
+            pods: BTreeMap::new(),
+            unsaved: UnsavedByRank::default(),
+            heard: BTreeMap::new(),
+            ballots: vec![None; parts as usize],
+            finishing_since: None,
+        };
+        self.refresh(key, &mut received);
+        Some(open(&self.files().snapshots).entry(key).or_insert(Arc::new(Mutex::new(received))).clone())
+    }
+
+    /// Holds the parts that have arrived, and lets go of those that are no longer needed.
+    fn refresh(&self, key: AttemptKey, received: &mut Received) {
+        if received.pods.is_empty() {
+            received.pods = self.ran(key);
+        }
+        received.base = received.base.take().or_else(|| self.files().hold(received.plan.restore));
+        let mut before = std::mem::take(&mut received.parts);
+        for part in received.inbox.ranks.iter().flat_map(|rank| &rank.parts) {
+            let hold = before.remove(&part.tree).or_else(|| self.files().hold(Some(part.tree)));
+            received.parts.extend(hold.map(|hold| (part.tree, hold)));
+        }
+        received.inbox.arrived = received.parts.keys().copied().compact_collect();
+    }
+
+    /// Whether some rank of the attempt is to send this tree now.
+    pub(super) fn expects_part(&self, key: AttemptKey, tree: TreeId) -> bool {
+        self.received(key).is_some_and(|received| open(&received).inbox.expects(tree))
+    }
+
+    /// Takes a report on snapshots, if the pod has the right to run. `superseded` means that the token is void.
+    pub(super) fn snapshots_reported(
+        &self,
+        key: AttemptKey,
+        (rank, guard): (u32, &str),
+        report: &TransferReport,
+        superseded: bool,
+    ) -> TransferNews {
+        let skip = TransferNews { verdict: Verdict::Skip, ..TransferNews::default() };
+        let Some(received) = self.received(key) else { return skip };
+        let received = &mut *open(&received);
+        self.refresh(key, received);
+        if received.pods.get(&rank).is_none_or(|uid| uid != guard) {
+            return skip;
+        }
+        received.heard.insert(rank, clock::now());
+        received.unsaved.note(rank, report);
+        let (index, known) = (rank as usize, received.inbox.progress().problem);
+        let before = received.inbox.ranks.get(index).cloned();
+        let report = TransferReport { offer: report.offer.clone().filter(|_| !superseded), ..report.clone() };
+        let verdict = received.inbox.report(index, &report);
+        if let Some(now) = received.inbox.ranks.get(index).filter(|now| Some(*now) != before.as_ref())
+            && let Err(error) =
+                write_json(&self.parts_file(key, rank), now).and_then(|()| sync(self.dir(key).path()))
+        {
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save a rank's report on its checkpoints");
+        }
+        let progress = received.inbox.progress();
+        if let Some(problem) = progress.problem.as_ref().filter(|problem| Some(*problem) != known.as_ref()) {
+            tracing::warn!(%key, trace = self.dir(key).trace(), "a rank cannot send a checkpoint: {:.300}", problem.why);
+        }
+        if let Some(ballot) = received.ballots.get_mut(index) {
+            *ballot = report.ballot.map(|ballot| *ballot);
+        }
+        let progress = Progress { fenced: progress.fenced || superseded, ..progress };
+        TransferNews { verdict, progress, tally: Tally::of(&received.ballots), ..skip }
+    }
+
+    /// Finds the snapshots that are complete. `finishing` has a way to tell whether a pod is over, once the attempt has
+    /// ended. Blocks.
+    fn look_at_snapshots(&self, key: AttemptKey, progress: &Progress, finishing: Option<IsOver>) -> Look {
+        let Some(shared) = self.received(key) else { return Look { finished: true, ..Look::default() } };
+        let (received, now) = (&mut *open(&shared), clock::now());
+        received.inbox.advance(progress, now);
+        self.refresh(key, received);
+        let finished = finishing.is_some_and(|is_over| {
+            let since = *received.finishing_since.get_or_insert(now);
+            received.pods.iter().all(|(rank, uid)| {
+                let heard = received.heard.get(rank).map_or(since, |heard| since.max(*heard));
+                let done = received.inbox.ranks.get(*rank as usize).is_none_or(|rank| rank.done);
+                done || is_over(*rank, uid) || now.since(heard) >= SILENCE_MAX
+            })
+        });
+        // Whatever a pod sent before it ended is seen by this second look.
+        self.refresh(key, received);
+        let complete = received.inbox.complete();
+        received.merged.retain(|sequence, _| complete.iter().any(|parts| parts[0].sequence == *sequence));
+        Look { finished, complete, received: Some(shared.clone()) }
+    }
+
+    /// The attempt's complete snapshots, each as one tree.
+    pub async fn sent_snapshots(
+        self: Arc<Self>,
+        key: AttemptKey,
+        progress: &Progress,
+        finishing: Option<IsOver>,
+    ) -> Snapshots {
+        let (this, progress) = (self.clone(), progress.clone());
+        let look = task::spawn_blocking(move || this.look_at_snapshots(key, &progress, finishing));
+        let Look { mut finished, complete, received } = look.await.unwrap_or_default();
+        let Some(received) = received else { return Snapshots { finished, ..Snapshots::default() } };
+        for parts in complete {
+            let sequence = parts[0].sequence;
+            if open(&received).merged.contains_key(&sequence) {
+                continue;
+            }
+            // Later snapshots wait behind one that is tried again, because the record would refuse it after them.
+            if !open(&received).inbox.may_merge(sequence, clock::now()) {
+                finished = false;
+                break;
+            }
+            match self.merge(&received, &parts).await {
+                Ok(merged) => drop(open(&received).merged.insert(sequence, merged)),
+                Err(error) => {
+                    tracing::warn!(%key, trace = self.dir(key).trace(), sequence, %error, "cannot store a checkpoint");
+                    if open(&received).inbox.merge_failed(sequence, &error, clock::now()) {
+                        finished = false;
+                        break;
+                    }
+                }
+            }
+        }
+        let received = open(&received);
+        let ready = received.merged.values().cloned().collect();
+        Snapshots {
+            ready,
+            last_commit: received.inbox.last_commit(),
+            finished,
+            problem: received.inbox.unlisted(),
+        }
+    }
+
+    async fn merge(
+        &self,
+        received: &Mutex<Received>,
+        parts: &[SnapshotPart],
+    ) -> Result<StoredSnapshot, Error> {
+        let missing = |what: &str| {
+            Error::new(ErrorKind::NotFound, format!("{what} is no longer at the cluster's peer"))
+        };
+        let (trees, base, plan) = {
+            let received = open(received);
+            let trees: Option<Vec<Hold>> =
+                parts.iter().map(|part| received.parts.get(&part.tree).cloned()).collect();
+            (trees.ok_or_else(|| missing("a rank's part"))?, received.base.clone(), received.plan.clone())
+        };
+        let mut assessment = parts
+            .iter()
+            .map(|part| part.assessment.clone())
+            .reduce(|all, one| Some(all?.merge(one?)))
+            .flatten();
+        let hold = match (&trees[..], self.files().trees.get()) {
+            ([only], _) => only.clone(),
+            (_, Some(service)) => {
+                // Every pod began with all ranks' files, so only its changes to them count.
+                let edited = plan.restore.is_some() && parts.iter().all(|part| part.whole_folder);
+                let base =
+                    edited.then(|| base.ok_or_else(|| missing("the restored checkpoint"))).transpose()?;
+                let rewritten = match &base {
+                    Some(base) => rewrites::find(base, &trees).await?,
+                    None => Rewrites::default(),
+                };
+                let clashes = service.store().clashes(base.clone(), &trees).await?;
+                if let Some(path) = clashes.iter().min_by_key(|path| starling_spool::is_diagnostic(path)) {
+                    assessment.get_or_insert(Assessment::whole(parts[0].sequence)).note = Some(format!(
+                        "has only the lowest rank's {:.100}, which other ranks wrote differently; name such files after their rank",
+                        starling_data::path_text(path)
+                    ));
+                }
+                service.store().merge(base.as_ref(), &trees, rewritten, plan.settings.limits).await?
+            }
+            (_, None) => return Err(missing("the store")),
+        };
+        if hold.files() == 0 {
+            return Err(Error::new(ErrorKind::Invalid, "no rank has files in its checkpoint folder"));
+        }
+        let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
+        let at = parts.iter().map(|part| part.taken.at).max().unwrap_or_default();
+        let took_ms = parts.iter().map(|part| part.taken.took_ms).max().unwrap_or(0);
+        let taken = Taken { at, committed: parts.iter().all(|part| part.taken.committed), took_ms };
+        let unsaved_outputs = open(received).unsaved.of(parts);
+        Ok(StoredSnapshot {
+            snapshot: Snapshot { sequence: parts[0].sequence, tree, taken },
+            hold,
+            assessment,
+            unsaved_outputs,
+        })
+    }
+}
+
+/// What one look at an attempt's snapshots found.
+#[derive(Default)]
+struct Look {
+    finished: bool,
+    complete: Vec<Vec<SnapshotPart>>,
+    received: Option<Arc<Mutex<Received>>>,
+}

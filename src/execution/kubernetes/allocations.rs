@@ -1,0 +1,78 @@
+//! The keeper's extra work for queued allocations, which are Jobs whose guards may not begin yet.
+
+use std::collections::BTreeSet;
+
+use starling_backend::files::Binding;
+use starling_backend::hold::open;
+use starling_backend::queued;
+use starling_base::{CompactCollect, Span};
+use starling_model::JobSpec;
+use starling_model::pod::list;
+use starling_protocol::allocation::{NEEDS_ROOM, is_queued};
+use starling_protocol::api::{AttemptKey, StartCommand};
+
+use super::keeper::{Keeper, Live};
+
+/// A queued gang that has given back a partial placement tries again after this long, even without room. Only pending
+/// pods can preempt others or make an autoscaler add nodes.
+const GANG_AGAIN: Span = Span::secs(60);
+/// A request to create a Job has failed or landed by then.
+const CREATED_WITHIN: Span = Span::secs(40);
+
+/// Refuses to queue a job whose pod would run something of the user's that no guard holds back.
+pub(super) fn check(spec: &JobSpec, guarded: bool) -> Result<(), String> {
+    let has_own_programs = spec.requirements.kubernetes.as_ref().is_some_and(|request| {
+        list(&request.pod["initContainers"]).next().is_some()
+            || list(&request.pod["containers"]).any(|container| !container["lifecycle"].is_null())
+    });
+    match (guarded, has_own_programs) {
+        (false, _) => Err(format!("its pod has no supervisor, so it {NEEDS_ROOM}")),
+        (_, true) => Err(format!("it has init containers, sidecars or hooks, so its pod {NEEDS_ROOM}")),
+        _ => Ok(()),
+    }
+}
+
+impl Live {
+    /// Whether every rank has a pod on a node.
+    pub(super) fn has_nodes(&self) -> bool {
+        let placed = self.pods.values().filter(|pod| pod.node.is_some() && !pod.deleting && !pod.over);
+        !self.holding
+            && placed.map(|pod| pod.index).compact_collect::<BTreeSet<u32>>().len()
+                >= self.kept.parts as usize
+    }
+
+    /// Whether a gang that has been suspended for this long gets its pods although it does not fit.
+    pub(super) fn queues_without_room(&self, suspended: Span) -> bool {
+        self.is_gated && (!self.holding || suspended >= GANG_AGAIN)
+    }
+}
+
+impl Keeper {
+    /// Opens the gate if this command admits a queued allocation. After a failure, the core repeats the command.
+    pub(super) fn admit_allocation(&self, live: &mut Live, start: &StartCommand) {
+        if !live.is_gated || is_queued(start) {
+            return;
+        }
+        self.renewals.first(start.binding, start.renewed_at);
+        live.hold.binding = Binding::to(start.binding);
+        live.pending_since = Some(starling_os::clock::now());
+        match self.revise(live, start).and_then(|()| queued::open_gate(&self.dir(start.key), start)) {
+            Ok(()) => live.is_gated = false,
+            Err(error) => tracing::warn!(key = %start.key, %error, "cannot admit a queued allocation"),
+        }
+    }
+
+    /// Gives up a forgotten allocation's folder, unless it may still be needed to recognise and delete the Job.
+    pub(super) fn release_allocation(&self, key: AttemptKey) -> bool {
+        let dir = self.dir(key);
+        if ["kubernetes.json", "remove.json"].iter().any(|name| dir.file(name).exists()) {
+            return false;
+        }
+        let removed = dir.file("removed.json").metadata().and_then(|meta| meta.modified());
+        if removed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < CREATED_WITHIN.to_std())) {
+            return false;
+        }
+        open(&self.forgotten).retain(|other| *other != key);
+        true
+    }
+}

@@ -1,0 +1,306 @@
+//! Streams the output of an attempt's containers into the attempt's folder.
+//!
+//! Kubernetes merges standard output and standard error into one stream, and so does the file. Each line comes with a
+//! timestamp, which lets a broken connection resume where it stopped.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use starling_backend::files::{read_json, write_json_unsynced};
+use starling_backend::guard::logs::{RotatingFile, SOFT_BREAK};
+use starling_backend::local::LogLimits;
+use starling_base::Span;
+use starling_os::clock;
+
+use super::api::{Api, ApiError, escape, unknown};
+use super::pods::PodView;
+use super::stream::Lines;
+
+/// A quiet program is asked again after so long.
+const SILENCE: Duration = Duration::from_secs(600);
+/// Between two notes of how far was read.
+const NOTE_EVERY: Span = Span::millis(200);
+/// With nothing to note there is nothing to wake up for.
+const SILENCE_NOTED: Span = Span::secs(3_600);
+/// Written when Kubernetes no longer has the last line that was read.
+const ROTATED: &[u8] =
+    b"[starling: an unknown number of bytes may be missing: the kubelet rotated the pod's log before it was read]\n";
+/// Begins an error that came in place of a container's output.
+const KUBELET_SAYS: &str = "the kubelet says: ";
+/// Tries after the container has ended.
+const TRIES: u32 = 5;
+
+/// How far a container's output was read.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+struct Place {
+    /// The pod; another one's output begins anew.
+    pod: String,
+    /// Time of the last line, as the kubelet wrote it.
+    at: String,
+    /// Lines of this very time that were read.
+    lines: u64,
+    /// All of it was.
+    done: bool,
+    /// The pod's name, so that a restarted peer can read on before it has listed the pods.
+    #[serde(default)]
+    name: String,
+    /// The offset in the log file after the last line. What lies beyond it is skipped when Kubernetes repeats it.
+    #[serde(default)]
+    offset: Option<u64>,
+}
+
+/// A pod whose output is read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Source {
+    /// The pod's name.
+    pub name: String,
+    /// Its identity.
+    pub uid: String,
+    /// Its rank.
+    pub index: u32,
+}
+
+impl From<&PodView> for Source {
+    fn from(pod: &PodView) -> Self {
+        Self { name: pod.name.clone(), uid: pod.uid.clone(), index: pod.index }
+    }
+}
+
+/// One container's output.
+pub struct Follower {
+    /// Where to ask.
+    pub api: Arc<Api>,
+    /// The pod's namespace.
+    pub namespace: String,
+    /// The pod's name.
+    pub pod: String,
+    /// Its identity.
+    pub uid: String,
+    /// The attempt's folder of logs.
+    pub folder: PathBuf,
+    /// The job's trace, for the log.
+    pub trace: String,
+    /// Its rank.
+    pub index: u32,
+    /// How much is kept.
+    pub limits: LogLimits,
+}
+
+/// Was all of this rank's output read?
+pub fn is_done(folder: &Path, index: u32, uid: &str) -> bool {
+    read_json::<Place>(&place_file(folder, index)).is_ok_and(|p| p.pod == uid && p.done)
+}
+
+/// Notes that a pod's output is to be read, unless that is known.
+pub fn register(folder: &Path, pod: &Source) -> std::io::Result<()> {
+    let file = place_file(folder, pod.index);
+    let known = read_json::<Place>(&file).ok().filter(|place| place.pod == pod.uid).unwrap_or_default();
+    write_json_unsynced(&file, &Place { pod: pod.uid.clone(), name: pod.name.clone(), ..known })
+}
+
+/// The registered pods whose output has not been read to its end.
+pub fn unfinished(folder: &Path) -> Vec<Source> {
+    let source = |entry: fs::DirEntry| {
+        let index =
+            entry.file_name().to_str()?.strip_prefix("place-")?.strip_suffix(".json")?.parse().ok()?;
+        let place: Place = read_json(&entry.path()).ok()?;
+        (!place.done && !place.name.is_empty()).then_some(Source { name: place.name, uid: place.pod, index })
+    };
+    fs::read_dir(folder).into_iter().flatten().flatten().filter_map(source).collect()
+}
+
+/// Says in a rank's log that its end may be missing. The marker goes to standard error, which pods do not use.
+pub fn mark_incomplete(folder: &Path, index: u32, why: &str) {
+    let marker = format!("[starling: the end of this log may be missing, and its size is unknown: {why}]\n");
+    RotatingFile::new(folder.join(format!("rank-{index}.err")), u64::MAX, 1).write(marker.as_bytes());
+}
+
+fn place_file(folder: &Path, index: u32) -> PathBuf {
+    folder.join(format!("place-{index}.json"))
+}
+
+impl Follower {
+    /// Follows to the end. `over` says whether the container has ended, so that what is read then is all.
+    pub async fn run(self, over: impl Fn() -> bool) {
+        let mut place: Place = read_json(&place_file(&self.folder, self.index)).unwrap_or_default();
+        if place.pod != self.uid {
+            place = Place { pod: self.uid.clone(), name: self.pod.clone(), ..Place::default() };
+        }
+        let path = self.folder.join(format!("rank-{}.out", self.index));
+        let mut file = RotatingFile::new(path, self.limits.file_bytes.0, self.limits.files);
+        place.offset.get_or_insert(file.offset());
+        // Kubernetes ends a followed stream by itself when the container has exited.
+        let (mut failures, mut reached_end) = (0, false);
+        while !place.done && failures < TRIES {
+            // Asked before it is read: what ended before has written all that it ever will.
+            let was_over = over();
+            match self.read(&mut place, &mut file, !was_over).await {
+                Ok(()) if was_over => place.done = true,
+                Ok(()) => (failures, reached_end) = (0, true),
+                Err(ApiError::Absent | ApiError::Refused(404, _)) => break,
+                Err(error) => {
+                    // An evicted pod loses its container before its status says that it has ended.
+                    reached_end &= was_over || error.to_string().starts_with(KUBELET_SAYS);
+                    failures += u32::from(was_over);
+                    tracing::info!(pod = %self.pod, trace = self.trace, %error, "the output of a pod cannot be read");
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                }
+            }
+            // A stream that ends at once must not be asked for in a tight loop.
+            if !place.done {
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        }
+        if !place.done && !reached_end {
+            let why =
+                if failures < TRIES { "the pod was deleted first" } else { "Kubernetes did not return it" };
+            mark_incomplete(&self.folder, self.index, why);
+        }
+        place.done = true;
+        self.note(&place);
+    }
+
+    fn note(&self, place: &Place) {
+        if let Err(error) = write_json_unsynced(&place_file(&self.folder, self.index), place) {
+            tracing::info!(pod = %self.pod, trace = self.trace, %error, "cannot record how far a pod's output was read");
+        }
+    }
+
+    async fn read(&self, place: &mut Place, file: &mut RotatingFile, follow: bool) -> Result<(), ApiError> {
+        let mut query = format!("container={}&timestamps=true&follow={follow}", super::pods::MAIN);
+        if !place.at.is_empty() {
+            query.push_str(&format!("&sinceTime={}", escape(&place.at)));
+        }
+        let lines = self.api.output_in(&self.namespace, &self.pod, &query, SILENCE).await?;
+        copy(lines, place, file, &|place| self.note(place)).await
+    }
+}
+
+/// Appends what is new in `lines` to `file`. Kubernetes repeats the lines from the second of `place` on.
+async fn copy(
+    mut lines: Lines,
+    place: &mut Place,
+    file: &mut RotatingFile,
+    note: &(impl Fn(&Place) + Sync),
+) -> Result<(), ApiError> {
+    let (until, seen) = (place.at.clone(), place.lines);
+    let mut offset = place.offset.unwrap_or_default();
+    let mut written = file.offset().saturating_sub(offset);
+    let (mut same, mut overlaps) = (0, until.is_empty());
+    let (mut noted, mut fresh) = (clock::now(), false);
+    // The time of a line that comes in pieces, and whether the line is new.
+    let mut unfinished: Option<(String, bool)> = None;
+    loop {
+        // Noted also when the program falls silent: the next run of the peer goes on there.
+        let pause = if fresh { NOTE_EVERY } else { SILENCE_NOTED };
+        let Ok(next) = tokio::time::timeout(pause.to_std(), lines.next_piece()).await else {
+            if std::mem::take(&mut fresh) {
+                noted = clock::now();
+                note(place);
+            }
+            continue;
+        };
+        let Some(piece) = next? else { break };
+        let (at, is_new, text) = match unfinished.take() {
+            Some((at, is_new)) => (at, is_new, &piece[..]),
+            None => {
+                let Some(space) = piece.iter().position(|b| *b == b' ') else { continue };
+                let at = String::from_utf8_lossy(&piece[..space]).into_owned();
+                if !at.starts_with(|c: char| c.is_ascii_digit()) {
+                    // A kubelet that fails after it has sent its status line writes the error into the stream.
+                    note(place);
+                    return Err(unknown(format!("{KUBELET_SAYS}{:.300}", String::from_utf8_lossy(&piece))));
+                }
+                same += u64::from(at == until);
+                let is_old = !until.is_empty() && (before(&at, &until) || (at == until && same <= seen));
+                (at, !is_old, &piece[space + 1..])
+            }
+        };
+        if !std::mem::replace(&mut overlaps, true) && is_new {
+            file.write(ROTATED);
+            (offset, written) = (file.offset(), 0);
+        }
+        if is_new {
+            let text = text.strip_suffix(b"\n").and_then(|t| t.strip_suffix(SOFT_BREAK)).unwrap_or(text);
+            let skip = written.min(text.len() as u64);
+            file.write(&text[skip as usize..]);
+            (offset, written) = (offset + text.len() as u64, written - skip);
+        }
+        if !piece.ends_with(b"\n") {
+            unfinished = Some((at, is_new));
+        } else if is_new {
+            place.lines = if place.at == at { place.lines + 1 } else { 1 };
+            // After a write has failed, the file is shorter than the lines were.
+            let end = if file.lost > 0 && written == 0 { file.offset() } else { offset };
+            (place.at, place.offset) = (at, Some(end));
+            fresh = clock::now().since(noted) <= NOTE_EVERY;
+            if !fresh {
+                noted = clock::now();
+                note(place);
+            }
+        }
+    }
+    note(place);
+    Ok(())
+}
+
+/// Whether one RFC 3339 time of a kubelet (UTC, nanoseconds with trailing zeros left out) comes before another.
+fn before(a: &str, b: &str) -> bool {
+    let key = |t: &str| {
+        let t = t.trim_end_matches('Z');
+        let (second, part) = t.split_once('.').unwrap_or((t, ""));
+        format!("{second}.{part:0<9}")
+    };
+    key(a) < key(b)
+}
+
+/// Removes the notes of how far was read.
+pub fn forget(folder: &Path) {
+    let all = fs::read_dir(folder).into_iter().flatten().flatten();
+    for entry in all.filter(|e| e.file_name().to_string_lossy().starts_with("place-")) {
+        let _ = fs::remove_file(entry.path());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_resumed_log_repeats_nothing_and_marks_what_the_kubelet_dropped() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("rank-0.out");
+        let read = async |place: &mut Place, lines: &[(u32, &str)]| {
+            let line = |(second, text): &(u32, &str)| format!("2026-01-01T00:00:0{second}.5Z {text}");
+            let body = kube::client::Body::from(lines.iter().map(line).collect::<String>().into_bytes());
+            let mut file = RotatingFile::new(path.clone(), 1_000, 2);
+            copy(Lines::new(body, SILENCE), place, &mut file, &|_| {}).await.expect("copies");
+            fs::read_to_string(&path).expect("reads")
+        };
+        let mut place = Place::default();
+        assert_eq!(read(&mut place, &[(1, "a\n"), (2, "ha")]).await, "a\nha");
+        let lines = [(1, "a\n"), (2, "half\n"), (3, "\r1%\x1e\x1f\n"), (3, "\r2%\n")];
+        // The peer is killed before it has noted how far it came.
+        assert_eq!(read(&mut place.clone(), &lines[..3]).await, "a\nhalf\n\r1%");
+        assert_eq!(read(&mut place, &lines).await, "a\nhalf\n\r1%\r2%\n");
+        let text = read(&mut place, &[(9, "late\n")]).await;
+        assert!(text.contains("2%\n[starling: an unknown number") && text.ends_with("]\nlate\n"), "{text}");
+
+        let error =
+            kube::client::Body::from(b"unable to retrieve container logs for containerd://1".to_vec());
+        let mut file = RotatingFile::new(path.clone(), 1_000, 2);
+        assert!(copy(Lines::new(error, SILENCE), &mut place, &mut file, &|_| {}).await.is_err());
+        assert_eq!(fs::read_to_string(&path).expect("reads"), text);
+    }
+
+    #[test]
+    fn times_are_compared_as_times() {
+        assert!(before("2026-01-01T00:00:00.1Z", "2026-01-01T00:00:00.15Z"));
+        assert!(before("2026-01-01T00:00:00Z", "2026-01-01T00:00:00.000000001Z"));
+        assert!(!before("2026-01-01T00:00:01Z", "2026-01-01T00:00:00.9Z"));
+        assert!(!before("2026-01-01T00:00:00.1Z", "2026-01-01T00:00:00.100Z"));
+    }
+}

@@ -1,0 +1,392 @@
+//! The `kubernetes` backend drives a Kubernetes cluster with the rights of one account.
+//!
+//! An attempt is a batch/v1 Job whose name derives from the job and its epoch (attempt number), so creating it is
+//! idempotent. The main container of its pods runs the supervisor, `starling guard`, which an init container installs.
+//! The guard asks the peer for the right to run. Only one pod per rank ever gets it, even if the Job controller starts
+//! duplicates, and no rank of a gang starts before all ranks are present.
+//!
+//! One watch per kind of object supplies what Kubernetes knows ([`feed`]), and guards report the rest over a TCP
+//! connection (`starling_backend::line`). A state that cannot be determined stays *unknown*, and nothing is concluded
+//! from it (`keeper`, `ends`).
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod account;
+mod admission;
+mod allocations;
+pub mod api;
+mod back;
+mod config;
+mod datasets;
+mod downloads;
+mod dra;
+mod ends;
+mod extension;
+mod features;
+pub mod feed;
+mod follow;
+mod gpu_versions;
+mod gpus;
+mod health;
+mod host_paths;
+mod image_volume;
+mod job_pod;
+mod keeper;
+mod load;
+mod lost;
+mod make;
+mod manifest;
+pub mod names;
+mod node_rules;
+pub mod nodes;
+pub mod objects;
+mod partial;
+mod pod_files;
+pub mod pods;
+mod prefill;
+mod pull;
+mod racks;
+mod remove;
+mod revisions;
+mod run;
+mod scope;
+mod secret_name;
+mod ssh;
+pub mod stream;
+mod template;
+mod tenants;
+mod transfers;
+mod waits;
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use async_trait::async_trait;
+use starling_backend::checkpoints::{Progress, Snapshots};
+use starling_backend::files::{optional, read_json, write_json};
+use starling_backend::job_files::{SentOutputs, Trees, Workspace};
+use starling_backend::remote::RemoteAttempts;
+use starling_backend::{Backend, Discovery, inside, line};
+use starling_base::{ContactId, Instant};
+use starling_data::Hold;
+use starling_model::NodeCapacity;
+use starling_model::check::{Check, Verdict};
+use starling_model::files::DatasetUse;
+use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::report::pod_terms::PodTerms;
+use starling_model::samples::Samples;
+use starling_model::staging::{Part, PartState};
+use starling_os::supervisor::essential;
+use starling_os::task::{self, SpawnBoxed};
+use starling_protocol::api::AttemptKey;
+use starling_protocol::prefetch::NodeCopies;
+use starling_protocol::{BackendCommand, BackendEvent};
+use tokio::sync::{broadcast, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use self::api::{Api, ApiError};
+pub use self::config::KubernetesConfig;
+use self::keeper::Keeper;
+use self::objects::Node;
+pub use self::template::PodTemplate;
+
+/// What the cluster has for gangs and queues. What it has not is done without.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Gangs {
+    /// Kueue.
+    pub kueue: bool,
+    /// Volcano's PodGroups.
+    pub volcano: bool,
+    /// PodGroups of the coscheduling plugin.
+    pub coscheduling: bool,
+}
+
+/// Runs attempts on a Kubernetes cluster.
+pub struct KubernetesBackend {
+    keeper: Arc<Keeper>,
+    api: tokio::sync::OnceCell<Arc<Api>>,
+    watch: OnceLock<run::Watch>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl KubernetesBackend {
+    /// Makes its folders; asks nothing yet.
+    pub fn new(config: KubernetesConfig) -> anyhow::Result<Self> {
+        let folder = config.folder.clone();
+        let keeper =
+            Keeper::new(config).map_err(|e| anyhow::anyhow!("the folder {}: {e}", folder.display()))?;
+        Ok(Self {
+            keeper: Arc::new(keeper),
+            api: tokio::sync::OnceCell::new(),
+            watch: OnceLock::new(),
+            tasks: TaskTracker::new(),
+            stop: CancellationToken::new(),
+        })
+    }
+
+    /// The folder of an attempt.
+    pub fn attempt_dir(&self, key: AttemptKey) -> PathBuf {
+        self.keeper.dir(key).path().to_owned()
+    }
+
+    async fn api(&self) -> anyhow::Result<Arc<Api>> {
+        let made = self
+            .api
+            .get_or_try_init(|| async { anyhow::Ok(Arc::new(Api::new(&self.keeper.config.access).await?)) });
+        Ok(made.await?.clone())
+    }
+}
+
+impl Drop for KubernetesBackend {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
+}
+
+/// What pods can reach: in a pod its own address, else the host's name.
+fn own_host() -> String {
+    let pod = std::env::var("STARLING_POD_IP").ok().filter(|ip| !ip.is_empty());
+    pod.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned())
+}
+
+#[async_trait]
+impl Backend for KubernetesBackend {
+    fn kind(&self) -> &'static str {
+        "kubernetes"
+    }
+
+    async fn discover(&self) -> anyhow::Result<Discovery> {
+        let config = &self.keeper.config;
+        let api = self.api().await?;
+        let mut notes = vec![format!("Kubernetes is at {}, namespace {}", api.url, api.namespace)];
+        if config.guard_image.is_none() {
+            notes.push(
+                "pods have no supervisor (kubernetes.guard_image is not set): only jobs with \
+                 on_lost_contact: {grace: never} are accepted, and they run again only after `starling \
+                 job confirm-lost ID`"
+                    .into(),
+            );
+        }
+        if config.image.is_none() {
+            notes.push("jobs without an image are not started here (kubernetes.image is not set)".into());
+        }
+        notes.extend(features::ask(&self.keeper, &api).await);
+        let mut images = Vec::new();
+        let nodes = match api.list::<Node>("/api/v1/nodes", "").await {
+            Ok((nodes, _)) if !nodes.is_empty() => {
+                let devices = dra::discover(&api, &config.rules).await;
+                let map = self.keeper.map_nodes(&nodes, devices);
+                for (name, state) in map.left_out.iter().take(20) {
+                    notes.push(format!("node {name} is unavailable: {state}"));
+                }
+                images = nodes::images(&nodes, &map);
+                let groups = map.groups.clone();
+                self.keep_nodes(&groups);
+                self.keeper.set_map(map);
+                groups
+            }
+            Err(ApiError::Refused(403, _)) if !config.pod_template.pools.is_empty() => {
+                notes.push("nodes may not be read, so those of [node_pools] are assumed to exist".into());
+                starling_backend::hold::open(&self.keeper.health).nodes_forbidden = true;
+                self.keeper.set_map(self.keeper.map_nodes([], Default::default()));
+                self.keeper.map().groups
+            }
+            answer => {
+                let why =
+                    answer.map_or_else(|e: ApiError| e.to_string(), |_| "its list of nodes is empty".into());
+                notes.push(format!("Kubernetes does not answer, so its last known nodes are used: {why}"));
+                let old = optional(read_json::<Vec<NodeCapacity>>(&config.nodes_file()));
+                old.ok().flatten().unwrap_or_default()
+            }
+        };
+        // Kubelets run images, and nothing else.
+        let container_runtime = Some("kubernetes".into());
+        Ok(Discovery { nodes, container_runtime, images, notes, ..Discovery::default() })
+    }
+
+    fn volumes(&self) -> Vec<String> {
+        self.keeper.config.volumes.keys().cloned().collect()
+    }
+
+    async fn checks(&self) -> Vec<Check> {
+        let Some(watch) = self.watch.get() else { return Vec::new() };
+        let mut found = admission::checks(&watch.api, &self.keeper.config, &self.keeper.map()).await;
+        found.extend(watch.scope_check());
+        found.extend(self.keeper.out.unpausable.check());
+        found.extend(self.keeper.config.guard_image.as_ref().and_then(|_| self.keeper.map().guard_check()));
+        found.extend(watch.devices.forbidden().filter(|_| !watch.scope.is_narrow()).map(|why| Check {
+            verdict: Verdict::Warning,
+            about: "devices",
+            text: format!("GPUs that DRA drivers publish cannot be seen: {why}"),
+            advice: "Apply deploy/kubernetes/rights.yaml again.".into(),
+        }));
+        found
+    }
+
+    async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {
+        let api = self.api().await?;
+        let config = &self.keeper.config;
+        let listener = line::listen(config.listen, &config.line_file()).await?;
+        let host = config.host.clone().unwrap_or_else(own_host);
+        let mut known = line::line_file(listener.local_addr()?, &host)?;
+        // A pod has a loopback of its own: no shortcut over it.
+        known.boot = String::new();
+        write_json(&config.line_file(), &known)?;
+        self.keeper.set_line(known);
+        let keeper = self.keeper.clone();
+        task::spawn_blocking(move || keeper.adopt().map(|()| keeper.hold_files())).await??;
+        let (wake, _) = broadcast::channel(1_024);
+        let serve = line::serve(listener, self.keeper.clone(), wake.clone(), self.stop.clone());
+        self.tasks.spawn_boxed(essential("guard connections", serve));
+        let watch = run::Watch::new(self.keeper.clone(), api, self.tasks.clone(), self.stop.clone(), wake);
+        watch.feed();
+        self.watch.get_or_init(|| watch.clone());
+        self.tasks.spawn_boxed(essential("Kubernetes watch", watch.clone().look()));
+        self.tasks.spawn_boxed(essential("Kubernetes events", watch.pass_on(events)));
+        Ok(())
+    }
+
+    async fn command(&self, command: BackendCommand) {
+        let keeper = self.keeper.clone();
+        let done = task::spawn_blocking(move || keeper.command(command)).await;
+        if let Err(error) = done {
+            tracing::error!(%error, "a command to the Kubernetes backend was not carried out");
+        }
+    }
+
+    async fn replaceable(&self, key: AttemptKey) {
+        self.keeper.replaceable(key);
+    }
+
+    async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
+        let keeper = self.keeper.clone();
+        // The core repeats it.
+        let _ = task::spawn_blocking(move || keeper.extend_grace(key, grace)).await;
+    }
+
+    async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
+        self.keeper.renewed(contact, incarnation, sent_at);
+    }
+
+    async fn prefetch_image(
+        &self,
+        image: &str,
+        every_node: bool,
+        _: starling_backend::pull::PullProgress<'_>,
+    ) -> Result<(), String> {
+        let api = self.api().await.map_err(|e| format!("{e:#}"))?;
+        pull::pull(api, &self.keeper.config, image, every_node).await
+    }
+
+    async fn prefetch_to_nodes(&self, copies: &NodeCopies, progress: watch::Sender<Part>) {
+        match self.watch.get() {
+            Some(watch) => watch.prefill(copies, progress).await,
+            None => progress.send_modify(|part| part.state = PartState::Fails),
+        }
+    }
+
+    fn pod_terms(&self) -> Option<PodTerms> {
+        Some(self.keeper.pod_terms())
+    }
+
+    async fn shutdown(&self) {
+        self.stop.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
+        self.keeper.logs(key)
+    }
+
+    fn nodes(&self) -> Vec<NodeStatus> {
+        self.keeper.node_statuses()
+    }
+
+    fn restrict(&self, restrictions: &Restrictions) {
+        starling_backend::hold::open(&self.keeper.health).restrictions.clone_from(restrictions);
+    }
+
+    fn samples(&self, key: AttemptKey) -> Option<Samples> {
+        self.keeper.samples(key)
+    }
+
+    async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_backend::replica::Stream> {
+        self.keeper.tunnels.connect(key).await
+    }
+
+    async fn enter(
+        &self,
+        key: AttemptKey,
+        rank: u32,
+        target: inside::Target,
+    ) -> std::io::Result<inside::Stream> {
+        let keeper = &self.keeper;
+        keeper
+            .tunnels
+            .enter((key, rank), target, || keeper.check_entry(key, rank), || keeper.out.wake(key))
+            .await
+    }
+
+    fn serve_secrets(&self, source: Arc<dyn starling_backend::secrets::SecretSource>) {
+        self.keeper.secrets.get_or_init(|| source);
+    }
+
+    fn serve_connections(&self, connector: Arc<dyn starling_backend::connections::Connector>) {
+        self.keeper.tunnels.serve_connections(connector);
+    }
+
+    fn serve_addresses(&self, source: Arc<dyn starling_backend::group_addresses::AddressSource>) {
+        self.keeper.addresses.get_or_init(|| source);
+    }
+
+    fn use_native_queue(&self, enabled: bool) -> Option<starling_base::Span> {
+        self.keeper.keeps_places.store(enabled, std::sync::atomic::Ordering::Relaxed);
+        Some(self.keeper.config.pending_max)
+    }
+
+    fn release_allocation(&self, key: AttemptKey) -> bool {
+        self.keeper.release_allocation(key)
+    }
+
+    fn guards_fetch_secrets(&self) -> bool {
+        true
+    }
+
+    fn workspace(&self) -> Option<Workspace> {
+        Some(Workspace::remote(self.keeper.config.attempts()))
+    }
+
+    fn serve_trees(&self, trees: Arc<dyn Trees>) {
+        self.keeper.server.files.trees.get_or_init(|| trees);
+    }
+
+    async fn sent_outputs(&self, key: AttemptKey) -> Vec<SentOutputs> {
+        match self.watch.get() {
+            Some(watch) => {
+                <dyn RemoteAttempts>::sent_outputs(self.keeper.clone(), key, watch.pods_are_over()).await
+            }
+            None => Vec::new(),
+        }
+    }
+
+    async fn sent_snapshots(&self, key: AttemptKey, progress: &Progress, finishing: bool) -> Snapshots {
+        let finishing = self.watch.get().filter(|_| finishing).map(run::Watch::pods_are_over);
+        <dyn RemoteAttempts>::sent_snapshots(self.keeper.clone(), key, progress, finishing).await
+    }
+
+    async fn dataset_arrived(&self, key: AttemptKey, dataset: &DatasetUse, hold: Hold) {
+        self.keeper.dataset_arrived(key, dataset, hold).await;
+    }
+}
+
+impl KubernetesBackend {
+    /// Writes the nodes down, for a start at which the API server does not answer.
+    fn keep_nodes(&self, groups: &[NodeCapacity]) {
+        if let Err(error) = write_json(&self.keeper.config.nodes_file(), &groups) {
+            tracing::warn!(%error, "the nodes could not be written down");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The keeper's extra work for queued allocations, which are batch jobs whose guards wait at a gate.
+
+use std::collections::BTreeMap;
+
+use starling_backend::files::Binding;
+use starling_backend::hold::open;
+use starling_backend::queued;
+use starling_base::{Instant, WallTime};
+use starling_model::staging::{Part, PartKind, PartState, Staging};
+use starling_os::clock;
+use starling_protocol::BackendEvent;
+use starling_protocol::allocation::is_queued;
+use starling_protocol::api::{AttemptKey, StartCommand};
+
+use super::{FRESH, Keeper, Live, Phase};
+
+impl Live {
+    /// Whether it has no guard yet, so that its folder need not be read.
+    pub(super) fn only_waits(&self, now: Instant) -> bool {
+        let is_pending = self.pending_since.is_some() && now < self.seen_at + FRESH;
+        self.is_gated && (is_pending || matches!(self.phase, Phase::InLine | Phase::Deferred))
+    }
+}
+
+impl Keeper {
+    /// Opens the gate if this command admits a queued allocation. After a failure, the core repeats the command.
+    pub(super) fn admit_allocation(&self, live: &mut Live, start: &StartCommand) {
+        if !live.is_gated || is_queued(start) {
+            return;
+        }
+        self.renewals.first(start.binding, start.renewed_at);
+        live.hold.binding = Binding::to(start.binding);
+        match queued::open_gate(&self.dir(start.key), start) {
+            Ok(()) => live.is_gated = false,
+            Err(error) => tracing::warn!(key = %start.key, %error, "cannot admit a queued allocation"),
+        }
+        self.out.wake(start.key);
+    }
+
+    pub(super) fn is_gated(&self, key: AttemptKey) -> bool {
+        open(&self.live).get(&key).is_some_and(|live| live.is_gated)
+    }
+
+    /// Describes the attempt to its guards anew, if this command admits an allocation that may be outdated.
+    pub(super) fn revise_allocation(&self, start: &StartCommand) -> Result<(), String> {
+        let dir = self.dir(start.key);
+        if !starling_backend::revision::is_due(&dir, start) {
+            return Ok(());
+        }
+        let datasets = self.prepare(start)?.map(|kept| kept.datasets).unwrap_or_default();
+        let mut all = open(&self.live);
+        let Some(live) = all.get_mut(&start.key).filter(|live| live.kept.datasets != datasets) else {
+            return Ok(());
+        };
+        live.kept.datasets = datasets;
+        starling_backend::files::write_json(&dir.file("slurm.json"), &live.kept)
+            .map_err(|e| format!("its folder cannot be written: {e}"))
+    }
+
+    /// Ends an allocation whose gate cannot be opened.
+    pub(super) fn abandon_allocation(&self, key: AttemptKey, why: String) {
+        if self.dir(key).revoke_token().unwrap_or(false) {
+            let number = open(&self.live).get(&key).and_then(Live::number);
+            number.into_iter().for_each(|id| self.cancel(key, id));
+            self.close_unstarted(key, starling_model::Outcome::NotStarted(why));
+        }
+    }
+
+    /// Tells the core, once, that the guard of a queued allocation is at its gate.
+    pub(super) fn allocation_started(&self, key: AttemptKey, live: &mut Live) {
+        if live.is_gated && live.wait.as_ref().is_none_or(|part| part.state != PartState::There) {
+            let part = live.wait.insert(Part::needed(PartKind::Room, "in Slurm").there(None));
+            let staging = Box::new(Staging { parts: vec![part.clone()], at: clock::wall() });
+            self.out.say(BackendEvent::Staging { key, staging });
+        }
+    }
+
+    /// Gives up a forgotten allocation's folder, unless its batch job must still be cancelled.
+    pub(crate) fn release_allocation(&self, key: AttemptKey) -> bool {
+        if open(&self.live).contains_key(&key) || open(&self.cancels).needs_folder(key) {
+            return false;
+        }
+        open(&self.forgotten).retain(|other| *other != key);
+        true
+    }
+
+    /// The numbers of this peer's pending batch jobs.
+    pub(crate) fn pending_numbers(&self) -> Vec<u64> {
+        open(&self.live)
+            .values()
+            .filter(|live| live.pending_since.is_some())
+            .filter_map(Live::number)
+            .collect()
+    }
+
+    pub(crate) fn set_expected_starts(&self, starts: &BTreeMap<u64, WallTime>) {
+        for live in open(&self.live).values_mut() {
+            live.expected_start = live.number().and_then(|id| starts.get(&id).copied());
+        }
+    }
+}

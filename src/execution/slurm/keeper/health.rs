@@ -1,0 +1,56 @@
+//! Says which attempts are on which nodes, and reads their samples.
+
+use std::collections::BTreeMap;
+
+use starling_backend::hold::open;
+use starling_backend::sampling;
+use starling_model::node_health::NodeStatus;
+use starling_model::samples::Samples;
+use starling_model::spec::limits::NODES_MAX;
+use starling_os::shared_folder;
+use starling_protocol::api::AttemptKey;
+
+use super::Keeper;
+use crate::driver::NativeState;
+
+impl Keeper {
+    pub fn node_statuses(&self) -> Vec<NodeStatus> {
+        let mut nodes = open(&self.map).statuses.to_vec();
+        let mut attempts: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        for (key, live) in open(&self.live).iter() {
+            for part in
+                live.seen.iter().filter(|job| job.state == NativeState::Active).flat_map(|job| &job.parts)
+            {
+                attempts.entry(part.node.clone()).or_default().push((key.job, key.epoch));
+            }
+        }
+        nodes.iter_mut().for_each(|node| node.attempts = attempts.remove(&node.name).unwrap_or_default());
+        nodes
+    }
+
+    /// The nodes as a job may use them. A replica with a fixed port must stay off those on which another one has it.
+    pub(super) fn map_for(&self, spec: &starling_model::JobSpec) -> crate::nodes::NodeMap {
+        let mut map = self.map();
+        if let Some(port) = starling_model::replica::fixed_port(spec) {
+            for holder in open(&self.live).values().filter(|live| live.kept.port == Some(port)) {
+                let running = holder.seen.iter().filter(|job| job.state == NativeState::Active);
+                let nodes = running.flat_map(|job| &job.parts).map(|part| (part.node.clone(), String::new()));
+                map.restrictions.cordoned.extend(nodes);
+            }
+        }
+        map
+    }
+
+    /// Whether the restrictions have changed since the nodes were read.
+    pub fn has_new_restrictions(&self) -> bool {
+        let wanted = open(&self.seldom.restrictions).clone();
+        wanted != open(&self.map).restrictions
+    }
+
+    pub fn samples(&self, key: AttemptKey) -> Option<Samples> {
+        let dir = self.dir(key);
+        let nodes = (0..NODES_MAX).map(|number| dir.file(&format!("node-{number}")));
+        let nodes = nodes.take_while(|node| node.is_dir() && shared_folder::is_trusted(node));
+        sampling::read(nodes.chain([dir.path().to_owned()]).map(|folder| folder.join(sampling::FILE)))
+    }
+}

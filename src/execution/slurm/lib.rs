@@ -1,0 +1,498 @@
+//! The `slurm` backend drives a Slurm cluster from a login node with the rights of an ordinary user.
+//!
+//! An attempt is a batch job whose name derives from the job and its epoch (attempt number). Its batch step is the
+//! supervisor, `starling guard`, which starts the job at most once, whatever Slurm does with the batch job. The right
+//! to run is a file in the attempt's folder that one process takes and nobody can take again. A batch job that was
+//! acknowledged and lost, submitted twice, or requeued therefore never runs an attempt twice. The folder is on a file
+//! system that the nodes share with the peer.
+//!
+//! Guards ask the peer over a TCP connection how long they may run (`starling_backend::line`). One `squeue` per
+//! interval, for all attempts, supplies what Slurm knows (`keeper`). A state that cannot be determined stays *unknown*, and
+//! nothing is concluded from it.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod access;
+mod accounts;
+mod answers;
+mod apptainer;
+mod batch_script;
+pub mod commands;
+mod config;
+mod document;
+pub mod driver;
+mod gpu_versions;
+mod gres;
+mod guard_binary;
+mod health;
+mod isolation;
+mod keeper;
+mod limits;
+mod modules;
+pub mod nodes;
+pub mod parse;
+mod partition_limits;
+mod poll;
+mod prepare;
+mod refusals;
+mod request;
+pub mod rest;
+mod rest_submission;
+mod seldom;
+mod shares;
+mod shims;
+mod site;
+mod squeue;
+mod submit;
+mod switches;
+mod users;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use async_trait::async_trait;
+use rustix::process::Signal;
+use starling_backend::files::{optional, read_json};
+use starling_backend::job_files::Workspace;
+use starling_backend::local::LogLimits;
+use starling_backend::provisions::Provider;
+use starling_backend::pull::PullProgress;
+use starling_backend::{Backend, Discovery, inside, line};
+use starling_base::{ContactId, Instant, PeerName, Span};
+use starling_model::NodeCapacity;
+use starling_model::check::Check;
+use starling_model::config::ExtraConfig;
+use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::samples::Samples;
+use starling_os::clock;
+use starling_os::supervisor::essential;
+use starling_os::task::{self, SpawnBoxed};
+use starling_protocol::api::{AttemptKey, ClusterState, NodesNews};
+use starling_protocol::{BackendCommand, BackendEvent};
+use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+pub use self::apptainer::find_apptainer;
+pub use self::config::SlurmConfig;
+use self::driver::{Driver, DriverError, pause};
+use self::keeper::{Act, Keeper};
+use self::nodes::NodeMap;
+
+/// Submissions at once, and as many other calls beside the list.
+const CALLS_AT_ONCE: usize = 8;
+/// Lists between two looks at the nodes.
+const NODES_EVERY: u32 = 5;
+/// Without an answer for so long, nothing new is taken.
+const UNKNOWN_AFTER: Span = Span::secs(10);
+
+/// `USR1`, `SIGUSR1` or a number.
+pub fn signal_number(name: &str) -> Option<i32> {
+    let name = name.trim().to_ascii_uppercase();
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let known = [
+        ("HUP", Signal::HUP),
+        ("INT", Signal::INT),
+        ("QUIT", Signal::QUIT),
+        ("USR1", Signal::USR1),
+        ("USR2", Signal::USR2),
+        ("TERM", Signal::TERM),
+        ("CONT", Signal::CONT),
+        ("ABRT", Signal::ABORT),
+    ];
+    let by_name = known.iter().find(|(n, _)| *n == name).map(|(_, s)| s.as_raw());
+    by_name.or_else(|| name.parse().ok().filter(|n| Signal::from_named_raw(*n).is_some()))
+}
+
+/// Runs attempts on a Slurm cluster.
+pub struct SlurmBackend {
+    keeper: Arc<Keeper>,
+    driver: Arc<dyn Driver>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl SlurmBackend {
+    /// Makes its folders; asks nothing yet.
+    pub fn new(config: SlurmConfig) -> anyhow::Result<Self> {
+        let driver = rest::driver(&config)?;
+        Self::with_driver(config, driver)
+    }
+
+    /// The same with further settings.
+    pub fn with_extra(config: SlurmConfig, extra: &ExtraConfig) -> anyhow::Result<Self> {
+        let backend = Self::new(config)?;
+        backend.keeper.provider.get_or_init(|| Provider::new(&extra.jobs, &backend.keeper.config.attempts()));
+        Ok(backend)
+    }
+
+    /// The same with another way to Slurm.
+    pub fn with_driver(config: SlurmConfig, driver: Arc<dyn Driver>) -> anyhow::Result<Self> {
+        isolation::check(&config)?;
+        let shared = config.shared.clone();
+        let keeper = Keeper::new(config)
+            .map_err(|e| anyhow::anyhow!("the shared folder {}: {e}", shared.display()))?;
+        Ok(Self {
+            keeper: Arc::new(keeper),
+            driver,
+            tasks: TaskTracker::new(),
+            stop: CancellationToken::new(),
+        })
+    }
+
+    /// The folder of an attempt.
+    pub fn attempt_dir(&self, key: AttemptKey) -> PathBuf {
+        self.keeper.dir(key).path().to_owned()
+    }
+
+    /// Gives a file that holds no secret this mode, if guards run as other users.
+    fn open_to_users(&self, file: &Path, mode: u32) -> std::io::Result<()> {
+        match self.keeper.config.has_real_users() {
+            true => std::fs::set_permissions(file, std::os::unix::fs::PermissionsExt::from_mode(mode)),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Drop for SlurmBackend {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
+}
+
+fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+#[async_trait]
+impl Backend for SlurmBackend {
+    fn kind(&self) -> &'static str {
+        "slurm"
+    }
+
+    async fn discover(&self) -> anyhow::Result<Discovery> {
+        let config = &self.keeper.config;
+        guard_binary::place(&config.self_exe, &config.bin_folder())
+            .map_err(|e| anyhow::anyhow!("the guard's copy in {}: {e}", config.bin_folder().display()))?;
+        self.open_to_users(&config.guard_path(), 0o755)?;
+        let mut notes = vec![format!("Slurm is reached by {}", self.driver.describe())];
+        // Running attempts wait for their lease meanwhile, so a slow controller's delays must not add up.
+        let ((), nodes) =
+            tokio::join!(self.keeper.seldom.refresh(config, &*self.driver), self.driver.nodes());
+        let nodes = match nodes {
+            Ok(nodes) if !nodes.is_empty() => {
+                let map = self.keeper.seldom.map(&self.keeper.config, &*self.driver, &nodes).await;
+                for (name, state) in map.left_out.iter().take(20) {
+                    notes.push(format!("node {name} takes no jobs: {state}"));
+                }
+                self.keeper.keep_nodes(&map);
+                let groups = map.groups.clone();
+                self.keeper.set_map(map);
+                groups
+            }
+            none => {
+                let why = none.err().map_or_else(|| "it names no node".to_owned(), |error| error.to_string());
+                notes.push(format!("Slurm does not answer, so its last known nodes are used: {why}"));
+                let types = optional(read_json(&config.types_file())).ok().flatten().unwrap_or_default();
+                self.keeper.set_map(NodeMap::of_types(types));
+                optional(read_json::<Vec<NodeCapacity>>(&config.nodes_file()))
+                    .ok()
+                    .flatten()
+                    .unwrap_or_default()
+            }
+        };
+        let container_runtime = config.apptainer.as_deref().map(|program| apptainer::name(program).into());
+        Ok(Discovery { nodes, notes, container_runtime, ..Discovery::default() })
+    }
+
+    async fn prefetch_image(&self, _: &str, _: bool, _: PullProgress<'_>) -> Result<(), String> {
+        Err("on a Slurm cluster, an image is pulled only when its job starts".into())
+    }
+
+    async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {
+        let config = &self.keeper.config;
+        let listener = line::listen(config.listen, &config.line_file()).await?;
+        let host = config.host.clone().unwrap_or_else(host_name);
+        line::announce(listener.local_addr()?, &host, &config.line_file())?;
+        self.open_to_users(&config.line_file(), 0o644)?;
+        let keeper = self.keeper.clone();
+        task::spawn_blocking(move || keeper.adopt()).await??;
+        let (wake, _) = broadcast::channel(1_024);
+        let serve = line::serve(listener, self.keeper.clone(), wake.clone(), self.stop.clone());
+        self.tasks.spawn_boxed(essential("guard connections", serve));
+        let watch = Watch {
+            keeper: self.keeper.clone(),
+            driver: self.driver.clone(),
+            submissions: Arc::new(Semaphore::new(CALLS_AT_ONCE)),
+            calls: Arc::new(Semaphore::new(CALLS_AT_ONCE)),
+            tasks: self.tasks.clone(),
+            stop: self.stop.clone(),
+            wake,
+        };
+        self.tasks.spawn_boxed(essential("Slurm watch", watch.clone().look()));
+        self.tasks.spawn_boxed(essential("Slurm events", watch.pass_on(events)));
+        Ok(())
+    }
+
+    async fn command(&self, command: BackendCommand) {
+        if matches!(command, BackendCommand::Start(_)) {
+            self.keeper.pace.refresh().await;
+        }
+        let keeper = self.keeper.clone();
+        let done = task::spawn_blocking(move || keeper.command(command)).await;
+        if let Err(error) = done {
+            tracing::error!(%error, "a command to the Slurm backend was not carried out");
+        }
+    }
+
+    async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
+        let keeper = self.keeper.clone();
+        // The core repeats it.
+        let _ = task::spawn_blocking(move || keeper.extend_grace(key, grace)).await;
+    }
+
+    async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
+        let keeper = self.keeper.clone();
+        let done = task::spawn_blocking(move || keeper.renewed(contact, incarnation, sent_at)).await;
+        if let Err(error) = done {
+            tracing::error!(%error, "cannot pass a lease renewal to the supervisors");
+        }
+    }
+
+    fn use_native_queue(&self, enabled: bool) -> Option<Span> {
+        self.keeper.keeps_places.store(enabled, Ordering::Relaxed);
+        Some(self.keeper.config.pending_max)
+    }
+
+    fn set_demand(&self, has_requests: bool) {
+        self.keeper.pace.has_requests.store(has_requests, Ordering::Relaxed);
+        if has_requests {
+            self.keeper.pace.wake();
+        }
+    }
+
+    fn release_allocation(&self, key: AttemptKey) -> bool {
+        self.keeper.release_allocation(key)
+    }
+
+    async fn shutdown(&self) {
+        self.stop.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
+        self.keeper.logs(key)
+    }
+
+    fn nodes(&self) -> Vec<NodeStatus> {
+        self.keeper.node_statuses()
+    }
+
+    fn restrict(&self, restrictions: &Restrictions) {
+        starling_backend::hold::open(&self.keeper.seldom.restrictions).clone_from(restrictions);
+        if self.keeper.has_new_restrictions() {
+            self.keeper.pace.wake();
+        }
+    }
+
+    fn samples(&self, key: AttemptKey) -> Option<Samples> {
+        self.keeper.samples(key)
+    }
+
+    fn partition_labels(&self) -> std::collections::BTreeMap<String, String> {
+        self.keeper.map().labels
+    }
+
+    fn job_user(&self, spec: &starling_model::JobSpec) -> Option<u32> {
+        // A job that has no user is refused at its start.
+        Some(self.keeper.admit(spec).ok()??.uid)
+    }
+
+    fn isolation(&self) -> Option<starling_model::isolation::Status> {
+        Some(isolation::status(&self.keeper.config))
+    }
+
+    fn exposure(&self, folder: &std::path::Path) -> Option<String> {
+        isolation::exposure(&self.keeper.config, folder)
+    }
+
+    async fn checks(&self) -> Vec<Check> {
+        let keeper = self.keeper.clone();
+        let caveat = ", if the nodes are set up like this machine; sbatch scripts and jobs that call srun or mpirun always get changing paths";
+        let check = move || {
+            let config = &keeper.config;
+            let mut checks =
+                keeper.provider().checks(&config.isolation, &config.self_exe, &config.attempts(), caveat);
+            checks.extend(keeper.out.unpausable.check());
+            checks
+        };
+        task::spawn_blocking(check).await.unwrap_or_default()
+    }
+
+    fn set_multi_user(&self, has_users: bool) {
+        self.keeper.multi_user.store(has_users, Ordering::Relaxed);
+    }
+
+    async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_backend::replica::Stream> {
+        self.keeper.tunnels.connect(key).await
+    }
+
+    async fn enter(
+        &self,
+        key: AttemptKey,
+        rank: u32,
+        target: inside::Target,
+    ) -> std::io::Result<inside::Stream> {
+        let keeper = &self.keeper;
+        keeper
+            .tunnels
+            .enter((key, rank), target, || keeper.check_entry(key, rank), || keeper.out.wake(key))
+            .await
+    }
+
+    fn serve_secrets(&self, source: Arc<dyn starling_backend::secrets::SecretSource>) {
+        self.keeper.secrets.get_or_init(|| source);
+    }
+
+    fn serve_connections(&self, connector: Arc<dyn starling_backend::connections::Connector>) {
+        self.keeper.tunnels.serve_connections(connector);
+    }
+
+    fn serve_addresses(&self, source: Arc<dyn starling_backend::group_addresses::AddressSource>) {
+        self.keeper.addresses.get_or_init(|| source);
+    }
+
+    fn guards_fetch_secrets(&self) -> bool {
+        true
+    }
+
+    fn job_cache(&self) -> Option<starling_backend::job_cache::JobCache> {
+        self.keeper.provider().cache().cloned()
+    }
+
+    fn workspace(&self) -> Option<Workspace> {
+        let config = &self.keeper.config;
+        let workspace = Workspace::shared(config.attempts(), None).confined(isolation::confines(config));
+        Some(workspace.hiding(&isolation::hidden_from_outputs(config)))
+    }
+}
+
+/// The loops between the book and Slurm.
+#[derive(Clone)]
+struct Watch {
+    keeper: Arc<Keeper>,
+    driver: Arc<dyn Driver>,
+    calls: Arc<Semaphore>,
+    /// Apart from the other calls, so that no new job waits for a sweep to be cancelled.
+    submissions: Arc<Semaphore>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+    wake: broadcast::Sender<AttemptKey>,
+}
+
+impl Watch {
+    /// Passes events on and carries out what the book wants of Slurm.
+    async fn pass_on(self, events: mpsc::Sender<BackendEvent>) {
+        loop {
+            for key in self.keeper.out.take_wakes() {
+                // Without a guard on the line nobody hears it.
+                let _ = self.wake.send(key);
+            }
+            for act in self.keeper.out.take_acts() {
+                self.tasks.spawn_boxed(essential("Slurm command", self.clone().carry_out(act)));
+            }
+            while let Some(event) = self.keeper.out.next_event() {
+                tokio::select! { biased;
+                    () = self.stop.cancelled() => return,
+                    sent = events.send(event) => if sent.is_err() { return },
+                }
+            }
+            tokio::select! { biased;
+                () = self.stop.cancelled() => return,
+                () = self.keeper.out.changed.notified() => {}
+            }
+        }
+    }
+
+    /// Gives an attempt the requeued batch job of the attempt before it, if there is one.
+    async fn reuse_requeued(&self, key: AttemptKey, submission: &driver::Submission) -> Option<u64> {
+        let (before, id) = self.keeper.take_requeued(key, &submission.options)?;
+        let reuse = async {
+            let job =
+                self.driver.job(id).await.ok()?.filter(|job| job.name == prepare::native_name(before))?;
+            let keeper = self.keeper.clone();
+            task::spawn_blocking(move || keeper.inherit(key, &job)).await.ok()?.ok()?;
+            let result = self.driver.reassign(id, submission).await;
+            result.inspect_err(|error| tracing::info!(%key, id, %error, "cannot reuse a requeued job")).ok()
+        };
+        if reuse.await.is_some() {
+            return Some(id);
+        }
+        let keeper = self.keeper.clone();
+        let _ = task::spawn_blocking(move || keeper.cancel(before, id)).await;
+        None
+    }
+
+    /// Not cut short by a stop: what was begun at Slurm is noted.
+    async fn carry_out(self, act: Act) {
+        let permits = if matches!(act, Act::Submit(..)) { &self.submissions } else { &self.calls };
+        let Ok(_permit) = permits.acquire().await else { return };
+        let keeper = self.keeper.clone();
+        match act {
+            Act::Submit(key, submission) => {
+                let result = match self.reuse_requeued(key, &submission).await {
+                    Some(id) => Ok(id),
+                    None => submit::with_fallbacks(&*self.driver, submission, keeper.fallbacks(key)).await,
+                };
+                let _ = task::spawn_blocking(move || keeper.submitted(key, result)).await;
+            }
+            Act::Ask(key, id) => match self.driver.job(id).await {
+                Ok(job) => {
+                    let _ = task::spawn_blocking(move || keeper.asked(key, job)).await;
+                }
+                Err(error) => tracing::info!(%key, %error, "whether an attempt is still there is unknown"),
+            },
+            Act::Cancel(key, id) => {
+                let (name, asked) = (prepare::native_name(key), keeper.clone());
+                let taken = match task::spawn_blocking(move || asked.user_name(key)).await {
+                    Ok(Some(user)) => self.driver.cancel_as(id, &name, &user).await,
+                    _ => self.driver.cancel(id, &name).await,
+                };
+                if let Err(error) = &taken {
+                    tracing::warn!(%key, id, %error, "a batch job could not be cancelled, it is tried again");
+                }
+                let done = move || match taken {
+                    Ok(()) => keeper.cancelled(key, id),
+                    Err(_) => keeper.cancel_failed(key, id),
+                };
+                let _ = task::spawn_blocking(done).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_have_names_and_numbers() {
+        assert_eq!(signal_number("USR1"), Some(10));
+        assert_eq!(signal_number("sigterm"), Some(15));
+        assert_eq!(signal_number("12"), Some(12));
+        for bad in ["", "NOPE", "0", "-1", "999"] {
+            assert_eq!(signal_number(bad), None, "{bad}");
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "load_tests.rs"]
+mod load_tests;
+#[cfg(test)]
+#[path = "watch_tests.rs"]
+mod watch_tests;

@@ -1,0 +1,133 @@
+//! Finds the Unix user as whom a job is submitted, and opens the shared folder just far enough for such users.
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Mutex;
+
+use serde::{Deserialize, Serialize};
+use starling_backend::hold::open;
+use starling_base::{Instant, Span};
+use starling_model::JobSpec;
+use starling_os::{clock, private, shared_folder};
+
+use super::SlurmConfig;
+
+/// How long an answer of the name service is used.
+const KNOWN_FOR: Span = Span::secs(300);
+/// Seconds that a look-up may take. It may ask an LDAP server.
+const LOOK_UP_SECONDS: &str = "10";
+
+/// A user of the cluster, other than root and the peer's own.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnixUser {
+    /// Its name.
+    pub name: String,
+    /// Its id.
+    pub uid: u32,
+    /// Its home folder.
+    pub home: String,
+    /// Its shell.
+    pub shell: String,
+}
+
+impl UnixUser {
+    /// Reads a line of `getent passwd`, and refuses a user whose jobs would have the rights of root or the peer.
+    fn read(name: &str, line: &str, peer: u32) -> Result<Self, String> {
+        let fields: Vec<&str> = line.trim_end().split(':').collect();
+        let unknown =
+            || format!("the Unix user {name} is unknown on the login node. Ask the cluster's operator");
+        let [_, _, uid, _, _, home, shell] = fields[..] else { return Err(unknown()) };
+        let uid: u32 = uid.parse().map_err(|_| unknown())?;
+        if uid == 0 || uid == peer {
+            let who = if uid == 0 { "root" } else { "the peer's own user" };
+            return Err(format!(
+                "the job is mapped to the Unix user {name}, which is {who}. Ask the cluster's operator to map it to \
+                 another user"
+            ));
+        }
+        Ok(Self { name: name.to_owned(), uid, home: home.to_owned(), shell: shell.to_owned() })
+    }
+}
+
+/// The users that were looked up lately. The configuration bounds their number.
+#[derive(Debug, Default)]
+pub(super) struct Users(Mutex<BTreeMap<String, (Instant, UnixUser)>>);
+
+impl Users {
+    /// The user of a job, none for the peer's own. Blocks.
+    pub fn of(&self, spec: &JobSpec, config: &SlurmConfig) -> Result<Option<UnixUser>, String> {
+        let Some(name) = config.access.user_of(&spec.tenant, spec.submitted_by.as_deref())? else {
+            return Ok(None);
+        };
+        if let Some((_, user)) = open(&self.0).get(name).filter(|(at, _)| clock::now() < *at + KNOWN_FOR) {
+            return Ok(Some(user.clone()));
+        }
+        // Unlike a statically linked binary, getent uses the machine's name services.
+        let mut getent = Command::new("timeout");
+        getent.args([LOOK_UP_SECONDS, "getent", "passwd", name]).stdin(Stdio::null());
+        let output = getent.output().map_err(|e| format!("the Unix user {name} cannot be looked up: {e}"))?;
+        let line = String::from_utf8_lossy(&output.stdout);
+        let user = UnixUser::read(name, &line, rustix::process::geteuid().as_raw())?;
+        open(&self.0).insert(name.to_owned(), (clock::now(), user.clone()));
+        Ok(Some(user))
+    }
+}
+
+/// Lets other users pass through the shared folder's top levels, without listing or changing them.
+pub(super) fn open_shared_folder(config: &SlurmConfig) -> io::Result<()> {
+    let set_mode = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode));
+    if fs::metadata(&config.shared)?.mode() & 0o022 != 0 {
+        return Err(io::Error::other(
+            "other users may write to it, and could replace attempts. Run chmod go-w on it",
+        ));
+    }
+    let probe = config.bin_folder().join("acl-probe");
+    fs::write(&probe, "")?;
+    let allowed = shared_folder::allow(&probe, rustix::process::geteuid().as_raw(), shared_folder::READ);
+    fs::remove_file(&probe)?;
+    allowed.map_err(|error| {
+        io::Error::other(format!(
+            "slurm.submit_as needs a file system with POSIX ACLs ({error}). Choose another folder, or mount it with \
+             ACLs"
+        ))
+    })?;
+    let data = config.datasets_folder();
+    // Until now this folder kept others out, so the datasets in it are open.
+    if fs::metadata(&data).is_ok_and(|meta| meta.mode() & 0o001 == 0) {
+        fs::read_dir(&data)?.try_for_each(|entry| set_mode(&entry?.path(), 0o700))?;
+    }
+    let below = [config.attempts(), config.bin_folder(), config.work_folder(), config.spools_folder(), data];
+    for folder in below.iter().chain([&config.shared]) {
+        private::make(folder)?;
+        let mode = fs::metadata(folder)?.mode();
+        if mode & 0o011 != 0o011 {
+            set_mode(folder, mode | 0o011)?;
+        }
+    }
+    Ok(())
+}
+
+/// The folders that hold the cluster's copies of a job's datasets.
+pub(super) fn dataset_folders(spec: &JobSpec, config: &SlurmConfig) -> Vec<PathBuf> {
+    let folders = spec.datasets().iter().map(|dataset| config.datasets_folder().join(&dataset.name));
+    folders.filter(|folder| folder.is_dir()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_name_leads_to_root_or_the_peers_own_user() {
+        let read = |line| UnixUser::read("ada", line, 900);
+        let ada = read("ada:x:1001:100:Ada:/home/ada:/bin/bash\n").expect("a user");
+        assert_eq!((ada.uid, ada.home.as_str(), ada.shell.as_str()), (1001, "/home/ada", "/bin/bash"));
+        assert!(read("ada:x:0:0::/root:/bin/sh").is_err_and(|why| why.contains("which is root")));
+        assert!(read("ada:x:900:1::/:/bin/sh").is_err_and(|why| why.contains("the peer's own user")));
+        assert!(read("").is_err_and(|why| why.contains("is unknown")));
+    }
+}

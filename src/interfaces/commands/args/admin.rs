@@ -1,0 +1,245 @@
+//! Defines the arguments of the commands that start and administer peers.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use starling_base::{PeerName, Span};
+use starling_model::config::{API_PORT, BackendKind, LISTEN_PORT};
+
+/// `starling up`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct UpArgs {
+    /// Configuration file (see docs/reference/config.md); flags override its settings
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Filled from the global --state
+    #[arg(skip)]
+    pub state: Option<PathBuf>,
+    /// Name of this peer and its cluster (default: the host name)
+    #[arg(long)]
+    pub name: Option<PeerName>,
+    /// Join a mesh with a token from `starling peer token`. For a peer that has joined already, the token is
+    /// optional and the address is where to look for the other peers
+    #[arg(long, env = "STARLING_JOIN", value_name = "[TOKEN@]HOST[:PORT]", hide_env_values = true)]
+    pub join: Option<String>,
+    /// Address on which to listen for other peers, over UDP and TCP, such as 0.0.0.0 or `[::]:7420`. The port defaults
+    /// to 7420. Without this flag or --config, only this machine can reach the peer
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = |text: &str| listen(text, LISTEN_PORT))]
+    pub listen: Option<std::net::SocketAddr>,
+    /// Address at which other peers reach this one (repeatable; default: the listen address, or this machine's IP
+    /// address if that is 0.0.0.0 or `[::]`)
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub advertise: Vec<String>,
+    /// Region, such as eu-central
+    #[arg(long)]
+    pub region: Option<String>,
+    /// Zone within the region
+    #[arg(long)]
+    pub zone: Option<String>,
+    /// Also serve the HTTP API and the web UI on this address: plain HTTP on loopback, TLS elsewhere. The port
+    /// defaults to 7421, and `off` serves only the Unix socket
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = api_address)]
+    pub api: Option<std::net::SocketAddr>,
+    /// Also serve the HTTP API and the web UI on this address, always over TLS. The port defaults to 7421
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = api_address)]
+    pub api_tls: Option<std::net::SocketAddr>,
+    /// Offer GPUs that do not exist, such as H100:8, to try GPU jobs on a machine without any
+    #[arg(long, value_name = "MODEL:COUNT")]
+    pub virtual_gpus: Option<String>,
+    /// What runs the jobs: local (this machine), machines (servers that run `starling agent`),
+    /// slurm (the Slurm cluster of this login node) or kubernetes
+    #[arg(long, value_parser = backend)]
+    pub backend: Option<BackendKind>,
+    /// Kubernetes: kubeconfig file (default: $KUBECONFIG, ~/.kube/config, or this pod's service account)
+    #[arg(long, value_name = "FILE")]
+    pub kubeconfig: Option<PathBuf>,
+    /// Kubernetes: namespace for jobs (default: that of the kubeconfig or of this pod)
+    #[arg(long)]
+    pub namespace: Option<String>,
+    /// Store replicas of job records, but run no jobs
+    #[arg(long)]
+    pub witness: bool,
+    /// Label of this cluster (repeatable)
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = key_value)]
+    pub labels: Vec<(String, String)>,
+}
+
+fn listen(text: &str, default_port: u16) -> Result<std::net::SocketAddr, String> {
+    let address = starling_base::address::Address::parse_listen(text).map_err(|e| e.to_string())?;
+    starling_os::network::listen_address(&address.or_port(default_port))
+}
+
+/// What `--api off` is parsed as, because [`UpArgs`] can hold only an address. Nothing could connect to this one.
+pub const API_OFF: std::net::SocketAddr =
+    std::net::SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::BROADCAST), 0);
+
+fn api_address(text: &str) -> Result<std::net::SocketAddr, String> {
+    if text == "off" { Ok(API_OFF) } else { listen(text, API_PORT) }
+}
+
+fn backend(text: &str) -> Result<BackendKind, String> {
+    match text {
+        "local" | "machines" => Ok(BackendKind::Local),
+        "slurm" => Ok(BackendKind::Slurm),
+        "kubernetes" => Ok(BackendKind::Kubernetes),
+        _ => Err("must be local, machines, slurm or kubernetes".into()),
+    }
+}
+
+fn key_value(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.into(), value.into())),
+        _ => Err("expected KEY=VALUE".into()),
+    }
+}
+
+/// `starling incident list`.
+#[derive(Debug, Clone, Args)]
+pub struct IncidentsArgs {
+    /// Incident id, or at least its first 4 characters
+    pub id: Option<String>,
+    /// Include resolved incidents
+    #[arg(long)]
+    pub past: bool,
+}
+
+/// `starling silence`.
+#[derive(Debug, Clone, Args)]
+pub struct SilenceArgs {
+    /// An incident's id, a kind such as link, or KIND:SUBJECT
+    pub what: Option<String>,
+    /// How long to mute it, such as 2h (at most 30d)
+    #[arg(long = "for", value_name = "TIME", requires = "what")]
+    pub span: Option<Span>,
+    /// End the silence
+    #[arg(long, requires = "what", conflicts_with = "span")]
+    pub end: bool,
+}
+
+/// `starling mesh support-bundle`.
+#[derive(Debug, Clone, Args)]
+pub struct BundleArgs {
+    /// File to write (default: starling-support-PEER.tar.zst)
+    #[arg(long, value_name = "FILE")]
+    pub out: Option<PathBuf>,
+}
+
+/// `starling audit`.
+#[derive(Debug, Clone, Args)]
+pub struct AuditArgs {
+    /// Without a word or a filter, this peer's own log is shown
+    #[arg(value_enum)]
+    pub word: Option<AuditWord>,
+    /// Show the newest N entries
+    #[arg(long, default_value_t = 50, value_name = "N")]
+    pub limit: usize,
+    /// Verify the files in the state folder directly; the peer need not be running
+    #[arg(long, requires = "word", conflicts_with = "AuditSearchArgs")]
+    pub files: bool,
+    /// Any of these flags searches the whole mesh.
+    #[command(flatten)]
+    pub search: Box<AuditSearchArgs>,
+}
+
+/// The flags of `starling audit search`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub struct AuditSearchArgs {
+    /// Only this user's entries
+    #[arg(long, value_name = "NAME")]
+    pub user: Option<String>,
+    /// Only entries about this tenant
+    #[arg(long, value_name = "NAME")]
+    pub tenant: Option<String>,
+    /// Only this action, such as job.cancel, or this group of actions, such as job
+    #[arg(long, value_name = "NAME")]
+    pub action: Option<String>,
+    /// Only entries whose object starts with this text, such as a job's id
+    #[arg(long, value_name = "TEXT")]
+    pub object: Option<String>,
+    /// Only entries since this time: an age (2h), a date (2026-06-01) or a full time
+    #[arg(long, value_name = "WHEN")]
+    pub since: Option<String>,
+    /// Only entries before this time
+    #[arg(long, value_name = "WHEN")]
+    pub until: Option<String>,
+    /// Continue an earlier search from the cursor that it printed
+    #[arg(long, value_name = "CURSOR")]
+    pub before: Option<String>,
+    /// Show every entry that matches
+    #[arg(long, conflicts_with = "limit")]
+    pub all: bool,
+    /// Write CSV, with the newest entry first
+    #[arg(long)]
+    pub csv: bool,
+}
+
+/// What to do with the audit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum AuditWord {
+    /// Check the log's hash chain for altered or missing entries
+    Verify,
+    /// Search the logs of every peer
+    Search,
+}
+
+/// `starling token`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum TokenCommand {
+    /// Create a single-use token with which a new peer joins the mesh
+    Create {
+        /// How long the token is valid (at most 1h)
+        #[arg(long, default_value = "15m", value_name = "TIME")]
+        ttl: Span,
+        /// Withhold the mesh's CA key, so that the new peer cannot admit or remove peers
+        #[arg(long)]
+        no_admit: bool,
+    },
+    /// Replace the peer's api.token; the old one stops working at once
+    Rotate,
+}
+
+/// `starling member`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum MemberCommand {
+    /// List the peers of the mesh, and which of them hold the CA key
+    List,
+    /// Move everything off a peer, and remove it permanently
+    Remove {
+        /// Name of the peer
+        name: PeerName,
+        /// Remove it at once, even if that leaves records without a majority
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// A cluster, or the one asked.
+#[derive(Debug, Clone, Args)]
+pub struct ClusterArg {
+    /// Name of the cluster (default: that of the peer that you are connected to)
+    pub cluster: Option<PeerName>,
+}
+
+/// `starling config`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum ConfigCommand {
+    /// Report every error in a configuration file
+    Check {
+        /// The configuration file
+        file: PathBuf,
+    },
+}
+
+/// `starling completions`.
+#[derive(Debug, Clone, Args)]
+pub struct CompletionsArgs {
+    /// The shell to write the script for
+    pub shell: clap_complete::Shell,
+}
+
+/// `starling man`.
+#[derive(Debug, Clone, Args)]
+pub struct ManArgs {
+    /// Folder to write into; it is created if necessary
+    pub dir: PathBuf,
+}

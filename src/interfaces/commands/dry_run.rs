@@ -1,0 +1,167 @@
+//! `--dry-run`: prints the job that a file or command became, and where it could run.
+//!
+//! Standard output is a job file. Everything that is not the job is written as comments.
+
+use std::path::{Component, Path, PathBuf};
+
+use axum::http::Method;
+use serde_json::{Value, json};
+use starling_client::documents::{ServiceChange, ServiceCheckBody, ServiceComparison, WhyDocument};
+use starling_model::spec_input::{Preview, parse_before_upload, parse_spec};
+use starling_os::say;
+use starling_serving::ServiceFile;
+
+use super::args::SubmitArgs;
+use super::names::FoundJob;
+use super::upload::{Draft, Reason, Uploaded, Uploader, invalid};
+use super::{Asking, CommandResult, Failure, Reply, error_text, exit, job_file, plain, submit, why};
+
+/// A dry run of one job. The job is printed even if the mesh refuses it or cannot be asked.
+pub async fn one(asking: &Asking, draft: Draft) -> CommandResult {
+    examine(asking, &mut Uploader::new(asking, true), draft).await
+}
+
+/// A dry run of several files, as one YAML document each. A mistake in one does not stop the others.
+pub async fn several(asking: &Asking, args: &SubmitArgs) -> CommandResult {
+    let mut uploader = Uploader::new(asking, true);
+    let (mut jobs, mut text, mut code) = (Vec::new(), String::new(), exit::OK);
+    for file in &args.files {
+        let reply = async { examine(asking, &mut uploader, job_file::load(asking, file, args).await?).await };
+        let mut reply = reply.await.unwrap_or_else(|failure| failed(asking, &failure));
+        let name = file.display().to_string();
+        text += &format!("--- # {}\n{}", plain(&name), reply.text);
+        reply.document["file"] = json!(name);
+        jobs.push(reply.document);
+        code = code.max(reply.code);
+    }
+    Ok(Reply::new(&json!({ "jobs": jobs }), text).with_code(code))
+}
+
+async fn examine(asking: &Asking, uploader: &mut Uploader<'_>, draft: Draft) -> CommandResult {
+    let named = draft.folder.as_ref().filter(|(_, reason)| *reason != Reason::Implicit);
+    let workdir = named.map(|(folder, _)| relative(folder).display().to_string());
+    let preview = Preview::new(&draft.document, workdir.as_deref()).map_err(invalid)?;
+    let mut reply = match placement(asking, uploader, draft.clone()).await {
+        Ok((why, upload)) => {
+            let code = if why.refused.is_some() { exit::USAGE } else { exit::OK };
+            let mut reply = Reply::new(&why, comment(&why::why_text(asking, &why))).with_code(code);
+            if let Some(upload) = upload {
+                reply.document["upload"] = json!(upload);
+            }
+            reply
+        }
+        Err(failure) if failure.document().error.code == "invalid_spec" => return Err(failure),
+        Err(failure) => {
+            // No peer has checked the job, so its mistakes are looked for here.
+            let uploads = draft.folder.is_some() || super::mounts::has_uploads(&draft.document);
+            let parse = if uploads { parse_before_upload } else { parse_spec };
+            parse(&draft.document).map_err(invalid)?;
+            failed(asking, &failure)
+        }
+    };
+    // A job file cannot say that a folder is uploaded only if possible, so the command line has to.
+    let folder =
+        draft.folder.as_ref().filter(|_| named.is_none()).map(|(folder, _)| folder.display().to_string());
+    let notes: Vec<String> = draft.notes.iter().map(|note| preview.redact(note)).collect();
+    reply.text = format!("{}{}#\n{}", header(&preview, folder.as_deref()), preview.yaml, reply.text);
+    reply.document["reading"] =
+        json!({ "job": preview.json, "notes": notes, "hidden_env": preview.hidden, "upload_folder": folder });
+    Ok(reply)
+}
+
+/// A dry run of `service apply`. The file is printed even if the mesh refuses it or cannot be asked.
+pub async fn service(asking: &Asking, file: &Path, draft: Draft) -> CommandResult {
+    let name = ServiceFile::parse_before_upload(&draft.document).map_err(invalid)?.job.name;
+    let workdir = draft.folder.as_ref().map(|(folder, _)| relative(folder).display().to_string());
+    let preview = Preview::new(&draft.document, workdir.as_deref()).map_err(invalid)?;
+    let compare = async {
+        let ready = Uploader::for_service(asking, file, true).ready(draft.clone()).await?;
+        let file = String::from_utf8_lossy(&ready.document).into_owned();
+        let body = ServiceCheckBody {
+            file,
+            new_code: ready.upload.is_some(),
+            new_datasets: Vec::new(),
+            new_quota: None,
+        };
+        let body = Some(("application/json", json!(body).to_string().into_bytes()));
+        let compared: ServiceComparison =
+            asking.client.send(Method::POST, &format!("/v1/services/{name}/check"), body).await?;
+        let effect = match compared.change {
+            ServiceChange::Created => "would be created",
+            ServiceChange::Unchanged => "has this file already",
+            ServiceChange::Reconfigured => "would get these settings, and keep its replicas",
+            ServiceChange::Updating => "would get a rolling update",
+        };
+        Ok(Reply::new(&compared, comment(&format!("Service {name} {effect}."))))
+    };
+    let mut reply =
+        compare.await.unwrap_or_else(|failure| failed(asking, &super::service::about_a_service(failure)));
+    let notes: Vec<String> = draft.notes.iter().map(|note| preview.redact(note)).collect();
+    let header = comment("Nothing was applied. Values that look like credentials are not shown.");
+    reply.text = format!("{header}{}#\n{}", preview.yaml, reply.text);
+    reply.document["reading"] = json!({ "job": preview.json, "notes": notes, "hidden_env": preview.hidden });
+    Ok(reply)
+}
+
+/// Asks the peer where the job could run. Its folder is read, but not sent.
+async fn placement(
+    asking: &Asking,
+    uploader: &mut Uploader<'_>,
+    draft: Draft,
+) -> Result<(WhyDocument, Option<Uploaded>), Failure> {
+    let job = uploader.ready(draft).await?;
+    let awaited = parse_spec(&job.document).map(|parsed| parsed.after).unwrap_or_default();
+    let body = submit::payload(job.document);
+    let mut why: WhyDocument = asking.client.send(Method::POST, "/v1/jobs?dry_run=true", body).await?;
+    // The answer has no warnings, unlike that to a submission.
+    for (text, _) in awaited {
+        if let Ok(found) = FoundJob::newest(asking, &text).await {
+            found.warn();
+        }
+    }
+    why::mention_ties(&mut why);
+    Ok((why, job.upload))
+}
+
+/// Reports a failure without ending the command.
+fn failed(asking: &Asking, failure: &Failure) -> Reply {
+    let document = failure.document();
+    if !asking.json {
+        say!("{}", error_text(&document.error).trim_end());
+    }
+    let text = comment(&format!("error: {}", plain(&document.error.message)));
+    Reply::new(&document, text).with_code(failure.code())
+}
+
+/// Says how to submit the printed job.
+fn header(preview: &Preview, folder: Option<&str>) -> String {
+    let mut flags = Vec::from_iter(folder.map(|folder| format!(" --upload {}", shell_word(folder))));
+    flags.extend(preview.hidden.iter().map(|name| format!(" --env {}", shell_word(name))));
+    let mut text = format!(
+        "Nothing was submitted. To submit this job, save it and run: starling submit{} FILE",
+        flags.concat()
+    );
+    if !preview.hidden.is_empty() || preview.json.get("redacted").is_some_and(Value::is_string) {
+        text += "\nValues that look like credentials are not shown.";
+    }
+    comment(&text)
+}
+
+/// The text as one word for a shell.
+pub fn shell_word(text: &str) -> String {
+    let is_plain =
+        !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-=:,".contains(c));
+    if is_plain { text.into() } else { starling_base::text::shell_quoted(&plain(text)) }
+}
+
+fn comment(text: &str) -> String {
+    text.lines().map(|line| format!("# {line}").trim_end().to_owned() + "\n").collect()
+}
+
+/// A path as seen from the current folder, because a job file uploads only a relative `workdir`.
+fn relative(path: &Path) -> PathBuf {
+    let Some(here) = std::env::current_dir().ok().filter(|_| path.is_absolute()) else { return path.into() };
+    let shared = here.components().zip(path.components()).take_while(|(a, b)| a == b).count();
+    let up = here.components().skip(shared).map(|_| Component::ParentDir);
+    [Component::CurDir].into_iter().chain(up).chain(path.components().skip(shared)).collect()
+}

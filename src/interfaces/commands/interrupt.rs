@@ -1,0 +1,37 @@
+//! Says what becomes of a job when Ctrl-C ends the command that waits for it.
+
+use std::os::unix::process::CommandExt;
+
+use starling_os::say;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// From now on, Ctrl-C prints this before it ends the process.
+pub fn explain(text: String) {
+    if is_ignored() {
+        return;
+    }
+    // It has a thread of its own, because the command's may be blocked in a write to a pager.
+    let (ready, is_ready) = std::sync::mpsc::sync_channel::<()>(0);
+    let watch = move || -> std::io::Result<()> {
+        tokio::runtime::Builder::new_current_thread().enable_io().build()?.block_on(async {
+            let mut interrupts = signal(SignalKind::interrupt())?;
+            drop(ready);
+            interrupts.recv().await;
+            say!("\nstarling: {text}");
+            // A shell leaves its loop only if the command dies of the signal, and `exec` is the safe way to drop the handler.
+            let _ = std::process::Command::new("/bin/sh").args(["-c", "kill -INT $$"]).exec();
+            std::process::exit(130)
+        })
+    };
+    if std::thread::Builder::new().name("interrupt".into()).spawn(watch).is_ok() {
+        let _ = is_ready.recv();
+    }
+}
+
+/// A script's background commands ignore the signal, and must go on doing so.
+pub fn is_ignored() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (SignalKind::interrupt().as_raw_value() - 1)) != 0)
+}

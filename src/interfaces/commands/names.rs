@@ -1,0 +1,166 @@
+//! Replaces job names on the command line by ids, once, so that a command stays with one job even if a newer job of the
+//! same name appears while it runs. It names the owner of a colleague's job, and asks a person before changing it.
+
+mod own;
+#[cfg(test)]
+mod tests;
+
+use starling_base::JobId;
+use starling_client::client::{ClientFailure, escape};
+use starling_client::documents::{JobDetails, ResolvedDetails};
+use starling_os::say;
+
+pub use self::own::{own_unfinished, select};
+use super::args::*;
+use super::checkpoint::CheckpointCommand;
+use super::{Asking, Failure, confirm, plain, resume};
+
+/// Resolves the jobs that a command names. Those that take several jobs or follow a resume resolve their own.
+pub async fn resolve_in(asking: &Asking, command: &mut Command) -> Result<(), Failure> {
+    match command {
+        Command::Job(JobArgs { id, word: Some(JobWord::Release), .. }) => {
+            *id = to_change(asking, id, "Release").await?;
+        }
+        Command::Job(JobArgs { id, word: Some(JobWord::ConfirmLost), yes: true, .. }) => {
+            *id = to_change(asking, id, "Confirm the loss of").await?;
+        }
+        Command::Checkpoint(CheckpointCommand::Reject { id, .. }) => {
+            *id = to_change(asking, id, "Give up a checkpoint of").await?;
+        }
+        Command::Job(JobArgs { id, .. })
+        | Command::Logs(LogsArgs { id, .. })
+        | Command::Get(GetArgs { id, .. })
+        | Command::Why(IdArg { id })
+        | Command::Watch(WatchArgs { id, .. })
+        | Command::Trace(TraceArgs { id, .. })
+        | Command::Jobs(JobsArgs { array: Some(id), .. })
+        | Command::Events(EventsArgs { job: Some(id), .. }) => *id = resolve(asking, id).await?,
+        Command::Wait(args) => {
+            for id in &mut args.ids {
+                match resolve(asking, id).await {
+                    Ok(resolved) => *id = resolved,
+                    // `wait` retries these by itself.
+                    Err(ClientFailure::Broken(..) | ClientFailure::Api(503 | 504, _)) => {}
+                    Err(failure) => return Err(failure.into()),
+                }
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// The full id, with its `.INDEX` or `.GROUP`, of a job to read. Says which job a name stands for.
+pub async fn resolve(asking: &Asking, text: &str) -> Result<String, ClientFailure> {
+    let found = FoundJob::newest(asking, text).await?.announced();
+    found.warn();
+    Ok(found.id)
+}
+
+/// The same for a job to change. `verb` opens the question about a colleague's job.
+pub async fn to_change(asking: &Asking, text: &str, verb: &str) -> Result<String, ClientFailure> {
+    FoundJob::newest(asking, text).await?.announced().confirm(asking, Some(verb)).await
+}
+
+/// As [`to_change`], for a command that changes the last of the jobs that continue the named one.
+pub async fn latest_to_change(asking: &Asking, text: &str, verb: &str) -> Result<JobDetails, ClientFailure> {
+    let mut found = FoundJob::newest(asking, text).await?.announced();
+    let job = found.follow(asking).await?;
+    found.confirm(asking, Some(verb)).await?;
+    Ok(job)
+}
+
+/// A job from the command line. Finding it prints nothing.
+pub struct FoundJob {
+    /// The full id, with its `.INDEX` or `.GROUP`.
+    pub id: String,
+    named: Option<ResolvedDetails>,
+}
+
+impl FoundJob {
+    fn by_id(id: String) -> Self {
+        Self { id, named: None }
+    }
+
+    /// The job that an id, a prefix, a number or a name stands for.
+    pub async fn newest(asking: &Asking, text: &str) -> Result<Self, ClientFailure> {
+        Box::pin(Self::find(asking, text, false)).await
+    }
+
+    /// The same for a cancel, where a name stands for its one unfinished job.
+    pub async fn unfinished(asking: &Asking, text: &str) -> Result<Self, ClientFailure> {
+        Box::pin(Self::find(asking, text, true)).await
+    }
+
+    async fn find(asking: &Asking, text: &str, unfinished: bool) -> Result<Self, ClientFailure> {
+        if text.split('.').next().is_some_and(|id| id.parse::<JobId>().is_ok()) {
+            return Ok(Self::by_id(text.to_owned()));
+        }
+        let path = format!("/v1/jobs/{}/resolve?unfinished={unfinished}", escape(text));
+        let mut found: ResolvedDetails = match asking.client.get(&path).await {
+            // An older peer knows only ids and their prefixes.
+            Err(ClientFailure::Api(_, error)) if error.code == "no_route" => {
+                return Ok(Self::by_id(text.to_owned()));
+            }
+            answer => answer?,
+        };
+        if let (Some(name), None) = (&found.job.name, found.own) {
+            let part = found.job.part.as_deref();
+            found = own::at_older_peer(asking, name, unfinished && part.is_none()).await?.with_part(part);
+        }
+        Ok(Self { id: found.reference(), named: found.job.name.is_some().then_some(found) })
+    }
+
+    pub fn is_by_name(&self) -> bool {
+        self.named.is_some()
+    }
+
+    /// Whose job it is, if a name has led to a colleague's.
+    pub fn owner(&self) -> Option<&str> {
+        self.named.as_ref()?.owner.as_deref()
+    }
+
+    /// Says which of the caller's own jobs a name stands for.
+    fn announced(self) -> Self {
+        if let Some(ResolvedDetails { job, owner: None, .. }) = &self.named {
+            let name = plain(job.name.as_deref().unwrap_or_default());
+            say!("starling: using job {}, your newest job named {name}", job.id.short());
+        }
+        self
+    }
+
+    /// Names the owner of a colleague's job.
+    pub fn warn(&self) {
+        if let Some(warning) = self.named.as_ref().and_then(ResolvedDetails::warning) {
+            say!("starling: warning: {}", plain(&warning));
+        }
+    }
+
+    /// Goes on to the last of the jobs that continue this one, which somebody else may have submitted.
+    pub async fn follow(&mut self, asking: &Asking) -> Result<JobDetails, ClientFailure> {
+        let job = resume::latest(asking, &self.id).await?;
+        if let Some(old) = self.named.take_if(|old| job.resumes.is_some() && old.job.id != job.id) {
+            let is_own = Box::pin(own::includes(asking, job.id)).await?;
+            let new = ResolvedDetails::by_name(job.id, &job.name, job.submitted_by.as_deref(), is_own);
+            self.named = Some(new.despite(old.unanswered));
+        }
+        self.id = job.id.to_string();
+        Ok(job)
+    }
+
+    /// Returns the id to change, unless it is a colleague's job that the caller may not have meant. Without a `verb`,
+    /// nobody is asked.
+    pub async fn confirm(self, asking: &Asking, verb: Option<&str>) -> Result<String, ClientFailure> {
+        let Some((named, owner)) = self.named.as_ref().zip(self.owner()) else { return Ok(self.id) };
+        if let Some(error) = named.doubt() {
+            return Err(ClientFailure::Api(504, error));
+        }
+        self.warn();
+        if let Some(verb) = verb.filter(|_| confirm::is_watched(asking)) {
+            let part = named.job.part.as_ref().map(|part| format!(".{part}")).unwrap_or_default();
+            let question = format!("{verb} job {}{part} of {owner}?", named.job.id.short());
+            confirm::ask(&plain(&question), "with the job's id, there is no question").await?;
+        }
+        Ok(self.id)
+    }
+}

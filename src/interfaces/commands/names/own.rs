@@ -1,0 +1,154 @@
+//! Tells the caller's own jobs from colleagues' in lists: for `--name` and singletons, after a resume, and for older peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_base::text::names;
+use starling_base::{JobId, PeerName};
+use starling_client::client::{ClientFailure, escape};
+use starling_client::documents::{ErrorBody, JobDocument, JobList, ResolvedDetails, WhoAmI};
+use starling_os::say;
+
+use crate::output::count;
+use crate::slurm::{is_impersonal, job_name};
+use crate::{Asking, plain};
+
+/// Says whether the jobs so far make further pages needless.
+type Enough<'a> = &'a (dyn Fn(&[JobDocument]) -> bool + Sync);
+
+/// Lists jobs, newest first.
+async fn list(asking: &Asking, query: &str, enough: Enough<'_>) -> Result<JobList, ClientFailure> {
+    let (mut all, mut before) = (JobList::default(), String::new());
+    loop {
+        let mut page: JobList = asking.client.get(&format!("/v1/jobs?limit=2000&{query}{before}")).await?;
+        all.jobs.append(&mut page.jobs);
+        page.unanswered.retain(|peer| !all.unanswered.contains(peer));
+        all.unanswered.append(&mut page.unanswered);
+        let Some(next) = page.next.filter(|_| !enough(&all.jobs)) else { return Ok(all) };
+        before = format!("&before={}", escape(&next));
+    }
+}
+
+/// The caller's own jobs, or `None` from a peer that is too old to have users.
+async fn list_own(
+    asking: &Asking,
+    query: &str,
+    enough: Enough<'_>,
+) -> Result<Option<JobList>, ClientFailure> {
+    match list(asking, &format!("own=true&{query}"), enough).await {
+        Err(ClientFailure::Api(400, _)) => {}
+        own => return own.map(Some),
+    }
+    // An older peer has only names to go by.
+    let me = match asking.client.get::<WhoAmI>("/v1/whoami").await {
+        Err(ClientFailure::Api(_, error)) if error.code == "no_route" => return Ok(None),
+        me => me?.name,
+    };
+    let mut all = list(asking, query, &|_| false).await?;
+    all.jobs.retain(|job| match is_impersonal(&me) {
+        true => job.submitted_by.as_deref().is_none_or(is_impersonal),
+        false => job.submitted_by.as_ref() == Some(&me),
+    });
+    Ok(Some(all))
+}
+
+/// The caller's unfinished jobs of this name.
+pub async fn own_unfinished(asking: &Asking, name: &str) -> Result<JobList, ClientFailure> {
+    let query = format!("state=pending,placed,running&name={}", escape(name));
+    match list_own(asking, &query, &|own| !own.is_empty()).await? {
+        Some(own) => Ok(own),
+        None => list(asking, &query, &|_| true).await,
+    }
+}
+
+/// Whether this job is among the caller's own.
+pub(super) async fn includes(asking: &Asking, job: JobId) -> Result<bool, ClientFailure> {
+    Ok(list_own(asking, &format!("prefix={job}"), &|_| true).await?.is_none_or(|own| !own.jobs.is_empty()))
+}
+
+/// Applies the rule for a peer that takes anybody's newest job of a name.
+pub(super) async fn at_older_peer(
+    asking: &Asking,
+    name: &str,
+    unfinished: bool,
+) -> Result<ResolvedDetails, ClientFailure> {
+    let query = format!("name={}", escape(name));
+    let own = list_own(asking, &query, &|_| !unfinished).await?;
+    let is_own = own.as_ref().is_none_or(|own| !own.jobs.is_empty());
+    let JobList { mut jobs, unanswered, .. } = own.unwrap_or_default();
+    if jobs.is_empty() {
+        jobs = list(asking, &query, &|_| !unfinished).await?.jobs;
+    }
+    let mut open = jobs.iter().filter(|job| unfinished && !job.state.is_final());
+    let (status, code, message) = match (open.next().or(jobs.first()), open.next()) {
+        (Some(job), None) => {
+            let found = ResolvedDetails::by_name(job.id, name, job.submitted_by.as_deref(), is_own);
+            return Ok(found.despite(unanswered));
+        }
+        (Some(_), Some(_)) => (409, "conflict", format!("several unfinished jobs are named {name}")),
+        (None, _) => (504, "timeout", format!("cannot look up {name} right now")),
+    };
+    let hint = format!("give an id, which `starling jobs --name {name}` shows");
+    Err(ClientFailure::Api(status, ErrorBody { code: code.into(), message, hint, details: Vec::new() }))
+}
+
+/// What the rule for names makes of the jobs that `--name` matches.
+#[derive(Default)]
+pub struct NameSelection {
+    /// Colleagues' jobs that are not meant, or not for sure.
+    pub spared: BTreeSet<JobId>,
+    /// Whether some of the rest are colleagues'.
+    pub has_others: bool,
+    pub unanswered: BTreeSet<PeerName>,
+}
+
+/// Decides for each name, and says whose jobs are taken or spared. With a `tenant`, only the caller's jobs in it count.
+pub async fn select(
+    asking: &Asking,
+    matches: Vec<&JobDocument>,
+    tenant: Option<&str>,
+) -> Result<NameSelection, ClientFailure> {
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+    matches.into_iter().for_each(|job| by_name.entry(job_name(job)).or_default().push(job));
+    let tenant = tenant.map(|tenant| format!("&tenant={}", escape(tenant))).unwrap_or_default();
+    let mut selection = NameSelection::default();
+    for (name, jobs) in by_name {
+        let beside = |own: &[JobDocument]| -> Vec<&JobDocument> {
+            let mut ids = BTreeSet::new();
+            ids.extend(own.iter().map(|job| job.id));
+            // Lists have an array in place of its jobs.
+            let listed = |job: &JobDocument| job.array_of.as_ref().map_or(job.id, |array| array.id);
+            jobs.iter().copied().filter(|job| !ids.contains(&listed(job))).collect()
+        };
+        let query = format!("name={}{tenant}", escape(name));
+        let Some(own) = list_own(asking, &query, &|own| beside(own).is_empty()).await? else { break };
+        let others = beside(&own.jobs);
+        if others.is_empty() {
+            continue;
+        }
+        let (name, whose) = (plain(name), owners(&others));
+        let why = match (own.jobs.is_empty(), own.unanswered.is_empty()) {
+            (false, _) => format!("you have a job named {name} yourself"),
+            (true, false) => {
+                format!("you may have a job named {name} at {}, which did not answer", names(&own.unanswered))
+            }
+            (true, true) => {
+                say!("starling: warning: you have no job named {name}, so the name stands for {whose}");
+                selection.has_others = true;
+                continue;
+            }
+        };
+        say!("starling: leaving out {whose}, because {why}; --user selects another person's jobs");
+        selection.spared.extend(others.iter().map(|job| job.id));
+        selection.unanswered.extend(own.unanswered);
+    }
+    Ok(selection)
+}
+
+fn owners(jobs: &[&JobDocument]) -> String {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for job in jobs {
+        *counts.entry(job.submitted_by.as_deref().unwrap_or("an unnamed caller")).or_default() += 1;
+    }
+    let each = counts.iter().map(|(owner, n)| format!("{} of {}", count(n, "job"), plain(owner)));
+    each.collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,138 @@
+//! `starling resume`: continues an ended job as a new one, for which the old id then stands.
+
+use serde_json::json;
+use starling_base::JobId;
+use starling_client::client::{ClientFailure, escape};
+use starling_client::documents::{ErrorBody, JobDetails, JobDocument, ResumeRequest, SubmitDocument};
+use starling_model::{JobState, Outcome};
+use starling_os::say;
+
+use super::args::ResumeArgs;
+use super::upload::{Uploaded, Uploader};
+use super::{Asking, CommandResult, Failure, Reply, names, plain, submit};
+
+/// The longest chain of resumed jobs that is followed.
+const RESUMES_MAX: usize = 10_000;
+
+/// `starling resume ID`
+pub async fn resume(asking: &Asking, args: ResumeArgs) -> CommandResult {
+    let job = names::latest_to_change(asking, &args.id, "Resume").await?;
+    let place = async |one: &Asking| place(one, &job, &args).await;
+    let (_, (taken, upload)) = asking.at_one_peer(place).await?;
+    let (old, head) = match job.resumes.filter(|_| taken.id == job.id) {
+        Some(old) => (
+            old,
+            format!(
+                "job {} ({}) already continues job {}, so nothing was submitted\n",
+                job.id,
+                job.state_word(),
+                old.short()
+            ),
+        ),
+        None => (job.id, format!("job {} was submitted; it continues job {}\n", taken.id, job.id.short())),
+    };
+    let mut reply = match args.wait || args.follow {
+        true => submit::attend(asking, taken.id, args.follow).await?,
+        false => Reply::new(&taken, head + &submit::next_steps(asking, &taken)),
+    };
+    reply.document["resumes"] = json!(old);
+    Ok(submit::with_upload(reply, upload.as_ref()))
+}
+
+/// Uploads the new code and submits the new job, both at one peer.
+async fn place(
+    asking: &Asking,
+    job: &JobDetails,
+    args: &ResumeArgs,
+) -> Result<(SubmitDocument, Option<Uploaded>), Failure> {
+    let upload_code = async || match args.workdir.as_ref().zip(job.spec.as_ref()) {
+        Some((folder, spec)) => {
+            Uploader::new(asking, false).code_for(folder, spec, job.kept_folders()).await.map(Some)
+        }
+        None => Ok(None),
+    };
+    let (mut upload, mut has_waited) = (upload_code().await?, false);
+    // Unless the job that a resume has made came to a bad end, this may be that same command again.
+    let is_on_track = job.state == JobState::Succeeded || (!job.done && job.cancelled_by.is_none());
+    let mut target = job.resumes.filter(|_| is_on_track).unwrap_or(job.id);
+    let mut takes_commit = true;
+    loop {
+        let mut changes = ResumeRequest::default();
+        (changes.max_runtime, changes.retries) = (args.max_runtime.clone(), args.retries);
+        changes.memory.clone_from(&args.memory);
+        changes.code = upload.as_ref().map(Uploaded::code);
+        let git = upload.as_ref().and_then(|upload| upload.git.clone()).filter(|_| takes_commit);
+        (changes.git_commit, changes.git_dirty) = git.map(|git| (git.commit, git.dirty)).unzip();
+        let code = changes.code.or_else(|| job.spec.as_ref()?.code().copied());
+        let (path, body) = (format!("/v1/jobs/{target}/resume"), json!(changes).to_string());
+        // The notice about copying code would be untrue while the peer waits for the old job.
+        let (status, error) = match submit::post_quietly(asking, &path, body.into_bytes(), None, code).await {
+            Err(ClientFailure::Api(status, error)) => (status, error),
+            taken => return Ok((taken?, upload)),
+        };
+        match error.code.as_str() {
+            "conflict" | "no_such_job" if target != job.id && job.done => target = job.id,
+            // An older peer does not know these fields.
+            "bad_request" if changes.git_commit.is_some() => takes_commit = false,
+            // The peer paces this loop.
+            "outputs_not_ready" if has_waited => {}
+            "outputs_not_ready" => {
+                say!("waiting, because {}", plain(&error.message));
+                has_waited = true;
+            }
+            // An upload that no job uses is kept only for some minutes.
+            "no_such_tree" if has_waited => (upload, has_waited) = (upload_code().await?, false),
+            "no_route" => {
+                let message = "this peer runs an older version, which cannot resume jobs".into();
+                let hint = "upgrade it, or ask an upgraded peer with --peer".into();
+                return Err(ClientFailure::Api(409, ErrorBody { message, hint, ..error }).into());
+            }
+            _ => return Err(ClientFailure::Api(status, error).into()),
+        }
+    }
+}
+
+/// Reads the job that an id stands for: the job itself, or the last of those that continue it.
+pub async fn latest(asking: &Asking, id: &str) -> Result<JobDetails, ClientFailure> {
+    follow(asking, asking.client.get(&format!("/v1/jobs/{}", escape(id))).await?).await
+}
+
+/// As [`latest`], for a job that has been read.
+pub async fn follow(asking: &Asking, mut job: JobDetails) -> Result<JobDetails, ClientFailure> {
+    let first = job.job.clone();
+    for _ in 0..RESUMES_MAX {
+        let Some(next) = job.resumed_as else { break };
+        let next: JobDetails = asking.client.get(&format!("/v1/jobs/{next}")).await?;
+        // It ended before it took over any files.
+        if next.done && next.after.iter().any(|after| !after.met) {
+            break;
+        }
+        job = next;
+    }
+    if job.id != first.id {
+        say_followed(&first, job.id, job.submitted_by.as_deref());
+    }
+    Ok(job)
+}
+
+/// Tells the user that a command goes on with another job than the one that they named.
+pub fn say_followed(old: &JobDocument, new: JobId, by: Option<&str>) {
+    let other = by.filter(|_| by != old.submitted_by.as_deref());
+    let by = other.map(|user| format!(" by {}", plain(user))).unwrap_or_default();
+    say!("starling: job {} was resumed as {}{by}; using that job", old.id.short(), new.short());
+}
+
+/// How to continue a job that has left a checkpoint.
+pub fn hint(job: &JobDetails) -> String {
+    let more = match job.attempts.last().and_then(|attempt| attempt.outcome.as_ref()) {
+        Some(Outcome::TimedOut) if job.options.as_ref().is_some_and(|options| options.continue_at_limit) => {
+            "--max-runtime gives it more time"
+        }
+        Some(Outcome::TimedOut) => {
+            "--max-runtime gives it more time; a job that is run with --on-time-limit continue goes on by itself"
+        }
+        Some(Outcome::Signaled(9)) => "--memory gives it more memory; --workdir . brings changed code",
+        _ => "--workdir . brings changed code",
+    };
+    format!("continue from its checkpoint with: starling resume {} ({more})", job.id.short())
+}

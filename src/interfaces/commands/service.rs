@@ -1,0 +1,388 @@
+//! `starling service`: applies, shows, restarts, rolls back and deletes inference services, and manages their keys.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use starling_client::client::{ClientFailure, escape};
+use starling_client::documents::{
+    ServiceApplied, ServiceChange, ServiceDetails, ServiceDocument, ServiceKeyDocument, ServiceKeyRequest,
+    ServiceList, ServiceState, WhyDocument,
+};
+use starling_model::spec_input::with_keys;
+use starling_os::say;
+use starling_serving::file::hint_for_service;
+use starling_serving::planner::FAILED_STARTS_MAX;
+
+use super::args::{LogsArgs, SubmitArgs, variable};
+use super::upload::{Draft, Uploader, invalid};
+use super::{Asking, CommandResult, Failure, Reply, exit, job_file, logs, plain, service_text};
+
+/// An apply may wait for a majority, for a registry and for the copies of its code.
+const APPLY_WITHIN: Duration = Duration::from_secs(60);
+/// How much of a failing service's log its status shows.
+const LOG_LINES: u64 = 10;
+const POLL_EVERY: Duration = Duration::from_millis(300);
+
+/// `starling service`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum ServiceCommand {
+    /// Create a service from a file, or update it one replica at a time
+    Apply(ApplyArgs),
+    /// List the services
+    List,
+    /// Show a service's replicas and traffic, and the reasons for the number of replicas
+    Status {
+        /// The service's name
+        name: String,
+    },
+    /// Print a new key for the service's callers, or revoke one
+    Key {
+        /// The service's name
+        #[arg(value_name = "SERVICE")]
+        name: String,
+        /// What to call the new key
+        #[arg(long = "name", value_name = "KEY")]
+        called: Option<String>,
+        /// Let the key call these services of the same tenant too
+        #[arg(long, value_name = "NAME", value_delimiter = ',', conflicts_with = "revoke")]
+        also: Vec<String>,
+        /// Limit the key to this many requests a minute at each peer
+        #[arg(long, value_name = "N", conflicts_with = "revoke")]
+        per_minute: Option<u32>,
+        /// Name of the key to revoke
+        #[arg(long, value_name = "KEY", conflicts_with = "called")]
+        revoke: Option<String>,
+    },
+    /// Print the logs of a replica
+    Logs {
+        /// The service's name
+        name: String,
+        /// The replica's number; the default is the newest one that has started
+        #[arg(long, value_name = "N")]
+        replica: Option<u64>,
+        /// Keep streaming until the replica has ended
+        #[arg(long, short)]
+        follow: bool,
+        /// Only the last N lines
+        #[arg(long, value_name = "N")]
+        tail: Option<u64>,
+    },
+    /// Replace the replicas one at a time, so that they get the present values of their secrets
+    Restart {
+        /// The service's name
+        name: String,
+        /// Wait until the new replicas serve
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Go back to an earlier revision, one replica at a time
+    Rollback {
+        /// The service's name
+        name: String,
+        /// The revision; the default is the last one that served
+        #[arg(long, value_name = "N")]
+        to: Option<u32>,
+        /// Wait until that revision serves
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Let the replicas finish their requests, then remove the service
+    Delete {
+        /// The service's name
+        name: String,
+        /// Wait until the service is gone
+        #[arg(long)]
+        wait: bool,
+    },
+}
+
+/// `starling service apply`.
+#[derive(Debug, Clone, Args)]
+pub struct ApplyArgs {
+    /// A job file with a `service` key, or a SkyPilot service; - reads standard input
+    #[arg(required_unless_present = "flagged")]
+    file: Option<PathBuf>,
+    /// The same as FILE
+    #[arg(long = "file", short, value_name = "FILE", conflicts_with = "file")]
+    flagged: Option<PathBuf>,
+    /// The service's name, overriding the file
+    #[arg(long, short)]
+    name: Option<String>,
+    /// The service's tenant, overriding the file
+    #[arg(long)]
+    tenant: Option<String>,
+    /// Set an environment variable, overriding the file; NAME alone passes on your current value (repeatable)
+    #[arg(long = "env", short, value_name = "NAME[=VALUE]", value_parser = variable)]
+    env: Vec<(String, String)>,
+    /// Wait until the new revision serves; exit with 1 if its replicas keep failing
+    #[arg(long)]
+    wait: bool,
+    /// Print how the file was read and what it would change, without applying it
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
+}
+
+pub async fn service(asking: &Asking, command: ServiceCommand) -> CommandResult {
+    match command {
+        ServiceCommand::Apply(args) => apply(asking, args).await.map_err(about_a_service),
+        ServiceCommand::List => {
+            let list: ServiceList = asking.client.get("/v1/services").await?;
+            let code = if list.complete { exit::OK } else { exit::PARTIAL };
+            Ok(Reply::new(&list, service_text::list(asking.style, &list)).with_code(code))
+        }
+        ServiceCommand::Status { name } => status(asking, &name).await,
+        ServiceCommand::Key { name, revoke: Some(key), .. } => {
+            let path = format!("{}/keys/{}", path(&name), escape(&key));
+            let service: ServiceDocument = asking.client.send(Method::DELETE, &path, None).await?;
+            Ok(Reply::new(&service, format!("revoked the key {} of service {name}\n", plain(&key))))
+        }
+        ServiceCommand::Key { name, called, also, per_minute, .. } => {
+            let body = json!(ServiceKeyRequest { name: called, also, per_minute });
+            let made: ServiceKeyDocument = post(asking, &name, "keys", body).await?;
+            if !asking.json {
+                say!("the key is named {}, and cannot be shown again", plain(&made.name));
+            }
+            Ok(Reply::new(&made, format!("{}\n", made.key)))
+        }
+        ServiceCommand::Logs { name, replica, follow, tail } => {
+            let id = job_of(&get(asking, &name).await?, replica)?;
+            logs::logs(
+                asking,
+                LogsArgs { id, follow, index: None, rank: None, stream: None, tail, epoch: None },
+            )
+            .await
+        }
+        ServiceCommand::Rollback { name, to, wait } => {
+            let service: ServiceDocument = post(asking, &name, "rollback", json!({ "revision": to })).await?;
+            let text = format!("service {name} is going back to revision {}\n", service.revision);
+            updating(asking, service, text, wait).await
+        }
+        ServiceCommand::Restart { name, wait } => {
+            let service: ServiceDocument =
+                asking.client.send(Method::POST, &format!("{}/restart", path(&name)), None).await?;
+            let text = format!("service {name} is being restarted as revision {}\n", service.revision);
+            updating(asking, service, text, wait).await
+        }
+        ServiceCommand::Delete { name, wait } => delete(asking, &name, wait).await,
+    }
+}
+
+/// The reply to a command that has begun an update.
+async fn updating(asking: &Asking, service: ServiceDocument, text: String, wait: bool) -> CommandResult {
+    let (service, text, code) =
+        if wait { settled(asking, service).await? } else { (service, text, exit::OK) };
+    Ok(Reply::new(&service, text).with_code(code))
+}
+
+fn path(name: &str) -> String {
+    format!("/v1/services/{}", escape(name))
+}
+
+async fn get(asking: &Asking, name: &str) -> Result<ServiceDocument, Failure> {
+    Ok(asking.client.get(&path(name)).await?)
+}
+
+async fn post<T: DeserializeOwned>(
+    asking: &Asking,
+    name: &str,
+    part: &str,
+    body: Value,
+) -> Result<T, Failure> {
+    let body = Some(("application/json", body.to_string().into_bytes()));
+    Ok(asking.client.send(Method::POST, &format!("{}/{part}", path(name)), body).await?)
+}
+
+/// `starling service show NAME`, and `starling why NAME` for a service.
+pub async fn status(asking: &Asking, name: &str) -> CommandResult {
+    let details: ServiceDetails = asking.client.get(&path(name)).await?;
+    let mut reply = Reply::new(&details, service_text::status(asking.style, &details));
+    if let Some((replica, job)) = details.service.failure().and_then(|last| Some((last.replica, last.job?))) {
+        let lines = logs::last_lines(asking, job.to_string(), LOG_LINES).await;
+        if !lines.is_empty() {
+            reply.text += &format!("\nthe last lines of replica {replica}:\n");
+            reply.text.extend(lines.iter().map(|line| format!("  {}\n", plain(line))));
+        }
+        reply.document["last_log"] = json!(lines);
+    }
+    // A replica's own note does not name what holds it up, such as a quota.
+    let replicas = details.service.plan.iter().flat_map(|plan| &plan.replicas);
+    let newest =
+        replicas.filter_map(|replica| Some((replica.number, replica.job?))).max_by_key(|(number, _)| *number);
+    if let Some((replica, job)) = newest.filter(|_| details.service.state != ServiceState::Ready)
+        && let Ok(why) = asking.client.get::<WhyDocument>(&format!("/v1/jobs/{job}/why")).await
+        && why.state == Some(starling_model::JobState::Pending)
+    {
+        reply.text += &format!("\nreplica {replica} is {}\n", plain(&why.summary));
+        reply.document["waiting"] = json!(why.summary);
+    }
+    Ok(reply)
+}
+
+/// The same failure, with a hint that fits a service file.
+pub fn about_a_service(mut failure: Failure) -> Failure {
+    match &mut failure {
+        Failure::Usage(_, hint) | Failure::Lines(_, hint, _) => *hint = hint_for_service(hint),
+        Failure::Client(ClientFailure::Api(_, body)) => body.hint = hint_for_service(&body.hint),
+        _ => {}
+    }
+    failure
+}
+
+/// Uploads the folder of the service in this file, applies the service, and prints the peer's warnings.
+pub async fn send(asking: &Asking, file: &Path, draft: Draft) -> Result<ServiceApplied, Failure> {
+    // Applying a file twice changes nothing, so both steps may be repeated at another peer.
+    let applying = asking.at_one_peer(async |one| {
+        let ready = Uploader::for_service(one, file, false).ready(draft.clone()).await?;
+        let body = Some(("application/yaml", ready.document));
+        Ok(one.client.json::<ServiceApplied>(Method::POST, "/v1/services", body, &[], APPLY_WITHIN).await?)
+    });
+    let (_, applied) = applying.await?;
+    applied.warnings.iter().for_each(|warning| say!("starling: warning: {}", plain(warning)));
+    Ok(applied)
+}
+
+async fn apply(
+    asking: &Asking,
+    ApplyArgs { file, flagged, name, tenant, env, wait, dry_run }: ApplyArgs,
+) -> CommandResult {
+    let file = file.or(flagged).unwrap_or_default();
+    let mut draft =
+        job_file::load(asking, &file, &SubmitArgs { env, tenant, ..SubmitArgs::default() }).await?;
+    if let Some(name) = name {
+        draft.document = with_keys(&draft.document, &json!({ "name": name })).map_err(invalid)?.into_bytes();
+    }
+    if dry_run {
+        return super::dry_run::service(asking, &file, draft).await;
+    }
+    let mut applied = send(asking, &file, draft).await?;
+    let ServiceDocument { name, revision, keys, .. } = &applied.service;
+    let mut text = match applied.change {
+        ServiceChange::Created => format!("created service {name}\n"),
+        ServiceChange::Unchanged => format!("service {name} is unchanged at revision {revision}\n"),
+        ServiceChange::Reconfigured => {
+            format!("changed the settings of service {name}, whose replicas stay\n")
+        }
+        ServiceChange::Updating => format!("service {name} is being updated to revision {revision}\n"),
+    };
+    let mut next = Vec::from_iter(keys.is_empty().then(|| format!("  starling key add {name}\n")));
+    let mut code = exit::OK;
+    if wait {
+        say!("{}", text.trim_end());
+        (applied.service, text, code) = settled(asking, applied.service).await?;
+        if code != exit::OK {
+            next = ["logs", "show"]
+                .map(|verb| format!("  starling service {verb} {}\n", applied.service.name))
+                .into();
+        }
+    } else {
+        next.push(format!("  starling service show {name}\n"));
+    }
+    if !next.is_empty() {
+        text += &format!("{}\n{}", asking.style.dim("next:"), next.concat());
+    }
+    Ok(Reply::new(&applied, text).with_code(code))
+}
+
+/// Waits until the service's revision serves or has failed, and shows the progress. Returns a text and an exit code.
+async fn settled(
+    asking: &Asking,
+    mut service: ServiceDocument,
+) -> Result<(ServiceDocument, String, u8), Failure> {
+    let (name, revision, mut shown) = (service.name.clone(), service.revision, String::new());
+    loop {
+        let (text, code) = match service.state {
+            _ if service.revision != revision => (
+                format!("somebody has changed service {name} to revision {}", service.revision),
+                exit::JOB_FAILED,
+            ),
+            ServiceState::Ready if service.ready == 0 => (
+                format!(
+                    "service {name} is at revision {revision}, which is untried until a request starts a replica"
+                ),
+                exit::OK,
+            ),
+            ServiceState::Ready => (format!("service {name} serves revision {revision}"), exit::OK),
+            ServiceState::Deleting => (format!("service {name} is being deleted"), exit::JOB_FAILED),
+            ServiceState::Halted => {
+                let why = plain(service.halted.as_deref().unwrap_or_default());
+                (format!("the update of service {name} was halted: {why}"), exit::JOB_FAILED)
+            }
+            ServiceState::Starting | ServiceState::Updating => match keeps_failing(&service) {
+                Some(text) => (text, exit::JOB_FAILED),
+                None => {
+                    service = poll(asking, &service, &mut shown).await?;
+                    continue;
+                }
+            },
+        };
+        return Ok((service, text + "\n", code));
+    }
+}
+
+/// A first revision never halts, because there is nothing to fall back on. Waiting for it ends where an update would.
+fn keeps_failing(service: &ServiceDocument) -> Option<String> {
+    let (name, failure) = (&service.name, service.plan.as_ref()?.last_failure.as_ref()?);
+    let is_first = service.state == ServiceState::Starting && service.ready == 0;
+    (is_first && failure.revision == service.revision && failure.in_a_row >= FAILED_STARTS_MAX).then(|| {
+        format!(
+            "{} replicas of service {name} failed in a row, and it keeps trying; the last one: {}\n\
+             see `starling service logs {name}`, and apply a corrected file",
+            failure.in_a_row,
+            plain(&failure.why)
+        )
+    })
+}
+
+/// Shows the service's progress if it has changed, and reads the service again after a pause.
+async fn poll(
+    asking: &Asking,
+    last: &ServiceDocument,
+    shown: &mut String,
+) -> Result<ServiceDocument, Failure> {
+    let line = service_text::progress(last);
+    if !line.is_empty() && line != *shown && !asking.json {
+        say!("  {line}");
+        *shown = line;
+    }
+    tokio::time::sleep(POLL_EVERY).await;
+    get(asking, &last.name).await
+}
+
+async fn delete(asking: &Asking, name: &str, wait: bool) -> CommandResult {
+    let mut service: ServiceDocument = asking.client.send(Method::DELETE, &path(name), None).await?;
+    if !wait {
+        let text = format!("service {name} will be removed once its replicas have finished their requests\n");
+        return Ok(Reply::new(&service, text));
+    }
+    let mut shown = String::new();
+    loop {
+        match poll(asking, &service, &mut shown).await {
+            Ok(now) if now.state == ServiceState::Deleting => service = now,
+            Err(failure) if failure.code() != exit::NOT_FOUND => return Err(failure),
+            _ => return Ok(Reply::new(&service, format!("deleted service {name}\n"))),
+        }
+    }
+}
+
+/// The job of the replica with this number, or of the newest that has started, which may have failed since.
+fn job_of(service: &ServiceDocument, number: Option<u64>) -> Result<String, Failure> {
+    let (name, plan) = (&service.name, service.plan.as_ref());
+    let listed = plan.iter().flat_map(|plan| &plan.replicas);
+    let started = listed.filter(|replica| number.is_some() || replica.state != "waiting");
+    let failed =
+        plan.and_then(|plan| plan.last_failure.as_ref()).map(|failure| (failure.replica, failure.job));
+    let jobs = started.map(|replica| (replica.number, replica.job)).chain(failed);
+    let wanted = jobs.filter(|(own, job)| job.is_some() && number.is_none_or(|number| number == *own)).max();
+    match (wanted, number) {
+        (Some((_, Some(job))), _) => Ok(job.to_string()),
+        (_, Some(number)) => Ok(format!("{name}-{number}")),
+        _ => Err(Failure::usage(
+            format!("no replica of service {name} has started"),
+            format!("see `starling service show {name}`; --replica N also reads a replica that has ended"),
+        )),
+    }
+}

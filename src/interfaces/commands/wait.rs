@@ -1,0 +1,234 @@
+//! `starling wait`: waits until jobs have ended and their results are stored, and gives the exit code for them.
+
+use std::time::Duration;
+
+use axum::http::Method;
+use serde_json::json;
+use starling_client::client::{ClientFailure, escape};
+use starling_client::documents::{JobDetails, JobDocument, OutputsState, WaitDetails};
+use starling_model::spec_input::split_setup;
+use starling_model::{JobState, Outcome};
+use starling_os::say;
+use tokio::time::Instant;
+
+use super::args::WaitArgs;
+use super::jobs::unsaid_problem;
+use super::{Asking, CommandResult, Failure, Reply, exit, names, plain, resume};
+
+/// One long poll; the peer answers within it.
+const POLL_SECS: u64 = 30;
+/// The poll for a job that may yet fail to start or be slow to copy its outputs, so that this is reported soon.
+const SHORT_POLL_SECS: u64 = 5;
+/// The exit code of an attempt whose `setup` failed.
+const SETUP_FAILED: i32 = 100;
+
+/// `starling wait ID…`
+pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
+    let deadline = args.timeout.map(|t| Instant::now() + t.to_std());
+    let mut jobs = Vec::new();
+    let mut text = String::new();
+    let mut code = exit::OK;
+    for id in &args.ids {
+        let Some(job) = wait_one(asking, id, deadline).await? else {
+            let left: Vec<&str> = args.ids.iter().skip(jobs.len()).map(String::as_str).collect();
+            let waited = args.timeout.unwrap_or_default();
+            text.push_str(&format!("timed out after {waited}; still waiting for {}\n", left.join(", ")));
+            return Ok(Reply::new(&json!({ "jobs": jobs, "waiting": left }), text).with_code(exit::UNKNOWN));
+        };
+        text.push_str(&format!(
+            "{} {}: {}\n",
+            job.id.short(),
+            asking.style.state(job.state_word()),
+            plain(&job.reason)
+        ));
+        text.extend(unsaid_problem(&job).map(|why| format!("  incomplete: {why}\n")));
+        text.push_str(&outputs_text(&job));
+        text.extend(kept_text(&job));
+        if let Some(hint) = failure_hint(&job).filter(|_| job.state == JobState::Failed) {
+            say!("{hint}");
+        }
+        if has_saved_nothing(&job) {
+            let (id, folders) = (job.id.short(), plain(&job.kept_folders().join(", ")));
+            say!("starling: warning: job {id} stored no checkpoint; check that it saves into {folders}");
+        }
+        if job.suggests_resume() {
+            say!("{}", resume::hint(&job));
+        }
+        code = code.max(code_of(&job));
+        jobs.push(job);
+    }
+    Ok(Reply::new(&json!({ "jobs": jobs, "waiting": [] }), text).with_code(code))
+}
+
+/// The job once it has ended and its outputs are durable; none when the deadline came first. A peer that goes away for a moment
+/// (an upgrade) does not end the wait. A job that was resumed stands for the one that continues it.
+pub async fn wait_one(
+    asking: &Asking,
+    id: &str,
+    deadline: Option<Instant>,
+) -> Result<Option<JobDetails>, Failure> {
+    let (mut id, mut misses) = (id.to_owned(), 0);
+    let (mut poll_secs, mut said, mut was_paused) = (SHORT_POLL_SECS, None, false);
+    loop {
+        let left = deadline.map(|d| d.saturating_duration_since(Instant::now()).as_millis().max(1));
+        let poll_ms = left.unwrap_or(u128::MAX).min(u128::from(poll_secs) * 1_000);
+        let within = Duration::from_secs(POLL_SECS + 30);
+        let poll = async {
+            // It is still a name if the first look-up found too few peers.
+            id = names::resolve(asking, &id).await?;
+            let path = format!("/v1/jobs/{}/wait?timeout={poll_ms}ms", escape(&id));
+            asking.client.json::<WaitDetails>(Method::GET, &path, None, &[], within).await
+        };
+        match poll.await {
+            Ok(WaitDetails { job: JobDetails { job, resumed_as: Some(next), .. }, .. }) => {
+                let new = asking.client.get::<JobDocument>(&format!("/v1/jobs/{next}")).await.ok();
+                resume::say_followed(&job, next, new.and_then(|new| new.submitted_by).as_deref());
+                id = next.to_string();
+            }
+            Ok(answer) if answer.done => return Ok(Some(answer.job)),
+            Ok(WaitDetails { job, .. }) => {
+                // The whole id needs only the job's own homes.
+                (id, misses) = (job.id.to_string(), 0);
+                let quiet = job.state == JobState::Running && job.outputs_state() == OutputsState::NotKept;
+                poll_secs = if quiet && !job.is_paused() { POLL_SECS } else { SHORT_POLL_SECS };
+                if std::mem::replace(&mut was_paused, job.is_paused()) != job.is_paused() {
+                    let change = if was_paused { "is" } else { "is no longer paused:" };
+                    say!("{} {change} {}", job.id.short(), plain(&job.reason));
+                }
+                let news = copying_text(&job).or_else(|| not_started_text(&job));
+                if let Some(text) = news.filter(|text| said.as_ref() != Some(text)) {
+                    say!("{text}");
+                    said = Some(text);
+                }
+            }
+            Err(ClientFailure::Api(409, body)) if body.code == "not_made_yet" => {
+                misses = 0;
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+            // The start of an id that nobody has shown to be one may be a slip of the finger.
+            Err(error @ ClientFailure::Api(504, _)) if misses >= 4 && id.len() < 32 => {
+                return Err(error.into());
+            }
+            Err(error @ (ClientFailure::Unreachable(..) | ClientFailure::Broken(..))) if misses >= 20 => {
+                return Err(error.into());
+            }
+            Err(ClientFailure::Broken(..) | ClientFailure::Api(503 | 504, _)) => {
+                misses += 1;
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+            Err(ClientFailure::Unreachable(..)) if misses > 0 => {
+                misses += 1;
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        if deadline.is_some_and(|d| Instant::now() >= d) {
+            return Ok(None);
+        }
+    }
+}
+
+/// The exit code of a job that has ended.
+pub fn code_of(job: &JobDetails) -> u8 {
+    // A job that crashes has rarely written all of its outputs. An array, though, also fails for an incomplete job.
+    let is_partial = (job.is_incomplete() && (job.state == JobState::Succeeded || job.array.is_some()))
+        || job.outputs_state() == OutputsState::Lost;
+    match job.state {
+        _ if is_partial || job.export_failed() => exit::PARTIAL,
+        JobState::Succeeded => exit::OK,
+        _ => exit::JOB_FAILED,
+    }
+}
+
+/// Whether a job ran without leaving anything in its kept folders, which may then be the wrong ones.
+fn has_saved_nothing(job: &JobDetails) -> bool {
+    let checkpoints = job.files.as_ref().and_then(|files| files.checkpoints.as_ref());
+    !job.kept_folders().is_empty()
+        && job.attempts.iter().any(|attempt| attempt.started_at_ms.is_some())
+        && checkpoints.is_some_and(|all| all.kept.is_empty() && all.note.is_none())
+}
+
+/// What `wait` says about the outputs of an ended job.
+fn outputs_text(job: &JobDocument) -> String {
+    let Some(files) = job.files.as_ref().filter(|files| files.outputs_state != OutputsState::NotKept) else {
+        return String::new();
+    };
+    let mut text = format!("  outputs: {}\n", plain(&files.outputs_words()));
+    let remarks = files.outputs_problem.iter().chain(&files.outputs_note);
+    text.extend(remarks.map(|remark| format!("  {}\n", plain(remark))));
+    text.extend(files.outputs_export().map(|export| format!("  {}\n", plain(&export.words()))));
+    if matches!(files.outputs_state, OutputsState::Stored | OutputsState::InParts) {
+        text.push_str(&format!("  download them with: starling get {}\n", job.id.short()));
+    }
+    text
+}
+
+/// What there is to download of a job that has kept folders but no outputs.
+fn kept_text(job: &JobDetails) -> Option<String> {
+    let newest = job.files.as_ref()?.checkpoints.as_ref()?.kept.first()?;
+    let has_none = matches!(job.outputs_state(), OutputsState::Empty | OutputsState::NotKept);
+    (has_none && !job.kept_folders().is_empty()).then(|| {
+        let (name, folders) = (plain(&newest.name), plain(&job.kept_folders().join(", ")));
+        format!("  checkpoint {name} has {folders}; download that with: starling get {}\n", job.id.short())
+    })
+}
+
+/// Where to look after a job has failed; none if it has no logs.
+fn failure_hint(job: &JobDocument) -> Option<String> {
+    let (id, last) = (job.id.short(), job.attempts.last().and_then(|attempt| attempt.outcome.as_ref()));
+    let part = match last {
+        _ if job.array.is_some() => ".INDEX",
+        _ if !job.groups.is_empty() => ".GROUP",
+        None | Some(Outcome::NotStarted(_) | Outcome::Refused(_)) => return None,
+        Some(_) => "",
+    };
+    let has_setup = job.spec.as_ref().is_some_and(|spec| split_setup(&spec.run).0.is_some());
+    let in_setup = has_setup && last == Some(&Outcome::Exited(SETUP_FAILED));
+    let how = if in_setup { " with the exit code of a failed setup" } else { "" };
+    Some(format!("{id} failed{how}; see its output with: starling logs {id}{part}"))
+}
+
+/// Why a wait goes on although the job has been placed: its last attempt that ended could not be started.
+fn not_started_text(job: &JobDocument) -> Option<String> {
+    let last =
+        job.attempts.iter().rfind(|attempt| attempt.outcome.is_some() || attempt.started_at_ms.is_some())?;
+    let Some(Outcome::NotStarted(why)) = &last.outcome else { return None };
+    Some(format!(
+        "{} could not be started at {}, and will be retried: {}",
+        job.id.short(),
+        last.cluster,
+        plain(why)
+    ))
+}
+
+/// Runs `work`, and meanwhile prints why the job fails to start: an attempt that never started has no log that says so.
+pub async fn telling_start_errors<T>(asking: &Asking, id: &str, work: impl Future<Output = T>) -> T {
+    let tell = async {
+        let (mut said, mut pause) = (None, Duration::from_millis(250));
+        loop {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(Duration::from_secs(SHORT_POLL_SECS));
+            // `work` reports a peer that cannot be reached.
+            let Ok(job) = asking.client.get::<JobDocument>(&format!("/v1/jobs/{id}")).await else { continue };
+            if job.done || job.state == JobState::Running {
+                return std::future::pending::<T>().await;
+            }
+            if let Some(text) = not_started_text(&job).filter(|text| said.as_ref() != Some(text)) {
+                say!("{text}");
+                said = Some(text);
+            }
+        }
+    };
+    tokio::select! { biased;
+        done = work => done,
+        never = tell => never,
+    }
+}
+
+/// Why a wait goes on although the job has ended.
+fn copying_text(job: &JobDocument) -> Option<String> {
+    let files = job.files.as_ref().filter(|_| job.done)?;
+    let problem =
+        files.outputs_problem.iter().map(|problem| format!(": {}", plain(problem))).collect::<String>();
+    Some(format!("{} {} and is copying its outputs{problem}", job.id.short(), job.state.as_str()))
+}

@@ -1,0 +1,491 @@
+//! The API handlers that submit, list, show, explain, cancel, wait for and checkpoint jobs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use starling_base::{CompactCollect, Epoch, JobId, Span, WallTime};
+use starling_client::documents::*;
+use starling_model::staging::Staging;
+use starling_model::{JobRecord, JobSpec, JobState};
+use starling_protocol::api::{AttemptView, JobFilter, Look};
+use starling_protocol::prefetch::Needs;
+use starling_protocol::{ClientRequest, ClientResponse};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{Mutex, OnceCell};
+use tokio::time::Instant;
+
+use super::files::{download, upload};
+use super::input::{self, Bounded, NoBody, Q, Segment};
+use super::input_rights::{self, Origin};
+use super::limits::{Caller, MoreTime};
+use super::local::report_of;
+use super::why::{QUEUE_ANSWERS_WITHIN, of_job};
+use super::{Api, ApiError, ApiResult, job_inputs, job_names, last_known, resolve};
+
+const LIST_DEFAULT: usize = 100;
+const WAIT_MAX: Span = Span::secs(600);
+const WAIT_DEFAULT: Span = Span::secs(60);
+const URI_BYTES_MAX: usize = 2_048;
+
+/// The query of a submit.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SubmitQuery {
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// `POST /v1/jobs`
+pub async fn submit(
+    State(api): State<Api>,
+    Q(query): Q<SubmitQuery>,
+    headers: HeaderMap,
+    more_time: Option<Extension<MoreTime>>,
+    body: Bounded,
+) -> ApiResult<Response> {
+    let received = wall_now();
+    let named = Named::default();
+    let origin = if query.dry_run { Origin::DryRun } else { Origin::File };
+    let (mut spec, key) = read(&api, &headers, &body.0, &named, origin).await?;
+    if query.dry_run {
+        super::images::pin_for_dry_run(&api, &mut spec).await;
+        return Ok(Json(Box::pin(super::why::of_spec(&api, &spec)).await?).into_response());
+    }
+    let code = spec.code().copied();
+    let mut document = take(&api, &headers, &named, spec, key, received).await?;
+    document.warnings.extend(named.followed.into_inner());
+    if let Some(code) = code {
+        // Boxed, so that jobs without files do not carry this state around.
+        Box::pin(upload::await_code(&api, document.id, &code, more_time.as_deref())).await?;
+    }
+    let location = [("location", format!("/v1/jobs/{}", document.id))];
+    Ok((StatusCode::CREATED, location, Json(document)).into_response())
+}
+
+/// The record of a job that another one waits for.
+type Parent = ApiResult<Arc<JobRecord>>;
+
+/// The jobs and datasets that the jobs of one request name. Each is read once: reads of one register wait in a line.
+#[derive(Default)]
+pub(super) struct Named {
+    parents: Mutex<BTreeMap<String, Arc<OnceCell<Parent>>>>,
+    /// A warning for each named job that stands for a later one.
+    pub(super) followed: Mutex<BTreeSet<String>>,
+    pub(super) datasets: starling_controllers::datasets::submit::Lookups,
+    /// The jobs to which a name has led, with a warning for each that is a colleague's.
+    by_name: Mutex<BTreeMap<JobId, Option<String>>>,
+    secrets: super::secrets::Checks,
+    intervals: super::checkpoint_interval::Lookups,
+}
+
+impl Named {
+    /// Looks up a job's datasets and its checkpoint interval, and checks its inputs.
+    pub(super) async fn resolve(&self, api: &Api, spec: &mut JobSpec, origin: Origin<'_>) -> ApiResult<()> {
+        if !spec.data.is_empty() {
+            job_inputs::require_resolved(spec)?;
+            Box::pin(self.datasets.resolve(api, spec)).await?;
+        }
+        Box::pin(input_rights::require(api, self, spec, origin)).await?;
+        if !spec.secrets.is_empty() {
+            Box::pin(self.secrets.check(api, spec)).await?;
+        }
+        if spec.requirements.checkpoint_auto {
+            Box::pin(self.intervals.resolve(api, spec)).await;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn parent(&self, api: &Api, id: &str) -> Parent {
+        let known = self.parents.lock().await.entry(id.to_owned()).or_default().clone();
+        let read = || async {
+            let (job, mut found) = resolve::resolve_details(api, id).await?;
+            let record = resolve::get(api, job).await?;
+            let mut by_name = self.by_name.lock().await;
+            // A colleague may have resumed the caller's job.
+            if found.job.name.is_none() && by_name.contains_key(&job) {
+                found = job_names::of_record(api, &record);
+            }
+            if found.job.name.is_some() {
+                by_name.insert(job, found.warning());
+                if let Some(next) = record.resumed_as() {
+                    by_name.entry(next).or_default();
+                }
+            }
+            Ok(Arc::new(record))
+        };
+        known.get_or_init(read).await.clone()
+    }
+}
+
+/// A submission's spec, with its datasets and the jobs that it waits for looked up, and its idempotency key.
+pub(super) async fn read(
+    api: &Api,
+    headers: &HeaderMap,
+    body: &[u8],
+    named: &Named,
+    origin: Origin<'_>,
+) -> ApiResult<(Box<JobSpec>, Option<String>)> {
+    let submission = input::submission(headers, body, &super::grace::UNSET)?;
+    let mut spec = Box::new(submission.spec);
+    super::grace::fill_in(api, &mut spec);
+    admit(api, &mut spec, submission.names_tenant, submission.names_priority)?;
+    Box::pin(job_inputs::resolve(api, named, &mut spec)).await?;
+    for (text, on) in submission.after {
+        // It must be there, so nothing can wait for itself, nor in a circle.
+        let parent = job_inputs::latest(api, named, &text).await?;
+        job_inputs::wait_for(api, &mut spec, &parent, on);
+    }
+    named.resolve(api, &mut spec, origin).await?;
+    Box::pin(super::streams::connect::resolve_targets(api, named, &mut spec)).await?;
+    if api
+        .handle
+        .view()
+        .members
+        .values()
+        .all(|member| member.supports(starling_model::feature::Feature::ShardWeights).is_yes())
+    {
+        spec.weigh_groups();
+    }
+    Ok((spec, submission.key))
+}
+
+/// Gives a job its caller's defaults, and fails unless the caller may submit it. This comes before any look-up for it.
+pub(super) fn admit(
+    api: &Api,
+    spec: &mut JobSpec,
+    names_tenant: bool,
+    names_priority: bool,
+) -> ApiResult<()> {
+    if let Some(tenant) = api.only_tenant().filter(|_| !names_tenant) {
+        tenant.clone_into(&mut spec.tenant);
+    }
+    if !names_priority {
+        spec.priority = spec.priority.min(api.principal().priority_max);
+    }
+    api.accept(spec)?;
+    super::files::entitled::require_exports(api, spec)
+}
+
+/// Checks a job's code and pins its image. Returns the warnings for its submitter.
+pub(super) async fn settle(api: &Api, spec: &mut JobSpec) -> ApiResult<Vec<String>> {
+    upload::check_code(api, spec).await?;
+    let mut warnings =
+        Vec::from_iter(spec.checkpoint_warning().filter(|_| api.handle.view().members.len() > 1));
+    warnings.extend(spec.credential_warning());
+    warnings.extend(super::images::pin(api, spec).await);
+    warnings.extend(super::images::settle_entry_point(api, spec).await?);
+    warnings.extend(super::copy_cost::warnings(spec, &api.handle.view()));
+    Ok(warnings)
+}
+
+/// Answers once most of the job's homes have it on disk.
+pub(super) async fn take(
+    api: &Api,
+    headers: &HeaderMap,
+    named: &Named,
+    mut spec: Box<JobSpec>,
+    key: Option<String>,
+    received: WallTime,
+) -> ApiResult<SubmitDocument> {
+    let mut warnings = settle(api, &mut spec).await?;
+    for after in &spec.after {
+        warnings.extend(named.by_name.lock().await.get(&after.birth.id()).cloned().flatten());
+    }
+    Ok(SubmitDocument { warnings, ..create(api, headers, spec, key, received).await? })
+}
+
+/// Creates the record of a job that has passed every check.
+pub(super) async fn create(
+    api: &Api,
+    headers: &HeaderMap,
+    spec: Box<JobSpec>,
+    key: Option<String>,
+    received: WallTime,
+) -> ApiResult<SubmitDocument> {
+    // What is not well formed is as good as none, as the recommendation says.
+    let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
+    match api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await? {
+        ClientResponse::Submitted { job, homes, existed } => Ok(SubmitDocument {
+            id: job,
+            homes: homes.into_iter().map(|home| home.peer).collect(),
+            existed,
+            hints: hints(job),
+            warnings: Vec::new(),
+        }),
+        _ => Err(ApiError::Internal("submit")),
+    }
+}
+
+pub(super) fn hints(job: JobId) -> Vec<String> {
+    let id = job.short();
+    [("logs ", " -f"), ("wait ", ""), ("why ", "")]
+        .map(|(verb, flag)| ["starling ", verb, &id, flag].concat())
+        .into()
+}
+
+/// The query of both job lists.
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields)]
+pub struct ListQuery {
+    tenant: Option<String>,
+    user: Option<String>,
+    state: Option<String>,
+    name: Option<String>,
+    cluster: Option<String>,
+    q: Option<String>,
+    prefix: Option<String>,
+    since: Option<String>,
+    until: Option<String>,
+    before: Option<String>,
+    limit: Option<usize>,
+    array: Option<String>,
+    reservations: Option<bool>,
+    own: Option<bool>,
+}
+
+impl ListQuery {
+    /// As the core's filter, every bound checked.
+    pub fn filter(self) -> ApiResult<JobFilter> {
+        let limit = self.limit.unwrap_or(LIST_DEFAULT);
+        if limit == 0 || limit > resolve::LIST_MAX {
+            return Err(ApiError::BadRequest(format!("limit: not 1 to {}", resolve::LIST_MAX)));
+        }
+        if self.own.is_some() {
+            return Err(ApiError::BadRequest("own: only /v1/jobs takes this parameter".into()));
+        }
+        let texts = [
+            ("tenant", &self.tenant, 128),
+            ("user", &self.user, 512),
+            ("prefix", &self.prefix, 128),
+            ("cluster", &self.cluster, 128),
+            ("q", &self.q, 128),
+            ("name", &self.name, 512),
+        ];
+        for (field, text, most) in texts {
+            if text.as_ref().is_some_and(|t| t.len() > most) {
+                return Err(ApiError::BadRequest(format!("{field}: more than {most} bytes")));
+            }
+        }
+        let states = self.state.as_deref().map(resolve::states).transpose()?.unwrap_or_else(BTreeSet::new);
+        let moment =
+            |field, text: &Option<String>| text.as_ref().map(|t| input::moment(field, t)).transpose();
+        let array = self.array.as_deref().map(str::parse).transpose();
+        let array = array.map_err(|_| ApiError::BadRequest("array: not a job id".into()))?;
+        Ok(JobFilter {
+            reservations: self.reservations.unwrap_or(false),
+            array,
+            since: moment("since", &self.since)?,
+            until: moment("until", &self.until)?,
+            before: self.before.as_deref().map(resolve::place).transpose()?,
+            prefix: self.prefix.map(|p| p.to_ascii_lowercase()),
+            tenant: self.tenant,
+            user: self.user,
+            scope: None,
+            states,
+            names: self.name.iter().flat_map(|names| names.split(',')).map(str::to_owned).compact_collect(),
+            cluster: self.cluster,
+            text: self.q,
+            touched: None,
+            limit,
+        })
+    }
+}
+
+/// `GET /v1/jobs`
+pub async fn list(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<Json<JobDetailsList>> {
+    let array = match &query.array {
+        Some(text) => Some(resolve::resolve(&api, text).await?.to_string()),
+        None => None,
+    };
+    let (own, filter) = (query.own, ListQuery { array, own: None, ..query }.filter()?);
+    match own {
+        Some(true) => job_names::list_own(&api, filter).await.map(Json),
+        _ => resolve::list_details(&api, &filter).await.map(Json),
+    }
+}
+
+/// The query of a read. Other parameters are ignored, as they were when it had none.
+#[derive(Deserialize)]
+pub struct GetQuery {
+    #[serde(default)]
+    last_known: bool,
+}
+
+/// `GET /v1/jobs/{id}`
+pub async fn get(State(api): State<Api>, id: Segment, Q(query): Q<GetQuery>) -> ApiResult<Json<JobDetails>> {
+    let job = resolve::resolve(&api, &id.0).await?;
+    let record = match query.last_known {
+        false => read_record(&api, job).await?,
+        true => match last_known::read(&api, job, &|_| true).await {
+            Ok(known) if known.no_majority => {
+                let mut document = api.job_document(&known.record, true);
+                document.no_majority = true;
+                return Ok(Json(document));
+            }
+            Ok(known) => known.record,
+            Err(error) => return Err(super::listing::explain_timeout(&api, error).await),
+        },
+    };
+    let staging = staging(&api, &record).await;
+    let mut document = download::shown(&api, &record).await;
+    // A majority has just answered, whatever the view says.
+    (document.staging, document.no_majority) = (staging, false);
+    if let Some(text) =
+        super::unreachable::explain(&api, &record).await.or_else(|| super::grace::explain(&api, &record))
+    {
+        document.reason = format!("{}, but {text}", document.reason);
+    }
+    Ok(Json(document))
+}
+
+async fn read_record(api: &Api, job: JobId) -> ApiResult<JobRecord> {
+    match resolve::get(api, job).await {
+        Err(error) => Err(super::listing::explain_timeout(api, error).await),
+        record => record,
+    }
+}
+
+/// How far what the job needs has come, as its coordinator or its attempt's cluster says; none where it runs or does not answer in time.
+pub async fn staging(api: &Api, record: &JobRecord) -> Option<Staging> {
+    if record.state == JobState::Pending && Needs::of(&record.spec).is_some() {
+        let why = tokio::time::timeout(QUEUE_ANSWERS_WITHIN.to_std(), of_job(api, record)).await;
+        return Some(why.ok()?.ok()?.staging?.bounded());
+    }
+    attempt_staging(api, record).await
+}
+
+async fn attempt_staging(api: &Api, record: &JobRecord) -> Option<Staging> {
+    let placement = record.placement.as_ref().filter(|_| record.state == JobState::Placed)?;
+    let core = report_of(api, &placement.cluster, Look::default(), QUEUE_ANSWERS_WITHIN).await.ok()?;
+    let mine = |a: &&AttemptView| a.job == record.id() && a.epoch == record.epoch;
+    // Of another peer, perhaps of another version.
+    Some(core.attempts.iter().find(mine)?.staging.clone()?.bounded())
+}
+
+/// `GET /v1/jobs/{id}/record`
+pub async fn record(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobRecord>> {
+    let job = resolve::resolve(&api, &id.0).await?;
+    Ok(Json(resolve::get(&api, job).await?))
+}
+
+/// `GET /v1/jobs/{id}/why`
+pub async fn why(State(api): State<Api>, id: Segment) -> ApiResult<Json<WhyDocument>> {
+    let job = resolve::resolve(&api, &id.0).await?;
+    let record = read_record(&api, job).await?;
+    let mut document = of_job(&api, &record).await?;
+    document.staging = attempt_staging(&api, &record).await.or(document.staging);
+    Ok(Json(document))
+}
+
+/// `POST /v1/jobs/{id}/cancel`
+pub async fn cancel(
+    State(api): State<Api>,
+    caller: Option<Extension<Caller>>,
+    id: Segment,
+    _: NoBody,
+) -> ApiResult<Json<CancelDocument>> {
+    let job = resolve::resolve_for_cancel(&api, &id.0).await?;
+    let by = super::operator::named(caller);
+    match api.call(ClientRequest::Cancel { job, by }).await? {
+        ClientResponse::Cancelled { state } => Ok(Json(CancelDocument { id: job, state })),
+        _ => Err(ApiError::Internal("cancel")),
+    }
+}
+
+/// The query of a wait.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WaitQuery {
+    timeout: Option<String>,
+}
+
+/// `GET /v1/jobs/{id}/wait`: answers when the job is final and its outputs are durable, or the time is up.
+pub async fn wait(
+    State(api): State<Api>,
+    id: Segment,
+    Q(query): Q<WaitQuery>,
+) -> ApiResult<Json<WaitDetails>> {
+    let timeout = match &query.timeout {
+        Some(text) => input::span("timeout", text, WAIT_MAX)?,
+        None => WAIT_DEFAULT,
+    };
+    let _permit = api.stream_permit()?;
+    let deadline = Instant::now() + timeout.to_std();
+    let mut events = api.handle.events();
+    let job = resolve::resolve(&api, &id.0).await?;
+    // Events hurry it up; the register is asked anyway, ever more seldom, since events may be lost.
+    let (mut pause, mut copying) = (Duration::from_millis(250), false);
+    loop {
+        let look = async { download::awaited(&api, &resolve::get(&api, job).await?).await };
+        let document = match look.await {
+            Ok(document) => document,
+            // Too few homes answer just now: that may pass while we wait.
+            Err(error @ ApiError::Core(starling_protocol::api::ClientError::Unknown { .. })) => {
+                if Instant::now() + pause >= deadline {
+                    return Err(error);
+                }
+                tokio::time::sleep(pause).await;
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
+        if document.is_settled() || Instant::now() >= deadline {
+            return Ok(Json(document.into()));
+        }
+        if document.done && !std::mem::replace(&mut copying, true) {
+            // Small outputs are durable within moments.
+            pause = Duration::from_millis(20);
+        }
+        let until = deadline.min(Instant::now() + pause);
+        let touched = async {
+            loop {
+                match events.recv().await {
+                    Ok(event) if event.job == Some(job) => break,
+                    Ok(_) => {}
+                    Err(RecvError::Lagged(_)) => break,
+                    Err(RecvError::Closed) => std::future::pending().await,
+                }
+            }
+        };
+        let _ = tokio::time::timeout_at(until, touched).await;
+        pause = (pause * 2).min(Duration::from_secs(2));
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct CheckpointBody {
+    epoch: u64,
+    uri: String,
+}
+
+/// `POST /v1/jobs/{id}/checkpoint`
+pub async fn checkpoint(
+    State(api): State<Api>,
+    id: Segment,
+    body: Bounded,
+) -> ApiResult<Json<PublishedDocument>> {
+    let CheckpointBody { epoch, uri } = body.json()?;
+    if uri.is_empty() || uri.len() > URI_BYTES_MAX || uri.chars().any(char::is_control) {
+        return Err(ApiError::BadRequest(format!(
+            "uri: not 1 to {URI_BYTES_MAX} bytes without control characters"
+        )));
+    }
+    let job = resolve::resolve(&api, &id.0).await?;
+    // The next attempt loads what this names. A cluster's administrator publishes for the jobs that run there.
+    if api.own_cluster().is_none() && !api.principal().sees_all() {
+        input_rights::require_of_job(&api, &resolve::get(&api, job).await?).await?;
+    }
+    let request = ClientRequest::Publish { job, epoch: Epoch(epoch), uri: uri.clone() };
+    match api.call(request).await? {
+        ClientResponse::Published => Ok(Json(PublishedDocument { id: job, epoch, uri })),
+        _ => Err(ApiError::Internal("publish")),
+    }
+}

@@ -1,0 +1,81 @@
+//! Authenticates the requests of one connection, and marks each with its caller.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use axum::http::Request;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use hyper::body::Incoming;
+use starling_base::lock;
+use starling_base::share::{Permit, Pool};
+use starling_os::lobby::Ticket;
+
+use super::{Authenticator, Expires, Proof, Refusal};
+use crate::api::limits::refusal;
+use crate::api::{Address, ApiResult, Caller};
+
+/// What is known of a connection.
+pub(crate) struct Gate {
+    pub authenticator: Arc<Authenticator>,
+    /// The caller that the socket or a client certificate proves.
+    pub proved: Option<Caller>,
+    /// That certificate, in DER.
+    pub certificate: Option<Vec<u8>>,
+    pub address: Option<SocketAddr>,
+    pub ticket: Option<Arc<Ticket>>,
+    /// The connections of all users, and this one's part of them.
+    pub users: Pool,
+    pub seat: Mutex<Option<Permit>>,
+}
+
+impl Gate {
+    /// Counts the connection for the user who has sent this admitted request, until it ends or another user sends one.
+    pub fn seat(&self, request: &Request<Incoming>) -> ApiResult<()> {
+        let Some(Caller::User(user)) = request.extensions().get() else { return Ok(()) };
+        let (party, mut seat) = (user.party(), lock(&self.seat));
+        if seat.as_ref().is_none_or(|seat| seat.party() != party.as_ref()) {
+            *seat = Some(self.users.take(party, 1).map_err(|why| refusal(why, "connections"))?);
+        }
+        Ok(())
+    }
+
+    /// Marks a request with its caller. Unless the request is `brief`, returns a future that resolves when
+    /// its token no longer holds.
+    pub async fn admit(
+        &self,
+        request: &mut Request<Incoming>,
+        brief: bool,
+    ) -> Option<BoxFuture<'static, Refusal>> {
+        let honoured = self.certificate.as_ref().is_none_or(|der| self.authenticator.honours(der));
+        let proved = self.proved.as_ref().filter(|_| honoured);
+        let (proof, ended) = match self.authenticator.authenticate(proved, request.headers()).await {
+            Ok((proof, token)) => {
+                if let Some(ticket) = &self.ticket {
+                    ticket.leave();
+                }
+                let watch =
+                    |token: &str| self.authenticator.clone().ended(token.into(), proof.clone()).boxed();
+                let ended = token.filter(|_| !brief).map(watch);
+                (proof, ended)
+            }
+            Err(refusal) => {
+                // The router lets it call public routes only. Elsewhere it answers with this refusal, and audits it.
+                request.extensions_mut().insert(refusal);
+                (Proof::from(Caller::Anonymous), None)
+            }
+        };
+        let extensions = request.extensions_mut();
+        extensions.insert(proof.caller);
+        if let Some(at) = proof.expires {
+            extensions.insert(Expires(at));
+        }
+        if let Some(address) = self.address {
+            extensions.insert(Address(address));
+        }
+        if !brief {
+            extensions.insert(self.authenticator.clone());
+        }
+        ended
+    }
+}

@@ -1,0 +1,97 @@
+//! Makes one attempt to deliver a notification, either by HTTP POST or to a program that reads it. Both have a timeout
+//! and report whether the notification was accepted. Retries are left to `watch`.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use bytes::Bytes;
+use starling_base::Span;
+use starling_base::text::words;
+use starling_http::{Client, Proxies, Request, Url, header};
+use starling_model::config::{NotifierConfig, Through};
+use starling_os::processes::OwnGroup;
+use tokio::io::AsyncWriteExt;
+
+/// Bytes of an answer, or of what a command says, that are looked at.
+const ANSWER_BYTES_MAX: usize = 64 * 1024;
+
+/// Tells people once. The text of a failure has no secret in it.
+pub async fn tell(notifier: &NotifierConfig, notice: Bytes, key: &str) -> Result<(), String> {
+    let try_it = async {
+        match &notifier.through {
+            Through::Webhook { url, headers, ca } => {
+                let headers = headers.iter().map(|(k, v)| (k.as_str(), v.as_str()));
+                let own = [("x-starling-key", key)];
+                post(url, headers.chain(own), ca.as_deref(), notice).await
+            }
+            Through::Command { run } => command(run, &notice).await,
+        }
+    };
+    match tokio::time::timeout(notifier.timeout.to_std(), try_it).await {
+        Ok(done) => done,
+        Err(_) => Err(format!("not taken within {}", notifier.timeout)),
+    }
+}
+
+async fn post<'a>(
+    url: &str,
+    headers: impl Iterator<Item = (&'a str, &'a str)>,
+    ca: Option<&std::path::Path>,
+    body: Bytes,
+) -> Result<(), String> {
+    let url: Url = url.parse().map_err(|e: starling_http::Error| e.to_string())?;
+    // Errors name only the host, because a webhook's path is often its secret.
+    let at = |e: &dyn std::fmt::Display| format!("{}: {e}", url.authority());
+    let client = Client::for_url(&url, ca, Proxies::from_env()).map_err(|e| at(&e))?;
+    let mut request = Request::post(&url.path).header(header::CONTENT_TYPE, "application/json");
+    for (name, value) in headers {
+        request = request.header(name, value);
+    }
+    let request = request.body(body).map_err(|_| "a configured header is not valid in HTTP".to_owned())?;
+    // `tell` limits the time of the whole delivery.
+    let response = client.send(request, Duration::MAX).await.map_err(|e| at(&e))?;
+    let status = response.status();
+    if status.is_success() {
+        return Ok(());
+    }
+    let said = response.bytes(ANSWER_BYTES_MAX, Duration::MAX).await.unwrap_or_default();
+    Err(at(&format!("{status} {}", words(&String::from_utf8_lossy(&said), 120)).trim_end()))
+}
+
+/// Runs a program with the notice on its standard input; exit code 0 means that it was taken. It is killed when the time
+/// is over, with what it started.
+async fn command(run: &[String], notice: &[u8]) -> Result<(), String> {
+    let (program, arguments) = run.split_first().ok_or("no program")?;
+    let mut child = tokio::process::Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|e| format!("{program}: {e}"))?;
+    let group = OwnGroup::of(&child);
+    if let Some(mut stdin) = child.stdin.take() {
+        // One that does not read it may still do its work.
+        let _ = stdin.write_all(notice).await;
+    }
+    let status = child.wait().await.map_err(|e| format!("{program}: {e}"))?;
+    group.over();
+    if status.success() { Ok(()) } else { Err(format!("{program}: {status}")) }
+}
+
+/// Between two tries of one notice.
+pub fn pause(tries: u32) -> Span {
+    Span::secs(1 << tries.min(6))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_grow_to_a_minute() {
+        assert_eq!([0, 1, 5, 6, 99].map(pause), [1, 2, 32, 64, 64].map(Span::secs));
+    }
+}

@@ -1,0 +1,210 @@
+//! The web UI ("the page"). Every peer serves the same UI, renders it from what that peer knows, and shows the age of
+//! every figure.
+//!
+//! It renders all HTML with `maud` templates, which escape every value.
+//! One plain script follows links without reloading, fetches the view again when
+//! `/page/live` reports a change, and makes ordinary API calls. There is no build step, and the content security policy
+//! forbids external resources. The server refuses requests from other sites, and every view shows only what the caller's
+//! `Api` sees. `session.js` signs in, and `logs.js` shows logs.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod admin;
+pub mod chart;
+mod cluster;
+mod datasets;
+mod events;
+mod files;
+mod html;
+mod incidents;
+mod job;
+mod jobs;
+mod layout;
+mod links;
+mod live;
+mod notices;
+mod overview;
+mod ring;
+mod samples;
+mod secrets;
+mod serve;
+mod services;
+mod tenants;
+mod transfers;
+mod usage_history;
+mod waterfall;
+
+#[cfg(test)]
+mod escaping_tests;
+#[cfg(test)]
+mod job_tests;
+#[cfg(test)]
+mod scope_tests;
+#[cfg(test)]
+mod seen_tests;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+pub use serve::{serve, serve_with};
+use starling_peering::PeerHandle;
+use starling_server::api::permission::{Permission, Routes};
+use starling_server::api::{Api, ApiError, Watched};
+
+const STYLE: &str = include_str!("style.css");
+const SCRIPT: &str = concat!(
+    include_str!("session.js"),
+    include_str!("terminal.js"),
+    include_str!("logs.js"),
+    include_str!("script.js")
+);
+const ICON: &str = include_str!("icon.svg");
+
+/// Nothing from elsewhere, nothing inline, in nobody's frame.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+
+const MY_JOBS: &str = "/my-jobs";
+
+/// Views in the order of the menu: address, name.
+const VIEWS: [(&str, &str); 10] = [
+    ("/", "Overview"),
+    (MY_JOBS, "My jobs"),
+    ("/jobs", "Jobs"),
+    ("/services", "Services"),
+    ("/datasets", "Datasets"),
+    ("/secrets", "Secrets"),
+    ("/tenants", "Tenants"),
+    ("/usage", "Usage"),
+    ("/clusters", "Clusters"),
+    ("/events", "Events"),
+];
+
+/// The views behind the menu's entry for administrators. Who may open each is decided by its route, as for the API.
+const ADMIN_VIEWS: [(&str, &str); 7] = [
+    ("/nodes", "Nodes"),
+    ("/users", "Users"),
+    ("/storage", "Storage"),
+    ("/audit", "Audit log"),
+    ("/links", "Links"),
+    ("/transfers", "Transfers"),
+    ("/ring", "Ring"),
+];
+
+/// The API and the web UI of one peer.
+pub fn router(handle: Arc<dyn PeerHandle>) -> Router {
+    router_with(handle, Watched::default())
+}
+
+/// The same with what is gathered beside it.
+pub fn router_with(handle: Arc<dyn PeerHandle>, watched: Watched) -> Router {
+    routes().with_api().guarded(&Api::new(handle, watched))
+}
+
+/// The page's routes, beside the API's.
+fn routes() -> Routes {
+    Routes::default()
+        .get("/", Permission::View, overview::overview)
+        .get("/jobs", Permission::View, jobs::jobs)
+        .get("/jobs/{id}", Permission::View, job::job)
+        .get(MY_JOBS, Permission::View, jobs::my_jobs)
+        .get("/services", Permission::View, services::services)
+        .get("/services/{name}", Permission::View, services::service)
+        .get("/tenants", Permission::View, tenants::tenants)
+        .get("/tenants/{name}", Permission::View, tenants::tenant)
+        .get("/usage", Permission::View, usage_history::usage)
+        .get("/datasets", Permission::View, datasets::datasets)
+        .get("/datasets/{name}", Permission::View, datasets::dataset)
+        .get("/clusters", Permission::View, cluster::clusters)
+        .get("/clusters/{name}", Permission::View, cluster::cluster)
+        .get("/links", Permission::View, links::links)
+        .get("/transfers", Permission::View, transfers::transfers)
+        .get("/ring", Permission::View, ring::ring)
+        .get("/events", Permission::View, events::events)
+        .get("/secrets", Permission::Use, secrets::secrets)
+        .get("/nodes", Permission::View, admin::nodes::nodes)
+        .get("/users", Permission::Administer, admin::users::users)
+        .get("/storage", Permission::View, admin::storage::storage)
+        .get("/audit", Permission::Use, admin::audit::audit)
+        .get("/page/live", Permission::View, live::live)
+        .get("/page/style.css", Permission::Public, || async { asset("/page/style.css") })
+        .get("/page/script.js", Permission::Public, || async { asset("/page/script.js") })
+        .get("/page/icon.svg", Permission::Public, || async { asset("/page/icon.svg") })
+        .get("/favicon.ico", Permission::Public, || async { asset("/page/icon.svg") })
+        .map(|router| router.layer(axum::middleware::map_response(sealed)))
+}
+
+fn asset(path: &str) -> Response {
+    let (kind, text) = match path {
+        "/page/style.css" => ("text/css; charset=utf-8", STYLE),
+        "/page/script.js" => ("text/javascript; charset=utf-8", SCRIPT),
+        "/page/icon.svg" | "/favicon.ico" => ("image/svg+xml", ICON),
+        _ => return StatusCode::NOT_FOUND.into_response(),
+    };
+    let head = [(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-cache")];
+    (head, text).into_response()
+}
+
+/// What every answer of the page carries.
+async fn sealed(mut response: Response) -> Response {
+    seal(response.headers_mut());
+    response
+}
+
+fn seal(headers: &mut HeaderMap) {
+    for (name, value) in [
+        ("content-security-policy", POLICY),
+        ("x-content-type-options", "nosniff"),
+        ("referrer-policy", "no-referrer"),
+        ("cross-origin-opener-policy", "same-origin"),
+        ("cross-origin-resource-policy", "same-origin"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+}
+
+/// What a browser gets that has shown no token yet: the same for every address of the page, with nothing of the mesh
+/// in it, and the script that asks for the token. None for every other request.
+fn before_token(request: &Request<axum::body::Body>) -> Option<Response> {
+    if request.method() != Method::GET {
+        return None;
+    }
+    let path = request.uri().path();
+    let mut response = match path {
+        "/page/style.css" | "/page/script.js" | "/page/icon.svg" | "/favicon.ico" => asset(path),
+        _ => {
+            let wants = request.headers().get(header::ACCEPT).and_then(|v| v.to_str().ok());
+            let of_the_page = VIEWS.iter().chain(&ADMIN_VIEWS).any(|(view, _)| *view == path)
+                || ["/jobs/", "/services/", "/tenants/", "/datasets/", "/clusters/"]
+                    .iter()
+                    .any(|start| path.starts_with(start));
+            // A token that is refused gets the API's error, which says why.
+            let has_token = request.headers().contains_key(header::AUTHORIZATION);
+            if has_token || !of_the_page || !wants.is_some_and(|kinds| kinds.contains("text/html")) {
+                return None;
+            }
+            layout::sign_in()
+        }
+    };
+    seal(response.headers_mut());
+    Some(response)
+}
+
+/// The clusters as this peer sees them, sorted by name.
+async fn clusters(api: &Api) -> starling_client::documents::ClusterList {
+    starling_server::api::mesh::clusters(State(api.clone())).await.0
+}
+
+/// Refuses filters that are longer than any name or useful search text.
+fn check_filters(filters: &[&String]) -> Result<(), ApiError> {
+    match filters.iter().any(|text| text.len() > 128) {
+        true => Err(ApiError::BadRequest("a filter is longer than 128 bytes; shorten it".into())),
+        false => Ok(()),
+    }
+}

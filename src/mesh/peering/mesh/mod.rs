@@ -1,0 +1,437 @@
+//! The mesh as one peer sees it: member list, gossip and links brought together into a [`View`].
+//!
+//! `Mesh` owns one task. It feeds received gossip to chitchat, exchanges member lists, keeps the
+//! transport's set of members current, and rebuilds the view: at once for flashes, links and
+//! members, ten times a second at most for gossip.
+
+mod addresses;
+mod exchange;
+mod large;
+mod lists;
+mod reconnect;
+mod roster;
+mod service_pages;
+mod task;
+mod view;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+pub use addresses::GIVEN_ADDRESS_ROWS;
+use bytes::Bytes;
+use exchange::{Exchange, Frame};
+pub use reconnect::{ReconnectError, reconnect, reconnect_at_start};
+pub use roster::Roster;
+pub use service_pages::ServicePages;
+use starling_base::{CompactCollect, Instant, PeerName, Rng};
+use starling_model::regions::FULL_MESH_MAX;
+use starling_model::report::{LinkSample, View};
+use starling_os::supervisor::essential;
+use starling_os::task::SpawnBoxed;
+use starling_protocol::api::{Event as Note, Flash, Now};
+use starling_transport::{Net, Routes, Suspects, carrier};
+use task::Task;
+use tokio::sync::{broadcast, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use view::Picture;
+
+use crate::directory::Directory;
+use crate::directory::replication::{self, Replicator};
+use crate::gossip::{Facet, FacetError, FacetSigner, Gossip, GossipConfig, GossipLink, GossipParts, overlay};
+use crate::liveness::Rules;
+use crate::members::Members;
+
+/// Reads both clocks of the peer.
+pub type NowFn = Arc<dyn Fn() -> Now + Send + Sync>;
+
+/// What the mesh needs of the transport.
+pub trait MeshLink: Send + Sync + 'static {
+    /// Hands one message of the gossip lane over, without waiting; false if it was shed.
+    fn send_gossip(&self, to: &PeerName, bytes: Bytes) -> bool;
+    /// Direct links, as they change.
+    fn watch_connected(&self) -> watch::Receiver<Arc<BTreeSet<PeerName>>>;
+    /// Measured links.
+    fn links(&self) -> Vec<LinkSample>;
+    /// Keeps links only to these neighbours and makes others on demand. With none, every member is dialled.
+    fn set_routes(&self, _routes: Option<Arc<Routes>>) {}
+    /// Whether the link to this member is kept even if nothing uses it.
+    fn is_neighbour(&self, _peer: &PeerName) -> bool {
+        true
+    }
+    /// Dials a member that is no neighbour.
+    fn connect(&self, _peer: &PeerName) {}
+    /// The members that are dialled in vain.
+    fn failing(&self) -> BTreeSet<PeerName> {
+        BTreeSet::new()
+    }
+    /// The linked peers whose version needs a link to every member.
+    fn older_links(&self) -> BTreeSet<PeerName> {
+        BTreeSet::new()
+    }
+    /// Whom to keep links to; links that admission no longer allows are closed.
+    fn set_members(&self, members: Vec<PeerName>);
+    /// Dials a member without the usual pause, because its addresses have changed.
+    fn redial(&self, _peer: &PeerName) {}
+    /// Starts the transport's failure detector, and returns whom it suspects, as that changes.
+    fn detect_failures(&self) -> watch::Receiver<Suspects> {
+        watch::Sender::default().subscribe()
+    }
+    /// Tells the failure detector that `origin` has flashed a suspicion.
+    fn note_suspicion(&self, _origin: &PeerName, _suspect: &PeerName) {}
+    /// False if the links are carried over TCP. Host names are then resolved when they are dialled.
+    fn uses_udp(&self) -> bool {
+        true
+    }
+}
+
+impl MeshLink for Net {
+    fn send_gossip(&self, to: &PeerName, bytes: Bytes) -> bool {
+        Net::send_gossip(self, to, bytes)
+    }
+    fn watch_connected(&self) -> watch::Receiver<Arc<BTreeSet<PeerName>>> {
+        Net::watch_connected(self)
+    }
+    fn links(&self) -> Vec<LinkSample> {
+        Net::links(self)
+    }
+    fn set_routes(&self, routes: Option<Arc<Routes>>) {
+        Net::set_routes(self, routes);
+    }
+    fn is_neighbour(&self, peer: &PeerName) -> bool {
+        Net::is_neighbour(self, peer)
+    }
+    fn connect(&self, peer: &PeerName) {
+        Net::connect(self, peer);
+    }
+    fn failing(&self) -> BTreeSet<PeerName> {
+        self.troubles().into_iter().map(|(peer, _)| peer).compact_collect()
+    }
+    fn older_links(&self) -> BTreeSet<PeerName> {
+        Net::older_links(self)
+    }
+    fn uses_udp(&self) -> bool {
+        carrier::uses_udp(self)
+    }
+    fn set_members(&self, members: Vec<PeerName>) {
+        Net::set_members(self, members);
+    }
+    fn redial(&self, peer: &PeerName) {
+        Net::redial(self, peer);
+    }
+    fn detect_failures(&self) -> watch::Receiver<Suspects> {
+        Net::detect_failures(self)
+    }
+    fn note_suspicion(&self, origin: &PeerName, suspect: &PeerName) {
+        Net::note_suspicion(self, origin, suspect);
+    }
+}
+
+/// chitchat's messages, framed for the lane that they share with the member exchange.
+struct Framed(Arc<dyn MeshLink>);
+
+impl GossipLink for Framed {
+    fn send_gossip(&self, to: &PeerName, bytes: Bytes) -> bool {
+        self.0.send_gossip(to, Frame::gossip(&bytes))
+    }
+}
+
+/// How the mesh behaves.
+#[derive(Debug, Clone)]
+pub struct MeshConfig {
+    /// Gossip's part.
+    pub gossip: GossipConfig,
+    /// When a member is suspect, when lost.
+    pub rules: Rules,
+    /// Links are gossiped at most this often, and at least ten times less often.
+    pub links_every: Duration,
+    /// A mesh of more members is large. All members must agree on it, so only tests change it.
+    pub full_mesh_max: usize,
+}
+
+impl MeshConfig {
+    /// Production's values.
+    pub fn new(gossip: GossipConfig) -> Self {
+        Self {
+            gossip,
+            rules: Rules::default(),
+            links_every: Duration::from_secs(5),
+            full_mesh_max: FULL_MESH_MAX,
+        }
+    }
+}
+
+/// What a mesh is put together from.
+pub struct MeshParts {
+    /// The transport.
+    pub link: Arc<dyn MeshLink>,
+    /// Signs this peer's facets.
+    pub signer: Arc<dyn FacetSigner>,
+    /// The member list.
+    pub members: Arc<Members>,
+    /// What the transport asks; its host names are looked up by the mesh.
+    pub roster: Arc<Roster>,
+    /// The peer's clocks.
+    pub now: NowFn,
+}
+
+enum Event {
+    Exchange(PeerName, Exchange),
+    Flash(PeerName, Box<Flash>),
+    Overlay(PeerName, Bytes),
+    Own(Box<Facet>),
+}
+
+/// Events that may wait for the task; more is shed and comes again (gossip) or costs time (flash).
+const EVENTS_MAX: usize = 1_024;
+/// Messages about the directory that may wait. More are shed, and anti-entropy repairs the loss.
+const DIRECTORY_MESSAGES_MAX: usize = 256;
+
+/// A running mesh. Cheap to clone; the cancellation token ends it.
+#[derive(Clone)]
+pub struct Mesh {
+    gossip: Gossip,
+    events: mpsc::Sender<Event>,
+    view: watch::Receiver<Arc<View>>,
+    service_pages: watch::Receiver<ServicePages>,
+    members: Arc<Members>,
+    counters: Arc<Counters>,
+    sparse: Arc<AtomicBool>,
+    notes: Notes,
+    directory: watch::Sender<Option<Arc<Directory>>>,
+    directory_messages: mpsc::Sender<(PeerName, Bytes)>,
+}
+
+/// Lines for watchers about what was heard and when, once somebody takes them: they show how fast news
+/// travels, by flash and by gossip.
+#[derive(Clone)]
+struct Notes {
+    to: Arc<OnceLock<broadcast::Sender<Arc<Note>>>>,
+    now: NowFn,
+}
+
+impl Notes {
+    /// `what from PEER at MICROSECONDS` of the boot clock. Costs nothing while nobody watches.
+    fn heard(&self, kind: &str, origin: &PeerName, what: impl FnOnce() -> String) {
+        let Some(to) = self.to.get().filter(|to| to.receiver_count() > 0) else { return };
+        let at = (self.now)().mono.0;
+        let text = format!("{} from {origin} at {at}", what());
+        // The last watcher may have gone in between.
+        let _ = to.send(Note::new(kind, None, text).into());
+    }
+}
+
+#[derive(Default)]
+struct Counters {
+    events_shed: AtomicU64,
+    frames_malformed: AtomicU64,
+    lines_taken: AtomicU64,
+    lines_refused: AtomicU64,
+    pulls: AtomicU64,
+    flashes_refused: AtomicU64,
+    /// See [`overlay::Overlay::counts`].
+    overlay: [AtomicU64; 3],
+}
+
+impl Mesh {
+    /// Starts gossip and the mesh's own task on the tracker, until the token is cancelled.
+    pub fn start(
+        config: MeshConfig,
+        parts: MeshParts,
+        tracker: &TaskTracker,
+        cancel: CancellationToken,
+    ) -> Self {
+        let now = parts.now.clone();
+        let gossip_parts = GossipParts {
+            link: Arc::new(Framed(parts.link.clone())),
+            signer: parts.signer.clone(),
+            members: parts.members.watch(),
+            clock: Arc::new(move || now().mono),
+        };
+        let (gossip, heard) = Gossip::start(config.gossip.clone(), gossip_parts, tracker, cancel.clone());
+        let (events, inbox) = mpsc::channel(EVENTS_MAX);
+        let counters = Arc::<Counters>::default();
+        let me = config.gossip.me.clone();
+        let mut picture = Picture::new(me.clone(), config.rules);
+        let list = parts.members.list();
+        picture.set_members(&list, (parts.now)().mono);
+        let first = picture.refresh(&list, (parts.now)().mono).unwrap_or_default();
+        let (view_tx, view) = watch::channel(Arc::new(first));
+        parts.roster.view.get_or_init(|| view.clone());
+        let (directory, mut given) = watch::channel(None);
+        let (directory_messages, messages) = mpsc::channel(DIRECTORY_MESSAGES_MAX);
+        let (own, members, link, seed) =
+            (me.clone(), parts.members.clone(), parts.link.clone(), config.gossip.seed);
+        tracker.spawn_boxed(essential(
+            "user directory",
+            cancel.clone().run_until_cancelled_owned(async move {
+                let directory = given.wait_for(Option::is_some).await.ok().and_then(|given| given.clone());
+                if let Some(directory) = directory {
+                    Replicator::new(own, directory, members, link, seed).run(messages).await;
+                }
+            }),
+        ));
+        let (service_pages, heard_pages) = watch::channel(ServicePages::default());
+        let mesh = Self {
+            service_pages: heard_pages,
+            directory,
+            directory_messages,
+            gossip: gossip.clone(),
+            events,
+            view,
+            members: parts.members.clone(),
+            counters: counters.clone(),
+            sparse: Arc::default(),
+            notes: Notes { to: Arc::default(), now: parts.now.clone() },
+        };
+        let (own, link, roster) = (me.clone(), parts.link.clone(), parts.roster.clone());
+        tracker.spawn_boxed(essential(
+            "address book",
+            cancel.clone().run_until_cancelled_owned(async move {
+                let uses_udp = link.uses_udp();
+                let lookup = |address| async move { carrier::lookup(uses_udp, &address).await };
+                roster.book.maintain(&own, &*link, lookup).await;
+            }),
+        ));
+        let task = Task {
+            rng: Rng::new(config.gossip.seed ^ 0x6d65_7368),
+            me,
+            config,
+            parts,
+            gossip,
+            picture,
+            list,
+            view: view_tx,
+            service_pages,
+            counters,
+            notes: mesh.notes.clone(),
+            connected: Arc::default(),
+            large: None,
+            sparse: mesh.sparse.clone(),
+            lists: Default::default(),
+            shown_at: Instant::default(),
+            links: (Vec::new(), Instant::default()),
+        };
+        tracker.spawn_boxed(essential("mesh", task.run(inbox, heard, cancel)));
+        mesh
+    }
+
+    /// The soft view, as it changes.
+    pub fn view(&self) -> watch::Receiver<Arc<View>> {
+        self.view.clone()
+    }
+
+    /// What the members say of their inference services, as it changes.
+    pub fn service_pages(&self) -> watch::Receiver<ServicePages> {
+        self.service_pages.clone()
+    }
+
+    /// Whether the mesh is large enough to connect on demand, and has no older peer that prevents it.
+    pub fn is_sparse(&self) -> bool {
+        self.sparse.load(Ordering::Relaxed)
+    }
+
+    /// The member list.
+    pub fn members(&self) -> &Arc<Members> {
+        &self.members
+    }
+
+    /// Keeps this directory the same as the other members' from now on.
+    pub fn replicate(&self, directory: Arc<Directory>) {
+        self.directory.send_replace(Some(directory));
+    }
+
+    /// Says this of the peer from now on; its own view has it at once.
+    pub fn publish(&self, facet: Facet) -> Result<(), FacetError> {
+        self.gossip.publish(&facet)?;
+        self.event(Event::Own(Box::new(facet)));
+        Ok(())
+    }
+
+    /// Takes what came in the gossip lane. False if it was shed.
+    pub fn receive(&self, from: PeerName, via: Option<&PeerName>, bytes: Bytes) -> bool {
+        if bytes.first() == Some(&replication::FIRST_BYTE) {
+            return self.directory_messages.try_send((from, bytes)).is_ok();
+        }
+        if bytes.first() == Some(&overlay::FIRST_BYTE) {
+            return via.is_none() && self.event(Event::Overlay(from, bytes));
+        }
+        match Frame::read(bytes) {
+            Some(Frame::Gossip(bytes)) => self.gossip.receive(from, via.is_none(), bytes),
+            Some(Frame::Exchange(exchange)) => self.event(Event::Exchange(from, exchange)),
+            None => {
+                self.counters.frames_malformed.fetch_add(1, Ordering::Relaxed);
+                false
+            }
+        }
+    }
+
+    /// Sends `heard.flash` and `heard.gossip` events there from now on. Only the first call counts.
+    pub fn notes_to(&self, events: broadcast::Sender<Arc<Note>>) {
+        let _already = self.notes.to.set(events);
+    }
+
+    /// Takes an urgent hint into the view.
+    pub fn note_flash(&self, origin: &PeerName, flash: &Flash) {
+        self.gossip.make_way();
+        self.notes.heard("heard.flash", origin, || match flash {
+            Flash::Capacity { .. } => "capacity".into(),
+            Flash::Suspect { cluster } if cluster == origin => "alive".into(),
+            Flash::Suspect { cluster } => format!("suspect {cluster}"),
+            Flash::Drain { draining, .. } => format!("drain {draining}"),
+            Flash::Leaving { .. } => "leaving".into(),
+            Flash::Look { job } => format!("look {job}"),
+        });
+        if !matches!(flash, Flash::Look { .. }) {
+            self.event(Event::Flash(origin.clone(), Box::new(flash.clone())));
+        }
+    }
+
+    fn event(&self, event: Event) -> bool {
+        let taken = self.events.try_send(event).is_ok();
+        if !taken {
+            self.counters.events_shed.fetch_add(1, Ordering::Relaxed);
+        }
+        taken
+    }
+
+    /// Offers what is no counter.
+    pub fn register(&self, registry: &mut prometheus_client::registry::Registry) {
+        self.gossip.register(registry);
+    }
+
+    /// How long each other member has been silent by gossip, in its own intervals.
+    pub fn phi(&self, now: Instant) -> BTreeMap<PeerName, f64> {
+        self.gossip.phi(now)
+    }
+
+    /// Shares of the queues here that are taken, by name.
+    pub fn fills(&self) -> [(&'static str, f64); 2] {
+        [("gossip", self.gossip.fill()), ("mesh", crate::gossip::fill(&self.events))]
+    }
+
+    /// Named counters for metrics.
+    pub fn counters(&self) -> BTreeMap<&'static str, u64> {
+        let c = &self.counters;
+        let own = [
+            ("mesh_events_shed", &c.events_shed),
+            ("mesh_frames_malformed", &c.frames_malformed),
+            ("mesh_member_lines_taken", &c.lines_taken),
+            ("mesh_member_lines_refused", &c.lines_refused),
+            ("mesh_member_pulls", &c.pulls),
+            ("mesh_flashes_refused", &c.flashes_refused),
+            ("gossip_states_taken", &c.overlay[0]),
+            ("gossip_states_invalid", &c.overlay[1]),
+            ("gossip_states_absurd", &c.overlay[2]),
+        ];
+        let mut all = self.gossip.counters();
+        all.extend(own.map(|(name, counter)| (name, counter.load(Ordering::Relaxed))));
+        all
+    }
+}
+
+#[cfg(test)]
+#[path = "tests.rs"]
+mod tests;

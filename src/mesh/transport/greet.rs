@@ -1,0 +1,277 @@
+//! The hello: how a connection becomes a link, on either side.
+//!
+//! TLS names the caller to the called, and nobody to the caller. Then, on the first stream: the caller says
+//! what it is; the called checks that, shows its named certificate and signs the connection's channel
+//! binding with it; the caller checks that and says that it is ready. Nothing else is read before.
+
+use std::sync::Arc;
+
+use quinn::{Connection, RecvStream, SendStream, VarInt};
+use starling_base::PeerName;
+use starling_base::text::words;
+use starling_os::task::SpawnBoxed;
+use starling_protocol::codec::{self, Kind};
+use tokio::time::timeout;
+use tracing::{debug, warn};
+
+use super::link::{Met, close};
+use super::shared::{GREETINGS_MAX, Shared};
+use super::wire::{FrameError, Greeting, HELLO_BYTES_MAX, Hello, read_frame, write_value};
+use super::{carrier, certs, join, tls, trust_channel};
+
+/// So begins why a dial failed, where the other side is of this mesh and takes no link from this peer: its words follow.
+pub const REFUSES: &str = "it refuses this peer: ";
+
+/// Why a connection did not become a link.
+#[derive(Debug)]
+enum Failed {
+    /// Not of this mesh: told nothing.
+    Stranger,
+    /// Of this mesh, and refused for this reason, which it is told.
+    Refused(String),
+    /// It answered under another name.
+    Misdialled(PeerName),
+    /// The other side closed, refused us, or broke.
+    Broken(String),
+}
+
+impl From<FrameError> for Failed {
+    fn from(e: FrameError) -> Self {
+        match e {
+            FrameError::Garbage(e) => Self::Broken(format!("the other side sent malformed data: {e}")),
+            FrameError::Broken(e) => Self::Broken(e),
+        }
+    }
+}
+impl From<quinn::ConnectionError> for Failed {
+    fn from(e: quinn::ConnectionError) -> Self {
+        Self::Broken(e.to_string())
+    }
+}
+
+impl Failed {
+    fn close(&self, connection: &Connection) {
+        let (code, reason) = match self {
+            Self::Stranger => (close::STRANGER, ""),
+            Self::Refused(why) => (close::REFUSED, why.as_str()),
+            Self::Misdialled(_) => (close::MISDIALLED, ""),
+            Self::Broken(_) => (close::GARBAGE, ""),
+        };
+        let bytes = reason.as_bytes();
+        connection.close(VarInt::from_u32(code), &bytes[..bytes.len().min(200)]);
+    }
+    fn text(self) -> String {
+        match self {
+            Self::Stranger => "the other side does not belong to this mesh".into(),
+            Self::Refused(why) => format!("this peer refuses the connection: {why}"),
+            Self::Misdialled(other) => format!("another peer, {other}, answers at this address"),
+            Self::Broken(why) => why,
+        }
+    }
+}
+
+/// Takes connections until the endpoint closes.
+pub(super) async fn accept(shared: Arc<Shared>) {
+    loop {
+        let incoming = tokio::select! {
+            biased;
+            () = shared.stop.cancelled() => return,
+            incoming = shared.endpoint.accept() => match incoming { Some(incoming) => incoming, None => return },
+        };
+        let Ok(permit) = shared.greetings.clone().try_acquire_owned() else {
+            shared.counters.turned_away.add(1);
+            incoming.refuse();
+            continue;
+        };
+        // When it gets crowded, callers must first show that their address is their own.
+        let crowded = shared.greetings.available_permits() < GREETINGS_MAX / 2;
+        if crowded && !incoming.remote_address_validated() && incoming.may_retry() {
+            let _gone = incoming.retry();
+            continue;
+        }
+        let task = shared.clone();
+        shared.tracker.spawn_boxed(async move {
+            let _permit = permit;
+            tokio::select! {
+                biased;
+                () = task.stop.cancelled() => {}
+                () = greet(&task, incoming) => {}
+            }
+        });
+    }
+}
+
+async fn handshake(shared: &Shared, incoming: quinn::Incoming) -> std::io::Result<Connection> {
+    if !carrier::is_synthetic(incoming.remote_address()) {
+        return Ok(incoming.await?);
+    }
+    let mut config = tls::server_config(&shared.identity, &shared.config).map_err(std::io::Error::other)?;
+    config.transport_config(shared.socket.transport.clone());
+    Ok(incoming.accept_with(Arc::new(config))?.await?)
+}
+
+async fn greet(shared: &Arc<Shared>, incoming: quinn::Incoming) {
+    let address = shared.socket.describe(incoming.remote_address());
+    let limit = shared.config.hello_timeout.to_std();
+    let connection = match timeout(limit, handshake(shared, incoming)).await {
+        Ok(Ok(connection)) => connection,
+        Ok(Err(error)) => {
+            debug!(%address, %error, "handshake failed");
+            return shared.counters.strangers.add(1);
+        }
+        Err(_late) => return shared.counters.half_open.add(1),
+    };
+    if tls::alpn(&connection).is_some_and(|alpn| alpn == tls::ALPN_JOIN) {
+        return join::serve(shared, connection).await;
+    }
+    if tls::alpn(&connection).is_some_and(|alpn| alpn == tls::ALPN_TRUST) {
+        return trust_channel::serve(shared, connection).await;
+    }
+    match timeout(limit, answer(shared, &connection)).await {
+        Ok(Ok((met, control))) => {
+            if let Err(why) = shared.add_link(met, control) {
+                warn!(%address, why, "refused a duplicate connection from a peer");
+            }
+        }
+        Ok(Err(failed)) => {
+            match &failed {
+                Failed::Stranger => shared.counters.strangers.add(1),
+                Failed::Refused(why) => {
+                    shared.counters.refused.add(1);
+                    warn!(%address, why, "refused a connection from a peer");
+                }
+                Failed::Broken(_) | Failed::Misdialled(_) => shared.counters.half_open.add(1),
+            }
+            failed.close(&connection);
+        }
+        Err(_late) => {
+            shared.counters.half_open.add(1);
+            connection.close(VarInt::from_u32(close::GARBAGE), b"");
+        }
+    }
+}
+
+/// The called side.
+async fn answer(shared: &Arc<Shared>, connection: &Connection) -> Result<(Met, RecvStream), Failed> {
+    let certificate = tls::peer_certificate(connection).ok_or(Failed::Stranger)?;
+    let proven = shared.identity.prove(&certificate).map_err(|_| Failed::Stranger)?;
+    let (mut send, mut recv) = connection.accept_bi().await?;
+    let Greeting::Call(hello) = read_greeting(&mut recv).await? else {
+        return Err(Failed::Broken("the other side did not begin with a greeting".into()));
+    };
+    let clock_ahead_ms = ahead(shared, &hello);
+    if hello.name != proven.name {
+        return Err(Failed::Refused(format!("the certificate names {}, not {}", proven.name, hello.name)));
+    }
+    if shared.is_own(&hello) {
+        // Two machines behind NAT may advertise the same private address.
+        return Err(Failed::Misdialled(hello.name));
+    }
+    shared.admits(&hello, &proven).map_err(Failed::Refused)?;
+    let proof = shared.proof(connection).ok_or(Failed::Stranger)?;
+    write_value(&mut send, Kind::Hello, &Greeting::Welcome(shared.hello(), proof)).await?;
+    let Greeting::Ready = read_greeting(&mut recv).await? else {
+        return Err(Failed::Broken("the other side did not finish the greeting".into()));
+    };
+    // The caller chose how long that took, and a removal meanwhile has closed only the links that stood.
+    shared.admits(&hello, &proven).map_err(Failed::Refused)?;
+    Ok((met(connection, hello, false, &proven, send, clock_ahead_ms), recv))
+}
+
+/// The calling side, up to the point where the other side has proved who it is.
+async fn introduce(
+    shared: &Arc<Shared>,
+    connection: &Connection,
+) -> Result<(Hello, certs::Proven, SendStream, RecvStream), Failed> {
+    let (mut send, mut recv) = connection.open_bi().await?;
+    write_value(&mut send, Kind::Hello, &Greeting::Call(shared.hello())).await?;
+    let Greeting::Welcome(hello, proof) = read_greeting(&mut recv).await? else {
+        return Err(Failed::Broken("the other side did not answer the greeting".into()));
+    };
+    let proven = shared.check(connection, &proof).map_err(|_| Failed::Stranger)?;
+    if proven.name != hello.name {
+        return Err(Failed::Stranger);
+    }
+    Ok((hello, proven, send, recv))
+}
+
+/// Makes a link of a connection that this peer opened.
+pub(super) async fn dial(
+    shared: &Arc<Shared>,
+    peer: &PeerName,
+    connection: &Connection,
+) -> Result<(), String> {
+    let call = async {
+        let (hello, proven, mut send, recv) = introduce(shared, connection).await?;
+        let clock_ahead_ms = ahead(shared, &hello);
+        if hello.name != *peer {
+            return Err(Failed::Misdialled(hello.name));
+        }
+        shared.admits(&hello, &proven).map_err(Failed::Refused)?;
+        write_value(&mut send, Kind::Hello, &Greeting::Ready).await?;
+        Ok((met(connection, hello, true, &proven, send, clock_ahead_ms), recv))
+    };
+    let (met, control) = in_time(shared, connection, call).await?;
+    shared.add_link(met, control)
+}
+
+/// Learns which member is at the other end, and closes the connection without making a link of it.
+pub(super) async fn identify(shared: &Arc<Shared>, connection: &Connection) -> Result<Hello, String> {
+    let call = async {
+        let (hello, proven, ..) = introduce(shared, connection).await?;
+        shared.admits(&hello, &proven).map_err(Failed::Refused)?;
+        Ok(hello)
+    };
+    let hello = in_time(shared, connection, call).await?;
+    connection.close(VarInt::from_u32(close::DONE), b"");
+    Ok(hello)
+}
+
+async fn in_time<T>(
+    shared: &Shared,
+    connection: &Connection,
+    call: impl Future<Output = Result<T, Failed>>,
+) -> Result<T, String> {
+    let limit = shared.config.hello_timeout;
+    let late = |_| format!("the other side did not finish the greeting within {limit}");
+    timeout(limit.to_std(), call).await.map_err(late)?.map_err(|failed| {
+        // A reason that the other side gave says more than the broken stream that it caused.
+        let theirs = connection.close_reason().map(|reason| match reason {
+            quinn::ConnectionError::ApplicationClosed(closed)
+                if closed.error_code == VarInt::from_u32(close::REFUSED) =>
+            {
+                format!("{REFUSES}{}", words(&String::from_utf8_lossy(&closed.reason), 200))
+            }
+            quinn::ConnectionError::ApplicationClosed(closed)
+                if closed.error_code == VarInt::from_u32(close::MISDIALLED) =>
+            {
+                "that is this peer's own address".to_owned()
+            }
+            other => other.to_string(),
+        });
+        failed.close(connection);
+        theirs.unwrap_or_else(|| failed.text())
+    })
+}
+
+async fn read_greeting(recv: &mut RecvStream) -> Result<Greeting, FrameError> {
+    let bytes = read_frame(recv, Kind::Hello, HELLO_BYTES_MAX).await?;
+    Ok(codec::decode(&bytes, HELLO_BYTES_MAX)?)
+}
+
+fn ahead(shared: &Shared, hello: &Hello) -> i64 {
+    let difference = i128::from(hello.clock_ms) - i128::from(shared.clock_ms());
+    i64::try_from(difference).unwrap_or(0)
+}
+
+fn met(
+    connection: &Connection,
+    hello: Hello,
+    dialled: bool,
+    proven: &certs::Proven,
+    control: SendStream,
+    clock_ahead_ms: i64,
+) -> Met {
+    let connection = connection.clone();
+    Met { connection, hello, dialled, proven: proven.clone(), control, clock_ahead_ms }
+}

@@ -1,0 +1,78 @@
+//! `starling agent`: runs an agent until it is told to stop, or has left its cluster.
+
+use std::process::ExitCode;
+
+use starling_backend::agent::{self, AgentError, Options};
+use starling_commands::{AgentArgs, exit, state_folder};
+use starling_os::say;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::command;
+
+/// SIGTERM and SIGINT leave the machine's jobs running, for an agent that comes back.
+pub fn main(args: AgentArgs) -> ExitCode {
+    let state = args.state.unwrap_or_else(|| state_folder(None).with_file_name("starling-agent"));
+    let declared = match args.virtual_gpus.as_deref().map(command::virtual_node).transpose() {
+        Ok(declared) => declared,
+        Err(why) => {
+            say!("{}", why.trim_end());
+            return ExitCode::from(exit::USAGE);
+        }
+    };
+    let options = Options {
+        state,
+        join: args.join,
+        name: args.name,
+        address: args.address,
+        declared,
+        leave: args.leave,
+    };
+    command::log();
+    if !rustix::process::geteuid().is_root() {
+        // A job of the same user could otherwise read the agent's credential from a core file.
+        let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+    }
+    let (code, text) = match run(&options) {
+        Ok(true) => (
+            exit::OK,
+            format!(
+                "this machine has left its cluster. What its jobs have left behind, such as logs, is in {}",
+                options.state.display()
+            ),
+        ),
+        Ok(false) if options.leave => {
+            (exit::UNKNOWN, "this machine has not left yet. Run the command again to wait for that".into())
+        }
+        Ok(false) => (
+            exit::OK,
+            "the agent has stopped, and its jobs keep running. `starling agent --leave` moves them".into(),
+        ),
+        Err(AgentError::Usage(why)) => (exit::USAGE, why),
+        Err(AgentError::Refused(why)) => (exit::REFUSED, why),
+        Err(AgentError::Failed(error)) => {
+            (exit::UP_FAULT, format!("the agent cannot run in {}: {error:#}", options.state.display()))
+        }
+    };
+    match args.json {
+        true => println!("{}", serde_json::json!({ "ok": code == exit::OK, "message": text })),
+        false => say!("starling: {text}"),
+    }
+    ExitCode::from(code)
+}
+
+/// Returns whether the machine has left.
+fn run(options: &Options) -> Result<bool, AgentError> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let ended = runtime.block_on(async {
+        let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        tokio::select! {
+            biased;
+            _ = term.recv() => Ok(false),
+            _ = int.recv() => Ok(false),
+            left = agent::run(options) => left.map(|()| true),
+        }
+    });
+    // A copy that is under way must not hold up the end.
+    runtime.shutdown_background();
+    ended
+}

@@ -1,0 +1,192 @@
+//! Assembles a running peer from the other crates, and shuts it down in order.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod advertise;
+pub mod agent;
+mod api_listeners;
+mod backends;
+pub mod command;
+mod connections;
+mod cpu_use;
+mod data_service;
+mod data_work;
+mod dataset_lookup;
+mod drain;
+mod energy;
+mod error;
+mod export;
+mod group_addresses;
+mod health;
+mod history;
+mod images;
+mod ingress;
+#[cfg(test)]
+mod ingress_tests;
+mod inventory;
+mod joining;
+mod metrics;
+mod node;
+mod open;
+mod outlet;
+mod proxy_head;
+mod quarantine;
+mod replicas;
+mod running;
+mod secrets;
+mod seeing;
+mod settings;
+mod start;
+mod tasks;
+mod trust;
+mod users;
+mod whereabouts;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use data_work::DataWork;
+pub use error::UpError;
+pub use node::Node;
+pub use open::{OpenError, Opened, Wish};
+use seeing::Seeing;
+pub use settings::{OnShutdown, Settings};
+use starling_backend::Backend;
+use starling_controllers::decisions::DecisionFile;
+use starling_os::clock;
+use starling_os::supervisor::{self, essential};
+use starling_os::task;
+use starling_peering::data::DataThreads;
+use starling_peering::mesh::reconnect_at_start;
+use starling_peering::reactor::Reactor;
+use starling_protocol::{Now, Table};
+use starling_store::StoreError;
+use start::{Cluster, Startup};
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// Reads both clocks.
+pub fn now() -> Now {
+    Now { mono: clock::now(), wall: clock::wall() }
+}
+
+/// A running peer.
+pub struct Running {
+    /// What the surface sees.
+    pub node: Arc<Node>,
+    /// Where QUIC listens.
+    pub quic: SocketAddr,
+    /// Where the HTTP API listens on TCP, if it does.
+    pub api: Option<SocketAddr>,
+    /// Where callers of inference services connect, if they can.
+    pub ingress: Option<SocketAddr>,
+    settings: Settings,
+    backend: Arc<dyn Backend>,
+    data_work: DataWork,
+    tracker: TaskTracker,
+    api_tasks: TaskTracker,
+    cancel: CancellationToken,
+    api_cancel: CancellationToken,
+    failure: oneshot::Receiver<StoreError>,
+    deaths: watch::Receiver<()>,
+    seeing: Seeing,
+    _ingress_threads: starling_ingress::IngressThreads,
+    _data_threads: DataThreads,
+    _reactor: Reactor,
+}
+
+/// Puts a store that is an older copy of itself aside, and begins a new one. The peer must have ended.
+pub async fn begin_new_disk(settings: &Settings, why: &str) -> Result<(), UpError> {
+    Ok(quarantine::begin(settings, why, clock::wall()).await?)
+}
+
+/// Starts a peer. Returns when it serves.
+pub async fn up(settings: Settings) -> Result<Running, UpError> {
+    let deaths = supervisor::deaths();
+    let (mut opened, records) = open::open(&settings).await?;
+    let has_attempts = opened.image.tables.get(&Table::Attempts).is_some_and(|rows| !rows.is_empty());
+    whereabouts::keep(&settings, has_attempts).map_err(OpenError::Whereabouts)?;
+    let drain_file = DecisionFile::<node::Drain>::new(&settings.state, "drain");
+    let drain = drain_file.load().map_err(UpError::Decision)?;
+    let (tracker, cancel) = (TaskTracker::new(), CancellationToken::new());
+    let reactor = Reactor::start().map_err(UpError::Threads)?;
+    // Where the start fails, the core must know before the reactor's timers end under it.
+    let failing = cancel.clone().drop_guard();
+    let image = std::mem::take(&mut opened.image);
+    let start = Startup {
+        settings: &settings,
+        opened,
+        seed: open::seed()?,
+        reactor: &reactor,
+        tracker: &tracker,
+        cancel: &cancel,
+    };
+
+    let (network, incoming, serving, data_threads) = start.connect().await?;
+    let cluster = start.discover(&network).await?;
+    let (core, backlog, failure) = start.recover(&network, &cluster, image, records?, drain.draining)?;
+    let (energy, follow_energy) = energy::start(&settings, &core.handle, &cluster.backend);
+    let (capacity, events) = start.publish(&network, &cluster, &core, energy);
+    let tcp = api_listeners::Tcp::bind(&settings).await?;
+    let api = tcp.addresses().0;
+    let (node, data_work, adopted) =
+        start.assemble(&network, &cluster, &core, backlog, &tcp, (drain_file, drain));
+    let Cluster { backend, monitor, .. } = cluster;
+    let seeing = start.observe(&node, core.history, capacity, &backend)?;
+    if let Some(task) = follow_energy {
+        task::spawn(essential("energy", cancel.clone().run_until_cancelled_owned(task)));
+    }
+    let router = starling_web::router_with(node.clone(), seeing.watched.clone());
+    let (router, sso) = api_listeners::with_sign_on(router, node.clone(), &settings);
+    start.answer_peers(&network, &node, &backend, router.clone(), incoming);
+
+    backends::announce_native_queue(&settings, &*backend, node.core()).await;
+    // Adoption ends before users are served: what ran before is accounted for first.
+    backend.adopt(events).await.map_err(|e| UpError::Backend(settings.backend_name(), e))?;
+    if !settings.witness {
+        monitor.review(node.core()).await;
+        start.spawn_until_shutdown(
+            "idle jobs",
+            monitor.clone().stop_idle_jobs(node.clone(), node.core().clone()),
+        );
+        start.spawn_until_shutdown("node health", monitor.run(node.core().clone()));
+    }
+
+    let (ingress_threads, ingress) = serving.serve(&settings, &node)?;
+    start.spawn_until_shutdown(
+        "controllers",
+        ingress::control(&settings, &node, seeing.watched.clone(), ingress),
+    );
+    // After the API and the backend have their ports: either may be configured with this number.
+    network.data.listen();
+    // Nobody waits where the core has ended already.
+    let _ = adopted.send(());
+    data_work.adopted();
+    tasks::await_own_report(&network.mesh, start.opened.identity.name()).await;
+    let (api_tasks, api_cancel) = start.serve_api(&node, tcp, router, sso)?;
+    if let Some(address) = joining::address(&settings)? {
+        let reconnecting = reconnect_at_start(network.net.clone(), start.opened.roster.clone(), address);
+        start.spawn_until_shutdown("reconnection", reconnecting);
+    }
+    failing.disarm();
+    Ok(Running {
+        node,
+        quic: network.net.local_addr(),
+        api,
+        ingress,
+        settings,
+        backend,
+        data_work,
+        tracker,
+        api_tasks,
+        cancel,
+        api_cancel,
+        failure,
+        deaths,
+        seeing,
+        _ingress_threads: ingress_threads,
+        _data_threads: data_threads,
+        _reactor: reactor,
+    })
+}

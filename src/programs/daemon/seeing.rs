@@ -1,0 +1,80 @@
+//! Starts the event log, the audit log, metrics and alerts.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use starling_model::config::AlertsConfig;
+use starling_os::supervisor::essential;
+use starling_os::task::SpawnBoxed;
+use starling_peering::eventlog::EventLog;
+use starling_server::api::Watched;
+use starling_server::incidents::{self, Setup};
+use starling_server::{measure, memory};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::{Node, tasks};
+
+/// The tasks, and what they fill.
+pub(super) struct Seeing {
+    pub node: Arc<Node>,
+    pub log: EventLog,
+    pub watched: Watched,
+    pub alerts: AlertsConfig,
+    pub state: PathBuf,
+    pub tracker: TaskTracker,
+    /// Ends the tasks; cancelled while there are none.
+    stop: CancellationToken,
+}
+
+impl Seeing {
+    pub fn new(
+        node: Arc<Node>,
+        log: EventLog,
+        (alerts, state): (AlertsConfig, PathBuf),
+        tracker: TaskTracker,
+    ) -> Self {
+        let stop = CancellationToken::new();
+        stop.cancel();
+        let watched = Watched::default();
+        watched.desk.keep_in(&state);
+        Self { node, log, watched, alerts, state, tracker, stop }
+    }
+
+    /// Begins all of it, until `peer` is cancelled or `end` is called.
+    pub fn begin(&mut self, peer: &CancellationToken) {
+        if !self.stop.is_cancelled() {
+            return;
+        }
+        self.stop = peer.child_token();
+        self.node.set_seen(true);
+        let (node, stop, watched) = (&self.node, &self.stop, &self.watched);
+        self.tracker.spawn_boxed(essential(
+            "peer events",
+            tasks::peers(node.core().clone(), node.mesh().view(), stop.clone()),
+        ));
+        self.tracker.spawn_boxed(essential(
+            "event journal",
+            tasks::journal(node.core().journal(), self.log.clone(), stop.clone()),
+        ));
+        self.tracker.spawn_boxed(essential(
+            "web UI history",
+            memory::watch(node.clone(), watched.memory.clone(), stop.clone()),
+        ));
+        self.tracker.spawn_boxed(essential(
+            "measurements",
+            measure::watch(node.clone(), watched.measures.clone(), stop.clone()),
+        ));
+        let setup = Setup { rules: self.alerts.clone(), folder: Some(self.state.clone()) };
+        self.tracker.spawn_boxed(essential(
+            "incidents",
+            incidents::watch(node.clone(), watched.clone(), setup, stop.clone()),
+        ));
+    }
+
+    /// Ends it.
+    pub fn end(&self) {
+        self.node.set_seen(false);
+        self.stop.cancel();
+    }
+}

@@ -1,0 +1,290 @@
+//! Chooses when to take periodic snapshots and when to pause for one, and says why when one is overdue.
+
+use std::io;
+
+use starling_base::text::words;
+use starling_base::{Instant, Span};
+use starling_os::clock;
+
+use crate::capture::{Capturer, PAUSE_MAX, Pauser, Seen};
+use crate::rhythm::Rhythm;
+use crate::torn::GAP_MAX;
+use crate::votes::{AFTER_ERROR, Tally, Vote, Voter};
+use crate::writers::Writers;
+use crate::{BYPASSED, SPOOL, Spool, commits, dir, settings};
+
+/// Why a snapshot is overdue, or null.
+const OVERDUE: &str = "overdue";
+const CAUSE_BYTES_MAX: usize = 300;
+const QUIET_MIN: Span = Span::millis(250);
+const QUIET_MAX: Span = Span::secs(5);
+/// A snapshot is overdue once it is late by its interval, kept within these bounds.
+const LATE_MIN: Span = Span::secs(5);
+const LATE_MAX: Span = Span::secs(300);
+/// How often a copy is tried without a pause.
+const TRIES_BEFORE_PAUSE: u32 = 3;
+/// The job runs for at least this many times as long as it is paused.
+const TIME_PER_PAUSE: u64 = 50;
+/// Gives the length of the first pause before it is known.
+const COPIED_PER_MILLISECOND: u64 = 500_000;
+/// How long a job may take for its first save before it is told that it may be saving elsewhere.
+const FIRST_SAVE_WITHIN: Span = Span::secs(1_800);
+const NOTHING_SAVED: &str = "the job has saved nothing in its checkpoint folder. If it saves elsewhere, name that folder in `checkpoint`";
+
+/// When periodic snapshots are taken.
+#[derive(Debug, Clone, Copy)]
+pub struct Schedule {
+    /// The least time between two.
+    pub every: Span,
+    /// The job has not asked for them, so they end once it commits.
+    pub is_default: bool,
+}
+
+impl Schedule {
+    fn quiet(self) -> Span {
+        self.every.scale(1, 4).clamp(QUIET_MIN, QUIET_MAX)
+    }
+
+    fn late(self) -> Span {
+        self.every.clamp(LATE_MIN, LATE_MAX)
+    }
+}
+
+/// The result of one look. It is the same on all nodes of a gang.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Look {
+    Taken,
+    /// A copy has shown that the mapped files are unchanged.
+    Same,
+    NothingNew,
+    Empty,
+    HeldBack(String),
+    Failed(String),
+    /// A pause is needed, and the job can afford it only after so long.
+    Postponed(Span),
+    /// The job takes its own checkpoints.
+    Over,
+}
+
+/// Watches the checkpoint folder from one node. Only that node can tell which files its processes have open.
+pub struct Watcher {
+    capturer: Capturer,
+    schedule: Schedule,
+    rhythm: Rhythm,
+    started: Instant,
+    /// Since when a snapshot is wanted, and how often copying it has failed.
+    due_since: Option<Instant>,
+    failures: u32,
+    /// How long the last pause that led to a snapshot took.
+    usual_pause: Option<Span>,
+}
+
+impl Watcher {
+    /// A watcher for one of the nodes that share a spool. Only processes that started at `since` or later, in ticks
+    /// since boot, can be the job's.
+    pub fn new(
+        spool: Spool,
+        (node, nodes): (u32, u32),
+        schedule: Schedule,
+        since: u64,
+        pauser: Box<dyn Pauser>,
+    ) -> Self {
+        let lockstep =
+            spool.open(SPOOL).and_then(|spool| settings(&spool)).is_ok_and(|settings| settings.lockstep);
+        let voter = Voter { node, nodes, lockstep, last: Tally::default() };
+        let writers = Writers::new(since, true, schedule.every.min(GAP_MAX));
+        let capturer = Capturer { spool, voter, writers, pauser, paused_since: None, paused: Span::ZERO };
+        let rhythm = Rhythm::new(schedule.quiet());
+        Self {
+            capturer,
+            schedule,
+            rhythm,
+            started: clock::now(),
+            due_since: None,
+            failures: 0,
+            usual_pause: None,
+        }
+    }
+
+    /// Takes snapshots until the job commits its own, or the process is killed. `ran` is the job's run time so far,
+    /// by which a restarted watcher keeps the schedule.
+    pub fn run(mut self, ran: Span) {
+        let (every, quiet) = (self.schedule.every, self.schedule.quiet());
+        let first = every - Span(ran.0 % every.0.max(1));
+        let (mut wait, mut lengthened) = (Some(first), None::<(String, bool)>);
+        while let Some(sleep) = wait {
+            std::thread::sleep(sleep.to_std());
+            let now = clock::now();
+            let looked = self.look(now);
+            // A large folder is looked at less often.
+            let soon = quiet.scale(1, 20).max(clock::now().since(now).scale(4, 1));
+            let soon = soon.min(if self.failures > TRIES_BEFORE_PAUSE { every } else { quiet });
+            let is_late = self.due_since.is_some_and(|since| now.since(since) >= self.schedule.late());
+            let cause;
+            (wait, cause) = match looked {
+                Look::Taken | Look::Same => {
+                    // The notice stays for as long as each snapshot has to wait.
+                    lengthened = lengthened.filter(|(_, is_new)| *is_new).map(|(cause, _)| (cause, false));
+                    (Some(every), None)
+                }
+                Look::NothingNew => (Some(quiet), None),
+                Look::Empty => (
+                    Some(quiet),
+                    (now.since(self.started) > every + FIRST_SAVE_WITHIN).then(|| NOTHING_SAVED.into()),
+                ),
+                Look::HeldBack(cause) => (Some(soon), is_late.then_some(cause)),
+                Look::Failed(cause) => (Some(every), Some(cause)),
+                Look::Postponed(wait) => {
+                    let cause = format!(
+                        "the job writes all the time, so it is paused for each snapshot. The interval is {} longer, to keep pauses within 2 % of its time",
+                        Span::secs(wait.as_millis().div_ceil(1_000))
+                    );
+                    lengthened = (wait > quiet).then_some((cause, true)).or(lengthened);
+                    (
+                        Some(wait),
+                        self.capturer
+                            .spool
+                            .overdue()
+                            .filter(|_| self.failures > TRIES_BEFORE_PAUSE && is_late),
+                    )
+                }
+                Look::Over => (None, None),
+            };
+            if self.capturer.voter.node == 0 {
+                let lengthened =
+                    lengthened.as_ref().filter(|_| wait.is_some()).map(|(cause, _)| cause.as_str());
+                self.capturer.spool.set_overdue(cause.as_deref().or(lengthened));
+            }
+        }
+    }
+
+    /// Takes a snapshot if anything has changed and this is a good moment.
+    pub(crate) fn look(&mut self, now: Instant) -> Look {
+        if self.capturer.voter.last == Tally::default() {
+            self.capturer.voter.rejoin(&self.capturer.spool);
+        }
+        let own = match self.vote(now) {
+            Err(error) if dir::is_absent(&error) => Vote::default(),
+            own => own.unwrap_or_else(Vote::from),
+        };
+        let all = self.capturer.exchange(own, Span::ZERO);
+        if all.is_over {
+            return Look::Over;
+        } else if !all.has_changed || !all.has_files {
+            (self.due_since, self.failures) = (None, 0);
+            return if all.has_files { Look::NothingNew } else { Look::Empty };
+        }
+        self.due_since.get_or_insert(now);
+        if all.objection.is_some() {
+            return self.refused(all);
+        } else if all.wait > Span::ZERO {
+            // What the job saves meanwhile is copied before the pause, and the wait is not one for a good moment.
+            if all.wait > self.schedule.quiet() && self.failures == TRIES_BEFORE_PAUSE {
+                (self.due_since, self.failures) = (None, TRIES_BEFORE_PAUSE - 1);
+            }
+            return Look::Postponed(all.wait);
+        }
+        let (with_pause, paused) = (self.failures >= TRIES_BEFORE_PAUSE, self.capturer.paused);
+        let (is_patient, is_choosy) = (self.is_patient(now), self.failures < 2 * TRIES_BEFORE_PAUSE);
+        let (rhythm, lockstep) = (&self.rhythm, self.capturer.voter.lockstep);
+        let judge = |seen: &Seen| {
+            let has_moved_on = is_choosy && rhythm.has_moved_on(&seen.survey);
+            unfinished(rhythm, seen, lockstep)
+                .or_else(|| has_moved_on.then(|| changing(seen)))
+                .filter(|_| is_patient)
+        };
+        match self.capturer.capture(now, with_pause, &judge) {
+            Ok(is_new) => {
+                self.usual_pause = with_pause.then(|| self.capturer.paused - paused).or(self.usual_pause);
+                (self.rhythm, self.due_since, self.failures) = (Rhythm::new(self.schedule.quiet()), None, 0);
+                if is_new { Look::Taken } else { Look::Same }
+            }
+            Err(all) => {
+                self.failures = self.failures.saturating_add(1);
+                self.refused(all)
+            }
+        }
+    }
+
+    /// Whether it still waits for a good moment. In the end, any state of the folder is better than none.
+    fn is_patient(&self, now: Instant) -> bool {
+        self.due_since.is_none_or(|since| now.since(since) < self.schedule.late() + GAP_MAX)
+    }
+
+    fn vote(&mut self, now: Instant) -> io::Result<Vote> {
+        let (values, lockstep) = (self.capturer.spool.open(SPOOL)?, self.capturer.voter.lockstep);
+        if values.get::<bool>(BYPASSED).is_some()
+            || (self.schedule.is_default || lockstep) && commits(&values)
+        {
+            return Ok(Vote { is_over: true, ..Vote::default() });
+        }
+        let seen = match self.capturer.see(now) {
+            // Files vanish faster than they can be listed, so there is no moment to wait for.
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy && !self.is_patient(now) => {
+                return Ok(Vote { objection: None, wait: self.wait_for_pause(now, 0), ..error.into() });
+            }
+            seen => seen?,
+        };
+        let survey = &seen.survey;
+        let has_changed = survey.has_changed(&values) || survey.0.values().any(|item| item.is_mapped());
+        self.rhythm.observe(survey, now);
+        let is_saving = has_changed && !self.rhythm.is_between_saves(survey);
+        let objection =
+            unfinished(&self.rhythm, &seen, lockstep).or_else(|| is_saving.then(|| changing(&seen)));
+        let open_bytes =
+            survey.0.values().filter(|item| item.open.is_some()).map(|item| item.meta.len()).sum();
+        Ok(Vote {
+            objection: objection.filter(|_| self.is_patient(now)),
+            has_files: survey.files() > 0,
+            has_changed,
+            wait: self.wait_for_pause(now, open_bytes),
+            ..Vote::default()
+        })
+    }
+
+    /// How long the job must still run before it can afford the pause that it needs, if any.
+    fn wait_for_pause(&self, now: Instant, open_bytes: u64) -> Span {
+        let next =
+            self.usual_pause.unwrap_or(Span::millis(open_bytes / COPIED_PER_MILLISECOND)).min(PAUSE_MAX);
+        let affordable_at = self.started + (self.capturer.paused + next).scale(TIME_PER_PAUSE, 1);
+        if self.failures >= TRIES_BEFORE_PAUSE { affordable_at.since(now) } else { Span::ZERO }
+    }
+
+    fn refused(&mut self, all: Vote) -> Look {
+        let why = all.objection.unwrap_or_default();
+        if all.wait != AFTER_ERROR {
+            return Look::HeldBack(why);
+        }
+        // A pause would not cure an error.
+        self.failures = 0;
+        Look::Failed(why)
+    }
+}
+
+fn unfinished(rhythm: &Rhythm, seen: &Seen, lockstep: bool) -> Option<String> {
+    let torn = rhythm.unfinished(&seen.source, &seen.survey);
+    let torn = if lockstep { torn.of_one_rank(&seen.survey) } else { torn };
+    torn.cause().or_else(|| {
+        seen.survey.has_lost_its_saves(&seen.values).then(|| "the job has deleted its saves".into())
+    })
+}
+
+fn changing(seen: &Seen) -> String {
+    let newest = seen.survey.newest_save().map(|(path, _)| path.to_string_lossy());
+    format!("{:.120} keeps changing", newest.unwrap_or("the folder".into()))
+}
+
+impl Spool {
+    pub(crate) fn set_overdue(&self, cause: Option<&str>) {
+        let cause = cause.map(|cause| words(cause, CAUSE_BYTES_MAX));
+        if cause != self.overdue() {
+            // The next look tries again.
+            let _ = self.open(SPOOL).and_then(|spool| spool.set(OVERDUE, &cause));
+        }
+    }
+
+    /// Why a periodic snapshot is overdue, while it is.
+    pub fn overdue(&self) -> Option<String> {
+        self.open(SPOOL).ok()?.get(OVERDUE)
+    }
+}

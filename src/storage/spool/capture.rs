@@ -1,0 +1,252 @@
+//! One try at a snapshot of a running job, with or without a pause, in step with the other nodes of its gang.
+
+use std::io;
+
+use starling_base::{Instant, Span};
+use starling_data::Limits;
+use starling_model::files::Assessment;
+use starling_os::clock;
+
+use crate::copy::{self, Method, PARTIAL};
+use crate::dir::{self, Dir};
+use crate::instant::{self, Before};
+use crate::source::Source;
+use crate::survey::{Survey, version};
+use crate::votes::{Vote, Voter};
+use crate::writers::{self, Writers};
+use crate::{SPOOL, Spool, commits, names, queue, settings};
+
+/// The longest pause. Libraries begin to give up on a silent rank after 100 s.
+pub const PAUSE_MAX: Span = Span::secs(60);
+/// How long a paused node waits for the others to pause.
+const OTHERS_WITHIN: Span = Span::secs(10);
+/// A gang that has not voted for so long is reported.
+const SILENCE_MAX: Span = Span::secs(600);
+const SILENT: &str =
+    "not all of the job's nodes answer. One may have ended, or may run an older version of Starling";
+
+/// Pauses the job's processes on this node.
+pub trait Pauser: Send {
+    /// Returns once they have stopped. The pause may end early, for example after [`PAUSE_MAX`].
+    fn pause(&mut self) -> io::Result<()>;
+    /// Lets them go on. Returns whether the pause has lasted until now.
+    fn resume(&mut self) -> bool;
+}
+
+/// The folder at one look.
+pub(crate) struct Seen {
+    pub values: Dir,
+    pub source: Source,
+    pub survey: Survey,
+    limits: Limits,
+    /// The version of the folder itself, which the survey does not list.
+    top: String,
+    /// The next number in the queue. A commit changes it.
+    sequence: u64,
+}
+
+/// Says why this is a bad moment for a snapshot.
+pub(crate) type Judge<'a> = &'a dyn Fn(&Seen) -> Option<String>;
+
+/// Takes one node's share in snapshots.
+pub(crate) struct Capturer {
+    pub spool: Spool,
+    pub voter: Voter,
+    pub writers: Writers,
+    pub pauser: Box<dyn Pauser>,
+    pub paused_since: Option<Instant>,
+    /// For how long the job has been paused in all.
+    pub paused: Span,
+}
+
+fn busy(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::ResourceBusy, why.into())
+}
+
+impl Capturer {
+    pub fn see(&mut self, now: Instant) -> io::Result<Seen> {
+        let (values, source) = (self.spool.open(SPOOL)?, self.spool.source()?);
+        let (limits, sequence) = (settings(&values)?.limits, queue::next_sequence(&values));
+        let top = version(&source.dir.0.metadata()?);
+        let mut survey = source.survey(limits)?;
+        survey.compare(&values);
+        self.writers.mark(&source, &mut survey, now);
+        Ok(Seen { values, source, survey, limits, top, sequence })
+    }
+
+    /// Returns the votes of all nodes. A pause ends if they take longer than `patience`.
+    pub fn exchange(&mut self, vote: Vote, patience: Span) -> Vote {
+        let Self { spool, voter, pauser, paused_since, paused, .. } = self;
+        voter.exchange(spool, vote, &mut |waited| {
+            if waited >= patience {
+                resume(&mut **pauser, paused_since, paused);
+            }
+            if waited >= SILENCE_MAX {
+                spool.set_overdue(Some(SILENT));
+            }
+        })
+    }
+
+    /// Goes on only if all nodes can.
+    fn together<T>(&mut self, own: io::Result<(T, Vote)>, patience: Span) -> Result<(T, Vote), Vote> {
+        let (value, vote) =
+            own.map_or_else(|error| (None, error.into()), |(value, vote)| (Some(value), vote));
+        let all = self.exchange(vote, patience);
+        match value.filter(|_| all.objection.is_none()) {
+            Some(value) => Ok((value, all)),
+            None => Err(all),
+        }
+    }
+
+    fn meet<T>(&mut self, own: io::Result<T>) -> Result<T, Vote> {
+        Ok(self.together(own.map(|value| (value, Vote::default())), OTHERS_WITHIN)?.0)
+    }
+
+    /// Returns whether a snapshot was new, or the gang's objection.
+    pub fn capture(&mut self, now: Instant, with_pause: bool, judge: Judge<'_>) -> Result<bool, Vote> {
+        let began = clock::now();
+        let refusal = with_pause.then(|| self.pauser.pause().err()).flatten();
+        self.paused_since = with_pause.then_some(began);
+        if refusal.is_some() {
+            self.resume();
+        }
+        let staged = self.stage(now, with_pause, judge);
+        self.resume();
+        let (seen, all) = staged.map_err(|mut vote| {
+            if self.voter.node == 0 && vote.wait == Span::ZERO {
+                // It only saves time.
+                let _ = self.see(now).and_then(|seen| {
+                    let _lock = seen.values.try_lock()?;
+                    copy::prefill(&seen.source, &seen.survey, &seen.values)
+                });
+            }
+            if let Some((why, refusal)) = vote.objection.as_mut().zip(refusal) {
+                *why += &format!(", and the job cannot be paused, because {refusal}");
+            }
+            vote
+        })?;
+        let queued = if all.has_changed && self.voter.node == 0 {
+            self.enqueue(&seen, all.sequence, began)
+        } else {
+            Ok(())
+        };
+        self.meet(queued).map(|()| all.has_changed)
+    }
+
+    fn resume(&mut self) -> bool {
+        resume(&mut *self.pauser, &mut self.paused_since, &mut self.paused)
+    }
+
+    /// Every node passes through the same votes here, or leaves at the same one.
+    fn stage(&mut self, now: Instant, with_pause: bool, judge: Judge<'_>) -> Result<(Seen, Vote), Vote> {
+        let judged = |seen: Seen| judge(&seen).map_or(Ok(seen), |why| Err(busy(why)));
+        if self.voter.nodes > 1 {
+            let flushed = self.see(now).and_then(judged).and_then(|seen| self.flush(&seen).map(|()| seen));
+            let seen = self.meet(flushed)?;
+            if self.voter.node > 0 {
+                self.together(Ok(((), Vote::default())), PAUSE_MAX)?;
+                self.resume();
+                return self.together(Ok((seen, Vote::default())), PAUSE_MAX);
+            }
+        }
+        let is_paused = self.paused_since.is_some();
+        let mut own = self
+            .see(now)
+            .and_then(judged)
+            .and_then(|seen| Ok((Before::read(&seen.source, &seen.survey, &seen.values, is_paused)?, seen)));
+        // The instant lies after every rank's first survey, and before every rank's second.
+        if self.voter.lockstep && !with_pause {
+            own = Ok(self.meet(own)?);
+        }
+        let mut own = own.and_then(|(before, mut seen)| {
+            Ok((before.choose_instant(&seen.source, &mut seen.survey)?, before, seen))
+        });
+        if self.voter.lockstep {
+            own = Ok(self.meet(own)?);
+        }
+        let mut own = own.and_then(|(had_grown, before, seen)| {
+            Ok((self.copy(&seen, &before, is_paused)? || had_grown, seen))
+        });
+        if is_paused && !self.resume() {
+            own = Err(busy(format!("the pause, of at most {PAUSE_MAX}, ended before the files were copied")));
+        }
+        if self.voter.nodes > 1 {
+            own = Ok(self.meet(own)?);
+        }
+        let own = own.and_then(|(has_grown, mut seen)| {
+            // Only its content tells whether a mapped file has changed.
+            for (path, item) in seen.survey.0.iter_mut().filter(|(_, item)| item.is_mapped()) {
+                item.stamp ^=
+                    names::hash(instant::hash(copy::staged(&seen.values, path)?, u64::MAX)?.as_bytes());
+            }
+            let vote = Vote {
+                has_changed: seen.survey.has_changed(&seen.values),
+                growing: has_grown.into(),
+                sequence: seen.sequence,
+                ..Vote::default()
+            };
+            Ok((seen, vote))
+        });
+        let (seen, all) = self.together(own, PAUSE_MAX)?;
+        // Each rank has chosen an instant for its own logs.
+        if all.growing > 1 { Err(busy("logs keep growing on several nodes").into()) } else { Ok((seen, all)) }
+    }
+
+    /// Makes what this node has written visible to node 0, which copies a shared folder.
+    fn flush(&self, seen: &Seen) -> io::Result<()> {
+        for (path, item) in
+            seen.survey.0.iter().filter(|(_, item)| self.voter.node > 0 && item.open.is_some())
+        {
+            if !item.is_log() && self.paused_since.is_none() {
+                return Err(busy(format!("{path:?} is open for writing on node {}", self.voter.node)));
+            }
+            seen.source
+                .read(path)
+                .and_then(|file| file.sync_data())
+                .map_err(|error| dir::named(path, error))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a log has grown since the instant.
+    fn copy(&self, seen: &Seen, before: &Before, is_paused: bool) -> io::Result<bool> {
+        let Seen { values, source, survey, limits, top, .. } = seen;
+        let mut second = source.survey(*limits)?;
+        let has_grown = before.confirm(survey, &second)?;
+        if source.kept.is_empty() && version(&source.dir.0.metadata()?) != *top {
+            return Err(dir::changed());
+        }
+        let _lock = values.try_lock()?;
+        copy::stage(source, survey, values, Method::Running { before, is_paused })?;
+        if is_paused {
+            second.0.retain(|path, _| survey.0.get(path).is_some_and(|item| item.is_held()));
+            writers::find(self.writers.since, true, &mut second);
+            if let Some((path, _)) = second.0.iter().find(|(_, item)| !item.is_held()) {
+                return Err(busy(format!("a process that writes {path:?} has not stayed paused")));
+            }
+        }
+        Ok(has_grown)
+    }
+
+    fn enqueue(&self, seen: &Seen, sequence: u64, began: Instant) -> io::Result<()> {
+        let Seen { values, source, survey, .. } = seen;
+        let _lock = values.try_lock()?;
+        if queue::next_sequence(values) != seen.sequence || self.voter.lockstep && commits(values) {
+            return Err(busy("the job is committing"));
+        }
+        copy::assemble(source, survey, values)?;
+        let saved = survey.saved(source, values, sequence);
+        values.set(&queue::assessment(sequence), &Assessment::whole(saved.saved_in))?;
+        if self.voter.lockstep {
+            values.set(&queue::round_saves(sequence), &sequence)?;
+        }
+        queue::push(values, &values.at(PARTIAL), sequence, false, began)?;
+        survey.note_as_saved(values, saved)
+    }
+}
+
+fn resume(pauser: &mut dyn Pauser, since: &mut Option<Instant>, total: &mut Span) -> bool {
+    let Some(since) = since.take() else { return false };
+    *total += clock::now().since(since).min(PAUSE_MAX);
+    pauser.resume()
+}

@@ -1,0 +1,219 @@
+//! What `starling checkpoint commit` does inside a job.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use starling_base::Span;
+use starling_data::{Error, ErrorKind, Limits};
+use starling_os::clock;
+
+use crate::barrier::{Round, TOUCH_EVERY};
+use crate::copy::{self, Method, PARTIAL};
+use crate::dir::{self, Dir};
+use crate::source::Source;
+use crate::survey::Survey;
+use crate::{AWAITED, BYPASSED, Progress, SPOOL, Spool, not_taken, queue, settings, writers};
+
+/// A background writer may touch the folder during a copy. Only what changed is copied again.
+const TRIES: u32 = 4;
+const POLL: Duration = Duration::from_millis(50);
+
+/// One rank's request for a snapshot.
+#[derive(Debug, Clone, Copy)]
+pub struct Commit<'a> {
+    /// A folder to take by rename, in place of a copy of the checkpoint folder.
+    pub folder: Option<&'a Path>,
+    /// The caller's rank among those that share the spool.
+    pub rank: u32,
+    /// How many ranks share it.
+    pub ranks: u32,
+    /// How long to wait for the other ranks.
+    pub patience: Span,
+}
+
+/// A snapshot that is in the spool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Committed {
+    /// Its number within the attempt.
+    pub sequence: u64,
+    /// Its files and links.
+    pub files: u64,
+    /// Their size.
+    pub bytes: u64,
+}
+
+fn invalid(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, message)
+}
+
+impl Spool {
+    /// Takes a snapshot, once all ranks have asked for it. On return the job may change its files again.
+    pub fn commit(&self, commit: &Commit<'_>) -> Result<Committed, Error> {
+        if commit.rank > 0 {
+            return Round::join(self, commit).map_err(not_taken)?.follow();
+        }
+        let spool = self.open(SPOOL).map_err(not_taken)?;
+        let _lock = spool.lock().map_err(not_taken)?;
+        let round = Round::join(self, commit).map_err(not_taken)?;
+        let (mut renamed, mut other, mut began) = (false, None, clock::now());
+        let prepared = round.gather().and_then(|()| {
+            let mut prepare = || {
+                let settings = settings(&spool)?;
+                if settings.lockstep {
+                    queue::wait_for_room(&spool, commit.patience)?;
+                }
+                began = clock::now();
+                other = self.other_folder(&spool, commit.folder)?;
+                let survey = match &other {
+                    Some(folder) => take(folder, &spool, settings.limits, &mut renamed)?,
+                    None => self.copy_patiently(&spool, settings.limits)?,
+                };
+                if survey.files() == 0 && !settings.lockstep {
+                    let kept = || self.source_in_job(&spool).ok()?.kept.into_iter().next();
+                    let path = other.clone().or_else(kept).unwrap_or_else(|| self.folder());
+                    return Err(invalid(format!("there are no files in {}", path.display())));
+                }
+                let sequence = if settings.lockstep {
+                    queue::commit_number(round.number)
+                } else {
+                    queue::next_sequence(&spool)
+                };
+                Ok((Committed { sequence, files: survey.files(), bytes: survey.bytes() }, survey))
+            };
+            prepare().map_err(not_taken)
+        });
+        let outcome = round
+            .decide(prepared.as_ref().map(|(committed, _)| *committed).map_err(Error::clone))
+            .and_then(|committed| {
+                let publish = || {
+                    if other.is_some() {
+                        spool.set(BYPASSED, &true)?;
+                        if settings(&spool)?.lockstep {
+                            spool.set(&queue::other_folder(committed.sequence), &true)?;
+                        }
+                    }
+                    queue::push(&spool, &spool.at(PARTIAL), committed.sequence, true, began)
+                };
+                let queued = publish().map(|()| committed).map_err(not_taken);
+                round.confirm(&queued);
+                queued
+            });
+        // None of these steps decides whether the snapshot counts.
+        let _ = match (&outcome, other, prepared) {
+            (Ok(Committed { sequence, .. }), None, Ok((_, survey))) => self
+                .source_in_job(&spool)
+                .and_then(|source| survey.note_as_saved(&spool, survey.saved(&source, &spool, *sequence))),
+            (Ok(_), Some(folder), _) if !renamed => dir::remove(&folder),
+            (Err(_), Some(folder), _) if renamed => fs::rename(spool.at(PARTIAL), folder),
+            _ => dir::remove(&spool.at(PARTIAL)),
+        };
+        outcome
+    }
+
+    /// The real path of the folder that the job named, unless that is the checkpoint folder.
+    fn other_folder(&self, spool: &Dir, named: Option<&Path>) -> io::Result<Option<PathBuf>> {
+        let Some(named) = named else { return Ok(None) };
+        starling_os::nfs::refresh_below(Path::new("."), named);
+        let real = named.canonicalize().ok().filter(|real| real.is_dir());
+        let real = real.ok_or_else(|| invalid(format!("there is no folder {}", named.display())))?;
+        match self.source_in_job(spool) {
+            Ok(source) if source.is_at(&real) => return Ok(None),
+            Ok(source) if !source.kept.is_empty() => {
+                return Err(invalid(
+                    "this job's `checkpoint` names its folders, so commit without a folder".into(),
+                ));
+            }
+            _ => {}
+        }
+        let needed = [self.shared().join(SPOOL).canonicalize(), std::env::current_dir()];
+        if needed.iter().flatten().any(|path| path.starts_with(&real)) {
+            let named = named.display();
+            return Err(invalid(format!(
+                "{named} would be moved away, but it holds the current folder or the spool"
+            )));
+        }
+        Ok(Some(real))
+    }
+
+    fn copy_patiently(&self, spool: &Dir, limits: Limits) -> io::Result<Survey> {
+        let path = self.folder();
+        let folder =
+            self.source_in_job(spool).map_err(|_| invalid(format!("{} is not a folder", path.display())))?;
+        let mut tries = 1;
+        loop {
+            match copy_unchanged(&folder, spool, limits) {
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy && tries < TRIES => tries += 1,
+                result => return result,
+            }
+        }
+    }
+
+    /// The number of the last snapshot that the job has waited for, or 0.
+    pub fn awaited(&self) -> io::Result<u64> {
+        Ok(self.open(SPOOL)?.get(AWAITED).unwrap_or(0))
+    }
+
+    /// Waits until this snapshot, or a later commit, is durable. Returns false if the time runs out first.
+    pub fn wait(&self, sequence: u64, limit: Option<Span>) -> Result<bool, Error> {
+        let until = limit.map(|limit| clock::now() + limit);
+        let (mut asked, mut looks) = (false, 0);
+        loop {
+            looks += 1;
+            if looks % TOUCH_EVERY == 0 {
+                self.open(SPOOL).iter().for_each(Dir::touch);
+            }
+            // On a full disk this may work only later.
+            asked = asked || self.open(SPOOL).and_then(|spool| spool.set(AWAITED, &sequence)).is_ok();
+            let unreadable = |error| Error::new(ErrorKind::Io, format!("cannot read the spool: {error}"));
+            let Progress { listed, durable, fenced, problem, stuck } = self.progress().map_err(unreadable)?;
+            if durable >= sequence {
+                return Ok(true);
+            } else if fenced {
+                let message =
+                    "this attempt was superseded, so the job's record takes no more of its checkpoints";
+                return Err(Error::new(ErrorKind::Denied, message));
+            }
+            let stuck = stuck.filter(|stuck| stuck.sequence < sequence && sequence <= listed);
+            // A snapshot that is not listed yet may have been replaced by the later one that failed.
+            if let Some(problem) = problem
+                .filter(|p| p.sequence == sequence || p.sequence > sequence && listed < sequence)
+                .or(stuck)
+            {
+                let message = format!("the checkpoint is not durable: {}", problem.why);
+                return Err(Error::new(ErrorKind::Io, message));
+            } else if until.is_some_and(|until| clock::now() >= until) {
+                return Ok(false);
+            }
+            std::thread::sleep(POLL);
+        }
+    }
+}
+
+/// Copies a folder, and fails if anything but its logs changes meanwhile.
+fn copy_unchanged(source: &Source, spool: &Dir, limits: Limits) -> io::Result<Survey> {
+    let mut survey = source.survey(limits)?;
+    // A mapped file changes without a new version, so its earlier copy is of no use.
+    writers::find(0, true, &mut survey);
+    survey.0.values_mut().for_each(|item| item.open = item.open.filter(|open| open.is_mapped));
+    copy::copy(source, &survey, spool, Method::Committed)?;
+    let fingerprint = |survey: &Survey| survey.fingerprint_of(|item| !item.is_log());
+    let is_same = fingerprint(&source.survey(limits)?) == fingerprint(&survey);
+    if is_same { Ok(survey) } else { Err(dir::changed()) }
+}
+
+/// Brings another folder to [`PARTIAL`]: by rename, or by a copy if it is on another file system.
+fn take(path: &Path, spool: &Dir, limits: Limits, renamed: &mut bool) -> io::Result<Survey> {
+    let folder = Source::whole(path)?;
+    let survey = folder.survey(limits)?;
+    dir::remove(&spool.at(PARTIAL))?;
+    match fs::rename(path, spool.at(PARTIAL)) {
+        Ok(()) => {
+            *renamed = true;
+            copy::prepare_in_place(&folder, &survey).map(|()| survey)
+        }
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => copy_unchanged(&folder, spool, limits),
+        Err(error) => Err(io::Error::other(format!("{} cannot be moved: {error}", path.display()))),
+    }
+}

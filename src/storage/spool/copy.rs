@@ -1,0 +1,254 @@
+//! Makes a snapshot of a folder: a copy that reuses unchanged files, or the folder itself.
+
+use std::cmp::Ordering;
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::fs::{self, File, Metadata, Permissions};
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use starling_os::nfs;
+use starling_os::shared_folder::Pinned;
+
+use crate::dir::{self, Dir};
+use crate::instant::{self, Before};
+use crate::patch::patch;
+use crate::source::Source;
+use crate::survey::{Item, Survey, is_cached, is_settled, version};
+use crate::{CACHE, times};
+
+/// Where a snapshot is built.
+pub(crate) const PARTIAL: &str = "partial";
+/// With more files, one sync of the whole file system is faster than one of each file.
+const SYNCED_SINGLY_MAX: u64 = 1_000;
+
+/// Who knows that the files stand still.
+#[derive(Clone, Copy)]
+pub(crate) enum Method<'a> {
+    /// The job says so, except of its logs.
+    Committed,
+    /// The job has ended. A file that does not fit gets a hard link.
+    Ended,
+    /// Nobody, so the copies are checked.
+    Running { before: &'a Before, is_paused: bool },
+}
+
+/// Copies what a survey lists to [`PARTIAL`] in the spool, and syncs the copy. It fails if a file has changed since the
+/// survey, except that a log may have grown. Here and below, the caller holds the spool's lock.
+pub(crate) fn copy(from: &Source, survey: &Survey, spool: &Dir, method: Method<'_>) -> io::Result<()> {
+    stage(from, survey, spool, method).and_then(|()| assemble(from, survey, spool))
+}
+
+/// The name in the cache of a copy that serves only one snapshot.
+fn single_use(path: &Path) -> String {
+    format!("once-{:.32}", blake3::hash(path.as_os_str().as_encoded_bytes()).to_hex().as_str())
+}
+
+/// Opens the cache, and removes all that a survey cannot use.
+fn pruned_cache(survey: &Survey, spool: &Dir) -> io::Result<Dir> {
+    let name = |(path, item): (&PathBuf, &Item)| {
+        if item.open.is_some() { single_use(path) } else { version(&item.meta) }
+    };
+    let versions: HashSet<OsString> = survey.0.iter().map(name).map(OsString::from).collect();
+    let cache = spool.sub(CACHE).or_else(|_| spool.make(CACHE))?;
+    for outdated in cache.names()?.iter().filter(|name| !versions.contains(*name)) {
+        dir::remove(&cache.at(outdated))?;
+    }
+    Ok(cache)
+}
+
+/// Copies the files that the cache lacks. Afterwards the job may write again.
+pub(crate) fn stage(from: &Source, survey: &Survey, spool: &Dir, method: Method<'_>) -> io::Result<()> {
+    dir::remove(&spool.at(PARTIAL))?;
+    let (cache, now) = (pruned_cache(survey, spool)?, spool.now()?);
+    let mut files = survey.files_newest_first().into_iter();
+    let staged = files.try_for_each(|(path, item)| {
+        stage_file(from, (path, item), &cache, &now, method).map_err(|error| dir::named(path, error))
+    });
+    staged.inspect_err(|error| discard(spool, error))
+}
+
+/// Copies whatever stands still or is open, so that the next try has less to do.
+pub(crate) fn prefill(from: &Source, survey: &Survey, spool: &Dir) -> io::Result<()> {
+    let (cache, now) = (pruned_cache(survey, spool)?, spool.now()?);
+    instant::expose_mappings(from, survey);
+    let method = Method::Running { before: &Before::default(), is_paused: false };
+    let is_still = |item: &Item| item.meta.is_file() && item.open.is_none() && is_settled(&item.meta, &now);
+    for (path, item) in survey.0.iter().filter(|(_, item)| is_still(item)) {
+        // The next try reports what still fails.
+        let _ = stage_file(from, (path, item), &cache, &now, method);
+    }
+    for (path, item) in survey.0.iter().filter(|(_, item)| item.open.is_some()) {
+        let _ =
+            from.read(path).and_then(|file| update_copy(&file, &item.meta, &cache, &single_use(path), false));
+    }
+    pruned_cache(survey, spool).map(drop)
+}
+
+/// A full disk gets its space back. What cannot be removed now is removed by the next snapshot.
+fn discard(spool: &Dir, error: &io::Error) {
+    let _ = dir::remove(&spool.at(PARTIAL));
+    if error.kind() != io::ErrorKind::ResourceBusy {
+        let _ = dir::remove(&spool.at(CACHE));
+    }
+}
+
+fn stage_file(
+    source: &Source,
+    (path, item): (&Path, &Item),
+    cache: &Dir,
+    now: &Metadata,
+    method: Method<'_>,
+) -> io::Result<()> {
+    if is_cached(cache, item) {
+        return Ok(());
+    }
+    let ((parent, name), aside) = (source.dir.parent_of(path)?, single_use(path));
+    let (before, may_grow, is_paused) = match method {
+        Method::Running { before, is_paused } => (before.0.get(path), before.may_grow(path, item), is_paused),
+        _ => (None, item.is_log(), false),
+    };
+    let file = parent.read(name)?;
+    let is_unchanged = || match file.metadata()? {
+        now if version(&now) == version(&item.meta) => Ok(true),
+        now if may_grow && item.has_become(&now) => Ok(false),
+        _ => Err(dir::changed()),
+    };
+    is_unchanged()?;
+    match update_copy(&file, &item.meta, cache, &aside, is_paused) {
+        Err(error) if matches!(method, Method::Ended) && is_full(&error) => {
+            dir::remove(&cache.at(&aside))?;
+            return fs::hard_link(parent.at(name), cache.at(&aside)).map_err(|_| error);
+        }
+        copied => copied?,
+    }
+    if let Some((length, hash)) = before
+        && instant::hash(cache.read(&aside)?, *length)? != *hash
+    {
+        return Err(dir::changed());
+    }
+    nfs::refresh(&parent.at(name));
+    // A pause has no time to expose hidden mappings, so its copies are not used again.
+    if is_unchanged()? && !is_paused && item.open.is_none() && is_settled(&item.meta, now) {
+        fs::rename(cache.at(&aside), cache.at(version(&item.meta)))?;
+    }
+    Ok(())
+}
+
+/// Builds [`PARTIAL`] of the staged files, and syncs it.
+pub(crate) fn assemble(source: &Source, survey: &Survey, spool: &Dir) -> io::Result<()> {
+    let build = || {
+        let (cache, mut levels) = (spool.sub(CACHE)?, vec![spool.make(PARTIAL)?]);
+        for (path, item) in &survey.0 {
+            levels.truncate(path.iter().count());
+            let Some((to, name)) = levels.last().zip(path.file_name()) else { continue };
+            let cached = version(&item.meta);
+            if item.meta.is_dir() {
+                let next = to.make(name)?;
+                levels.push(next);
+            } else if let Some(target) = &item.target {
+                symlink(source.link_target(path, target.clone()), to.at(name))?;
+            } else if !is_cached(&cache, item) {
+                fs::rename(cache.at(single_use(path)), to.at(name))?;
+            } else if fs::hard_link(cache.at(&cached), to.at(name)).is_err() {
+                copy_file(&cache.read(cached)?, &item.meta, to, name, false)?;
+            }
+        }
+        times::record(survey, &levels[0])?;
+        sync(&levels[0], survey)
+    };
+    build().inspect_err(|error| discard(spool, error))
+}
+
+/// The copy that [`stage`] has made of an open file.
+pub(crate) fn staged(spool: &Dir, path: &Path) -> io::Result<File> {
+    spool.sub(CACHE)?.read(single_use(path))
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Uses what an earlier try has copied, unless most of the file is new.
+fn update_copy(source: &File, meta: &Metadata, cache: &Dir, name: &str, is_paused: bool) -> io::Result<()> {
+    let is_useful = |old: Metadata| old.len() > meta.len() / 2 && (old.mode() ^ meta.mode()) & 0o100 == 0;
+    match cache.own_file(name).filter(|old| old.metadata().is_ok_and(is_useful)) {
+        Some(old) => patch(source, &old, meta.len()).and_then(|()| nfs::flush(&old)),
+        None => dir::remove(&cache.at(name)).and_then(|()| copy_file(source, meta, cache, name, is_paused)),
+    }
+}
+
+fn copy_file(
+    source: &File,
+    meta: &Metadata,
+    to: &Dir,
+    name: impl AsRef<Path>,
+    is_paused: bool,
+) -> io::Result<()> {
+    let mut target = to.create(name, if meta.mode() & 0o100 == 0 { 0o644 } else { 0o755 })?;
+    if rustix::fs::ioctl_ficlone(&target, source).is_err() {
+        // The peer's records may be on this disk, so a copy that cannot fit must not fill it.
+        let disk = rustix::fs::fstatvfs(&target)?;
+        if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < meta.len() {
+            return Err(rustix::io::Errno::NOSPC.into());
+        } else if is_paused {
+            // The job need not wait for the disk.
+            io::copy(&mut source.take(meta.len()), &mut target)?;
+        } else {
+            starling_data::copy_flushing(source, &target, meta.len(), |_| {})?;
+        }
+    }
+    nfs::flush(&target)?;
+    match target.metadata()?.len().cmp(&meta.len()) {
+        Ordering::Less => Err(dir::changed()),
+        Ordering::Equal => Ok(()),
+        Ordering::Greater => target.set_len(meta.len()),
+    }
+}
+
+/// Prepares a folder to be a snapshot itself. Unlike [`copy`], it must not run beside a less privileged job.
+pub(crate) fn prepare_in_place(source: &Source, survey: &Survey) -> io::Result<()> {
+    let folder = &source.dir;
+    grant(folder, 0o044)?;
+    times::record(survey, folder)?;
+    folder.walk(&mut |entry| {
+        if entry.meta.is_symlink() && fs::read_link(entry.location())?.is_absolute() {
+            let target = source.link_target(entry.path, fs::read_link(entry.location())?);
+            fs::remove_file(entry.location())?;
+            symlink(target, entry.location())?;
+        }
+        Ok(())
+    })?;
+    sync(folder, survey)
+}
+
+/// Opens all folders to every user, and adds these permission bits to all files.
+pub(crate) fn grant(folder: &Dir, bits: u32) -> io::Result<()> {
+    // What belongs to another user cannot be changed. If it is unreadable too, storing it reports that.
+    let _ = folder.0.set_permissions(Permissions::from_mode(0o777));
+    folder.walk(&mut |entry| {
+        let run = if entry.meta.mode() & 0o100 == 0 { 0 } else { 0o111 };
+        let mode = if entry.meta.is_dir() { 0o777 } else { entry.meta.mode() & 0o777 | bits | run };
+        // It may have been replaced by a link since the walk looked at it.
+        if mode != entry.meta.mode() & 0o777
+            && let Ok(pinned) = Pinned::open(&entry.location())
+            && pinned.metadata().is_ok_and(|meta| !meta.is_symlink())
+        {
+            let _ = fs::set_permissions(pinned.path(), Permissions::from_mode(mode));
+        }
+        Ok(())
+    })
+}
+
+/// After a power failure, an unsynced snapshot would have its name but not its bytes.
+fn sync(snapshot: &Dir, survey: &Survey) -> io::Result<()> {
+    if survey.files() > SYNCED_SINGLY_MAX {
+        return Ok(rustix::fs::syncfs(&snapshot.0)?);
+    }
+    snapshot.walk(&mut |entry| match entry.meta.is_symlink() {
+        true => Ok(()),
+        false => entry.parent.read(entry.name)?.sync_all(),
+    })?;
+    snapshot.0.sync_all()
+}

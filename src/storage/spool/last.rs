@@ -1,0 +1,245 @@
+//! The last snapshot of an attempt, which is its folder as the attempt has left it.
+
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use starling_model::files::Assessment;
+use starling_os::clock;
+
+use crate::copy::{self, Method, PARTIAL};
+use crate::dir::{self, Dir};
+use crate::observer::Evidence;
+use crate::source::Source;
+use crate::survey::{Item, Survey};
+use crate::torn::{Doubts, Torn};
+use crate::{BYPASSED, CACHE, SPOOL, Spool, barrier, commits, cut, names, queue, settings};
+
+/// Set once the last snapshot is in the queue.
+const TAKEN: &str = "last-taken";
+const LAST_PART: &str = "last-part";
+/// The job can write the number of its ranks.
+const RANKS_MAX: u32 = 4_096;
+/// How many of the newest restored files are taken for the newest save.
+const NEWEST_FILES: usize = 4;
+
+/// How a rank's programs ended, from the best to the worst for the files that they were writing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Ending {
+    /// They finished their work.
+    Succeeded,
+    /// They exited after a notice that came between two saves.
+    Stopped,
+    /// They exited after a notice that may have come during a save.
+    Interrupted,
+    /// They exited with an error.
+    Failed,
+    /// They were killed, or nobody knows.
+    Killed,
+}
+
+/// What a supervisor notes when a rank has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exit {
+    /// How many ranks share the spool.
+    pub ranks: u32,
+    /// How it ended.
+    pub ending: Ending,
+}
+
+impl Exit {
+    const UNKNOWN: Self = Self { ranks: 1, ending: Ending::Killed };
+}
+
+/// With `lockstep`, every rank gives its part of the last snapshot. Whoever merges them decides whether it counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastPart {
+    /// The snapshot counts only if some rank has advanced. Only older supervisors clear this.
+    pub needs_progress: bool,
+    /// The rank has changed something in this attempt.
+    pub has_advanced: bool,
+}
+
+impl Spool {
+    /// What [`Self::take_last`] has found in a spool with `lockstep`.
+    pub fn last_part(&self) -> Option<LastPart> {
+        self.open(SPOOL).ok()?.get(LAST_PART)
+    }
+
+    /// A supervisor notes how one rank has ended.
+    pub fn note_exit(&self, rank: u32, exit: Exit) -> io::Result<()> {
+        self.open(SPOOL)?.set(&format!("exit-{rank}"), &exit)
+    }
+
+    fn exit(&self, rank: u32) -> Option<Exit> {
+        let name = format!("exit-{rank}");
+        self.open(SPOOL).ok()?.get(&name).or_else(|| {
+            // This is what older supervisors leave.
+            let (ranks, is_orderly): (u32, bool) = Dir::open(&self.0).ok()?.get(&name)?;
+            let ending = if is_orderly { Ending::Stopped } else { Ending::Killed };
+            Some(Exit { ranks, ending })
+        })
+    }
+
+    pub(crate) fn ending(&self, rank: u32) -> Option<Ending> {
+        self.exit(rank).map(|exit| exit.ending)
+    }
+
+    /// Whether all of so many ranks have ended.
+    pub fn have_exited(&self, ranks: u32) -> bool {
+        (0..ranks).all(|rank| self.exit(rank).is_some())
+    }
+
+    fn worst_exit(&self) -> Exit {
+        let first = self.exit(0).unwrap_or(Exit::UNKNOWN);
+        let ranks = first.ranks.min(RANKS_MAX);
+        (1..ranks)
+            .map(|rank| self.exit(rank).unwrap_or(Exit::UNKNOWN))
+            .fold(first, |all, one| Exit { ranks, ending: all.ending.max(one.ending) })
+    }
+
+    /// Puts the folder into the spool, if it has changed. The checkpoint folder is moved, and kept folders
+    /// are copied. Call it only when no process of the attempt is left. It may be repeated.
+    pub fn take_last(&self) -> io::Result<()> {
+        self.queue_last()?;
+        // The store can take over a file that has no second name.
+        let _ = self.open(SPOOL).and_then(|spool| dir::remove(&spool.at(CACHE)));
+        Ok(())
+    }
+
+    fn queue_last(&self) -> io::Result<()> {
+        let (spool, source) = match self.open(SPOOL).and_then(|spool| Ok((spool, self.source()?))) {
+            Err(error) if dir::is_absent(&error) => return Ok(()),
+            opened => opened?,
+        };
+        let exit = self.worst_exit();
+        let has_crashed = exit.ending >= Ending::Failed;
+        // A job that commits says itself when a save is finished.
+        if [BYPASSED, TAKEN].iter().any(|name| spool.get::<bool>(name).is_some())
+            || has_crashed && commits(&spool)
+        {
+            return Ok(());
+        }
+        let (settings, began) = (settings(&spool)?, clock::now());
+        let mut survey = source.survey(settings.limits)?;
+        // A gang whose commit has failed may lack a rank's files.
+        let has_failed_commit = exit.ranks > 1 && barrier::rounds(&spool) > 0;
+        if (!survey.compare(&spool) || has_failed_commit) && has_crashed {
+            return Ok(());
+        }
+        let evidence = Evidence::read(&spool, exit.ranks);
+        let find = |survey: &Survey, is_strict: bool| {
+            let torn = find_torn(&source, survey, &evidence, exit.ending, is_strict);
+            if settings.lockstep { torn.of_one_rank(survey) } else { torn }
+        };
+        let mut torn = find(&survey, true);
+        // The other ranks of a gang would keep their shares of the save.
+        let left_out =
+            cut::find(&source, &survey, &torn, &evidence).filter(|_| !settings.lockstep).unwrap_or_default();
+        for path in &left_out {
+            survey.0.remove(path);
+        }
+        // The snapshot before is the better one if the job has committed it, or if all that is new has only destroyed it.
+        torn.0.retain(|path, _| {
+            survey
+                .0
+                .get(path)
+                .is_some_and(|item| item.saved.is_some_and(|(_, size)| size > 0) || commits(&spool))
+        });
+        let has_other_work = survey.0.iter().any(|(path, item)| {
+            item.is_changed() && source.is_work(path, item) && !torn.0.contains_key(path)
+        });
+        let has_lost_its_saves = exit.ending > Ending::Stopped && survey.has_lost_its_saves(&spool);
+        let deleted = (has_lost_its_saves && !settings.lockstep).then(|| "it had deleted its saves".into());
+        match torn.cause().or(deleted) {
+            Some(_) if commits(&spool) => return Ok(()),
+            Some(cause) if !has_other_work || has_lost_its_saves => {
+                return Err(io::Error::other(format!("{}: {cause}", Assessment::ENDED_DURING_A_SAVE)));
+            }
+            _ => {}
+        }
+        let is_first = queue::next_sequence(&spool) == 1;
+        let sequence = if settings.lockstep {
+            // An earlier round may not have become complete.
+            let has_advanced = (survey.has_changed(&spool) || !is_first) && !has_lost_its_saves;
+            spool.set(LAST_PART, &LastPart { needs_progress: true, has_advanced })?;
+            queue::commit_number(barrier::rounds(&spool)).saturating_add(1)
+        } else if survey.files() > 0 && survey.has_changed(&spool) {
+            queue::next_sequence(&spool)
+        } else {
+            return Ok(());
+        };
+        let note = left_out
+            .first()
+            .map(|path| format!("leaves out the unfinished save {:.120}", path.to_string_lossy()));
+        let assessment = if is_first && has_crashed && has_kept_a_torn_save(&source, &survey) {
+            Assessment { saved_in: 0, is_torn: true, note }
+        } else {
+            let is_torn = left_out.is_empty() && !find(&survey, false).0.is_empty();
+            Assessment { saved_in: survey.saved(&source, &spool, sequence).saved_in, is_torn, note }
+        };
+        let folder = if source.kept.is_empty() {
+            for path in left_out.iter().rev() {
+                let (parent, name) = source.dir.parent_of(path)?;
+                dir::remove(&parent.at(name))?;
+            }
+            copy::prepare_in_place(&source, &survey)?;
+            self.folder()
+        } else {
+            copy::copy(&source, &survey, &spool, Method::Ended)?;
+            spool.at(PARTIAL)
+        };
+        spool.set(&queue::assessment(sequence), &assessment)?;
+        queue::push(&spool, &folder, sequence, false, began)?;
+        // At worst, the same snapshot is taken again.
+        let _ = spool.set(TAKEN, &true);
+        Ok(())
+    }
+}
+
+/// Whether the newest restored save is torn, and the attempt has written nothing like it. Whatever else the attempt wrote
+/// before it failed is then no progress.
+fn has_kept_a_torn_save(source: &Source, survey: &Survey) -> bool {
+    let restored =
+        survey.files_newest_first().into_iter().filter(|(_, item)| !item.is_changed() && !item.is_log());
+    restored.take(NEWEST_FILES).any(|(path, item)| {
+        source.is_whole(path, item) == Some(false)
+            && !names::is_temporary(path)
+            && survey.new_saves().all(|(new, _)| new.extension() != path.extension())
+    })
+}
+
+/// Unless it `is_strict`, a file also counts as torn if nobody has seen it closed.
+fn find_torn(source: &Source, survey: &Survey, evidence: &Evidence, ending: Ending, is_strict: bool) -> Torn {
+    if ending == Ending::Succeeded {
+        return Torn::default();
+    }
+    let is_unseen = |item: &Item| item.modified() > evidence.seen_until;
+    let was_cut_off = |item: &Item| matches!(ending, Ending::Killed | Ending::Interrupted) && is_unseen(item);
+    let is_doubtful = |path: &Path, item: &Item| {
+        let (size, saved) = (item.meta.len(), item.saved.map(|(_, size)| size));
+        let usual = evidence.sizes.get(&names::series(path)).copied().or(saved);
+        let was_open = evidence.open.contains(&item.stamp) || was_cut_off(item);
+        let is_short = usual.is_some_and(|usual| size < usual && (was_open || size == 0));
+        ending > Ending::Stopped && (is_short || was_open && !is_strict)
+    };
+    let is_at_rest = evidence.is_at_rest && !survey.new_saves().any(|(_, item)| is_unseen(item));
+    let doubts = Doubts {
+        file: &is_doubtful,
+        missing_files: ending > Ending::Stopped && !is_at_rest,
+        first_save: &|item| !is_strict && was_cut_off(item),
+    };
+    let mut torn = Torn::find(source, survey, &doubts);
+    // No program resumes from these.
+    torn.0.retain(|path, _| {
+        !names::is_temporary(path) || path.parent().and_then(|folder| source.save_folder(folder)).is_some()
+    });
+    let is_document =
+        |path: &Path| !is_strict && path.extension().is_some_and(|extension| extension == "json");
+    let documents =
+        survey.0.iter().filter(|(path, item)| item.is_log() && item.is_changed() && is_document(path));
+    let documents = documents.filter(|(path, item)| source.is_whole(path, item) == Some(false));
+    torn.0.extend(documents.map(|(path, _)| (path.clone(), "was not written to its end")));
+    torn
+}
