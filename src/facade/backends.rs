@@ -68,7 +68,9 @@ pub mod kubernetes {
 
 /// This machine as a cluster, and the guard that supervises each attempt.
 pub mod local {
-    pub use starling_backend::local::{LocalBackend, LocalConfig, LogLimits, parse_key, parse_key_of};
+    pub use starling_backend::attempt_keys::{parse_key, parse_key_of};
+    pub use starling_backend::common_spec::LogLimits;
+    pub use starling_backend::local::{LocalBackend, LocalConfig};
 
     /// Gives an attempt its own cgroup (version 2) where the system allows it.
     pub mod cgroup {
@@ -101,8 +103,9 @@ pub mod local {
     pub mod guard {
         pub use starling_backend::guard::{
             BY_SCHEDULER, Entry, HOSTS_FILE, HOSTS_VARIABLE, LOST_CONTACT, TRANSFER_STEP_VARIABLE,
-            TransferStep, WARNINGS_VARIABLE, main, pod_spec_text, stopped_by,
+            TransferStep, WARNINGS_VARIABLE, pod_spec_text, stopped_by,
         };
+        pub use starling_backend::machines::guard_main as main;
 
         /// Copies a rank's output into files of bounded size.
         pub mod logs {

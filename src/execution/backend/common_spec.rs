@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use starling_base::{Instant, Span};
+use starling_base::{Bytes, Instant, Span};
 use starling_protocol::api::StartCommand;
 
 use crate::environment::Warning;
@@ -10,12 +10,7 @@ use crate::files::GuardSpec;
 
 /// The part of a guard's spec that every backend takes from the job.
 /// The caller adds the ranks, the folders and the way to the lease.
-pub fn common_spec(
-    command: &StartCommand,
-    cookie: String,
-    notice: Span,
-    logs: crate::local::LogLimits,
-) -> GuardSpec {
+pub fn common_spec(command: &StartCommand, cookie: String, notice: Span, logs: LogLimits) -> GuardSpec {
     let (spec, warning) = (&command.spec, Warning::of(&command.spec));
     GuardSpec {
         version: Default::default(),
@@ -47,5 +42,57 @@ pub fn common_spec(
         replica: spec.requirements.replica.is_some(),
         sampling: None,
         remote: None,
+    }
+}
+
+/// How much output is kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogLimits {
+    /// Bytes of one file before it is rotated; default 16 MiB.
+    pub file_bytes: Bytes,
+    /// Files per rank and stream; default 4.
+    pub files: u32,
+}
+
+impl Default for LogLimits {
+    fn default() -> Self {
+        Self { file_bytes: Bytes::mib(16), files: 4 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use starling_base::PeerName;
+
+    use crate::conformance::{key, start};
+    use crate::environment::common_env;
+
+    #[test]
+    fn local_rank_is_set_for_one_gpu_unless_the_job_decides() {
+        for (keys, expected) in [
+            ("", Some("0")),
+            ("resources: {gpus: 1}\nnodes: 2", Some("0")),
+            ("resources: {gpus: 2}", None),
+            ("env: {LOCAL_RANK: ''}", None),
+            ("resources: {gpus: 2}\nenv: {LOCAL_RANK: 1}", Some("1")),
+        ] {
+            let spec = starling_model::spec_input::parse_spec(format!("run: x\n{keys}").as_bytes())
+                .expect(keys)
+                .spec;
+            let env = common_env(
+                &start(key(1), spec),
+                &PeerName::new("a").expect("a name"),
+                &BTreeMap::new(),
+                "",
+                &[],
+            );
+            assert_eq!(
+                env.iter().find(|(name, _)| name == "LOCAL_RANK").map(|(_, rank)| rank.as_str()),
+                expected,
+                "{keys}"
+            );
+        }
     }
 }

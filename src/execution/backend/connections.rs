@@ -13,8 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use starling_os::processes;
-use starling_os::task;
+use starling_os::{processes, task};
 use starling_protocol::api::AttemptKey;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
@@ -121,7 +120,7 @@ pub(crate) async fn listen_locally(news: PathBuf, attempts: PathBuf, connector: 
 
 /// Jobs may run as the peer's user, so the caller must be a child of the guard of the attempt that it names.
 async fn identify(caller: &mut UnixStream, attempts: &Path) -> io::Result<AttemptKey> {
-    let key = crate::local::parse_key(&read_text(caller).await?).ok_or(ErrorKind::InvalidData)?;
+    let key = crate::attempt_keys::parse_key(&read_text(caller).await?).ok_or(ErrorKind::InvalidData)?;
     let (dir, pid) = (AttemptDir::new(attempts.join(key.to_string())), caller.peer_cred()?.pid());
     let check = move || {
         let parent = processes::read(processes::read(pid?)?.parent)?;
@@ -133,7 +132,7 @@ async fn identify(caller: &mut UnixStream, attempts: &Path) -> io::Result<Attemp
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conformance::key;
+    use crate::attempt_keys::key;
     use crate::files::{Guarded, write_json};
 
     #[tokio::test]

@@ -15,7 +15,7 @@ use starling_base::{Bytes, CompactCollect, Span};
 
 use crate::files::{AttemptDir, GuardSpec};
 use crate::isolation::ContainerMounts;
-use crate::local::discovery::machine_memory;
+use crate::limits::machine_memory;
 
 /// A cheap call that needs the runtime's daemon or storage.
 pub const LIST_NOTHING: [&str; 4] = ["ps", "-q", "--filter", "name=^starling-probe$"];

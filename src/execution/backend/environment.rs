@@ -16,7 +16,6 @@ use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Spool};
 use super::files::NoticeTo;
 use crate::batch_script;
 use crate::job_files::datasets::node_cache::PLAN_VARIABLE;
-pub use crate::local::guard_spec::{Host, guard_spec};
 
 /// What of the peer's own environment a job may see.
 pub(crate) const INHERITED: [&str; 7] = ["PATH", "HOME", "LANG", "USER", "TMPDIR", "TZ", "LD_LIBRARY_PATH"];
@@ -244,37 +243,4 @@ pub(crate) fn inherit<'a>(mut env: Env, names: impl IntoIterator<Item = &'a &'st
         }
     }
     env
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::conformance::{key, start};
-
-    #[test]
-    fn local_rank_is_set_for_one_gpu_unless_the_job_decides() {
-        for (keys, expected) in [
-            ("", Some("0")),
-            ("resources: {gpus: 1}\nnodes: 2", Some("0")),
-            ("resources: {gpus: 2}", None),
-            ("env: {LOCAL_RANK: ''}", None),
-            ("resources: {gpus: 2}\nenv: {LOCAL_RANK: 1}", Some("1")),
-        ] {
-            let spec = starling_model::spec_input::parse_spec(format!("run: x\n{keys}").as_bytes())
-                .expect(keys)
-                .spec;
-            let env = common_env(
-                &start(key(1), spec),
-                &PeerName::new("a").expect("a name"),
-                &BTreeMap::new(),
-                "",
-                &[],
-            );
-            assert_eq!(
-                env.iter().find(|(name, _)| name == "LOCAL_RANK").map(|(_, rank)| rank.as_str()),
-                expected,
-                "{keys}"
-            );
-        }
-    }
 }

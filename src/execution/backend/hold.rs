@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
 
-pub use starling_base::lock as open;
-use starling_base::{CompactCollect, ContactId, Instant, Leeway, Span};
+use starling_base::{CompactCollect, ContactId, Instant, Leeway, Span, lock};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason};
 use tokio::sync::Notify;
@@ -24,7 +23,7 @@ pub struct Renewals(Mutex<BTreeMap<(ContactId, u64), Instant>>);
 impl Renewals {
     /// What a new attempt was bound with, unless there is something newer.
     pub fn first(&self, contact: (ContactId, u64), sent_at: Instant) {
-        open(&self.0).entry(contact).or_insert(sent_at);
+        lock(&self.0).entry(contact).or_insert(sent_at);
     }
     /// A renewal that counts. What none of these is bound to is forgotten.
     pub fn renewed<'h>(
@@ -35,13 +34,13 @@ impl Renewals {
     ) {
         let each = |hold: &Hold| hold.binding.each().map(|b| (b.contact, b.incarnation));
         let used: BTreeSet<(ContactId, u64)> = holds.flat_map(each).compact_collect();
-        let mut renewals = open(&self.0);
+        let mut renewals = lock(&self.0);
         renewals.retain(|binding, _| used.contains(binding));
         renewals.insert((contact, incarnation), sent_at);
     }
     /// The older one of all that it is bound to. Without one of them none counts.
     fn oldest(&self, binding: Binding) -> Option<Instant> {
-        let renewals = open(&self.0);
+        let renewals = lock(&self.0);
         binding.each().map(|b| renewals.get(&(b.contact, b.incarnation)).copied()).min().flatten()
     }
 }
@@ -142,30 +141,30 @@ impl<A> Default for Outbox<A> {
 impl<A> Outbox<A> {
     /// Queues an event for the core.
     pub fn say(&self, event: BackendEvent) {
-        open(&self.events).push_back(event);
+        lock(&self.events).push_back(event);
         self.changed.notify_one();
     }
     /// Queues an action for the loop.
     pub fn act(&self, act: A) {
-        open(&self.acts).push_back(act);
+        lock(&self.acts).push_back(act);
         self.changed.notify_one();
     }
     /// A guard shall ask.
     pub fn wake(&self, key: AttemptKey) {
-        open(&self.wakes).push(key);
+        lock(&self.wakes).push(key);
         self.changed.notify_one();
     }
     /// Takes the oldest queued event.
     pub fn next_event(&self) -> Option<BackendEvent> {
-        open(&self.events).pop_front()
+        lock(&self.events).pop_front()
     }
     /// Takes all queued actions.
     pub fn take_acts(&self) -> Vec<A> {
-        open(&self.acts).drain(..).collect()
+        lock(&self.acts).drain(..).collect()
     }
     /// Takes the attempts whose guards must be woken.
     pub fn take_wakes(&self) -> Vec<AttemptKey> {
-        std::mem::take(&mut *open(&self.wakes))
+        std::mem::take(&mut *lock(&self.wakes))
     }
 }
 

@@ -5,6 +5,7 @@
 
 pub mod agent;
 pub mod allocation;
+pub mod attempt_keys;
 pub mod batch_script;
 pub mod cgroup;
 pub mod checkpoints;
@@ -36,6 +37,7 @@ mod program;
 pub mod provisions;
 pub mod pull;
 pub mod queued;
+pub mod read_only;
 pub mod remote;
 pub mod replica;
 pub mod revision;
@@ -59,10 +61,12 @@ use starling_model::report::Item;
 use starling_model::samples::Samples;
 use starling_model::topology::Topology;
 use starling_protocol::api::AttemptKey;
+use starling_protocol::disks::{DiskRequest, MachineStorage, NodeDisk};
 use starling_protocol::{BackendCommand, BackendEvent};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
-use self::job_files::{SentOutputs, Trees, Workspace};
+use self::job_files::{SentOutputs, Trees};
+use crate::job_files::workspace::Workspace;
 
 /// What a backend found at its start.
 #[derive(Debug, Clone, Default)]
@@ -77,6 +81,17 @@ pub struct Discovery {
     pub notes: Vec<String>,
     /// One line each: what is there and cannot be used, so that a person should look.
     pub warnings: Vec<String>,
+}
+
+/// The disks of a cluster's agents.
+#[async_trait]
+pub trait AgentDisks: Sync {
+    /// Follows what the core must know. A change is there before the events that offer a new machine.
+    fn watch(&self) -> watch::Receiver<Vec<NodeDisk>>;
+    /// The declared datasets that any machine has. One that has not said so is taken to have the peer's `own`.
+    fn datasets(&self, own: &[Item]) -> Vec<Item>;
+    /// Asks every machine, or the one with this name.
+    async fn ask(&self, request: &DiskRequest, node: Option<&str>) -> Vec<MachineStorage>;
 }
 
 /// Drives one cluster's own scheduler. Every call may be repeated; doing twice is doing once.
@@ -100,19 +115,19 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Follows [`Discovery::container_runtime`], if that can change while the peer runs.
     #[doc(hidden)]
-    fn container_runtime(&self) -> Option<tokio::sync::watch::Receiver<Option<String>>> {
+    fn container_runtime(&self) -> Option<watch::Receiver<Option<String>>> {
         None
     }
 
     /// Follows the images that it has pulled, unless its [`BackendEvent::Nodes`] name them.
     #[doc(hidden)]
-    fn images(&self) -> Option<tokio::sync::watch::Receiver<Vec<Item>>> {
+    fn images(&self) -> Option<watch::Receiver<Vec<Item>>> {
         None
     }
 
     /// The disks of its agents, if it has agents.
     #[doc(hidden)]
-    fn agent_disks(&self) -> Option<machines::AgentDisks> {
+    fn agent_disks(&self) -> Option<&dyn AgentDisks> {
         None
     }
 
@@ -254,7 +269,7 @@ pub trait Backend: Send + Sync + 'static {
     async fn prefetch_to_nodes(
         &self,
         _copies: &starling_protocol::prefetch::NodeCopies,
-        progress: tokio::sync::watch::Sender<starling_model::staging::Part>,
+        progress: watch::Sender<starling_model::staging::Part>,
     ) {
         progress.send_modify(|part| part.state = starling_model::staging::PartState::There);
     }

@@ -7,9 +7,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::CompactCollect;
 use starling_base::text::words;
 use starling_os::shared_folder;
-use starling_protocol::api::AttemptKey;
 
-use crate::Backend;
 use crate::files::{AttemptDir, read_json, write_json_unsynced};
 use crate::guard::remote::{LINE_BYTES_MAX, What};
 
@@ -84,10 +82,7 @@ pub fn are_silent(attempt: &AttemptDir, ranks: impl IntoIterator<Item = u32>) ->
 }
 
 /// The notices of all guards of an attempt. Blocks.
-pub fn notices(backend: &dyn Backend, key: AttemptKey) -> Vec<String> {
-    let Some(attempt) = backend.workspace().map(|workspace| workspace.attempt(key)) else {
-        return Vec::new();
-    };
+pub fn notices(attempt: &AttemptDir) -> Vec<String> {
     let entries = fs::read_dir(attempt.path()).into_iter().flatten().flatten().take(ENTRIES_MAX);
     let nodes = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"node-"));
     let nodes = nodes.map(|entry| entry.path()).filter(|node| shared_folder::is_trusted(node));

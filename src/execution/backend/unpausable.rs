@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use starling_base::text::words;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_model::check::{Check, Verdict};
 use starling_os::clock;
 use starling_os::pause::Tracer;
@@ -12,7 +12,6 @@ use starling_protocol::api::AttemptKey;
 
 use crate::cgroup::Cgroup;
 use crate::files::{AttemptDir, read_json};
-use crate::hold::open;
 
 /// A guard that shares a folder with its peer writes the reason here.
 pub(crate) const FILE: &str = "unpausable";
@@ -32,13 +31,13 @@ impl Unpausable {
     /// Remembers it, and returns the event for the core.
     pub fn note(&self, key: AttemptKey, why: &str) -> BackendEvent {
         let text = format!("job {} could not be paused if its lease ran out: {}", key.job, words(why, 200));
-        *open(&self.0) = Some((clock::now(), text));
+        *lock(&self.0) = Some((clock::now(), text));
         BackendEvent::Note { key, text: starling_model::pause::UNAVAILABLE.into() }
     }
 
     /// A warning, for a day.
     pub fn check(&self) -> Option<Check> {
-        open(&self.0).clone().filter(|(at, _)| clock::now() < *at + SHOWN_FOR).map(|(_, text)| warning(text))
+        lock(&self.0).clone().filter(|(at, _)| clock::now() < *at + SHOWN_FOR).map(|(_, text)| warning(text))
     }
 }
 

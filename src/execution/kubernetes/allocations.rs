@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use starling_backend::files::Binding;
-use starling_backend::hold::open;
 use starling_backend::queued;
-use starling_base::{CompactCollect, Span};
+use starling_base::{CompactCollect, Span, lock};
 use starling_model::JobSpec;
 use starling_model::pod::list;
 use starling_protocol::allocation::{NEEDS_ROOM, is_queued};
@@ -72,7 +71,7 @@ impl Keeper {
         if removed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < CREATED_WITHIN.to_std())) {
             return false;
         }
-        open(&self.forgotten).retain(|other| *other != key);
+        lock(&self.forgotten).retain(|other| *other != key);
         true
     }
 }

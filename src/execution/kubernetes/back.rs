@@ -12,8 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_backend::files::{optional, read_json, write_json};
 use starling_backend::guard::stopped_by;
-use starling_backend::hold::open;
-use starling_base::CompactCollect;
+use starling_base::{CompactCollect, lock};
 use starling_model::Outcome;
 use starling_os::task;
 use starling_protocol::api::{AttemptKey, Unreachable};
@@ -61,7 +60,7 @@ pub(super) enum Step {
 impl Keeper {
     /// Pods may come from now on. True if they may. Where no guard asks for the right to run, this gives it.
     pub(super) fn may_release(&self, key: AttemptKey) -> bool {
-        let guarded = open(&self.live).get(&key).map(|l| l.kept.guarded);
+        let guarded = lock(&self.live).get(&key).map(|l| l.kept.guarded);
         match guarded {
             Some(true) => true,
             Some(false) => {
@@ -86,7 +85,7 @@ impl Keeper {
 
     /// It is not to begin, and may have: what can be known of it is found out first.
     pub(super) fn begin_back(&self, key: AttemptKey, outcome: Outcome, absent: bool) {
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key).filter(|l| l.begun.is_none()) else { return };
         if live.back.is_none() {
             live.back = Some(Back { outcome, absent, proofs: 0 });
@@ -118,7 +117,7 @@ impl Keeper {
 
     /// Its Job is over, and no pod of it was ever seen: it ran, and only the Job can say how it ended.
     pub(super) fn ran_unseen(&self, key: AttemptKey) {
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         let begun =
             Begun { pods: (0..live.kept.parts).map(|n| (n, format!("{UNSEEN}{n}"))).compact_collect() };
@@ -147,10 +146,10 @@ impl Keeper {
         let runs = pods.iter().any(|p| p.running);
         // What has ended is over for good. Of what runs the watch tells, and also when it is gone again.
         // The watch may tell of the same end right now, and must not conclude while this does.
-        let alone = open(&self.digesting);
+        let alone = lock(&self.digesting);
         pods.iter().filter(|p| p.ended.is_some()).for_each(|pod| self.pod_seen(pod.clone(), true));
         drop(alone);
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return Step::Wait };
         live.busy = false;
         if live.begun.is_some() {
@@ -235,7 +234,7 @@ impl Keeper {
     /// What was to be known is not.
     pub(super) fn not_weighed(&self, key: AttemptKey, error: &ApiError) {
         tracing::info!(%key, trace = self.dir(key).trace(), %error, "whether an attempt runs is not known: not given back");
-        if let Some(live) = open(&self.live).get_mut(&key) {
+        if let Some(live) = lock(&self.live).get_mut(&key) {
             live.busy = false;
             live.partial = live.partial.map(|_| 0);
             if let Some(back) = &mut live.back {

@@ -37,7 +37,7 @@ impl Desk {
         let queued = config.queue.is_some();
         let keeper = Arc::new(Keeper::new(config).expect("a book"));
         if queued {
-            open(&keeper.features).said(Feature::Kueue, Ok(true), clock::now());
+            lock(&keeper.features).said(Feature::Kueue, Ok(true), clock::now());
         }
         let mut spec = script("true");
         spec.on_lost_contact.grace = None;
@@ -90,11 +90,11 @@ impl Desk {
         self.keeper.weigh(key(1), job, pods, &up)
     }
     fn begun(&self) -> bool {
-        open(&self.keeper.live).get(&key(1)).is_some_and(|l| l.begun.is_some())
+        lock(&self.keeper.live).get(&key(1)).is_some_and(|l| l.begun.is_some())
     }
     /// It has waited for a minute.
     fn waited(&self) {
-        if let Some(live) = open(&self.keeper.live).get_mut(&key(1)) {
+        if let Some(live) = lock(&self.keeper.live).get_mut(&key(1)) {
             live.pending_since = Some(clock::now() - Span::secs(60));
         }
     }
@@ -184,7 +184,7 @@ fn a_job_that_is_over_ran_though_nobody_saw_it() {
         }
         assert!(desk.begun() && desk.ended().is_none(), "{condition:?}");
         let long_ago = clock::now() - Span::secs(60);
-        if let Some(live) = open(&desk.keeper.live).get_mut(&key(1)) {
+        if let Some(live) = lock(&desk.keeper.live).get_mut(&key(1)) {
             live.over_since = Some(long_ago);
         }
         let (jobs, pods) = (Mirror::default(), Mirror::listed());

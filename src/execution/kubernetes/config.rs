@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use starling_backend::local::LogLimits;
+use starling_backend::common_spec::LogLimits;
 use starling_base::{Bytes, Leeway, PeerName, Span};
 use starling_model::config::{KubernetesBackendConfig, KubernetesTenant, KubernetesVolume};
 

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use starling_backend::hold::open;
 use starling_backend::job_files::channel::Transfers;
-use starling_base::{CompactCollect, TreeId};
+use starling_base::{CompactCollect, TreeId, lock};
 use starling_data::Hold;
 use starling_model::files::DatasetUse;
 use starling_os::task::SpawnBoxed;
@@ -17,7 +16,7 @@ use super::keeper::Keeper;
 impl Keeper {
     /// Notes that a version is whole in the store: before the attempt starts, or later if the job follows the dataset.
     pub(super) async fn dataset_arrived(&self, key: AttemptKey, dataset: &DatasetUse, hold: Hold) {
-        if !open(&self.live).contains_key(&key) {
+        if !lock(&self.live).contains_key(&key) {
             self.view(key, hold.clone()).await;
         }
         self.server.files.dataset_arrived(key, dataset, hold);
@@ -28,7 +27,7 @@ impl Keeper {
         let Some((_, root)) = &self.config.shared_volume else { return };
         let problem = match hold.view().await {
             Ok(view) if view.path().starts_with(root) => {
-                open(&self.server.views).entry(key).or_default().insert(hold.id(), view);
+                lock(&self.server.views).entry(key).or_default().insert(hold.id(), view);
                 return;
             }
             Ok(view) => format!("{} is outside kubernetes.shared_path", view.path().display()),
@@ -39,7 +38,7 @@ impl Keeper {
 
     /// The folders that an attempt's pods may mount.
     pub(super) fn views(&self, key: AttemptKey) -> BTreeMap<TreeId, PathBuf> {
-        let all = open(&self.server.views);
+        let all = lock(&self.server.views);
         let views = all.get(&key).into_iter().flatten();
         views.map(|(tree, view)| (*tree, view.path().to_owned())).compact_collect()
     }

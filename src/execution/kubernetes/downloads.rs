@@ -1,7 +1,6 @@
 //! Lists what pods download from the peer in `starling mesh transfers`.
 
-use starling_backend::hold::open;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_data::Progress;
 use starling_model::flow::{Class, Flow};
 use starling_os::clock;
@@ -29,7 +28,7 @@ impl Keeper {
         progress: Option<(u64, u64)>,
     ) {
         let Some((pod, trees)) = live.pods.get(uid).zip(self.server.files.trees.get()) else { return };
-        let mut all = open(&self.server.downloads);
+        let mut all = lock(&self.server.downloads);
         let earlier = all.remove(uid);
         let Some((done, total)) = progress.filter(|(done, total)| done < total) else { return };
         let begin = || {
@@ -48,6 +47,6 @@ impl Keeper {
     }
 
     pub(super) fn forget_silent_downloads(&self) {
-        open(&self.server.downloads).retain(|_, download| clock::now().since(download.heard) < SILENCE_MAX);
+        lock(&self.server.downloads).retain(|_, download| clock::now().since(download.heard) < SILENCE_MAX);
     }
 }

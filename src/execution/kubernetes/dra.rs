@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
-use starling_backend::hold::open;
-use starling_base::{Bytes, Span};
+use starling_base::{Bytes, Span, lock};
 use starling_protocol::api::AttemptKey;
 
 use super::api::{Api, ApiError, escape};
@@ -146,7 +145,7 @@ pub(super) struct Devices {
 impl Devices {
     /// Whether they were listed, or are known not to be available. Until then, a report would lack GPUs.
     pub fn settled(&self) -> bool {
-        self.listed() || open(&self.unavailable).is_some()
+        self.listed() || lock(&self.unavailable).is_some()
     }
 
     fn listed(&self) -> bool {
@@ -162,7 +161,7 @@ impl Devices {
 
     /// The server's words, if the cluster has DRA and this account may not read it.
     pub fn forbidden(&self) -> Option<String> {
-        match &*open(&self.unavailable) {
+        match &*lock(&self.unavailable) {
             Some(ApiError::Refused(403, why)) if !self.listed() => Some(why.clone()),
             _ => self.slices.refused().or_else(|| self.claims.refused()),
         }
@@ -181,7 +180,7 @@ impl Watch {
             let Some(answer) = self.stop.run_until_cancelled(probe).await else { return };
             let Err(error) = answer else { break };
             let said_no = error.is_404() || matches!(error, ApiError::Refused(..));
-            *open(&self.devices.unavailable) = Some(error);
+            *lock(&self.devices.unavailable) = Some(error);
             if self.pause(if said_no { AFTER_NO } else { AFTER_SILENCE }).await {
                 return;
             }

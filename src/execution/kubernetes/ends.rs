@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 
 use starling_backend::files::{Ended, write_json};
 use starling_backend::guard::{BY_SCHEDULER, stopped_by};
-use starling_backend::hold::open;
-use starling_base::{Bytes, Span};
+use starling_base::{Bytes, Span, lock};
 use starling_model::Outcome;
 use starling_os::clock;
 use starling_protocol::BackendEvent;
@@ -70,13 +69,13 @@ pub(super) struct Sight<'a> {
 impl Keeper {
     /// Reads what Kubernetes said meanwhile.
     pub(super) fn digest(&self) {
-        let _alone = open(&self.digesting);
+        let _alone = lock(&self.digesting);
         while let Some(seen) = self.next_seen() {
             match seen {
                 Seen::Job(job, there) => self.job_seen(&job, there),
                 Seen::Pod(pod, there) => self.pod_seen(*pod, there),
                 Seen::Event(key, why) => {
-                    if let Some(live) = open(&self.live).get_mut(&key)
+                    if let Some(live) = lock(&self.live).get_mut(&key)
                         && lacks_pods(live)
                         && live.event.is_none()
                     {
@@ -102,7 +101,7 @@ impl Keeper {
             }
             return;
         };
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         if there {
             live.uid = Some(job.metadata.uid.clone());
@@ -129,7 +128,7 @@ impl Keeper {
         if !self.is_ours(key, &pod.mark) {
             return;
         }
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         if !there || matches!(pod.trouble, Some(Trouble::Deleted(_))) {
             // Its guard asked, and is not there any more to be told.
@@ -246,7 +245,7 @@ impl Keeper {
         // Of a SIGKILL that nobody here asked for Kubernetes may know that it was for memory.
         let to_learn = [Outcome::Stopped(BY_SCHEDULER.into()), Outcome::Signaled(9)];
         if to_learn.contains(&ended.outcome) {
-            if let Some(live) = open(&self.live).get_mut(&key) {
+            if let Some(live) = lock(&self.live).get_mut(&key) {
                 if live.first_failure.is_none() {
                     live.first_to_fail.get_or_insert(index);
                 }
@@ -260,7 +259,7 @@ impl Keeper {
     /// One part is over for good.
     pub(super) fn part_ended(&self, key: AttemptKey, index: u32, ended: Ended) {
         let (all_over, settled) = {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let Some(live) = all.get_mut(&key) else { return };
             if live.parts.contains_key(&index) {
                 return;
@@ -289,7 +288,7 @@ impl Keeper {
     /// Every part is over.
     fn finish(&self, key: AttemptKey) {
         let ended = {
-            let all = open(&self.live);
+            let all = lock(&self.live);
             let Some(live) = all.get(&key) else { return };
             let Some(any) = live.first_failure.as_ref().or(live.parts.values().next()) else { return };
             let told = matches!(any.outcome, Outcome::Stopped(_) | Outcome::Signaled(_));
@@ -314,7 +313,7 @@ impl Keeper {
         match self.dir(key).revoke_token() {
             Ok(true) => self.close_unstarted(key, outcome),
             Ok(false) => {
-                let unseen = open(&self.live).get(&key).is_some_and(|l| self.may_run_unseen(key, l));
+                let unseen = lock(&self.live).get(&key).is_some_and(|l| self.may_run_unseen(key, l));
                 if unseen {
                     self.begin_back(key, outcome, false);
                 }
@@ -328,7 +327,7 @@ impl Keeper {
     /// What became of making its Job.
     pub(super) fn made(&self, key: AttemptKey, made: Made) {
         {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let Some(live) = all.get_mut(&key) else {
                 drop(all);
                 // Stopped meanwhile: the right to run is gone, and what was made is taken back.
@@ -367,7 +366,7 @@ impl Keeper {
 
     /// Its pods were taken back, or not.
     pub(super) fn held(&self, key: AttemptKey, done: bool) {
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         live.busy = false;
         live.since = clock::now();
@@ -385,7 +384,7 @@ impl Keeper {
     /// The server's own word about the Job of an attempt.
     pub(super) fn looked(&self, key: AttemptKey, answer: Result<Job, ApiError>) {
         {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let Some(live) = all.get_mut(&key) else { return };
             live.busy = false;
             match &answer {
@@ -406,7 +405,7 @@ impl Keeper {
 
     /// It is provably not there, if it was said often enough.
     fn absent(&self, key: AttemptKey) {
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         if live.absent.0 < ABSENT_ANSWERS || live.begun.is_some() || !live.wanted || live.busy {
             // What has begun is asked for at its pods and its guard.
@@ -433,7 +432,7 @@ impl Keeper {
 
     /// One look at every attempt; what time alone brings is done here.
     pub(super) fn look(&self, sight: &Sight<'_>) {
-        let keys: Vec<AttemptKey> = open(&self.live).keys().copied().collect();
+        let keys: Vec<AttemptKey> = lock(&self.live).keys().copied().collect();
         for key in keys {
             self.look_at(key, sight);
         }
@@ -442,7 +441,7 @@ impl Keeper {
 
     fn look_at(&self, key: AttemptKey, sight: &Sight<'_>) {
         let now = clock::now();
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         if live.parts.len() >= live.kept.parts.max(1) as usize {
             // Its end could not be written.

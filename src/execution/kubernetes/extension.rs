@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 
 use starling_backend::extension;
-use starling_backend::hold::open;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_os::clock;
 use starling_protocol::api::{AttemptKey, StopReason};
 
@@ -28,7 +27,7 @@ impl Keeper {
     /// What a guard that asks now is told.
     pub(super) fn offer_extension(&self, key: AttemptKey) -> Option<Span> {
         let grace = extension::read(&self.dir(key)).ok()??;
-        open(&self.live).get_mut(&key).filter(|live| live.hold.fenced.is_none())?.hold.leased_at =
+        lock(&self.live).get_mut(&key).filter(|live| live.hold.fenced.is_none())?.hold.leased_at =
             clock::now();
         Some(grace)
     }
@@ -37,7 +36,7 @@ impl Keeper {
     pub(super) fn note_reporting(&self, nodes: Option<&BTreeSet<String>>) {
         let now = clock::now();
         let reports = |node: &String| nodes.is_none_or(|nodes| nodes.contains(node));
-        for live in open(&self.live).values_mut() {
+        for live in lock(&self.live).values_mut() {
             for (rank, uid) in live.begun.iter().flat_map(|begun| &begun.pods) {
                 if live
                     .pods

@@ -9,8 +9,7 @@
 use hyper::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use starling_backend::hold::open;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_model::{JobSpec, Outcome};
 use starling_os::clock;
 use starling_protocol::api::{AttemptKey, StartCommand};
@@ -141,7 +140,7 @@ impl Keeper {
     /// What a start may use; none: not known yet, and it waits here.
     pub(super) fn gangs_for(&self, start: &StartCommand) -> Option<Gangs> {
         let now = clock::now();
-        let mut features = open(&self.features);
+        let mut features = lock(&self.features);
         let unknown = self.may_use(Some(&start.spec)).any(|f| features.there(f, now).is_none());
         if unknown {
             features.parked.entry(start.key).or_insert_with(|| (start.clone(), now));
@@ -157,14 +156,14 @@ impl Keeper {
 
     /// It does not wait to be started any more.
     pub(super) fn unpark(&self, key: AttemptKey) {
-        open(&self.features).parked.remove(&key);
+        lock(&self.features).parked.remove(&key);
     }
 
     /// Starts what waited and need not any more; what waited for too long is given back.
     pub(super) fn start_parked(&self) {
         let now = clock::now();
         let (ready, late) = {
-            let mut features = open(&self.features);
+            let mut features = lock(&self.features);
             let late: Vec<AttemptKey> = features
                 .parked
                 .iter()
@@ -186,7 +185,7 @@ impl Keeper {
 
     /// Features whose state is to be asked for now.
     fn features_due(&self, now: Instant) -> Vec<Feature> {
-        let features = open(&self.features);
+        let features = lock(&self.features);
         let due = |f: &Feature| features.of(*f).asked.is_none_or(|at| now.since(at) > AGAIN);
         self.may_use(None).filter(due).collect()
     }
@@ -195,7 +194,7 @@ impl Keeper {
     pub(super) fn group_refused(&self, folder: &str, why: &str) {
         let feature = Feature::of_group(folder);
         let now = clock::now();
-        if let Some(known) = open(&self.features).known.get_mut(feature as usize) {
+        if let Some(known) = lock(&self.features).known.get_mut(feature as usize) {
             (known.off_until, known.asked) = (Some(now + REFUSED_FOR), None);
         }
         tracing::warn!("{} cannot be used, gangs are placed without it: {why}", feature.resource().0);
@@ -209,7 +208,7 @@ impl Keeper {
             Some((folder, _)) => Feature::of_group(folder),
             None => return None,
         };
-        let gone = open(&self.features).of(feature).there == Some(false);
+        let gone = lock(&self.features).of(feature).there == Some(false);
         gone.then(|| Outcome::Refused(format!("{} is not here any more", feature.resource().0)))
     }
 }
@@ -287,7 +286,7 @@ pub(super) async fn ask(keeper: &Keeper, api: &Api) -> Vec<String> {
     for feature in keeper.features_due(clock::now()) {
         let (group, version, resource) = feature.resource();
         let answer = api.has_resource(group, version, resource).await;
-        news.extend(open(&keeper.features).said(feature, answer, clock::now()));
+        news.extend(lock(&keeper.features).said(feature, answer, clock::now()));
     }
     news
 }

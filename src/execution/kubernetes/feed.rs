@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use starling_backend::hold::open;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_os::clock;
 use tokio_util::sync::CancellationToken;
 
@@ -51,18 +50,18 @@ impl<V> Default for Mirror<V> {
 impl<V> Mirror<V> {
     /// What is known now.
     pub fn read(&self) -> MutexGuard<'_, BTreeMap<String, V>> {
-        open(&self.objects)
+        lock(&self.objects)
     }
 
     /// It was listed, and has not failed for longer than this.
     pub fn fresh(&self, within: Span) -> bool {
-        let state = open(&self.state);
+        let state = lock(&self.state);
         state.listed && state.failing.is_none_or(|since| clock::now().since(since) <= within)
     }
 
     /// The server's word that this account may not list it.
     pub fn refused(&self) -> Option<String> {
-        open(&self.state).refused.clone()
+        lock(&self.state).refused.clone()
     }
 
     /// Whole lists so far.
@@ -87,12 +86,12 @@ impl<V> Mirror<V> {
     }
 
     fn works(&self) {
-        let mut state = open(&self.state);
+        let mut state = lock(&self.state);
         (state.failing, state.listed, state.refused) = (None, true, None);
     }
 
     fn fails(&self, error: &ApiError) {
-        let mut state = open(&self.state);
+        let mut state = lock(&self.state);
         state.failing.get_or_insert(clock::now());
         if let ApiError::Refused(403, why) = error {
             state.refused = Some(why.clone());

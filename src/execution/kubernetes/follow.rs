@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use starling_backend::common_spec::LogLimits;
 use starling_backend::files::{read_json, write_json_unsynced};
 use starling_backend::guard::logs::{RotatingFile, SOFT_BREAK};
-use starling_backend::local::LogLimits;
 use starling_base::Span;
 use starling_os::clock;
 

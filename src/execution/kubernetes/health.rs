@@ -5,11 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use starling_backend::hold::open;
 use starling_backend::job_files::datasets::stream::ENDED_EARLY;
 use starling_backend::remote::samples;
 use starling_backend::status::{self, Status};
-use starling_base::CompactCollect;
+use starling_base::{CompactCollect, lock};
 use starling_model::Outcome;
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::samples::Samples;
@@ -81,20 +80,20 @@ impl Keeper {
         nodes: impl IntoIterator<Item = &'a Node>,
         mut devices: Offers,
     ) -> NodeMap {
-        let (rules, restrictions) = (&self.config.rules, open(&self.health).restrictions.clone());
+        let (rules, restrictions) = (&self.config.rules, lock(&self.health).restrictions.clone());
         let nodes: Vec<&Node> = nodes.into_iter().filter(|node| rules.selects(node)).collect();
         let mut without_gpus = Vec::new();
         // A node lists no GPUs while its driver is upgraded, and for a while after a reboot.
         for node in nodes.iter().filter(|node| gpus::offered(node, rules).is_empty()) {
             let offers = devices.entry(node.metadata.name.clone()).or_default();
             if offers.is_empty() {
-                *offers = open(&self.map).gpus_as_taken(&node.metadata.name);
+                *offers = lock(&self.map).gpus_as_taken(&node.metadata.name);
                 without_gpus.extend((!offers.is_empty()).then_some(&node.metadata.name));
             }
         }
         let pools = &self.config.pod_template.pools;
         let mut map = NodeMap::with_devices(nodes.iter().copied(), rules, devices, pools);
-        map.declare(pools, open(&self.health).nodes_forbidden);
+        map.declare(pools, lock(&self.health).nodes_forbidden);
         for (name, why) in
             nodes.iter().filter_map(|node| restrictions.cordoned.get_key_value(&node.metadata.name))
         {
@@ -104,12 +103,12 @@ impl Keeper {
         map.left_out
             .extend(without_gpus.into_iter().map(|name| (name.clone(), "its GPUs are not on offer".into())));
         map.set_degraded(&restrictions.degraded);
-        open(&self.health).statuses = nodes.iter().map(|node| status(node, rules, &restrictions)).collect();
+        lock(&self.health).statuses = nodes.iter().map(|node| status(node, rules, &restrictions)).collect();
         let reclaimed = nodes.iter().map(|node| &node.metadata).filter(|node| {
             node.deletion_timestamp.is_some()
                 && node.labels.get(CAPACITY_TYPE).is_some_and(|kind| kind == "spot")
         });
-        open(&self.health).reclaimed = reclaimed.map(|node| node.name.clone()).compact_collect();
+        lock(&self.health).reclaimed = reclaimed.map(|node| node.name.clone()).compact_collect();
         map
     }
 
@@ -117,9 +116,9 @@ impl Keeper {
     /// place as long as a new Job would wait too, and other nodes could run it.
     pub(super) fn outdated(&self, live: &Live, sight: &Sight<'_>) -> Option<Outcome> {
         let avoided = live.avoided().filter(|_| sight.fresh && !live.has_nodes())?;
-        let (kept, restrictions) = (&live.kept, open(&self.health).restrictions.clone());
+        let (kept, restrictions) = (&live.kept, lock(&self.health).restrictions.clone());
         let (back, has_others) = {
-            let (map, still) = (open(&self.map), restrictions.avoided(kept.together));
+            let (map, still) = (lock(&self.map), restrictions.avoided(kept.together));
             let mut suitable = map.suitable(&kept.models, (kept.gpus, kept.cpus, kept.memory));
             let back = avoided.split(',').find(|node| suitable.contains(node) && !still.contains(node))?;
             suitable.retain(|node| avoided.split(',').all(|other| other != *node));
@@ -133,8 +132,8 @@ impl Keeper {
     /// Gives notice to the attempts on spot nodes that Karpenter is removing. It does not evict their protected pods, which
     /// would die with the machine.
     pub(super) fn leave_reclaimed_nodes(&self) {
-        let reclaimed = open(&self.health).reclaimed.clone();
-        for (key, live) in open(&self.live).iter().filter(|(_, live)| live.hold.stop.is_none()) {
+        let reclaimed = lock(&self.health).reclaimed.clone();
+        for (key, live) in lock(&self.live).iter().filter(|(_, live)| live.hold.stop.is_none()) {
             let mut nodes = live.pods.values().filter(|pod| !pod.over).filter_map(|pod| pod.node.as_ref());
             if let Some(node) = nodes.find(|node| reclaimed.contains(*node)) {
                 self.out.say(BackendEvent::Evict {
@@ -146,9 +145,9 @@ impl Keeper {
     }
 
     pub(super) fn node_statuses(&self) -> Vec<NodeStatus> {
-        let mut nodes = open(&self.health).statuses.clone();
+        let mut nodes = lock(&self.health).statuses.clone();
         let mut attempts: BTreeMap<String, BTreeSet<_>> = BTreeMap::new();
-        for (key, live) in open(&self.live).iter() {
+        for (key, live) in lock(&self.live).iter() {
             for node in live.pods.values().filter(|pod| !pod.over).filter_map(|pod| pod.node.clone()) {
                 attempts.entry(node).or_default().insert((key.job, key.epoch));
             }
@@ -161,14 +160,14 @@ impl Keeper {
 
     /// Stores what the guard in this pod has sampled, unless it breaks a limit.
     pub(super) fn keep_samples(&self, key: AttemptKey, (rank, pod): (u32, &str), text: &str) {
-        let node = open(&self.live).get(&key).and_then(|live| live.pods.get(pod)?.node.clone());
+        let node = lock(&self.live).get(&key).and_then(|live| live.pods.get(pod)?.node.clone());
         samples::store(&self.dir(key), rank, node, text);
     }
 
     /// Stores a guard's status. Returns whether the guard may go on, which it may unless its whole gang is silent.
     pub(super) fn keep_status(&self, key: AttemptKey, rank: u32, status: &Status) -> Option<bool> {
         let running: Vec<u32> = {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let live = all.get_mut(&key)?;
             if let Some(text) =
                 status.note.clone().filter(|note| live.note.is_none() || note.starts_with(ENDED_EARLY))
@@ -215,7 +214,7 @@ mod tests {
         let config =
             KubernetesConfig::new(folder.path().into(), PeerName::new("here").expect("a name"), "m".into());
         let keeper = Keeper::new(config).expect("a keeper");
-        open(&keeper.health).restrictions =
+        lock(&keeper.health).restrictions =
             Restrictions { cordoned: [("a".into(), "fan".into())].into(), degraded: ["c".into()].into() };
         let map = keeper.map_nodes(&nodes, Offers::new());
         assert_eq!((map.uses("a"), map.state([], |_, _| false).degraded), (false, vec![2]));

@@ -1,9 +1,8 @@
 //! Finds out which namespaces forbid the caches on nodes, which are `hostPath` volumes, and lets pods do without them there.
 
 use serde_json::Value;
-use starling_backend::hold::open;
 use starling_backend::job_cache;
-use starling_base::{CompactCollect, Span};
+use starling_base::{CompactCollect, Span, lock};
 use starling_model::report::pod_terms::{DatasetPlaces, PodTerms};
 
 use super::api::ApiError;
@@ -19,7 +18,7 @@ const CACHES: [&str; 2] = ["starling-cache", "starling-job-cache"];
 impl Keeper {
     pub(super) fn pod_terms(&self) -> PodTerms {
         let (config, map) = (&self.config, self.map());
-        let forbidding = open(&self.server.forbid_host_paths);
+        let forbidding = lock(&self.server.forbid_host_paths);
         let places = |own: &Option<String>| DatasetPlaces {
             node_cache: config
                 .node_cache
@@ -61,7 +60,7 @@ impl Watch {
         let mut pod = prefill::job(config, "", "starling-dry-run")["spec"]["template"].take();
         let (_, answer) =
             admission::negotiate(&self.api, namespace, &mut pod, config.default_memory, false).await;
-        let mut known = open(&self.keeper.server.forbid_host_paths);
+        let mut known = lock(&self.keeper.server.forbid_host_paths);
         match answer {
             Ok(_) => known.remove(own),
             Err(ApiError::Refused(_, why)) if is_about_host_paths(&why) => known.insert(own.clone()),

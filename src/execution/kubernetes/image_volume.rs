@@ -9,8 +9,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_backend::guard::{HOSTS_FILE, TRIAL_VARIABLE};
-use starling_backend::hold::open;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_model::Outcome;
 use starling_os::clock;
 
@@ -93,7 +92,7 @@ impl Keeper {
         let (Trouble::Impossible(why) | Trouble::Unschedulable(why)) = pod.trouble.as_ref()? else {
             return None;
         };
-        let mut trials = open(&self.server.image_volumes);
+        let mut trials = lock(&self.server.image_volumes);
         // An older runtime takes the volume for a host path without a name.
         let signs = [BINARY, "image volume", "failed to mkdir \"\"", "HostPath is empty"];
         if trials.results.is_empty() && !why.contains(BINARY) || !signs.iter().any(|sign| why.contains(sign))
@@ -130,11 +129,11 @@ impl Watch {
             let Some((image, kinds)) = config.guard_image.as_ref().zip(self.kinds_of_nodes()) else {
                 continue;
             };
-            open(trials).results.retain(|software, result| match result {
+            lock(trials).results.retain(|software, result| match result {
                 Ok(()) => kinds.contains_key(software),
                 Err(at) => clock::now().since(*at) < TRY_AGAIN,
             });
-            let due = kinds.into_iter().find(|(software, _)| !open(trials).results.contains_key(software));
+            let due = kinds.into_iter().find(|(software, _)| !lock(trials).results.contains_key(software));
             let Some((software, node)) = due else { continue };
             let Some(result) = self.stop.run_until_cancelled(self.trial(image, &node)).await else { return };
             match &result {
@@ -144,7 +143,7 @@ impl Watch {
                     why.to_string()
                 ),
             }
-            open(trials).results.insert(software, result.map_err(|_| clock::now()));
+            lock(trials).results.insert(software, result.map_err(|_| clock::now()));
         }
     }
 
@@ -176,7 +175,7 @@ impl Watch {
     pub(super) async fn adapt(&self, namespace: &str, template: &mut Value) {
         let config = &self.keeper.config;
         let is_proven = self.kinds_of_nodes().is_some_and(|kinds| {
-            let trials = open(&self.keeper.server.image_volumes);
+            let trials = lock(&self.keeper.server.image_volumes);
             !trials.has_failed_a_job
                 && kinds.keys().all(|software| trials.results.get(software) == Some(&Ok(())))
         });

@@ -16,19 +16,19 @@ use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use data_encoding::HEXLOWER;
+use starling_backend::attempt_keys::attempts_to_adopt;
 use starling_backend::files::{AttemptDir, Binding, Ended, Stop, optional, read_json, write_json};
 use starling_backend::group_addresses::AddressSource;
 use starling_backend::guard;
 use starling_backend::guard::remote::{Answer, LineFile, Question, What};
-use starling_backend::hold::{Hold, Outbox, Renewals, open};
+use starling_backend::hold::{Hold, Outbox, Renewals};
 use starling_backend::line::Hears;
-use starling_backend::local::attempts_to_adopt;
 pub(super) use starling_backend::remote::Begun;
 use starling_backend::remote::RemoteAttempts;
 use starling_backend::replica::tunnel::Tunnels;
 use starling_backend::secrets::SecretSource;
 use starling_backend::status::Status;
-use starling_base::{CompactCollect, CompactSort, ContactId, Instant, Span, WallTime};
+use starling_base::{CompactCollect, CompactSort, ContactId, Instant, Span, WallTime, lock};
 use starling_model::Outcome;
 use starling_model::staging::Part;
 use starling_os::clock;
@@ -219,23 +219,23 @@ impl Keeper {
 
     /// Kubernetes said something; it is read in turn.
     pub(super) fn note(&self, seen: Seen) {
-        open(&self.seen).push_back(seen);
+        lock(&self.seen).push_back(seen);
         self.out.changed.notify_one();
     }
     pub(super) fn next_seen(&self) -> Option<Seen> {
-        open(&self.seen).pop_front()
+        lock(&self.seen).pop_front()
     }
     pub(super) fn has_seen(&self) -> bool {
-        !open(&self.seen).is_empty()
+        !lock(&self.seen).is_empty()
     }
     pub(super) fn set_map(&self, map: NodeMap) {
-        *open(&self.map) = map;
+        *lock(&self.map) = map;
     }
     pub(super) fn map(&self) -> NodeMap {
-        open(&self.map).clone()
+        lock(&self.map).clone()
     }
     pub(super) fn set_line(&self, line: LineFile) {
-        *open(&self.line) = Some(line);
+        *lock(&self.line) = Some(line);
     }
     pub(super) fn labels(&self, key: AttemptKey, mark: &str) -> BTreeMap<String, String> {
         names::labels(key, mark, self.config.peer.as_str(), &self.config.mesh)
@@ -243,12 +243,12 @@ impl Keeper {
 
     /// Whether an attempt with this mark is this peer's and has not ended.
     pub(super) fn is_ours(&self, key: AttemptKey, mark: &str) -> bool {
-        open(&self.live).get(&key).is_some_and(|l| l.kept.mark == mark)
+        lock(&self.live).get(&key).is_some_and(|l| l.kept.mark == mark)
     }
 
     /// The folder's description of an attempt, whether it lives or not.
     pub(super) fn kept(&self, key: AttemptKey) -> Option<Kept> {
-        let known = open(&self.live).get(&key).map(|l| l.kept.clone());
+        let known = lock(&self.live).get(&key).map(|l| l.kept.clone());
         known.or_else(|| read_json(&self.dir(key).file("kubernetes.json")).ok())
     }
 
@@ -264,7 +264,7 @@ impl Keeper {
         let mut answer = self.answer(key, nonce);
         if self.has_right(key, index, &guard) {
             starling_backend::heartbeat::note_sign(&self.dir(key));
-            if let Some(live) = open(&self.live).get_mut(&key) {
+            if let Some(live) = lock(&self.live).get_mut(&key) {
                 live.heard.insert(index, clock::now());
             }
         }
@@ -274,7 +274,7 @@ impl Keeper {
                 answer.files = self.revision_for(key, index, &guard);
             }
             if may == Some(true) {
-                match open(&self.live).get(&key).and_then(Live::addresses) {
+                match lock(&self.live).get(&key).and_then(Live::addresses) {
                     Some(nodes) => answer.nodes = nodes,
                     // The guard asks again.
                     None => answer.may = None,
@@ -311,7 +311,7 @@ impl Keeper {
     }
 
     fn has_right(&self, key: AttemptKey, index: u32, guard: &str) -> bool {
-        let live = open(&self.live);
+        let live = lock(&self.live);
         let begun = live.get(&key).and_then(|l| l.begun.as_ref());
         begun.is_some_and(|b| b.pods.get(&index).is_some_and(|uid| uid == guard))
     }
@@ -319,7 +319,7 @@ impl Keeper {
     /// A guard wants to run its part: whether it may, and where the gang's first node is.
     fn begin(&self, key: AttemptKey, index: u32, guard: &str) -> (Option<bool>, Option<String>) {
         let dir = self.dir(key);
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return (Some(false), None) };
         if let Some(begun) = &live.begun {
             let may = begun.pods.get(&index).is_some_and(|uid| uid == guard);
@@ -370,7 +370,7 @@ impl Keeper {
     }
 
     fn answer(&self, key: AttemptKey, nonce: String) -> Answer {
-        let mut live = open(&self.live);
+        let mut live = lock(&self.live);
         let Some(live) = live.get_mut(&key) else {
             return Hold::unknown(nonce);
         };
@@ -383,12 +383,12 @@ impl Keeper {
     }
 
     pub(super) fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
-        let live = open(&self.live);
+        let live = lock(&self.live);
         self.renewals.renewed((contact, incarnation), sent_at, live.values().map(|l| &l.hold));
     }
 
     pub(super) fn started(&self, key: AttemptKey, at: WallTime) {
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         if std::mem::replace(&mut live.announced, true) {
             return;
@@ -423,7 +423,7 @@ impl Keeper {
             // It holds all the same: the record may name the new contact soon, while the old one is still renewed.
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save an attempt's new lease");
         }
-        if let Some(live) = open(&self.live).get_mut(&key) {
+        if let Some(live) = lock(&self.live).get_mut(&key) {
             live.hold.binding = binding;
         }
         self.out.wake(key);
@@ -439,7 +439,7 @@ impl Keeper {
                 return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         }
-        if let Some(live) = open(&self.live).get_mut(&key) {
+        if let Some(live) = lock(&self.live).get_mut(&key) {
             live.wanted = true;
             self.admit_allocation(live, start);
             if live.announced
@@ -459,7 +459,7 @@ impl Keeper {
             return tracing::info!(%key, trace = dir.trace(), "an attempt waits until it is known what the cluster has for gangs and queues");
         };
         self.renewals.first(start.binding, start.renewed_at);
-        let line = open(&self.line).clone();
+        let line = lock(&self.line).clone();
         let transfers = self.transfers(start);
         match make::prepare(start, &self.config, &self.map(), gangs, line.as_ref(), transfers, &dir) {
             Ok(Some(kept)) => {
@@ -468,7 +468,7 @@ impl Keeper {
                 live.makes = 1;
                 live.is_gated = starling_protocol::allocation::is_queued(start);
                 let release = live.kept.parts == 1 || live.kept.group.is_some();
-                open(&self.live).insert(key, live);
+                lock(&self.live).insert(key, live);
                 self.out.act(Act::Make(key, release));
             }
             Ok(None) => {
@@ -484,14 +484,14 @@ impl Keeper {
         if let Err(error) = self.dir(key).close_unstarted(&ended) {
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt did not start");
         }
-        if open(&self.live).remove(&key).is_some() {
+        if lock(&self.live).remove(&key).is_some() {
             self.out.act(Act::Remove(key));
         }
         self.say_ended(key, ended);
     }
 
     pub(super) fn say_ended(&self, key: AttemptKey, ended: Ended) {
-        open(&self.closing).remove(&key);
+        lock(&self.closing).remove(&key);
         if let Ok(Some(text)) = optional(read_json::<String>(&self.dir(key).file(NOTE))) {
             self.out.say(BackendEvent::Note { key, text });
         }
@@ -513,7 +513,7 @@ impl Keeper {
             return self.close_unstarted(key, guard::stopped_by(stop.reason));
         }
         let (for_ever, unguarded, uid) = {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let Some(live) = all.get_mut(&key) else { return };
             live.hold.stop(stop, clock::now());
             let unguarded = !live.kept.guarded && !std::mem::replace(&mut live.deleted, true);
@@ -557,7 +557,7 @@ impl Keeper {
         if let Err(error) = dir.forget() {
             return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be cleaned up");
         }
-        let mut forgotten = open(&self.forgotten);
+        let mut forgotten = lock(&self.forgotten);
         forgotten.push_back(key);
         while forgotten.len() > self.config.attempts_kept {
             let Some(oldest) = forgotten.pop_front() else { break };
@@ -569,7 +569,7 @@ impl Keeper {
 
     /// Writes the end, and says it as soon as the output is read.
     pub(super) fn write_end(&self, key: AttemptKey, ended: Ended) {
-        let note = open(&self.live).get(&key).and_then(|l| l.note.clone());
+        let note = lock(&self.live).get(&key).and_then(|l| l.note.clone());
         if let Some(note) = note
             && let Err(error) = write_json(&self.dir(key).file(NOTE), &note)
         {
@@ -579,7 +579,7 @@ impl Keeper {
             // Tried again at the next look.
             return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record how an attempt ended");
         }
-        let Some(live) = open(&self.live).remove(&key) else { return };
+        let Some(live) = lock(&self.live).remove(&key) else { return };
         if live.kept.queued && ended.outcome != Outcome::Exited(0) {
             self.out.act(Act::Withdraw(key));
         }
@@ -603,7 +603,7 @@ impl Keeper {
             waits |= self.read_output(key, pod, true);
         }
         if waits {
-            open(&self.closing).insert(key, (ended, clock::now()));
+            lock(&self.closing).insert(key, (ended, clock::now()));
             self.out.changed.notify_one();
         } else {
             self.say_ended(key, ended);
@@ -616,7 +616,7 @@ impl Keeper {
         if follow::is_done(&folder, pod.index, &pod.uid) {
             return false;
         }
-        let mut reading = open(&self.reading);
+        let mut reading = lock(&self.reading);
         match reading.get_mut(&(key, pod.uid.clone())) {
             Some(ended) => *ended |= over,
             None => {
@@ -633,12 +633,12 @@ impl Keeper {
 
     /// Whether a pod's container has ended, as far as is known.
     pub(super) fn output_is_over(&self, key: AttemptKey, uid: &str) -> bool {
-        open(&self.reading).get(&(key, uid.to_owned())).copied().unwrap_or(true)
+        lock(&self.reading).get(&(key, uid.to_owned())).copied().unwrap_or(true)
     }
 
     /// All of a pod's output was read.
     pub(super) fn output_read(&self, key: AttemptKey, uid: &str) {
-        open(&self.reading).remove(&(key, uid.to_owned()));
+        lock(&self.reading).remove(&(key, uid.to_owned()));
         self.close_read();
     }
 
@@ -646,7 +646,7 @@ impl Keeper {
     pub(super) fn close_read(&self) {
         let now = clock::now();
         let done: Vec<(AttemptKey, Ended)> = {
-            let (reading, closing) = (open(&self.reading), open(&self.closing));
+            let (reading, closing) = (lock(&self.reading), lock(&self.closing));
             let open_still = |key: &AttemptKey| reading.keys().any(|(k, _)| k == key);
             let ready = closing
                 .iter()
@@ -718,11 +718,11 @@ impl Keeper {
                 if let Some(stop) = dir.stop()? {
                     live.hold.stop(stop, clock::now());
                 }
-                open(&self.live).insert(key, live);
+                lock(&self.live).insert(key, live);
             }
         }
         forgotten.compact_sort();
-        *open(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
+        *lock(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
         self.out.say(BackendEvent::Adopted { running: running.clone() });
         for key in running {
             if let Ok(Some(started)) = self.dir(key).started() {
@@ -742,7 +742,7 @@ impl Keeper {
 
     /// Fails unless a guard runs this rank.
     pub(super) fn check_entry(&self, key: AttemptKey, rank: u32) -> std::io::Result<()> {
-        match open(&self.live).get(&key) {
+        match lock(&self.live).get(&key) {
             Some(live) if !live.kept.guarded => Err(std::io::Error::new(
                 std::io::ErrorKind::Unsupported,
                 "this job's pods have no supervisor, so they cannot be entered. Ask the cluster's operator to set kubernetes.guard_image",
@@ -759,7 +759,7 @@ impl Keeper {
 
     /// Whether a gang would find room now.
     pub(super) fn fits<'a>(&self, kept: &Kept, loads: impl Iterator<Item = &'a Load>) -> bool {
-        open(&self.map).fits_on(&kept.models, loads, kept.parts, (kept.gpus, kept.cpus, kept.memory))
+        lock(&self.map).fits_on(&kept.models, loads, kept.parts, (kept.gpus, kept.cpus, kept.memory))
     }
 }
 
@@ -771,7 +771,7 @@ impl Hears for Keeper {
         self.offer_extension(key)
     }
     fn secret(&self, key: AttemptKey) -> Option<Vec<u8>> {
-        if let Some(copy) = open(&self.server.prefills.running).get(&key) {
+        if let Some(copy) = lock(&self.server.prefills.running).get(&key) {
             return Some(copy.secret.into());
         }
         let text = self.kept(key)?.secret;

@@ -64,7 +64,8 @@ use std::sync::{Arc, OnceLock};
 use async_trait::async_trait;
 use starling_backend::checkpoints::{Progress, Snapshots};
 use starling_backend::files::{optional, read_json, write_json};
-use starling_backend::job_files::{SentOutputs, Trees, Workspace};
+use starling_backend::job_files::workspace::Workspace;
+use starling_backend::job_files::{SentOutputs, Trees};
 use starling_backend::remote::RemoteAttempts;
 use starling_backend::{Backend, Discovery, inside, line};
 use starling_base::{ContactId, Instant};
@@ -189,7 +190,7 @@ impl Backend for KubernetesBackend {
             }
             Err(ApiError::Refused(403, _)) if !config.pod_template.pools.is_empty() => {
                 notes.push("nodes may not be read, so those of [node_pools] are assumed to exist".into());
-                starling_backend::hold::open(&self.keeper.health).nodes_forbidden = true;
+                starling_base::lock(&self.keeper.health).nodes_forbidden = true;
                 self.keeper.set_map(self.keeper.map_nodes([], Default::default()));
                 self.keeper.map().groups
             }
@@ -306,7 +307,7 @@ impl Backend for KubernetesBackend {
     }
 
     fn restrict(&self, restrictions: &Restrictions) {
-        starling_backend::hold::open(&self.keeper.health).restrictions.clone_from(restrictions);
+        starling_base::lock(&self.keeper.health).restrictions.clone_from(restrictions);
     }
 
     fn samples(&self, key: AttemptKey) -> Option<Samples> {

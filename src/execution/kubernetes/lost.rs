@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_backend::files::Ended;
 use starling_backend::heartbeat;
-use starling_backend::hold::{REPLACEABLE_FOR, open};
-use starling_base::{Instant, Span, WallTime};
+use starling_backend::hold::REPLACEABLE_FOR;
+use starling_base::{Instant, Span, WallTime, lock};
 use starling_model::{Outcome, pause};
 use starling_os::clock;
 use starling_protocol::BackendEvent;
@@ -126,7 +126,7 @@ impl Live {
 impl Keeper {
     pub(super) fn replaceable(&self, key: AttemptKey) {
         let until = clock::now() + REPLACEABLE_FOR;
-        open(&self.live).entry(key).and_modify(|live| live.suspicion.replaceable_until = until);
+        lock(&self.live).entry(key).and_modify(|live| live.suspicion.replaceable_until = until);
     }
 
     /// Fences an attempt, or lifts its fence, and tells the core.
@@ -151,7 +151,7 @@ impl Keeper {
 
     /// Ends a fenced attempt that has no deadline. The caller must know that this starts no other attempt.
     pub(super) fn abandon(&self, key: AttemptKey, outcome: Outcome) {
-        if let Some(live) = open(&self.live).get_mut(&key) {
+        if let Some(live) = lock(&self.live).get_mut(&key) {
             live.note = live.hold.fenced.as_ref().map(|(_, why)| format!("it may still be running: {why}"));
         }
         self.write_end(key, self.ended_unseen(key, outcome));
@@ -162,7 +162,7 @@ impl Keeper {
         let dir = self.dir(key);
         let started_at = dir.started().ok().flatten().map(|started| started.at);
         let down_since =
-            open(&self.live).get(&key).filter(|live| !live.kept.guarded).and_then(Live::down_since);
+            lock(&self.live).get(&key).filter(|live| !live.kept.guarded).and_then(Live::down_since);
         let at = match down_since.map(|since| clock::now().since(since).as_millis()) {
             Some(ago) => WallTime(clock::wall().0.saturating_sub(ago)).max(started_at.unwrap_or_default()),
             None => heartbeat::last_sign([&dir], started_at),
@@ -173,7 +173,7 @@ impl Keeper {
     /// Ends an attempt that was cancelled before it became unreachable, and says whether it did.
     pub(super) fn abandon_cancelled(&self, key: AttemptKey) -> bool {
         // Not after `Superseded`, which a peer with a new disk also says of attempts whose record it has not read.
-        let cancelled = open(&self.live).get(&key).is_some_and(|live| {
+        let cancelled = lock(&self.live).get(&key).is_some_and(|live| {
             live.hold.stop.is_some_and(|(stop, _)| stop.reason == StopReason::Cancel)
                 && live.hold.for_ever(live.kept.grace, StopReason::Cancel)
         });
@@ -188,7 +188,7 @@ impl Keeper {
         if !sight.fresh || sight.pods.lists() == 0 {
             return;
         }
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         let Some(begun) = live.begun.clone() else { return };
         let over = live.over_since.is_some_and(|at| now.since(at) > OVER_PATIENCE);

@@ -56,7 +56,7 @@ impl Rig {
     }
 
     fn live<T>(&self, change: impl FnOnce(&mut Live) -> T) -> T {
-        change(open(&self.keeper.live).get_mut(&key(1)).expect("it has not ended"))
+        change(lock(&self.keeper.live).get_mut(&key(1)).expect("it has not ended"))
     }
 
     fn labels(&self) -> BTreeMap<String, String> {

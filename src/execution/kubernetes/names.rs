@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use starling_backend::local::parse_key;
+use starling_backend::attempt_keys::parse_key;
 use starling_base::CompactCollect;
 use starling_protocol::api::AttemptKey;
 

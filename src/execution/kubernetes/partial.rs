@@ -5,8 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use starling_backend::hold::open;
-use starling_base::Instant;
+use starling_base::{Instant, lock};
 use starling_model::Outcome;
 use starling_protocol::api::AttemptKey;
 
@@ -62,7 +61,7 @@ impl Keeper {
         pods: &[PodView],
         up: &BTreeSet<String>,
     ) -> Step {
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return Step::Wait };
         let Some(proofs) = live.partial else { return Step::Wait };
         live.partial = Some(0);

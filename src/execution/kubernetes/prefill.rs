@@ -12,9 +12,8 @@ use data_encoding::HEXLOWER;
 use serde_json::{Value, json};
 use starling_backend::files::{Remote, read_json};
 use starling_backend::guard::Prefill;
-use starling_backend::hold::open;
 use starling_base::text::words;
-use starling_base::{Bytes, CompactCollect, CompactSort, Epoch, JobId, Span, TreeId};
+use starling_base::{Bytes, CompactCollect, CompactSort, Epoch, JobId, Span, TreeId, lock};
 use starling_data::Progress;
 use starling_model::flow::{Class, Flow};
 use starling_model::gpu;
@@ -70,7 +69,7 @@ struct Credential<'a>(&'a Prefills, AttemptKey);
 
 impl Drop for Credential<'_> {
     fn drop(&mut self) {
-        open(&self.0.running).remove(&self.1);
+        lock(&self.0.running).remove(&self.1);
     }
 }
 
@@ -89,7 +88,7 @@ impl Default for Prefills {
 impl Keeper {
     /// Notes a use of a node's cache, and forgets what that has evicted.
     fn note_cached(&self, node: &str, tree: TreeId, bytes: Bytes) {
-        let mut all = open(&self.server.prefills.cached);
+        let mut all = lock(&self.server.prefills.cached);
         let trees = all.entry(node.into()).or_default();
         trees.retain(|(other, _)| *other != tree);
         trees.insert(0, (tree, bytes));
@@ -103,20 +102,20 @@ impl Keeper {
 
     /// Notes what running pods have in their nodes' caches, and forgets the nodes that are gone.
     pub(super) fn review_caches(&self, nodes: &BTreeSet<String>) {
-        let forbidding = open(&self.server.forbid_host_paths).clone();
+        let forbidding = lock(&self.server.forbid_host_paths).clone();
         for live in
-            open(&self.live).values().filter(|l| l.begun.is_some() && !forbidding.contains(&l.kept.namespace))
+            lock(&self.live).values().filter(|l| l.begun.is_some() && !forbidding.contains(&l.kept.namespace))
         {
             for (bytes, tree) in cached_datasets(&live.kept) {
                 let nodes = live.pods.values().filter_map(|pod| pod.node.as_ref());
                 nodes.for_each(|node| self.note_cached(node, tree, bytes));
             }
         }
-        open(&self.server.prefills.cached).retain(|node, _| nodes.contains(node));
+        lock(&self.server.prefills.cached).retain(|node, _| nodes.contains(node));
     }
 
     fn nodes_with(&self, tree: TreeId) -> BTreeSet<String> {
-        let all = open(&self.server.prefills.cached);
+        let all = lock(&self.server.prefills.cached);
         all.iter()
             .filter(|(_, trees)| trees.iter().any(|(own, _)| *own == tree))
             .map(|(node, _)| node.clone())
@@ -134,7 +133,7 @@ impl Keeper {
     }
 
     fn has_node(&self, job: JobId) -> bool {
-        let all = open(&self.live);
+        let all = lock(&self.live);
         let mut attempts =
             all.range(AttemptKey { job, epoch: Epoch(0) }..).take_while(|(key, _)| key.job == job);
         attempts.any(|(_, live)| live.pods.values().any(|pod| pod.node.is_some()))
@@ -176,7 +175,7 @@ impl Watch {
     /// The nodes that the job would get now, or else those that it may get later.
     fn nodes_for(&self, copies: &NodeCopies) -> (Arc<GpusByNode>, Vec<String>) {
         let NodeCopies { job, dataset, ranks, resources, .. } = copies;
-        let mut all = open(&self.keeper.server.prefills.expected);
+        let mut all = lock(&self.keeper.server.prefills.expected);
         if let Some(own) = all.get(job).and_then(Weak::upgrade) {
             return (own, Vec::new());
         }
@@ -241,7 +240,7 @@ impl Watch {
             return true;
         }
         let shared = {
-            let (mut all, key) = (open(&prefills.shared), (tree.id, node.to_owned()));
+            let (mut all, key) = (lock(&prefills.shared), (tree.id, node.to_owned()));
             all.retain(|_, copy| copy.strong_count() > 0);
             let shared = all.get(&key).and_then(Weak::upgrade).unwrap_or_default();
             all.insert(key, Arc::downgrade(&shared));
@@ -273,7 +272,7 @@ impl Watch {
     ) -> anyhow::Result<()> {
         let (server, tree) = (&self.keeper.server, copies.dataset.tree);
         let (key, secret) = (AttemptKey { job: JobId(rand::random()), epoch: Epoch(1) }, rand::random());
-        open(&server.prefills.running).insert(key, RunningCopy { secret, tree: tree.id, done: 0 });
+        lock(&server.prefills.running).insert(key, RunningCopy { secret, tree: tree.id, done: 0 });
         let _credential = Credential(&server.prefills, key);
         let job = self.create(copies, (key, &secret), namespace, node).await?;
         let flow = Flow::new(Class::Start, &copies.tenant, format!("dataset {}", copies.dataset.label()));
@@ -283,7 +282,7 @@ impl Watch {
             listed.iter().for_each(|show| show(Progress { done, total: tree.bytes.0 }));
             tokio::time::sleep(LOOK_EVERY).await;
             let reported =
-                open(&server.prefills.running).get(&key).map_or(0, |copy| copy.done.min(tree.bytes.0));
+                lock(&server.prefills.running).get(&key).map_or(0, |copy| copy.done.min(tree.bytes.0));
             if reported > done {
                 moved(reported - done);
                 (done, since) = (reported, clock::now());

@@ -6,8 +6,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use starling_backend::files::{AttemptDir, optional, read_json, write_json};
-use starling_backend::hold::open;
-use starling_base::Span;
+use starling_base::{Span, lock};
 use starling_os::task;
 use starling_protocol::api::AttemptKey;
 
@@ -104,14 +103,14 @@ impl Watch {
 
     /// Until Kubernetes has nothing of it, or the peer stops; the next run goes on with it.
     pub(super) async fn remove(&self, key: AttemptKey) {
-        if open(&self.removing).insert(key, true).is_some() {
+        if lock(&self.removing).insert(key, true).is_some() {
             return;
         }
         loop {
-            open(&self.removing).insert(key, false);
+            lock(&self.removing).insert(key, false);
             match self.remove_all(key).await {
                 Ok(true) => {
-                    let mut removing = open(&self.removing);
+                    let mut removing = lock(&self.removing);
                     // Who asked meanwhile may have seen a Job that came after this look.
                     if removing.get(&key) == Some(&false) {
                         removing.remove(&key);

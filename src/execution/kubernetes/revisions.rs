@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 
 use starling_backend::files::{optional, read_json, write_json};
-use starling_backend::hold::open;
 use starling_backend::job_files::channel::TransferNews;
 use starling_backend::revision::{self, Revision};
+use starling_base::lock;
 use starling_model::Outcome;
 use starling_protocol::api::{AttemptKey, StartCommand};
 
@@ -42,7 +42,7 @@ impl Keeper {
     /// The revision for a guard that was not allowed to begin, if it lacks one.
     pub(super) fn revision_for(&self, key: AttemptKey, rank: u32, guard: &str) -> Option<TransferNews> {
         let told = {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let live = all
                 .get_mut(&key)
                 .filter(|live| !live.is_gated && self.lacks_revision(key, live, rank, guard))?;
@@ -61,7 +61,7 @@ impl Keeper {
     }
 
     pub(super) fn confirm_revision(&self, key: AttemptKey, rank: u32, guard: &str) {
-        if let Some(live) = open(&self.live).get_mut(&key).filter(|live| rank < live.kept.parts) {
+        if let Some(live) = lock(&self.live).get_mut(&key).filter(|live| rank < live.kept.parts) {
             live.revised.insert(rank, (Some(guard.to_owned()), 0));
         }
     }

@@ -235,7 +235,7 @@ impl Watch {
             async move { task::spawn_blocking(move || keeper.may_release(key)).await.unwrap_or(false) }
         };
         let mut wanted = kept.job.clone();
-        let restrictions = starling_backend::hold::open(&self.keeper.health).restrictions.clone();
+        let restrictions = starling_base::lock(&self.keeper.health).restrictions.clone();
         super::health::avoid(&mut wanted, &restrictions.avoided(kept.together));
         let template = &mut wanted["spec"]["template"];
         if let Some(label) = self.keeper.config.topology_label.as_ref().filter(|_| kept.together) {
@@ -427,7 +427,7 @@ impl Watch {
     }
 
     fn state(&self) -> (ClusterState, NodesNews) {
-        starling_backend::hold::open(&self.keeper.health).nodes_forbidden = self.nodes_forbidden();
+        starling_base::lock(&self.keeper.health).nodes_forbidden = self.nodes_forbidden();
         let (map, news) = {
             let rules = &self.keeper.config.rules;
             let (devices, nodes) = (self.devices.offers(rules), self.nodes.read());

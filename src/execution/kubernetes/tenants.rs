@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 
 use starling_backend::files::read_json;
-use starling_backend::hold::open;
-use starling_base::CompactCollect;
+use starling_base::{CompactCollect, lock};
 use starling_protocol::api::AttemptKey;
 
 use super::api::{ApiError, unknown};
@@ -32,7 +31,7 @@ impl KubernetesConfig {
 impl Keeper {
     /// The namespace that an attempt was started in. None stands for the peer's default namespace.
     fn namespace(&self, key: AttemptKey) -> std::io::Result<Option<String>> {
-        if let Some(live) = open(&self.live).get(&key) {
+        if let Some(live) = lock(&self.live).get(&key) {
             return Ok(live.kept.namespace.clone());
         }
         Ok(described(&self.dir(key), read_json::<Marked>)?.and_then(|marked| marked.namespace))
@@ -64,7 +63,7 @@ impl Watch {
     /// Every namespace that may hold this peer's objects: the configured ones, and those of adopted attempts.
     pub(super) fn namespaces(&self) -> BTreeSet<String> {
         let configured = self.keeper.config.tenants.values().filter_map(|tenant| tenant.namespace.clone());
-        let live = open(&self.keeper.live);
+        let live = lock(&self.keeper.live);
         let adopted = live.values().filter_map(|live| live.kept.namespace.clone());
         configured.chain(adopted).chain([self.api.namespace.clone()]).compact_collect()
     }

@@ -5,11 +5,10 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use starling_backend::files::AttemptDir;
-use starling_backend::hold::open;
 use starling_backend::job_files::channel::{self, TransferNews, TransferReport, Transfers};
 use starling_backend::line::Hears;
 use starling_backend::remote::{FileServer, IsOver, RemoteAttempts};
-use starling_base::TreeId;
+use starling_base::{TreeId, lock};
 use starling_data::{Limits, View};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StartCommand};
@@ -45,7 +44,7 @@ impl Server {
 
     pub fn forget(&self, key: AttemptKey) {
         self.files.forget(key);
-        open(&self.views).remove(&key);
+        lock(&self.views).remove(&key);
     }
 }
 
@@ -63,12 +62,12 @@ impl RemoteAttempts for Keeper {
     }
 
     fn is_live(&self, key: AttemptKey) -> bool {
-        open(&self.live).contains_key(&key)
+        lock(&self.live).contains_key(&key)
     }
 
     fn authorize(&self, token: &str, tree: TreeId, writes: bool) -> Option<Limits> {
         let key = channel::verify(token, |key| self.secret(key))?;
-        if let Some(copy) = open(&self.server.prefills.running).get(&key) {
+        if let Some(copy) = lock(&self.server.prefills.running).get(&key) {
             return (copy.tree == tree && !writes).then_some(Limits::NONE);
         }
         self.remote().allows(key, tree, writes)
@@ -93,7 +92,7 @@ impl Keeper {
     pub(super) fn hold_files(self: &Arc<Self>) {
         let files =
             |(key, live): (&AttemptKey, &super::keeper::Live)| Some((*key, live.kept.transfers.clone()?));
-        let all: Vec<_> = open(&self.live).iter().filter_map(files).collect();
+        let all: Vec<_> = lock(&self.live).iter().filter_map(files).collect();
         for (key, transfers) in all {
             self.remote().hold_snapshots(key);
             self.keep_mounted(key, &transfers);
@@ -107,11 +106,11 @@ impl Keeper {
         pod: (u32, &str),
         report: &TransferReport,
     ) -> TransferNews {
-        if let Some(copy) = open(&self.server.prefills.running).get_mut(&key) {
+        if let Some(copy) = lock(&self.server.prefills.running).get_mut(&key) {
             copy.done = report.fetching.map_or(copy.done, |(done, _)| done);
             return TransferNews::default();
         }
-        if let Some(live) = open(&self.live).get_mut(&key) {
+        if let Some(live) = lock(&self.live).get_mut(&key) {
             self.list_download(key, live, pod.1, report.fetching);
             if let Some(staging) = report.fetching.and_then(|progress| waits::fetching(live, progress)) {
                 self.out.say(BackendEvent::Staging { key, staging: Box::new(staging) });

@@ -18,7 +18,7 @@ fn a_cancel_that_failed_is_asked_for_again() {
     desk.submitted(1);
     assert!(desk.keeper.dir(key(1)).take_token().expect("takes"), "it runs");
     desk.keeper.command(BackendCommand::Stop { key: key(1), notice: Span::ZERO, reason: StopReason::Cancel });
-    if let Some((_, at)) = open(&desk.keeper.live).get_mut(&key(1)).and_then(|l| l.hold.stop.as_mut()) {
+    if let Some((_, at)) = lock(&desk.keeper.live).get_mut(&key(1)).and_then(|l| l.hold.stop.as_mut()) {
         *at = Instant(0);
     }
     let runs = [job(1, NativeState::Active), job(2, NativeState::Pending)];
@@ -29,7 +29,7 @@ fn a_cancel_that_failed_is_asked_for_again() {
         assert!(desk.keeper.out.take_acts().is_empty(), "one at a time");
         desk.keeper.cancel_failed(key(1), 101);
     }
-    let tidied = open(&desk.keeper.live).get(&key(1)).map(|l| l.tidied);
+    let tidied = lock(&desk.keeper.live).get(&key(1)).map(|l| l.tidied);
     assert_eq!(tidied, Some(true), "what is cancelled now may be our own work");
 
     desk.submitted(2);

@@ -11,7 +11,7 @@ impl Desk {
         (spec.nodes, spec.on_lost_contact.grace) = (2, grace);
         self.keeper.command(BackendCommand::Start(Box::new(start(key(n), spec))));
         self.keeper.submitted(key(n), Ok(100 + u64::from(n)));
-        if let Some(live) = open(&self.keeper.live).get_mut(&key(n)) {
+        if let Some(live) = lock(&self.keeper.live).get_mut(&key(n)) {
             live.kept.mark = "mark".into();
         }
         self.age(n);
@@ -25,7 +25,7 @@ impl Desk {
     }
     /// What its guards may believe is over.
     pub(super) fn lapse(&self, n: u8) {
-        if let Some(live) = open(&self.keeper.live).get_mut(&key(n)) {
+        if let Some(live) = lock(&self.keeper.live).get_mut(&key(n)) {
             (live.kept.grace, live.hold.leased_at) = (Some(Span::ZERO), Instant(0));
         }
     }

@@ -30,12 +30,12 @@ use starling_backend::files::{Binding, Ended, Started, Stop, optional, read_json
 use starling_backend::group_addresses::AddressSource;
 use starling_backend::guard;
 use starling_backend::guard::remote::{Answer, Question, What};
-use starling_backend::hold::{Hold, Outbox, Renewals, open};
+use starling_backend::hold::{Hold, Outbox, Renewals};
 use starling_backend::line::Hears;
 use starling_backend::replica::tunnel::Tunnels;
 use starling_backend::secrets::SecretSource;
 use starling_base::text::{WORDS_MAX, words};
-use starling_base::{CompactSort, ContactId, Instant, Span};
+use starling_base::{CompactSort, ContactId, Instant, Span, lock};
 use starling_model::Outcome;
 use starling_model::staging::Part;
 use starling_os::clock;
@@ -45,13 +45,12 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use self::cancels::Cancels;
 pub use self::ends::slurm_outcome;
 use self::folders::{last_line, lives};
-use super::SlurmConfig;
 use super::driver::{NativeJob, NativeState, Submission, SubmitError};
 use super::nodes::NodeMap;
 use super::prepare::{self, Kept, native_name, read_tag, tag};
-use super::refusals;
 use super::seldom::Seldom;
 use super::users::{self, Users};
+use super::{SlurmConfig, refusals};
 
 /// Lists, one after another, in which an attempt must be missing before Slurm is asked about it by number.
 pub const MISSING_LISTS: u32 = 2;
@@ -197,28 +196,28 @@ impl Keeper {
     }
 
     pub(super) fn set_map(&self, map: NodeMap) {
-        *open(&self.map) = map;
+        *lock(&self.map) = map;
     }
     pub(super) fn map(&self) -> NodeMap {
-        open(&self.map).clone()
+        lock(&self.map).clone()
     }
     /// Attempts that have not ended.
     #[cfg(test)]
     pub fn live_count(&self) -> usize {
-        open(&self.live).len()
+        lock(&self.live).len()
     }
 
     /// The attempt of a native job, if the job is this peer's: name *and* comment say so, and we know it.
     pub(super) fn ours(&self, job: &NativeJob) -> Option<AttemptKey> {
         let (key, mark) = read_tag(&job.comment)?;
-        let ours = open(&self.live).get(&key).is_some_and(|l| l.kept.mark == mark);
+        let ours = lock(&self.live).get(&key).is_some_and(|l| l.kept.mark == mark);
         (job.name == native_name(key) && ours).then_some(key)
     }
 
     // Guards.
 
     fn guards_secret(&self, key: AttemptKey) -> Option<Vec<u8>> {
-        let known = open(&self.live).get(&key).map(|l| l.kept.secret.clone());
+        let known = lock(&self.live).get(&key).map(|l| l.kept.secret.clone());
         // A guard of an attempt that is over is told so, if its folder is still there.
         let text = match known {
             Some(text) => text,
@@ -231,7 +230,7 @@ impl Keeper {
     fn guard_spoke(&self, question: Question) -> Answer {
         let Question { key, part, nonce, what, .. } = question;
         let answer = self.answer(key, nonce);
-        if let Some(live) = open(&self.live).get_mut(&key) {
+        if let Some(live) = lock(&self.live).get_mut(&key) {
             live.on_line = Some(clock::now());
         }
         match what {
@@ -253,7 +252,7 @@ impl Keeper {
     }
 
     fn answer(&self, key: AttemptKey, nonce: String) -> Answer {
-        let mut live = open(&self.live);
+        let mut live = lock(&self.live);
         let Some(live) = live.get_mut(&key) else {
             return Hold::unknown(nonce);
         };
@@ -266,7 +265,7 @@ impl Keeper {
     pub(super) fn answer_files(&self) {
         let quiet: Vec<(AttemptKey, u32)> = {
             let now = clock::now();
-            let live = open(&self.live);
+            let live = lock(&self.live);
             let quiet = |l: &Live| {
                 // A guard whose line has just broken must find an answer well within the shortest default.
                 let every = l
@@ -296,7 +295,7 @@ impl Keeper {
     }
 
     pub(super) fn extend_grace(&self, key: AttemptKey, grace: Span) {
-        let parts = open(&self.live).get(&key).filter(|l| l.hold.fenced.is_none()).map(|l| l.kept.parts);
+        let parts = lock(&self.live).get(&key).filter(|l| l.hold.fenced.is_none()).map(|l| l.kept.parts);
         if let Some(parts) = parts {
             starling_backend::extension::grant(
                 self.node_dirs(key, parts).into_iter().chain([self.dir(key)]),
@@ -306,14 +305,14 @@ impl Keeper {
     }
 
     pub(super) fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
-        let live = open(&self.live);
+        let live = lock(&self.live);
         self.renewals.renewed((contact, incarnation), sent_at, live.values().map(|l| &l.hold));
         drop(live);
         self.answer_files();
     }
 
     fn started(&self, key: AttemptKey, part: &str, started: Started) {
-        let mut live = open(&self.live);
+        let mut live = lock(&self.live);
         let Some(live) = live.get_mut(&key) else { return };
         // Of a gang the first node's program counts, not the launcher.
         if live.announced || (live.kept.parts > 0 && part.is_empty()) {
@@ -338,7 +337,7 @@ impl Keeper {
     }
 
     fn guard_ended(&self, key: AttemptKey, part: &str, ended: Ended) {
-        let parts = open(&self.live).get(&key).map(|l| l.kept.parts);
+        let parts = lock(&self.live).get(&key).map(|l| l.kept.parts);
         match parts {
             Some(0) if part.is_empty() => self.settle(key, ended),
             Some(_) => self.check(key),
@@ -362,7 +361,7 @@ impl Keeper {
             // It holds all the same: the record may name the new contact soon, while the old one is still renewed.
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save an attempt's new lease");
         }
-        if let Some(live) = open(&self.live).get_mut(&key) {
+        if let Some(live) = lock(&self.live).get_mut(&key) {
             live.hold.binding = binding;
         }
         self.out.wake(key);
@@ -381,7 +380,7 @@ impl Keeper {
         if let Err(why) = self.revise_allocation(start) {
             return self.abandon_allocation(key, why);
         }
-        if let Some(live) = open(&self.live).get_mut(&key) {
+        if let Some(live) = lock(&self.live).get_mut(&key) {
             live.wanted = true;
             live.parents = starling_protocol::allocation::parents(start);
             self.admit_allocation(live, start);
@@ -401,7 +400,7 @@ impl Keeper {
             Ok(Some(kept)) => {
                 let mut live = Live::new(kept, Binding::to(start.binding));
                 live.parents = starling_protocol::allocation::parents(start);
-                open(&self.live)
+                lock(&self.live)
                     .insert(key, Live { is_gated: starling_protocol::allocation::is_queued(start), ..live });
                 self.submit(key);
             }
@@ -434,7 +433,7 @@ impl Keeper {
             let _ = write_json_unsynced(&dir.file("native.json"), id);
         }
         let is_shown = {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let Some(live) = all.get_mut(&key) else {
                 // Stopped meanwhile: the token is gone, and what was made is taken back.
                 if let Ok(id) = result {
@@ -480,13 +479,13 @@ impl Keeper {
         if let Err(error) = self.dir(key).close_unstarted(&ended) {
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt did not start");
         }
-        open(&self.live).remove(&key);
+        lock(&self.live).remove(&key);
         self.say_end(key, ended);
     }
 
     /// Says an end once, whoever told of it first.
     fn drop_live(&self, key: AttemptKey, ended: Ended) {
-        let Some(live) = open(&self.live).remove(&key) else { return };
+        let Some(live) = lock(&self.live).remove(&key) else { return };
         let is_requeued =
             |job: &&NativeJob| job.restarts > 0 && job.state == NativeState::Pending && !live.cancelled;
         if let Some(job) = live.seen.as_ref().filter(is_requeued) {
@@ -522,7 +521,7 @@ impl Keeper {
         }
         if dir.is_absent() || dir.revoke_token().unwrap_or(false) {
             // Out of the book at once: a submission that returns from now on takes its job back itself.
-            let live = open(&self.live).remove(&key);
+            let live = lock(&self.live).remove(&key);
             match live.as_ref().map(|live| (live, live.number())) {
                 Some((_, Some(id))) => self.cancel(key, id),
                 Some((live, None)) if !matches!(live.phase, Phase::Deferred | Phase::InLine) => {
@@ -533,7 +532,7 @@ impl Keeper {
             return self.close_unstarted(key, guard::stopped_by(stop.reason));
         }
         let fenced_for_ever = {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let Some(live) = all.get_mut(&key) else { return };
             live.hold.stop(stop, clock::now());
             live.hold.for_ever(live.kept.grace, stop.reason)
@@ -567,7 +566,7 @@ impl Keeper {
 
     /// A next run of the peer shall not wait for guards of nodes that this one has given up, or found killed.
     fn close(&self, key: AttemptKey, ended: Ended) {
-        let parts = open(&self.live).get(&key).map_or(0, |l| l.kept.parts);
+        let parts = lock(&self.live).get(&key).map_or(0, |l| l.kept.parts);
         for node in self.node_dirs(key, parts).iter().filter(|node| matches!(node.ended(), Ok(None))) {
             let _ = guesses::write_unless_ended(node, &ended);
         }
@@ -583,7 +582,7 @@ impl Keeper {
         let known = |(key, l): (&AttemptKey, &Live)| {
             (*key, tag(*key, &l.kept.mark), l.kept.user.clone(), l.turn.order)
         };
-        let mut keys: Vec<_> = open(&self.live).iter().map(known).collect();
+        let mut keys: Vec<_> = lock(&self.live).iter().map(known).collect();
         keys.compact_sort_by_key(|(.., order)| *order);
         for (key, tag, user, _) in keys {
             let name = native_name(key);
@@ -598,7 +597,7 @@ impl Keeper {
                 Some(job) => self.seen_one(key, job, asked_at),
                 None => self.missing(key, asked_at),
             }
-            if open(&self.live).get(&key).is_some_and(|live| !live.only_waits(asked_at)) {
+            if lock(&self.live).get(&key).is_some_and(|live| !live.only_waits(asked_at)) {
                 self.check(key);
             }
             self.overdue(key);
@@ -610,7 +609,7 @@ impl Keeper {
     fn seen_one(&self, key: AttemptKey, job: NativeJob, asked_at: Instant) {
         let job = NativeJob { restarts: self.own_restarts(key, &job), ..job };
         {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let Some(live) = all.get_mut(&key) else { return };
             live.missing = 0;
             live.native = Some(job.id);
@@ -647,7 +646,7 @@ impl Keeper {
         }
         let now = clock::now();
         let (since, wanted, age, expected) = {
-            let all = open(&self.live);
+            let all = lock(&self.live);
             let Some(live) = all.get(&key) else { return };
             (live.pending_since, live.wanted, now.since(live.since), live.expected_start)
         };
@@ -684,7 +683,7 @@ impl Keeper {
 
     /// The end of an attempt whose guards have not recorded one.
     fn unrecorded_end(&self, key: AttemptKey, outcome: Outcome) -> Ended {
-        let parts = open(&self.live).get(&key).map_or(0, |l| l.kept.parts);
+        let parts = lock(&self.live).get(&key).map_or(0, |l| l.kept.parts);
         let started_at = self.started_file(key, parts).ok().flatten().map(|s| s.at);
         let at = starling_backend::heartbeat::last_sign(
             self.node_dirs(key, parts).iter().chain([&self.dir(key)]),
@@ -697,7 +696,7 @@ impl Keeper {
     /// may say of a run that it is over and mean another: a controller that was killed starts what it had
     /// forgotten to have started, the second guard finds the right to run taken, and that run "completes".
     fn guards_gone(&self, key: AttemptKey) -> Option<bool> {
-        let parts = open(&self.live).get(&key).map_or(0, |l| l.kept.parts);
+        let parts = lock(&self.live).get(&key).map_or(0, |l| l.kept.parts);
         for dir in std::iter::once(self.dir(key)).chain(self.node_dirs(key, parts)) {
             if !dir.token_taken() || matches!(dir.ended(), Ok(Some(_))) {
                 continue;
@@ -749,7 +748,7 @@ impl Keeper {
 
     /// Nobody can say that it has ended: its guard gets no more time, and when what it has is over, it has.
     fn fence(&self, key: AttemptKey, why: &str) {
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         let now = clock::now();
         if live.hold.fence(why, now) {
@@ -772,7 +771,7 @@ impl Keeper {
 
     fn missing(&self, key: AttemptKey, asked_at: Instant) {
         let ask = {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let Some(live) = all.get_mut(&key) else { return };
             if live.phase != Phase::Submitted || asked_at < live.since + FRESH {
                 if live.phase == Phase::Wanted {
@@ -794,7 +793,7 @@ impl Keeper {
 
     /// Slurm's own record about a number that was missing from lists: its job, or that there is none.
     pub(super) fn asked(&self, key: AttemptKey, job: Option<NativeJob>) {
-        let Some(tag) = open(&self.live).get(&key).map(|l| tag(key, &l.kept.mark)) else { return };
+        let Some(tag) = lock(&self.live).get(&key).map(|l| tag(key, &l.kept.mark)) else { return };
         match job.filter(|j| j.name == native_name(key) && (j.comment == tag || j.comment.is_empty())) {
             // When it was asked is not kept: only that it is over is believed for good.
             Some(job) => self.seen_one(key, job, Instant(0)),
@@ -817,7 +816,7 @@ impl Keeper {
             }
             return;
         }
-        let known = open(&self.live).get(&key).map(|l| (l.submits, l.wanted, l.since));
+        let known = lock(&self.live).get(&key).map(|l| (l.submits, l.wanted, l.since));
         let Some((submits, wanted, since)) = known else { return };
         if !wanted {
             if clock::now().since(since) > self.wanted_within && dir.revoke_token().unwrap_or(false) {
@@ -831,7 +830,7 @@ impl Keeper {
             return self.submit(key);
         }
         if dir.revoke_token().unwrap_or(false) {
-            let error = open(&self.live).get(&key).and_then(|live| live.submit_error.clone());
+            let error = lock(&self.live).get(&key).and_then(|live| live.submit_error.clone());
             let why = match error {
                 Some(error) => format!("it was submitted {submits} times without success: {error}"),
                 None => format!("Slurm lost it {submits} times before it began"),
@@ -844,7 +843,7 @@ impl Keeper {
     fn launcher_ended(&self, key: AttemptKey) {
         self.check(key);
         let open_gang =
-            open(&self.live).get(&key).is_some_and(|l| l.kept.parts > 0 && l.asking_why.is_none());
+            lock(&self.live).get(&key).is_some_and(|l| l.kept.parts > 0 && l.asking_why.is_none());
         if open_gang && self.guards_gone(key) != Some(false) {
             self.fence(key, "Slurm has no record of it any more");
         }
@@ -853,7 +852,7 @@ impl Keeper {
     /// What was told to stop and does not.
     fn overdue(&self, key: AttemptKey) {
         let cancel = {
-            let mut all = open(&self.live);
+            let mut all = lock(&self.live);
             let Some(live) = all.get_mut(&key) else { return };
             if let Some((_, why)) = live.hold.fenced.clone() {
                 drop(all);
@@ -875,7 +874,7 @@ impl Keeper {
 
     /// Fails unless a guard runs this rank.
     pub(super) fn check_entry(&self, key: AttemptKey, rank: u32) -> std::io::Result<()> {
-        match open(&self.live).get(&key).filter(|live| live.announced).map(|live| live.kept.parts) {
+        match lock(&self.live).get(&key).filter(|live| live.announced).map(|live| live.kept.parts) {
             Some(parts) if rank < parts.max(1) => Ok(()),
             Some(0) => Err(std::io::Error::new(
                 std::io::ErrorKind::Unsupported,
@@ -887,7 +886,7 @@ impl Keeper {
 
     /// What can be seen without Slurm.
     pub(super) fn look_into_folders(&self) {
-        let keys: Vec<AttemptKey> = open(&self.live).keys().copied().collect();
+        let keys: Vec<AttemptKey> = lock(&self.live).keys().copied().collect();
         keys.into_iter().for_each(|key| self.check(key));
         self.answer_files();
     }

@@ -47,13 +47,13 @@ impl Desk {
         spec.on_lost_contact.grace = grace;
         self.keeper.command(BackendCommand::Start(Box::new(start(key(n), spec))));
         assert!(matches!(self.keeper.out.take_acts().as_slice(), [Act::Submit(..)]));
-        if let Some(live) = open(&self.keeper.live).get_mut(&key(n)) {
+        if let Some(live) = lock(&self.keeper.live).get_mut(&key(n)) {
             live.kept.mark = "mark".into();
         }
     }
     /// It was submitted long ago.
     fn age(&self, n: u8) {
-        if let Some(live) = open(&self.keeper.live).get_mut(&key(n)) {
+        if let Some(live) = lock(&self.keeper.live).get_mut(&key(n)) {
             live.since = Instant(0);
         }
     }
@@ -291,7 +291,7 @@ fn after_a_failed_node_the_guards_time_must_be_over() {
         what: What::Ask,
     };
     assert_eq!(desk.keeper.heard(question).age_us, None, "and gets no more time");
-    if let Some(live) = open(&desk.keeper.live).get_mut(&key(1)) {
+    if let Some(live) = lock(&desk.keeper.live).get_mut(&key(1)) {
         live.kept.grace = Some(Span::ZERO);
         live.hold.leased_at = Instant(0);
     }
@@ -445,12 +445,12 @@ fn a_replica_stays_off_the_nodes_on_which_its_fixed_port_is_taken() {
         });
         spec.env.insert("PORT".into(), port.into());
         desk.keeper.command(BackendCommand::Start(Box::new(start(key(n), spec))));
-        let options = open(&desk.keeper.live)[&key(n)].kept.options.clone();
+        let options = lock(&desk.keeper.live)[&key(n)].kept.options.clone();
         options.into_iter().find_map(|(name, nodes)| (name == "exclude").then_some(nodes))
     };
     assert_eq!(excluded(1, "8000"), None);
     let part = crate::driver::Part { node: "a".into(), ..Default::default() };
-    open(&desk.keeper.live).get_mut(&key(1)).expect("live").seen =
+    lock(&desk.keeper.live).get_mut(&key(1)).expect("live").seen =
         Some(NativeJob { parts: vec![part], ..job(1, NativeState::Active) });
     assert_eq!([excluded(2, "8000"), excluded(3, "9000")], [Some("a".into()), None]);
 }

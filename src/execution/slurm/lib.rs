@@ -55,9 +55,9 @@ use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use rustix::process::Signal;
+use starling_backend::common_spec::LogLimits;
 use starling_backend::files::{optional, read_json};
-use starling_backend::job_files::Workspace;
-use starling_backend::local::LogLimits;
+use starling_backend::job_files::workspace::Workspace;
 use starling_backend::provisions::Provider;
 use starling_backend::pull::PullProgress;
 use starling_backend::{Backend, Discovery, inside, line};
@@ -293,7 +293,7 @@ impl Backend for SlurmBackend {
     }
 
     fn restrict(&self, restrictions: &Restrictions) {
-        starling_backend::hold::open(&self.keeper.seldom.restrictions).clone_from(restrictions);
+        starling_base::lock(&self.keeper.seldom.restrictions).clone_from(restrictions);
         if self.keeper.has_new_restrictions() {
             self.keeper.pace.wake();
         }

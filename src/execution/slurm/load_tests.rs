@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use starling_backend::conformance::{key, script, start, wait_until};
-use starling_backend::hold::open;
+use starling_base::lock;
 use starling_protocol::api::AttemptKey;
 
 use super::driver::{NativeJob, NativeNode, NativeState, Submission, SubmitError};
@@ -30,7 +30,7 @@ impl Driver for Slurm {
         "what a test says".into()
     }
     async fn jobs(&self) -> Result<Vec<NativeJob>, DriverError> {
-        open(&self.lists).push(clock::now());
+        lock(&self.lists).push(clock::now());
         if self.away.load(Ordering::SeqCst) {
             return Err(DriverError("away".into()));
         }
@@ -49,7 +49,7 @@ impl Driver for Slurm {
             gpus_wanted: 0,
             gpu_type: String::new(),
         };
-        Ok(open(&self.jobs).iter().map(waits).collect())
+        Ok(lock(&self.jobs).iter().map(waits).collect())
     }
     async fn job(&self, _: u64) -> Result<Option<NativeJob>, DriverError> {
         self.others.fetch_add(1, Ordering::SeqCst);
@@ -63,7 +63,7 @@ impl Driver for Slurm {
         if job.options.iter().any(|(name, time)| name == "time" && time != "60:00") {
             return Err(SubmitError::Refused("AssocMaxWallDurationPerJobLimit".into()));
         }
-        let mut all = open(&self.jobs);
+        let mut all = lock(&self.jobs);
         let id = all.len() as u64 + 1;
         all.insert(id, job.clone());
         Ok(id)
@@ -98,8 +98,8 @@ impl Desk {
         Self { _folder: folder, slurm, backend, _events: events }
     }
     async fn lists(&self, more: usize) {
-        let from = open(&self.slurm.lists).len();
-        wait_until("so many lists", || open(&self.slurm.lists).len() >= from + more).await;
+        let from = lock(&self.slurm.lists).len();
+        wait_until("so many lists", || lock(&self.slurm.lists).len() >= from + more).await;
     }
     async fn go(&self, key: AttemptKey) {
         self.backend.command(BackendCommand::Start(Box::new(start(key, script("true"))))).await;
@@ -118,15 +118,15 @@ async fn many_jobs_cost_no_more_questions_than_one() {
     let desk = Desk::new().await;
     let mut looks = Vec::new();
     for jobs in [1, 60] {
-        let made = open(&desk.slurm.jobs).len();
+        let made = lock(&desk.slurm.jobs).len();
         for n in made..jobs {
             desk.go(key(u8::try_from(n).expect("few"))).await;
         }
-        wait_until("all are made", || open(&desk.slurm.jobs).len() == jobs).await;
+        wait_until("all are made", || lock(&desk.slurm.jobs).len() == jobs).await;
         let nodes = desk.slurm.nodes.load(Ordering::SeqCst);
-        let (from, first) = (open(&desk.slurm.lists).len(), clock::now());
+        let (from, first) = (lock(&desk.slurm.lists).len(), clock::now());
         desk.lists(20).await;
-        let lists = open(&desk.slurm.lists).len() - from;
+        let lists = lock(&desk.slurm.lists).len() - from;
         // One an interval, and the one that was under way.
         let fit = clock::now().since(first).0 / INTERVAL.0 + 1;
         assert!(lists as u64 <= fit, "{lists} lists for {jobs} jobs where {fit} fit");
@@ -145,9 +145,9 @@ async fn a_slurm_that_fails_is_asked_ever_more_seldom_and_at_its_pace_again_once
     desk.backend.set_demand(true);
     desk.lists(2).await;
     desk.slurm.away.store(true, Ordering::SeqCst);
-    let from = open(&desk.slurm.lists).len();
+    let from = lock(&desk.slurm.lists).len();
     desk.lists(7).await;
-    let asked: Vec<Instant> = open(&desk.slurm.lists).split_off(from);
+    let asked: Vec<Instant> = lock(&desk.slurm.lists).split_off(from);
     for (n, pair) in (1..).zip(asked.windows(2)) {
         let gap = pair[1].since(pair[0]);
         let least = INTERVAL.scale(1 << n.min(5), 1);
@@ -155,9 +155,9 @@ async fn a_slurm_that_fails_is_asked_ever_more_seldom_and_at_its_pace_again_once
     }
     let nodes = desk.slurm.nodes.load(Ordering::SeqCst);
     desk.slurm.away.store(false, Ordering::SeqCst);
-    let before = open(&desk.slurm.lists).len();
+    let before = lock(&desk.slurm.lists).len();
     desk.lists(6).await;
-    let asked: Vec<Instant> = open(&desk.slurm.lists).split_off(before);
+    let asked: Vec<Instant> = lock(&desk.slurm.lists).split_off(before);
     assert!(desk.slurm.nodes.load(Ordering::SeqCst) > nodes, "its nodes are looked at once it answers");
     let after = asked[5].since(asked[1]);
     assert!(after < INTERVAL.scale(64, 1), "{after} for four lists");
@@ -168,10 +168,10 @@ async fn a_slurm_that_fails_is_asked_ever_more_seldom_and_at_its_pace_again_once
 async fn an_idle_peer_rests_and_looks_again_before_its_next_job() {
     let desk = Desk::new().await;
     desk.lists(12).await;
-    let asked = open(&desk.slurm.lists).clone();
+    let asked = lock(&desk.slurm.lists).clone();
     assert!(asked[11].since(asked[10]) >= INTERVAL.scale(30, 1));
     desk.go(key(1)).await;
-    assert!(open(&desk.slurm.lists).len() > asked.len());
+    assert!(lock(&desk.slurm.lists).len() > asked.len());
     desk.backend.shutdown().await;
 }
 
@@ -180,6 +180,6 @@ async fn a_job_is_not_refused_for_the_time_that_starling_has_added() {
     let desk = Desk::new().await;
     let spec = starling_model::JobSpec { max_runtime: Some(Span::secs(3_600)), ..script("true") };
     desk.backend.command(BackendCommand::Start(Box::new(start(key(1), spec)))).await;
-    wait_until("it is accepted", || open(&desk.slurm.jobs).len() == 1).await;
+    wait_until("it is accepted", || lock(&desk.slurm.jobs).len() == 1).await;
     desk.backend.shutdown().await;
 }

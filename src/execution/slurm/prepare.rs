@@ -26,12 +26,11 @@ use starling_model::spec::{Run, WarnSignal};
 use starling_protocol::api::{AttemptKey, StartCommand};
 
 use super::apptainer::Container;
-use super::batch_script;
 use super::driver::Submission;
 use super::nodes::NodeMap;
 use super::request::Extent;
 use super::users::{self, UnixUser};
-use super::{SlurmConfig, access, isolation, request};
+use super::{SlurmConfig, access, batch_script, isolation, request};
 
 /// How long a guard waits for its peer's first answer.
 const FIRST_ANSWER: Span = Span::secs(60);
@@ -82,7 +81,7 @@ pub fn tag(key: AttemptKey, mark: &str) -> String {
 /// The attempt and the mark of a comment.
 pub fn read_tag(comment: &str) -> Option<(AttemptKey, &str)> {
     let (key, mark) = comment.strip_prefix("starling ")?.split_once(' ')?;
-    Some((starling_backend::local::parse_key(key)?, mark))
+    Some((starling_backend::attempt_keys::parse_key(key)?, mark))
 }
 
 impl Kept {

@@ -10,8 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use serde_json::Value;
-use starling_backend::hold::open;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_http::{Client, Method, Proxies, Request, Server, StatusCode, Url, header};
 use starling_model::config::SubmitAs;
 use starling_os::clock;
@@ -192,10 +191,10 @@ impl Rest {
 
     /// The version of its API; nothing else was asked where there is an error.
     async fn version(&self) -> Result<u32, DriverError> {
-        open(&self.rests).may_ask(clock::now())?;
+        lock(&self.rests).may_ask(clock::now())?;
         let mut known = self.version.lock().await;
         // It may have failed for the one that was waited for.
-        open(&self.rests).may_ask(clock::now())?;
+        lock(&self.rests).may_ask(clock::now())?;
         if let Some(version) = *known {
             return Ok(version);
         }
@@ -219,7 +218,7 @@ impl Rest {
                 }
             }
         }
-        open(&self.rests).failed(clock::now(), self.interval, &last);
+        lock(&self.rests).failed(clock::now(), self.interval, &last);
         Err(last)
     }
 
@@ -241,7 +240,7 @@ impl Rest {
                     || status.is_success() && !(gets && says_failed(&answer))
                     || !gets && slurms_own(&answer) =>
             {
-                *open(&self.rests) = Rests::default();
+                *lock(&self.rests) = Rests::default();
                 return Ok(answer);
             }
             Ok((status, answer)) => refused(&path, status, &answer),
@@ -253,7 +252,7 @@ impl Rest {
                 fault.into()
             }
         };
-        open(&self.rests).failed(clock::now(), self.interval, &error);
+        lock(&self.rests).failed(clock::now(), self.interval, &error);
         Err(error)
     }
 
@@ -276,11 +275,11 @@ impl Rest {
         &self,
         command: impl Future<Output = Result<T, DriverError>>,
     ) -> Result<T, DriverError> {
-        open(&self.command_rests).may_ask(clock::now())?;
+        lock(&self.command_rests).may_ask(clock::now())?;
         let result = command.await;
         match &result {
-            Ok(_) => *open(&self.command_rests) = Rests::default(),
-            Err(error) => open(&self.command_rests).failed(clock::now(), self.interval, error),
+            Ok(_) => *lock(&self.command_rests) = Rests::default(),
+            Err(error) => lock(&self.command_rests).failed(clock::now(), self.interval, error),
         }
         result
     }

@@ -37,7 +37,7 @@ impl Server {
                     let token = token.and_then(|t| t.to_str().ok()).unwrap_or_default().to_owned();
                     let path = request.uri().path().to_owned();
                     let (status, text) = answers(&path);
-                    open(&asked).push((path, token));
+                    lock(&asked).push((path, token));
                     let body = Full::new(bytes::Bytes::from(text));
                     let answer = Response::builder().status(status).body(body);
                     std::future::ready(answer)
@@ -49,7 +49,7 @@ impl Server {
         server
     }
     fn asked(&self) -> Vec<String> {
-        open(&self.asked).iter().map(|(path, _)| path.clone()).collect()
+        lock(&self.asked).iter().map(|(path, _)| path.clone()).collect()
     }
     /// A peer that is asked over TCP, and has none of the commands.
     fn driver(&self, folder: &std::path::Path, interval: Span) -> Arc<dyn Driver> {
@@ -130,7 +130,7 @@ async fn an_upgrade_under_the_running_peer_is_noticed() {
     let speaks = Arc::new(Mutex::new("v0.0.38"));
     let now = speaks.clone();
     let server = Server::start(move |path| match path.split('/').nth(2) {
-        Some(version) if version == *open(&now) => match path.rsplit('/').next() {
+        Some(version) if version == *lock(&now) => match path.rsplit('/').next() {
             Some("ping") => ping(),
             _ => (200, json!({"errors": [], "jobs": []}).to_string()),
         },
@@ -139,7 +139,7 @@ async fn an_upgrade_under_the_running_peer_is_noticed() {
     .await;
     let driver = server.driver(folder.path(), Span::ZERO);
     assert_eq!(driver.jobs().await, Ok(Vec::new()));
-    *open(&speaks) = "v0.0.42";
+    *lock(&speaks) = "v0.0.42";
     assert!(driver.jobs().await.is_err(), "this answer is lost");
     assert_eq!(driver.jobs().await, Ok(Vec::new()));
     assert_eq!(server.asked().last().map(String::as_str), Some("/slurm/v0.0.42/jobs"));
@@ -152,7 +152,7 @@ async fn a_token_is_sent_as_the_file_has_it_now() {
     let refuses = Arc::new(Mutex::new(false));
     let now = refuses.clone();
     let server = Server::start(move |path| match path.rsplit('/').next() {
-        _ if *open(&now) => (401, "Authentication failure".into()),
+        _ if *lock(&now) => (401, "Authentication failure".into()),
         Some("ping") => ping(),
         _ => (200, json!({"errors": [], "jobs": []}).to_string()),
     })
@@ -161,9 +161,9 @@ async fn a_token_is_sent_as_the_file_has_it_now() {
     assert_eq!(driver.jobs().await, Ok(Vec::new()));
     std::fs::write(folder.path().join("token"), "second").expect("writes");
     assert_eq!(driver.jobs().await, Ok(Vec::new()));
-    let tokens: Vec<String> = open(&server.asked).iter().map(|(_, token)| token.clone()).collect();
+    let tokens: Vec<String> = lock(&server.asked).iter().map(|(_, token)| token.clone()).collect();
     assert_eq!((tokens[0].as_str(), tokens.last().map(String::as_str)), ("first", Some("second")));
-    *open(&refuses) = true;
+    *lock(&refuses) = true;
     let error = driver.jobs().await.expect_err("refused");
     assert!(error.0.contains("401") && error.0.contains("Authentication failure"), "{error}");
     std::fs::remove_file(folder.path().join("token")).expect("removes");
@@ -196,15 +196,15 @@ async fn a_cancel_is_not_lost_while_slurmrestd_is_left_alone() {
         command(folder.path(), "scancel", "");
         let (now, text, asked) = (fails.clone(), running.to_string(), Mutex::new(0));
         let server = Server::start(move |path| {
-            if !only_delete && *open(&now) {
+            if !only_delete && *lock(&now) {
                 return (500, "internal error".into());
             }
             match path.rsplit('/').next() {
                 Some("ping") => ping(),
                 // The first one about it looks at it, the second would end it.
                 _ => {
-                    *open(&asked) += 1;
-                    if *open(&asked) > 1 { (500, "no".into()) } else { (200, text.clone()) }
+                    *lock(&asked) += 1;
+                    if *lock(&asked) > 1 { (500, "no".into()) } else { (200, text.clone()) }
                 }
             }
         })
@@ -291,14 +291,14 @@ async fn a_list_that_was_cut_is_none() {
     let (at, text) = (end.clone(), whole.clone());
     let server = Server::start(move |path| match path.rsplit('/').next() {
         Some("ping") => ping(),
-        _ => (200, text[..*open(&at)].to_owned()),
+        _ => (200, text[..*lock(&at)].to_owned()),
     })
     .await;
     let driver = server.driver(folder.path(), Span::ZERO);
     for n in 0..whole.len() {
-        *open(&end) = n;
+        *lock(&end) = n;
         assert!(driver.jobs().await.is_err(), "{}", &whole[..n]);
     }
-    *open(&end) = whole.len();
+    *lock(&end) = whole.len();
     assert_eq!(driver.jobs().await.map(|jobs| jobs.len()), Ok(1));
 }

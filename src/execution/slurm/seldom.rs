@@ -4,8 +4,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use starling_backend::hold::open;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_model::node_health::Restrictions;
 use starling_os::clock;
 
@@ -63,15 +62,15 @@ impl Seldom {
 
     /// None where Slurm has not said it yet.
     pub fn kill_wait(&self) -> Option<Span> {
-        open(&self.kill_wait).said
+        lock(&self.kill_wait).said
     }
 
     /// Reads the site's configuration if that is due, and `KillWait` until Slurm has said it.
     pub async fn refresh(&self, config: &SlurmConfig, driver: &dyn Driver) {
-        if open(&self.site).due(self.every()) {
+        if lock(&self.site).due(self.every()) {
             match driver.site(config.option("reservation")).await {
                 Ok(mut site) => {
-                    let said = &mut open(&self.site).said;
+                    let said = &mut lock(&self.site).said;
                     if site.limited_as.is_some() && site.limits.is_none() {
                         site.limits = said.take().and_then(|old| old.limits);
                     }
@@ -81,27 +80,27 @@ impl Seldom {
             }
         }
         if self.kill_wait().is_none()
-            && open(&self.kill_wait).due(self.every())
+            && lock(&self.kill_wait).due(self.every())
             && let Some(wait) = driver.kill_wait().await
         {
-            open(&self.kill_wait).said = Some(Span::secs(wait));
+            lock(&self.kill_wait).said = Some(Span::secs(wait));
         }
     }
 
     /// What is there by these nodes.
     pub async fn map(&self, config: &SlurmConfig, driver: &dyn Driver, nodes: &[NativeNode]) -> NodeMap {
         let partitions = config.partitions();
-        if partitions.is_empty() && !nodes.is_empty() && open(&self.shown).due(self.every()) {
+        if partitions.is_empty() && !nodes.is_empty() && lock(&self.shown).due(self.every()) {
             match driver.shown().await {
-                Ok(Some(shown)) => open(&self.shown).said = Some(shown),
+                Ok(Some(shown)) => lock(&self.shown).said = Some(shown),
                 Ok(None) => {}
                 Err(error) => tracing::info!(%error, "which partitions are shown to this user is unknown"),
             }
         }
-        let shown = open(&self.shown).said.clone();
-        let mut site = open(&self.site).said.clone().unwrap_or_default();
+        let shown = lock(&self.shown).said.clone();
+        let mut site = lock(&self.site).said.clone().unwrap_or_default();
         site.accounts.configure(config);
-        let restrictions = open(&self.restrictions).clone();
+        let restrictions = lock(&self.restrictions).clone();
         let marked = super::health::cordoned(nodes, &restrictions);
         let mut map = NodeMap::of_site(&marked, &partitions, &config.gpu_names, shown.as_deref(), site);
         map.describe_partitions(config);
@@ -112,6 +111,6 @@ impl Seldom {
     /// It was asked long ago.
     #[cfg(test)]
     pub fn age(&self) {
-        (open(&self.kill_wait).asked_at, open(&self.shown).asked_at) = (None, None);
+        (lock(&self.kill_wait).asked_at, lock(&self.shown).asked_at) = (None, None);
     }
 }

@@ -14,7 +14,7 @@ fn running_as(file: &str) -> Desk {
     let spec = parse_spec(file.as_bytes()).expect("a job").spec;
     desk.keeper.command(BackendCommand::Start(Box::new(start(key(1), spec))));
     desk.keeper.out.take_acts();
-    open(&desk.keeper.live).get_mut(&key(1)).expect("it is known").kept.mark = "mark".into();
+    lock(&desk.keeper.live).get_mut(&key(1)).expect("it is known").kept.mark = "mark".into();
     desk.keeper.submitted(key(1), Ok(101));
     assert!(desk.keeper.dir(key(1)).take_token().expect("takes"));
     desk.keeper.started(key(1), "", started("n1"));
@@ -66,7 +66,7 @@ fn a_requeue_without_the_guards_report_waits_for_the_lease_like_a_failed_node() 
         let requeued = [NativeJob { restarts: 1, ..job(1, state) }];
         desk.list(&requeued);
         assert_eq!(desk.ended(), None, "it may still run on a node that is cut off");
-        let mut all = open(&desk.keeper.live);
+        let mut all = lock(&desk.keeper.live);
         let live = all.get_mut(&key(1)).expect("it is open");
         (live.kept.grace, live.hold) = (Some(Span::millis(1)), Hold::new(live.hold.binding, Instant(0)));
         live.hold.fence(REQUEUED, Instant(0));

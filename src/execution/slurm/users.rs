@@ -9,8 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
-use starling_backend::hold::open;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_model::JobSpec;
 use starling_os::{clock, private, shared_folder};
 
@@ -63,7 +62,7 @@ impl Users {
         let Some(name) = config.access.user_of(&spec.tenant, spec.submitted_by.as_deref())? else {
             return Ok(None);
         };
-        if let Some((_, user)) = open(&self.0).get(name).filter(|(at, _)| clock::now() < *at + KNOWN_FOR) {
+        if let Some((_, user)) = lock(&self.0).get(name).filter(|(at, _)| clock::now() < *at + KNOWN_FOR) {
             return Ok(Some(user.clone()));
         }
         // Unlike a statically linked binary, getent uses the machine's name services.
@@ -72,7 +71,7 @@ impl Users {
         let output = getent.output().map_err(|e| format!("the Unix user {name} cannot be looked up: {e}"))?;
         let line = String::from_utf8_lossy(&output.stdout);
         let user = UnixUser::read(name, &line, rustix::process::geteuid().as_raw())?;
-        open(&self.0).insert(name.to_owned(), (clock::now(), user.clone()));
+        lock(&self.0).insert(name.to_owned(), (clock::now(), user.clone()));
         Ok(Some(user))
     }
 }

@@ -5,8 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use starling_backend::conformance::wait_until;
-use starling_backend::hold::open;
-use starling_base::Bytes;
+use starling_base::{Bytes, lock};
 
 use super::driver::{NativeJob, NativeNode, NativeState, Part, Submission, SubmitError};
 use super::*;
@@ -19,11 +18,11 @@ impl<T: Clone> Told<T> {
         Self(Mutex::new(all.into_iter().collect()))
     }
     fn next(&self) -> Vec<T> {
-        let mut all = open(&self.0);
+        let mut all = lock(&self.0);
         if all.len() > 1 { all.pop_front() } else { all.front().cloned() }.unwrap_or_default()
     }
     fn left(&self) -> usize {
-        open(&self.0).len()
+        lock(&self.0).len()
     }
 }
 
@@ -66,7 +65,7 @@ impl Driver for Slurm {
     }
     async fn shown(&self) -> Result<Option<Vec<String>>, DriverError> {
         self.shown.fetch_add(1, Ordering::SeqCst);
-        open(&self.says_shown).clone()
+        lock(&self.says_shown).clone()
     }
     async fn submit(&self, _: &Submission) -> Result<u64, SubmitError> {
         Err(SubmitError::Refused("nothing is submitted here".into()))
@@ -187,21 +186,21 @@ async fn an_empty_list_of_nodes_is_unknown_and_not_written_down() {
 #[tokio::test]
 async fn what_is_asked_seldom_is_asked_no_more_often_while_it_fails() {
     let slurm = Slurm::new(Told::new([vec![theirs()]]), Told::new(vec![vec![node()]; 6]));
-    *open(&slurm.says_shown) = Err(DriverError("no answer in 30 s".into()));
+    *lock(&slurm.says_shown) = Err(DriverError("no answer in 30 s".into()));
     let mut desk = Desk::of(slurm).await;
     assert_eq!(desk.report().await.nodes.len(), 1, "what is not told is offered");
     wait_until("it was looked at the nodes", || desk.slurm.nodes.left() == 1).await;
     let asked = |slurm: &Slurm| (slurm.waits.load(Ordering::SeqCst), slurm.shown.load(Ordering::SeqCst));
     assert_eq!(asked(&desk.slurm), (1, 1));
     assert_eq!(desk.backend.keeper.seldom.kill_wait(), None, "it did not say");
-    *open(&desk.slurm.says_shown) = Ok(Some(Vec::new()));
+    *lock(&desk.slurm.says_shown) = Ok(Some(Vec::new()));
     desk.backend.keeper.seldom.age();
     let then = desk.report().await;
     assert!(then.nodes.is_empty() && then.closed.is_some_and(|why| why.contains("hidden")), "all are hidden");
     // The answers may have aged in the middle of a look, after its turn for this question.
     wait_until("KillWait is known", || desk.backend.keeper.seldom.kill_wait() == Some(Span::secs(7))).await;
     // Of what it said once, an answer that does not tell it takes nothing back.
-    *open(&desk.slurm.says_shown) = Ok(None);
+    *lock(&desk.slurm.says_shown) = Ok(None);
     desk.backend.keeper.seldom.age();
     wait_until("it is asked again", || asked(&desk.slurm).1 == 3).await;
     assert!(desk.backend.keeper.map().groups.is_empty());

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, join_all};
 use starling_backend::group_addresses::{ASK_EVERY, AddressSource};
-use starling_backend::hold::open;
+use starling_base::lock;
 use starling_model::JobRecord;
 use starling_model::group_address::{self, GroupAddress, NODE};
 use starling_os::task;
@@ -67,11 +67,11 @@ impl AddressSource for GroupAddresses {
             task::spawn(async move {
                 let keep = if running.await.is_some() { KEPT_FOR } else { ASK_EVERY / 2 };
                 tokio::time::sleep(keep).await;
-                open(&rounds).remove(&key);
+                lock(&rounds).remove(&key);
             });
             round
         };
-        let round = open(&self.rounds).entry(key).or_insert_with(begin).clone();
+        let round = lock(&self.rounds).entry(key).or_insert_with(begin).clone();
         tokio::time::timeout(ANSWER_WITHIN, round).await.ok()?
     }
 }

@@ -344,7 +344,8 @@ impl PeerHandle for Node {
     }
 
     fn notices(&self, key: AttemptKey) -> Vec<String> {
-        starling_backend::status::notices(&*self.parts.backend, key)
+        let attempt = self.parts.backend.workspace().map(|workspace| workspace.attempt(key));
+        attempt.as_ref().map(starling_backend::status::notices).unwrap_or_default()
     }
 
     async fn store_live_paths(

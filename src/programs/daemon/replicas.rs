@@ -7,8 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use starling_backend::Backend;
-use starling_backend::hold::open;
-use starling_base::Span;
+use starling_base::{Span, lock};
 use starling_ingress::{Connect, Ingress, Replica, Stream};
 use starling_model::JobSpec;
 use starling_os::clock;
@@ -45,7 +44,7 @@ impl Replicas {
         let Some(mark) = &job.requirements.replica else { return };
         let Ok(revision) = u32::try_from(mark.revision) else { return };
         let (service, tenant) = (mark.service.clone(), job.tenant.clone());
-        open(&self.attempts)
+        lock(&self.attempts)
             .insert(attempt, Replica { attempt, service, tenant, revision, number: mark.number });
     }
 
@@ -54,14 +53,14 @@ impl Replicas {
         match event {
             BackendEvent::Started { key, .. } => {
                 // The lock is kept, so that the ingress cannot hear of the end first.
-                if let Some(replica) = open(&self.attempts).get(key) {
+                if let Some(replica) = lock(&self.attempts).get(key) {
                     self.ingress.replica_started(
                         replica.clone(),
                         Arc::new(ThroughBackend(self.backend.clone(), *key)),
                     );
                 }
             }
-            BackendEvent::Unreachable { key, state } if open(&self.attempts).contains_key(key) => {
+            BackendEvent::Unreachable { key, state } if lock(&self.attempts).contains_key(key) => {
                 let why = state.as_ref().map(|state| state.why.as_str());
                 self.ingress.replica_down(*key, why);
                 if why.is_some_and(|why| why.contains(starling_backend::machines::REPORTS_GONE)) {
@@ -75,19 +74,19 @@ impl Replicas {
     }
 
     pub fn forget(&self, key: AttemptKey) {
-        if open(&self.attempts).remove(&key).is_some() {
+        if lock(&self.attempts).remove(&key).is_some() {
             self.ingress.replica_ended(key);
         }
     }
 
     pub fn attempts(&self) -> Vec<AttemptKey> {
-        open(&self.attempts).keys().copied().collect()
+        lock(&self.attempts).keys().copied().collect()
     }
 
     /// Closes a replica to new requests. The future waits for the open ones, and returns the time that the program then
     /// has to exit, all within `notice`. None if the attempt is no replica.
     pub fn drain(&self, key: AttemptKey, notice: Span) -> Option<impl Future<Output = Span> + Send + use<>> {
-        if !open(&self.attempts).contains_key(&key) {
+        if !lock(&self.attempts).contains_key(&key) {
             return None;
         }
         let (drained, kill_at) = (self.ingress.drain(key), clock::now() + notice);

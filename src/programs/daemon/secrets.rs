@@ -7,12 +7,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use starling_backend::hold::open;
 use starling_backend::secrets::{NoSecrets, SecretSource};
+use starling_base::lock;
 use starling_controllers::secrets;
 use starling_model::secret::{SecretRef, SecretValues};
-use starling_os::clock;
-use starling_os::task;
+use starling_os::{clock, task};
 use starling_peering::PeerHandle;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{ClientRequest, ClientResponse};
@@ -69,11 +68,11 @@ impl Secrets {
             task::spawn(async move {
                 drop(running.await);
                 tokio::time::sleep(FRESH_FOR).await;
-                open(&attempts).remove(&key);
+                lock(&attempts).remove(&key);
             });
             reading
         };
-        let reading = open(&self.attempts).entry(key).or_insert_with(begin).clone();
+        let reading = lock(&self.attempts).entry(key).or_insert_with(begin).clone();
         reading.await
     }
 }

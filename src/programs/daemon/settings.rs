@@ -5,18 +5,17 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use starling_backend::local::LogLimits;
+use starling_backend::common_spec::LogLimits;
 use starling_base::{Bytes, CompactCollect, Leeway, Span};
-use starling_model::NodeCapacity;
 use starling_model::access::AllowedTenants;
 use starling_model::config::{
     AlertsConfig, BackendKind, BandwidthConfig, Config, DataConfig, DatasetConfig, IngressConfig,
     KubernetesBackendConfig, ShutdownJobs, SlurmBackendConfig,
 };
-use starling_model::pause;
 use starling_model::policy::Policies;
 use starling_model::report::{Item, Terms};
 use starling_model::topology::Topology;
+use starling_model::{NodeCapacity, pause};
 use starling_peering::PeerSettings;
 use starling_peering::liveness::Rules;
 use starling_transport::NetConfig;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use async_trait::async_trait;
-use starling_base::{Bytes, PeerName, TreeId};
+use starling_base::{Bytes, PeerName, TreeId, lock};
 use starling_data::{Error, Hold, Limits, Manifest, Progress, Remote, Store, StoreConfig};
 use starling_model::config::Config;
 use starling_model::files::DatasetUse;
@@ -14,7 +14,6 @@ use starling_model::flow::Flow;
 use tokio::runtime::Handle;
 
 use super::link::Membership;
-use crate::hold::open;
 use crate::job_files::datasets::DatasetOptions;
 use crate::job_files::{Trees, channel};
 
@@ -65,7 +64,7 @@ impl Cache {
 
     /// The trees that are in use or arriving, with their sizes, and how much more fits if the disk has this much room. Blocks.
     pub fn occupancy(&self, mut disk_room: u64) -> (Vec<(u64, TreeId)>, u64) {
-        let downloads: Vec<TreeId> = open(&self.downloads).keys().copied().collect();
+        let downloads: Vec<TreeId> = lock(&self.downloads).keys().copied().collect();
         let mut busy = BTreeMap::new();
         for (tree, progress) in downloads.into_iter().filter_map(|tree| Some((tree, self.progress(tree)?))) {
             disk_room = disk_room.saturating_sub(progress.total.saturating_sub(progress.done));
@@ -103,7 +102,7 @@ impl Trees for Cache {
 
     async fn fetch(&self, tree: TreeId, _: &[PeerName], _: &Flow) -> Result<Hold, Error> {
         let download = {
-            let mut all = open(&self.downloads);
+            let mut all = lock(&self.downloads);
             all.retain(|_, download| download.strong_count() > 0);
             let download = all.get(&tree).and_then(Weak::upgrade).unwrap_or_default();
             all.insert(tree, Arc::downgrade(&download));
@@ -120,13 +119,13 @@ impl Trees for Cache {
         let shown = download.progress.clone();
         Ok(self
             .peer()?
-            .fetch(tree, &self.store, Limits::NONE, move |progress| *open(&shown) = Some(progress))
+            .fetch(tree, &self.store, Limits::NONE, move |progress| *lock(&shown) = Some(progress))
             .await?
             .0)
     }
 
     fn progress(&self, tree: TreeId) -> Option<Progress> {
-        *open(&open(&self.downloads).get(&tree)?.upgrade()?.progress)
+        *lock(&lock(&self.downloads).get(&tree)?.upgrade()?.progress)
     }
 
     fn dataset_options(&self) -> DatasetOptions {
@@ -134,7 +133,7 @@ impl Trees for Cache {
     }
 
     async fn newest(&self, name: &str, _: &Flow) -> Option<DatasetUse> {
-        open(&self.versions)
+        lock(&self.versions)
             .iter()
             .filter(|dataset| dataset.name == name)
             .max_by_key(|dataset| dataset.version)

@@ -1,11 +1,12 @@
 //! Looks after an agent's disk as a peer does after its own, and tells the peer what it finds.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use starling_base::{CompactCollect, CompactSort, TreeId};
+use starling_base::{CompactCollect, CompactSort, TreeId, lock};
 use starling_model::config::DatasetConfig;
 use starling_model::files::disk_share::DiskUse;
 use starling_model::flow::{Class, Flow};
@@ -20,8 +21,8 @@ use super::Event;
 use super::cache::Cache;
 use super::rank::attempt_of;
 use crate::declared;
-use crate::hold::open;
-use crate::job_files::{DiskMeter, JobFiles, Measurement, Trees, blocking};
+use crate::job_files::workspace::blocking;
+use crate::job_files::{DiskMeter, JobFiles, Measurement, Trees};
 use crate::machines::protocol::Report;
 
 /// The disk is checked for low space this often, and a whole collection is made at every so many checks.
@@ -95,7 +96,7 @@ impl Disk {
         let Findings { state, datasets } = self.found.borrow().clone();
         report.disk = Some(state);
         report.hardware.iter_mut().for_each(|hardware| hardware.datasets.clone_from(&datasets));
-        report.disk_answers = open(&self.answers)
+        report.disk_answers = lock(&self.answers)
             .iter()
             .filter_map(|(ticket, answer)| Some((*ticket, answer.clone()?)))
             .compact_collect();
@@ -103,7 +104,7 @@ impl Disk {
 
     /// Begins the requests that are new.
     pub fn want(self: &Arc<Self>, requests: &BTreeMap<u64, DiskRequest>) {
-        let mut answers = open(&self.answers);
+        let mut answers = lock(&self.answers);
         answers.retain(|ticket, _| requests.contains_key(ticket));
         for (&ticket, request) in requests {
             answers.entry(ticket).or_insert_with(|| {
@@ -127,7 +128,7 @@ impl Disk {
             self.unverified.fetch_add(trees.len() as u64, Relaxed);
             task::spawn(self.clone().verify(trees));
         }
-        open(&self.answers).entry(ticket).and_modify(|slot| *slot = Some(answer));
+        lock(&self.answers).entry(ticket).and_modify(|slot| *slot = Some(answer));
         self.tell();
     }
 

@@ -19,9 +19,11 @@ use super::disk::Disk;
 use super::link::Membership;
 use super::{Event, Options};
 use crate::Backend;
+use crate::common_spec::LogLimits;
 use crate::isolation::{Policy, exposure};
-use crate::job_files::{Core, JobFiles, Workspace};
-use crate::local::{LocalBackend, LocalConfig, LogLimits};
+use crate::job_files::workspace::Workspace;
+use crate::job_files::{Core, JobFiles};
+use crate::local::{LocalBackend, LocalConfig};
 use crate::machines::protocol::{Hardware, Report, Welcome};
 use crate::machines::registry_login::LentLogin;
 

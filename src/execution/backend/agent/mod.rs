@@ -22,9 +22,7 @@ use std::{fs, io};
 use starling_base::{JobId, PeerName, Span};
 use starling_model::NodeCapacity;
 use starling_model::staging::Part;
-use starling_os::FileLock;
-use starling_os::task;
-use starling_os::{clock, private, say};
+use starling_os::{FileLock, clock, private, say, task};
 use starling_protocol::BackendEvent;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -221,7 +219,7 @@ async fn serve(options: &Options) -> Result<(), AgentError> {
             ranks.machine.files.sweep().await;
             // The machine may go back to its owner. Folders that have the only copy of something stay.
             for copies in ["trees", "data"].map(|name| options.state.join(name)) {
-                if let Err(error) = crate::job_files::datasets::remove_read_only(&copies) {
+                if let Err(error) = crate::read_only::remove_read_only(&copies) {
                     say!("starling: warning: cannot remove {}: {error}", copies.display());
                 }
             }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
-use starling_base::{CompactCollect, Instant, JobId, Span};
+use starling_base::{CompactCollect, Instant, JobId, Span, lock};
 use starling_model::Outcome;
 use starling_model::flow::{Class, Flow};
 use starling_os::clock;
@@ -22,7 +22,6 @@ use crate::files::Ended;
 use crate::guard::courier::Milestones;
 use crate::guard::courier::delivery::{self, Delivery};
 use crate::guard::remote::given_name;
-use crate::hold::open;
 use crate::local::is_inferred;
 use crate::machines::protocol::{Fetch, Order, Phase, RankId, RankReport, Report, ToPeer, Wanted};
 
@@ -106,13 +105,13 @@ impl Ranks {
             let rank = self.all.entry(local_key(order.id)).or_default();
             rank.order = Some(order);
         }
-        open(&machine.login.0).clone_from(&wanted.registry_login);
+        lock(&machine.login.0).clone_from(&wanted.registry_login);
         machine.backend.set_multi_user(wanted.has_users);
         machine.set_cordoned(wanted.is_cordoned);
         if wanted.repairs != old.repairs {
             machine.backend.repaired("");
         }
-        open(&machine.cache.versions).clone_from(&wanted.datasets);
+        lock(&machine.cache.versions).clone_from(&wanted.datasets);
         old.prefetches
             .keys()
             .filter(|ticket| !wanted.prefetches.contains_key(ticket))
@@ -283,7 +282,6 @@ impl Ranks {
         };
         if courier.is_none() && (has_ended || report.ended.is_none() && transfers.checkpoints.is_some()) {
             let delivery = Delivery {
-                backend: self.machine.backend.clone(),
                 workspace: workspace.clone(),
                 key,
                 job: order.work.spec.clone(),

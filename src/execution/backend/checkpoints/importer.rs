@@ -7,15 +7,15 @@ use starling_base::text::words;
 use starling_base::{Bytes, Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind};
 use starling_model::files::{Snapshot, Tree};
-use starling_os::clock;
-use starling_os::task;
+use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Problem, Progress, Spool, Spooled};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Snapshots, StoredSnapshot};
+use crate::job_files::Trees;
 use crate::job_files::unsaved::Baseline;
-use crate::job_files::{Trees, Workspace, blocking};
+use crate::job_files::workspace::{Workspace, blocking};
 
 /// The pause before a snapshot that could not be stored is tried again.
 const RETRY_AFTER: Span = Span::secs(3);

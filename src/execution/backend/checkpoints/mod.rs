@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_data::Hold;
 use starling_model::files::{Assessment, Snapshot, UnsavedOutputs};
 use starling_os::clock;
@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::importer::Importer;
 use crate::Backend;
-use crate::hold::open;
-use crate::job_files::{Core, Trees, Workspace};
+use crate::job_files::workspace::Workspace;
+use crate::job_files::{Core, Trees};
 
 /// How often an attempt's spool is looked at, and the first pause before an event is repeated.
 const POLL: Span = Span::millis(100);
@@ -178,9 +178,9 @@ impl Reporter {
         fenced: bool,
         problem: Option<(u64, String)>,
     ) {
-        let Some(attempt) = open(&self.attempts).get(&key).cloned() else { return };
+        let Some(attempt) = lock(&self.attempts).get(&key).cloned() else { return };
         let stuck = problem.map(|(sequence, why)| Problem { sequence, why });
-        open(&attempt.answers).take(Progress { listed, durable, fenced, problem: None, stuck }, clock::now());
+        lock(&attempt.answers).take(Progress { listed, durable, fenced, problem: None, stuck }, clock::now());
         attempt.news.notify_one();
     }
 
@@ -190,13 +190,13 @@ impl Reporter {
     }
 
     pub(crate) fn forget(&self, key: AttemptKey) {
-        if let Some(attempt) = open(&self.attempts).remove(&key) {
+        if let Some(attempt) = lock(&self.attempts).remove(&key) {
             attempt.cancel.cancel();
         }
     }
 
     pub(crate) fn follow(self: &Arc<Self>, key: AttemptKey, finishing: bool) {
-        let mut attempts = open(&self.attempts);
+        let mut attempts = lock(&self.attempts);
         if let Some(attempt) = attempts.get(&key) {
             attempt.finishing.fetch_or(finishing, Ordering::SeqCst);
             return attempt.news.notify_one();
@@ -214,7 +214,7 @@ impl Reporter {
                 Some(workspace) => this.report(workspace, key, &attempt).await,
                 None => None,
             };
-            open(&this.attempts).remove(&key);
+            lock(&this.attempts).remove(&key);
             this.core.tell(DataEvent::CheckpointsFinished(key, problem)).await;
         }));
     }
@@ -227,11 +227,11 @@ impl Reporter {
         // The snapshot that is being offered, and from when on.
         let mut turn: Option<(u64, Instant)> = None;
         loop {
-            let answer = open(&attempt.answers).progress.clone();
+            let answer = lock(&attempt.answers).progress.clone();
             let (answered, finishing) = (answer.is_some(), attempt.finishing.load(Ordering::SeqCst));
             let progress = answer.unwrap_or_default();
             if let Some((_, from)) = turn.take_if(|(sequence, _)| *sequence <= progress.listed) {
-                open(&self.pacer).listed_within(clock::now().since(from));
+                lock(&self.pacer).listed_within(clock::now().since(from));
             }
             let found = match &mut importer {
                 Some(importer) => importer.poll(&progress, finishing).await,
@@ -246,7 +246,7 @@ impl Reporter {
             } else if let Some(&StoredSnapshot { snapshot, ref assessment, ref unsaved_outputs, .. }) = next {
                 let now = clock::now();
                 // The job's next attempt waits for the snapshots of one that has ended.
-                let take_turn = || (snapshot.sequence, open(&self.pacer).take_turn(now));
+                let take_turn = || (snapshot.sequence, lock(&self.pacer).take_turn(now));
                 if (finishing || turn.get_or_insert_with(take_turn).1 <= now)
                     && offers.is_due(snapshot.sequence)
                 {
@@ -265,7 +265,7 @@ impl Reporter {
             } else if progress.durable < found.last_commit && questions.is_due(found.last_commit) {
                 self.core.tell(DataEvent::CheckpointProgress(key)).await;
             }
-            let pause = POLL_PER_ATTEMPT.scale(open(&self.attempts).len() as u64, 1).max(POLL);
+            let pause = POLL_PER_ATTEMPT.scale(lock(&self.attempts).len() as u64, 1).max(POLL);
             let _ = tokio::time::timeout(pause.to_std(), attempt.news.notified()).await;
         }
     }

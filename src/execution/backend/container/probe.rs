@@ -7,13 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::Value;
-use starling_base::Span;
+use starling_base::{Span, lock};
 use starling_model::check::{Check, Verdict};
 use tokio::sync::watch;
 
 use super::client::call;
 use super::{LIST_NOTHING, host_options, is_podman, name, trial};
-use crate::hold::open;
 
 const CALL_TIME_MAX: Span = Span::secs(60);
 /// A peer's start and `doctor` wait this long for a probe, which then goes on without them.
@@ -124,7 +123,7 @@ impl ContainerRuntime {
     }
 
     fn candidates(&self) -> Vec<PathBuf> {
-        let chosen = open(&self.found).chosen.clone().map(|(program, _)| program);
+        let chosen = lock(&self.found).chosen.clone().map(|(program, _)| program);
         match self.configured.clone().or(chosen.filter(|program| program.is_file())) {
             Some(program) => vec![program],
             None => installed(&std::env::var_os("PATH").unwrap_or_default()),
@@ -144,7 +143,7 @@ impl ContainerRuntime {
     /// The options of every job's container. The operator's come last, so that they win.
     pub fn options(&self) -> Vec<String> {
         let mut options = host_options(Path::new("/"));
-        let traits = open(&self.found).chosen.as_ref().map(|(_, traits)| *traits).unwrap_or_default();
+        let traits = lock(&self.found).chosen.as_ref().map(|(_, traits)| *traits).unwrap_or_default();
         options.extend(traits.uses_cgroupfs.then(|| "--cgroup-manager=cgroupfs".into()));
         if traits.limits_threads {
             options.extend(["--pids-limit".into(), THREADS_MAX.into()]);
@@ -174,7 +173,7 @@ impl ContainerRuntime {
         self.probe_soon();
         let mut is_probing = self.is_probing.subscribe();
         let is_late = tokio::time::timeout(WAIT_MAX, is_probing.wait_for(|is| !is)).await.is_err();
-        let checks = open(&self.found).checks.clone();
+        let checks = lock(&self.found).checks.clone();
         if is_late && checks.iter().all(|check| check.verdict == Verdict::Passed) {
             let text = format!("the container runtime has not answered within {} s", WAIT_MAX.as_secs());
             return vec![check(Verdict::Warning, text, "Run `starling doctor` again in a minute.".into())];
@@ -208,7 +207,7 @@ impl ContainerRuntime {
             }
         }
         let offered = working.as_ref().map(|(program, _)| name(program));
-        let mut found = open(&self.found);
+        let mut found = lock(&self.found);
         if found.checks.is_empty() || *self.offered.borrow() != offered {
             for Check { text, advice, .. } in checks.iter().filter(|check| check.verdict != Verdict::Passed) {
                 tracing::warn!("{text}. {advice}");

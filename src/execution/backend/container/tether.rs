@@ -10,8 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
-
-use crate::hold::open;
+use starling_base::lock;
 
 const FILE: &str = "tether";
 const IN_CONTAINER: &str = "/.starling/tether";
@@ -47,7 +46,7 @@ impl Tether {
 
     /// Whether any of the attempt's containers has reported this.
     pub fn has_heard(&self, report: Report) -> bool {
-        let ((file, heard), mut bytes) = (&mut *open(&self.0), [0; 4_096]);
+        let ((file, heard), mut bytes) = (&mut *lock(&self.0), [0; 4_096]);
         let read = file.as_mut().and_then(|file| file.read(&mut bytes).ok()).unwrap_or(0);
         *heard = bytes[..read].iter().fold(*heard, |all, one| all | one);
         *heard & report as u8 != 0
@@ -55,7 +54,7 @@ impl Tether {
 
     /// Ends the containers.
     pub fn close(&self) {
-        open(&self.0).0 = None;
+        lock(&self.0).0 = None;
     }
 }
 

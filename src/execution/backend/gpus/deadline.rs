@@ -4,10 +4,8 @@ use std::fmt;
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, sync_channel};
 
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_os::clock;
-
-use crate::hold::open;
 
 const ANSWER_WITHIN: Span = Span::secs(10);
 /// Without persistence mode, NVIDIA's driver first starts every GPU.
@@ -33,7 +31,7 @@ struct OpenCall((Subject, Instant));
 
 impl Drop for OpenCall {
     fn drop(&mut self) {
-        let mut calls = open(&OPEN);
+        let mut calls = lock(&OPEN);
         if let Some(at) = calls.iter().position(|call| *call == self.0) {
             calls.remove(at);
         }
@@ -72,7 +70,7 @@ pub(super) fn ask<T: Send + 'static>(
     subject: Subject,
     call: impl FnOnce() -> T + Send + 'static,
 ) -> DriverCall<T> {
-    let ((sender, answer), now, mut calls) = (sync_channel(1), clock::now(), open(&OPEN));
+    let ((sender, answer), now, mut calls) = (sync_channel(1), clock::now(), lock(&OPEN));
     if let Some(&(_, deadline)) = calls.iter().find(|(about, deadline)| *about == subject && *deadline <= now)
     {
         return DriverCall { answer, deadline };

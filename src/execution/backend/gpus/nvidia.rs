@@ -12,7 +12,7 @@ use nvml_wrapper::enums::device::{SampleValue, UsedGpuMemory};
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::{Device as Handle, Nvml};
-use starling_base::{Bytes, CompactSort, Span};
+use starling_base::{Bytes, CompactSort, Span, lock};
 use starling_model::drivers::{Version, Versions};
 use starling_model::gpu::Vendor;
 use starling_model::topology::{FAR, NUMA, NVLINK, PCIE, Topology};
@@ -20,7 +20,6 @@ use starling_model::topology::{FAR, NUMA, NVLINK, PCIE, Topology};
 use super::deadline::{Overdue, Subject, ask};
 use super::meter::Reading;
 use super::{Device, xid};
-use crate::hold::open;
 
 /// This folder exists while the driver is loaded.
 const DRIVER: &str = "/proc/driver/nvidia";
@@ -44,19 +43,19 @@ pub(super) fn nvml() -> Result<Arc<Nvml>, String> {
     if IS_RELEASED.load(Ordering::Relaxed) {
         return Err("it is closed while the node is cordoned".into());
     }
-    if let Some(nvml) = open(&LIBRARY).clone() {
+    if let Some(nvml) = lock(&LIBRARY).clone() {
         return Ok(nvml);
     }
     let nvml = Arc::new(Nvml::init().map_err(|e| e.to_string())?);
-    let kept = open(&LIBRARY).get_or_insert_with(|| nvml.clone()).clone();
+    let kept = lock(&LIBRARY).get_or_insert_with(|| nvml.clone()).clone();
     Ok(kept)
 }
 
 fn close() {
     xid::stop_watching();
-    if open(&LIBRARY).is_some() {
+    if lock(&LIBRARY).is_some() {
         ask(Subject::Library, || {
-            let nvml = open(&LIBRARY).take();
+            let nvml = lock(&LIBRARY).take();
             drop(nvml);
         });
     }
@@ -281,7 +280,7 @@ fn read_versions() -> Versions {
 
 /// The mean use of the GPUs that report theirs, in thousandths.
 pub fn use_milli() -> Option<u32> {
-    open(&LIBRARY).as_ref()?;
+    lock(&LIBRARY).as_ref()?;
     ask(Subject::Use, read_use_milli).wait().ok()?
 }
 

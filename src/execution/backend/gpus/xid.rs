@@ -9,8 +9,7 @@ use std::sync::{Arc, Mutex};
 use nvml_wrapper::Nvml;
 use nvml_wrapper::bitmasks::event::EventTypes;
 use nvml_wrapper::enums::event::XidError;
-
-use crate::hold::open;
+use starling_base::lock;
 
 /// Others, such as 13, 31 and 43, are usually a program's own bugs, and must not take a GPU out. Nor must 94, a
 /// memory error that was contained to one program.
@@ -48,13 +47,13 @@ pub(super) fn fault(nvml: &Arc<Nvml>, index: u32) -> Option<String> {
             std::thread::Builder::new().name("gpu events".into()).spawn(move || watch(&nvml, index, looks));
         sender
     };
-    let watcher = open(&WATCHERS).entry(index).or_insert_with(start).clone();
+    let watcher = lock(&WATCHERS).entry(index).or_insert_with(start).clone();
     let (look, done) = sync_channel(1);
     if watcher.send(look).is_err() {
-        open(&WATCHERS).remove(&index);
+        lock(&WATCHERS).remove(&index);
     }
     let _ = done.recv();
-    open(&FAULTS).get(&index).cloned()
+    lock(&FAULTS).get(&index).cloned()
 }
 
 /// An event set borrows the library, so it lives on a thread's stack, where the library can outlast it and still be closed.
@@ -69,17 +68,17 @@ fn watch(nvml: &Nvml, index: u32, looks: Receiver<Look>) {
         for event in std::iter::from_fn(|| events.as_ref()?.wait(0).ok()).take(EVENTS_MAX) {
             let known = HARDWARE.iter().find(|(xid, _)| event.event_data == Some(XidError::Value(*xid)));
             if let Some((xid, meaning)) = known {
-                open(&FAULTS).entry(index).or_insert_with(|| format!("it reported Xid {xid} ({meaning})"));
+                lock(&FAULTS).entry(index).or_insert_with(|| format!("it reported Xid {xid} ({meaning})"));
             }
         }
     }
 }
 
 pub(super) fn stop_watching() {
-    open(&WATCHERS).clear();
+    lock(&WATCHERS).clear();
 }
 
 /// Forgets the errors so far.
 pub fn forget() {
-    open(&FAULTS).clear();
+    lock(&FAULTS).clear();
 }

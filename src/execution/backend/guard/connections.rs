@@ -13,10 +13,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use starling_base::Instant;
-use starling_os::say;
-use starling_os::task;
+use starling_base::{Instant, lock};
 use starling_os::task::spawn_blocking;
+use starling_os::{say, task};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -26,7 +25,6 @@ use super::remote::Asker;
 use super::signals::Signals;
 use crate::connections::{self, ACCEPT_AGAIN_AFTER};
 use crate::files::{AttemptDir, GuardSpec, read_json, write_json_unsynced};
-use crate::hold::open;
 use crate::inside::Stream;
 use crate::job_files::channel;
 use crate::replica::port::{self, Owner};
@@ -176,7 +174,7 @@ impl AddressServer {
         loop {
             match self.ask_peer().await {
                 Ok(Ok(stream)) => {
-                    open(&self.warning).clear();
+                    lock(&self.warning).clear();
                     return Ok(stream);
                 }
                 Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
@@ -207,7 +205,7 @@ impl AddressServer {
     }
 
     fn warn(&self, text: String) {
-        let mut last = open(&self.warning);
+        let mut last = lock(&self.warning);
         if *last != text {
             say!("starling: warning: {} {text}", self.entry);
             *last = text;

@@ -89,8 +89,8 @@ pub const BY_SCHEDULER: &str = "ended by its scheduler";
 /// A program that has not taken over by then (its file system hangs) is given up.
 const EXEC_TIME_MAX: Span = Span::secs(30);
 
-/// Runs one attempt to its end.
-pub fn main(dir: &Path, entry: Entry) -> ExitCode {
+/// Runs one attempt to its end, or the helper process that the environment names. `other_helper` runs a backend's own.
+pub fn run(dir: &Path, entry: Entry, other_helper: fn(&Path) -> Option<ExitCode>) -> ExitCode {
     if let Ok(rank) = std::env::var(rank::RANK_VARIABLE) {
         return rank::become_program(dir, &rank);
     }
@@ -124,8 +124,8 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     if let Ok(guard) = std::env::var(connections::ROLE_VARIABLE) {
         return connections::main(dir, &guard);
     }
-    if let Ok(address) = std::env::var(crate::machines::stand_in::VARIABLE) {
-        return crate::machines::stand_in::main(dir, &address);
+    if let Some(code) = other_helper(dir) {
+        return code;
     }
     if std::env::var_os(crate::gpus::readiness::VARIABLE).is_some() {
         return crate::gpus::readiness::main();

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 
-use starling_base::{Bytes, Instant, Span};
+use starling_base::{Bytes, Instant, Span, lock};
 use starling_os::{clock, shared_folder};
 use starling_spool::{Observer, Saving, Spool};
 
@@ -18,7 +18,6 @@ use super::checkpoints::share;
 use super::pauses::Pauses;
 use super::remote::Asker;
 use crate::files::{AttemptDir, GuardSpec};
-use crate::hold::open;
 use crate::status::{self, Status};
 
 /// The memory that the job has asked for on each node, in bytes.
@@ -105,12 +104,12 @@ impl Monitor {
 
     /// The job has started, or has written to its log.
     pub fn note_activity(&self) {
-        open(&self.state).active_at = Some(self.pauses.job_time());
+        lock(&self.state).active_at = Some(self.pauses.job_time());
     }
 
     /// Says whether a notice waits for the end of a save.
     pub fn set_urgent(&self, is_urgent: bool) {
-        open(&self.state).is_urgent = is_urgent;
+        lock(&self.state).is_urgent = is_urgent;
         if is_urgent {
             self.nudge();
         }
@@ -118,25 +117,25 @@ impl Monitor {
 
     /// What the latest look found, if it began at `since` or later.
     pub fn saving(&self, since: Instant) -> Option<Saving> {
-        open(&self.state).saving.filter(|(_, at)| *at >= since).map(|(saving, _)| saving)
+        lock(&self.state).saving.filter(|(_, at)| *at >= since).map(|(saving, _)| saving)
     }
 
     /// The files of a dead program are closed and quiet, so further looks would take them for finished.
     pub fn end(&self) {
-        open(&self.state).is_over = true;
+        lock(&self.state).is_over = true;
     }
 
     pub fn has_stalled(&self) -> bool {
-        open(&self.state).has_stalled
+        lock(&self.state).has_stalled
     }
 
     pub fn take_unlogged(&self) -> Vec<String> {
-        std::mem::take(&mut open(&self.state).unlogged)
+        std::mem::take(&mut lock(&self.state).unlogged)
     }
 
     /// Raises a notice, once, if the job uses more memory than it asked for. `exact` is costly, and at most `resident`.
     pub fn check_memory(&self, resident: Bytes, exact: impl FnOnce() -> Option<Bytes>) {
-        let Some(asked) = self.memory.filter(|asked| resident > *asked && open(&self.state).memory.is_none())
+        let Some(asked) = self.memory.filter(|asked| resident > *asked && lock(&self.state).memory.is_none())
         else {
             return;
         };
@@ -144,7 +143,7 @@ impl Monitor {
             let notice = format!(
                 "the job has used {used} of memory, but asked for {asked}. Raise `memory`, because a cluster that enforces it would kill the job"
             );
-            let mut state = open(&self.state);
+            let mut state = lock(&self.state);
             state.unlogged.push(notice.clone());
             state.memory = Some(notice);
             self.nudge();
@@ -181,17 +180,17 @@ impl Thread {
         // The nodes of a gang may all ask one file server.
         let shortest = if has_work { PAUSE_MIN.scale(self.guards.into(), 1) } else { PAUSE_MAX };
         let mut cost = Span::ZERO;
-        while !open(&self.state).is_over {
+        while !lock(&self.state).is_over {
             let (began, job_time) = (clock::now(), self.pauses.job_time());
             self.look(began, job_time);
             // One look that a busy machine has delayed must not leave the job unobserved for long.
             cost = clock::now().since(began).min(cost.scale(2, 1) + Span::millis(1));
             let pause = cost.scale(PAUSE_PER_LOOK, 1).max(shortest).min(longest);
-            let is_urgent = open(&self.state).is_urgent;
+            let is_urgent = lock(&self.state).is_urgent;
             if !is_urgent {
                 self.report(began, job_time);
             }
-            let state = open(&self.state);
+            let state = lock(&self.state);
             let is_between_saves = state.saving.is_some_and(|(saving, _)| saving != Saving::Yes);
             if is_urgent && is_between_saves || state.has_stalled || !state.unlogged.is_empty() {
                 // It does not block, and a full pipe wakes the guard too.
@@ -212,7 +211,7 @@ impl Thread {
                 (Saving::No, self.own_path.as_deref().map(last_change).unwrap_or_default())
             }
         };
-        let mut state = open(&self.state);
+        let mut state = lock(&self.state);
         state.saving = Some((saving, now));
         if fingerprint != self.fingerprint {
             (self.fingerprint, state.active_at) = (fingerprint, state.active_at.map(|at| at.max(job_time)));
@@ -222,7 +221,7 @@ impl Thread {
     fn report(&mut self, now: Instant, job_time: Instant) {
         let overdue = self.spool.as_ref().and_then(Spool::overdue);
         let overdue = overdue.map(|cause| format!("a snapshot is overdue: {cause:.300}"));
-        let mut state = open(&self.state);
+        let mut state = lock(&self.state);
         if overdue.is_some() && self.overdue.is_none() && now >= self.log_due {
             self.log_due = now + LOG_EVERY;
             state.unlogged.extend(overdue.clone());
@@ -240,7 +239,7 @@ impl Thread {
         }
         self.report_due = now + REPORT_EVERY;
         if let Some(all_silent) = self.send(&status) {
-            open(&self.state).has_stalled |= status.is_silent && all_silent;
+            lock(&self.state).has_stalled |= status.is_silent && all_silent;
             self.reported = status;
         }
     }

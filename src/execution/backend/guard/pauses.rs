@@ -13,7 +13,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_os::processes::{self, ProcessId};
 use starling_os::{clock, pause};
 use starling_spool::{PAUSE_MAX, Pauser};
@@ -21,7 +21,6 @@ use starling_spool::{PAUSE_MAX, Pauser};
 use crate::checkpoints::binary;
 use crate::container::client;
 use crate::files::GuardSpec;
-use crate::hold::open;
 
 /// Makes this binary pause the container in which it runs.
 pub(super) const CONTAINER_VARIABLE: &str = "STARLING_GUARD_PAUSES";
@@ -49,32 +48,32 @@ pub(super) struct Pauses(Arc<Mutex<State>>);
 impl Pauses {
     /// For how long the job has been paused so far.
     pub fn total(&self) -> Span {
-        let state = open(&self.0);
+        let state = lock(&self.0);
         state.total + state.since.map_or(Span::ZERO, |since| clock::now().since(since))
     }
 
     /// A clock that stands still while the job is paused.
     pub fn job_time(&self) -> Instant {
-        let state = open(&self.0);
+        let state = lock(&self.0);
         state.since.unwrap_or_else(clock::now) - state.total
     }
 
     /// Stops that clock until [`Self::start_clock`].
     pub fn stop_clock(&self) {
-        let mut state = open(&self.0);
+        let mut state = lock(&self.0);
         state.holders += 1;
         state.since.get_or_insert_with(clock::now);
     }
 
     pub fn start_clock(&self) {
-        let State { since, total, holders, .. } = &mut *open(&self.0);
+        let State { since, total, holders, .. } = &mut *lock(&self.0);
         *holders -= 1;
         *total += since.take_if(|_| *holders == 0).map_or(Span::ZERO, |at| clock::now().since(at));
     }
 
     /// Ends a pause and refuses further ones, because the job needs its time to save.
     pub fn forbid(&self) {
-        open(&self.0).is_forbidden = true;
+        lock(&self.0).is_forbidden = true;
     }
 
     /// Starts the thread, which serves the socket of one watcher after the other.
@@ -106,7 +105,7 @@ impl Pauses {
             if request == [RESUME] {
                 say(if std::mem::take(&mut has_lasted) { "" } else { "the pause has ended" });
                 continue;
-            } else if open(&self.0).is_forbidden {
+            } else if lock(&self.0).is_forbidden {
                 say("it is about to end");
                 continue;
             }
@@ -114,7 +113,7 @@ impl Pauses {
             self.stop_clock();
             let held = paused(&|| {
                 say("");
-                while !open(&self.0).is_forbidden && clock::now() < since + PAUSE_MAX {
+                while !lock(&self.0).is_forbidden && clock::now() < since + PAUSE_MAX {
                     if poll(&mut [PollFd::new(&requests, PollFlags::IN)], Some(&POLL)) == Ok(1) {
                         return true;
                     }
@@ -259,7 +258,7 @@ mod tests {
             } else {
                 watcher.0.shutdown(std::net::Shutdown::Both).unwrap();
             }
-            while open(&pauses.0).since.is_some() {
+            while lock(&pauses.0).since.is_some() {
                 std::thread::yield_now();
             }
             assert!(!pause::is_stopped(job) && pauses.total() < PAUSE_MAX);

@@ -10,14 +10,13 @@ use rustix::process::{Pid, WaitOptions, getpid, waitpid};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_os::{clock, processes};
 
 use super::super::cgroup::Cgroup;
 use crate::container::removal::Containers;
 use crate::container::tether::Tether;
 use crate::files::{AttemptDir, GuardSpec};
-use crate::hold::open;
 
 /// The loop has this long to kill by itself, or, after a stop of the whole process, to read the renewals that came meanwhile.
 /// Half of the least that lies between a kill and the end of its grace.
@@ -110,7 +109,7 @@ impl Watchdog {
 impl Leash {
     /// Moves the kill. Returns false if it is too late for that.
     pub fn kill_at(&self, at: Instant) -> bool {
-        let State { kill_at: Some(kill_at), fired: false } = &mut *open(&self.0.0) else { return false };
+        let State { kill_at: Some(kill_at), fired: false } = &mut *lock(&self.0.0) else { return false };
         let is_set = at >= *kill_at || set_timer(&self.0.1, at).is_ok();
         *kill_at = at;
         is_set
@@ -118,33 +117,33 @@ impl Leash {
 
     /// Kills now, whatever is renewed later.
     pub fn fire(&self) {
-        let mut state = open(&self.0.0);
+        let mut state = lock(&self.0.0);
         (state.kill_at, state.fired) = (state.kill_at.map(|_| clock::now()), true);
         // The loop kills too.
         let _ = set_timer(&self.0.1, clock::now());
     }
 
     pub fn fired(&self) -> bool {
-        open(&self.0.0).fired
+        lock(&self.0.0).fired
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        open(&self.0.0.0).kill_at = None;
+        lock(&self.0.0.0).kill_at = None;
     }
 }
 
 fn watch((state, timer): &(Mutex<State>, OwnedFd), patience: Span, tree: &Tree) {
     loop {
-        let Some(set) = open(state).kill_at.map(|at| set_timer(timer, at)) else { return };
+        let Some(set) = lock(state).kill_at.map(|at| set_timer(timer, at)) else { return };
         // Where the timer fails, the pause below is the beat.
         if set.is_ok() {
             let _ = rustix::io::read(timer, &mut [0; 8]);
         }
-        let overslept = open(state).kill_at.map_or(Span::ZERO, |at| clock::now().since(at));
+        let overslept = lock(state).kill_at.map_or(Span::ZERO, |at| clock::now().since(at));
         std::thread::sleep(overslept.clamp(HEAD_START, patience).to_std());
-        let mut state = open(state);
+        let mut state = lock(state);
         if state.kill_at.is_some_and(|at| clock::now() >= at) {
             state.fired = true;
             tree.kill_processes();

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use starling_base::lock;
 use starling_base::text::words;
 use starling_os::task;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
@@ -20,7 +21,6 @@ use super::{CLOSE_TIME, OPEN_TIME, Stream, Target, not_running, too_many};
 use crate::container;
 use crate::files::AttemptDir;
 use crate::guard::visits;
-use crate::hold::open;
 use crate::replica::port::{self, Listener, Owner};
 
 /// The most SSH connections to the ranks of one guard. Each is a process.
@@ -105,11 +105,11 @@ impl Entrance {
     async fn wait_for_container(&self, rank: usize) -> io::Result<Option<i32>> {
         let spec = &self.owner.spec;
         while let Some((runtime, name)) = spec.containers.clone().zip(spec.ranks[rank].container.clone()) {
-            if let Some(pid) = open(&self.containers).get(&rank) {
+            if let Some(pid) = lock(&self.containers).get(&rank) {
                 return Ok(Some(*pid));
             }
             match task::spawn_blocking(move || container::pid(&runtime, &name)).await? {
-                Some(pid) => open(&self.containers).extend([(rank, pid)]),
+                Some(pid) => lock(&self.containers).extend([(rank, pid)]),
                 None => sleep(LOOK_EVERY).await,
             }
         }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use starling_base::lock;
 use starling_model::JobSpec;
 use starling_model::config::{IsolationConfig, IsolationMethod, IsolationMode};
 use starling_protocol::api::StartCommand;
@@ -18,8 +19,7 @@ use super::system_files::SystemFiles;
 use super::{Confinement, Method, Tenancy, User, probe, real, short_tmp, users};
 use crate::environment;
 use crate::files::GuardSpec;
-use crate::hold::open;
-use crate::job_files::Workspace;
+use crate::job_files::workspace::Workspace;
 
 /// What the local backend keeps jobs away from.
 #[derive(Debug, Clone, Default)]
@@ -99,7 +99,7 @@ impl Isolation {
 
     /// A trial that could not run is not remembered, so that a full disk does not switch isolation off.
     fn support(&self, has_users: bool) -> Result<Support, String> {
-        let mut known = open(&self.support[usize::from(has_users)]);
+        let mut known = lock(&self.support[usize::from(has_users)]);
         if let Some(support) = &*known {
             return Ok(support.clone());
         }

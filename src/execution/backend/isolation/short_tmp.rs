@@ -57,7 +57,7 @@ pub(crate) fn remove(attempt: &Path) {
 
 /// Removes the files. What stays goes with the attempt's folder.
 pub(crate) fn clean_up(attempt: &Path) {
-    let _ = crate::job_files::datasets::remove_read_only(&folder(attempt));
+    let _ = crate::read_only::remove_read_only(&folder(attempt));
 }
 
 /// After a reboot, the name may be somebody else's.

@@ -12,11 +12,10 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
-use starling_base::{CompactCollect, Instant, Span};
+use starling_base::{CompactCollect, Instant, Span, lock};
 use starling_os::clock;
 
 use super::{mounts, real};
-use crate::hold::open;
 
 /// Software, settings, and the databases of names, packages, certificates and fonts.
 const SEARCHED: &str = "/usr /usr/local /bin /sbin /lib /lib32 /lib64 /libx32 /etc /etc/resolv.conf /nix/var/nix/profiles \
@@ -189,7 +188,7 @@ impl SystemFiles {
                 while let Some(whole) = whole.upgrade() {
                     let began = clock::machine();
                     let found = Search::new(&decided).run(usize::MAX);
-                    *open(&whole.0) = Some(found);
+                    *lock(&whole.0) = Some(found);
                     whole.1.notify_all();
                     drop(whole);
                     let pause = clock::machine().since(began).to_std() * PAUSE_FACTOR;
@@ -207,19 +206,19 @@ impl SystemFiles {
 
     /// Whether the first whole search has ended.
     pub fn is_searched(&self) -> bool {
-        open(&self.whole.0).is_some()
+        lock(&self.whole.0).is_some()
     }
 
     /// A view that is good enough to describe.
     pub fn recent(&self) -> SystemView {
         let recent =
-            open(&self.recent).clone().filter(|(at, _)| clock::machine().since(*at) < STATUS_AGE_MAX);
+            lock(&self.recent).clone().filter(|(at, _)| clock::machine().since(*at) < STATUS_AGE_MAX);
         recent.map_or_else(|| self.look(Span::ZERO), |(_, view)| view)
     }
 
     fn look(&self, patience: Span) -> SystemView {
         let left = (self.begin() + patience).since(clock::machine()).to_std();
-        let waited = self.whole.1.wait_timeout_while(open(&self.whole.0), left, |found| found.is_none());
+        let waited = self.whole.1.wait_timeout_while(lock(&self.whole.0), left, |found| found.is_none());
         let earlier = waited.unwrap_or_else(PoisonError::into_inner).0.clone().unwrap_or_default();
         let search = Search::new(&self.decided);
         let earlier = earlier.into_iter().filter(|path| search.is_private_now(path));
@@ -230,7 +229,7 @@ impl SystemFiles {
             private: private.into_iter().collect(),
             links: search.links,
         };
-        *open(&self.recent) = Some((clock::machine(), view.clone()));
+        *lock(&self.recent) = Some((clock::machine(), view.clone()));
         view
     }
 }

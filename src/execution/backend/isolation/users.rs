@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use nix::unistd::{self, Uid, getgrouplist};
+use starling_base::lock;
 use starling_model::config::IsolationConfig;
 
 use super::User;
-use crate::hold::open;
 
 /// Whom a tenant's jobs run as.
 pub struct Account {
@@ -82,7 +82,7 @@ fn configured(name: &str) -> Result<Account, String> {
 
 fn allocate(config: &IsolationConfig, homes: &Path, tenant: &str) -> io::Result<u32> {
     static ALLOCATING: Mutex<()> = Mutex::new(());
-    let (_turn, home) = (open(&ALLOCATING), homes.join(tenant));
+    let (_turn, home) = (lock(&ALLOCATING), homes.join(tenant));
     let (first, count, owner) = (config.first_uid, config.uid_count, home.metadata()?.uid());
     if owner.checked_sub(first).is_some_and(|offset| offset < count) {
         return Ok(owner);

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
-use starling_base::{Bytes, Span};
+use starling_base::{Bytes, Span, lock};
 use starling_model::config::JobsConfig;
 use starling_model::input::words;
 use starling_os::{clock, private, shared_folder};
@@ -23,7 +23,6 @@ use self::generations::Generations;
 pub(crate) use self::tools::accept;
 use crate::environment::{self, Env};
 use crate::files::{AttemptDir, optional};
-use crate::hold::open;
 
 /// The default folder, beside that of the attempts.
 pub const FOLDER: &str = "job-cache";
@@ -146,7 +145,7 @@ impl JobCache {
 
     /// Deletes one of those, unless an attempt has got it since. Blocks.
     pub(crate) fn evict(&self, tenant: &Path) -> io::Result<()> {
-        let (_trimming, evicted) = (open(&self.folders.trimming), self.folders.root.join(EVICTED));
+        let (_trimming, evicted) = (lock(&self.folders.trimming), self.folders.root.join(EVICTED));
         shared_folder::remove_all(&evicted)?;
         let starting = self.folders.starting.write();
         if !self.folders.offered(is_running)?.iter().any(|folder| folder.starts_with(tenant)) {
@@ -170,7 +169,7 @@ fn is_running(attempt: &AttemptDir) -> bool {
 
 impl Folders {
     fn trim(&self) {
-        let _trimming = open(&self.trimming);
+        let _trimming = lock(&self.trimming);
         for tenant in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let cache = Generations(tenant.path());
             // On a full disk the first step may fail, and the second makes room.
@@ -196,7 +195,7 @@ impl Folders {
         for entry in fs::read_dir(&self.attempts)? {
             let attempt = AttemptDir::new(entry?.path());
             // A forgotten attempt has no spec, and a folder with another name is still being prepared.
-            if crate::local::parse_key_of(attempt.path()).is_none() || !count(&attempt) {
+            if crate::attempt_keys::parse_key_of(attempt.path()).is_none() || !count(&attempt) {
                 continue;
             }
             // On Slurm, a gang's programs are in the specs of its nodes.

@@ -4,22 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use starling_base::lock;
 use starling_os::shared_folder;
 use starling_os::task::spawn_blocking;
 use starling_protocol::BackendCommand;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 
-use super::{JobFiles, Workspace};
+use super::JobFiles;
 use crate::files::optional;
-use crate::hold::open;
+use crate::job_files::workspace::Workspace;
 
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 impl JobFiles {
     /// Waits until the cluster's scheduler has nothing left of an allocation, removes its folders, and tells the core.
     pub fn erase_allocation(self: &Arc<Self>, key: AttemptKey) {
-        open(&self.stages).remove(&key);
+        lock(&self.stages).remove(&key);
         self.datasets.forget(key);
         let this = self.clone();
         self.spawn(&self.cancel, async move {

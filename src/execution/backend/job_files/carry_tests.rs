@@ -143,7 +143,7 @@ async fn a_pods_stale_copy_of_another_ranks_file_does_not_win() {
     desk.resume(&spec, &[("saves/1", "old")], &earlier).await;
     let first = desk.tree("0", &[("log-0", "12"), ("log-1", "1"), ("saves/1", "old")]).await.1;
     let second = desk.tree("1", &[("log-0", "1"), ("log-1", "12"), ("saves/1", "new")]).await.1;
-    *open(&desk.backend.sent) =
+    *lock(&desk.backend.sent) =
         [first, second].map(|tree| SentOutputs { tree: Some(tree), ..SentOutputs::default() }).into();
     let outputs = desk.collect(1, &spec, &earlier).await;
     assert_eq!(desk.content(outputs.tree).await, ["log-0=12", "log-1=12", "saves/1=new"]);

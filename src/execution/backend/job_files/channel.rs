@@ -21,8 +21,8 @@ use starling_protocol::api::AttemptKey;
 use starling_spool::{Ballot, LastPart, Problem, Progress, Settings, Tally};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::attempt_keys::parse_key;
 use crate::files::{optional, read_json, sync, write_json};
-use crate::local::parse_key;
 
 /// The first byte of a TLS handshake. A question on the line begins with `{`.
 pub(crate) const TLS_FIRST_BYTE: u8 = 0x16;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use starling_base::Bytes;
+use starling_base::{Bytes, lock};
 use starling_data::{
     Error, ErrorKind, Hold, Kind, Layer, Limits, Scan, SkipReason, Store, path_text, scan_files,
 };
@@ -13,12 +13,10 @@ use starling_model::sbatch::OutputFiles;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::{DataEvent, EarlierOutputs};
 
-use super::earlier::Restored;
-use super::selection::{Selected, Selection, declared, kept, note_of};
-use super::{JobFiles, Workspace, blocking};
+use super::JobFiles;
+use super::selection::{Selected, Selection, declared, kept, note_of, select};
 use crate::Backend;
-use crate::guard::output_files;
-use crate::hold::open;
+use crate::job_files::workspace::{Restored, Workspace, blocking};
 
 /// Outputs that were left behind are hashed again at this try, and then each time that the number has doubled.
 const FIRST_RESCAN: u32 = 4;
@@ -91,7 +89,7 @@ impl JobFiles {
         spec: &JobSpec,
         earlier: &[EarlierOutputs],
     ) -> AttemptOutputs {
-        let mut found = Found { left: open(&self.left).remove(&key).unwrap_or_default(), ..Found::default() };
+        let mut found = Found { left: lock(&self.left).remove(&key).unwrap_or_default(), ..Found::default() };
         let restored = workspace.restored(key).await;
         let stored = match workspace.shared {
             true => self.outputs_here(workspace, key, spec, &mut found).await,
@@ -123,7 +121,7 @@ impl JobFiles {
         report.tree = tree.as_ref().and_then(describe);
         if report.shortfall == Some(Shortfall::LeftBehind) {
             report.left = left.served.as_ref().and_then(describe);
-            open(&self.left).insert(key, LeftBehind { tries: left.tries.saturating_add(1), ..left });
+            lock(&self.left).insert(key, LeftBehind { tries: left.tries.saturating_add(1), ..left });
             self.datasets.forget(key);
         }
         report
@@ -138,7 +136,10 @@ impl JobFiles {
     ) -> Result<(), Error> {
         let (backend, here, job) = (self.backend.clone(), workspace.clone(), spec.clone());
         let limits = (self.trees.named_output_limits(), self.trees.output_limits());
-        let selection = blocking(move || select(&*backend, &here, key, &job, declared(&job), limits)).await?;
+        let selection = blocking(move || {
+            select(&|| backend.job_user(&job).is_some(), &here, key, &job, declared(&job), limits)
+        })
+        .await?;
         let Some(mut selection) = selection else {
             found.folder_is_gone(key);
             return Ok(());
@@ -317,7 +318,9 @@ pub async fn store_live_paths(
     let spec = spec.clone();
     let selected = blocking(move || {
         let workspace = backend.workspace().filter(|workspace| workspace.shared);
-        let selection = workspace.map(|here| select(&*backend, &here, key, &spec, paths, (limits, limits)));
+        let selection = workspace.map(|here| {
+            select(&|| backend.job_user(&spec).is_some(), &here, key, &spec, paths, (limits, limits))
+        });
         let unseen = "the peer cannot see the working folder of this attempt. Fetch the path from a checkpoint, or wait for the job's end";
         let selection = selection.transpose()?.flatten().filter(|selection| !selection.paths.is_empty());
         selection.ok_or_else(|| Error::new(ErrorKind::NotFound, unseen))?.scan()
@@ -334,41 +337,6 @@ pub async fn store_live_paths(
     }
     let tree = store.import(&scan).await?;
     Ok(Tree { id: tree.id(), files: tree.files(), bytes: Bytes(tree.bytes()) })
-}
-
-/// What the peer may read of an attempt's folder. None if the attempt has none, or never ran. Blocks.
-pub(crate) fn select(
-    backend: &dyn Backend,
-    workspace: &Workspace,
-    key: AttemptKey,
-    spec: &JobSpec,
-    mut paths: Vec<PathBuf>,
-    (limits, unnamed_limits): (Limits, Limits),
-) -> Result<Option<Selection>, Error> {
-    let (dir, own) = (workspace.attempt(key), workspace.has(key));
-    let folder = if own { Some(workspace.files(key)) } else { spec.workdir.as_ref().map(PathBuf::from) };
-    let Some(folder) = folder.filter(|_| dir.token_taken()) else { return Ok(None) };
-    if own && folder.is_symlink() {
-        return Err(Error::new(ErrorKind::Refused, "the job replaced its working folder with a link"));
-    }
-    if !own && backend.job_user(spec).is_some() {
-        // The peer would read another user's files with its own rights.
-        paths.clear();
-    } else if !own && paths.is_empty() {
-        paths.extend(OutputFiles::kept(spec).into_iter().map(PathBuf::from).chain(kept(spec)));
-    }
-    // A folder that was made for the attempt holds only what the job could read. Any other may hold more.
-    let readable = if own || paths.is_empty() { Ok(None) } else { workspace.output_permit(spec) };
-    Ok(Some(Selection {
-        folder,
-        code: workspace.code(key).or_else(|error| if paths.is_empty() { Err(error) } else { Ok(None) })?,
-        paths: output_files::fill_in(&dir, &paths),
-        kept: kept(spec),
-        limits,
-        unnamed_limits,
-        with_times: true,
-        readable: readable.map_err(|why| Error::new(ErrorKind::Denied, why))?,
-    }))
 }
 
 async fn import(store: &Store, scan: &Scan, by_links: bool) -> Result<Option<Hold>, Error> {

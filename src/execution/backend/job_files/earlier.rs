@@ -1,6 +1,5 @@
 //! Carries the outputs of earlier attempts on: into the working folder of one that resumes, or else beneath its outputs.
 
-use serde::{Deserialize, Serialize};
 use starling_base::{CompactCollect, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Kind, Layer};
 use starling_model::JobSpec;
@@ -14,16 +13,9 @@ use super::folder::Folder;
 use super::parts::Parts;
 use super::selection::{declared, kept};
 use super::staging::NotStaged;
-use super::{JobFiles, Workspace, blocking, unsaved};
-
-/// What the working folder of an attempt that resumes was given.
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct Restored {
-    /// The earlier outputs. What the attempt deletes of them is gone from its result.
-    pub outputs: Vec<TreeId>,
-    /// The trees that were written into the folder, of which the outputs of a gang's pods are edits.
-    pub base: Vec<TreeId>,
-}
+use super::workspace::Restored;
+use super::{JobFiles, unsaved};
+use crate::job_files::workspace::{Workspace, blocking};
 
 impl JobFiles {
     /// Kept folders are left out, because only the checkpoint has them. None means that no holder has the tree any more.

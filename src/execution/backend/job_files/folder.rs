@@ -11,9 +11,9 @@ use starling_protocol::data::Restore;
 use super::selection::{declared, kept};
 use super::unsaved::Baseline;
 use super::workspace::{failed, open_to_any_user};
-use super::{Workspace, blocking};
 use crate::container::ownership::give_to_image_user;
 use crate::isolation::real;
+use crate::job_files::workspace::{Workspace, blocking};
 
 /// A working folder that the peer may write to.
 #[derive(Clone)]

@@ -9,14 +9,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use starling_base::{Bytes, CompactSort, Instant, Span};
+use starling_base::{Bytes, CompactSort, Instant, Span, lock};
 use starling_data::Garbage;
 use starling_os::{clock, shared_folder};
 
-use super::Workspace;
 use crate::files::AttemptDir;
-use crate::hold::open;
 use crate::job_cache::JobCache;
+use crate::job_files::workspace::Workspace;
 
 /// A folder with less than this is not worth deleting.
 const BYTES_MIN: u64 = 64 << 10;
@@ -137,7 +136,7 @@ impl Leftovers {
         if bytes == 0 {
             return;
         }
-        let (mut next, began) = (open(&self.next_search), clock::now());
+        let (mut next, began) = (lock(&self.next_search), clock::now());
         if began >= next[which] && search() < bytes {
             let now = clock::now();
             next[which] = now + now.since(began).scale(PAUSE_FACTOR, 1).min(PAUSE_MAX);

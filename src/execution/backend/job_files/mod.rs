@@ -23,17 +23,17 @@ mod staging;
 #[cfg(test)]
 mod tests;
 pub(crate) mod unsaved;
-mod workspace;
+pub mod workspace;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use starling_base::{JobId, PeerName, Span, TreeId};
-use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
+use starling_base::{JobId, PeerName, Span, TreeId, lock};
+use starling_data::{Error, Hold, Limits, Manifest, Progress, Store};
 use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
-use starling_os::task::{self, SpawnBoxed};
+use starling_os::task::SpawnBoxed;
 use starling_os::turns::Turns;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
@@ -41,17 +41,15 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-pub(crate) use self::collect::select;
 pub use self::collect::store_live_paths;
 use self::datasets::{DatasetOptions, Datasets};
 pub use self::disk::{DiskMeter, Measurement};
 use self::leftovers::Leftovers;
 use self::staging::Stage;
 pub use self::staging::run_in;
-pub use self::workspace::Workspace;
+use self::workspace::Workspace;
 use crate::Backend;
 use crate::checkpoints::Reporter;
-use crate::hold::open;
 
 /// How many attempts may check out their code at once. The same number may store outputs, and logs.
 const COPIES_AT_ONCE: usize = 4;
@@ -207,7 +205,7 @@ impl JobFiles {
 
     /// Carries out one command. Commands must come one at a time; none of them waits for bulk work.
     pub async fn command(self: &Arc<Self>, command: BackendCommand) {
-        open(&self.tenants).hear(&command);
+        lock(&self.tenants).hear(&command);
         if let BackendCommand::Start(start) = &command
             && start.spec.code().is_none()
         {
@@ -223,14 +221,14 @@ impl JobFiles {
             }
             // The backend does not know the attempt yet, and the next `Start` will carry the new binding.
             BackendCommand::Rebind { key, .. }
-                if open(&self.stages).get(&key).is_some_and(Stage::is_early) => {}
+                if lock(&self.stages).get(&key).is_some_and(Stage::is_early) => {}
             BackendCommand::Stop { key, .. } => {
-                open(&self.stages).remove(&key);
+                lock(&self.stages).remove(&key);
                 self.backend.command(command).await;
             }
             BackendCommand::Forget { key } => {
-                open(&self.stages).remove(&key);
-                open(&self.left).remove(&key);
+                lock(&self.stages).remove(&key);
+                lock(&self.left).remove(&key);
                 self.checkpoints.forget(key);
                 self.datasets.forget(key);
                 self.backend.command(command).await;
@@ -273,11 +271,4 @@ impl JobFiles {
     fn spawn(&self, until: &CancellationToken, work: impl Future<Output = ()> + Send + 'static) {
         self.trees.runtime().spawn_boxed(until.clone().run_until_cancelled_owned(work));
     }
-}
-
-/// Runs file I/O on a blocking thread.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> Result<T, Error> {
-    task::spawn_blocking(work).await.map_err(|e| Error::new(ErrorKind::Io, e.to_string()))?
 }

@@ -2,13 +2,12 @@
 
 use std::sync::Mutex;
 
-use starling_base::{Bytes, TreeId};
+use starling_base::{Bytes, TreeId, lock};
 use starling_model::files::Tree;
 use starling_model::staging::{Part, PartKind, PartState, Staging};
 use starling_os::clock;
 
 use super::Trees;
-use crate::hold::open;
 
 #[derive(Default)]
 pub(super) struct Parts(Mutex<Vec<(Part, TreeId)>>);
@@ -18,13 +17,13 @@ impl Parts {
     pub fn begin(&self, name: &str, tree: &Tree) -> usize {
         let mut part = Part::needed(PartKind::Data, name);
         (part.state, part.from, part.total) = (PartState::Comes, Some(clock::wall()), Some(tree.bytes));
-        let mut parts = open(&self.0);
+        let mut parts = lock(&self.0);
         parts.push((part, tree.id));
         parts.len() - 1
     }
 
     pub fn update(&self, index: usize, change: impl FnOnce(&mut Part)) {
-        if let Some((part, _)) = open(&self.0).get_mut(index) {
+        if let Some((part, _)) = lock(&self.0).get_mut(index) {
             change(part);
         }
     }
@@ -42,7 +41,7 @@ impl Parts {
             done: part.done.or_else(|| Some(Bytes(trees.progress(*tree)?.done))),
             ..part.clone()
         };
-        let parts: Vec<Part> = open(&self.0).iter().map(with_progress).collect();
+        let parts: Vec<Part> = lock(&self.0).iter().map(with_progress).collect();
         (!parts.is_empty()).then(|| Staging { parts, at: clock::wall() })
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use starling_base::lock;
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
 use starling_model::staging::{Part, PartKind, PartState, PullWords};
@@ -11,7 +12,6 @@ use starling_protocol::data::DataEvent;
 use starling_protocol::prefetch::{NodeCopies, Prefetch};
 
 use super::JobFiles;
-use crate::hold::open;
 
 /// How often progress is reported, and how often a dataset that must not be fetched is looked for.
 const TICK: Duration = Duration::from_secs(1);
@@ -20,7 +20,7 @@ impl JobFiles {
     /// Begins to bring something. It is kept until [`Self::release`].
     pub fn prefetch(self: &Arc<Self>, ticket: u64, what: Prefetch) {
         let (task, this) = (self.cancel.child_token(), self.clone());
-        open(&self.prefetches).insert(ticket, task.clone().drop_guard());
+        lock(&self.prefetches).insert(ticket, task.clone().drop_guard());
         self.spawn(&task, async move {
             match what {
                 Prefetch::Image(image) => this.prefetch_image(ticket, &image).await,
@@ -39,7 +39,7 @@ impl JobFiles {
 
     /// Stops bringing something, and lets it be evicted.
     pub fn release(&self, ticket: u64) {
-        open(&self.prefetches).remove(&ticket);
+        lock(&self.prefetches).remove(&ticket);
     }
 
     async fn prefetch_image(&self, ticket: u64, image: &str) {
@@ -51,7 +51,7 @@ impl JobFiles {
         let listed = crate::pull::list(Class::Start, image, |flow, from| self.trees.track(flow, from, ""));
         let progress = |said: &PullWords| {
             listed(said);
-            let mut part = open(&part);
+            let mut part = lock(&part);
             ((part.done, part.total), part.note) = (said.bytes(), said.layers());
         };
         let mut pulled = self.backend.prefetch_image(image, false, &progress);
@@ -59,12 +59,12 @@ impl JobFiles {
             if let Ok(result) = tokio::time::timeout(TICK, &mut pulled).await {
                 break result;
             }
-            let so_far = open(&part).clone();
+            let so_far = lock(&part).clone();
             self.tell_prefetched(ticket, so_far).await;
         };
         let (state, note) =
             result.map_or_else(|why| (PartState::Fails, why), |()| (PartState::There, String::new()));
-        let ended = Part { state, note, to: Some(clock::wall()), ..open(&part).clone() };
+        let ended = Part { state, note, to: Some(clock::wall()), ..lock(&part).clone() };
         self.tell_prefetched(ticket, ended).await;
     }
 
@@ -81,13 +81,13 @@ impl JobFiles {
         }
         (part.state, part.from) = (PartState::Comes, Some(clock::wall()));
         let seen = Mutex::new((None, String::new()));
-        let watcher = |done, note| *open(&seen) = (done, note);
+        let watcher = |done, note| *lock(&seen) = (done, note);
         let mut brought = std::pin::pin!(self.datasets.bring(dataset, flow, false, &watcher));
         let result = loop {
             if let Ok(result) = tokio::time::timeout(TICK, &mut brought).await {
                 break result;
             }
-            (part.done, part.note) = open(&seen).clone();
+            (part.done, part.note) = lock(&seen).clone();
             self.tell_prefetched(ticket, part.clone()).await;
         };
         match result {

@@ -5,12 +5,16 @@ use std::path::{Path, PathBuf};
 use starling_base::Bytes;
 use starling_base::text::words;
 use starling_data::{
-    Error, Kind, Limits, Manifest, Outputs, Scan, SkipReason, path_text, scan_permitted_outputs,
+    Error, ErrorKind, Kind, Limits, Manifest, Outputs, Scan, SkipReason, path_text, scan_permitted_outputs,
 };
+use starling_model::sbatch::OutputFiles;
 use starling_model::{JobSpec, Outcome};
+use starling_protocol::api::AttemptKey;
 
 use crate::files::AttemptDir;
+use crate::guard::output_files;
 use crate::isolation::{OutputPermit, real};
+use crate::job_files::workspace::Workspace;
 
 /// How many lost paths a note names, and in how many bytes each.
 const LOSSES_NAMED: usize = 3;
@@ -147,4 +151,39 @@ pub(crate) fn note_of(lost: &[(PathBuf, SkipReason)]) -> Option<String> {
     let named: Vec<String> = lost.iter().take(LOSSES_NAMED).map(name).collect();
     let more = if lost.len() > LOSSES_NAMED { " and more" } else { "" };
     (!lost.is_empty()).then(|| format!("not kept: {}{more}", named.join(", ")))
+}
+
+/// What the peer may read of an attempt's folder. None if the attempt has none, or never ran. Blocks.
+pub(crate) fn select(
+    runs_as_other_user: &dyn Fn() -> bool,
+    workspace: &Workspace,
+    key: AttemptKey,
+    spec: &JobSpec,
+    mut paths: Vec<PathBuf>,
+    (limits, unnamed_limits): (Limits, Limits),
+) -> Result<Option<Selection>, Error> {
+    let (dir, own) = (workspace.attempt(key), workspace.has(key));
+    let folder = if own { Some(workspace.files(key)) } else { spec.workdir.as_ref().map(PathBuf::from) };
+    let Some(folder) = folder.filter(|_| dir.token_taken()) else { return Ok(None) };
+    if own && folder.is_symlink() {
+        return Err(Error::new(ErrorKind::Refused, "the job replaced its working folder with a link"));
+    }
+    if !own && runs_as_other_user() {
+        // The peer would read another user's files with its own rights.
+        paths.clear();
+    } else if !own && paths.is_empty() {
+        paths.extend(OutputFiles::kept(spec).into_iter().map(PathBuf::from).chain(kept(spec)));
+    }
+    // A folder that was made for the attempt holds only what the job could read. Any other may hold more.
+    let readable = if own || paths.is_empty() { Ok(None) } else { workspace.output_permit(spec) };
+    Ok(Some(Selection {
+        folder,
+        code: workspace.code(key).or_else(|error| if paths.is_empty() { Err(error) } else { Ok(None) })?,
+        paths: output_files::fill_in(&dir, &paths),
+        kept: kept(spec),
+        limits,
+        unnamed_limits,
+        with_times: true,
+        readable: readable.map_err(|why| Error::new(ErrorKind::Denied, why))?,
+    }))
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_base::Span;
+use starling_base::{Span, lock};
 use starling_data::{Error, ErrorKind, Hold};
 use starling_model::files::CheckpointId;
 use starling_model::flow::{Class, Flow};
@@ -22,12 +22,12 @@ use starling_protocol::prefetch::StagedData;
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio_util::sync::DropGuard;
 
+use super::JobFiles;
 use super::collect::describe;
 use super::folder::Folder;
 use super::parts::Parts;
 use super::selection::kept;
-use super::{JobFiles, Workspace, blocking};
-use crate::hold::open;
+use crate::job_files::workspace::{Workspace, blocking};
 use crate::revision::{self, Revision};
 
 /// How often progress is reported, and how often a ready attempt asks to be started.
@@ -135,14 +135,14 @@ impl JobFiles {
                 .end(key, Outcome::NotStarted("this cluster's backend cannot run jobs with files".into()))
                 .await;
         };
-        let known = open(&self.stages).get(&key).map(|stage| (stage.state.clone(), stage.is_early()));
+        let known = lock(&self.stages).get(&key).map(|stage| (stage.state.clone(), stage.is_early()));
         let has_checkpoints = start.spec.checkpointing().is_some();
         let mut staged = match known {
             Some((State::Preparing(_), _)) => {
                 let state = State::Preparing(start.restore);
                 // Staging may have ended since the state was read.
                 if let Some(stage) =
-                    open(&self.stages).get_mut(&key).filter(|s| matches!(s.state, State::Preparing(_)))
+                    lock(&self.stages).get_mut(&key).filter(|s| matches!(s.state, State::Preparing(_)))
                 {
                     stage.state = state;
                 }
@@ -229,7 +229,7 @@ impl JobFiles {
             start.checkpoint = workspace.shared.then(|| workspace.spool(key).folder().display().to_string());
         }
         staged.is_gated &= is_queued(&start);
-        open(&self.stages).insert(key, Stage { state: State::Ready(Box::new(staged)), task: None });
+        lock(&self.stages).insert(key, Stage { state: State::Ready(Box::new(staged)), task: None });
         let is_admitted = !is_queued(&start);
         self.backend.command(BackendCommand::Start(start)).await;
         if has_checkpoints && is_admitted && !self.is_agent {
@@ -241,7 +241,7 @@ impl JobFiles {
         let (key, task, this) = (start.key, self.cancel.child_token(), self.clone());
         let stage =
             Stage { state: State::Preparing(start.restore.clone()), task: Some(task.clone().drop_guard()) };
-        open(&self.stages).insert(key, stage);
+        lock(&self.stages).insert(key, stage);
         self.spawn(&task, async move {
             let state = match this.prepare_and_report(&workspace, &start).await {
                 Ok(staged) => State::Ready(Box::new(staged)),
@@ -251,7 +251,7 @@ impl JobFiles {
                     this.failed(key, failure).await
                 }
             };
-            match open(&this.stages).get_mut(&key).filter(|stage| stage.is_early()) {
+            match lock(&this.stages).get_mut(&key).filter(|stage| stage.is_early()) {
                 Some(stage) => stage.state = state.clone(),
                 None => return,
             }
@@ -267,7 +267,7 @@ impl JobFiles {
 
     /// What the latest `Start` of an attempt that is being staged wants restored.
     pub(super) fn latest_restore(&self, key: AttemptKey) -> Option<Restore> {
-        match &open(&self.stages).get(&key)?.state {
+        match &lock(&self.stages).get(&key)?.state {
             State::Preparing(restore) => Some(restore.clone()),
             _ => None,
         }

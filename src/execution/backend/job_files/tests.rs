@@ -50,7 +50,7 @@ impl Backend for Stub {
         Some(self.workspace.clone())
     }
     async fn sent_outputs(&self, _: AttemptKey) -> Vec<SentOutputs> {
-        std::mem::take(&mut *open(&self.sent))
+        std::mem::take(&mut *lock(&self.sent))
     }
 }
 
@@ -226,7 +226,7 @@ async fn only_the_start_that_follows_staging_reaches_the_backend() {
     write(&folder.join("progress"), "1");
     (desk.files, desk.heard) = Desk::files(&desk.backend, &desk.service);
     desk.start(start(key(1), spec.clone())).await;
-    assert!(!open(&desk.files.stages)[&key(1)].is_early());
+    assert!(!lock(&desk.files.stages)[&key(1)].is_early());
     assert_eq!(desk.backend.fake.starts().len(), 2);
     assert_eq!(desk.outputs(1, &spec).await.0, ["progress=1"]);
 }
@@ -238,7 +238,7 @@ async fn a_stop_during_staging_wins() {
     let _slow = desk.service.gate.acquire().await;
     desk.start(start(key(1), spec.clone())).await;
     desk.files.command(stop(key(1), Span::ZERO, StopReason::Cancel)).await;
-    assert!(open(&desk.files.stages).is_empty());
+    assert!(lock(&desk.files.stages).is_empty());
     assert!(desk.backend.fake.starts().is_empty());
     assert_eq!(desk.collect(1, &spec, &[]).await.tree, None);
 }
@@ -409,7 +409,7 @@ async fn the_outputs_of_ranks_are_merged_and_none_is_lost() {
         .1;
     let lost = SentOutputs { note: Some("its pod is gone".into()), is_lost: true, ..SentOutputs::default() };
     let sent = |tree| SentOutputs { tree: Some(tree), lacks_paths: true, ..SentOutputs::default() };
-    *open(&desk.backend.sent) = vec![sent(first), sent(second), lost];
+    *lock(&desk.backend.sent) = vec![sent(first), sent(second), lost];
     let (kept, note) = desk.outputs(1, &job(None, &["out", "only", "absent"])).await;
     assert_eq!(
         kept.join(" "),

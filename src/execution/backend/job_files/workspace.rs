@@ -19,20 +19,20 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 
-use starling_base::{CompactCollect, CompactSort};
+use serde::{Deserialize, Serialize};
+use starling_base::{CompactCollect, CompactSort, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Kind, Manifest};
 use starling_model::JobSpec;
 use starling_os::shared_folder::{self, ENTER};
+use starling_os::task;
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Settings, Spool};
 
-use super::blocking;
-use super::earlier::Restored;
+use crate::attempt_keys::parse_key_of;
 use crate::container::probe::ContainerRuntime;
 use crate::container::{self, RECLAIM_TIME_MAX};
 use crate::files::{AttemptDir, optional, read_json, write_json};
 use crate::isolation::{Isolation, OutputPermit, real};
-use crate::local::parse_key_of;
 
 const FILES: &str = "files";
 const MANIFEST: &str = "code.manifest";
@@ -116,7 +116,8 @@ impl Workspace {
         Self { user, ..self.clone() }
     }
 
-    pub(crate) fn attempt(&self, key: AttemptKey) -> AttemptDir {
+    /// The attempt's own folder.
+    pub fn attempt(&self, key: AttemptKey) -> AttemptDir {
         AttemptDir::new(self.attempts.join(key.to_string()))
     }
 
@@ -468,4 +469,20 @@ pub(super) fn failed(verb: &str, path: &Path, error: &io::Error) -> Error {
     let full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     let kind = if full { ErrorKind::DiskFull } else { ErrorKind::Io };
     Error::new(kind, format!("cannot {verb} {}: {error}", path.display()))
+}
+
+/// What the working folder of an attempt that resumes was given.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Restored {
+    /// The earlier outputs. What the attempt deletes of them is gone from its result.
+    pub outputs: Vec<TreeId>,
+    /// The trees that were written into the folder, of which the outputs of a gang's pods are edits.
+    pub base: Vec<TreeId>,
+}
+
+/// Runs file I/O on a blocking thread.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    task::spawn_blocking(work).await.map_err(|e| Error::new(ErrorKind::Io, e.to_string()))?
 }

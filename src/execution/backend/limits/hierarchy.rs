@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use anyhow::{Context, ensure};
+use starling_base::lock;
 use starling_os::processes;
 
 use super::{make, write};
-use crate::hold::open;
 
 /// `deploy/starling.service` makes a cgroup of this name.
 const JOBS: &str = "starling-jobs";
@@ -41,7 +41,7 @@ pub(super) struct Parents {
 impl Parents {
     pub fn prepare() -> anyhow::Result<Self> {
         static PREPARING: Mutex<()> = Mutex::new(());
-        let _turn = open(&PREPARING);
+        let _turn = lock(&PREPARING);
         let table = String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned();
         let groups = fs::read_to_string("/proc/self/cgroup").context("this kernel has no cgroups")?;
         let own = |controller| own_group(&table, &groups, controller);

@@ -241,3 +241,15 @@ impl Limits {
         Self::of(spec).and_then(|limits| limits.groups).iter().for_each(Groups::remove);
     }
 }
+
+/// All of this machine's memory.
+pub(crate) fn machine_memory() -> Option<Bytes> {
+    memory_total(&std::fs::read_to_string("/proc/meminfo").ok()?)
+}
+
+/// Reads `/proc/meminfo`.
+pub(crate) fn memory_total(meminfo: &str) -> Option<Bytes> {
+    let line = meminfo.lines().find_map(|l| l.strip_prefix("MemTotal:"))?;
+    let kib: u64 = line.trim().strip_suffix(" kB")?.trim().parse().ok()?;
+    Some(Bytes(kib.saturating_mul(1_024)))
+}

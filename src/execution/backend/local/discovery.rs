@@ -8,6 +8,7 @@ use starling_model::gpu::{self, Vendor};
 use starling_model::topology::Topology;
 
 use crate::gpus::{self, Device, nvidia};
+use crate::limits::machine_memory;
 
 /// Gives the canonical name of a GPU from the driver's name and its memory.
 pub type CanonicalGpu = fn(&str, Bytes) -> Option<String>;
@@ -157,17 +158,6 @@ fn offer(devices: Vec<Device>, canonical: CanonicalGpu, warnings: &mut Vec<Strin
     offer
 }
 
-/// All of this machine's memory.
-pub(crate) fn machine_memory() -> Option<Bytes> {
-    memory_total(&std::fs::read_to_string("/proc/meminfo").ok()?)
-}
-
-fn memory_total(meminfo: &str) -> Option<Bytes> {
-    let line = meminfo.lines().find_map(|l| l.strip_prefix("MemTotal:"))?;
-    let kib: u64 = line.trim().strip_suffix(" kB")?.trim().parse().ok()?;
-    Some(Bytes(kib.saturating_mul(1_024)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -210,8 +200,11 @@ mod tests {
 
     #[test]
     fn this_machine_has_something() {
-        assert_eq!(memory_total("MemTotal:       16384 kB\nMemFree: 1 kB\n"), Some(Bytes::mib(16)));
-        assert_eq!(memory_total("MemTotal: many\n"), None);
+        assert_eq!(
+            crate::limits::memory_total("MemTotal:       16384 kB\nMemFree: 1 kB\n"),
+            Some(Bytes::mib(16))
+        );
+        assert_eq!(crate::limits::memory_total("MemTotal: many\n"), None);
         let found = look("here", |name, _| Some(name.to_owned()));
         let node = found.node.expect("this machine");
         assert!(node.cpus.0 >= 1_000 && node.memory.0 > 0 && !node.declared);

@@ -23,7 +23,7 @@ use crate::gpus::Device;
 use crate::gpus::access::Assignment;
 use crate::isolation::stable_paths::StablePaths;
 use crate::isolation::{ContainerMounts, Isolation, view};
-use crate::job_files::Workspace;
+use crate::job_files::workspace::Workspace;
 use crate::provisions::Provisions;
 use crate::sampling::Sampling;
 use crate::{batch_script, job_cache, site_variables};
@@ -51,7 +51,7 @@ pub struct Host<'a> {
 impl Host<'_> {
     /// What the attempt's folders are named after. Under an agent, each rank has its own.
     fn folder_key(&self, command: &StartCommand) -> AttemptKey {
-        super::parse_key_of(self.dir).unwrap_or(command.key)
+        crate::attempt_keys::parse_key_of(self.dir).unwrap_or(command.key)
     }
 }
 

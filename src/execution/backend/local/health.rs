@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use starling_base::{CompactCollect, Instant, Span};
+use starling_base::{CompactCollect, Instant, Span, lock};
 use starling_model::check::{Check, Verdict};
 use starling_model::drivers;
 use starling_model::gpu::Vendor;
@@ -20,7 +20,6 @@ use super::keeper::Keeper;
 use super::late_gpus;
 use crate::gpus::readiness::{self, Obstacles};
 use crate::gpus::{self, Device, nvidia};
-use crate::hold::open;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// `npu-smi` is a slow program, while the other vendors' checks are a few calls.
@@ -58,20 +57,20 @@ impl Slots {
 
     /// Takes a longer list, unless a GPU would have another slot in it.
     pub fn grow(&self, model: Option<String>, found: Vec<Device>) -> bool {
-        let mut devices = open(&self.devices);
+        let mut devices = lock(&self.devices);
         let known = devices.len();
         let grows = found.len() > known
             && devices.iter().zip(&found).all(|(old, new)| old.identity() == new.identity());
         if grows {
             devices.extend(found.into_iter().skip(known));
-            *open(&self.model) = model;
+            *lock(&self.model) = model;
         }
         grows
     }
 
     /// The devices as of the last check and the last trial.
     pub fn devices(&self) -> Vec<Device> {
-        let (mut devices, obstacles) = (open(&self.devices).clone(), open(&self.trial).0.clone());
+        let (mut devices, obstacles) = (lock(&self.devices).clone(), lock(&self.trial).0.clone());
         for device in devices.iter_mut().filter(|device| device.fault.is_none()) {
             device.fault = device.withheld.or(obstacles.of_gpu(device.index)).map(str::to_owned);
         }
@@ -80,28 +79,28 @@ impl Slots {
 
     /// The GPUs that their attempts must leave, with the reason.
     pub fn failed(&self) -> BTreeMap<u32, String> {
-        let failed = open(&self.failed);
+        let failed = lock(&self.failed);
         let lasting = failed.iter().filter(|(_, (checks, _))| *checks >= gpus::ERRORS_IN_A_ROW);
         lasting.map(|(slot, (_, why))| (*slot, why.clone())).compact_collect()
     }
 
     /// Notes that an attempt is about to use its GPUs.
     pub fn assign(&self, start: &StartCommand) {
-        if !open(&self.devices).is_empty() {
+        if !lock(&self.devices).is_empty() {
             let slots = start.shares.iter().flat_map(|share| share.gpus.iter().copied());
-            open(&self.assigned).insert(start.key, slots.collect());
+            lock(&self.assigned).insert(start.key, slots.collect());
         }
     }
 
     /// Takes a new list from the driver. `live` has the attempts that ran while the driver was asked.
     fn update(&self, listed: &Result<Vec<Device>, String>, live: &[AttemptKey]) {
-        let mut assigned = open(&self.assigned);
+        let mut assigned = lock(&self.assigned);
         // An attempt from before the peer's restart could be using any of them.
         let all_known = live.iter().all(|key| assigned.contains_key(key));
         let ours: BTreeSet<u32> = assigned.values().flatten().copied().compact_collect();
         assigned.retain(|key, _| live.contains(key));
         drop(assigned);
-        let mut devices = open(&self.devices);
+        let mut devices = lock(&self.devices);
         let before = devices.clone();
         let mut failed = BTreeMap::new();
         for (slot, device) in (0..).zip(devices.iter_mut()) {
@@ -111,7 +110,7 @@ impl Slots {
             }
             // A driver that does not answer says nothing about the jobs that run.
             if let Some(why) = device.fault.as_ref().filter(|_| listed.is_ok()) {
-                let earlier = open(&self.failed).get(&slot).map_or(0, |(checks, _)| *checks);
+                let earlier = lock(&self.failed).get(&slot).map_or(0, |(checks, _)| *checks);
                 failed.insert(slot, (earlier.saturating_add(1), format!("{}: {why}", device.label())));
             }
             let is_filled = device.memory.0 > 0 && device.memory_used.0 > device.memory.0 / 2;
@@ -119,7 +118,7 @@ impl Slots {
                 device.fault = Some(FILLED.into());
             }
         }
-        *open(&self.failed) = failed;
+        *lock(&self.failed) = failed;
     }
 }
 
@@ -145,12 +144,12 @@ fn find(device: &Device, slots: &[Device], listed: &[Device]) -> Result<Device, 
 /// Finds out whether a new program could use the GPUs. Call it before any are offered. Blocks.
 pub fn try_new_program(keeper: &Keeper) {
     let has_nvidia =
-        |slots: &&Slots| open(&slots.devices).iter().any(|device| device.vendor == Vendor::Nvidia);
+        |slots: &&Slots| lock(&slots.devices).iter().any(|device| device.vendor == Vendor::Nvidia);
     let Some(slots) = keeper.slots.get().filter(has_nvidia) else { return };
-    let mut obstacles = open(&slots.trial).0.clone();
+    let mut obstacles = lock(&slots.trial).0.clone();
     obstacles.refresh(&keeper.config.self_exe);
     let pause = if obstacles == Obstacles::default() { TRY_EVERY } else { RETRY_EVERY };
-    *open(&slots.trial) = (obstacles, Some(clock::now() + pause));
+    *lock(&slots.trial) = (obstacles, Some(clock::now() + pause));
 }
 
 /// What `starling doctor` says of GPUs that get no jobs.
@@ -161,7 +160,7 @@ pub fn checks(keeper: &Keeper) -> Vec<Check> {
     if devices.is_empty() {
         let advice =
             "Make nvidia-smi, amd-smi or npu-smi work for the peer's user. The peer keeps looking for GPUs.";
-        return open(&keeper.unused_gpus).iter().map(|why| check(why.clone(), advice)).collect();
+        return lock(&keeper.unused_gpus).iter().map(|why| check(why.clone(), advice)).collect();
     }
     withheld(&devices).into_iter().map(|(text, advice)| check(text, advice)).collect()
 }
@@ -232,10 +231,10 @@ fn check(keeper: &Keeper, reported: &mut Reported) -> Duration {
     let Some((slots, vendor)) = offered() else { return LOOK_EVERY };
     let listed = gpus::list(vendor);
     live.extend(keeper.live());
-    let has_ended = open(&slots.assigned).keys().any(|key| !live.contains(key));
+    let has_ended = lock(&slots.assigned).keys().any(|key| !live.contains(key));
     slots.update(&listed, &live);
     // An attempt that has ended may be the first of many that cannot start CUDA.
-    let is_due = open(&slots.trial).1.is_none_or(|due| due <= clock::now());
+    let is_due = lock(&slots.trial).1.is_none_or(|due| due <= clock::now());
     if is_due || has_ended {
         try_new_program(keeper);
     }
@@ -245,7 +244,7 @@ fn check(keeper: &Keeper, reported: &mut Reported) -> Duration {
         let is_longer =
             all.len() > std::mem::replace(&mut reported.listed, all.len()).max(slots.devices().len());
         has_grown |= is_longer && late_gpus::look(keeper);
-        let model = open(&slots.model).clone();
+        let model = lock(&slots.model).clone();
         drivers.extend(drivers::by_model(model.as_deref().map(|model| (model, gpus::versions(vendor)))));
     }
     let fault = |(slot, device): (u32, Device)| Some((slot, device.label(), device.fault?));

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use starling_base::{Bytes, Span};
+use starling_base::{Bytes, Span, lock};
 use starling_model::image::ImageName;
 use starling_model::report::Item;
 use starling_os::task::spawn_blocking;
@@ -17,7 +17,6 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::container::client::call;
 use crate::container::probe::ContainerRuntime;
-use crate::hold::open;
 
 /// The most recent names are kept.
 pub(crate) const IMAGES_MAX: usize = 64;
@@ -49,7 +48,7 @@ impl PulledImages {
 
     pub fn note(&self, image: &str, is_pulled: bool) {
         if is_reportable(image) {
-            let mut names = open(&self.names);
+            let mut names = lock(&self.names);
             let was_due = names.extract_if(.., |(name, _)| name == image).any(|(_, is_due)| is_due);
             names.insert(0, (image.into(), is_pulled || was_due));
             names.truncate(IMAGES_MAX);
@@ -74,7 +73,7 @@ impl PulledImages {
     fn look(&self, runtime: &ContainerRuntime, all: bool) {
         let (known, mut names) = (self.present.borrow().clone(), BTreeMap::new());
         names.extend(
-            open(&self.names).iter_mut().map(|(name, is_due)| (name.clone(), std::mem::take(is_due))),
+            lock(&self.names).iter_mut().map(|(name, is_due)| (name.clone(), std::mem::take(is_due))),
         );
         let find = |(name, is_due): (String, bool)| {
             let item = known.iter().find(|item| item.name == name);
@@ -88,7 +87,7 @@ impl PulledImages {
         };
         let present: Vec<Item> = names.into_iter().filter_map(find).collect();
         if present != known {
-            let text: String = open(&self.names).iter().flat_map(|(name, _)| [name, "\n"]).collect();
+            let text: String = lock(&self.names).iter().flat_map(|(name, _)| [name, "\n"]).collect();
             let mut options = starling_os::private::options();
             let file = options.create(true).write(true).truncate(true).open(&self.file);
             let _ = file.and_then(|mut file| std::io::Write::write_all(&mut file, text.as_bytes()));

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::{fs, io};
 
 use rustix::fs::{Mode, mkfifoat};
-use starling_base::{CompactSort, ContactId, Instant};
+use starling_base::{CompactSort, ContactId, Instant, lock};
 use starling_model::Outcome;
 use starling_model::config::JobsConfig;
 use starling_model::staging::Staging;
@@ -20,16 +20,16 @@ use tokio::sync::Notify;
 use super::guard_spec::isolated_guard_spec;
 use super::health::Slots;
 use super::nodes::Nodes;
-use super::{LocalConfig, attempts_to_adopt, orphan};
+use super::{LocalConfig, orphan};
+use crate::attempt_keys::attempts_to_adopt;
 use crate::container::probe::ContainerRuntime;
-use crate::environment::{self, Host};
 use crate::files::{self, AttemptDir, Binding, Ended, Stop};
-use crate::hold::open;
 use crate::isolation::Isolation;
 use crate::job_files::datasets::stream::ENDED_EARLY;
 use crate::lease::Lease;
+use crate::local::guard_spec::Host;
 use crate::provisions::Provider;
-use crate::{container, guard, limits, secrets};
+use crate::{container, environment, guard, limits, secrets};
 
 /// Commands and checks of one attempt come one after another; attempts share this many locks.
 const LOCKS: usize = 64;
@@ -119,24 +119,24 @@ impl Keeper {
 
     /// The folders of the attempts that have not ended.
     pub(super) fn live_dirs(&self) -> Vec<AttemptDir> {
-        open(&self.live).keys().map(|key| self.dir(*key)).collect()
+        lock(&self.live).keys().map(|key| self.dir(*key)).collect()
     }
 
     fn hold(&self, key: AttemptKey) -> MutexGuard<'_, ()> {
         let spread =
             key.job.0.iter().fold(key.epoch.0, |sum, b| sum.wrapping_mul(31).wrapping_add(u64::from(*b)));
-        open(&self.locks[usize::try_from(spread % LOCKS as u64).unwrap_or(0)])
+        lock(&self.locks[usize::try_from(spread % LOCKS as u64).unwrap_or(0)])
     }
 
     pub(super) fn say(&self, event: BackendEvent) {
-        open(&self.events).push_back(event);
+        lock(&self.events).push_back(event);
         self.changed.notify_one();
     }
     pub(super) fn next_event(&self) -> Option<BackendEvent> {
-        open(&self.events).pop_front()
+        lock(&self.events).pop_front()
     }
     pub(super) fn live(&self) -> Vec<AttemptKey> {
-        open(&self.live).keys().copied().collect()
+        lock(&self.live).keys().copied().collect()
     }
 
     /// Reads what an earlier run of the peer left, and says it.
@@ -158,12 +158,12 @@ impl Keeper {
             }
         }
         forgotten.compact_sort();
-        *open(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
+        *lock(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
         self.drop_old_leases(&running)?;
         self.say(BackendEvent::Adopted { running: running.iter().map(|(key, _)| *key).collect() });
         self.nodes.first_event().into_iter().for_each(|event| self.say(event));
         for key in running.into_iter().map(|(key, _)| key).chain(orphans) {
-            open(&self.live).insert(key, Live::default());
+            lock(&self.live).insert(key, Live::default());
             self.check(key);
         }
         for (key, ended) in over {
@@ -175,7 +175,7 @@ impl Keeper {
     /// Renewals of contacts that no running attempt follows are of no use; but a contact may have been renewed already, or be
     /// renewed meanwhile.
     fn drop_old_leases(&self, running: &[(AttemptKey, AttemptDir)]) -> io::Result<()> {
-        let mut leases = open(&self.leases);
+        let mut leases = lock(&self.leases);
         let mut used = leases.take().unwrap_or_default();
         for (_, dir) in running {
             let contacts = self.config.contacts();
@@ -195,7 +195,7 @@ impl Keeper {
     pub(super) fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) -> io::Result<()> {
         let lease = Lease::new(sent_at, clock::boot_id()?);
         let path = files::lease_path(&self.config.contacts(), Binding::to((contact, incarnation)));
-        let mut leases = open(&self.leases);
+        let mut leases = lock(&self.leases);
         if let Some(written) = leases.as_mut() {
             written.insert(path.clone());
             written.insert(path.with_extension("tmp"));
@@ -240,10 +240,10 @@ impl Keeper {
         match self.spawn_guard(&dir, start) {
             Ok(child) => {
                 // Otherwise another guard is about to migrate a rank anyway.
-                if self.config.cgroups && open(&self.live).values().all(|live| live.announced) {
+                if self.config.cgroups && lock(&self.live).values().all(|live| live.announced) {
                     crate::cgroup::prepare_migration(child.id());
                 }
-                open(&self.live).insert(key, Live { child: Some(child), ..Live::default() });
+                lock(&self.live).insert(key, Live { child: Some(child), ..Live::default() });
             }
             Err(error) => match dir.revoke_token() {
                 Ok(true) => {
@@ -263,7 +263,7 @@ impl Keeper {
         if !dir.is_absent() {
             match dir.ended() {
                 Ok(Some(ended)) => self.say_ended(key, ended),
-                Ok(None) if open(&self.live).contains_key(&key) => {
+                Ok(None) if lock(&self.live).contains_key(&key) => {
                     if let Ok(Some(started)) = dir.started() {
                         self.say(BackendEvent::Started { key, at: started.at });
                     }
@@ -281,7 +281,7 @@ impl Keeper {
         let mut given =
             self.provider.provide(&start.spec, &self.config.isolation.config, self.isolation.has_users());
         given.container_options.extend(runtime.iter().flat_map(|_| self.runtime.options()));
-        let remote = open(&self.remote_ranks).get(&key).cloned();
+        let remote = lock(&self.remote_ranks).get(&key).cloned();
         given.only_rank = remote.as_ref().map(|remote| remote.rank as usize);
         let named = remote.as_ref().map(|remote| StartCommand { key: remote.key, ..start.clone() });
         let named = named.as_ref().unwrap_or(start);
@@ -353,8 +353,8 @@ impl Keeper {
         }
         let unstarted = dir.is_absent() || dir.revoke_token().unwrap_or(false);
         if unstarted {
-            if let Some(child) = open(&self.live).remove(&key).and_then(|l| l.child) {
-                open(&self.ended).push(child);
+            if let Some(child) = lock(&self.live).remove(&key).and_then(|l| l.child) {
+                lock(&self.ended).push(child);
             }
             return self.close_unstarted(key, guard::stopped_by(stop.reason));
         }
@@ -383,7 +383,7 @@ impl Keeper {
             return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be cleaned up");
         }
         self.provider.release();
-        let mut forgotten = open(&self.forgotten);
+        let mut forgotten = lock(&self.forgotten);
         forgotten.push_back(key);
         while forgotten.len() > self.config.attempts_kept {
             let Some(oldest) = forgotten.pop_front() else { break };
@@ -397,7 +397,7 @@ impl Keeper {
     pub(super) fn check(&self, key: AttemptKey) {
         let _held = self.hold(key);
         let dir = self.dir(key);
-        let announced = match open(&self.live).get(&key) {
+        let announced = match lock(&self.live).get(&key) {
             Some(live) => live.announced,
             None => return,
         };
@@ -405,7 +405,7 @@ impl Keeper {
             self.look_at_staging(key, &dir);
         }
         if !announced && let Ok(Some(started)) = dir.started() {
-            if let Some(live) = open(&self.live).get_mut(&key) {
+            if let Some(live) = lock(&self.live).get_mut(&key) {
                 live.announced = true;
             }
             if let Some(text) = dir.note() {
@@ -432,8 +432,8 @@ impl Keeper {
         };
         match ended {
             Ok(Some(ended)) => {
-                if let Some(child) = open(&self.live).remove(&key).and_then(|l| l.child) {
-                    open(&self.ended).push(child);
+                if let Some(child) = lock(&self.live).remove(&key).and_then(|l| l.child) {
+                    lock(&self.ended).push(child);
                 }
                 self.say_ended(key, ended);
             }
@@ -446,7 +446,7 @@ impl Keeper {
     fn look_at_staging(&self, key: AttemptKey, dir: &AttemptDir) {
         // One that cannot be read is no news.
         let Ok(Some(staging)) = dir.staging() else { return };
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key).filter(|live| live.staged.as_ref() != Some(&staging)) else {
             return;
         };
@@ -456,7 +456,7 @@ impl Keeper {
     }
 
     fn complain(&self, key: AttemptKey, error: &io::Error) {
-        if let Some(live) = open(&self.live).get_mut(&key)
+        if let Some(live) = lock(&self.live).get_mut(&key)
             && !std::mem::replace(&mut live.complained, true)
         {
             tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot close an attempt whose supervisor is gone; retrying");
@@ -464,7 +464,7 @@ impl Keeper {
     }
 
     fn guarded(&self, key: AttemptKey, dir: &AttemptDir) -> io::Result<bool> {
-        if let Some(live) = open(&self.live).get_mut(&key)
+        if let Some(live) = lock(&self.live).get_mut(&key)
             && let Some(child) = &mut live.child
         {
             if child.try_wait()?.is_none() {
@@ -478,7 +478,7 @@ impl Keeper {
 
     /// Takes the exit codes of guards that are done.
     pub(super) fn reap(&self) {
-        open(&self.ended).retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        lock(&self.ended).retain_mut(|child| matches!(child.try_wait(), Ok(None)));
     }
 
     fn say_ended(&self, key: AttemptKey, ended: Ended) {

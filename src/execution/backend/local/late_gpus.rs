@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use starling_base::lock;
 use starling_model::gpu::Vendor;
 use starling_model::gpu_share;
 use starling_protocol::BackendEvent;
@@ -11,7 +12,6 @@ use super::discovery;
 use super::health::{self, Slots};
 use super::keeper::Keeper;
 use crate::gpus;
-use crate::hold::open;
 
 /// Whether a full look could find something. Unlike that, it starts no program.
 fn has_any_sign() -> bool {
@@ -23,7 +23,7 @@ fn has_any_sign() -> bool {
 pub(super) fn look(keeper: &Keeper) -> bool {
     let config = &keeper.config;
     if !has_any_sign() {
-        open(&keeper.unused_gpus).clear();
+        lock(&keeper.unused_gpus).clear();
         return false;
     }
     if !config.declared.is_empty() {
@@ -33,7 +33,7 @@ pub(super) fn look(keeper: &Keeper) -> bool {
         return false;
     }
     let (found, devices) = discovery::look_with_devices(config.peer.as_str(), config.canonical_gpu);
-    *open(&keeper.unused_gpus) = found.warnings;
+    *lock(&keeper.unused_gpus) = found.warnings;
     let Some((node, slots)) = found.node.zip(keeper.slots.get()) else { return false };
     if !slots.grow(node.gpu_model.clone(), devices) {
         return false;

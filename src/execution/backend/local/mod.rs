@@ -17,11 +17,11 @@ mod survey;
 mod watch;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use starling_base::{Bytes, ContactId, Instant, PeerName, Span};
+use starling_base::{Bytes, ContactId, Instant, PeerName, Span, lock};
 use starling_model::NodeCapacity;
 use starling_model::check::Check;
 use starling_model::config::ExtraConfig;
@@ -40,30 +40,15 @@ use self::keeper::Keeper;
 pub(crate) use self::orphan::is_inferred;
 pub(crate) use self::remote_rank::RemoteRank;
 use super::{Backend, Discovery};
+use crate::common_spec::LogLimits;
 use crate::guard;
-use crate::hold::open;
 use crate::inside::entrance::Entrance;
 use crate::inside::{self, Target};
 use crate::isolation::Policy;
-use crate::job_files::Workspace;
+use crate::job_files::workspace::Workspace;
 use crate::replica::Stream;
 use crate::replica::port::Program;
 use crate::secrets::SecretSource;
-
-/// How much output is kept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LogLimits {
-    /// Bytes of one file before it is rotated; default 16 MiB.
-    pub file_bytes: Bytes,
-    /// Files per rank and stream; default 4.
-    pub files: u32,
-}
-
-impl Default for LogLimits {
-    fn default() -> Self {
-        Self { file_bytes: Bytes::mib(16), files: 4 }
-    }
-}
 
 /// What the local backend is told.
 #[derive(Debug, Clone)]
@@ -165,7 +150,7 @@ impl LocalBackend {
 
     /// Call it before the attempt's start.
     pub(crate) fn run_as(&self, key: AttemptKey, rank: RemoteRank) {
-        open(&self.keeper.remote_ranks).insert(key, rank);
+        lock(&self.keeper.remote_ranks).insert(key, rank);
     }
 
     pub(crate) fn provider(&self) -> &crate::provisions::Provider {
@@ -296,9 +281,9 @@ impl Backend for LocalBackend {
             start.spec.image.iter().for_each(|image| self.images.note(image, false));
         }
         if let BackendCommand::Forget { key } = &command {
-            open(&self.keeper.remote_ranks).remove(key);
-            open(&self.replicas).remove(key);
-            open(&self.entrances).remove(key);
+            lock(&self.keeper.remote_ranks).remove(key);
+            lock(&self.replicas).remove(key);
+            lock(&self.entrances).remove(key);
         }
         let keeper = self.keeper.clone();
         let done = task::spawn_blocking(move || keeper.command(command)).await;
@@ -365,13 +350,13 @@ impl Backend for LocalBackend {
     }
 
     async fn connect(&self, key: AttemptKey) -> std::io::Result<Stream> {
-        let known = open(&self.replicas).get(&key).cloned();
+        let known = lock(&self.replicas).get(&key).cloned();
         let program = match known {
             Some(program) => program,
             None => {
                 let dir = self.keeper.dir(key);
                 let program = task::spawn_blocking(move || Program::open(&dir)).await??;
-                open(&self.replicas).entry(key).or_insert(program).clone()
+                lock(&self.replicas).entry(key).or_insert(program).clone()
             }
         };
         program.connect().await.map(Stream::Left)
@@ -380,7 +365,7 @@ impl Backend for LocalBackend {
     async fn enter(&self, key: AttemptKey, rank: u32, target: Target) -> std::io::Result<inside::Stream> {
         let dir = self.keeper.dir(key);
         let fresh = task::spawn_blocking(move || Entrance::of(dir)).await??;
-        let entrance = open(&self.entrances).entry(key).or_insert(fresh).clone();
+        let entrance = lock(&self.entrances).entry(key).or_insert(fresh).clone();
         entrance.open(rank as usize, target).await
     }
 
@@ -399,30 +384,4 @@ impl Backend for LocalBackend {
         workspace.container_runtime = Some(self.keeper.runtime.clone());
         Some(workspace.with_isolation(self.keeper.isolation.clone()))
     }
-}
-
-/// `<job id>-<epoch>`, as `AttemptKey` prints it.
-pub fn parse_key(name: &str) -> Option<AttemptKey> {
-    let (job, epoch) = name.rsplit_once('-')?;
-    let key = AttemptKey { job: job.parse().ok()?, epoch: starling_base::Epoch(epoch.parse().ok()?) };
-    (key.to_string() == name).then_some(key)
-}
-
-/// The attempt that a folder is named after.
-pub fn parse_key_of(path: &Path) -> Option<AttemptKey> {
-    parse_key(path.file_name()?.to_str()?)
-}
-
-/// The attempts that an earlier run of the peer left in this folder. It removes those that were only half prepared.
-pub fn attempts_to_adopt(folder: &Path) -> std::io::Result<Vec<(AttemptKey, crate::files::AttemptDir)>> {
-    let mut attempts = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
-        let path = entry?.path();
-        if let Some(key) = parse_key_of(&path) {
-            attempts.push((key, crate::files::AttemptDir::new(path)));
-        } else if path.extension().is_some_and(|e| e.to_string_lossy().starts_with("new-")) {
-            std::fs::remove_dir_all(&path)?;
-        }
-    }
-    Ok(attempts)
 }

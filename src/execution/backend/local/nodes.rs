@@ -2,12 +2,11 @@
 
 use std::sync::{Mutex, OnceLock};
 
+use starling_base::lock;
 use starling_model::NodeCapacity;
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::NodeShare;
-
-use crate::hold::open;
 
 /// This machine, or the declared nodes, in the order in which the core counts them.
 #[derive(Default)]
@@ -35,13 +34,13 @@ impl Nodes {
 
     /// Returns the event for the core, once the nodes are known.
     pub fn restrict(&self, restrictions: &Restrictions) -> Option<BackendEvent> {
-        open(&self.restrictions).clone_from(restrictions);
+        lock(&self.restrictions).clone_from(restrictions);
         self.all.get().map(|_| self.event(restrictions))
     }
 
     /// The event for restrictions from before discovery, if there are any.
     pub fn first_event(&self) -> Option<BackendEvent> {
-        let restrictions = open(&self.restrictions);
+        let restrictions = lock(&self.restrictions);
         (*restrictions != Restrictions::default()).then(|| self.event(&restrictions))
     }
 
@@ -57,7 +56,7 @@ impl Nodes {
 
     /// Why an attempt may not start on nodes that were granted before a cordon.
     pub fn refusal(&self, shares: &[NodeShare]) -> Option<String> {
-        let restrictions = open(&self.restrictions);
+        let restrictions = lock(&self.restrictions);
         let mut names = shares.iter().filter_map(|share| self.all.get()?.get(share.node as usize));
         names
             .find(|(name, _)| restrictions.cordoned.contains_key(name))
@@ -69,7 +68,7 @@ impl Nodes {
     }
 
     pub fn statuses(&self) -> Vec<NodeStatus> {
-        let restrictions = open(&self.restrictions);
+        let restrictions = lock(&self.restrictions);
         let status = |(position, (name, gpus)): (u32, &(String, u32))| NodeStatus {
             name: name.clone(),
             gpus: *gpus,

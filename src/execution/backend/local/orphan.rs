@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use starling_base::lock;
 use starling_model::Outcome;
 use starling_os::{clock, processes};
 
@@ -15,7 +16,6 @@ use crate::container::removal::Containers;
 use crate::files::{AttemptDir, Ended, GuardSpec, Guarded};
 use crate::guard::reaper;
 use crate::heartbeat;
-use crate::hold::open;
 
 /// Scans of all processes that must find nothing, one after another: a scan is no snapshot, and a process
 /// that forks and exits meanwhile may be missed by one.
@@ -38,7 +38,7 @@ pub struct Removals(Mutex<BTreeMap<PathBuf, JoinHandle<bool>>>);
 impl Removals {
     /// Whether the containers are gone. It starts their removal if none is under way.
     fn poll(&self, dir: &AttemptDir, containers: Containers) -> io::Result<bool> {
-        let (mut threads, own) = (open(&self.0), dir.clone());
+        let (mut threads, own) = (lock(&self.0), dir.clone());
         let thread = match threads.remove(dir.path()) {
             Some(thread) if thread.is_finished() => return Ok(thread.join().unwrap_or(false)),
             Some(thread) => thread,

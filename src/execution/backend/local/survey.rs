@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use starling_base::lock;
 use starling_model::check::{Check, Verdict};
 use starling_model::topology::Topology;
 
@@ -9,7 +10,6 @@ use super::discovery;
 use super::health::Slots;
 use super::keeper::Keeper;
 use crate::container::{self, probe};
-use crate::hold::open;
 use crate::{Discovery, environment, limits};
 
 impl Keeper {
@@ -35,7 +35,7 @@ impl Keeper {
         let mut nodes: Vec<_> = if self.config.declared.is_empty() {
             let here = discovery::look_with_devices(self.config.peer.as_str(), self.config.canonical_gpu);
             (found, devices) = (here.0, Some(here.1));
-            open(&self.unused_gpus).clone_from(&found.warnings);
+            lock(&self.unused_gpus).clone_from(&found.warnings);
             found.node.clone().into_iter().collect()
         } else {
             let declare = |mut node: starling_model::NodeCapacity| {

@@ -1,12 +1,11 @@
 //! What the peer knows of its agents' disks, declared datasets and images, and what it asks of those disks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use starling_base::share::WHOLE_SHARE;
 use starling_base::text::{WORDS_MAX, words};
-use starling_base::{Bytes, CompactCollect, CompactSort, Instant, Span};
+use starling_base::{Bytes, CompactCollect, CompactSort, Instant, Span, lock};
 use starling_model::report::Item;
 use starling_os::clock;
 use starling_protocol::disks::{DiskRequest, DiskState, MachineStorage, NodeDisk};
@@ -16,7 +15,6 @@ use super::fleet::{Machine, MachineId};
 use super::keeper::{Keeper, State};
 use super::nodes::Nodes;
 use super::protocol::Report;
-use crate::hold::open;
 use crate::job_cache::is_folder_name;
 use crate::local::images::{IMAGES_MAX, is_reportable};
 
@@ -105,33 +103,28 @@ impl Nodes {
     }
 }
 
-/// The disks of a cluster's agents.
-pub struct AgentDisks(pub(super) Arc<Keeper>);
-
-impl AgentDisks {
-    /// Follows what the core must know. A change is there before the events that offer a new machine.
-    pub fn watch(&self) -> watch::Receiver<Vec<NodeDisk>> {
-        let nodes = &open(&self.0.state).nodes;
+#[async_trait::async_trait]
+impl crate::AgentDisks for Keeper {
+    fn watch(&self) -> watch::Receiver<Vec<NodeDisk>> {
+        let nodes = &lock(&self.state).nodes;
         let mut receiver = nodes.disks.told.subscribe();
         nodes.publish_disks();
         receiver.mark_changed();
         receiver
     }
 
-    /// The declared datasets that any machine has. One that has not said so is taken to have the peer's `own`.
-    pub(crate) fn datasets(&self, own: &[Item]) -> Vec<Item> {
-        let machines = &open(&self.0.state).nodes.fleet.machines;
+    fn datasets(&self, own: &[Item]) -> Vec<Item> {
+        let machines = &lock(&self.state).nodes.fleet.machines;
         let lists = machines.values().map(|machine| datasets_of(machine).map_or(own, Vec::as_slice));
         let all = lists.chain(machines.is_empty().then_some(own)).flatten();
         let by_name: BTreeMap<_, _> = all.map(|item| (&item.name, item)).compact_collect();
         by_name.into_values().cloned().collect()
     }
 
-    /// Asks every machine, or the one with this name.
-    pub(crate) async fn ask(&self, request: &DiskRequest, node: Option<&str>) -> Vec<MachineStorage> {
-        let asking = Asking { keeper: &self.0, ticket: rand::random(), until: clock::now() + ANSWERS_WITHIN };
+    async fn ask(&self, request: &DiskRequest, node: Option<&str>) -> Vec<MachineStorage> {
+        let asking = Asking { keeper: self, ticket: rand::random(), until: clock::now() + ANSWERS_WITHIN };
         {
-            let nodes = &mut open(&self.0.state).nodes;
+            let nodes = &mut lock(&self.state).nodes;
             let meant = nodes
                 .fleet
                 .machines
@@ -161,7 +154,7 @@ struct Asking<'a> {
 impl Asking<'_> {
     /// None while some machine may still answer.
     fn answers(&self) -> Option<Vec<MachineStorage>> {
-        let nodes = &open(&self.keeper.state).nodes;
+        let nodes = &lock(&self.keeper.state).nodes;
         let failed = |why: &str| MachineStorage { problem: Some(why.into()), ..MachineStorage::default() };
         let answer = |(id, machine): (&MachineId, &Machine)| {
             let report = nodes.links.get(id).map(|link| &link.report);
@@ -182,7 +175,7 @@ impl Asking<'_> {
 
 impl Drop for Asking<'_> {
     fn drop(&mut self) {
-        let nodes = &mut open(&self.keeper.state).nodes;
+        let nodes = &mut lock(&self.keeper.state).nodes;
         nodes.disks.requests.remove(&self.ticket);
         nodes.notify_all();
     }

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use starling_base::{Span, TreeId};
+use starling_base::{Span, TreeId, lock};
 use starling_data::Limits;
 use starling_model::group_address;
 use starling_os::clock;
@@ -13,18 +13,17 @@ use super::attempt::{Attempt, RankEnd};
 use super::keeper::{BEGUN, Keeper, State, log_failure};
 use super::protocol::{Fetch, Phase, hash};
 use super::session;
-use crate::extension;
 use crate::files::{AttemptDir, sync, write_json};
 use crate::group_addresses::AddressSource;
 use crate::guard::remote::{Answer, Question, What};
-use crate::hold::{Hold, open};
-use crate::inside;
+use crate::hold::Hold;
 use crate::job_files::channel::{self, AGENT_PROTOCOL, Transfers};
 use crate::line::Hears;
 use crate::remote::{Begun, FileServer, RemoteAttempts, samples};
 use crate::replica::tunnel::Tunnels;
 use crate::secrets::SecretSource;
 use crate::status::{self, Status};
+use crate::{extension, inside};
 
 pub fn rank_of(part: &str) -> u32 {
     part.strip_prefix("node-").and_then(|number| number.parse().ok()).unwrap_or(0)
@@ -38,7 +37,7 @@ impl Keeper {
         target: inside::Target,
     ) -> io::Result<inside::Stream> {
         let check = || {
-            let state = open(&self.state);
+            let state = lock(&self.state);
             let attempt = state.attempts.get(&key).filter(|attempt| attempt.running().any(|own| own == rank));
             let attempt = attempt.ok_or_else(inside::not_running)?;
             let why = attempt.why_lost(rank);
@@ -54,7 +53,7 @@ impl Keeper {
     }
 
     fn rank_secret(&self, key: AttemptKey, rank: u32) -> Option<Vec<u8>> {
-        let state = open(&self.state);
+        let state = lock(&self.state);
         let attempt = state.attempts.get(&key)?;
         state.nodes.member(&attempt.kept.places.get(rank as usize)?.machine).map(|_| attempt.secret(rank))
     }
@@ -143,7 +142,7 @@ impl Hears for Keeper {
             What::Outputs(report) => {
                 answer.may = Some(self.remote().outputs_reported(key, rank, &question.guard, report))
             }
-            _ => answer = self.answer_guard(&mut open(&self.state), question),
+            _ => answer = self.answer_guard(&mut lock(&self.state), question),
         }
         answer
     }
@@ -190,24 +189,24 @@ impl RemoteAttempts for Keeper {
     }
 
     fn plan(&self, key: AttemptKey) -> Option<(u32, Transfers)> {
-        let state = open(&self.state);
+        let state = lock(&self.state);
         let kept = &state.attempts.get(&key)?.kept;
         Some((kept.places.len() as u32, kept.work.transfers.clone()?))
     }
 
     fn is_live(&self, key: AttemptKey) -> bool {
-        open(&self.state).attempts.get(&key).is_some_and(|attempt| !attempt.is_closed)
+        lock(&self.state).attempts.get(&key).is_some_and(|attempt| !attempt.is_closed)
     }
 
     /// A rank writes with its own token. An agent reads with its credential what its ranks and prefetches need.
     fn authorize(&self, token: &str, tree: TreeId, writes: bool) -> Option<Limits> {
         if writes {
-            let (ranks, _) = self.plan(crate::local::parse_key(token.rsplit_once('.')?.0)?)?;
+            let (ranks, _) = self.plan(crate::attempt_keys::parse_key(token.rsplit_once('.')?.0)?)?;
             let key =
                 (0..ranks).find_map(|rank| channel::verify(token, |key| self.rank_secret(key, rank)))?;
             return self.remote().allows(key, tree, true);
         }
-        let (id, state) = (hash(token), open(&self.state));
+        let (id, state) = (hash(token), lock(&self.state));
         state.nodes.member(&id)?;
         let mut prefetches = state.nodes.prefetches.values().filter(|(_, machines)| machines.contains(&id));
         if prefetches

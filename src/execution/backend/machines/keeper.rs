@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::{fs, io};
 
-use starling_base::{CompactCollect, Instant, Span, WallTime};
+use starling_base::{CompactCollect, Instant, Span, WallTime, lock};
 use starling_model::{Outcome, pause};
 use starling_os::{clock, private};
 use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
@@ -17,12 +17,12 @@ use super::MachinesConfig;
 use super::attempt::{Attempt, Kept, Place, RankEnd};
 use super::nodes::Nodes;
 use super::protocol::{Work, random_secret};
+use crate::attempt_keys::attempts_to_adopt;
 use crate::files::{AttemptDir, Binding, Ended, Started, Stop, optional, read_json, sync, write_json};
 use crate::group_addresses::AddressSource;
 use crate::guard::logs::RotatingFile;
 use crate::guard::stopped_by;
-use crate::hold::{Outbox, Renewals, open};
-use crate::local::attempts_to_adopt;
+use crate::hold::{Outbox, Renewals};
 use crate::remote::{self, FileServer, RemoteAttempts};
 use crate::replica::tunnel::Tunnels;
 use crate::secrets::SecretSource;
@@ -132,7 +132,7 @@ impl Keeper {
 
     /// Reads what an earlier run of the peer left, and says it.
     pub fn adopt(&self) -> io::Result<()> {
-        let mut state = open(&self.state);
+        let mut state = lock(&self.state);
         let (mut running, mut over, mut forgotten) = (Vec::new(), Vec::new(), BTreeSet::new());
         for (key, dir) in attempts_to_adopt(&self.attempts())? {
             if let Some(when) = dir.forgotten() {
@@ -168,7 +168,7 @@ impl Keeper {
                 self.unless_ended(key, |state| self.stop(state, key, Stop { reason, notice }));
             }
             BackendCommand::Rebind { key, to, and } => {
-                if let Some(attempt) = open(&self.state).attempts.get_mut(&key) {
+                if let Some(attempt) = lock(&self.state).attempts.get_mut(&key) {
                     attempt.kept.binding = Binding { and, ..Binding::to(to) };
                     attempt.hold.binding = attempt.kept.binding;
                     log_failure(key, "save an attempt's new lease", self.save(key, &attempt.kept));
@@ -182,7 +182,7 @@ impl Keeper {
     }
 
     fn unless_ended(&self, key: AttemptKey, act: impl FnOnce(&mut State)) {
-        let mut state = open(&self.state);
+        let mut state = lock(&self.state);
         match self.dir(key).ended() {
             Ok(Some(ended)) => self.say_ended(key, ended),
             Ok(None) => act(&mut state),
@@ -271,7 +271,7 @@ impl Keeper {
     }
 
     fn forget(&self, key: AttemptKey) -> io::Result<()> {
-        let (mut state, dir) = (open(&self.state), self.dir(key));
+        let (mut state, dir) = (lock(&self.state), self.dir(key));
         if state.attempts.get(&key).is_some_and(|attempt| !attempt.is_closed) {
             return Ok(());
         }
@@ -342,7 +342,7 @@ impl Keeper {
 
     /// Does what time alone brings about.
     pub fn look(&self) {
-        let state = &mut *open(&self.state);
+        let state = &mut *lock(&self.state);
         state.allow_for_pause();
         // Jobs that leave a machine must not be sent back to it.
         state.nodes.remember_down();

@@ -29,7 +29,7 @@ use std::time::Duration;
 use anyhow::Context;
 use async_trait::async_trait;
 use serde_json::json;
-use starling_base::{Bytes, CompactCollect, ContactId, Instant, Leeway, PeerName, Span};
+use starling_base::{Bytes, CompactCollect, ContactId, Instant, Leeway, PeerName, Span, lock};
 use starling_data::Hold;
 use starling_model::check::Check;
 use starling_model::files::DatasetUse;
@@ -47,21 +47,21 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::task::TaskTracker;
 
-pub use self::disks::AgentDisks;
 use self::fleet::Fleet;
 pub use self::fleet::{KnownRoot, kinds};
 use self::keeper::Keeper;
 pub use self::nodes::EXPECTED;
 use self::prefetch::{Prefetch, SPARE_MACHINES};
 use self::protocol::{Fetch, PIN_LENGTH, TOKEN_PREFIX, hash, random_secret};
+pub use self::stand_in::guard_main;
 use crate::checkpoints::{Progress, Snapshots};
-use crate::hold::open;
+use crate::common_spec::LogLimits;
 use crate::isolation::exposure;
 use crate::job_files::channel::TransferReport;
-use crate::job_files::{SentOutputs, Trees, Workspace};
-use crate::local::LogLimits;
+use crate::job_files::workspace::Workspace;
+use crate::job_files::{SentOutputs, Trees};
 use crate::remote::{IsOver, RemoteAttempts};
-use crate::{Backend, Discovery, inside, line};
+use crate::{AgentDisks, Backend, Discovery, inside, line};
 
 /// The backend's name.
 pub const KIND: &str = starling_model::config::MachinesConfig::BACKEND;
@@ -132,7 +132,7 @@ impl MachinesBackend {
     fn is_over(&self, key: AttemptKey) -> IsOver {
         let keeper = self.keeper.clone();
         Arc::new(move |rank, _| {
-            let state = open(&keeper.state);
+            let state = lock(&keeper.state);
             state.attempts.get(&key).is_none_or(|attempt| !state.nodes.may_send_files(attempt, rank))
         })
     }
@@ -154,7 +154,7 @@ fn change_machines(
         |error: io::Error| NodeRefusal::NotSaved(format!("the peer cannot write to its disk: {error}"));
     let (root, now) = ((keeper.config.root)(), clock::wall());
     let revoke = |revoke: &dyn Fn(&mut Fleet)| {
-        let nodes = &mut open(&keeper.state).nodes;
+        let nodes = &mut lock(&keeper.state).nodes;
         let mut ended = nodes.fleet.tokens(root, now);
         let saved = nodes.change(|fleet| {
             revoke(fleet);
@@ -167,7 +167,7 @@ fn change_machines(
     };
     match request {
         MachineRequest::ListTokens => {
-            Ok(json!(open(&keeper.state).nodes.fleet.tokens(root, now)).to_string())
+            Ok(json!(lock(&keeper.state).nodes.fleet.tokens(root, now)).to_string())
         }
         MachineRequest::RevokeToken(id) => revoke(&|fleet| fleet.revoke_token(&id)),
         MachineRequest::RevokeTokenOf(node) => revoke(&|fleet| fleet.revoke_token_of(&node)),
@@ -178,7 +178,7 @@ fn change_machines(
                 random_secret()
             );
             let added =
-                open(&keeper.state).nodes.change(|fleet| fleet.add_token(&token, ttl, uses, root, now));
+                lock(&keeper.state).nodes.change(|fleet| fleet.add_token(&token, ttl, uses, root, now));
             added.map_err(not_saved)?.map_err(NodeRefusal::NotSaved)?;
             let named = keeper
                 .config
@@ -192,10 +192,10 @@ fn change_machines(
             Ok(format!("{token}@{}", named.map_or(own.into(), |host| host.or_port(own.port()))))
         }
         MachineRequest::Remove { node, force } => {
-            let id = open(&keeper.state).nodes.named(&node).ok_or(NodeRefusal::Unknown)?;
-            open(&keeper.state).nodes.dismiss(&id, force).map_err(not_saved)?;
+            let id = lock(&keeper.state).nodes.named(&node).ok_or(NodeRefusal::Unknown)?;
+            lock(&keeper.state).nodes.dismiss(&id, force).map_err(not_saved)?;
             keeper.look();
-            let state = match open(&keeper.state).nodes.fleet.machines.get(&id) {
+            let state = match lock(&keeper.state).nodes.fleet.machines.get(&id) {
                 None => "removed",
                 Some(machine) if machine.is_revoked => "revoked",
                 Some(_) => "leaving",
@@ -239,7 +239,7 @@ impl Backend for MachinesBackend {
     }
 
     async fn discover(&self) -> anyhow::Result<Discovery> {
-        let nodes = &open(&self.keeper.state).nodes;
+        let nodes = &lock(&self.keeper.state).nodes;
         let container_runtime = nodes.container_runtime.borrow().clone();
         Ok(Discovery { nodes: nodes.fleet.nodes(), container_runtime, ..Discovery::default() })
     }
@@ -248,15 +248,15 @@ impl Backend for MachinesBackend {
         let of = |machine: &fleet::Machine| {
             Some((machine.name.clone(), machine.hardware.as_ref()?.topology.clone()))
         };
-        open(&self.keeper.state).nodes.fleet.machines.values().filter_map(of).compact_collect()
+        lock(&self.keeper.state).nodes.fleet.machines.values().filter_map(of).compact_collect()
     }
 
     fn container_runtime(&self) -> Option<watch::Receiver<Option<String>>> {
-        Some(open(&self.keeper.state).nodes.container_runtime.subscribe())
+        Some(lock(&self.keeper.state).nodes.container_runtime.subscribe())
     }
 
-    fn agent_disks(&self) -> Option<AgentDisks> {
-        Some(AgentDisks(self.keeper.clone()))
+    fn agent_disks(&self) -> Option<&dyn AgentDisks> {
+        Some(&*self.keeper)
     }
 
     async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {
@@ -292,7 +292,7 @@ impl Backend for MachinesBackend {
 
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
         let renew = move |keeper: &Keeper| {
-            let state = open(&keeper.state);
+            let state = lock(&keeper.state);
             keeper.renewals.renewed(
                 (contact, incarnation),
                 sent_at,
@@ -308,15 +308,15 @@ impl Backend for MachinesBackend {
 
     async fn replaceable(&self, key: AttemptKey) {
         let until = clock::now() + crate::hold::REPLACEABLE_FOR;
-        open(&self.keeper.state).attempts.entry(key).and_modify(|attempt| attempt.replaceable_until = until);
+        lock(&self.keeper.state).attempts.entry(key).and_modify(|attempt| attempt.replaceable_until = until);
     }
 
     fn nodes(&self) -> Vec<NodeStatus> {
-        open(&self.keeper.state).nodes.statuses()
+        lock(&self.keeper.state).nodes.statuses()
     }
 
     fn restrict(&self, restrictions: &Restrictions) {
-        let nodes = &mut open(&self.keeper.state).nodes;
+        let nodes = &mut lock(&self.keeper.state).nodes;
         nodes.restrictions.clone_from(restrictions);
         nodes.notify_all();
         if nodes.is_published() {
@@ -325,11 +325,11 @@ impl Backend for MachinesBackend {
     }
 
     fn cap_power(&self, watts: Option<u32>) -> Result<bool, String> {
-        power::cap(&mut open(&self.keeper.state).nodes, watts)
+        power::cap(&mut lock(&self.keeper.state).nodes, watts)
     }
 
     fn repaired(&self, node: &str) {
-        let nodes = &mut open(&self.keeper.state).nodes;
+        let nodes = &mut lock(&self.keeper.state).nodes;
         if let Some(link) = nodes.named(node).and_then(|id| nodes.links.get_mut(&id)) {
             link.repairs += 1;
             link.changed.notify_one();
@@ -343,7 +343,7 @@ impl Backend for MachinesBackend {
     }
 
     fn set_multi_user(&self, has_users: bool) {
-        let nodes = &mut open(&self.keeper.state).nodes;
+        let nodes = &mut lock(&self.keeper.state).nodes;
         nodes.has_users = has_users;
         nodes.notify_all();
     }
@@ -354,7 +354,7 @@ impl Backend for MachinesBackend {
         exposure::by_settings(&config.isolation, datasets, folder)
             .or_else(|| exposure::by_place(folder))
             .or_else(|| {
-                let nodes = &open(&self.keeper.state).nodes;
+                let nodes = &lock(&self.keeper.state).nodes;
                 let is_open = |warning: &String| warning.contains(exposure::READS_ACCOUNT);
                 let link = nodes.links.values().find(|link| link.report.warnings.iter().any(is_open))?;
                 Some(format!("some jobs on {} can read every file that its agent can", link.hello.name))
@@ -362,7 +362,7 @@ impl Backend for MachinesBackend {
     }
 
     async fn checks(&self) -> Vec<Check> {
-        open(&self.keeper.state)
+        lock(&self.keeper.state)
             .nodes
             .checks()
             .into_iter()
@@ -444,7 +444,7 @@ impl Backend for MachinesBackend {
 
     async fn dataset_arrived(&self, key: AttemptKey, dataset: &DatasetUse, tree: Hold) {
         self.keeper.files.dataset_arrived(key, dataset, tree);
-        let state = &mut *open(&self.keeper.state);
+        let state = &mut *lock(&self.keeper.state);
         if let Some(attempt) = state.attempts.get_mut(&key) {
             attempt.datasets.insert(dataset.name.clone(), dataset.clone());
             state.nodes.notify(&attempt.kept.places);

@@ -4,11 +4,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use starling_base::lock;
 use starling_os::task;
 
 use super::nodes::Nodes;
 use crate::gpus::power::set_cap;
-use crate::hold::open;
 
 /// A GPU forgets its cap when it is reset.
 const SET_EVERY: Duration = Duration::from_secs(2);
@@ -64,9 +64,9 @@ impl PowerSetter {
         task::spawn(async move {
             while let Some(shared) = shared.upgrade() {
                 let set = move || {
-                    let tried = open(&shared).0;
+                    let tried = lock(&shared).0;
                     let problem = tried.and_then(|cap| set_cap(cap.watts).err());
-                    open(&shared).1 = PowerReport { tried, problem };
+                    lock(&shared).1 = PowerReport { tried, problem };
                 };
                 let _ = task::spawn_blocking(set).await;
                 tokio::time::sleep(SET_EVERY).await;
@@ -77,10 +77,10 @@ impl PowerSetter {
 
     /// None leaves the GPUs alone.
     pub fn want(&self, cap: Option<PowerCap>) {
-        open(&self.0).0 = cap;
+        lock(&self.0).0 = cap;
     }
 
     pub fn report(&self) -> PowerReport {
-        open(&self.0).1.clone()
+        lock(&self.0).1.clone()
     }
 }

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use starling_base::text::words;
-use starling_base::{Bytes, CompactCollect};
+use starling_base::{Bytes, CompactCollect, lock};
 use starling_model::staging::PartState;
 use starling_model::{Resources, gpu};
 
 use super::fleet::MachineId;
 use super::keeper::{Keeper, State};
 use super::protocol::Fetch;
-use crate::hold::open;
 
 /// The core chooses a job's machines later, so this many more than it needs get a copy.
 pub const SPARE_MACHINES: usize = 8;
@@ -49,7 +48,7 @@ fn candidates(State { nodes, attempts, .. }: &State, need: Option<&Resources>) -
 
 impl<'a> Prefetch<'a> {
     pub fn begin(keeper: &'a Keeper, what: Fetch, need: Option<&Resources>, machines_max: usize) -> Self {
-        let (mut state, ticket) = (open(&keeper.state), rand::random());
+        let (mut state, ticket) = (lock(&keeper.state), rand::random());
         let has_room = |id: &MachineId| match (&what, state.nodes.disk(id)) {
             (Fetch::Dataset { dataset, .. }, Some(disk)) => {
                 disk.shortage([&dataset.tree].into_iter()).is_none()
@@ -74,7 +73,7 @@ impl<'a> Prefetch<'a> {
     }
 
     fn look(&self, progress: impl Fn(Bytes)) -> Option<Result<(), String>> {
-        let nodes = &open(&self.keeper.state).nodes;
+        let nodes = &lock(&self.keeper.state).nodes;
         let (mut done, mut is_coming) = (0_u64, false);
         let mut failure = self.machines.is_empty().then(|| "no suitable machine takes jobs".to_owned());
         for (id, machine) in self.machines.iter().filter_map(|id| Some((id, nodes.member(id)?))) {
@@ -96,7 +95,7 @@ impl<'a> Prefetch<'a> {
 
 impl Drop for Prefetch<'_> {
     fn drop(&mut self) {
-        let nodes = &mut open(&self.keeper.state).nodes;
+        let nodes = &mut lock(&self.keeper.state).nodes;
         nodes.prefetches.remove(&self.ticket);
         nodes.notify_all();
     }

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use serde_json::{Value, json};
+use starling_base::lock;
 use starling_model::image::ImageName;
 use starling_model::secret::SecretValues;
 use starling_protocol::api::AttemptKey;
 
 use super::keeper::{Keeper, State};
 use super::protocol::{Fetch, Phase, Wanted};
-use crate::hold::open;
 use crate::pull::closeness;
 use crate::secrets::{NoSecrets, SecretSource};
 
@@ -60,11 +60,11 @@ impl SecretSource for LentLogin {
     }
 
     fn has_registry_login(&self) -> bool {
-        open(&self.0).is_some()
+        lock(&self.0).is_some()
     }
 
     async fn registry_login(&self) -> Result<String, String> {
-        open(&self.0).clone().ok_or("the peer no longer wants this image")?
+        lock(&self.0).clone().ok_or("the peer no longer wants this image")?
     }
 }
 

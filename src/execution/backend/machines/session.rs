@@ -5,12 +5,11 @@ use std::io;
 use std::sync::Arc;
 
 use data_encoding::{BASE64, HEXLOWER};
-use starling_base::CompactCollect;
 use starling_base::text::words;
+use starling_base::{CompactCollect, lock};
 use starling_model::Outcome;
 use starling_model::node_health::REASON_MAX;
-use starling_os::clock;
-use starling_os::task;
+use starling_os::{clock, task};
 use starling_protocol::BackendEvent;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 
@@ -23,7 +22,6 @@ use super::protocol::{
     STREAMS, ToAgent, ToPeer, VERSION, Wanted, Welcome, hash, receive, send,
 };
 use super::registry_login;
-use crate::hold::open;
 use crate::replica::tunnel::Tunnel;
 
 const WARNINGS_MAX: usize = 8;
@@ -61,7 +59,7 @@ impl Session {
         work: impl FnOnce(&Self, &mut State) -> T + Send + 'static,
     ) -> io::Result<T> {
         let this = self.clone();
-        Ok(task::spawn_blocking(move || work(&this, &mut open(&this.keeper.state))).await?)
+        Ok(task::spawn_blocking(move || work(&this, &mut lock(&this.keeper.state))).await?)
     }
 
     fn is_current(&self, state: &State) -> bool {

@@ -26,9 +26,10 @@ use super::attempt::Attempt;
 use super::guards::rank_of;
 use super::keeper::{ATTEMPTS, FLEET, load};
 use super::nodes::Nodes;
+use crate::attempt_keys::attempts_to_adopt;
 use crate::extension;
 use crate::guard::remote::{Answer, From, FullAnswer, LINE_BYTES_MAX, Question, What, claimed, open, seal};
-use crate::local::attempts_to_adopt;
+use crate::guard::{self, Entry};
 
 /// Tells this binary, run as `starling guard`, to be the stand-in. Its value is the peer's address.
 pub const VARIABLE: &str = "STARLING_GUARD_STAND_IN";
@@ -55,8 +56,13 @@ pub fn start(binary: &Path, folder: &Path, address: SocketAddr) -> io::Result<()
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(drop)
 }
 
+/// `starling guard`: runs one attempt to its end, unless it is started as a helper such as the stand-in.
+pub fn guard_main(dir: &Path, entry: Entry) -> ExitCode {
+    guard::run(dir, entry, |folder| Some(main(folder, &std::env::var(VARIABLE).ok()?)))
+}
+
 /// The process. After a failure, jobs merely stop at the end of their own grace periods.
-pub fn main(folder: &Path, address: &str) -> ExitCode {
+fn main(folder: &Path, address: &str) -> ExitCode {
     let run = || -> io::Result<()> {
         rustix::process::setsid()?;
         let inode = lock(folder, FlockOperation::LockShared)?.0.metadata()?.ino();

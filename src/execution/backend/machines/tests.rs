@@ -94,7 +94,7 @@ async fn only_one_guard_ever_runs_a_rank_and_a_revoked_machine_gets_nothing() {
     let attempt = |attempt: &mut Attempt| {
         attempt.kept.work.transfers.iter_mut().for_each(|files| files.code = Some(code))
     };
-    open(&keeper.state).attempts.values_mut().for_each(attempt);
+    lock(&keeper.state).attempts.values_mut().for_each(attempt);
     let allows = |tree, writes| keeper.authorize(&credential_of_a(), tree, writes).is_some();
     assert_eq!([allows(code, false), allows(code, true), allows(other, false)], [true, false, false]);
     let removal = backend.change_machines(MachineRequest::Remove { node: "a".into(), force: true }).await;
@@ -129,7 +129,7 @@ async fn a_silent_machine_is_not_given_up_while_nothing_else_could_run_its_job()
     let (backend, _ear) = peer(folder.path()).await;
     backend.extend_grace(key(1), Span::FOREVER).await;
     let keeper = &backend.keeper;
-    for attempt in open(&keeper.state).attempts.values_mut() {
+    for attempt in lock(&keeper.state).attempts.values_mut() {
         attempt.kept.places.truncate(1);
         attempt.kept.work.spec.on_lost_contact.grace = Some(Span::ZERO);
         (attempt.begun, attempt.answered) = (Some(Default::default()), vec![Instant(0)]);
@@ -161,7 +161,7 @@ async fn a_paused_gang_is_given_up_only_for_a_successor_or_once_a_rank_is_gone_a
         let (first, _ear) = peer(folder.path()).await;
         (0..2).for_each(|rank| drop(ask(&first, rank, What::Begin)));
         let binding = {
-            let state = &mut *open(&first.keeper.state);
+            let state = &mut *lock(&first.keeper.state);
             let (attempt, at) =
                 (state.attempts.get_mut(&key(1)).expect("known"), clock::now() - Span::secs(silence));
             attempt.kept.work.spec.on_lost_contact.grace = Some(pause::GRACE_DEFAULT);

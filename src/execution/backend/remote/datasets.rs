@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use starling_base::TreeId;
+use starling_base::{TreeId, lock};
 use starling_data::Hold;
 use starling_model::files::{DatasetUse, StageMode};
 use starling_protocol::api::AttemptKey;
 
 use super::FileServer;
-use crate::hold::open;
 use crate::job_files::channel::Transfers;
 
 /// A rank may still be fetching one version when the next arrives.
@@ -20,7 +19,7 @@ pub(super) type Versions = BTreeMap<String, BTreeMap<u64, Hold>>;
 impl FileServer {
     /// Notes that a version is whole in the store: before the attempt starts, or later if the job follows the dataset.
     pub fn dataset_arrived(&self, key: AttemptKey, dataset: &DatasetUse, hold: Hold) {
-        let mut all = open(&self.datasets);
+        let mut all = lock(&self.datasets);
         let versions = all.entry(key).or_default().entry(dataset.name.clone()).or_default();
         versions.insert(dataset.version, hold);
         while versions.len() > VERSIONS_KEPT {
@@ -30,7 +29,7 @@ impl FileServer {
 
     /// The versions of followed datasets that the attempt's ranks may fetch, oldest first.
     pub(super) fn followed(&self, key: AttemptKey, transfers: &Transfers) -> Vec<(String, (u64, TreeId))> {
-        let all = open(&self.datasets);
+        let all = lock(&self.datasets);
         let follows =
             |name: &str| transfers.datasets.iter().any(|d| d.name == name && d.stage == StageMode::Follow);
         let datasets = all.get(&key).into_iter().flatten().filter(|(name, _)| follows(name));

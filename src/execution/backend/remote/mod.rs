@@ -22,7 +22,7 @@ use hyper::body::Incoming;
 use hyper::header::AUTHORIZATION;
 use hyper::{Request, Response};
 use serde::{Deserialize, Serialize};
-use starling_base::{CompactCollect, TreeId};
+use starling_base::{CompactCollect, TreeId, lock};
 use starling_data::{Body, Error, ErrorKind, Hold, Limits, Route};
 use starling_os::task::{self, SpawnBoxed};
 use starling_protocol::api::{AttemptKey, StopReason};
@@ -31,7 +31,6 @@ use tokio_rustls::TlsAcceptor;
 
 pub use self::plan::plan;
 use crate::files::AttemptDir;
-use crate::hold::open;
 use crate::job_files::Trees;
 use crate::job_files::channel::{
     CONNECT_TIME, OutputsReport, ServerKey, TransferNews, TransferReport, Transfers,
@@ -105,14 +104,14 @@ impl FileServer {
 
     /// Lets go of an attempt's trees.
     pub fn forget(&self, key: AttemptKey) {
-        open(&self.reports).retain(|(of, _), _| *of != key);
-        open(&self.snapshots).remove(&key);
-        open(&self.datasets).remove(&key);
+        lock(&self.reports).retain(|(of, _), _| *of != key);
+        lock(&self.snapshots).remove(&key);
+        lock(&self.datasets).remove(&key);
     }
 
     /// Has the plan of an attempt that has not begun read again.
     pub fn forget_snapshots(&self, key: AttemptKey) {
-        open(&self.snapshots).remove(&key);
+        lock(&self.snapshots).remove(&key);
     }
 
     fn hold(&self, tree: Option<TreeId>) -> Option<Hold> {

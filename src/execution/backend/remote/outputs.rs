@@ -5,15 +5,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use starling_base::text::words;
-use starling_base::{Span, TreeId};
+use starling_base::{Span, TreeId, lock};
 use starling_model::files::{NOTE_BYTES_MAX, Unsaved, UnsavedFile, UnsavedOutputs};
-use starling_os::clock;
-use starling_os::task;
+use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 
 use super::{Begun, IsOver, RemoteAttempts};
 use crate::files::{optional, read_json, sync, write_json};
-use crate::hold::open;
 use crate::job_files::SentOutputs;
 use crate::job_files::channel::{OutputsReport, SnapshotPart, TransferReport};
 
@@ -53,7 +51,7 @@ impl dyn RemoteAttempts {
     }
 
     pub(super) fn report(&self, key: AttemptKey, rank: u32) -> Option<OutputsReport> {
-        let known = open(&self.files().reports).get(&(key, rank)).map(|(report, _)| report.clone());
+        let known = lock(&self.files().reports).get(&(key, rank)).map(|(report, _)| report.clone());
         known.or_else(|| read_json(&self.report_file(key, rank)).ok())
     }
 
@@ -92,7 +90,7 @@ impl dyn RemoteAttempts {
                 tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save a rank's report on its outputs");
             }
             let trees = [report.tree, report.all].map(|tree| self.files().hold(tree));
-            open(&self.files().reports).insert((key, rank), (report, trees));
+            lock(&self.files().reports).insert((key, rank), (report, trees));
         }
         pods.keys().all(|rank| self.report(key, *rank).is_some_and(|report| report.done))
     }
@@ -121,7 +119,7 @@ impl dyn RemoteAttempts {
     }
 
     fn note_refused(&self, tree: TreeId) {
-        let (mut refused, now) = (open(&self.files().refused), clock::now());
+        let (mut refused, now) = (lock(&self.files().refused), clock::now());
         refused.retain(|_, at| now.since(*at) < REFUSED_FOR);
         refused.insert(tree, now);
     }
@@ -129,7 +127,7 @@ impl dyn RemoteAttempts {
     fn awaits_room(&self, key: AttemptKey) -> bool {
         let files = self.files();
         let is_refused = |tree: TreeId| {
-            let at = open(&files.refused).get(&tree).copied();
+            let at = lock(&files.refused).get(&tree).copied();
             at.is_some_and(|at| clock::now().since(at) < REFUSED_FOR) && files.hold(Some(tree)).is_none()
         };
         let reports = self.ran(key).into_keys().filter_map(|rank| self.report(key, rank));

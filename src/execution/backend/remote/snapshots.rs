@@ -7,22 +7,19 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use crate::checkpoints::{Snapshots, StoredSnapshot};
-use crate::files::{read_json, sync, write_json};
-use crate::hold::open;
-use crate::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferNews, TransferReport, Verdict};
-use starling_base::{Bytes, CompactCollect, Instant, Span, TreeId};
+use starling_base::{Bytes, CompactCollect, Instant, Span, TreeId, lock};
 use starling_data::{Error, ErrorKind, Hold, Rewrites};
 use starling_model::files::{Assessment, Snapshot, Taken, Tree};
-use starling_os::clock;
-use starling_os::task;
+use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Ballot, Progress, Tally};
 
 use super::inbox::Inbox;
 use super::outputs::UnsavedByRank;
-use super::rewrites;
-use super::{IsOver, RemoteAttempts};
+use super::{IsOver, RemoteAttempts, rewrites};
+use crate::checkpoints::{Snapshots, StoredSnapshot};
+use crate::files::{read_json, sync, write_json};
+use crate::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferNews, TransferReport, Verdict};
 
 /// After the attempt's end, a pod that is silent for so long is not waited for, because the job's next attempt waits.
 const SILENCE_MAX: Span = Span::secs(60);
@@ -54,7 +51,7 @@ impl dyn RemoteAttempts {
 
     /// None if the attempt is unknown or has no checkpoints. The first call reads what is on disk, and holds its trees.
     pub(super) fn received(&self, key: AttemptKey) -> Option<Arc<Mutex<Received>>> {
-        if let Some(known) = open(&self.files().snapshots).get(&key) {
+        if let Some(known) = lock(&self.files().snapshots).get(&key) {
             return Some(known.clone());
         }
         let (parts, transfers) = self.plan(key)?;
@@ -74,7 +71,7 @@ impl dyn RemoteAttempts {
             finishing_since: None,
         };
         self.refresh(key, &mut received);
-        Some(open(&self.files().snapshots).entry(key).or_insert(Arc::new(Mutex::new(received))).clone())
+        Some(lock(&self.files().snapshots).entry(key).or_insert(Arc::new(Mutex::new(received))).clone())
     }
 
     /// Holds the parts that have arrived, and lets go of those that are no longer needed.
@@ -93,7 +90,7 @@ impl dyn RemoteAttempts {
 
     /// Whether some rank of the attempt is to send this tree now.
     pub(super) fn expects_part(&self, key: AttemptKey, tree: TreeId) -> bool {
-        self.received(key).is_some_and(|received| open(&received).inbox.expects(tree))
+        self.received(key).is_some_and(|received| lock(&received).inbox.expects(tree))
     }
 
     /// Takes a report on snapshots, if the pod has the right to run. `superseded` means that the token is void.
@@ -106,7 +103,7 @@ impl dyn RemoteAttempts {
     ) -> TransferNews {
         let skip = TransferNews { verdict: Verdict::Skip, ..TransferNews::default() };
         let Some(received) = self.received(key) else { return skip };
-        let received = &mut *open(&received);
+        let received = &mut *lock(&received);
         self.refresh(key, received);
         if received.pods.get(&rank).is_none_or(|uid| uid != guard) {
             return skip;
@@ -138,7 +135,7 @@ impl dyn RemoteAttempts {
     /// ended. Blocks.
     fn look_at_snapshots(&self, key: AttemptKey, progress: &Progress, finishing: Option<IsOver>) -> Look {
         let Some(shared) = self.received(key) else { return Look { finished: true, ..Look::default() } };
-        let (received, now) = (&mut *open(&shared), clock::now());
+        let (received, now) = (&mut *lock(&shared), clock::now());
         received.inbox.advance(progress, now);
         self.refresh(key, received);
         let finished = finishing.is_some_and(|is_over| {
@@ -169,26 +166,26 @@ impl dyn RemoteAttempts {
         let Some(received) = received else { return Snapshots { finished, ..Snapshots::default() } };
         for parts in complete {
             let sequence = parts[0].sequence;
-            if open(&received).merged.contains_key(&sequence) {
+            if lock(&received).merged.contains_key(&sequence) {
                 continue;
             }
             // Later snapshots wait behind one that is tried again, because the record would refuse it after them.
-            if !open(&received).inbox.may_merge(sequence, clock::now()) {
+            if !lock(&received).inbox.may_merge(sequence, clock::now()) {
                 finished = false;
                 break;
             }
             match self.merge(&received, &parts).await {
-                Ok(merged) => drop(open(&received).merged.insert(sequence, merged)),
+                Ok(merged) => drop(lock(&received).merged.insert(sequence, merged)),
                 Err(error) => {
                     tracing::warn!(%key, trace = self.dir(key).trace(), sequence, %error, "cannot store a checkpoint");
-                    if open(&received).inbox.merge_failed(sequence, &error, clock::now()) {
+                    if lock(&received).inbox.merge_failed(sequence, &error, clock::now()) {
                         finished = false;
                         break;
                     }
                 }
             }
         }
-        let received = open(&received);
+        let received = lock(&received);
         let ready = received.merged.values().cloned().collect();
         Snapshots {
             ready,
@@ -207,7 +204,7 @@ impl dyn RemoteAttempts {
             Error::new(ErrorKind::NotFound, format!("{what} is no longer at the cluster's peer"))
         };
         let (trees, base, plan) = {
-            let received = open(received);
+            let received = lock(received);
             let trees: Option<Vec<Hold>> =
                 parts.iter().map(|part| received.parts.get(&part.tree).cloned()).collect();
             (trees.ok_or_else(|| missing("a rank's part"))?, received.base.clone(), received.plan.clone())
@@ -246,7 +243,7 @@ impl dyn RemoteAttempts {
         let at = parts.iter().map(|part| part.taken.at).max().unwrap_or_default();
         let took_ms = parts.iter().map(|part| part.taken.took_ms).max().unwrap_or(0);
         let taken = Taken { at, committed: parts.iter().all(|part| part.taken.committed), took_ms };
-        let unsaved_outputs = open(received).unsaved.of(parts);
+        let unsaved_outputs = lock(received).unsaved.of(parts);
         Ok(StoredSnapshot {
             snapshot: Snapshot { sequence: parts[0].sequence, tree, taken },
             hold,

@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use rustix::net::sockopt;
+use starling_base::lock;
 use starling_os::task::SpawnBoxed;
 use starling_protocol::api::AttemptKey;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
@@ -31,7 +32,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{CONNECT_TIME, Stream, port};
 use crate::connections::{self, Connector};
-use crate::hold::open;
 use crate::inside::frames::Frame;
 use crate::inside::{self, Target};
 use crate::job_files::channel::{self, ServerKey};
@@ -159,7 +159,7 @@ impl Tunnels {
 
     /// A guard has spoken. Returns whether it should offer tunnels into its rank.
     pub(crate) fn is_visited(&self, key: AttemptKey, rank: u32, takes_visits: bool) -> bool {
-        let Some(queue) = open(&self.queues).get(&(key, Some(rank))).and_then(Weak::upgrade) else {
+        let Some(queue) = lock(&self.queues).get(&(key, Some(rank))).and_then(Weak::upgrade) else {
             return false;
         };
         if !takes_visits {
@@ -227,7 +227,7 @@ impl Tunnels {
     }
 
     fn queue(&self, key: Destination) -> Arc<Queue> {
-        let mut queues = open(&self.queues);
+        let mut queues = lock(&self.queues);
         queues.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             queues.retain(|_, queue| queue.strong_count() > 0);
             let (sender, wanted) = mpsc::channel(1);
@@ -329,7 +329,7 @@ mod tests {
     use tokio::task::JoinHandle;
 
     use super::*;
-    use crate::conformance::key;
+    use crate::attempt_keys::key;
 
     const SECRET: &[u8] = b"secret";
 
@@ -367,7 +367,7 @@ mod tests {
         for (secret, certificate) in [(&b"another"[..], right), (SECRET, wrong)] {
             assert!(offered(&tunnels, secret, certificate).await.await.expect("no panic").is_err());
         }
-        assert!(open(&tunnels.queues).is_empty());
+        assert!(lock(&tunnels.queues).is_empty());
     }
 
     #[tokio::test]

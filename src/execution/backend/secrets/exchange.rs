@@ -91,7 +91,7 @@ mod tests {
     use starling_model::secret::{JOB_BYTES_MAX, PER_JOB_MAX};
 
     use super::*;
-    use crate::conformance::key;
+    use crate::attempt_keys::key;
     use crate::guard::remote::{self, Answer, From};
 
     #[test]

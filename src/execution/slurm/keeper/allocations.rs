@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use starling_backend::files::Binding;
-use starling_backend::hold::open;
 use starling_backend::queued;
-use starling_base::{Instant, WallTime};
+use starling_base::{Instant, WallTime, lock};
 use starling_model::staging::{Part, PartKind, PartState, Staging};
 use starling_os::clock;
 use starling_protocol::BackendEvent;
@@ -38,7 +37,7 @@ impl Keeper {
     }
 
     pub(super) fn is_gated(&self, key: AttemptKey) -> bool {
-        open(&self.live).get(&key).is_some_and(|live| live.is_gated)
+        lock(&self.live).get(&key).is_some_and(|live| live.is_gated)
     }
 
     /// Describes the attempt to its guards anew, if this command admits an allocation that may be outdated.
@@ -48,7 +47,7 @@ impl Keeper {
             return Ok(());
         }
         let datasets = self.prepare(start)?.map(|kept| kept.datasets).unwrap_or_default();
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&start.key).filter(|live| live.kept.datasets != datasets) else {
             return Ok(());
         };
@@ -60,7 +59,7 @@ impl Keeper {
     /// Ends an allocation whose gate cannot be opened.
     pub(super) fn abandon_allocation(&self, key: AttemptKey, why: String) {
         if self.dir(key).revoke_token().unwrap_or(false) {
-            let number = open(&self.live).get(&key).and_then(Live::number);
+            let number = lock(&self.live).get(&key).and_then(Live::number);
             number.into_iter().for_each(|id| self.cancel(key, id));
             self.close_unstarted(key, starling_model::Outcome::NotStarted(why));
         }
@@ -77,16 +76,16 @@ impl Keeper {
 
     /// Gives up a forgotten allocation's folder, unless its batch job must still be cancelled.
     pub(crate) fn release_allocation(&self, key: AttemptKey) -> bool {
-        if open(&self.live).contains_key(&key) || open(&self.cancels).needs_folder(key) {
+        if lock(&self.live).contains_key(&key) || lock(&self.cancels).needs_folder(key) {
             return false;
         }
-        open(&self.forgotten).retain(|other| *other != key);
+        lock(&self.forgotten).retain(|other| *other != key);
         true
     }
 
     /// The numbers of this peer's pending batch jobs.
     pub(crate) fn pending_numbers(&self) -> Vec<u64> {
-        open(&self.live)
+        lock(&self.live)
             .values()
             .filter(|live| live.pending_since.is_some())
             .filter_map(Live::number)
@@ -94,7 +93,7 @@ impl Keeper {
     }
 
     pub(crate) fn set_expected_starts(&self, starts: &BTreeMap<u64, WallTime>) {
-        for live in open(&self.live).values_mut() {
+        for live in lock(&self.live).values_mut() {
             live.expected_start = live.number().and_then(|id| starts.get(&id).copied());
         }
     }

@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use starling_backend::files::{AttemptDir, optional, read_json, write_json_unsynced};
-use starling_backend::hold::open;
-use starling_base::{CompactCollect, Instant, Span};
+use starling_base::{CompactCollect, Instant, Span, lock};
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
 
@@ -60,8 +59,8 @@ pub(super) fn number_in(dir: &AttemptDir) -> Option<u64> {
 impl Keeper {
     /// Whether a list of Slurm's jobs could change anything soon.
     pub(crate) fn has_work(&self) -> bool {
-        let has_attempts = !open(&self.live).is_empty();
-        let cancels = open(&self.cancels);
+        let has_attempts = !lock(&self.live).is_empty();
+        let cancels = lock(&self.cancels);
         has_attempts
             || !cancels.requeued.is_empty()
             || cancels.keys().into_iter().any(|key| cancels.needs_folder(key))
@@ -79,35 +78,35 @@ impl Keeper {
     /// Asks for a cancel.
     pub(crate) fn cancel(&self, key: AttemptKey, id: u64) {
         self.save_number(key, id);
-        open(&self.cancels).under_way.insert((key, id));
-        open(&self.cancels).unnumbered.remove(&key);
+        lock(&self.cancels).under_way.insert((key, id));
+        lock(&self.cancels).unnumbered.remove(&key);
         self.out.act(Act::Cancel(key, id));
     }
 
     /// Cancels a stopped attempt's batch job when a list shows its number.
     pub(super) fn cancel_once_listed(&self, key: AttemptKey, mark: &str) {
-        open(&self.cancels).unnumbered.insert(key, (tag(key, mark), clock::now() + LISTED_WITHIN));
+        lock(&self.cancels).unnumbered.insert(key, (tag(key, mark), clock::now() + LISTED_WITHIN));
     }
 
     fn cancel_listed(&self, jobs: &[NativeJob], asked_at: Instant) {
-        let sought = open(&self.cancels).unnumbered.clone();
+        let sought = lock(&self.cancels).unnumbered.clone();
         for (key, (comment, _)) in sought {
             let found = jobs.iter().filter(|job| job.comment == comment && !job.state.is_over());
             found.for_each(|job| self.cancel(key, job.id));
         }
-        open(&self.cancels).unnumbered.retain(|_, (_, until)| asked_at < *until);
+        lock(&self.cancels).unnumbered.retain(|_, (_, until)| asked_at < *until);
     }
 
     /// Slurm took a cancel.
     pub fn cancelled(&self, key: AttemptKey, id: u64) {
-        open(&self.cancels).under_way.remove(&(key, id));
+        lock(&self.cancels).under_way.remove(&(key, id));
         self.drop_number(key);
     }
 
     /// A batch job could not be cancelled: it is tried again at the next list.
     pub fn cancel_failed(&self, key: AttemptKey, id: u64) {
-        let lives = open(&self.live).get_mut(&key).map(|live| live.cancelled = false).is_some();
-        let mut cancels = open(&self.cancels);
+        let lives = lock(&self.live).get_mut(&key).map(|live| live.cancelled = false).is_some();
+        let mut cancels = lock(&self.cancels);
         cancels.under_way.remove(&(key, id));
         if !lives && cancels.left.len() < LEFT_MAX {
             cancels.left.insert(id, (key, clock::now()));
@@ -121,7 +120,7 @@ impl Keeper {
         self.expire_requeued(asked_at);
         let (mut again, mut gone) = (Vec::new(), Vec::new());
         {
-            let left = &mut open(&self.cancels).left;
+            let left = &mut lock(&self.cancels).left;
             if jobs.is_empty() || left.is_empty() {
                 return;
             }
@@ -146,7 +145,7 @@ impl Keeper {
     /// The number of one that is forgotten was kept for its cancel alone.
     fn drop_number(&self, key: AttemptKey) {
         let dir = self.dir(key);
-        if dir.forgotten().is_some() && !open(&self.cancels).keys().contains(&key) {
+        if dir.forgotten().is_some() && !lock(&self.cancels).keys().contains(&key) {
             let _ = fs::remove_file(dir.file("native.json"));
         }
     }

@@ -3,9 +3,8 @@
 use starling_backend::allocation::{AllocationRules, PREEMPTED, PREEMPTION_NOTICE, REQUEUED, limit_words};
 use starling_backend::files::{Ended, Stop};
 use starling_backend::guard::BY_SCHEDULER;
-use starling_backend::hold::open;
 use starling_backend::job_files::datasets::stream::ENDED_EARLY;
-use starling_base::Span;
+use starling_base::{Span, lock};
 use starling_model::Outcome;
 use starling_model::stop_cause::StopCause;
 use starling_os::clock;
@@ -23,13 +22,13 @@ const WHY_PATIENCE: Span = Span::secs(60);
 impl Keeper {
     /// Slurm can also mark a job that it only suspends. The guard tells those apart.
     fn is_certainly_preempted(&self, job: &NativeJob) -> bool {
-        job.state == NativeState::Preempted || is_preempted(job) && !open(&self.map).site.suspends
+        job.state == NativeState::Preempted || is_preempted(job) && !lock(&self.map).site.suspends
     }
 
     /// Gives a job notice when its grace time begins, if Slurm does not.
     pub(super) fn pass_on_preemption(&self, key: AttemptKey, job: &NativeJob) {
         let needs_notice = || Some(AllocationRules::of(&self.dir(key).spec().ok()?)?.needs_preemption_notice);
-        let is_running = || open(&self.live).get(&key).is_some_and(|l| l.announced && l.hold.stop.is_none());
+        let is_running = || lock(&self.live).get(&key).is_some_and(|l| l.announced && l.hold.stop.is_none());
         if self.is_certainly_preempted(job)
             && job.word.starts_with("RUNNING")
             && is_running()
@@ -87,8 +86,8 @@ impl Keeper {
         // The guard may have had no answer from Slurm, or its notice from the peer.
         let may_be_preempted = matches!(ended.outcome, Outcome::Exited(_) | Outcome::Signaled(_))
             || ended.outcome.stop_cause() == Some(StopCause::Drain);
-        let seen = open(&self.live).get(&key).and_then(|live| live.seen.clone());
-        let is_asking = open(&self.live).get(&key).is_some_and(|live| live.asking_why.is_some());
+        let seen = lock(&self.live).get(&key).and_then(|live| live.seen.clone());
+        let is_asking = lock(&self.live).get(&key).is_some_and(|live| live.asking_why.is_some());
         if may_be_preempted
             && (is_asking || seen.as_ref().is_some_and(|job| self.is_certainly_preempted(job)))
         {
@@ -98,7 +97,7 @@ impl Keeper {
         {
             return self.close(key, ended);
         }
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         let since = live.asking_why.as_ref().map_or(clock::now(), |(at, _)| *at);
         live.asking_why = Some((since, ended.clone()));
@@ -135,7 +134,7 @@ impl Keeper {
 
     /// Looks into an attempt's folder.
     pub(crate) fn check(&self, key: AttemptKey) {
-        let Some((parts, announced)) = open(&self.live).get(&key).map(|l| (l.kept.parts, l.announced)) else {
+        let Some((parts, announced)) = lock(&self.live).get(&key).map(|l| (l.kept.parts, l.announced)) else {
             return;
         };
         if !announced && let Ok(Some(started)) = self.started_file(key, parts) {
@@ -160,7 +159,7 @@ impl Keeper {
                 _ if !may_run(node) => nodes.extend(node.ended().ok().flatten()),
                 _ => {
                     // Slurm ends what is left, and its word that it did counts.
-                    let mut all = open(&self.live);
+                    let mut all = lock(&self.live);
                     let Some(live) = all.get_mut(&key) else { return };
                     let state = live.seen.as_ref().map(|n| n.state);
                     let lives = lives(node);

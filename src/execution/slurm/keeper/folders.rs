@@ -4,13 +4,12 @@
 use std::fs;
 use std::io::{self, Read, Seek};
 
+use starling_backend::attempt_keys::attempts_to_adopt;
 use starling_backend::files::{AttemptDir, Ended, Started, read_json, write_json};
 use starling_backend::guard::{self, BY_SCHEDULER};
-use starling_backend::hold::open;
-use starling_backend::local::attempts_to_adopt;
 use starling_backend::provisions::Provider;
-use starling_base::CompactSort;
 use starling_base::text::words;
+use starling_base::{CompactSort, lock};
 use starling_model::Outcome;
 use starling_os::{clock, nfs, shared_folder};
 use starling_protocol::BackendEvent;
@@ -56,7 +55,7 @@ impl Keeper {
 
     /// How an attempt ended. Of a gang the launcher's end is not all: its nodes' guards must have ended, too.
     pub(super) fn closed(&self, key: AttemptKey) -> io::Result<Option<Ended>> {
-        let open_gang = open(&self.live).get(&key).is_some_and(|l| l.kept.parts > 0);
+        let open_gang = lock(&self.live).get(&key).is_some_and(|l| l.kept.parts > 0);
         if open_gang {
             return Ok(None);
         }
@@ -80,7 +79,7 @@ impl Keeper {
                 return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         }
-        open(&self.live).remove(&key);
+        lock(&self.live).remove(&key);
         let kept = self.kept(key);
         // First, so that its user cannot put files of its own in the place of those that are removed.
         self.revoke(key, kept.as_ref());
@@ -90,7 +89,7 @@ impl Keeper {
         for name in ["slurm.json", "question.json", "answer.json"] {
             let _ = fs::remove_file(dir.file(name));
         }
-        let to_cancel = open(&self.cancels).keys();
+        let to_cancel = lock(&self.cancels).keys();
         if !to_cancel.contains(&key) {
             let _ = fs::remove_file(dir.file("native.json"));
         }
@@ -98,7 +97,7 @@ impl Keeper {
             return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be cleaned up");
         }
         self.provider().release();
-        let mut forgotten = open(&self.forgotten);
+        let mut forgotten = lock(&self.forgotten);
         forgotten.push_back(key);
         // One whose batch job is still to be cancelled stays as long, and takes no other's place.
         let over = forgotten.iter().filter(|key| !to_cancel.contains(key)).count();
@@ -141,7 +140,7 @@ impl Keeper {
                         } else {
                             live.asking_why = Some((clock::now(), ended));
                         }
-                        open(&self.live).insert(key, live);
+                        lock(&self.live).insert(key, live);
                     }
                     None => {
                         // What was to be cancelled may not have been.
@@ -169,13 +168,13 @@ impl Keeper {
                     live.phase = Phase::Submitted;
                     running.push(key);
                 }
-                open(&self.live).insert(key, live);
+                lock(&self.live).insert(key, live);
             }
         }
-        let scripts: Vec<String> = open(&self.live).values().map(|live| live.kept.script.clone()).collect();
+        let scripts: Vec<String> = lock(&self.live).values().map(|live| live.kept.script.clone()).collect();
         crate::guard_binary::remove_unused(&self.config.bin_folder(), &scripts);
         forgotten.compact_sort();
-        *open(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
+        *lock(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
         self.out.say(BackendEvent::Adopted { running: running.clone() });
         for key in running {
             self.check(key);

@@ -3,7 +3,7 @@
 use std::{fs, io};
 
 use starling_backend::files::{AttemptDir, Ended, read_json, sync, write_json};
-use starling_backend::hold::open;
+use starling_base::lock;
 use starling_model::Outcome;
 use starling_protocol::api::AttemptKey;
 
@@ -16,7 +16,7 @@ const LOST_NODE: &str = "lost-node.json";
 impl Keeper {
     /// Ends an attempt as the peer supposes it to have ended, unless its guards have reported after all.
     pub(super) fn guess_end(&self, key: AttemptKey, mut guess: Ended) {
-        let Some(parts) = open(&self.live).get(&key).map(|live| live.kept.parts) else { return };
+        let Some(parts) = lock(&self.live).get(&key).map(|live| live.kept.parts) else { return };
         let (dir, nodes) = (self.dir(key), self.node_dirs(key, parts));
         let succeeded =
             |node: &AttemptDir| matches!(node.ended(), Ok(Some(end)) if end.outcome == Outcome::Exited(0));

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use starling_backend::hold::open;
 use starling_backend::sampling;
+use starling_base::lock;
 use starling_model::node_health::NodeStatus;
 use starling_model::samples::Samples;
 use starling_model::spec::limits::NODES_MAX;
@@ -15,9 +15,9 @@ use crate::driver::NativeState;
 
 impl Keeper {
     pub fn node_statuses(&self) -> Vec<NodeStatus> {
-        let mut nodes = open(&self.map).statuses.to_vec();
+        let mut nodes = lock(&self.map).statuses.to_vec();
         let mut attempts: BTreeMap<String, Vec<_>> = BTreeMap::new();
-        for (key, live) in open(&self.live).iter() {
+        for (key, live) in lock(&self.live).iter() {
             for part in
                 live.seen.iter().filter(|job| job.state == NativeState::Active).flat_map(|job| &job.parts)
             {
@@ -32,7 +32,7 @@ impl Keeper {
     pub(super) fn map_for(&self, spec: &starling_model::JobSpec) -> crate::nodes::NodeMap {
         let mut map = self.map();
         if let Some(port) = starling_model::replica::fixed_port(spec) {
-            for holder in open(&self.live).values().filter(|live| live.kept.port == Some(port)) {
+            for holder in lock(&self.live).values().filter(|live| live.kept.port == Some(port)) {
                 let running = holder.seen.iter().filter(|job| job.state == NativeState::Active);
                 let nodes = running.flat_map(|job| &job.parts).map(|part| (part.node.clone(), String::new()));
                 map.restrictions.cordoned.extend(nodes);
@@ -43,8 +43,8 @@ impl Keeper {
 
     /// Whether the restrictions have changed since the nodes were read.
     pub fn has_new_restrictions(&self) -> bool {
-        let wanted = open(&self.seldom.restrictions).clone();
-        wanted != open(&self.map).restrictions
+        let wanted = lock(&self.seldom.restrictions).clone();
+        wanted != lock(&self.map).restrictions
     }
 
     pub fn samples(&self, key: AttemptKey) -> Option<Samples> {

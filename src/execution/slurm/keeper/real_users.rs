@@ -4,8 +4,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use starling_backend::files::read_json;
-use starling_backend::hold::open;
-use starling_base::CompactSort;
+use starling_base::{CompactSort, lock};
 use starling_model::config::SubmitAs;
 use starling_model::{JobSpec, sbatch};
 use starling_os::shared_folder::{self, ENTER, READ};
@@ -46,7 +45,7 @@ impl Keeper {
         };
         let is_needed = |folder: &&PathBuf| {
             let same_user = |kept: &Kept| kept.user.as_ref().is_some_and(|other| other.uid == user.uid);
-            open(&self.live).values().any(|live| same_user(&live.kept) && live.kept.datasets.contains(folder))
+            lock(&self.live).values().any(|live| same_user(&live.kept) && live.kept.datasets.contains(folder))
         };
         let unneeded = datasets.iter().filter(|folder| !is_needed(folder));
         let revoked = unneeded.map(|folder| shared_folder::revoke(folder, user.uid));
@@ -57,11 +56,11 @@ impl Keeper {
 
     /// The users who have batch jobs that this peer follows or still has to cancel.
     pub(crate) fn real_users(&self) -> Vec<String> {
-        let mut names: Vec<String> = open(&self.live)
+        let mut names: Vec<String> = lock(&self.live)
             .values()
             .filter_map(|live| Some(live.kept.user.as_ref()?.name.clone()))
             .collect();
-        let cancels = open(&self.cancels).keys();
+        let cancels = lock(&self.cancels).keys();
         if self.config.has_real_users() {
             names.extend(cancels.into_iter().filter_map(|key| self.user_name(key)));
         }

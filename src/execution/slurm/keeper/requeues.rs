@@ -5,8 +5,7 @@
 
 use starling_backend::allocation::EARLIER_RESTARTS_FILE;
 use starling_backend::files::{read_json, write_json};
-use starling_backend::hold::open;
-use starling_base::{Epoch, Instant, Span};
+use starling_base::{Epoch, Instant, Span, lock};
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
 
@@ -41,14 +40,14 @@ impl Keeper {
         let Some(kept) = self.kept(key).filter(is_reusable) else { return self.cancel(key, id) };
         self.save_number(key, id);
         let requeued = Requeued { id, until: clock::now() + KEPT_FOR, excluded: excluded(&kept.options) };
-        open(&self.cancels).requeued.insert(key, requeued);
+        lock(&self.cancels).requeued.insert(key, requeued);
     }
 
     /// Cancels the batch jobs that no attempt has come for.
     pub(super) fn expire_requeued(&self, now: Instant) {
-        let all = open(&self.cancels).requeued.clone();
+        let all = lock(&self.cancels).requeued.clone();
         for (key, Requeued { id, until, .. }) in all {
-            if until <= now && open(&self.cancels).requeued.remove(&key).is_some() {
+            if until <= now && lock(&self.cancels).requeued.remove(&key).is_some() {
                 self.cancel(key, id);
             }
         }
@@ -61,7 +60,7 @@ impl Keeper {
         options: &[(String, String)],
     ) -> Option<(AttemptKey, u64)> {
         let before = AttemptKey { epoch: Epoch(key.epoch.0.checked_sub(1)?), ..key };
-        let all = &mut open(&self.cancels).requeued;
+        let all = &mut lock(&self.cancels).requeued;
         all.get(&before).filter(|requeued| requeued.excluded == excluded(options))?;
         all.remove(&before).map(|requeued| (before, requeued.id))
     }

@@ -8,8 +8,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::SystemTime;
 
 use starling_backend::files::AttemptDir;
-use starling_backend::hold::open;
-use starling_base::{CompactCollect, CompactSort, Instant, Span};
+use starling_base::{CompactCollect, CompactSort, Instant, Span, lock};
 use starling_model::Outcome;
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
@@ -62,7 +61,7 @@ fn unsubmitted(all: &mut BTreeMap<AttemptKey, Live>) -> Vec<(&AttemptKey, &mut L
 
 impl Keeper {
     pub(super) fn submit(&self, key: AttemptKey) {
-        if let Some(live) = open(&self.live).get_mut(&key) {
+        if let Some(live) = lock(&self.live).get_mut(&key) {
             (live.phase, live.missing, live.native, live.seen) = (Phase::InLine, 0, None, None);
         }
         self.submit_next();
@@ -70,12 +69,12 @@ impl Keeper {
 
     /// What became of a submission.
     pub(crate) fn submitted(&self, key: AttemptKey, result: Result<u64, SubmitError>) {
-        let retried = open(&self.live)
+        let retried = lock(&self.live)
             .get(&key)
             .filter(|live| live.deferred_since.is_some())
             .map(|live| live.turn.kind);
         if let Ok(id) = result {
-            open(&self.counted).insert((id, false));
+            lock(&self.counted).insert((id, false));
             // There may be more free slots.
             retried.inspect(|kind| self.release(|of| of == *kind));
         }
@@ -85,7 +84,7 @@ impl Keeper {
 
     /// The options to try if Slurm refuses an attempt's own.
     pub(crate) fn fallbacks(&self, key: AttemptKey) -> Vec<Vec<(String, String)>> {
-        let all = open(&self.live);
+        let all = lock(&self.live);
         let Some((live, dependency)) = all.get(&key).zip(self.dependency(&all, key)) else {
             return Vec::new();
         };
@@ -94,7 +93,7 @@ impl Keeper {
 
     /// Submits the first attempt of each kind that has no submission under way. One that hangs is not waited for.
     fn submit_next(&self) {
-        let (mut all, now) = (open(&self.live), clock::now());
+        let (mut all, now) = (lock(&self.live), clock::now());
         let under_way =
             all.values().filter(|live| live.phase == Phase::Submitting && now.since(live.since) < FRESH);
         let mut busy: BTreeSet<u64> = under_way.map(|live| live.turn.kind).compact_collect();
@@ -122,7 +121,7 @@ impl Keeper {
 
     /// Slurm takes no job at present, for example because of a submit limit.
     pub(super) fn defer(&self, key: AttemptKey, why: &str) {
-        if let Some(live) = open(&self.live).get_mut(&key) {
+        if let Some(live) = lock(&self.live).get_mut(&key) {
             (live.phase, live.submits) = (Phase::Deferred, live.submits.saturating_sub(1));
             live.deferred_since.get_or_insert(clock::now());
         }
@@ -135,7 +134,7 @@ impl Keeper {
 
     /// An attempt has ended. If others wait for its slot, the list that shows it free should come soon.
     pub(super) fn expect_free_slot(&self) {
-        if open(&self.live).values().any(|live| live.phase == Phase::Deferred) {
+        if lock(&self.live).values().any(|live| live.phase == Phase::Deferred) {
             self.pace.hurry();
         }
     }
@@ -143,7 +142,7 @@ impl Keeper {
     /// Puts the first deferred attempts of these kinds back in line.
     fn release(&self, is_chosen: impl Fn(u64) -> bool) {
         let mut tried: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
-        for (_, live) in unsubmitted(&mut open(&self.live)) {
+        for (_, live) in unsubmitted(&mut lock(&self.live)) {
             let requests = tried.entry(live.turn.kind).or_default();
             if is_chosen(live.turn.kind)
                 && requests.len() < TRIES_PER_SLOT
@@ -157,7 +156,7 @@ impl Keeper {
     /// Tries deferred attempts again when a job has left this list, and now and then. Gives back those that have waited too long.
     pub(super) fn retry_deferred(&self, jobs: &[NativeJob]) {
         let (now, patience) = (clock::now(), DEFERRED_MAX.min(self.config.pending_max));
-        let (mut all, mut expired, mut requests) = (open(&self.live), Vec::new(), BTreeSet::new());
+        let (mut all, mut expired, mut requests) = (lock(&self.live), Vec::new(), BTreeSet::new());
         let mut firsts: BTreeMap<u64, Vec<&mut Live>> = BTreeMap::new();
         for (key, live) in unsubmitted(&mut all).into_iter().filter(|(_, live)| live.phase == Phase::Deferred)
         {
@@ -188,7 +187,7 @@ impl Keeper {
             .filter(|job| !job.state.is_over())
             .map(|job| (job.id, job.word.contains("COMPLETING")));
         let counted: BTreeSet<(u64, bool)> = counted.compact_collect();
-        let before = std::mem::replace(&mut *open(&self.counted), counted.clone());
+        let before = std::mem::replace(&mut *lock(&self.counted), counted.clone());
         if !before.is_subset(&counted) {
             self.release(|_| true);
         }

@@ -1,6 +1,6 @@
 //! Shows users why an attempt has not started yet.
 
-use starling_backend::hold::open;
+use starling_base::lock;
 use starling_model::staging::{Part, PartKind, Staging};
 use starling_os::clock;
 use starling_protocol::BackendEvent;
@@ -12,7 +12,7 @@ impl Keeper {
     /// Shows why an attempt waits, if that has changed.
     pub(super) fn show_wait(&self, key: AttemptKey, note: String) {
         let now = clock::wall();
-        let mut all = open(&self.live);
+        let mut all = lock(&self.live);
         let Some(live) = all.get_mut(&key).filter(|live| !live.announced) else { return };
         let part = live
             .wait

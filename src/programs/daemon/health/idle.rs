@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use starling_backend::hold::open;
-use starling_base::Span;
+use starling_base::{Span, lock};
 use starling_controllers::idle;
 use starling_event_loop::CoreHandle;
 use starling_model::JobSpec;
@@ -43,7 +42,7 @@ impl Monitor {
     pub async fn stop_idle_jobs(self: Arc<Self>, peer: Arc<dyn PeerHandle>, core: CoreHandle) {
         let Some(every) = self.sampling.every else { return std::future::pending().await };
         let idle_jobs = || {
-            let state = open(&self.state);
+            let state = lock(&self.state);
             let sampled = state.attempts.iter().filter(|(_, attempt)| attempt.sampled.is_some());
             let all = sampled
                 .filter_map(|(key, attempt)| Some((key.job, attempt.tenant.clone(), attempt.idleness?)));

@@ -14,8 +14,7 @@ use std::sync::{Arc, Mutex};
 
 use futures::StreamExt;
 use starling_backend::Backend;
-use starling_backend::hold::open;
-use starling_base::{CompactCollect, PeerName, Span};
+use starling_base::{CompactCollect, PeerName, Span, lock};
 use starling_controllers::decisions::DecisionFile;
 use starling_event_loop::{BackendWork, CoreHandle};
 use starling_model::alert::Alert;
@@ -25,8 +24,7 @@ use starling_model::node_health::{
 };
 use starling_model::samples::{SampledAttempt, Samples, Series};
 use starling_model::{JobSpec, JobState, Outcome};
-use starling_os::clock;
-use starling_os::task;
+use starling_os::{clock, task};
 use starling_protocol::api::{AttemptKey, ClientError, Event, NodeShare};
 use starling_protocol::{BackendCommand, BackendEvent, ClientRequest, ClientResponse, Input};
 use tokio::sync::Notify;
@@ -94,7 +92,7 @@ impl Monitor {
 
     /// Notes an attempt before the backend starts or adopts it.
     pub fn note(&self, key: AttemptKey, spec: &JobSpec, shares: &[NodeShare]) {
-        open(&self.state).attempts.entry(key).or_insert_with(|| Attempt::new(spec, shares));
+        lock(&self.state).attempts.entry(key).or_insert_with(|| Attempt::new(spec, shares));
     }
 
     /// Follows what the core asks of the backend.
@@ -106,7 +104,7 @@ impl Monitor {
                 self.note(start.key, &start.spec, &start.shares)
             }
             BackendWork::Command(BackendCommand::Forget { key }) => {
-                drop(open(&self.state).attempts.remove(key))
+                drop(lock(&self.state).attempts.remove(key))
             }
             _ => {}
         }
@@ -116,11 +114,11 @@ impl Monitor {
     pub async fn hear(&self, event: &mut BackendEvent) {
         match event {
             BackendEvent::Started { key, .. } => {
-                open(&self.state).attempts.entry(*key).and_modify(|attempt| attempt.has_started = true);
+                lock(&self.state).attempts.entry(*key).and_modify(|attempt| attempt.has_started = true);
             }
             BackendEvent::Where { key, nodes } => {
                 let names = starling_slurm::parse::hosts(nodes);
-                open(&self.state).attempts.entry(*key).and_modify(|attempt| attempt.nodes.extend(names));
+                lock(&self.state).attempts.entry(*key).and_modify(|attempt| attempt.nodes.extend(names));
             }
             BackendEvent::Ended { key, outcome, .. } => self.ended(*key, outcome).await,
             BackendEvent::Nodes(_) | BackendEvent::GpusWithheld(_) => self.woken.notify_one(),
@@ -129,12 +127,12 @@ impl Monitor {
     }
 
     async fn ended(&self, key: AttemptKey, outcome: &mut Outcome) {
-        let Some(mut attempt) = open(&self.state).attempts.remove(&key) else { return };
+        let Some(mut attempt) = lock(&self.state).attempts.remove(&key) else { return };
         let samples = match attempt.has_gpus {
             true => self.samples(key).await.ok().flatten(),
             false => None,
         };
-        let tracker = &mut open(&self.state).tracker;
+        let tracker = &mut lock(&self.state).tracker;
         let assigned: Vec<String> =
             attempt.assigned(&tracker.nodes).map(|(_, node)| node.name.clone()).collect();
         attempt.nodes.extend(assigned);
@@ -203,7 +201,7 @@ impl Monitor {
         let backend = self.backend.clone();
         let Ok(mut nodes) = task::spawn_blocking(move || backend.nodes()).await else { return };
         let (turns, evictions, decisions) = {
-            let State { tracker, attempts, .. } = &mut *open(&self.state);
+            let State { tracker, attempts, .. } = &mut *lock(&self.state);
             attempts::locate(attempts, &mut nodes);
             let turns = tracker.review(nodes, clock::wall());
             (
@@ -235,7 +233,7 @@ impl Monitor {
 
     /// Brings the backend and the alerts up to date with the tracker.
     fn apply(&self) {
-        let mut state = open(&self.state);
+        let mut state = lock(&self.state);
         let restrictions = state.tracker.restrictions();
         if restrictions != state.applied {
             self.backend.restrict(&restrictions);
@@ -264,13 +262,13 @@ impl Monitor {
     async fn run_checks(&self) {
         let Some(command) = &self.config.command else { return };
         loop {
-            let (began, nodes) = (clock::now(), open(&self.state).tracker.nodes_to_check());
+            let (began, nodes) = (clock::now(), lock(&self.state).tracker.nodes_to_check());
             let every =
                 if nodes.is_empty() { self.config.every.min(REVIEW_EVERY) } else { self.config.every };
             let check = |node: String| async move {
                 let began = clock::wall();
                 let verdict = check::run(command, &self.cluster, &node, self.config.timeout).await;
-                open(&self.state).tracker.checked(&node, began, verdict);
+                lock(&self.state).tracker.checked(&node, began, verdict);
             };
             futures::stream::iter(nodes).for_each_concurrent(CHECKS_AT_ONCE, check).await;
             self.woken.notify_one();
@@ -283,7 +281,7 @@ impl Monitor {
         let mut hanging: BTreeMap<AttemptKey, JoinHandle<_>> = BTreeMap::new();
         loop {
             tokio::time::sleep(every.to_std()).await;
-            let running: Vec<AttemptKey> = open(&self.state)
+            let running: Vec<AttemptKey> = lock(&self.state)
                 .attempts
                 .iter()
                 .filter(|(_, attempt)| attempt.has_started)
@@ -296,7 +294,7 @@ impl Monitor {
                 match found.map_err(|read| hanging.insert(key, read)) {
                     Ok(Some(samples)) => self.take_samples(core, key, &samples),
                     // Old values must not pass for present ones.
-                    _ => open(&self.state)
+                    _ => lock(&self.state)
                         .attempts
                         .get_mut(&key)
                         .into_iter()
@@ -307,7 +305,7 @@ impl Monitor {
     }
 
     fn take_samples(&self, core: &CoreHandle, key: AttemptKey, samples: &Samples) {
-        let State { tracker, attempts, .. } = &mut *open(&self.state);
+        let State { tracker, attempts, .. } = &mut *lock(&self.state);
         let Some(attempt) = attempts.get_mut(&key) else { return };
         self.count_fault(tracker, key, attempt, samples);
         attempt.idleness.iter_mut().for_each(|idleness| idleness.update(samples));
@@ -336,7 +334,7 @@ impl Monitor {
     async fn read_records(&self, core: &CoreHandle) {
         loop {
             tokio::time::sleep(RECORDS_EVERY.min(self.config.every).to_std()).await;
-            let jobs = open(&self.state).tracker.awaited_jobs();
+            let jobs = lock(&self.state).tracker.awaited_jobs();
             for job in jobs.into_iter().take(RECORDS_MAX) {
                 let succeeded_elsewhere = match core.call(ClientRequest::Get { job }).await {
                     Ok(ClientResponse::Job(record)) if record.state.is_final() => {
@@ -346,7 +344,7 @@ impl Monitor {
                     Ok(ClientResponse::Error(ClientError::NoSuchJob(_))) => false,
                     _ => continue,
                 };
-                open(&self.state).tracker.job_ended(job, succeeded_elsewhere);
+                lock(&self.state).tracker.job_ended(job, succeeded_elsewhere);
             }
         }
     }
@@ -361,7 +359,7 @@ impl Monitor {
         let mut saved = self.saved.clone().lock_owned().await;
         let report = || self.nodes().into_iter().find(|report| report.name == node);
         let before = report().ok_or(NodeRefusal::Unknown)?;
-        let mut decisions = open(&self.state).tracker.decisions.clone();
+        let mut decisions = lock(&self.state).tracker.decisions.clone();
         decisions.change(node, &change, clock::wall());
         if decisions.count() > MARKS_MAX {
             return Err(NodeRefusal::NotSaved(format!(
@@ -371,9 +369,9 @@ impl Monitor {
         let (this, core, name, decided) = (self.clone(), core.clone(), node.to_owned(), decisions.clone());
         let apply = async move {
             saved.clone_from(&decided);
-            open(&this.state).tracker.decisions = decided;
+            lock(&this.state).tracker.decisions = decided;
             if change == NodeChange::Uncordon {
-                open(&this.state).tracker.forget(&name);
+                lock(&this.state).tracker.forget(&name);
                 this.repaired(name.clone());
             }
             this.apply();
@@ -395,17 +393,17 @@ impl Monitor {
     }
 
     pub fn nodes(&self) -> Vec<NodeReport> {
-        open(&self.state).tracker.reports()
+        lock(&self.state).tracker.reports()
     }
 
     pub fn alerts(&self) -> Vec<Alert> {
-        let state = open(&self.state);
+        let state = lock(&self.state);
         let idle =
             tickets::of_idle_jobs(state.attempts.values().filter_map(|attempt| attempt.sampled.as_ref()));
         state.node_alerts.iter().cloned().chain(idle).collect()
     }
 
     pub fn sampled_attempts(&self) -> Vec<SampledAttempt> {
-        open(&self.state).attempts.values().filter_map(|attempt| attempt.sampled.clone()).collect()
+        lock(&self.state).attempts.values().filter_map(|attempt| attempt.sampled.clone()).collect()
     }
 }

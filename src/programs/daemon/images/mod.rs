@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use starling_backend::hold::open;
 use starling_backend::{Backend, pull};
+use starling_base::lock;
 use starling_base::share::{Party, Pool};
 use starling_model::config::RegistriesConfig;
 use starling_model::flow::Class;
@@ -125,7 +125,7 @@ impl Images {
     /// Asks for a tag's digest or a digest's architectures. It asks once, however many jobs of a batch name the image.
     async fn ask(&self, name: &ImageName) -> Result<String, Unresolved> {
         let answer = {
-            let mut answers = open(if name.digest.is_some() { &self.architectures } else { &self.digests });
+            let mut answers = lock(if name.digest.is_some() { &self.architectures } else { &self.digests });
             answers.retain(|_, answer| {
                 answer.get().map_or(Arc::strong_count(answer) > 1, |(_, until)| *until > Instant::now())
             });
@@ -160,7 +160,7 @@ impl Images {
     /// Begins to pull an image to every node, or says how far that has come. Each result is given out once, so the
     /// next call pulls again.
     pub fn pull(self: &Arc<Self>, party: Option<Party>, image: &str) -> ImagePull {
-        let mut pulls = open(&self.pulls);
+        let mut pulls = lock(&self.pulls);
         pulls.retain(|_, result| result.as_ref().is_none_or(|(_, at)| at.elapsed() < RESULT_LASTS));
         match pulls.get(image).cloned() {
             Some(None) => return ImagePull::Pulling,
@@ -189,7 +189,7 @@ impl Images {
                 let pulled = this.backend.prefetch_image(&name, true, &listed).await;
                 let result = pulled.map_or_else(ImagePull::Failed, |()| ImagePull::Done);
                 drop(permit);
-                open(&this.pulls).insert(image, Some((result, Instant::now())));
+                lock(&this.pulls).insert(image, Some((result, Instant::now())));
             }),
         ));
         ImagePull::Pulling

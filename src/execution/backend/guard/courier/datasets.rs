@@ -10,14 +10,13 @@ use std::time::Duration;
 use std::{io, thread};
 
 use rustix::fs::{FlockOperation, flock};
-use starling_base::{Span, TreeId};
+use starling_base::{Span, TreeId, lock};
 use starling_data::{Error, ErrorKind, Hold, Limits, Store, StoreConfig};
 use starling_model::files::StageMode;
 
 use super::{Courier, FETCH_PATIENCE, Moved, PAUSE, outlasting, patiently};
 use crate::files::GuardSpec;
 use crate::guard::logs;
-use crate::hold::open;
 use crate::job_files::channel::DatasetTransfer;
 use crate::job_files::datasets::node_cache::NodeCache;
 use crate::job_files::datasets::stream::{StreamMarkers, swap_link};
@@ -138,7 +137,7 @@ impl Courier {
                 store.mirror(tree, folder, |_| {})
             )
         };
-        Ok(self.runtime.block_on(both).inspect_err(|_| open(&self.state).fetching = None)?.1)
+        Ok(self.runtime.block_on(both).inspect_err(|_| lock(&self.state).fetching = None)?.1)
     }
 
     /// Beside the program: starts a thread for each dataset that is streamed or followed.
@@ -187,7 +186,7 @@ impl Courier {
         loop {
             let linked = fs::read_link(&dataset.root).ok().and_then(|folder| version_of(&folder));
             let linked = linked.unwrap_or(dataset.version);
-            let newest = open(&self.news).versions.get(&dataset.name).copied();
+            let newest = lock(&self.news).versions.get(&dataset.name).copied();
             let Some((version, tree)) = newest.filter(|(version, _)| *version > linked) else {
                 thread::sleep(PAUSE.scale(1, 4).to_std());
                 continue;

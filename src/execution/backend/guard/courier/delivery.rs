@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::{fs, thread};
 
+use starling_base::lock;
 use starling_base::text::words;
 use starling_data::{Error, ErrorKind};
 use starling_model::files::NOTE_BYTES_MAX;
@@ -13,21 +14,18 @@ use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::AttemptKey;
 
 use super::{Courier, Milestones, SEND_PATIENCE, patiently};
-use crate::Backend;
 use crate::guard::remote::What;
-use crate::hold::open;
 use crate::job_files::channel::{OutputsReport, Transfers};
-use crate::job_files::selection::Selection;
-use crate::job_files::{Workspace, select};
+use crate::job_files::selection::{Selection, select};
+use crate::job_files::workspace::Workspace;
 
 /// Marks an attempt's folder once the peer has all that the rank wrote.
 const SENT: &str = "sent";
 
 /// The files of one rank that has started.
 pub struct Delivery {
-    pub backend: Arc<dyn Backend>,
     pub workspace: Workspace,
-    /// The rank's name at that backend.
+    /// The rank's name at the agent's local backend.
     pub key: AttemptKey,
     pub job: JobSpec,
     pub transfers: Transfers,
@@ -99,9 +97,9 @@ impl Delivery {
             courier
                 .runtime
                 .block_on(futures::future::join(workspace.reclaim(*key), workspace.reclaim_spool(*key)));
-            let before = open(&courier.state).problem.clone();
+            let before = lock(&courier.state).problem.clone();
             is_whole =
-                persistently(|| courier.hand_over(false)).is_ok() && open(&courier.state).problem == before;
+                persistently(|| courier.hand_over(false)).is_ok() && lock(&courier.state).problem == before;
         }
         courier.runtime.block_on(workspace.reclaim(*key));
         let sent = loop {
@@ -140,7 +138,7 @@ impl Delivery {
             return Ok(true);
         }
         let limits = (*limits, unnamed_limits.unwrap_or(*limits));
-        match select(&*self.backend, &self.workspace, self.key, &self.job, outputs.clone(), limits)? {
+        match select(&|| false, &self.workspace, self.key, &self.job, outputs.clone(), limits)? {
             // In the user's own folder, nothing tells this job's files from those of others.
             Some(selection) if selection.paths.is_empty() && selection.code.is_none() => Ok(true),
             Some(selection) => {

@@ -16,7 +16,7 @@ use std::{fs, io, thread};
 
 use data_encoding::HEXLOWER;
 use starling_base::text::words;
-use starling_base::{Span, TreeId};
+use starling_base::{Span, TreeId, lock};
 use starling_data::{Error, ErrorKind, Manifest, Progress, Scan};
 use starling_model::files::NOTE_BYTES_MAX;
 use starling_os::clock;
@@ -28,7 +28,6 @@ pub use self::prefill::Prefill;
 use super::remote::{Asker, LineFile, What};
 use super::{logs, pod};
 use crate::files::{AttemptDir, GuardSpec, read_json, write_json_unsynced};
-use crate::hold::open;
 use crate::job_files::channel::{self, OutputsReport, TransferNews, TransferReport, Transfers};
 use crate::job_files::selection::Selection;
 use crate::job_files::unsaved::Baseline;
@@ -203,7 +202,7 @@ impl Courier {
         if self.milestones.forgotten.is_cancelled() {
             return Err(Error::new(ErrorKind::Denied, "the peer has forgotten the attempt"));
         }
-        let mut asker = open(&self.asker);
+        let mut asker = lock(&self.asker);
         let told = asker.confirm(what);
         told.map(|told| told.files).ok_or_else(|| Error::new(ErrorKind::Network, asker.trouble()))
     }
@@ -262,7 +261,7 @@ impl Courier {
     fn shown(self: &Arc<Self>, moved: &Moved) -> impl Fn(Progress) + Send + Sync + 'static {
         let (this, note) = (self.clone(), moved.watch());
         move |progress| {
-            open(&this.state).fetching = Some((progress.done, progress.total));
+            lock(&this.state).fetching = Some((progress.done, progress.total));
             note(progress);
         }
     }

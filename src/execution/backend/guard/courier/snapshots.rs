@@ -6,7 +6,7 @@
 use std::thread;
 
 use starling_base::text::words;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_data::{Error, ErrorKind};
 use starling_model::files::NOTE_BYTES_MAX;
 use starling_os::clock;
@@ -15,7 +15,6 @@ use starling_spool::{Ballot, Problem, Spool, Spooled};
 use super::{Courier, PAUSE, SEND_PATIENCE, outlasting, patiently};
 use crate::guard::logs;
 use crate::guard::remote::What;
-use crate::hold::open;
 use crate::job_files::channel::{SnapshotPart, TransferReport, Verdict};
 use crate::job_files::unsaved::Baseline;
 
@@ -37,7 +36,7 @@ impl Courier {
         while !self.milestones.forgotten.is_cancelled() {
             let last_commit = self.last_commit();
             let awaited = {
-                let progress = &open(&self.news).progress;
+                let progress = &lock(&self.news).progress;
                 let failed = progress.problem.as_ref().is_some_and(|problem| problem.sequence >= last_commit);
                 progress.durable < last_commit && !progress.fenced && !failed
             };
@@ -50,7 +49,7 @@ impl Courier {
                 if self.report(None).is_err() {
                     thread::sleep(PAUSE.to_std());
                 }
-                let tally = &open(&self.news).tally;
+                let tally = &lock(&self.news).tally;
                 let is_voting = ballot
                     .as_ref()
                     .is_some_and(|ballot| tally.as_ref().is_none_or(|tally| !tally.answers(ballot)));
@@ -73,10 +72,10 @@ impl Courier {
             offer,
             last_commit: self.last_commit(),
             ballot: self.ballot().map(Box::new),
-            ..open(&self.state).clone()
+            ..lock(&self.state).clone()
         };
         let news = self.say(What::Files(report))?.unwrap_or_default();
-        let (verdict, mut known) = (news.verdict, open(&self.news));
+        let (verdict, mut known) = (news.verdict, lock(&self.news));
         let published = |spool: Spool| spool.publish(&news.progress).is_ok();
         // If the disk is too full for it, the next report tries again.
         if news.progress == known.progress || self.spool().is_none_or(published) {
@@ -110,7 +109,7 @@ impl Courier {
         };
         let patience = if briefly { checkpoints.handover } else { outlasting(SEND_PATIENCE, &self.spec) };
         let not_taken = spool.take_last().err();
-        open(&self.state).last_part = spool.last_part();
+        lock(&self.state).last_part = spool.last_part();
         if let Some(error) = &not_taken {
             logs::note(&format!(
                 "no snapshot was taken of the checkpoint folder after the job's end: {error}"
@@ -119,9 +118,9 @@ impl Courier {
         self.send_snapshots(&spool, patience, ROOM_PATIENCE)?;
         if let Some(error) = not_taken {
             let why = words(&error.to_string(), NOTE_BYTES_MAX);
-            open(&self.state).problem = Some(Problem { sequence: Problem::LAST, why });
+            lock(&self.state).problem = Some(Problem { sequence: Problem::LAST, why });
         }
-        open(&self.state).done = true;
+        lock(&self.state).done = true;
         patiently(patience, |_| self.report(None))?;
         Ok(())
     }
@@ -160,7 +159,7 @@ impl Courier {
 
     /// Tells the job's log once, and the peer with the next report, why a snapshot is not stored.
     fn complain(&self, sequence: u64, why: String) {
-        let (problem, mut state) = (Problem { sequence, why }, open(&self.state));
+        let (problem, mut state) = (Problem { sequence, why }, lock(&self.state));
         if state.problem.as_ref() != Some(&problem) {
             logs::note(&format!(
                 "snapshot {sequence} of the checkpoint folder cannot be stored: {}",
@@ -174,7 +173,7 @@ impl Courier {
         let Some(checkpoints) = &self.transfers.checkpoints else { return Ok(()) };
         let unsaved = self.spool().and_then(|spool| Baseline::has_changed(&spool));
         let unsaved_outputs = unsaved.as_ref().map(|unsaved| unsaved.kind);
-        open(&self.state).unsaved_files = unsaved.map(|unsaved| unsaved.files);
+        lock(&self.state).unsaved_files = unsaved.map(|unsaved| unsaved.files);
         let (scan, peer) = (snapshot.scan(checkpoints.settings.limits)?, self.connect()?);
         let Spooled { sequence, taken, whole_folder, round_saves, .. } = *snapshot;
         let offer = || {

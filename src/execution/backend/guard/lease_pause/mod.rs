@@ -8,7 +8,7 @@ mod thread;
 use std::io;
 use std::sync::Arc;
 
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_model::Outcome;
 use starling_model::stop_cause::StopCause;
 use starling_os::clock;
@@ -20,7 +20,6 @@ use super::remote::What;
 use super::watchdog::Watchdog;
 use super::{Guard, LOST_CONTACT, Rank};
 use crate::files::write_json_unsynced;
-use crate::hold::open;
 use crate::unpausable;
 
 /// Holds the longest pause in microseconds, if the job is to be paused.
@@ -46,7 +45,7 @@ pub(super) struct LeasePause {
 
 impl LeasePause {
     fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Option<T> {
-        self.shared.as_ref().map(|shared| read(&open(&shared.state)))
+        self.shared.as_ref().map(|shared| read(&lock(&shared.state)))
     }
 
     /// Whether the end of the lease brings a pause, and no notice.
@@ -68,14 +67,14 @@ impl LeasePause {
 
     /// Runs `reap` while the thread waits for no child of its own.
     pub fn between_calls<T>(&self, reap: impl FnOnce() -> T) -> T {
-        let _calls = self.shared.as_ref().map(|shared| open(&shared.calls));
+        let _calls = self.shared.as_ref().map(|shared| lock(&shared.calls));
         reap()
     }
 
     /// What is paused now is killed, and never runs again.
     pub fn end(&self) {
         if let Some(shared) = &self.shared {
-            let mut state = open(&shared.state);
+            let mut state = lock(&shared.state);
             state.is_over = true;
             shared.nudge();
         }
@@ -83,7 +82,7 @@ impl LeasePause {
 
     /// The outcome of an attempt that is killed for its lease.
     pub fn outcome(&self) -> Outcome {
-        let detail = self.shared.as_ref().and_then(|shared| match &*open(&shared.state) {
+        let detail = self.shared.as_ref().and_then(|shared| match &*lock(&shared.state) {
             State { failure: Some(why), .. } => Some(format!("and its pause failed: {why:.200}")),
             State { since: Some(_), .. } => {
                 Some(format!("and was paused for {}, which is jobs.pause_limit", shared.limit))
@@ -150,7 +149,7 @@ impl Guard {
             watchdog.leash().kill_at(deadline.kill_at());
             return;
         };
-        let mut state = open(&shared.state);
+        let mut state = lock(&shared.state);
         if state.since.is_some() {
             // The node may have been given up, which only the peer knows.
             deadline.forget_extension();
@@ -173,7 +172,7 @@ impl Guard {
             self.lease_pause.nearly_at = Some(now);
         }
         let is_late = self.stopping.as_ref().is_some_and(|stopping| now >= stopping.kill_at);
-        let mut state = open(&shared.state);
+        let mut state = lock(&shared.state);
         if state.since.is_some() && !is_doomed && !is_late && deadline.is_fresh(now) {
             state.deadline = deadline;
             shared.nudge();
@@ -187,7 +186,7 @@ impl Guard {
 
     pub(super) fn log_pauses(&mut self) {
         let Some(shared) = self.lease_pause.shared.as_ref() else { return };
-        let mut lines = std::mem::take(&mut open(&shared.state).unlogged);
+        let mut lines = std::mem::take(&mut lock(&shared.state).unlogged);
         lines.retain(|_| !self.spec.is_launcher());
         if let Some(Rank { streams: [_, stderr], .. }) = self.ranks.first_mut() {
             lines.iter().for_each(|line| stderr.warn(line));

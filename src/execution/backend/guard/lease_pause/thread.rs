@@ -9,14 +9,13 @@ use std::os::fd::OwnedFd;
 use std::sync::Mutex;
 
 use rustix::time::{TimerfdClockId, TimerfdFlags, timerfd_create};
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_os::clock;
 
 use super::freezer::Freezer;
 use crate::guard::deadline::Deadline;
 use crate::guard::pauses::Pauses;
 use crate::guard::watchdog::{Leash, set_timer};
-use crate::hold::open;
 
 const RETRY_AFTER: Span = Span::millis(20);
 const SEARCH_EVERY: Span = Span::millis(500);
@@ -71,12 +70,12 @@ impl Shared {
 
     /// Returns false when the attempt is ending.
     fn sleep(&self, until: impl FnOnce(&State) -> Instant) -> bool {
-        let state = open(&self.state);
+        let state = lock(&self.state);
         let is_set = !state.is_over && set_timer(&self.timer, until(&state)).is_ok();
         drop(state);
         is_set
             && rustix::io::retry_on_intr(|| rustix::io::read(&self.timer, &mut [0; 8])).is_ok()
-            && !open(&self.state).is_over
+            && !lock(&self.state).is_over
             && !self.watchdog.fired()
     }
 
@@ -94,7 +93,7 @@ impl Shared {
             if !self.sleep(|state| check_at(state.deadline).min(state.deadline.pause_at()).min(retry_at)) {
                 return;
             }
-            let (mut state, now) = (open(&self.state), clock::now());
+            let (mut state, now) = (lock(&self.state), clock::now());
             if now >= state.deadline.pause_at() && state.obstacle.is_none() {
                 (state.since, state.failure) = (Some(now), Some("the pause took too long".into()));
                 drop(state);
@@ -103,7 +102,7 @@ impl Shared {
                     Ok(true) => pauses.start_clock(),
                     Ok(false) => return self.wake_loop(),
                     Err(why) => {
-                        open(&self.state).failure = Some(why);
+                        lock(&self.state).failure = Some(why);
                         self.watchdog.fire();
                         return self.wake_loop();
                     }
@@ -114,7 +113,7 @@ impl Shared {
                 let before = pauses.total();
                 let obstacle = freezer.obstacle(|| pauses.total() > before);
                 checked_at = now;
-                if std::mem::replace(&mut open(&self.state).obstacle, obstacle.clone()) != obstacle {
+                if std::mem::replace(&mut lock(&self.state).obstacle, obstacle.clone()) != obstacle {
                     self.wake_loop();
                 }
             } else if now >= state.deadline.pause_at() {
@@ -128,11 +127,11 @@ impl Shared {
     fn pause(&self, freezer: &mut Freezer, since: Instant) -> Result<bool, String> {
         let mut is_complete = false;
         loop {
-            let calls = (!is_complete).then(|| open(&self.calls));
+            let calls = (!is_complete).then(|| lock(&self.calls));
             let failure =
                 if is_complete { freezer.keep_paused().map(|()| None)? } else { freezer.pause().err() };
             drop(calls);
-            let mut state = open(&self.state);
+            let mut state = lock(&self.state);
             if !is_complete && failure.is_none() {
                 if !self.watchdog.kill_at(since + self.limit) {
                     return Ok(false);
@@ -151,14 +150,14 @@ impl Shared {
             if !self.sleep(|state| if may_run(state) { Instant(0) } else { clock::now() + wait }) {
                 return Ok(false);
             }
-            let state = open(&self.state);
+            let state = lock(&self.state);
             if may_run(&state) && self.watchdog.kill_at(state.deadline.paused_by()) {
                 break;
             }
         }
-        let _calls = open(&self.calls);
+        let _calls = lock(&self.calls);
         freezer.resume()?;
-        let (mut state, now) = (open(&self.state), clock::now());
+        let (mut state, now) = (lock(&self.state), clock::now());
         let length = now.since(since);
         (state.since, state.failure, state.resumed_at) = (None, None, Some(now));
         state.total += length;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 
-use starling_base::{Bytes, Instant, Span};
+use starling_base::{Bytes, Instant, Span, lock};
 use starling_model::samples::{self, Samples};
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
@@ -23,7 +23,6 @@ use super::remote::{Asker, What};
 use crate::container;
 use crate::files::{AttemptDir, GuardSpec, Remote, write_json_unsynced};
 use crate::gpus::meter::{Meter, Reading, Smi};
-use crate::hold::open;
 use crate::sampling::{FILE, Sampling};
 
 /// How long the end of a failed attempt waits for a last look at its GPUs.
@@ -88,8 +87,8 @@ struct Shared {
 
 impl Shared {
     fn publish(&self, is_last: bool) {
-        let mut is_closed = open(&self.is_closed);
-        let samples = open(&self.recording).samples.clone();
+        let mut is_closed = lock(&self.is_closed);
+        let samples = lock(&self.recording).samples.clone();
         // A failure loses nothing, because the next time sends everything again.
         match &self.line {
             _ if *is_closed || samples.is_empty() => {}
@@ -105,7 +104,7 @@ impl Shared {
     fn note_faults(&self, readings: &[Reading]) {
         if let Some(why) = readings.iter().find_map(|reading| reading.fault.as_deref()) {
             let node = std::env::var("SLURMD_NODENAME").ok();
-            open(&self.recording).samples.fault(node.as_deref(), why);
+            lock(&self.recording).samples.fault(node.as_deref(), why);
         }
     }
 }
@@ -175,7 +174,7 @@ impl Sampler {
             let _ = self.orders.try_send(Order::LastLook(done));
             let _ = looked.recv_timeout(LAST_LOOK_WITHIN.to_std());
         }
-        open(&self.shared.recording).add_energy(clock::now());
+        lock(&self.shared.recording).add_energy(clock::now());
         if has_contact || self.shared.line.is_none() {
             self.shared.publish(true);
         }
@@ -196,7 +195,7 @@ impl Thread {
     fn run(mut self, orders: &Receiver<Order>) {
         let Ok(Order::Begin(smi)) = orders.recv() else { return };
         let mut meter = smi.map_or_else(|| Meter::open(&self.sampling), Meter::Program);
-        let (every, began) = (self.sampling.every, open(&self.shared.recording).began);
+        let (every, began) = (self.sampling.every, lock(&self.shared.recording).began);
         let (guard, mut before) = (rustix::process::getpid().as_raw_nonzero().get(), (began, 0.0));
         let (mut exact_due, mut paused) = (began, Span::ZERO);
         for round in 0_u32.. {
@@ -215,7 +214,7 @@ impl Thread {
             let now = clock::now();
             let (at, cpu_seconds) = std::mem::replace(&mut before, (now, usage.cpu_seconds));
             let cores = (usage.cpu_seconds - cpu_seconds).max(0.0) / now.since(at).as_secs_f64().max(1e-3);
-            let mut recording = open(&self.shared.recording);
+            let mut recording = lock(&self.shared.recording);
             let total = self.pauses.total();
             recording.paused = total - std::mem::replace(&mut paused, total);
             recording.add_gpus(now, &readings, f64::from(self.sampling.milli) / 1e3);
@@ -250,7 +249,7 @@ pub struct Listener {
 impl Listener {
     pub fn hear(&mut self, bytes: &[u8]) {
         self.lines.push(bytes, |line| {
-            let mut recording = open(&self.shared.recording);
+            let mut recording = lock(&self.shared.recording);
             let after = clock::now().since(recording.began);
             match line {
                 Some(line) => recording.samples.report(after, line),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use starling_base::lock;
 use starling_data::Error;
 use starling_model::files::{DatasetUse, StageMode};
 use starling_model::flow::{Class, Flow};
@@ -18,12 +19,10 @@ use tokio_util::sync::CancellationToken;
 use super::node_cache::{Plan, Planned};
 use super::stream::swap_link;
 use super::{Datasets, Lease};
+use crate::attempt_keys::parse_key_of;
 use crate::files::{optional, read_json, write_json};
-use crate::hold::open;
-use crate::job_files::blocking;
 use crate::job_files::parts::Parts;
-use crate::job_files::workspace::failed;
-use crate::local::parse_key_of;
+use crate::job_files::workspace::{blocking, failed};
 
 /// No dataset's name begins with an underscore.
 const ATTEMPTS: &str = "_attempts";
@@ -142,7 +141,7 @@ impl Datasets {
     /// Starts a task for each dataset, which lasts until the attempt is forgotten.
     fn keep(self: &Arc<Self>, key: AttemptKey, readings: Vec<(Reading, Held)>) {
         let over = CancellationToken::new();
-        open(&self.attempts).insert(key, over.clone().drop_guard());
+        lock(&self.attempts).insert(key, over.clone().drop_guard());
         for (index, (reading, mut held)) in readings.into_iter().enumerate() {
             let (this, over) = (self.clone(), over.clone());
             let work = async move {
@@ -264,7 +263,7 @@ impl Datasets {
 
     /// Lets go of an attempt's datasets.
     pub(in crate::job_files) fn forget(self: &Arc<Self>, key: AttemptKey) {
-        if open(&self.attempts).remove(&key).is_some() {
+        if lock(&self.attempts).remove(&key).is_some() {
             let this = self.clone();
             self.trees.runtime().spawn_blocking(move || this.remove_files(key));
         }
@@ -288,7 +287,7 @@ impl Datasets {
             for key in
                 this.saved_attempts().into_iter().filter(|key| workspace.attempt(*key).forgotten().is_some())
             {
-                open(&this.attempts).remove(&key);
+                lock(&this.attempts).remove(&key);
                 this.remove_files(key);
             }
             Ok(())

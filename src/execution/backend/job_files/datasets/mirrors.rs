@@ -7,15 +7,13 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use starling_base::{Bytes, CompactCollect, CompactSort, TreeId};
+use starling_base::{Bytes, CompactCollect, CompactSort, TreeId, lock};
 use starling_data::{Error, ErrorKind, Store};
 use starling_model::files::DatasetUse;
 
 use super::stream::StreamMarkers;
-use crate::files::optional;
-use crate::hold::open;
-use crate::job_files::blocking;
-use crate::job_files::workspace::failed;
+use crate::job_files::workspace::{blocking, failed};
+use crate::read_only::{remove_read_only, set_folder_modes};
 
 const FILES: &str = "files";
 /// Holds the size of the dataset. Its modification time is the last use.
@@ -110,13 +108,13 @@ impl Mirrors {
 
     /// The mirror of this version, if there is one. Does no I/O.
     pub fn find(&self, dataset: &DatasetUse) -> Option<Mirror> {
-        open(&self.entries).get(&self.home(dataset)).map(|entry| entry.mirror.clone())
+        lock(&self.entries).get(&self.home(dataset)).map(|entry| entry.mirror.clone())
     }
 
     /// The mirror of this version. If there is none yet, it makes room for one and creates its folder. Blocks.
     pub fn reserve(&self, dataset: &DatasetUse) -> Result<Mirror, Error> {
-        let (_changing, home, bytes) = (open(&self.changing), self.home(dataset), dataset.tree.bytes.0);
-        let mut entries = open(&self.entries);
+        let (_changing, home, bytes) = (lock(&self.changing), self.home(dataset), dataset.tree.bytes.0);
+        let mut entries = lock(&self.entries);
         let evicted = if entries.contains_key(&home) { Vec::new() } else { self.victims(&entries, bytes)? };
         evicted.iter().for_each(|home| drop(entries.remove(home)));
         let used = entries.values().map(|entry| entry.used + 1).max().unwrap_or(0);
@@ -166,12 +164,12 @@ impl Mirrors {
 
     /// Deletes the unused mirrors of trees that the store no longer has. Blocks.
     pub fn sweep(&self, stored: impl FnOnce() -> BTreeSet<TreeId>) {
-        let _changing = open(&self.changing);
-        if open(&self.entries).is_empty() {
+        let _changing = lock(&self.changing);
+        if lock(&self.entries).is_empty() {
             return;
         }
         let (stored, mut gone) = (stored(), Vec::new());
-        open(&self.entries).retain(|home, entry| {
+        lock(&self.entries).retain(|home, entry| {
             let stays = !entry.is_idle() || stored.contains(&entry.mirror.tree);
             gone.extend((!stays).then(|| home.clone()));
             stays
@@ -200,24 +198,4 @@ fn delete(home: &Path) {
     if let Err(error) = remove_read_only(home) {
         tracing::warn!("cannot remove {}: {error}", home.display());
     }
-}
-
-/// Removes a folder whose subfolders may be read-only.
-pub(crate) fn remove_read_only(folder: &Path) -> io::Result<()> {
-    optional(set_folder_modes(folder, 0o755).and_then(|()| fs::remove_dir_all(folder))).map(drop)
-}
-
-/// Sets the mode of a folder and of all folders below it. Links are not followed.
-pub(super) fn set_folder_modes(root: &Path, mode: u32) -> io::Result<()> {
-    let mut folders = vec![root.to_owned()];
-    while let Some(folder) = folders.pop() {
-        fs::set_permissions(&folder, Permissions::from_mode(mode))?;
-        for entry in fs::read_dir(&folder)? {
-            let entry = entry?;
-            if entry.file_type()?.is_dir() {
-                folders.push(entry.path());
-            }
-        }
-    }
-    Ok(())
 }

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use starling_base::{Bytes, CompactCollect, Instant, Span, TreeId};
+use starling_base::{Bytes, CompactCollect, Instant, Span, TreeId, lock};
 use starling_data::{CacheReservation, Error, ErrorKind, Hold, View};
 use starling_model::config::NodeCacheConfig;
 use starling_model::files::DatasetUse;
@@ -31,11 +31,10 @@ use starling_os::clock;
 use starling_protocol::api::AttemptKey;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-pub(crate) use self::mirrors::remove_read_only;
 use self::mirrors::{Mirror, Mirrors};
-use super::{Trees, Workspace, blocking};
+use super::Trees;
 use crate::Backend;
-use crate::hold::open;
+use crate::job_files::workspace::{Workspace, blocking};
 
 /// How often the progress of a transfer is sampled.
 const TICK: Duration = Duration::from_secs(1);
@@ -217,7 +216,7 @@ impl Datasets {
         let access = self.access(tree, mirrored);
         let key = (dataset.name.clone(), tree, access);
         let slot = {
-            let mut slots = open(&self.slots);
+            let mut slots = lock(&self.slots);
             slots.retain(|_, slot| slot.strong_count() > 0);
             let slot = slots.get(&key).and_then(Weak::upgrade).unwrap_or_default();
             slots.insert(key.clone(), Arc::downgrade(&slot));
@@ -292,11 +291,11 @@ impl Datasets {
     /// A job runs as the peer's user, so it can undo the permissions of a dataset. This looks for changes after an attempt.
     /// A changed stored copy is marked as damaged, and is then fetched again from its other holders.
     async fn check(&self, lease: Lease) {
-        if !open(&self.unchecked).insert(lease.key.clone()) {
+        if !lock(&self.unchecked).insert(lease.key.clone()) {
             return;
         }
         let _turn = self.checking.lock().await;
-        open(&self.unchecked).remove(&lease.key);
+        lock(&self.unchecked).remove(&lease.key);
         let begun = clock::now();
         let checked = match (&lease.ready.view, &lease.ready.mirror) {
             (Some(_), _) => lease.ready.hold.view().await.map(drop),

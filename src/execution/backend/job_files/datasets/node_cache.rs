@@ -18,8 +18,8 @@ use starling_base::{Bytes, CompactSort, TreeId};
 use starling_model::files::Tree;
 use starling_os::say;
 
-use super::mirrors::{remove_read_only, set_folder_modes};
 use crate::files::{RankSpec, optional};
+use crate::read_only::{remove_read_only, set_folder_modes};
 
 /// Carries a `Plan` to the step that starts a rank. The program never sees it.
 pub const PLAN_VARIABLE: &str = "STARLING_GUARD_NODE_CACHE";

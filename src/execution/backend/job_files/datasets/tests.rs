@@ -40,7 +40,7 @@ fn a_node_fills_its_cache_once_and_evicts_only_what_no_job_reads() {
     let fills = Mutex::new(0);
     let get = |number, bytes| {
         let fill = |empty: &Path| {
-            *open(&fills) += 1;
+            *lock(&fills) += 1;
             fs::write(empty.join("file"), [number])
         };
         cache.get_or_fill(&TreeId::from_bytes([number; 32]), bytes, fill).expect("no error")
@@ -48,7 +48,7 @@ fn a_node_fills_its_cache_once_and_evicts_only_what_no_job_reads() {
     let readers = std::thread::scope(|scope| {
         [(); 4].map(|()| scope.spawn(|| get(1, 10))).map(|job| job.join().expect("ends").expect("room"))
     });
-    assert_eq!((*open(&fills), fs::read(readers[3].0.join("file")).expect("filled")), (1, vec![1]));
+    assert_eq!((*lock(&fills), fs::read(readers[3].0.join("file")).expect("filled")), (1, vec![1]));
     let idle = get(2, 10).expect("room").0;
     assert!(get(3, 11).is_none() && idle.exists());
     let failing =

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_base::CompactCollect;
+use starling_base::{CompactCollect, lock};
 use starling_model::files::disk_share::LEFT_FREE_MAX;
 use starling_os::shared_folder;
 use starling_os::task::spawn_blocking;
@@ -19,7 +19,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::writers::{ProcessTree, Written, divide};
 use super::{JobFiles, Leftovers, entries};
-use crate::hold::open;
 use crate::job_cache::is_folder_name;
 
 /// The pause between two measurements while trees come and go, and the further pause while none do.
@@ -67,7 +66,7 @@ impl Walk {
         let device = disk.disk.metadata().ok()?.dev();
         let expendable = disk.expendable_bytes(LOW_DISK_ROOM.0.saturating_sub(room));
         let (attempts, owners) = (disk.workspace.sizes_on(device), files.owners(disk));
-        let mut departed = std::mem::take(&mut open(&files.tenants).departed);
+        let mut departed = std::mem::take(&mut lock(&files.tenants).departed);
         let still_running = || -> BTreeSet<AttemptKey> {
             owners.keys().copied().filter(|key| !disk.has_ended(*key)).compact_collect()
         };
@@ -90,7 +89,7 @@ impl Walk {
             last.sizes.homes.get(tenant).copied().filter(|_| !is_used && room > 0)
         };
         let homes = measure_homes(disk, device, &unchanged);
-        open(&files.tenants).homes.clone_from(&homes);
+        lock(&files.tenants).homes.clone_from(&homes);
         let running = still_running();
         let written = count(&running);
         let found = Measurement {
@@ -242,7 +241,7 @@ impl DiskMeter {
         });
         // With this much room, no tenant is near the end of its share.
         if room >= 2 * LEFT_FREE_MAX.0 {
-            let tenants = &mut *open(&self.files.tenants);
+            let tenants = &mut *lock(&self.files.tenants);
             (self.last, tenants.departed, tenants.homes) = Default::default();
         } else if is_stale {
             let (files, last) = (self.files.clone(), self.last.take());

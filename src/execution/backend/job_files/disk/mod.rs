@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_base::lock;
 use starling_os::task::spawn_blocking;
 use starling_protocol::BackendCommand;
 use starling_protocol::api::AttemptKey;
@@ -19,7 +20,6 @@ use starling_protocol::disks::{DiskRequest, HomeSize, MachineStorage};
 pub use self::meter::{DiskMeter, Measurement};
 use super::JobFiles;
 use super::leftovers::Leftovers;
-use crate::hold::open;
 use crate::isolation::users::HOMES;
 use crate::job_cache::OFFER_VARIABLE;
 
@@ -74,7 +74,7 @@ impl Leftovers {
 impl JobFiles {
     /// Names the tenant of an attempt that an earlier run may have started.
     pub(crate) fn set_tenant(&self, key: AttemptKey, tenant: &str) {
-        open(&self.tenants).of_attempts.insert(key, tenant.into());
+        lock(&self.tenants).of_attempts.insert(key, tenant.into());
     }
 
     /// All that is deleted if files would not fit otherwise. Blocks.
@@ -86,7 +86,7 @@ impl JobFiles {
     fn owners(&self, disk: &Leftovers) -> BTreeMap<AttemptKey, String> {
         let mut owners = BTreeMap::new();
         for key in disk.workspace.remembered() {
-            let known = open(&self.tenants).of_attempts.get(&key).cloned();
+            let known = lock(&self.tenants).of_attempts.get(&key).cloned();
             owners.extend(known.or_else(|| disk.tenant_of(key)).map(|tenant| (key, tenant)));
         }
         owners

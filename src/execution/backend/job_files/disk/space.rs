@@ -5,15 +5,14 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use starling_base::CompactSort;
+use starling_base::{CompactSort, lock};
 use starling_protocol::disks::MachineStorage;
 use starling_protocol::storage::SpaceUse;
 
 use super::{JobFiles, Leftovers, entries};
-use crate::hold::open;
+use crate::attempt_keys::parse_key_of;
 use crate::isolation::users::HOMES;
 use crate::job_cache;
-use crate::local::parse_key_of;
 
 /// The most files and folders that one measurement looks at.
 const ENTRIES_MAX: usize = 200_000;
@@ -77,7 +76,7 @@ pub(super) fn measure(files: &JobFiles, disk: &Leftovers) -> MachineStorage {
             );
         }
     }
-    for (tenant, known) in open(&files.tenants).homes.iter().filter(|_| budget == 0) {
+    for (tenant, known) in lock(&files.tenants).homes.iter().filter(|_| budget == 0) {
         for (kind, bytes) in [("home", known.home), ("downloads", known.downloads)] {
             let sum = sums.entry((Some(tenant.clone()), kind)).or_default();
             *sum = bytes.max(*sum);
