@@ -39,20 +39,23 @@ plan_quick() {
     asked+=(lint budget)
     if is_touched target system; then asked+=(system); elif is_touched affected starling; then asked+=(smoke); fi
     if is_touched affected starling; then asked+=(demo python); fi
-    if is_touched target frameworks || is_touched edited starling-spool || is_touched edited starling-backend; then
+    if is_touched target frameworks || is_touched edited starling-spool || is_touched edited starling-local ||
+        is_shared_by_backends; then
         asked+=(imitations)
     fi
     if is_touched target chaos; then asked+=(faults); fi
-    if is_touched target slurm || is_touched edited starling-slurm || is_touched edited starling-backend; then
+    if is_touched target slurm || is_touched edited starling-slurm || is_shared_by_backends; then
         asked+=(slurm)
     fi
-    if is_touched target kubernetes || is_touched edited starling-kubernetes || is_touched edited starling-backend ||
+    if is_touched target kubernetes || is_touched edited starling-kubernetes || is_shared_by_backends ||
         grep -qE '^deploy/(kubernetes|helm)/' <<<"$files"; then
         asked+=(kubernetes)
     fi
     echo "Changed files: $(grep -c . <<<"$files"). Affected crates: $(sed -n 's/^affected //p' <<<"$touched" | xargs)"
     echo "Stages: ${asked[*]}"
 }
+
+is_shared_by_backends() { is_touched edited starling-backend || is_touched edited starling-supervisor; }
 
 # is_ordinary NAME FOLDER: whether the stage `ordinary` runs this test program.
 is_ordinary() {

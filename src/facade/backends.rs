@@ -68,13 +68,13 @@ pub mod kubernetes {
 
 /// This machine as a cluster, and the guard that supervises each attempt.
 pub mod local {
-    pub use starling_backend::attempt_keys::{parse_key, parse_key_of};
     pub use starling_backend::common_spec::LogLimits;
-    pub use starling_backend::local::{LocalBackend, LocalConfig};
+    pub use starling_local::{LocalBackend, LocalConfig};
+    pub use starling_supervisor::attempt_keys::{parse_key, parse_key_of};
 
     /// Gives an attempt its own cgroup (version 2) where the system allows it.
     pub mod cgroup {
-        pub use starling_backend::cgroup::Cgroup;
+        pub use starling_supervisor::cgroup::Cgroup;
     }
 
     /// A monotonic clock that keeps running through suspend, and the id of the boot that it belongs to.
@@ -86,14 +86,12 @@ pub mod local {
 
     /// Detects this machine's CPUs, memory and GPUs, and decides which of the GPUs it offers.
     pub mod discovery {
-        pub use starling_backend::local::discovery::{
-            CanonicalGpu, Found, gpu_use_milli, look, runs_nothing,
-        };
+        pub use starling_local::discovery::{CanonicalGpu, Found, gpu_use_milli, look, runs_nothing};
     }
 
     /// Defines the files in an attempt's folder and how they are written.
     pub mod files {
-        pub use starling_backend::files::{
+        pub use starling_supervisor::files::{
             AttemptDir, Binding, Ended, GuardSpec, Guarded, NoticeTo, RankSpec, Remote, SpecVersion, Started,
             Stop, lease_path, optional, poke, read_json, sync, write_json, write_json_unsynced,
         };
@@ -101,22 +99,22 @@ pub mod local {
 
     /// `starling guard` supervises one attempt and enforces its deadline independently of the peer.
     pub mod guard {
-        pub use starling_backend::guard::{
+        pub use starling_machines::guard_main as main;
+        pub use starling_supervisor::guard::{
             BY_SCHEDULER, Entry, HOSTS_FILE, HOSTS_VARIABLE, LOST_CONTACT, TRANSFER_STEP_VARIABLE,
             TransferStep, WARNINGS_VARIABLE, pod_spec_text, stopped_by,
         };
-        pub use starling_backend::machines::guard_main as main;
 
         /// Copies a rank's output into files of bounded size.
         pub mod logs {
-            pub use starling_backend::guard::logs::{
+            pub use starling_supervisor::guard::logs::{
                 READER_SECS, RotatingFile, SOFT_BREAK, Stream, list, note, position_files,
             };
         }
 
         /// Lets a guard on another machine ask its peer how long the attempt's lease remains valid.
         pub mod remote {
-            pub use starling_backend::guard::remote::{
+            pub use starling_supervisor::guard::remote::{
                 Answer, Asker, From, LINE_BYTES_MAX, LineFile, Question, Told, What, claimed, open, seal,
             };
         }

@@ -9,9 +9,9 @@ use starling::base::{Leeway, PeerName, Span};
 use starling::core::api::AttemptKey;
 use starling_backend::Backend;
 use starling_backend::conformance::{self, Ear, Subject, script, wait_until};
-use starling_backend::machines::{MachinesBackend, MachinesConfig};
 use starling_harness::agents::launch;
 use starling_harness::process::Process;
+use starling_machines::{MachinesBackend, MachinesConfig};
 use starling_model::JobSpec;
 use starling_model::node_health::MachineRequest;
 

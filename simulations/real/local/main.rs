@@ -29,7 +29,7 @@ use starling::core::BackendCommand;
 use starling::core::api::{NodeShare, StopReason};
 use starling::model::spec::CheckpointSpec;
 use starling::model::{NodeCapacity, Outcome};
-use starling_backend::isolation::Confinement;
+use starling_supervisor::isolation::Confinement;
 
 #[tokio::test]
 async fn it_keeps_the_contract() {

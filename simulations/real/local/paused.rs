@@ -11,10 +11,10 @@ use starling::backends::conformance::CONTACT;
 use starling::backends::local::files::{Remote, Stop};
 use starling::core::BackendEvent;
 use starling::model::JobSpec;
-use starling_backend::guard::remote::{From, claimed, seal};
 use starling_model::pause;
 use starling_os::pause::is_stopped;
 use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Settings, Spool};
+use starling_supervisor::guard::remote::{From, claimed, seal};
 
 use super::podman::{IMAGE, Podman};
 use super::stalled::{death_of, hang, outcome, process_in};
@@ -108,7 +108,7 @@ async fn neither_sigcont_nor_an_extension_nor_an_old_renewal_ends_a_pause_before
     let job = Job::start(false, "", |job| pause::set_limit(job, Span::secs(2))).await;
     let beat = job.paused().await;
     processes::descendants(job.guard().pid).iter().for_each(|p| processes::signal(p.id, Signal::CONT));
-    starling_backend::extension::grant([job.dir.clone()], Span::FOREVER);
+    starling_supervisor::extension::grant([job.dir.clone()], Span::FOREVER);
     job.machine.backend.renewed(CONTACT, 1, now() - Span::millis(4_300)).await;
     job.machine.backend.renewed(CONTACT, 2, now()).await;
     let why = format!("lost contact and was paused for {}, which is jobs.pause_limit", Span::secs(2));
@@ -189,7 +189,7 @@ async fn of_the_stops_during_a_pause_only_a_drain_lets_the_job_run_for_its_notic
         let beat = job.paused().await;
         let pipe = hang(&job.dir).await;
         serde_json::to_writer(pipe, &Stop { reason, notice: Span::secs(100) }).expect("written");
-        assert_eq!(job.finish("").await, starling_backend::guard::stopped_by(reason));
+        assert_eq!(job.finish("").await, starling_supervisor::guard::stopped_by(reason));
         match reason {
             StopReason::Drain => assert!(job.machine.path("notice").exists()),
             _ => job.assert_never_ran_after(beat),

@@ -4,9 +4,8 @@ use std::path::PathBuf;
 
 use starling_base::{Bytes, Instant, Span};
 use starling_protocol::api::StartCommand;
-
-use crate::environment::Warning;
-use crate::files::GuardSpec;
+use starling_supervisor::environment::Warning;
+use starling_supervisor::files::GuardSpec;
 
 /// The part of a guard's spec that every backend takes from the job.
 /// The caller adds the ranks, the folders and the way to the lease.
@@ -65,9 +64,9 @@ mod tests {
     use std::collections::BTreeMap;
 
     use starling_base::PeerName;
+    use starling_supervisor::environment::common_env;
 
     use crate::conformance::{key, start};
-    use crate::environment::common_env;
 
     #[test]
     fn local_rank_is_set_for_one_gpu_unless_the_job_decides() {

@@ -24,7 +24,7 @@ pub fn offered(backend: &dyn crate::Backend, own: &[Item]) -> Inventory {
 }
 
 /// Blocks.
-pub(crate) fn exists(dataset: &DatasetConfig) -> bool {
+pub fn exists(dataset: &DatasetConfig) -> bool {
     dataset.path.as_ref().is_none_or(|path| path.exists())
 }
 

@@ -7,11 +7,10 @@ use std::sync::Mutex;
 use starling_base::{CompactCollect, ContactId, Instant, Leeway, Span, lock};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason};
+use starling_supervisor::files::{Binding, Stop};
+use starling_supervisor::guard::notice::Allowance;
+use starling_supervisor::guard::remote::Answer;
 use tokio::sync::Notify;
-
-use crate::files::{Binding, Stop};
-use crate::guard::notice::Allowance;
-use crate::guard::remote::Answer;
 
 /// How long the core's word holds that an unreachable attempt could be replaced. It is asked again every 10 s.
 pub const REPLACEABLE_FOR: Span = Span::secs(10);
@@ -120,7 +119,7 @@ pub struct Outbox<A> {
     /// There is something.
     pub changed: Notify,
     /// For `doctor`.
-    pub unpausable: crate::unpausable::Unpausable,
+    pub unpausable: starling_supervisor::unpausable::Unpausable,
     events: Mutex<VecDeque<BackendEvent>>,
     acts: Mutex<VecDeque<A>>,
     wakes: Mutex<Vec<AttemptKey>>,

@@ -3,50 +3,17 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
-pub mod agent;
-pub mod allocation;
-pub mod attempt_keys;
-pub mod batch_script;
-pub mod cgroup;
 pub mod checkpoints;
 pub mod common_spec;
 pub mod conformance;
-pub mod connections;
-mod container;
 pub mod declared;
-pub mod environment;
-pub mod extension;
 pub mod fake;
-pub mod files;
-mod gpus;
-pub mod group_addresses;
-pub mod guard;
-pub mod heartbeat;
 pub mod hold;
-pub mod inside;
-pub mod isolation;
-pub mod job_cache;
 pub mod job_files;
-pub mod lease;
-mod limits;
 pub mod line;
-pub mod local;
-pub mod machines;
-pub mod other_user;
-mod program;
 pub mod provisions;
 pub mod pull;
-pub mod queued;
-pub mod read_only;
 pub mod remote;
-pub mod replica;
-pub mod revision;
-pub mod sampling;
-mod scripts;
-pub mod secrets;
-pub mod site_variables;
-pub mod status;
-pub mod unpausable;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,10 +30,11 @@ use starling_model::topology::Topology;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::disks::{DiskRequest, MachineStorage, NodeDisk};
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::workspace::Workspace;
+use starling_supervisor::{connections, group_addresses, inside, job_cache, replica, secrets};
 use tokio::sync::{mpsc, watch};
 
 use self::job_files::{SentOutputs, Trees};
-use crate::job_files::workspace::Workspace;
 
 /// What a backend found at its start.
 #[derive(Debug, Clone, Default)]

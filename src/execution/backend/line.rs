@@ -14,20 +14,19 @@ use starling_base::address::Address;
 use starling_os::clock;
 use starling_os::task::{self, SpawnBoxed};
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::channel::TLS_FIRST_BYTE;
+use starling_supervisor::files::{read_json, write_json};
+use starling_supervisor::group_addresses::AddressSource;
+use starling_supervisor::guard::remote::{
+    Answer, From, FullAnswer, FullQuestion, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal,
+};
+use starling_supervisor::replica::tunnel::Tunnels;
+use starling_supervisor::secrets::{SecretSource, exchange};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-use crate::files::{read_json, write_json};
-use crate::group_addresses::AddressSource;
-use crate::guard::remote::{
-    Answer, From, FullAnswer, FullQuestion, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal,
-};
-use crate::job_files::channel::TLS_FIRST_BYTE;
-use crate::replica::tunnel::Tunnels;
-use crate::secrets::{SecretSource, exchange};
 
 /// Guards that may be connected at once; more use the files.
 const CONNECTIONS_MAX: usize = 16_384;

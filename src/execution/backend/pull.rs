@@ -10,13 +10,12 @@ use starling_model::flow::{Class, Flow};
 use starling_model::image::{DOCKER_HUB, ImageName};
 use starling_model::staging::PullWords;
 use starling_os::processes;
+use starling_supervisor::guard::bring::{ASK_TIME_MAX, Lines, PULL_TIME_MAX, command};
+use starling_supervisor::secrets::{SecretSource, memory_file};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
-
-use crate::guard::bring::{ASK_TIME_MAX, Lines, PULL_TIME_MAX, command};
-use crate::secrets::{SecretSource, memory_file};
 
 /// Is told how far a pull has come, whenever the runtime prints something.
 pub type PullProgress<'a> = &'a (dyn Fn(&PullWords) + Send + Sync);
@@ -83,7 +82,7 @@ async fn log_in(
 
 /// Pulls an image, unless the runtime has it. Dropping the future ends the pull. `login` has the source of the
 /// credentials and the state folder.
-pub(crate) async fn pull(
+pub async fn pull(
     runtime: &Path,
     image: &str,
     login: Option<(&dyn SecretSource, &Path)>,

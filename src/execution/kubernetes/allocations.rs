@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use starling_backend::files::Binding;
-use starling_backend::queued;
 use starling_base::{CompactCollect, Span, lock};
 use starling_model::JobSpec;
 use starling_model::pod::list;
 use starling_protocol::allocation::{NEEDS_ROOM, is_queued};
 use starling_protocol::api::{AttemptKey, StartCommand};
+use starling_supervisor::files::Binding;
+use starling_supervisor::queued;
 
 use super::keeper::{Keeper, Live};
 

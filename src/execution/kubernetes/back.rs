@@ -10,12 +10,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_backend::files::{optional, read_json, write_json};
-use starling_backend::guard::stopped_by;
 use starling_base::{CompactCollect, lock};
 use starling_model::Outcome;
 use starling_os::task;
 use starling_protocol::api::{AttemptKey, Unreachable};
+use starling_supervisor::files::{optional, read_json, write_json};
+use starling_supervisor::guard::stopped_by;
 
 use super::api::ApiError;
 use super::ends::ABSENT_ANSWERS;

@@ -250,7 +250,7 @@ fn an_end_that_could_not_be_written_is_told_once_it_can() {
     std::fs::create_dir(&in_the_way).expect("made");
     let outcome = Outcome::Exited(0);
     let ended =
-        starling_backend::files::Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
+        starling_supervisor::files::Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
     desk.keeper.part_ended(key(1), 0, ended);
     assert_eq!(desk.ended(), None);
     std::fs::remove_dir(&in_the_way).expect("removed");

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use starling_backend::job_files::channel::Transfers;
 use starling_base::{CompactCollect, TreeId, lock};
 use starling_data::Hold;
 use starling_model::files::DatasetUse;
 use starling_os::task::SpawnBoxed;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::channel::Transfers;
 
 use super::keeper::Keeper;
 

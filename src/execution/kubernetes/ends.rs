@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use starling_backend::files::{Ended, write_json};
-use starling_backend::guard::{BY_SCHEDULER, stopped_by};
 use starling_base::{Bytes, Span, lock};
 use starling_model::Outcome;
 use starling_os::clock;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason};
+use starling_supervisor::files::{Ended, write_json};
+use starling_supervisor::guard::{BY_SCHEDULER, stopped_by};
 
 use super::api::ApiError;
 use super::feed::Mirror;

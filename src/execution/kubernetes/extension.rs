@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use starling_backend::extension;
 use starling_base::{Instant, Span, lock};
 use starling_os::clock;
 use starling_protocol::api::{AttemptKey, StopReason};
+use starling_supervisor::extension;
 
 use super::keeper::{Keeper, Live};
 use super::objects::Node;

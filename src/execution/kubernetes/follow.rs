@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use starling_backend::common_spec::LogLimits;
-use starling_backend::files::{read_json, write_json_unsynced};
-use starling_backend::guard::logs::{RotatingFile, SOFT_BREAK};
 use starling_base::Span;
 use starling_os::clock;
+use starling_supervisor::files::{read_json, write_json_unsynced};
+use starling_supervisor::guard::logs::{RotatingFile, SOFT_BREAK};
 
 use super::api::{Api, ApiError, escape, unknown};
 use super::pods::PodView;

@@ -5,15 +5,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use starling_backend::job_files::datasets::stream::ENDED_EARLY;
 use starling_backend::remote::samples;
-use starling_backend::status::{self, Status};
 use starling_base::{CompactCollect, lock};
 use starling_model::Outcome;
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::samples::Samples;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::dataset_stream::ENDED_EARLY;
+use starling_supervisor::status;
+use starling_supervisor::status::Status;
 
 use super::dra::Offers;
 use super::ends::Sight;

@@ -1,9 +1,9 @@
 //! Finds out which namespaces forbid the caches on nodes, which are `hostPath` volumes, and lets pods do without them there.
 
 use serde_json::Value;
-use starling_backend::job_cache;
 use starling_base::{CompactCollect, Span, lock};
 use starling_model::report::pod_terms::{DatasetPlaces, PodTerms};
+use starling_supervisor::job_cache;
 
 use super::api::ApiError;
 use super::keeper::Keeper;

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_backend::guard::{HOSTS_FILE, TRIAL_VARIABLE};
 use starling_base::{Instant, Span, lock};
 use starling_model::Outcome;
 use starling_os::clock;
+use starling_supervisor::guard::{HOSTS_FILE, TRIAL_VARIABLE};
 
 use super::keeper::Keeper;
 use super::make::FOLDER;

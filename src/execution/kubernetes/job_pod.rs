@@ -3,9 +3,9 @@
 //! This is where the allow-list is enforced. Placement applies the same rules, but only to choose a cluster.
 
 use serde_json::{Value, json};
-use starling_backend::guard::{HOSTS_FILE, HOSTS_VARIABLE};
 use starling_model::JobSpec;
 use starling_model::pod::{Access, Kind, NODE_TERMS, PodRequest};
+use starling_supervisor::guard::{HOSTS_FILE, HOSTS_VARIABLE};
 
 use super::gpus::is_gpu;
 use super::manifest::{Manifest, add_warning, push};

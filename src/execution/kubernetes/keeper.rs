@@ -16,24 +16,24 @@ use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use data_encoding::HEXLOWER;
-use starling_backend::attempt_keys::attempts_to_adopt;
-use starling_backend::files::{AttemptDir, Binding, Ended, Stop, optional, read_json, write_json};
-use starling_backend::group_addresses::AddressSource;
-use starling_backend::guard;
-use starling_backend::guard::remote::{Answer, LineFile, Question, What};
 use starling_backend::hold::{Hold, Outbox, Renewals};
 use starling_backend::line::Hears;
 pub(super) use starling_backend::remote::Begun;
 use starling_backend::remote::RemoteAttempts;
-use starling_backend::replica::tunnel::Tunnels;
-use starling_backend::secrets::SecretSource;
-use starling_backend::status::Status;
 use starling_base::{CompactCollect, CompactSort, ContactId, Instant, Span, WallTime, lock};
 use starling_model::Outcome;
 use starling_model::staging::Part;
 use starling_os::clock;
 use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::attempt_keys::attempts_to_adopt;
+use starling_supervisor::files::{AttemptDir, Binding, Ended, Stop, optional, read_json, write_json};
+use starling_supervisor::group_addresses::AddressSource;
+use starling_supervisor::guard;
+use starling_supervisor::guard::remote::{Answer, LineFile, Question, What};
+use starling_supervisor::replica::tunnel::Tunnels;
+use starling_supervisor::secrets::SecretSource;
+use starling_supervisor::status::Status;
 
 use super::back::Back;
 use super::features::Features;
@@ -263,7 +263,7 @@ impl Keeper {
         };
         let mut answer = self.answer(key, nonce);
         if self.has_right(key, index, &guard) {
-            starling_backend::heartbeat::note_sign(&self.dir(key));
+            starling_supervisor::heartbeat::note_sign(&self.dir(key));
             if let Some(live) = lock(&self.live).get_mut(&key) {
                 live.heard.insert(index, clock::now());
             }
@@ -395,7 +395,8 @@ impl Keeper {
         }
         live.doing = "running".into();
         // Under the lock: its end must find the file, and be said after this.
-        if let Err(error) = self.dir(key).write_started(&starling_backend::files::Started { at, nodes: None })
+        if let Err(error) =
+            self.dir(key).write_started(&starling_supervisor::files::Started { at, nodes: None })
         {
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt started");
         }
@@ -697,7 +698,7 @@ impl Keeper {
                 };
                 let mut live = Live::new(kept, dir.binding()?);
                 live.wanted = false;
-                live.is_gated = starling_backend::queued::is_gated(&dir);
+                live.is_gated = starling_supervisor::queued::is_gated(&dir);
                 // The decision counts from when it was written, told or not.
                 live.begun = optional(read_json(&dir.file("begun.json")))?;
                 if live.begun.is_some() && !dir.token_taken() {
@@ -753,7 +754,7 @@ impl Keeper {
             {
                 Ok(())
             }
-            _ => Err(starling_backend::inside::not_running()),
+            _ => Err(starling_supervisor::inside::not_running()),
         }
     }
 

@@ -63,11 +63,9 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use starling_backend::checkpoints::{Progress, Snapshots};
-use starling_backend::files::{optional, read_json, write_json};
-use starling_backend::job_files::workspace::Workspace;
 use starling_backend::job_files::{SentOutputs, Trees};
 use starling_backend::remote::RemoteAttempts;
-use starling_backend::{Backend, Discovery, inside, line};
+use starling_backend::{Backend, Discovery, line};
 use starling_base::{ContactId, Instant};
 use starling_data::Hold;
 use starling_model::NodeCapacity;
@@ -82,6 +80,9 @@ use starling_os::task::{self, SpawnBoxed};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::prefetch::NodeCopies;
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::files::{optional, read_json, write_json};
+use starling_supervisor::inside;
+use starling_supervisor::workspace::Workspace;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -314,7 +315,7 @@ impl Backend for KubernetesBackend {
         self.keeper.samples(key)
     }
 
-    async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_backend::replica::Stream> {
+    async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_supervisor::replica::Stream> {
         self.keeper.tunnels.connect(key).await
     }
 
@@ -331,15 +332,15 @@ impl Backend for KubernetesBackend {
             .await
     }
 
-    fn serve_secrets(&self, source: Arc<dyn starling_backend::secrets::SecretSource>) {
+    fn serve_secrets(&self, source: Arc<dyn starling_supervisor::secrets::SecretSource>) {
         self.keeper.secrets.get_or_init(|| source);
     }
 
-    fn serve_connections(&self, connector: Arc<dyn starling_backend::connections::Connector>) {
+    fn serve_connections(&self, connector: Arc<dyn starling_supervisor::connections::Connector>) {
         self.keeper.tunnels.serve_connections(connector);
     }
 
-    fn serve_addresses(&self, source: Arc<dyn starling_backend::group_addresses::AddressSource>) {
+    fn serve_addresses(&self, source: Arc<dyn starling_supervisor::group_addresses::AddressSource>) {
         self.keeper.addresses.get_or_init(|| source);
     }
 

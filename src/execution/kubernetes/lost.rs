@@ -7,14 +7,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_backend::files::Ended;
-use starling_backend::heartbeat;
 use starling_backend::hold::REPLACEABLE_FOR;
 use starling_base::{Instant, Span, WallTime, lock};
 use starling_model::{Outcome, pause};
 use starling_os::clock;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason, Unreachable};
+use starling_supervisor::files::Ended;
+use starling_supervisor::heartbeat;
 
 use super::ends::{OVER_PATIENCE, Sight};
 use super::keeper::{Keeper, Live};

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 use starling_backend::conformance::{key, script, start, stop};
-use starling_backend::guard::remote::{Answer, LineFile, Question, What};
 use starling_backend::line::Hears;
 use starling_base::PeerName;
 use starling_protocol::BackendCommand;
+use starling_supervisor::guard::remote::{Answer, LineFile, Question, What};
 
 use super::super::back::Step;
 use super::super::ends::Made;
@@ -197,7 +197,7 @@ fn the_wait_for_a_dead_node_is_not_part_of_the_attempt() {
     for (guarded, grace) in [(true, GRACE), (true, None), (false, None)] {
         let rig = Rig::running(guarded, grace, 1);
         let dir = rig.keeper.dir(key(1));
-        let started = starling_backend::files::Started { at: WallTime(1_000), nodes: None };
+        let started = starling_supervisor::files::Started { at: WallTime(1_000), nodes: None };
         dir.write_started(&started).expect("written");
         if guarded {
             let sign = std::fs::File::open(dir.file("alive")).expect("its guard was heard");
@@ -403,7 +403,7 @@ fn only_a_running_rank_with_a_guard_can_be_entered() {
 #[test]
 fn a_killed_rank_decides_if_it_failed_first_although_its_reason_comes_last() {
     let outcomes = [Outcome::Signaled(9), Outcome::Exited(1)];
-    let ended = |rank: u32| starling_backend::files::Ended {
+    let ended = |rank: u32| starling_supervisor::files::Ended {
         outcome: outcomes[rank as usize].clone(),
         started_at: None,
         at: Default::default(),

@@ -10,18 +10,18 @@ use std::path::{Path, PathBuf};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use starling_backend::batch_script;
 use starling_backend::common_spec::common_spec;
-use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote};
-use starling_backend::guard::pod_spec_text;
-use starling_backend::guard::remote::LineFile;
-use starling_backend::isolation::{stable_paths, view};
-use starling_backend::job_files::channel::Transfers;
 use starling_backend::job_files::run_in;
 use starling_base::{Bytes, MilliCpu, Span};
 use starling_model::JobSpec;
 use starling_model::spec::Run;
 use starling_protocol::api::{AttemptKey, StartCommand};
+use starling_supervisor::batch_script;
+use starling_supervisor::channel::Transfers;
+use starling_supervisor::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote};
+use starling_supervisor::guard::pod_spec_text;
+use starling_supervisor::guard::remote::LineFile;
+use starling_supervisor::isolation::{stable_paths, view};
 
 use super::manifest::{Manifest, Needs};
 use super::nodes::NodeMap;
@@ -232,8 +232,8 @@ pub fn prepare(
         ));
     }
     let more = |aside: &Path| {
-        starling_backend::queued::close_gate(aside, command)?;
-        starling_backend::files::write_json(&aside.join("kubernetes.json"), &kept)
+        starling_supervisor::queued::close_gate(aside, command)?;
+        starling_supervisor::files::write_json(&aside.join("kubernetes.json"), &kept)
     };
     match dir.prepare_with(&guard, binding, &more) {
         Ok(true) => Ok(Some(kept)),
@@ -330,7 +330,7 @@ impl Whole<'_> {
             ranks: vec![RankSpec { argv, env, container: None }],
             workdir: spec.workdir.as_ref().map_or(own, PathBuf::from),
             echo: true,
-            sampling: starling_backend::sampling::Sampling::of(self.config.sample_every, spec),
+            sampling: starling_supervisor::sampling::Sampling::of(self.config.sample_every, spec),
             remote: Some(Remote {
                 part: if spec.nodes > 1 { "node-0".into() } else { String::new() },
                 secret: self.secret.clone(),

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::{Value, json};
-use starling_backend::guard::WARNINGS_VARIABLE;
-use starling_backend::guard::node_probe::NODE_IP_VARIABLE;
-use starling_backend::job_cache;
 use starling_base::{Bytes, CompactCollect};
 use starling_model::JobSpec;
 use starling_model::config::{KubernetesVolume, VolumeSource};
 use starling_os::clock::TEST_CLOCK;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::guard::WARNINGS_VARIABLE;
+use starling_supervisor::guard::node_probe::NODE_IP_VARIABLE;
+use starling_supervisor::job_cache;
 
 use super::gpus::Kind;
 use super::make::{FOLDER, KILL_WAIT, SECRET};

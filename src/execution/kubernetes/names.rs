@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use starling_backend::attempt_keys::parse_key;
 use starling_base::CompactCollect;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::attempt_keys::parse_key;
 
 use super::objects::Meta;
 

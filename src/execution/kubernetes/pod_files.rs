@@ -7,12 +7,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use starling_backend::environment::{Env, common_env, set};
-use starling_backend::guard::{TRANSFER_STEP_VARIABLE, TransferStep};
 use starling_backend::job_files::Trees;
-use starling_backend::job_files::channel::{Mount, Transfers};
 use starling_backend::remote;
-use starling_backend::site_variables;
 use starling_base::{Bytes, TreeId};
 use starling_model::files::Tree;
 use starling_model::report::pod_terms::{DatasetPlaces, copies_on_disk};
@@ -20,6 +16,10 @@ use starling_os::clock::TEST_CLOCK;
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
 use starling_spool::{RANKS_VARIABLE, Spool};
+use starling_supervisor::channel::{Mount, Transfers};
+use starling_supervisor::environment::{Env, common_env, set};
+use starling_supervisor::guard::{TRANSFER_STEP_VARIABLE, TransferStep};
+use starling_supervisor::site_variables;
 
 use super::KubernetesConfig;
 use super::make::{FOLDER, SECRET};

@@ -1,8 +1,8 @@
 //! Interprets a pod's status as typed reasons: why the pod is waiting, how it ended, and whether that end is proven.
 
-use starling_backend::files::Ended;
 use starling_model::Outcome;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::files::Ended;
 
 use super::job_pod::{PREFIX, SIDECAR_PREFIX};
 use super::names;

@@ -10,8 +10,6 @@ use std::sync::{Arc, Mutex, Weak};
 
 use data_encoding::HEXLOWER;
 use serde_json::{Value, json};
-use starling_backend::files::{Remote, read_json};
-use starling_backend::guard::Prefill;
 use starling_base::text::words;
 use starling_base::{Bytes, CompactCollect, CompactSort, Epoch, JobId, Span, TreeId, lock};
 use starling_data::Progress;
@@ -22,6 +20,8 @@ use starling_model::staging::{Part, PartState};
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::prefetch::NodeCopies;
+use starling_supervisor::files::{Remote, read_json};
+use starling_supervisor::guard::Prefill;
 use tokio::sync::{OnceCell, Semaphore, watch};
 
 use super::keeper::Keeper;

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use starling_backend::files::{AttemptDir, optional, read_json, write_json};
 use starling_base::{Span, lock};
 use starling_os::task;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::files::{AttemptDir, optional, read_json, write_json};
 
 use super::api::ApiError;
 use super::keeper::{Act, Keeper};

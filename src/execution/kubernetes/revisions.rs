@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use starling_backend::files::{optional, read_json, write_json};
-use starling_backend::job_files::channel::TransferNews;
-use starling_backend::revision::{self, Revision};
 use starling_base::lock;
 use starling_model::Outcome;
 use starling_protocol::api::{AttemptKey, StartCommand};
+use starling_supervisor::channel::TransferNews;
+use starling_supervisor::files::{optional, read_json, write_json};
+use starling_supervisor::revision;
+use starling_supervisor::revision::Revision;
 
 use super::keeper::{Keeper, Live};
 

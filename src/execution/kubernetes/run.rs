@@ -442,7 +442,7 @@ impl Watch {
         };
         if map != self.keeper.map() {
             let path = self.keeper.config.nodes_file();
-            if let Err(error) = starling_backend::files::write_json_unsynced(&path, &map.groups) {
+            if let Err(error) = starling_supervisor::files::write_json_unsynced(&path, &map.groups) {
                 tracing::warn!(%error, "the nodes could not be written down");
             }
             self.keeper.set_map(map.clone());

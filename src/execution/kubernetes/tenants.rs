@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use starling_backend::files::read_json;
 use starling_base::{CompactCollect, lock};
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::files::read_json;
 
 use super::api::{ApiError, unknown};
 use super::keeper::Keeper;

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use starling_backend::files::AttemptDir;
-use starling_backend::job_files::channel::{self, TransferNews, TransferReport, Transfers};
 use starling_backend::line::Hears;
 use starling_backend::remote::{FileServer, IsOver, RemoteAttempts};
 use starling_base::{TreeId, lock};
 use starling_data::{Limits, View};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StartCommand};
+use starling_supervisor::channel;
+use starling_supervisor::channel::{TransferNews, TransferReport, Transfers};
+use starling_supervisor::files::AttemptDir;
 
 use super::keeper::Keeper;
 use super::run::Watch;

@@ -4,10 +4,7 @@ use std::fs;
 
 use async_trait::async_trait;
 use starling_backend::conformance::{key, script, start, stop};
-use starling_backend::files::Ended;
-use starling_backend::guard::remote::{Question, What};
 use starling_backend::job_files::Trees;
-use starling_backend::job_files::channel::{OutputsReport, ServerKey, SnapshotPart, Verdict};
 use starling_backend::line;
 use starling_base::{Bytes, PeerName, Span};
 use starling_data::{
@@ -21,6 +18,9 @@ use starling_protocol::BackendCommand;
 use starling_protocol::api::StopReason;
 use starling_protocol::data::Restore;
 use starling_spool::Progress;
+use starling_supervisor::channel::{OutputsReport, ServerKey, SnapshotPart, Verdict};
+use starling_supervisor::files::Ended;
+use starling_supervisor::guard::remote::{Question, What};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::*;

@@ -6,15 +6,15 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use starling_backend::environment::set;
-use starling_backend::files::GuardSpec;
-use starling_backend::inside::APPTAINER_VARIABLE;
-use starling_backend::isolation::stable_paths::StablePaths;
-use starling_backend::job_files::datasets::node_cache;
-use starling_backend::replica::PORT_VARIABLE;
 use starling_base::CompactCollect;
 use starling_model::image::ImageName;
 use starling_protocol::api::StartCommand;
+use starling_supervisor::environment::set;
+use starling_supervisor::files::GuardSpec;
+use starling_supervisor::inside::APPTAINER_VARIABLE;
+use starling_supervisor::isolation::stable_paths::StablePaths;
+use starling_supervisor::node_cache;
+use starling_supervisor::replica::PORT_VARIABLE;
 
 use super::SlurmConfig;
 use super::batch_script::peer_variables;
@@ -160,10 +160,10 @@ fn bind(source: &Path, destination: &Path, mode: &str) -> String {
 #[cfg(test)]
 mod tests {
     use starling_backend::conformance;
-    use starling_backend::files::AttemptDir;
     use starling_base::{PeerName, Span};
     use starling_model::JobSpec;
     use starling_model::spec::Run;
+    use starling_supervisor::files::AttemptDir;
 
     use super::*;
     use crate::nodes::NodeMap;

@@ -8,13 +8,13 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use starling_backend::environment::set;
-use starling_backend::files::{RankSpec, sync};
 use starling_model::JobSpec;
 use starling_model::input::words;
 use starling_model::sbatch::{self, Directive, SHIMS_MARKER, Script, Treatment};
 use starling_os::shared_folder::{self, ENTER, READ};
 use starling_protocol::api::StartCommand;
+use starling_supervisor::environment::set;
+use starling_supervisor::files::{RankSpec, sync};
 
 use super::users::UnixUser;
 

@@ -1,6 +1,6 @@
 //! Tests gangs (multi-node jobs) whose launcher and per-node guards end at different times.
 
-use starling_backend::files::AttemptDir;
+use starling_supervisor::files::AttemptDir;
 
 use super::*;
 
@@ -33,7 +33,7 @@ impl Desk {
 
 #[test]
 fn a_failed_node_ends_an_extension_and_is_waited_for_only_if_it_was_using_it() {
-    use starling_backend::extension::take_up;
+    use starling_supervisor::extension::take_up;
     for is_used in [false, true] {
         let desk = Desk::new();
         let nodes = desk.gang(1, Some(Span::secs(120)));

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
-use starling_backend::files::sync;
+use starling_supervisor::files::sync;
 
 /// A link to the copy that new attempts get. Only the peer reads it, because a node could remember an older target.
 const CURRENT: &str = "current";

@@ -5,10 +5,10 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_backend::isolation::{Confinement, Method, exposure};
 use starling_model::config::{IsolationMethod, IsolationMode, SubmitAs};
 use starling_model::isolation::Status;
 use starling_protocol::api::StartCommand;
+use starling_supervisor::isolation::{Confinement, Method, exposure};
 
 use super::SlurmConfig;
 
@@ -59,7 +59,7 @@ pub(super) fn hidden_from_outputs(config: &SlurmConfig) -> Vec<PathBuf> {
         config.work_folder(),
         config.spools_folder(),
         config.datasets_folder(),
-        config.shared.join(starling_backend::job_cache::FOLDER),
+        config.shared.join(starling_supervisor::job_cache::FOLDER),
     ];
     peers_files(config).chain(attempts).filter(|_| config.isolation.mode != IsolationMode::Off).collect()
 }

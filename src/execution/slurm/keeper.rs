@@ -26,14 +26,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
 use data_encoding::HEXLOWER;
-use starling_backend::files::{Binding, Ended, Started, Stop, optional, read_json, write_json_unsynced};
-use starling_backend::group_addresses::AddressSource;
-use starling_backend::guard;
-use starling_backend::guard::remote::{Answer, Question, What};
 use starling_backend::hold::{Hold, Outbox, Renewals};
 use starling_backend::line::Hears;
-use starling_backend::replica::tunnel::Tunnels;
-use starling_backend::secrets::SecretSource;
 use starling_base::text::{WORDS_MAX, words};
 use starling_base::{CompactSort, ContactId, Instant, Span, lock};
 use starling_model::Outcome;
@@ -41,6 +35,12 @@ use starling_model::staging::Part;
 use starling_os::clock;
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::files::{Binding, Ended, Started, Stop, optional, read_json, write_json_unsynced};
+use starling_supervisor::group_addresses::AddressSource;
+use starling_supervisor::guard;
+use starling_supervisor::guard::remote::{Answer, Question, What};
+use starling_supervisor::replica::tunnel::Tunnels;
+use starling_supervisor::secrets::SecretSource;
 
 use self::cancels::Cancels;
 pub use self::ends::slurm_outcome;
@@ -285,7 +285,7 @@ impl Keeper {
                 let question: Option<Question> =
                     optional(read_json(&dir.file("question.json"))).ok().flatten();
                 let Some(question) = question.filter(|q| q.key == key) else { continue };
-                starling_backend::unpausable::reason(&dir).inspect(|why| self.cannot_pause(key, why));
+                starling_supervisor::unpausable::reason(&dir).inspect(|why| self.cannot_pause(key, why));
                 let answer = self.answer(key, question.nonce);
                 if let Err(error) = write_json_unsynced(&dir.file("answer.json"), &answer) {
                     tracing::warn!(%key, trace = self.dir(key).trace(), %error, "a guard cannot be answered");
@@ -297,7 +297,7 @@ impl Keeper {
     pub(super) fn extend_grace(&self, key: AttemptKey, grace: Span) {
         let parts = lock(&self.live).get(&key).filter(|l| l.hold.fenced.is_none()).map(|l| l.kept.parts);
         if let Some(parts) = parts {
-            starling_backend::extension::grant(
+            starling_supervisor::extension::grant(
                 self.node_dirs(key, parts).into_iter().chain([self.dir(key)]),
                 grace,
             );
@@ -685,7 +685,7 @@ impl Keeper {
     fn unrecorded_end(&self, key: AttemptKey, outcome: Outcome) -> Ended {
         let parts = lock(&self.live).get(&key).map_or(0, |l| l.kept.parts);
         let started_at = self.started_file(key, parts).ok().flatten().map(|s| s.at);
-        let at = starling_backend::heartbeat::last_sign(
+        let at = starling_supervisor::heartbeat::last_sign(
             self.node_dirs(key, parts).iter().chain([&self.dir(key)]),
             started_at,
         );
@@ -755,7 +755,7 @@ impl Keeper {
             tracing::warn!(%key, trace = self.dir(key).trace(), "{why}: waiting until its lease has expired");
         }
         let dirs = self.node_dirs(key, live.kept.parts).into_iter().chain([self.dir(key)]);
-        if starling_backend::extension::withdraw(dirs) {
+        if starling_supervisor::extension::withdraw(dirs) {
             live.hold.leased_at = clock::now();
         }
         // What was told to end before it was fenced, and has no time that could be over, ends by that word alone.
@@ -880,7 +880,7 @@ impl Keeper {
                 std::io::ErrorKind::Unsupported,
                 "only rank 0 of this job has a supervisor. Enter it, and reach other nodes with `srun --overlap`",
             )),
-            _ => Err(starling_backend::inside::not_running()),
+            _ => Err(starling_supervisor::inside::not_running()),
         }
     }
 

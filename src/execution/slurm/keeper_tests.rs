@@ -1,9 +1,9 @@
 //! Tests the attempt reconciler (`Keeper`) against the answers that Slurm may give, without a real Slurm.
 
 use starling_backend::conformance::{key, script, start};
-use starling_backend::guard::BY_SCHEDULER;
 use starling_base::{PeerName, WallTime};
 use starling_protocol::api::StopReason;
+use starling_supervisor::guard::BY_SCHEDULER;
 
 use super::ends::{gang_outcome, why_ended};
 use super::*;

@@ -56,11 +56,9 @@ use std::sync::atomic::Ordering;
 use async_trait::async_trait;
 use rustix::process::Signal;
 use starling_backend::common_spec::LogLimits;
-use starling_backend::files::{optional, read_json};
-use starling_backend::job_files::workspace::Workspace;
 use starling_backend::provisions::Provider;
 use starling_backend::pull::PullProgress;
-use starling_backend::{Backend, Discovery, inside, line};
+use starling_backend::{Backend, Discovery, line};
 use starling_base::{ContactId, Instant, PeerName, Span};
 use starling_model::NodeCapacity;
 use starling_model::check::Check;
@@ -72,6 +70,9 @@ use starling_os::supervisor::essential;
 use starling_os::task::{self, SpawnBoxed};
 use starling_protocol::api::{AttemptKey, ClusterState, NodesNews};
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::files::{optional, read_json};
+use starling_supervisor::inside;
+use starling_supervisor::workspace::Workspace;
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -337,7 +338,7 @@ impl Backend for SlurmBackend {
         self.keeper.multi_user.store(has_users, Ordering::Relaxed);
     }
 
-    async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_backend::replica::Stream> {
+    async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_supervisor::replica::Stream> {
         self.keeper.tunnels.connect(key).await
     }
 
@@ -354,15 +355,15 @@ impl Backend for SlurmBackend {
             .await
     }
 
-    fn serve_secrets(&self, source: Arc<dyn starling_backend::secrets::SecretSource>) {
+    fn serve_secrets(&self, source: Arc<dyn starling_supervisor::secrets::SecretSource>) {
         self.keeper.secrets.get_or_init(|| source);
     }
 
-    fn serve_connections(&self, connector: Arc<dyn starling_backend::connections::Connector>) {
+    fn serve_connections(&self, connector: Arc<dyn starling_supervisor::connections::Connector>) {
         self.keeper.tunnels.serve_connections(connector);
     }
 
-    fn serve_addresses(&self, source: Arc<dyn starling_backend::group_addresses::AddressSource>) {
+    fn serve_addresses(&self, source: Arc<dyn starling_supervisor::group_addresses::AddressSource>) {
         self.keeper.addresses.get_or_init(|| source);
     }
 
@@ -370,7 +371,7 @@ impl Backend for SlurmBackend {
         true
     }
 
-    fn job_cache(&self) -> Option<starling_backend::job_cache::JobCache> {
+    fn job_cache(&self) -> Option<starling_supervisor::job_cache::JobCache> {
         self.keeper.provider().cache().cloned()
     }
 

@@ -9,21 +9,20 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
-use starling_backend::allocation::AllocationRules;
 use starling_backend::common_spec::common_spec;
-use starling_backend::environment::{Warning, common_env, set, set_checkpoint_ranks};
-use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, write_json};
-use starling_backend::isolation::stable_paths::StablePaths;
-use starling_backend::isolation::view;
-use starling_backend::job_files::datasets::node_cache;
 use starling_backend::provisions::Provisions;
-use starling_backend::sampling::Sampling;
-use starling_backend::{job_cache, other_user, revision};
 use starling_base::Span;
 use starling_model::JobSpec;
 use starling_model::sbatch::{self, Directive};
 use starling_model::spec::{Run, WarnSignal};
 use starling_protocol::api::{AttemptKey, StartCommand};
+use starling_supervisor::allocation::AllocationRules;
+use starling_supervisor::environment::{Warning, common_env, set, set_checkpoint_ranks};
+use starling_supervisor::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, write_json};
+use starling_supervisor::isolation::stable_paths::StablePaths;
+use starling_supervisor::isolation::view;
+use starling_supervisor::sampling::Sampling;
+use starling_supervisor::{job_cache, node_cache, other_user, revision};
 
 use super::apptainer::Container;
 use super::driver::Submission;
@@ -81,7 +80,7 @@ pub fn tag(key: AttemptKey, mark: &str) -> String {
 /// The attempt and the mark of a comment.
 pub fn read_tag(comment: &str) -> Option<(AttemptKey, &str)> {
     let (key, mark) = comment.strip_prefix("starling ")?.split_once(' ')?;
-    Some((starling_backend::attempt_keys::parse_key(key)?, mark))
+    Some((starling_supervisor::attempt_keys::parse_key(key)?, mark))
 }
 
 impl Kept {
@@ -137,7 +136,7 @@ pub fn prepare(
     let is_revision = revision::is_due(dir, command);
     let secret = match is_revision {
         true => {
-            starling_backend::files::read_json::<Kept>(&dir.file("slurm.json"))
+            starling_supervisor::files::read_json::<Kept>(&dir.file("slurm.json"))
                 .map_err(|e| format!("its folder cannot be read: {e}"))?
                 .secret
         }
@@ -237,7 +236,7 @@ pub fn prepare(
     };
     let more = |aside: &Path| -> io::Result<()> {
         write_json(&aside.join("slurm.json"), &kept)?;
-        starling_backend::queued::close_gate(aside, command)?;
+        starling_supervisor::queued::close_gate(aside, command)?;
         batch_script::write(spec, aside, user)?;
         for n in 0..parts {
             let name = format!("node-{n}");
@@ -281,7 +280,7 @@ impl Whole<'_> {
         let (command, spec) = (self.command, &self.command.spec);
         let cookie = HEXLOWER.encode(&rand::random::<[u8; 16]>());
         let binary = [("STARLING_BIN", self.config.guard_path().display().to_string())];
-        let first = starling_backend::site_variables::after(&binary, &self.variables);
+        let first = starling_supervisor::site_variables::after(&binary, &self.variables);
         let mut env = common_env(command, &self.config.peer, &self.config.datasets, &cookie, &first);
         for variable in ["STARLING_RANK", "RANK", "NODE_RANK"] {
             set(&mut env, variable, 0);

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use starling_backend::conformance;
-use starling_backend::files::NoticeTo;
 use starling_base::{Bytes, MilliCpu, PeerName};
+use starling_supervisor::files::NoticeTo;
 
 use super::*;
 

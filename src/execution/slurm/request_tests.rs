@@ -57,7 +57,7 @@ fn asked(map: &NodeMap, spec: JobSpec, granted: &[&str]) -> Result<String, Strin
     let folder = tempfile::tempdir().expect("a folder");
     let peer = starling_base::PeerName::new("here").expect("a name");
     let config = crate::SlurmConfig::new(folder.path().into(), "/bin/starling".into(), peer);
-    let dir = starling_backend::files::AttemptDir::new(folder.path().join("a"));
+    let dir = starling_supervisor::files::AttemptDir::new(folder.path().join("a"));
     let kept =
         crate::prepare::prepare(&command, &config, map, Span::secs(30), &dir, None, &Default::default())?;
     let chosen =

@@ -2,8 +2,9 @@
 
 use std::process::ExitCode;
 
-use starling_backend::agent::{self, AgentError, Options};
 use starling_commands::{AgentArgs, exit, state_folder};
+use starling_machines::agent;
+use starling_machines::agent::{AgentError, Options};
 use starling_os::say;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -6,19 +6,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use starling_backend::Backend;
-use starling_backend::isolation::Policy;
 use starling_backend::job_files::datasets::DatasetOptions;
-use starling_backend::local::{LocalBackend, LocalConfig};
-use starling_backend::machines::{self, MachinesBackend, MachinesConfig};
 use starling_base::address::Address;
 use starling_base::{Bytes, CompactCollect, PeerName};
 use starling_kubernetes::{KubernetesBackend, KubernetesConfig, PodTemplate};
+use starling_local::{LocalBackend, LocalConfig};
+use starling_machines::{MachinesBackend, MachinesConfig};
 use starling_model::config::{self, BackendKind, Config, ExtraConfig, S3Credentials};
 use starling_model::gpu;
 use starling_model::gpu_share::{self, SharingByModel};
-use starling_model::report::Item;
-use starling_model::report::{Liveness, View};
+use starling_model::report::{Item, Liveness, View};
 use starling_slurm::{self as slurm, SlurmBackend, SlurmConfig};
+use starling_supervisor::isolation::Policy;
 use starling_transport::Identity;
 use tokio::sync::watch;
 
@@ -143,10 +142,13 @@ fn agent_settings(settings: &Settings) -> String {
 }
 
 /// A rotation takes a majority, and peers with different roots do not hear each other.
-fn known_root(identity: &Identity, view: &watch::Receiver<Arc<View>>) -> machines::KnownRoot {
+fn known_root(identity: &Identity, view: &watch::Receiver<Arc<View>>) -> starling_machines::KnownRoot {
     let view = view.borrow().clone();
     let unheard = view.members.values().filter(|member| member.liveness != Liveness::Alive).count();
-    machines::KnownRoot { number: identity.root().number, may_be_stale: 2 * unheard > view.members.len() }
+    starling_machines::KnownRoot {
+        number: identity.root().number,
+        may_be_stale: 2 * unheard > view.members.len(),
+    }
 }
 
 fn machines(
@@ -162,7 +164,7 @@ fn machines(
         "agents report their own hardware. Remove [[nodes]], and give --virtual-gpus to an agent"
     );
     Ok(Arc::new(MachinesBackend::new(MachinesConfig {
-        folder: settings.state.join(machines::KIND),
+        folder: settings.state.join(starling_machines::KIND),
         peer: identity.name().clone(),
         root: Arc::new(move || known_root(&identity, &view)),
         listen: guard_listen(section.listen, section.host.as_deref()),
@@ -182,13 +184,13 @@ pub(crate) fn reported_nodes(
     kind: &str,
     nodes: &[starling_model::NodeCapacity],
 ) -> Vec<starling_model::NodeCapacity> {
-    if kind == machines::KIND { machines::kinds(nodes) } else { nodes.to_vec() }
+    if kind == starling_machines::KIND { starling_machines::kinds(nodes) } else { nodes.to_vec() }
 }
 
 /// The nodes that take no jobs at the start. The backend itself names them only after its adoption.
 pub(crate) fn nodes_out(backend: &dyn Backend) -> Option<starling_protocol::Input> {
     let out = backend.nodes().into_iter().filter(|node| {
-        node.is_cordoned || node.unavailable.as_deref().is_some_and(|why| why != machines::EXPECTED)
+        node.is_cordoned || node.unavailable.as_deref().is_some_and(|why| why != starling_machines::EXPECTED)
     });
     let cordoned: Vec<u32> = out.filter_map(|node| node.position).collect();
     (!cordoned.is_empty())
@@ -261,7 +263,9 @@ pub(crate) async fn announce_native_queue(
     backend: &dyn Backend,
     core: &starling_event_loop::CoreHandle,
 ) {
-    use starling_protocol::{Input, allocation::NativeQueue, data::DataEvent};
+    use starling_protocol::Input;
+    use starling_protocol::allocation::NativeQueue;
+    use starling_protocol::data::DataEvent;
     let limits = settings.extra().native_queue;
     if let Some(pending_max) = backend.use_native_queue(limits.allocations > 0) {
         core.input(Input::Data(DataEvent::NativeQueue(NativeQueue { limits, pending_max }))).await;

@@ -4,10 +4,11 @@ use std::io;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use starling_backend::connections::Connector;
-use starling_backend::{Backend, inside};
+use starling_backend::Backend;
 use starling_protocol::api::AttemptKey;
 use starling_server::api::JobConnections;
+use starling_supervisor::connections::Connector;
+use starling_supervisor::inside;
 use tokio::runtime::Handle;
 
 struct ApiConnector {

@@ -7,7 +7,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, join_all};
-use starling_backend::group_addresses::{ASK_EVERY, AddressSource};
 use starling_base::lock;
 use starling_model::JobRecord;
 use starling_model::group_address::{self, GroupAddress, NODE};
@@ -15,6 +14,7 @@ use starling_os::task;
 use starling_peering::PeerHandle;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{ClientRequest, ClientResponse};
+use starling_supervisor::group_addresses::{ASK_EVERY, AddressSource};
 
 use super::Node;
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use starling_backend::Backend;
-use starling_backend::inside::Target;
 use starling_base::address::Address;
 use starling_base::{PeerName, Span, WallTime};
 use starling_controllers::decisions::DecisionFile;
@@ -38,6 +37,7 @@ use starling_protocol::data::DataEvent;
 use starling_protocol::disks::{DiskRequest, MachineStorage};
 use starling_protocol::{ClientRequest, ClientResponse, Input, codec};
 use starling_store::Store;
+use starling_supervisor::inside::Target;
 use starling_transport::{Identity, Net, NetError, REFUSES};
 use tokio::sync::broadcast;
 
@@ -345,7 +345,7 @@ impl PeerHandle for Node {
 
     fn notices(&self, key: AttemptKey) -> Vec<String> {
         let attempt = self.parts.backend.workspace().map(|workspace| workspace.attempt(key));
-        attempt.as_ref().map(starling_backend::status::notices).unwrap_or_default()
+        attempt.as_ref().map(starling_supervisor::status::notices).unwrap_or_default()
     }
 
     async fn store_live_paths(

@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::FutureExt;
+use starling_backend::Discovery;
 use starling_backend::conformance::{as_replica, key, script, wait_until};
-use starling_backend::{Discovery, replica};
 use starling_base::{ContactId, Instant, PeerName, WallTime};
 use starling_ingress::{Config, Route};
 use starling_model::Outcome;
 use starling_protocol::BackendCommand;
 use starling_serving::{ReplicaState, Service, ServiceFile};
+use starling_supervisor::replica;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;

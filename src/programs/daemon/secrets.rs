@@ -7,7 +7,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use starling_backend::secrets::{NoSecrets, SecretSource};
 use starling_base::lock;
 use starling_controllers::secrets;
 use starling_model::secret::{SecretRef, SecretValues};
@@ -16,6 +15,7 @@ use starling_peering::PeerHandle;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_s3::ConfigSecrets;
+use starling_supervisor::secrets::{NoSecrets, SecretSource};
 use tokio::time::Instant;
 
 use super::Node;

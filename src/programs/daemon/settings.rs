@@ -279,7 +279,7 @@ impl Settings {
     }
 
     pub(super) fn backend_name(&self) -> &'static str {
-        self.machines().map_or(self.backend.as_str(), |_| starling_backend::machines::KIND)
+        self.machines().map_or(self.backend.as_str(), |_| starling_machines::KIND)
     }
 
     /// The API's unix socket.

@@ -2,9 +2,9 @@
 //! looked for them in the wrong place would find none and start them a second time.
 
 use anyhow::{Context, ensure};
-use starling_backend::files::{optional, read_json, sync, write_json};
 use starling_model::config::BackendKind;
 use starling_os::private;
+use starling_supervisor::files::{optional, read_json, sync, write_json};
 
 use super::Settings;
 

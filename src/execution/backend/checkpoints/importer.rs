@@ -10,12 +10,12 @@ use starling_model::files::{Snapshot, Tree};
 use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Problem, Progress, Spool, Spooled};
+use starling_supervisor::workspace::unsaved::Baseline;
+use starling_supervisor::workspace::{Workspace, blocking};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Snapshots, StoredSnapshot};
 use crate::job_files::Trees;
-use crate::job_files::unsaved::Baseline;
-use crate::job_files::workspace::{Workspace, blocking};
 
 /// The pause before a snapshot that could not be stored is tried again.
 const RETRY_AFTER: Span = Span::secs(3);

@@ -3,7 +3,6 @@
 //! The core keeps no state for this, so events are repeated until they are answered. Nothing here needs to survive a
 //! restart either: a snapshot stays in the attempt's spool, or with the backend, until the job's record lists it.
 
-pub(crate) mod binary;
 mod importer;
 
 use std::collections::BTreeMap;
@@ -19,12 +18,12 @@ use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 use starling_spool::Problem;
 pub use starling_spool::Progress;
+use starling_supervisor::workspace::Workspace;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::importer::Importer;
 use crate::Backend;
-use crate::job_files::workspace::Workspace;
 use crate::job_files::{Core, Trees};
 
 /// How often an attempt's spool is looked at, and the first pause before an event is repeated.

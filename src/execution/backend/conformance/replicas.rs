@@ -9,11 +9,11 @@ use starling_model::spec::Run;
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::BackendCommand;
 use starling_protocol::api::{AttemptKey, StopReason};
+use starling_supervisor::replica::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{Ear, PATIENCE, Subject, key, start, stop, wait_for_output};
 use crate::Backend;
-use crate::replica::Stream;
 
 /// Serves each connection as its first byte says: echo, name itself, wait for the client to leave, or stop listening.
 const SERVER: &str = r#"

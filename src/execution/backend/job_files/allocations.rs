@@ -10,10 +10,10 @@ use starling_os::task::spawn_blocking;
 use starling_protocol::BackendCommand;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
+use starling_supervisor::files::optional;
+use starling_supervisor::workspace::Workspace;
 
 use super::JobFiles;
-use crate::files::optional;
-use crate::job_files::workspace::Workspace;
 
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 

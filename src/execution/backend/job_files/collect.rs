@@ -12,11 +12,11 @@ use starling_model::files::{AttemptOutputs, Shortfall, Tree};
 use starling_model::sbatch::OutputFiles;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::{DataEvent, EarlierOutputs};
+use starling_supervisor::workspace::selection::{Selected, Selection, declared, kept, note_of, select};
+use starling_supervisor::workspace::{Restored, Workspace, blocking};
 
 use super::JobFiles;
-use super::selection::{Selected, Selection, declared, kept, note_of, select};
 use crate::Backend;
-use crate::job_files::workspace::{Restored, Workspace, blocking};
 
 /// Outputs that were left behind are hashed again at this try, and then each time that the number has doubled.
 const FIRST_RESCAN: u32 = 4;
@@ -292,7 +292,7 @@ impl JobFiles {
         let scan = blocking(move || {
             let named = |path: PathBuf| Some((PathBuf::from(path.file_name()?), path));
             let logs = backend.logs(key).unwrap_or_default();
-            let positions = crate::guard::logs::position_files(&logs);
+            let positions = starling_supervisor::guard::logs::position_files(&logs);
             let files: Vec<_> = logs.into_iter().chain(positions).filter_map(named).collect();
             // The backend has bounded them already.
             scan_files(&files, Limits::NONE)

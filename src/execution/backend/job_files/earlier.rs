@@ -7,15 +7,14 @@ use starling_model::files::Shortfall;
 use starling_model::flow::{Class, Flow};
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::data::{EarlierOutputs, Restore};
+use starling_supervisor::workspace::folder::Folder;
+use starling_supervisor::workspace::selection::{declared, kept};
+use starling_supervisor::workspace::{Restored, Workspace, blocking, unsaved};
 
+use super::JobFiles;
 use super::collect::Found;
-use super::folder::Folder;
 use super::parts::Parts;
-use super::selection::{declared, kept};
 use super::staging::NotStaged;
-use super::workspace::Restored;
-use super::{JobFiles, unsaved};
-use crate::job_files::workspace::{Workspace, blocking};
 
 impl JobFiles {
     /// Kept folders are left out, because only the checkpoint has them. None means that no holder has the tree any more.

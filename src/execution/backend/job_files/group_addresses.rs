@@ -5,10 +5,10 @@ use std::sync::Arc;
 use starling_model::JobSpec;
 use starling_model::group_address::VARIABLE;
 use starling_protocol::api::StartCommand;
+use starling_supervisor::group_addresses::{ASK_EVERY, AddressSource};
 
 use super::JobFiles;
 use super::staging::NotStaged;
-use crate::group_addresses::{ASK_EVERY, AddressSource};
 
 impl JobFiles {
     /// Lets groups learn each other's addresses. Call this before the backend's `adopt`.

@@ -7,10 +7,10 @@ use starling_data::Error;
 use starling_model::{JobSpec, origin};
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::DataEvent;
+use starling_supervisor::workspace::selection::kept;
+use starling_supervisor::workspace::{Workspace, blocking};
 
 use super::JobFiles;
-use super::selection::kept;
-use crate::job_files::workspace::{Workspace, blocking};
 
 /// The magic numbers of NFS, Lustre, GPFS, BeeGFS and CephFS.
 const NETWORK_FILE_SYSTEMS: [i128; 5] = [0x6969, 0x0bd0_0bd0, 0x4750_4653, 0x1983_0326, 0x00c3_6400];

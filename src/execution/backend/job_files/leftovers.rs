@@ -12,10 +12,9 @@ use std::sync::Mutex;
 use starling_base::{Bytes, CompactSort, Instant, Span, lock};
 use starling_data::Garbage;
 use starling_os::{clock, shared_folder};
-
-use crate::files::AttemptDir;
-use crate::job_cache::JobCache;
-use crate::job_files::workspace::Workspace;
+use starling_supervisor::files::AttemptDir;
+use starling_supervisor::job_cache::JobCache;
+use starling_supervisor::workspace::Workspace;
 
 /// A folder with less than this is not worth deleting.
 const BYTES_MIN: u64 = 64 << 10;
@@ -59,7 +58,7 @@ impl Leftovers {
             .map(move |folder| {
                 // A peer without root could not see into a folder that the job has made unreadable.
                 if kind == Kind::Scratch {
-                    super::workspace::unlock(&folder);
+                    starling_supervisor::workspace::unlock(&folder);
                 }
                 Leftover { kind, bytes: shared_folder::size(&folder), folder }
             })

@@ -5,12 +5,10 @@
 //! files themselves over a [`channel`].
 
 mod allocations;
-pub mod channel;
 mod collect;
 pub mod datasets;
 mod disk;
 mod earlier;
-mod folder;
 mod group_addresses;
 mod in_place;
 mod leftovers;
@@ -18,12 +16,9 @@ mod parts;
 mod prefetch;
 mod restore;
 mod secrets;
-pub(crate) mod selection;
 mod staging;
 #[cfg(test)]
 mod tests;
-pub(crate) mod unsaved;
-pub mod workspace;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -38,6 +33,7 @@ use starling_os::turns::Turns;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::workspace::Workspace;
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -47,7 +43,6 @@ pub use self::disk::{DiskMeter, Measurement};
 use self::leftovers::Leftovers;
 use self::staging::Stage;
 pub use self::staging::run_in;
-use self::workspace::Workspace;
 use crate::Backend;
 use crate::checkpoints::Reporter;
 
@@ -147,8 +142,8 @@ pub struct JobFiles {
     /// The tasks of the core's prefetch requests, by ticket.
     prefetches: Mutex<BTreeMap<u64, DropGuard>>,
     datasets: Arc<Datasets>,
-    secrets: Option<Arc<dyn crate::secrets::SecretSource>>,
-    addresses: Option<Arc<dyn crate::group_addresses::AddressSource>>,
+    secrets: Option<Arc<dyn starling_supervisor::secrets::SecretSource>>,
+    addresses: Option<Arc<dyn starling_supervisor::group_addresses::AddressSource>>,
     /// It stages single ranks, whose guards and courier get everything else from the peer.
     is_agent: bool,
     checkouts: Turns,
@@ -199,7 +194,8 @@ impl JobFiles {
         }
     }
 
-    pub(crate) fn on_agent(self) -> Self {
+    /// Stages single ranks, as an agent does.
+    pub fn on_agent(self) -> Self {
         Self { is_agent: true, ..self }
     }
 

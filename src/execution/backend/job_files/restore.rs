@@ -8,11 +8,11 @@ use starling_model::flow::{Class, Flow};
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::{EarlierOutputs, Restore};
 use starling_spool::Settings;
+use starling_supervisor::workspace::Workspace;
 
 use super::JobFiles;
 use super::parts::Parts;
 use super::staging::NotStaged;
-use crate::job_files::workspace::Workspace;
 
 /// How often the record is read again while a checkpoint is on its way.
 const RECHECK_EVERY: Duration = Duration::from_secs(2);

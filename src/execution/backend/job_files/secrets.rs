@@ -8,10 +8,10 @@ use starling_model::flow::Class;
 use starling_model::secret::SecretValues;
 use starling_os::clock;
 use starling_protocol::api::StartCommand;
+use starling_supervisor::secrets::{NoSecrets, SecretSource};
 
 use super::JobFiles;
 use super::staging::NotStaged;
-use crate::secrets::{NoSecrets, SecretSource};
 
 /// How long an attempt keeps its capacity while its secrets cannot be read. Then the job is placed again.
 const PATIENCE: Span = Span::secs(30);

@@ -20,15 +20,16 @@ use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
 use starling_protocol::data::{DataEvent, EarlierOutputs, Restore};
 use starling_protocol::prefetch::StagedData;
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::revision;
+use starling_supervisor::revision::Revision;
+use starling_supervisor::workspace::folder::Folder;
+use starling_supervisor::workspace::selection::kept;
+use starling_supervisor::workspace::{Workspace, blocking};
 use tokio_util::sync::DropGuard;
 
 use super::JobFiles;
 use super::collect::describe;
-use super::folder::Folder;
 use super::parts::Parts;
-use super::selection::kept;
-use crate::job_files::workspace::{Workspace, blocking};
-use crate::revision::{self, Revision};
 
 /// How often progress is reported, and how often a ready attempt asks to be started.
 const TICK: Duration = Duration::from_secs(1);
@@ -116,7 +117,7 @@ impl Staged {
 }
 
 async fn has_gate(workspace: &Workspace, key: AttemptKey) -> bool {
-    let gate = workspace.attempt(key).file(crate::queued::GATE);
+    let gate = workspace.attempt(key).file(starling_supervisor::queued::GATE);
     blocking(move || Ok(gate.exists())).await.unwrap_or(false)
 }
 
@@ -225,7 +226,7 @@ impl JobFiles {
         start.data = staged.data.clone();
         start.secrets = std::mem::take(&mut staged.secrets);
         if has_checkpoints {
-            super::unsaved::mark_end_of_setup(&mut start.spec.run);
+            starling_supervisor::workspace::unsaved::mark_end_of_setup(&mut start.spec.run);
             start.checkpoint = workspace.shared.then(|| workspace.spool(key).folder().display().to_string());
         }
         staged.is_gated &= is_queued(&start);

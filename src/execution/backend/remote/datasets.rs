@@ -6,9 +6,9 @@ use starling_base::{TreeId, lock};
 use starling_data::Hold;
 use starling_model::files::{DatasetUse, StageMode};
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::channel::Transfers;
 
 use super::FileServer;
-use crate::job_files::channel::Transfers;
 
 /// A rank may still be fetching one version when the next arrives.
 const VERSIONS_KEPT: usize = 2;

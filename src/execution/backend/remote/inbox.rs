@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::job_files::channel::{SnapshotPart, TransferReport, Verdict};
 use serde::{Deserialize, Serialize};
 use starling_base::{CompactCollect, Instant, Span, TreeId};
 use starling_data::{Error, ErrorKind};
 use starling_spool::{LastPart, Problem, Progress};
+use starling_supervisor::channel::{SnapshotPart, TransferReport, Verdict};
 
 /// How many of a rank's parts wait at the peer for the other ranks, or for the job's record.
 const PARTS_MAX: usize = 8;

@@ -26,16 +26,16 @@ use starling_base::{CompactCollect, TreeId, lock};
 use starling_data::{Body, Error, ErrorKind, Hold, Limits, Route};
 use starling_os::task::{self, SpawnBoxed};
 use starling_protocol::api::{AttemptKey, StopReason};
+use starling_supervisor::channel::{
+    CONNECT_TIME, OutputsReport, ServerKey, TransferNews, TransferReport, Transfers,
+};
+use starling_supervisor::files::AttemptDir;
+use starling_supervisor::replica::tunnel::Tunnel;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsAcceptor;
 
 pub use self::plan::plan;
-use crate::files::AttemptDir;
 use crate::job_files::Trees;
-use crate::job_files::channel::{
-    CONNECT_TIME, OutputsReport, ServerKey, TransferNews, TransferReport, Transfers,
-};
-use crate::replica::tunnel::Tunnel;
 
 /// More connections are closed at once, and their guards try again.
 const CONNECTIONS_MAX: usize = 256;

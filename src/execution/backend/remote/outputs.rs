@@ -9,11 +9,11 @@ use starling_base::{Span, TreeId, lock};
 use starling_model::files::{NOTE_BYTES_MAX, Unsaved, UnsavedFile, UnsavedOutputs};
 use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::channel::{OutputsReport, SnapshotPart, TransferReport};
+use starling_supervisor::files::{optional, read_json, sync, write_json};
 
 use super::{Begun, IsOver, RemoteAttempts};
-use crate::files::{optional, read_json, sync, write_json};
 use crate::job_files::SentOutputs;
-use crate::job_files::channel::{OutputsReport, SnapshotPart, TransferReport};
 
 /// Outputs are given up after this time, even if their sender may still be there.
 const WAIT_MAX: Span = Span::secs(6 * 3_600);

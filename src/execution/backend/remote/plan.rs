@@ -7,9 +7,9 @@ use starling_model::files::DatasetUse;
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
 use starling_spool::Settings;
+use starling_supervisor::channel::{CheckpointTransfers, DatasetTransfer, Transfers};
 
 use crate::job_files::Trees;
-use crate::job_files::channel::{CheckpointTransfers, DatasetTransfer, Transfers};
 
 /// None if the job has no files. A rank keeps them below `folder`, and `handover` is [`CheckpointTransfers::handover`].
 pub fn plan(

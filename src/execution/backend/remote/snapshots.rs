@@ -13,13 +13,15 @@ use starling_model::files::{Assessment, Snapshot, Taken, Tree};
 use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Ballot, Progress, Tally};
+use starling_supervisor::channel::{
+    CheckpointTransfers, SnapshotPart, TransferNews, TransferReport, Verdict,
+};
+use starling_supervisor::files::{read_json, sync, write_json};
 
 use super::inbox::Inbox;
 use super::outputs::UnsavedByRank;
 use super::{IsOver, RemoteAttempts, rewrites};
 use crate::checkpoints::{Snapshots, StoredSnapshot};
-use crate::files::{read_json, sync, write_json};
-use crate::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferNews, TransferReport, Verdict};
 
 /// After the attempt's end, a pod that is silent for so long is not waited for, because the job's next attempt waits.
 const SILENCE_MAX: Span = Span::secs(60);

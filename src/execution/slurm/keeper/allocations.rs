@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use starling_backend::files::Binding;
-use starling_backend::queued;
 use starling_base::{Instant, WallTime, lock};
 use starling_model::staging::{Part, PartKind, PartState, Staging};
 use starling_os::clock;
 use starling_protocol::BackendEvent;
 use starling_protocol::allocation::is_queued;
 use starling_protocol::api::{AttemptKey, StartCommand};
+use starling_supervisor::files::Binding;
+use starling_supervisor::queued;
 
 use super::{FRESH, Keeper, Live, Phase};
 
@@ -43,7 +43,7 @@ impl Keeper {
     /// Describes the attempt to its guards anew, if this command admits an allocation that may be outdated.
     pub(super) fn revise_allocation(&self, start: &StartCommand) -> Result<(), String> {
         let dir = self.dir(start.key);
-        if !starling_backend::revision::is_due(&dir, start) {
+        if !starling_supervisor::revision::is_due(&dir, start) {
             return Ok(());
         }
         let datasets = self.prepare(start)?.map(|kept| kept.datasets).unwrap_or_default();
@@ -52,7 +52,7 @@ impl Keeper {
             return Ok(());
         };
         live.kept.datasets = datasets;
-        starling_backend::files::write_json(&dir.file("slurm.json"), &live.kept)
+        starling_supervisor::files::write_json(&dir.file("slurm.json"), &live.kept)
             .map_err(|e| format!("its folder cannot be written: {e}"))
     }
 

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use starling_backend::files::{AttemptDir, optional, read_json, write_json_unsynced};
 use starling_base::{CompactCollect, Instant, Span, lock};
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::files::{AttemptDir, optional, read_json, write_json_unsynced};
 
 use super::{Act, FRESH, Keeper};
 use crate::driver::NativeJob;

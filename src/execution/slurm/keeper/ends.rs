@@ -1,15 +1,15 @@
 //! Decides how an attempt ended, from its guards' reports and Slurm's reason for stopping them.
 
-use starling_backend::allocation::{AllocationRules, PREEMPTED, PREEMPTION_NOTICE, REQUEUED, limit_words};
-use starling_backend::files::{Ended, Stop};
-use starling_backend::guard::BY_SCHEDULER;
-use starling_backend::job_files::datasets::stream::ENDED_EARLY;
 use starling_base::{Span, lock};
 use starling_model::Outcome;
 use starling_model::stop_cause::StopCause;
 use starling_os::clock;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason};
+use starling_supervisor::allocation::{AllocationRules, PREEMPTED, PREEMPTION_NOTICE, REQUEUED, limit_words};
+use starling_supervisor::dataset_stream::ENDED_EARLY;
+use starling_supervisor::files::{Ended, Stop};
+use starling_supervisor::guard::BY_SCHEDULER;
 
 use super::folders::{lives, may_run};
 use super::{CANCEL_AFTER, Keeper, UNSEEN};

@@ -4,9 +4,6 @@
 use std::fs;
 use std::io::{self, Read, Seek};
 
-use starling_backend::attempt_keys::attempts_to_adopt;
-use starling_backend::files::{AttemptDir, Ended, Started, read_json, write_json};
-use starling_backend::guard::{self, BY_SCHEDULER};
 use starling_backend::provisions::Provider;
 use starling_base::text::words;
 use starling_base::{CompactSort, lock};
@@ -14,6 +11,10 @@ use starling_model::Outcome;
 use starling_os::{clock, nfs, shared_folder};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::attempt_keys::attempts_to_adopt;
+use starling_supervisor::files::{AttemptDir, Ended, Started, read_json, write_json};
+use starling_supervisor::guard;
+use starling_supervisor::guard::BY_SCHEDULER;
 
 use super::cancels::number_in;
 use super::ends::gang_outcome;
@@ -162,7 +163,7 @@ impl Keeper {
                 let mut live = Live::new(kept, dir.binding()?);
                 live.wanted = false;
                 live.turn.restore(&dir);
-                live.is_gated = starling_backend::queued::is_gated(&dir);
+                live.is_gated = starling_supervisor::queued::is_gated(&dir);
                 live.native = number_in(&dir);
                 if dir.token_taken() {
                     live.phase = Phase::Submitted;
@@ -237,7 +238,7 @@ pub(super) fn lives(dir: &AttemptDir) -> Option<bool> {
         return None;
     }
     // NFS 3 keeps the locks of a dead node until it boots again.
-    let is_doubtful = || nfs::holds(dir.path()) && starling_backend::heartbeat::is_overdue(dir);
+    let is_doubtful = || nfs::holds(dir.path()) && starling_supervisor::heartbeat::is_overdue(dir);
     dir.locked().ok().filter(|is_locked| !(*is_locked && is_doubtful()))
 }
 

@@ -2,10 +2,10 @@
 
 use std::{fs, io};
 
-use starling_backend::files::{AttemptDir, Ended, read_json, sync, write_json};
 use starling_base::lock;
 use starling_model::Outcome;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::files::{AttemptDir, Ended, read_json, sync, write_json};
 
 use super::Keeper;
 use super::folders::may_run;

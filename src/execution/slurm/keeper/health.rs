@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use starling_backend::sampling;
 use starling_base::lock;
 use starling_model::node_health::NodeStatus;
 use starling_model::samples::Samples;
 use starling_model::spec::limits::NODES_MAX;
 use starling_os::shared_folder;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::sampling;
 
 use super::Keeper;
 use crate::driver::NativeState;

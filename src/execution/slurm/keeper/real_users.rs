@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-use starling_backend::files::read_json;
 use starling_base::{CompactSort, lock};
 use starling_model::config::SubmitAs;
 use starling_model::{JobSpec, sbatch};
 use starling_os::shared_folder::{self, ENTER, READ};
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::files::read_json;
 
 use super::Keeper;
 use crate::access;

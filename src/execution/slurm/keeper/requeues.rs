@@ -3,11 +3,11 @@
 //! Scripts name their checkpoints after `SLURM_JOB_ID`, which a requeue does not change. The batch job gets the next
 //! attempt's name and folder. It can run nothing until then, because the token of its old folder is spent.
 
-use starling_backend::allocation::EARLIER_RESTARTS_FILE;
-use starling_backend::files::{read_json, write_json};
 use starling_base::{Epoch, Instant, Span, lock};
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::allocation::EARLIER_RESTARTS_FILE;
+use starling_supervisor::files::{read_json, write_json};
 
 use super::Keeper;
 use crate::driver::NativeJob;

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::SystemTime;
 
-use starling_backend::files::AttemptDir;
 use starling_base::{CompactCollect, CompactSort, Instant, Span, lock};
 use starling_model::Outcome;
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::files::AttemptDir;
 
 use super::{Act, FRESH, Keeper, Live, Phase};
 use crate::driver::{NativeJob, SubmitError};

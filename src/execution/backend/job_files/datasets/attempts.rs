@@ -14,15 +14,15 @@ use starling_model::flow::{Class, Flow};
 use starling_os::task::SpawnBoxed;
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::prefetch::StagedData;
+use starling_supervisor::attempt_keys::parse_key_of;
+use starling_supervisor::dataset_stream::swap_link;
+use starling_supervisor::files::{optional, read_json, write_json};
+use starling_supervisor::node_cache::{Plan, Planned};
+use starling_supervisor::workspace::{blocking, failed};
 use tokio_util::sync::CancellationToken;
 
-use super::node_cache::{Plan, Planned};
-use super::stream::swap_link;
 use super::{Datasets, Lease};
-use crate::attempt_keys::parse_key_of;
-use crate::files::{optional, read_json, write_json};
 use crate::job_files::parts::Parts;
-use crate::job_files::workspace::{blocking, failed};
 
 /// No dataset's name begins with an underscore.
 const ATTEMPTS: &str = "_attempts";

@@ -11,8 +11,6 @@
 
 mod attempts;
 mod mirrors;
-pub mod node_cache;
-pub mod stream;
 #[cfg(test)]
 mod tests;
 
@@ -29,12 +27,12 @@ use starling_model::flow::Flow;
 use starling_model::object::check_name;
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::workspace::{Workspace, blocking};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::mirrors::{Mirror, Mirrors};
 use super::Trees;
 use crate::Backend;
-use crate::job_files::workspace::{Workspace, blocking};
 
 /// How often the progress of a transfer is sampled.
 const TICK: Duration = Duration::from_secs(1);

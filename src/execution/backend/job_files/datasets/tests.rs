@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use starling_model::files::Tree;
+use starling_supervisor::node_cache::NodeCache;
 
-use super::node_cache::NodeCache;
 use super::*;
 
 fn dataset(number: u8, bytes: u64) -> DatasetUse {

@@ -5,9 +5,9 @@ use std::{fs, io};
 
 use starling_os::{private, shared_folder};
 use starling_protocol::disks::MachineStorage;
+use starling_supervisor::job_cache::is_folder_name;
 
 use super::{JobFiles, Leftovers, entries};
-use crate::job_cache::is_folder_name;
 
 /// Blocks.
 pub(super) fn clean(files: &JobFiles, disk: &Leftovers, tenant: &str) -> MachineStorage {

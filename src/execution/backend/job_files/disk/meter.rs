@@ -14,12 +14,12 @@ use starling_os::task::spawn_blocking;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::disks::{FolderSizes, HomeSize};
 use starling_protocol::overrun::LOW_DISK_ROOM;
+use starling_supervisor::job_cache::is_folder_name;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::writers::{ProcessTree, Written, divide};
 use super::{JobFiles, Leftovers, entries};
-use crate::job_cache::is_folder_name;
 
 /// The pause between two measurements while trees come and go, and the further pause while none do.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
@@ -39,13 +39,13 @@ pub struct Measurement {
     /// The bytes that can be stored before the reserve is reached, if caches and garbage give way.
     pub room: u64,
     /// The part of that which is garbage. It is added up only until there is no shortage.
-    pub(crate) expendable: u64,
+    pub expendable: u64,
     /// What jobs have there. It is empty while there is plenty of room.
     pub sizes: FolderSizes,
     /// The tenants of those attempts.
-    pub(crate) owners: BTreeMap<AttemptKey, String>,
+    pub owners: BTreeMap<AttemptKey, String>,
     /// The attempts that have not ended.
-    pub(crate) running: BTreeSet<AttemptKey>,
+    pub running: BTreeSet<AttemptKey>,
 }
 
 /// One walk through the folders, which can hold millions of files.

@@ -16,12 +16,12 @@ use starling_os::task::spawn_blocking;
 use starling_protocol::BackendCommand;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::disks::{DiskRequest, HomeSize, MachineStorage};
+use starling_supervisor::isolation::users::HOMES;
+use starling_supervisor::job_cache::OFFER_VARIABLE;
 
 pub use self::meter::{DiskMeter, Measurement};
 use super::JobFiles;
 use super::leftovers::Leftovers;
-use crate::isolation::users::HOMES;
-use crate::job_cache::OFFER_VARIABLE;
 
 /// A peer waits a little longer than this for its agents.
 const CLEANED_WITHIN: Duration = Duration::from_secs(6);
@@ -73,12 +73,12 @@ impl Leftovers {
 
 impl JobFiles {
     /// Names the tenant of an attempt that an earlier run may have started.
-    pub(crate) fn set_tenant(&self, key: AttemptKey, tenant: &str) {
+    pub fn set_tenant(&self, key: AttemptKey, tenant: &str) {
         lock(&self.tenants).of_attempts.insert(key, tenant.into());
     }
 
     /// All that is deleted if files would not fit otherwise. Blocks.
-    pub(crate) fn garbage_bytes(&self) -> u64 {
+    pub fn garbage_bytes(&self) -> u64 {
         self.leftovers.as_ref().map_or(0, |disk| disk.expendable_bytes(u64::MAX))
     }
 
@@ -105,7 +105,8 @@ impl JobFiles {
         own.into_iter().chain(agents.unwrap_or_default()).collect()
     }
 
-    pub(crate) async fn ask_own_disk(self: &Arc<Self>, request: DiskRequest) -> MachineStorage {
+    /// Carries out a request on this machine's disk.
+    pub async fn ask_own_disk(self: &Arc<Self>, request: DiskRequest) -> MachineStorage {
         let (this, Some(disk)) = (self.clone(), self.leftovers.clone()) else {
             return MachineStorage::default();
         };

@@ -8,11 +8,11 @@ use std::path::Path;
 use starling_base::{CompactSort, lock};
 use starling_protocol::disks::MachineStorage;
 use starling_protocol::storage::SpaceUse;
+use starling_supervisor::attempt_keys::parse_key_of;
+use starling_supervisor::isolation::users::HOMES;
+use starling_supervisor::job_cache;
 
 use super::{JobFiles, Leftovers, entries};
-use crate::attempt_keys::parse_key_of;
-use crate::isolation::users::HOMES;
-use crate::job_cache;
 
 /// The most files and folders that one measurement looks at.
 const ENTRIES_MAX: usize = 200_000;

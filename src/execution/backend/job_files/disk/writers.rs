@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 
 use starling_os::processes::{self, Process};
-
-use crate::files::AttemptDir;
+use starling_supervisor::files::AttemptDir;
 
 /// What an attempt's processes have written so far, to any file.
 #[derive(Debug, Clone, Copy, Default)]

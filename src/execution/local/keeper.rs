@@ -1,0 +1,498 @@
+//! Tracks and reconciles the attempts on this machine (the "keeper"). Every call may block briefly on the disk.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::{fs, io};
+
+use rustix::fs::{Mode, mkfifoat};
+use starling_backend::provisions::Provider;
+use starling_base::{CompactSort, ContactId, Instant, lock};
+use starling_model::Outcome;
+use starling_model::config::JobsConfig;
+use starling_model::staging::Staging;
+use starling_model::topology::Topology;
+use starling_os::{clock, private, shared_folder};
+use starling_protocol::api::{AttemptKey, StartCommand};
+use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::attempt_keys::attempts_to_adopt;
+use starling_supervisor::container::probe::ContainerRuntime;
+use starling_supervisor::dataset_stream::ENDED_EARLY;
+use starling_supervisor::files::{AttemptDir, Binding, Ended, Stop};
+use starling_supervisor::isolation::Isolation;
+use starling_supervisor::lease::Lease;
+use starling_supervisor::{container, environment, files, guard, limits, secrets};
+use tokio::sync::Notify;
+
+use super::guard_spec::guard_spec;
+use super::health::Slots;
+use super::nodes::Nodes;
+use super::{LocalConfig, orphan};
+use crate::guard_spec::Host;
+
+/// Commands and checks of one attempt come one after another; attempts share this many locks.
+const LOCKS: usize = 64;
+
+/// An attempt that has not ended, as far as was read.
+#[derive(Default)]
+struct Live {
+    /// The guard, where this process started it.
+    child: Option<Child>,
+    announced: bool,
+    complained: bool,
+    /// What was said of what it needs.
+    staged: Option<Staging>,
+}
+
+/// See the module.
+pub struct Keeper {
+    pub(super) config: LocalConfig,
+    pub(super) isolation: Arc<Isolation>,
+    pub(super) provider: Provider,
+    pub(super) unpausable: starling_supervisor::unpausable::Unpausable,
+    pub(super) enforces_requests: bool,
+    /// Wakes the watcher: there are events.
+    pub(super) changed: Notify,
+    live: Mutex<BTreeMap<AttemptKey, Live>>,
+    locks: Vec<Mutex<()>>,
+    events: Mutex<VecDeque<BackendEvent>>,
+    forgotten: Mutex<VecDeque<AttemptKey>>,
+    ended: Mutex<Vec<Child>>,
+    /// Renewals that this run has written, until those of earlier runs were dropped.
+    leases: Mutex<Option<BTreeSet<PathBuf>>>,
+    pub(super) runtime: Arc<ContainerRuntime>,
+    removals: orphan::Removals,
+    /// Unset if the GPUs are only declared.
+    pub(super) slots: OnceLock<Slots>,
+    /// Why GPUs of this machine are not offered.
+    pub(super) unused_gpus: Mutex<Vec<String>>,
+    pub(super) nodes: Nodes,
+    pub(super) remote_ranks: Mutex<BTreeMap<AttemptKey, super::RemoteRank>>,
+    pub(super) topologies: OnceLock<BTreeMap<String, Topology>>,
+}
+
+impl Keeper {
+    pub(super) fn new(mut config: LocalConfig, jobs: &JobsConfig) -> io::Result<Self> {
+        private::make(&config.state_dir)?;
+        // Guards start elsewhere: every path they get is absolute.
+        config.state_dir = fs::canonicalize(&config.state_dir)?;
+        private::folder(&config.attempts())?;
+        private::folder(&config.contacts())?;
+        match mkfifoat(rustix::fs::CWD, config.news(), Mode::RUSR | Mode::WUSR) {
+            Ok(()) => {}
+            Err(rustix::io::Errno::EXIST) => {
+                private::tighten(&config.news())?;
+            }
+            Err(e) => return Err(e.into()),
+        }
+        if jobs.enforce_requests {
+            // The peer may have to divide its cgroup, before podman leaves a process there.
+            limits::check(config.cgroups);
+        }
+        Ok(Self {
+            isolation: Arc::new(Isolation::new(&config.isolation, &config.state_dir, &config.self_exe)),
+            provider: Provider::new(jobs, &config.attempts()),
+            enforces_requests: jobs.enforce_requests,
+            runtime: ContainerRuntime::new(config.container_runtime.clone(), jobs.container_options.clone()),
+            config,
+            changed: Notify::new(),
+            unpausable: Default::default(),
+            live: Mutex::default(),
+            locks: (0..LOCKS).map(|_| Mutex::new(())).collect(),
+            events: Mutex::default(),
+            forgotten: Mutex::default(),
+            ended: Mutex::default(),
+            leases: Mutex::new(Some(BTreeSet::new())),
+            removals: Default::default(),
+            slots: OnceLock::new(),
+            unused_gpus: Mutex::default(),
+            nodes: Nodes::default(),
+            remote_ranks: Mutex::default(),
+            topologies: OnceLock::new(),
+        })
+    }
+
+    pub(super) fn dir(&self, key: AttemptKey) -> AttemptDir {
+        AttemptDir::new(self.config.attempts().join(key.to_string()))
+    }
+
+    /// The folders of the attempts that have not ended.
+    pub(super) fn live_dirs(&self) -> Vec<AttemptDir> {
+        lock(&self.live).keys().map(|key| self.dir(*key)).collect()
+    }
+
+    fn hold(&self, key: AttemptKey) -> MutexGuard<'_, ()> {
+        let spread =
+            key.job.0.iter().fold(key.epoch.0, |sum, b| sum.wrapping_mul(31).wrapping_add(u64::from(*b)));
+        lock(&self.locks[usize::try_from(spread % LOCKS as u64).unwrap_or(0)])
+    }
+
+    pub(super) fn say(&self, event: BackendEvent) {
+        lock(&self.events).push_back(event);
+        self.changed.notify_one();
+    }
+    pub(super) fn next_event(&self) -> Option<BackendEvent> {
+        lock(&self.events).pop_front()
+    }
+    pub(super) fn live(&self) -> Vec<AttemptKey> {
+        lock(&self.live).keys().copied().collect()
+    }
+
+    /// Reads what an earlier run of the peer left, and says it.
+    pub(super) fn adopt(&self) -> io::Result<()> {
+        let (mut running, mut orphans, mut over, mut forgotten) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for (key, dir) in attempts_to_adopt(&self.config.attempts())? {
+            if let Some(when) = dir.forgotten() {
+                forgotten.push((when, key));
+            } else if let Some(ended) = dir.ended()? {
+                over.push((key, ended));
+            } else if dir.locked()? {
+                running.push((key, dir));
+            } else if !dir.token_taken() && dir.revoke_token()? {
+                // Never begun, and now never will be under this folder; a new command makes a new one.
+                fs::remove_dir_all(dir.path())?;
+            } else {
+                orphans.push(key);
+            }
+        }
+        forgotten.compact_sort();
+        *lock(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
+        self.drop_old_leases(&running)?;
+        self.say(BackendEvent::Adopted { running: running.iter().map(|(key, _)| *key).collect() });
+        self.nodes.first_event().into_iter().for_each(|event| self.say(event));
+        for key in running.into_iter().map(|(key, _)| key).chain(orphans) {
+            lock(&self.live).insert(key, Live::default());
+            self.check(key);
+        }
+        for (key, ended) in over {
+            self.say_ended(key, ended);
+        }
+        Ok(())
+    }
+
+    /// Renewals of contacts that no running attempt follows are of no use; but a contact may have been renewed already, or be
+    /// renewed meanwhile.
+    fn drop_old_leases(&self, running: &[(AttemptKey, AttemptDir)]) -> io::Result<()> {
+        let mut leases = lock(&self.leases);
+        let mut used = leases.take().unwrap_or_default();
+        for (_, dir) in running {
+            let contacts = self.config.contacts();
+            let Some(binding) = files::optional(dir.binding())? else { continue };
+            let leases = binding.each().map(|b| files::lease_path(&contacts, b));
+            used.extend(leases.flat_map(|path| [path.with_extension("tmp"), path]));
+        }
+        for entry in fs::read_dir(self.config.contacts())? {
+            let path = entry?.path();
+            if !used.contains(&path) {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) -> io::Result<()> {
+        let lease = Lease::new(sent_at, clock::boot_id()?);
+        let path = files::lease_path(&self.config.contacts(), Binding::to((contact, incarnation)));
+        let mut leases = lock(&self.leases);
+        if let Some(written) = leases.as_mut() {
+            written.insert(path.clone());
+            written.insert(path.with_extension("tmp"));
+        }
+        lease.write(&path)
+    }
+
+    pub(super) fn command(&self, command: BackendCommand) {
+        match command {
+            BackendCommand::Start(start) => self.start(&start),
+            BackendCommand::Stop { key, notice, reason } => self.stop(key, Stop { reason, notice }),
+            BackendCommand::Rebind { key, to, and } => {
+                let _held = self.hold(key);
+                let dir = self.dir(key);
+                match dir.rebind(Binding { and, ..Binding::to(to) }) {
+                    Ok(()) => dir.wake(),
+                    Err(error) => {
+                        tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be bound to a new lease");
+                        // The record may name the new contact soon: renewals of the old one must not keep it alive.
+                        if let Err(error) = dir.unbind() {
+                            tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt stays bound to its old lease");
+                        }
+                    }
+                }
+            }
+            BackendCommand::Forget { key } => self.forget(key),
+        }
+    }
+
+    fn start(&self, start: &StartCommand) {
+        let key = start.key;
+        let _held = self.hold(key);
+        let dir = self.dir(key);
+        if let Some(why) = self.nodes.refusal(&start.shares).filter(|_| dir.is_absent()) {
+            return self.close_unstarted(key, Outcome::Refused(why));
+        }
+        match self.prepare(start, &dir) {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(reason) => return self.close_unstarted(key, Outcome::NotStarted(reason)),
+        }
+        match self.spawn_guard(&dir, start) {
+            Ok(child) => {
+                // Otherwise another guard is about to migrate a rank anyway.
+                if self.config.cgroups && lock(&self.live).values().all(|live| live.announced) {
+                    starling_supervisor::cgroup::prepare_migration(child.id());
+                }
+                lock(&self.live).insert(key, Live { child: Some(child), ..Live::default() });
+            }
+            Err(error) => match dir.revoke_token() {
+                Ok(true) => {
+                    let reason = format!("its guard could not be started: {error}");
+                    self.close_unstarted(key, Outcome::NotStarted(reason));
+                }
+                _ => {
+                    tracing::error!(%key, trace = self.dir(key).trace(), %error, "a guard could not be started")
+                }
+            },
+        }
+    }
+
+    /// True if a guard is wanted. What is known already is said again.
+    fn prepare(&self, start: &StartCommand, dir: &AttemptDir) -> Result<bool, String> {
+        let key = start.key;
+        if !dir.is_absent() {
+            match dir.ended() {
+                Ok(Some(ended)) => self.say_ended(key, ended),
+                Ok(None) if lock(&self.live).contains_key(&key) => {
+                    if let Ok(Some(started)) = dir.started() {
+                        self.say(BackendEvent::Started { key, at: started.at });
+                    }
+                }
+                Ok(None) => return Ok(true),
+                Err(error) => {
+                    tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome")
+                }
+            }
+            return Ok(false);
+        }
+        let runtime = start.spec.image.as_ref().and_then(|_| self.runtime.program());
+        let devices = self.slots.get().map(Slots::devices);
+        let host = Host { config: &self.config, dir: dir.path(), runtime: runtime.as_deref() };
+        let mut given =
+            self.provider.provide(&start.spec, &self.config.isolation.config, self.isolation.has_users());
+        given.container_options.extend(runtime.iter().flat_map(|_| self.runtime.options()));
+        let remote = lock(&self.remote_ranks).get(&key).cloned();
+        given.only_rank = remote.as_ref().map(|remote| remote.rank as usize);
+        let named = remote.as_ref().map(|remote| StartCommand { key: remote.key, ..start.clone() });
+        let named = named.as_ref().unwrap_or(start);
+        let mut spec = guard_spec(named, &host, devices.as_deref(), Some(&self.isolation), &given)?;
+        remote.iter().for_each(|remote| remote.adapt(&mut spec));
+        if let Some(slots) = self.slots.get() {
+            slots.assign(start);
+        }
+        if self.enforces_requests {
+            limits::plan(&mut spec, &start.spec.resources);
+        }
+        let confinement = self.isolation.confine(start, &self.config.datasets, &mut spec, dir.path())?;
+        let confinement = confinement.map(|confinement| confinement.with_cache(&given.cache));
+        let confine = |folder: &std::path::Path| {
+            remote.iter().try_for_each(|remote| remote.write(folder))?;
+            confinement.iter().try_for_each(|c| c.write(folder))
+        };
+        let made = dir.prepare_with(&spec, Binding::to(start.binding), &confine);
+        let made = made.map_err(|e| format!("its folder could not be made: {e}"))?;
+        if made && !spec.staging.parts.is_empty() {
+            self.say(BackendEvent::Staging { key, staging: Box::new(spec.staging) });
+        }
+        Ok(made)
+    }
+
+    fn spawn_guard(&self, dir: &AttemptDir, start: &StartCommand) -> io::Result<Child> {
+        let values = match start.secrets.0.is_empty() {
+            true => Stdio::null(),
+            false => secrets::memory_file(&secrets::encode(&start.secrets))?.into(),
+        };
+        Command::new(&self.config.self_exe)
+            .arg("guard")
+            .arg(dir.path())
+            .env_clear()
+            .envs(
+                start
+                    .spec
+                    .image
+                    .as_ref()
+                    .map_or_else(environment::guard_env, |_| container::client::environment()),
+            )
+            .envs(environment::SMALL_HEAP)
+            .current_dir("/")
+            .stdin(values)
+            .stdout(Stdio::null())
+            .stderr(dir.guard_log()?)
+            .spawn()
+    }
+
+    /// Under a name that nothing ever ran under, and now never will.
+    fn close_unstarted(&self, key: AttemptKey, outcome: Outcome) {
+        let ended = Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
+        if let Err(error) = self.dir(key).close_unstarted(&ended) {
+            // It did not start; a full disk must not keep that from being said.
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt did not start");
+        }
+        self.say_ended(key, ended);
+    }
+
+    fn stop(&self, key: AttemptKey, stop: Stop) {
+        let _held = self.hold(key);
+        let dir = self.dir(key);
+        match dir.ended() {
+            Ok(Some(ended)) => return self.say_ended(key, ended),
+            Ok(None) => {}
+            Err(error) => {
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
+            }
+        }
+        let unstarted = dir.is_absent() || dir.revoke_token().unwrap_or(false);
+        if unstarted {
+            if let Some(child) = lock(&self.live).remove(&key).and_then(|l| l.child) {
+                lock(&self.ended).push(child);
+            }
+            return self.close_unstarted(key, guard::stopped_by(stop.reason));
+        }
+        match dir.write_stop(stop) {
+            Ok(()) => dir.wake(),
+            Err(error) => {
+                tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot send a stop request to an attempt")
+            }
+        }
+    }
+
+    fn forget(&self, key: AttemptKey) {
+        let _held = self.hold(key);
+        let dir = self.dir(key);
+        match dir.ended() {
+            Ok(Some(_)) if dir.forgotten().is_none() => {}
+            Ok(Some(_)) => return,
+            Ok(None) => {
+                return tracing::debug!(%key, trace = self.dir(key).trace(), "asked to forget an attempt that has not ended");
+            }
+            Err(error) => {
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
+            }
+        }
+        if let Err(error) = dir.forget() {
+            return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be cleaned up");
+        }
+        self.provider.release();
+        let mut forgotten = lock(&self.forgotten);
+        forgotten.push_back(key);
+        while forgotten.len() > self.config.attempts_kept {
+            let Some(oldest) = forgotten.pop_front() else { break };
+            if let Err(error) = shared_folder::remove_all(self.dir(oldest).path()) {
+                tracing::warn!(key = %oldest, trace = self.dir(oldest).trace(), %error, "an old attempt's folder could not be removed");
+            }
+        }
+    }
+
+    /// Looks whether an attempt started or ended, or lost its guard.
+    pub(super) fn check(&self, key: AttemptKey) {
+        let _held = self.hold(key);
+        let dir = self.dir(key);
+        let announced = match lock(&self.live).get(&key) {
+            Some(live) => live.announced,
+            None => return,
+        };
+        if !announced {
+            self.look_at_staging(key, &dir);
+        }
+        if !announced && let Ok(Some(started)) = dir.started() {
+            if let Some(live) = lock(&self.live).get_mut(&key) {
+                live.announced = true;
+            }
+            if let Some(text) = dir.note() {
+                self.say(BackendEvent::Note { key, text });
+            }
+            self.say(BackendEvent::Started { key, at: started.at });
+        }
+        if let Some(why) = starling_supervisor::unpausable::reason(&dir) {
+            self.say(self.unpausable.note(key, &why));
+        }
+        // Whether the guard lives is asked first: the last thing that it does is to write the end.
+        let ended = match self.guarded(key, &dir) {
+            Ok(true) => dir.ended(),
+            Ok(false) => {
+                // A full disk may have kept its folder from being made, or the word that it did not start
+                // from being written: a folder is made whole, so nothing ran in this one.
+                if matches!(dir.ended(), Ok(None)) && dir.never_made() {
+                    let why = "the disk was full when it was to start".to_owned();
+                    return self.close_unstarted(key, Outcome::NotStarted(why));
+                }
+                dir.ended().and_then(|e| e.map_or_else(|| orphan::close(&dir, &self.removals), Ok)).map(Some)
+            }
+            Err(error) => Err(error),
+        };
+        match ended {
+            Ok(Some(ended)) => {
+                if let Some(child) = lock(&self.live).remove(&key).and_then(|l| l.child) {
+                    lock(&self.ended).push(child);
+                }
+                self.say_ended(key, ended);
+            }
+            Ok(None) => {}
+            Err(error) => self.complain(key, &error),
+        }
+    }
+
+    /// Says how far what it needs has come, where that is something new. Attempts are looked at once a second.
+    fn look_at_staging(&self, key: AttemptKey, dir: &AttemptDir) {
+        // One that cannot be read is no news.
+        let Ok(Some(staging)) = dir.staging() else { return };
+        let mut all = lock(&self.live);
+        let Some(live) = all.get_mut(&key).filter(|live| live.staged.as_ref() != Some(&staging)) else {
+            return;
+        };
+        live.staged = Some(staging.clone());
+        drop(all);
+        self.say(BackendEvent::Staging { key, staging: Box::new(staging) });
+    }
+
+    fn complain(&self, key: AttemptKey, error: &io::Error) {
+        if let Some(live) = lock(&self.live).get_mut(&key)
+            && !std::mem::replace(&mut live.complained, true)
+        {
+            tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot close an attempt whose supervisor is gone; retrying");
+        }
+    }
+
+    fn guarded(&self, key: AttemptKey, dir: &AttemptDir) -> io::Result<bool> {
+        if let Some(live) = lock(&self.live).get_mut(&key)
+            && let Some(child) = &mut live.child
+        {
+            if child.try_wait()?.is_none() {
+                return Ok(true);
+            }
+            // Another one may have been first to take the lock.
+            live.child = None;
+        }
+        dir.locked()
+    }
+
+    /// Takes the exit codes of guards that are done.
+    pub(super) fn reap(&self) {
+        lock(&self.ended).retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+    }
+
+    fn say_ended(&self, key: AttemptKey, ended: Ended) {
+        let Ended { outcome, started_at, at, .. } = ended;
+        let is_new = |note: &String| note.starts_with(limits::KILLED) || note.starts_with(ENDED_EARLY);
+        if let Some(text) = self.dir(key).note().filter(is_new) {
+            self.say(BackendEvent::Note { key, text });
+        }
+        // Podman and Docker report their own failures as 125 or 126.
+        if matches!(outcome, Outcome::NotStarted(_) | Outcome::Exited(125 | 126))
+            && self.dir(key).spec().is_ok_and(|spec| spec.containers.is_some())
+        {
+            self.runtime.with_trial().probe_soon();
+        }
+        self.say(BackendEvent::Ended { key, outcome, started_at, at });
+    }
+}

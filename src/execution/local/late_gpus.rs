@@ -1,0 +1,49 @@
+//! Looks for GPUs that appear after the peer's start, as when their driver is loaded later.
+
+use std::path::Path;
+
+use starling_base::lock;
+use starling_model::gpu::Vendor;
+use starling_model::gpu_share;
+use starling_protocol::BackendEvent;
+use starling_protocol::api::ClusterState;
+use starling_supervisor::gpus;
+
+use super::discovery;
+use super::health::{self, Slots};
+use super::keeper::Keeper;
+
+/// Whether a full look could find something. Unlike that, it starts no program.
+fn has_any_sign() -> bool {
+    [Vendor::Nvidia, Vendor::Amd].into_iter().any(|vendor| gpus::list(vendor) != Ok(Vec::new()))
+        || Path::new("/dev/davinci_manager").exists()
+}
+
+/// Offers the GPUs that have no slot yet, and says whether the core was told of new ones. Blocks.
+pub(super) fn look(keeper: &Keeper) -> bool {
+    let config = &keeper.config;
+    if !has_any_sign() {
+        lock(&keeper.unused_gpus).clear();
+        return false;
+    }
+    if !config.declared.is_empty() {
+        if let Some(devices) = discovery::behind_declared(&config.declared, config.canonical_gpu) {
+            keeper.slots.get_or_init(|| Slots::new(None, devices));
+        }
+        return false;
+    }
+    let (found, devices) = discovery::look_with_devices(config.peer.as_str(), config.canonical_gpu);
+    *lock(&keeper.unused_gpus) = found.warnings;
+    let Some((node, slots)) = found.node.zip(keeper.slots.get()) else { return false };
+    if !slots.grow(node.gpu_model.clone(), devices) {
+        return false;
+    }
+    health::try_new_program(keeper);
+    tracing::info!("found {} x {}", node.gpus, node.gpu_model.as_deref().unwrap_or_default());
+    let nodes = vec![node];
+    let state = ClusterState { gpu_sharing: gpu_share::local(&nodes), nodes, ..ClusterState::default() };
+    keeper.say(BackendEvent::Cluster(Box::new(state)));
+    // The core's new table of nodes knows no restrictions.
+    keeper.nodes.first_event().into_iter().for_each(|event| keeper.say(event));
+    true
+}

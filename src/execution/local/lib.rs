@@ -1,0 +1,399 @@
+//! The `local` backend treats this machine as a cluster.
+//!
+//! Every attempt has a folder and a supervisor process (`guard`), and both outlive the peer. The peer may therefore
+//! crash, stop or be upgraded while jobs run, and it finds them again by their folders. The peer only prepares the
+//! folder, starts the guard, passes on lease renewals and requests, and reports what it reads in the folder.
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+pub mod discovery;
+pub(crate) mod guard_spec;
+mod health;
+pub mod images;
+mod keeper;
+mod late_gpus;
+mod nodes;
+mod orphan;
+mod remote_rank;
+mod survey;
+mod watch;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use starling_backend::common_spec::LogLimits;
+use starling_backend::{Backend, Discovery};
+use starling_base::{Bytes, ContactId, Instant, PeerName, Span, lock};
+use starling_model::NodeCapacity;
+use starling_model::check::Check;
+use starling_model::config::ExtraConfig;
+use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::samples::Samples;
+use starling_os::supervisor::essential;
+use starling_os::task::{self, SpawnBoxed};
+use starling_protocol::api::AttemptKey;
+use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::inside::Target;
+use starling_supervisor::inside::entrance::Entrance;
+use starling_supervisor::isolation::Policy;
+use starling_supervisor::replica::Stream;
+use starling_supervisor::replica::port::Program;
+use starling_supervisor::secrets::SecretSource;
+use starling_supervisor::workspace::Workspace;
+use starling_supervisor::{guard, inside};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use self::discovery::CanonicalGpu;
+use self::keeper::Keeper;
+pub use self::orphan::is_inferred;
+pub use self::remote_rank::RemoteRank;
+
+/// What the local backend is told.
+#[derive(Debug, Clone)]
+pub struct LocalConfig {
+    /// The peer's state folder; `attempts/`, `work/`, `contacts/` and `news` in it are this backend's.
+    pub state_dir: PathBuf,
+    /// The `starling` binary, run as `starling guard DIR`.
+    pub self_exe: PathBuf,
+    /// The cluster's name, STARLING_CLUSTER.
+    pub peer: PeerName,
+    /// Nodes to offer instead of this machine's own; shown as virtual.
+    pub declared: Vec<NodeCapacity>,
+    /// Time between notice (SIGTERM) and kill where a stop does not say otherwise.
+    pub notice: Span,
+    /// Output kept per stream.
+    pub logs: LogLimits,
+    /// Ended and forgotten attempts whose logs and working folders are kept.
+    pub attempts_kept: usize,
+    /// Container runtime; none means podman or docker from PATH.
+    pub container_runtime: Option<PathBuf>,
+    /// Give every attempt a cgroup where the system allows it. Without one, a guard still ends its whole tree;
+    /// but if the guard itself is killed, a process that left its session and wiped its environment is not found.
+    pub cgroups: bool,
+    /// Where the datasets that are declared here lie, by name: a job that names one is given its path.
+    pub datasets: BTreeMap<String, PathBuf>,
+    /// Their sizes, where they are known.
+    pub dataset_bytes: BTreeMap<String, Bytes>,
+    /// What jobs are kept away from.
+    pub isolation: Policy,
+    /// Names GPUs.
+    pub canonical_gpu: CanonicalGpu,
+    /// The time between two samples of an attempt. None means that attempts are not sampled.
+    pub sample_every: Option<Span>,
+}
+
+impl LocalConfig {
+    /// With defaults: 30 s notice, 4 log files of 16 MiB, 1,000 attempts kept, GPU names as NVML gives them.
+    pub fn new(state_dir: PathBuf, self_exe: PathBuf, peer: PeerName) -> Self {
+        Self {
+            state_dir,
+            self_exe,
+            peer,
+            declared: Vec::new(),
+            notice: Span::secs(30),
+            logs: LogLimits::default(),
+            attempts_kept: 1_000,
+            container_runtime: None,
+            cgroups: true,
+            datasets: BTreeMap::new(),
+            dataset_bytes: BTreeMap::new(),
+            isolation: Policy::default(),
+            canonical_gpu: |name, _| Some(name.to_owned()),
+            sample_every: None,
+        }
+    }
+    fn attempts(&self) -> PathBuf {
+        self.state_dir.join("attempts")
+    }
+    pub(crate) fn contacts(&self) -> PathBuf {
+        self.state_dir.join("contacts")
+    }
+    pub(crate) fn news(&self) -> PathBuf {
+        self.state_dir.join("news")
+    }
+}
+
+/// Runs attempts on this machine.
+pub struct LocalBackend {
+    keeper: Arc<Keeper>,
+    images: Arc<images::PulledImages>,
+    secrets: std::sync::OnceLock<Arc<dyn SecretSource>>,
+    /// The replicas that the peer has connected to.
+    replicas: Mutex<BTreeMap<AttemptKey, Arc<Program>>>,
+    /// The attempts that somebody has entered.
+    entrances: Mutex<BTreeMap<AttemptKey, Arc<Entrance>>>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl LocalBackend {
+    /// Makes its folders. Nothing is started, adopted or cleaned before `adopt`.
+    pub fn new(config: LocalConfig) -> std::io::Result<Self> {
+        Self::with_extra(config, &ExtraConfig::default())
+    }
+
+    /// The same with further settings.
+    pub fn with_extra(config: LocalConfig, extra: &ExtraConfig) -> std::io::Result<Self> {
+        let keeper = Arc::new(Keeper::new(config, &extra.jobs)?);
+        Ok(Self {
+            images: images::PulledImages::open(keeper.config.state_dir.join("pulled-images")),
+            keeper,
+            secrets: Default::default(),
+            replicas: Mutex::default(),
+            entrances: Mutex::default(),
+            tasks: TaskTracker::new(),
+            stop: CancellationToken::new(),
+        })
+    }
+
+    /// Call it before the attempt's start.
+    #[doc(hidden)]
+    pub fn run_as(&self, key: AttemptKey, rank: RemoteRank) {
+        lock(&self.keeper.remote_ranks).insert(key, rank);
+    }
+
+    #[doc(hidden)]
+    pub fn provider(&self) -> &starling_backend::provisions::Provider {
+        &self.keeper.provider
+    }
+
+    /// Why GPUs get no new jobs, and what to do about it.
+    #[doc(hidden)]
+    pub fn gpu_warnings(&self) -> impl Iterator<Item = String> {
+        let devices = self.keeper.slots.get().map(health::Slots::devices).unwrap_or_default();
+        health::withheld(&devices).into_iter().map(|(text, advice)| format!("{text}. {advice}"))
+    }
+
+    /// The folder of an attempt.
+    pub fn attempt_dir(&self, key: AttemptKey) -> PathBuf {
+        self.keeper.dir(key).path().to_owned()
+    }
+}
+
+impl Drop for LocalBackend {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
+}
+
+#[async_trait]
+impl Backend for LocalBackend {
+    fn kind(&self) -> &'static str {
+        "local"
+    }
+
+    async fn discover(&self) -> anyhow::Result<Discovery> {
+        self.keeper.runtime.checks().await;
+        let keeper = self.keeper.clone();
+        let discover = move || keeper.isolation.check_required().map(|()| keeper.discover());
+        task::spawn_blocking(discover).await?.map_err(anyhow::Error::msg)
+    }
+
+    fn container_runtime(&self) -> Option<tokio::sync::watch::Receiver<Option<String>>> {
+        Some(self.keeper.runtime.offered())
+    }
+
+    fn set_multi_user(&self, has_users: bool) {
+        self.keeper.isolation.set_has_users(has_users);
+    }
+
+    fn isolation(&self) -> Option<starling_model::isolation::Status> {
+        Some(self.keeper.isolation.status_with(&self.keeper.live_dirs()))
+    }
+
+    fn exposure(&self, folder: &std::path::Path) -> Option<String> {
+        self.keeper.isolation.exposure(&self.keeper.config.datasets, &self.keeper.live_dirs(), folder)
+    }
+
+    async fn checks(&self) -> Vec<Check> {
+        let keeper = self.keeper.clone();
+        let check = move || {
+            let config = &keeper.config;
+            let mut checks =
+                keeper.provider.checks(&config.isolation.config, &config.self_exe, &config.attempts(), "");
+            checks.extend(keeper.check_limits());
+            checks.extend(keeper.check_removals());
+            checks.extend(
+                starling_supervisor::unpausable::check_machine(config.cgroups)
+                    .or_else(|| keeper.unpausable.check()),
+            );
+            checks
+        };
+        let (checks, runtime) =
+            tokio::join!(task::spawn_blocking(check), self.keeper.runtime.with_trial().checks());
+        [checks.unwrap_or_default(), runtime, health::checks(&self.keeper)].concat()
+    }
+
+    async fn prefetch_image(
+        &self,
+        image: &str,
+        _every_node: bool,
+        progress: starling_backend::pull::PullProgress<'_>,
+    ) -> Result<(), String> {
+        let runtime =
+            self.keeper.runtime.program().ok_or("neither podman nor docker is installed at this cluster")?;
+        self.keeper.isolation.check_prefetch(image)?;
+        let login = self.secrets.get().filter(|source| source.has_registry_login());
+        let login = login.map(|source| (&**source, self.keeper.config.state_dir.as_path()));
+        starling_backend::pull::pull(&runtime, image, login, progress)
+            .await
+            .inspect(|()| self.images.note(image, true))
+    }
+
+    fn images(&self) -> Option<tokio::sync::watch::Receiver<Vec<starling_model::report::Item>>> {
+        Some(self.images.present.subscribe())
+    }
+
+    fn serve_secrets(&self, source: Arc<dyn SecretSource>) {
+        self.secrets.get_or_init(|| source);
+    }
+
+    fn versions(&self) -> starling_model::drivers::Versions {
+        let devices = self.keeper.slots.get().map(health::Slots::devices).unwrap_or_default();
+        devices.first().map(|device| starling_supervisor::gpus::versions(device.vendor)).unwrap_or_default()
+    }
+
+    fn topologies(&self) -> std::collections::BTreeMap<String, starling_model::topology::Topology> {
+        self.keeper.topologies()
+    }
+
+    async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {
+        // NFS 4.1 fails to open a FIFO that the client has not looked up.
+        starling_os::nfs::refresh(&self.keeper.config.news());
+        let news = watch::open_news(&self.keeper.config.news())?;
+        let keeper = self.keeper.clone();
+        task::spawn_blocking(move || {
+            health::try_new_program(&keeper);
+            keeper.adopt()
+        })
+        .await??;
+        let task = watch::watch(self.keeper.clone(), news, events, self.stop.clone());
+        self.tasks.spawn_boxed(essential("local attempts", task));
+        let images = self.images.clone().follow(self.keeper.runtime.clone());
+        self.tasks.spawn_boxed(self.stop.clone().run_until_cancelled_owned(images));
+        self.tasks
+            .spawn_boxed(self.stop.clone().run_until_cancelled_owned(self.keeper.runtime.clone().retry()));
+        self.tasks.spawn_boxed(essential(
+            "GPU health",
+            self.stop.clone().run_until_cancelled_owned(health::monitor(self.keeper.clone())),
+        ));
+        Ok(())
+    }
+
+    async fn command(&self, command: BackendCommand) {
+        if let BackendCommand::Start(start) = &command {
+            start.spec.image.iter().for_each(|image| self.images.note(image, false));
+        }
+        if let BackendCommand::Forget { key } = &command {
+            lock(&self.keeper.remote_ranks).remove(key);
+            lock(&self.replicas).remove(key);
+            lock(&self.entrances).remove(key);
+        }
+        let keeper = self.keeper.clone();
+        let done = task::spawn_blocking(move || keeper.command(command)).await;
+        if let Err(error) = done {
+            tracing::error!(%error, "a command to the local backend was not carried out");
+        }
+    }
+
+    async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
+        let keeper = self.keeper.clone();
+        // The core repeats it.
+        let _ = task::spawn_blocking(move || starling_supervisor::extension::grant([keeper.dir(key)], grace))
+            .await;
+    }
+
+    async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
+        let keeper = self.keeper.clone();
+        let done = task::spawn_blocking(move || keeper.renewed(contact, incarnation, sent_at)).await;
+        match done {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                tracing::warn!(%error, %contact, incarnation, "cannot pass a lease renewal to the supervisors")
+            }
+            Err(error) => tracing::error!(%error, "cannot pass a lease renewal to the supervisors"),
+        }
+    }
+
+    async fn gpu_use_milli(&self) -> Option<u32> {
+        task::spawn_blocking(discovery::gpu_use_milli).await.ok().flatten()
+    }
+
+    fn cap_power(&self, watts: Option<u32>) -> Result<bool, String> {
+        starling_supervisor::gpus::power::set_cap(watts).map(|()| true)
+    }
+
+    fn nodes(&self) -> Vec<NodeStatus> {
+        let mut nodes = self.keeper.nodes.statuses();
+        if let Some((node, slots)) = nodes.first_mut().zip(self.keeper.slots.get()) {
+            node.gpus = slots.devices().len() as u32;
+            node.failed_gpus = slots.failed();
+        }
+        nodes
+    }
+
+    fn restrict(&self, restrictions: &Restrictions) {
+        self.keeper.nodes.restrict(restrictions).into_iter().for_each(|event| self.keeper.say(event));
+    }
+
+    fn repaired(&self, _node: &str) {
+        starling_supervisor::gpus::xid::forget();
+    }
+
+    fn samples(&self, key: AttemptKey) -> Option<Samples> {
+        starling_supervisor::sampling::read([self.keeper.dir(key).file(starling_supervisor::sampling::FILE)])
+    }
+
+    async fn shutdown(&self) {
+        self.stop.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
+        guard::logs::list(&self.keeper.dir(key).logs()).ok()
+    }
+
+    async fn connect(&self, key: AttemptKey) -> std::io::Result<Stream> {
+        let known = lock(&self.replicas).get(&key).cloned();
+        let program = match known {
+            Some(program) => program,
+            None => {
+                let dir = self.keeper.dir(key);
+                let program = task::spawn_blocking(move || Program::open(&dir)).await??;
+                lock(&self.replicas).entry(key).or_insert(program).clone()
+            }
+        };
+        program.connect().await.map(Stream::Left)
+    }
+
+    async fn enter(&self, key: AttemptKey, rank: u32, target: Target) -> std::io::Result<inside::Stream> {
+        let dir = self.keeper.dir(key);
+        let fresh = task::spawn_blocking(move || Entrance::of(dir)).await??;
+        let entrance = lock(&self.entrances).entry(key).or_insert(fresh).clone();
+        entrance.open(rank as usize, target).await
+    }
+
+    fn serve_connections(&self, connector: Arc<dyn starling_supervisor::connections::Connector>) {
+        let config = &self.keeper.config;
+        let listen = starling_supervisor::connections::listen_locally(
+            config.news(),
+            config.attempts(),
+            connector.clone(),
+        );
+        self.tasks.spawn_on(self.stop.clone().run_until_cancelled_owned(listen), connector.runtime());
+    }
+
+    fn job_cache(&self) -> Option<starling_supervisor::job_cache::JobCache> {
+        self.keeper.provider.cache().cloned()
+    }
+
+    fn workspace(&self) -> Option<Workspace> {
+        let mut workspace = Workspace::shared(self.keeper.config.attempts(), None);
+        workspace.container_runtime = Some(self.keeper.runtime.clone());
+        Some(workspace.with_isolation(self.keeper.isolation.clone()))
+    }
+}

@@ -1,0 +1,32 @@
+//! Lets an agent run one rank of its peer's attempt as an attempt of the local backend.
+
+use std::io;
+use std::path::Path;
+
+use starling_protocol::api::AttemptKey;
+use starling_supervisor::environment::set_checkpoint_ranks;
+use starling_supervisor::files::{GuardSpec, Remote, write_json};
+use starling_supervisor::guard::remote::NAME_FILE;
+
+/// What a local attempt stands for.
+#[derive(Clone)]
+pub struct RemoteRank {
+    /// The attempt, as the peer and the job know it.
+    pub key: AttemptKey,
+    pub rank: u32,
+    /// The name under which the guard asks for the right to run.
+    pub guard: String,
+    pub line: Remote,
+}
+
+impl RemoteRank {
+    pub(super) fn adapt(&self, spec: &mut GuardSpec) {
+        (spec.first_rank, spec.remote) = (self.rank, Some(self.line.clone()));
+        // Each rank has a spool of its own.
+        spec.ranks.iter_mut().for_each(|rank| set_checkpoint_ranks(&mut rank.env, 1));
+    }
+
+    pub(super) fn write(&self, folder: &Path) -> io::Result<()> {
+        write_json(&folder.join(NAME_FILE), &self.guard)
+    }
+}

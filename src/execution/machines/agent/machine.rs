@@ -1,0 +1,175 @@
+//! Sets up the local backend as the peer's settings say, and describes the machine to the peer.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::anyhow;
+use async_trait::async_trait;
+use starling_backend::Backend;
+use starling_backend::common_spec::LogLimits;
+use starling_backend::job_files::{Core, JobFiles};
+use starling_base::{Bytes, CompactCollect, JobId, PeerName};
+use starling_local::{LocalBackend, LocalConfig};
+use starling_model::config::{Config, ExtraConfig};
+use starling_model::node_health::Restrictions;
+use starling_model::{NodeCapacity, gpu};
+use starling_os::task;
+use starling_protocol::BackendEvent;
+use starling_protocol::data::DataEvent;
+use starling_supervisor::isolation::{Policy, exposure};
+use starling_supervisor::workspace::Workspace;
+use tokio::sync::mpsc;
+
+use super::cache::Cache;
+use super::disk::Disk;
+use super::link::Membership;
+use super::{Event, Options};
+use crate::protocol::{Hardware, Report, Welcome};
+use crate::registry_login::LentLogin;
+
+/// While this file is in the state folder, the agent asks to be drained and removed.
+pub const LEAVE: &str = "leave";
+
+pub struct Machine {
+    pub state: PathBuf,
+    pub backend: Arc<LocalBackend>,
+    pub files: Arc<JobFiles>,
+    pub login: Arc<LentLogin>,
+    pub workspace: Workspace,
+    pub cache: Arc<Cache>,
+    pub disk: Arc<Disk>,
+    pub capacity: NodeCapacity,
+    warnings: Vec<String>,
+    disk_reserve: Bytes,
+}
+
+/// The agent's loop stands where a peer has its core. Nobody listens once the agent is stopping.
+struct Loop(mpsc::UnboundedSender<Event>);
+
+#[async_trait]
+impl Core for Loop {
+    async fn report(&self, event: BackendEvent) {
+        let _ = self.0.send(Event::Backend(event));
+    }
+
+    async fn tell(&self, event: DataEvent) {
+        if let DataEvent::Prefetched { ticket, part } = event {
+            let _ = self.0.send(Event::Prefetched(ticket, part));
+        }
+    }
+
+    async fn start_again(&self, job: JobId) {
+        let _ = self.0.send(Event::Staged(job));
+    }
+}
+
+fn local_config(state: &Path, binary: &Path, cluster: PeerName, config: &Config) -> LocalConfig {
+    LocalConfig {
+        notice: config.shutdown.notice,
+        logs: LogLimits { file_bytes: config.limits.log_bytes, files: config.limits.log_files },
+        attempts_kept: config.limits.attempts_kept,
+        container_runtime: config.local.container_runtime.clone(),
+        cgroups: config.local.cgroups,
+        datasets: config
+            .datasets
+            .iter()
+            .filter_map(|dataset| Some((dataset.name.clone(), dataset.path.clone()?)))
+            .compact_collect(),
+        canonical_gpu: |name, memory| gpu::canonical_measured(name, memory).ok(),
+        sample_every: config.sampling.every,
+        ..LocalConfig::new(state.into(), binary.into(), cluster)
+    }
+}
+
+impl Machine {
+    /// Finds the machine's hardware, and the ranks that an earlier run of the agent has started.
+    pub async fn open(
+        options: &Options,
+        binary: &Path,
+        membership: Membership,
+        welcome: &Welcome,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> anyhow::Result<Self> {
+        let unreadable = |_| {
+            anyhow!(
+                "this agent cannot read the settings of its peer. Install version {} here",
+                welcome.version
+            )
+        };
+        let config = Config::check(&welcome.settings).map_err(unreadable)?;
+        let extra = ExtraConfig::check(&welcome.settings).map_err(unreadable)?;
+        let state = options.state.canonicalize()?;
+        let mut local = local_config(&state, binary, welcome.cluster.clone(), &config);
+        local.declared = options.declared.iter().cloned().collect();
+        local.isolation = Policy {
+            config: config.isolation.clone(),
+            credentials: welcome
+                .hidden
+                .iter()
+                .filter(|path| path.exists() && **path != state)
+                .cloned()
+                .collect(),
+            dataset_folders: extra.jobs.cache_path.iter().cloned().collect(),
+        };
+        let backend = Arc::new(LocalBackend::with_extra(local, &extra)?);
+        let mut found = backend.discover().await?;
+        let capacity = found
+            .nodes
+            .pop()
+            .ok_or_else(|| anyhow!("no job can run here, because there is no /bin/sh, podman or Docker"))?;
+        let place = format!("{}/{}", welcome.cluster, membership.name);
+        let (cache, core) =
+            (Arc::new(Cache::open(&state, &config, membership)?), Arc::new(Loop(events.clone())));
+        let login = Arc::<LentLogin>::default();
+        let files = Arc::new(
+            JobFiles::new(backend.clone(), cache.clone(), core.clone(), Default::default())
+                .on_agent()
+                .with_secrets(login.clone()),
+        );
+        let workspace =
+            backend.workspace().ok_or_else(|| anyhow!("the local backend has no folder for jobs"))?;
+        let (sender, mut news) = mpsc::channel(256);
+        backend.adopt(sender).await?;
+        task::spawn(async move {
+            while let Some(event) = news.recv().await {
+                core.report(event).await;
+            }
+        });
+        let disk = Disk::start(files.clone(), cache.clone(), config.datasets.clone(), place, events).await;
+        let (warnings, disk_reserve) = (found.warnings, config.limits.disk_reserve);
+        Ok(Self { state, backend, files, login, workspace, cache, disk, capacity, warnings, disk_reserve })
+    }
+
+    /// A cordoned machine lets go of its GPUs, so that they can be reset.
+    pub fn set_cordoned(&self, is_cordoned: bool) {
+        let cordoned =
+            is_cordoned.then(|| (self.capacity.name.clone(), String::new())).into_iter().compact_collect();
+        self.backend.restrict(&Restrictions { cordoned, ..Restrictions::default() });
+    }
+
+    /// Fills in what can change without an event. Blocks.
+    pub fn describe(&self, report: &mut Report) {
+        // Equal machines differ by a few pages, and would not count as one kind.
+        let memory = Bytes(self.capacity.memory.0 >> 26 << 26);
+        let known = report.hardware.take().map(|old| old.versions).filter(|versions| !versions.is_unknown());
+        report.hardware = Some(Hardware {
+            capacity: NodeCapacity { memory, ..self.capacity.clone() },
+            datasets: None,
+            topology: self.backend.topologies().into_values().next().unwrap_or_default(),
+            versions: known.unwrap_or_else(|| self.backend.versions()),
+            container_runtime: self.backend.container_runtime().and_then(|offered| offered.borrow().clone()),
+        });
+        report.failed_gpus = self.backend.nodes().pop().map(|node| node.failed_gpus).unwrap_or_default();
+        let status = self.backend.isolation().unwrap_or_default();
+        let gaps = (!status.gaps.is_empty()).then(|| status.to_string());
+        let withheld = status.advice.find(exposure::WITHHELD).map(|at| status.advice[at..].to_owned());
+        report.warnings = gaps.into_iter().chain(withheld).chain(self.warnings.iter().cloned()).collect();
+        let free =
+            rustix::fs::statvfs(&self.state).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+        report.is_disk_full = free < self.disk_reserve.0;
+        report.images = self.backend.images().map(|images| images.borrow().clone()).unwrap_or_default();
+        self.disk.describe(report);
+        report.is_leaving = self.state.join(LEAVE).exists();
+        report.warnings.splice(..0, self.backend.gpu_warnings());
+    }
+}

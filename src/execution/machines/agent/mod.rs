@@ -1,0 +1,228 @@
+//! `starling agent` runs the ranks that the peer of a [cluster of plain servers](crate) gives its machine.
+//!
+//! It is the local backend with the peer's orders in place of a core. Staging, confinement, containers and the health of
+//! GPUs are therefore those of a single machine. Snapshots and outputs travel as those of a pod do.
+
+mod cache;
+mod disk;
+mod interface;
+pub(crate) mod link;
+mod logs;
+mod machine;
+mod rank;
+mod ranks;
+
+use std::net::IpAddr;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, io};
+
+use starling_base::{JobId, PeerName, Span};
+use starling_model::NodeCapacity;
+use starling_model::staging::Part;
+use starling_os::{FileLock, clock, private, say, task};
+use starling_protocol::BackendEvent;
+use starling_supervisor::files::{optional, read_json, write_json};
+use starling_supervisor::guard::remote::LineFile;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use self::link::Link;
+use self::machine::{LEAVE, Machine};
+use self::ranks::Ranks;
+use crate::power::PowerSetter;
+use crate::protocol::{ToAgent, ToPeer, VERSION, Wanted, Welcome};
+
+/// How often logs are looked at while there are ranks, and how often the machine is.
+const LOGS_EVERY: Duration = Duration::from_millis(200);
+const MACHINE_EVERY: Span = Span::secs(2);
+
+/// What an agent is started with.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// Its folder.
+    pub state: PathBuf,
+    /// `TOKEN@HOST:PORT`, which it needs only once.
+    pub join: Option<String>,
+    /// The machine's name. None means its earlier name, or its host name.
+    pub name: Option<PeerName>,
+    /// Where other machines reach this one. None means the address from which it reaches the peer.
+    pub address: Option<IpAddr>,
+    /// What it offers in place of its real hardware.
+    pub declared: Option<NodeCapacity>,
+    /// Drain the machine, and leave the cluster.
+    pub leave: bool,
+}
+
+/// Why an agent has given up.
+#[derive(Debug)]
+pub enum AgentError {
+    /// Its command line is wrong.
+    Usage(String),
+    /// The peer does not accept it, or another agent has its folder.
+    Refused(String),
+    /// Something has failed on this machine.
+    Failed(anyhow::Error),
+}
+
+impl From<io::Error> for AgentError {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+enum Event {
+    Connected {
+        welcome: Welcome,
+        address: IpAddr,
+        outbox: mpsc::Sender<ToPeer>,
+    },
+    Peer(ToAgent),
+    Refused(AgentError),
+    Backend(BackendEvent),
+    Staged(JobId),
+    /// There is news of the disk.
+    Disk,
+    Prefetched(u64, Box<Part>),
+}
+
+/// Runs until the machine has left its cluster. Dropping the future leaves the jobs running. It blocks briefly, so run it
+/// outside the runtime's workers.
+pub async fn run(options: &Options) -> Result<(), AgentError> {
+    let state = &options.state;
+    if state.join("identity").exists() {
+        return Err(AgentError::Usage(format!(
+            "{} belongs to a peer. Give the agent its own --state",
+            state.display()
+        )));
+    }
+    private::folder(state)?;
+    let lock = FileLock(private::options().create(true).append(true).open(state.join("lock"))?);
+    if options.leave {
+        // This fails unless the machine has joined.
+        Link::open(options)?;
+        fs::write(state.join(LEAVE), "")?;
+        say!("starling: waiting until this machine's jobs have saved their work and handed it over");
+    }
+    while let Err(error) = lock.try_lock() {
+        match error.kind() {
+            io::ErrorKind::WouldBlock if options.leave => sleep(LOGS_EVERY).await,
+            io::ErrorKind::WouldBlock => {
+                return Err(AgentError::Refused(format!(
+                    "an agent is already running in {}",
+                    state.display()
+                )));
+            }
+            _ => return Err(error.into()),
+        }
+    }
+    if options.leave && !state.join(LEAVE).exists() {
+        return Ok(());
+    }
+    match serve(options).await {
+        // A refusal is the same news, for an agent that was not connected at its removal.
+        Ok(()) | Err(AgentError::Refused(_)) if state.join(LEAVE).exists() => {
+            Ok(fs::remove_file(state.join(LEAVE))?)
+        }
+        other => other,
+    }
+}
+
+async fn serve(options: &Options) -> Result<(), AgentError> {
+    let (mut link, binary) = (Link::open(options)?, std::env::current_exe()?);
+    let connection = link.connect().await?;
+    let (membership, instance) = (link.membership.clone(), link.instance.clone());
+    let (first, address, name) = (connection.welcome.clone(), connection.address, membership.name.clone());
+    let (line, file) = (
+        LineFile { addresses: vec![membership.peer.clone()], boot: String::new(), port: 0 },
+        options.state.join(rank::LINE),
+    );
+    // An agent must be able to start on a full disk.
+    if optional(read_json(&file))?.as_ref() != Some(&line) {
+        write_json(&file, &line)?;
+    }
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the loop also feeds this queue, so it must never wait for room"
+    )]
+    let (sender, mut events) = mpsc::unbounded_channel();
+    task::spawn(link.run(connection, sender.clone()));
+    let machine =
+        Machine::open(options, &binary, membership, &first, sender).await.map_err(AgentError::Failed)?;
+    let gpus = machine
+        .capacity
+        .gpu_model
+        .as_ref()
+        .map_or("no GPUs".into(), |model| format!("{} x {model}", machine.capacity.gpus));
+    let mut ranks = Ranks::new(machine, instance, address);
+    say!("starling {VERSION}: agent {name} of cluster {} is up at {address}, with {gpus}", first.cluster);
+    ranks.report.warnings.iter().for_each(|warning| say!("starling: warning: {warning}"));
+    let power = PowerSetter::start();
+    let (mut end, mut described_at) = (None, clock::now());
+    loop {
+        let pause = if ranks.is_empty() { MACHINE_EVERY.to_std() } else { LOGS_EVERY };
+        let mut batch = Vec::new();
+        let _ = timeout(pause, events.recv_many(&mut batch, 1_024)).await;
+        for event in batch {
+            match event {
+                Event::Connected { welcome, .. } if welcome != first && welcome.version == VERSION => {
+                    say!(
+                        "starling: the cluster's settings have changed, so the agent restarts. Its jobs keep running"
+                    );
+                    return Err(std::process::Command::new(&binary)
+                        .args(std::env::args_os().skip(1))
+                        .exec()
+                        .into());
+                }
+                Event::Connected { welcome: Welcome { version, .. }, address, outbox } => {
+                    if version != VERSION {
+                        say!(
+                            "starling: warning: the peer has version {version}. This machine gets no new jobs until both have the same"
+                        );
+                    }
+                    ranks.connected(address, outbox);
+                }
+                Event::Peer(ToAgent::Run(order)) => ranks.ordered(*order),
+                Event::Peer(ToAgent::Wanted(wanted)) => {
+                    power.want(wanted.power_cap);
+                    ranks.want(wanted);
+                }
+                Event::Peer(ToAgent::Stored { id, stream, offset }) => ranks.stored(id, stream, offset),
+                Event::Peer(ToAgent::Removed) => {
+                    end = Some(Ok(()));
+                    ranks.want(Wanted::default());
+                }
+                Event::Refused(error) => {
+                    end.get_or_insert(Err(error));
+                    ranks.want(Wanted::default());
+                }
+                Event::Peer(_) => {}
+                Event::Backend(event) => ranks.hear(event),
+                Event::Disk => ranks.machine.disk.describe(&mut ranks.report),
+                Event::Staged(job) => ranks.staged(job),
+                Event::Prefetched(ticket, part) => ranks.report.prefetches.extend([(ticket, *part)]),
+            }
+        }
+        if clock::now().since(described_at) >= MACHINE_EVERY {
+            let known = std::mem::take(&mut ranks.report.warnings);
+            ranks.machine.describe(&mut ranks.report);
+            // The warnings change once the agent has heard that the mesh has users.
+            let new = ranks.report.warnings.iter().filter(|warning| !known.contains(warning));
+            new.for_each(|warning| say!("starling: warning: {warning}"));
+            described_at = clock::now();
+        }
+        ranks.report.power = Some(power.report());
+        ranks.reconcile().await;
+        if let Some(end) = end.take_if(|_| ranks.is_empty()) {
+            ranks.machine.files.sweep().await;
+            // The machine may go back to its owner. Folders that have the only copy of something stay.
+            for copies in ["trees", "data"].map(|name| options.state.join(name)) {
+                if let Err(error) = starling_supervisor::read_only::remove_read_only(&copies) {
+                    say!("starling: warning: cannot remove {}: {error}", copies.display());
+                }
+            }
+            return end;
+        }
+    }
+}

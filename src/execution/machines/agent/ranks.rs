@@ -1,0 +1,298 @@
+//! Brings the ranks on this machine in line with what the peer wants, and reports on them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+
+use starling_backend::Backend;
+use starling_base::{CompactCollect, Instant, JobId, Span, lock};
+use starling_local::is_inferred;
+use starling_model::Outcome;
+use starling_model::flow::{Class, Flow};
+use starling_os::clock;
+use starling_protocol::api::{AttemptKey, StopReason};
+use starling_protocol::prefetch::Prefetch;
+use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::files::Ended;
+use starling_supervisor::guard::courier::delivery::Delivery;
+use starling_supervisor::guard::courier::{Milestones, delivery};
+use starling_supervisor::guard::remote::given_name;
+use tokio::sync::mpsc;
+
+use super::logs::Upload;
+use super::machine::Machine;
+use super::rank::local_key;
+use crate::protocol::{Fetch, Order, Phase, RankId, RankReport, Report, ToPeer, Wanted};
+
+/// How long a new rank waits for the GPUs of one that is being killed.
+const FREED_WITHIN: Span = Span::secs(60);
+
+#[derive(Default)]
+struct Rank {
+    /// None until the peer has sent it, and for a rank that the peer no longer knows.
+    order: Option<Order>,
+    report: RankReport,
+    was_started: bool,
+    stopped_at: Option<Instant>,
+    logs: [Upload; 2],
+    courier: Option<JoinHandle<()>>,
+    milestones: Milestones,
+}
+
+/// A rank that the peer has given up, and whose GPUs it counts as free. It may have been paused all the while.
+struct Leftover {
+    /// None if they are unknown.
+    gpus: Option<Vec<u32>>,
+    stopped_at: Option<Instant>,
+}
+
+pub struct Ranks {
+    pub machine: Machine,
+    /// The name of the guards that this process starts.
+    instance: String,
+    address: IpAddr,
+    /// By their local keys.
+    all: BTreeMap<AttemptKey, Rank>,
+    /// Orders whose list has yet to come.
+    orders: Vec<Order>,
+    /// None until the peer has said it.
+    wanted: Option<Wanted>,
+    pub report: Report,
+    /// The connection, and the report that it has carried last.
+    peer: Option<(mpsc::Sender<ToPeer>, Option<Report>)>,
+}
+
+impl Ranks {
+    pub fn new(machine: Machine, instance: String, address: IpAddr) -> Self {
+        let mut report = Report::default();
+        machine.describe(&mut report);
+        Self {
+            machine,
+            instance,
+            address,
+            all: BTreeMap::new(),
+            orders: Vec::new(),
+            wanted: None,
+            report,
+            peer: None,
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub fn connected(&mut self, address: IpAddr, outbox: mpsc::Sender<ToPeer>) {
+        (self.address, self.peer) = (address, Some((outbox, None)));
+        self.wanted.iter_mut().for_each(|wanted| wanted.repairs = 0);
+        for (key, rank) in &mut self.all {
+            // A peer that has crashed may have less than it confirmed.
+            (rank.logs, rank.report.has_sent_logs) = Default::default();
+            self.machine.workspace.attempt(*key).wake();
+        }
+    }
+
+    pub fn ordered(&mut self, order: Order) {
+        self.orders.push(order);
+    }
+
+    pub fn want(&mut self, wanted: Wanted) {
+        let (old, machine) = (self.wanted.take().unwrap_or_default(), &self.machine);
+        machine.disk.want(&wanted.disk_requests);
+        for order in self.orders.drain(..) {
+            machine.files.set_tenant(local_key(order.id), &order.work.spec.tenant);
+            let rank = self.all.entry(local_key(order.id)).or_default();
+            rank.order = Some(order);
+        }
+        lock(&machine.login.0).clone_from(&wanted.registry_login);
+        machine.backend.set_multi_user(wanted.has_users);
+        machine.set_cordoned(wanted.is_cordoned);
+        if wanted.repairs != old.repairs {
+            machine.backend.repaired("");
+        }
+        lock(&machine.cache.versions).clone_from(&wanted.datasets);
+        old.prefetches
+            .keys()
+            .filter(|ticket| !wanted.prefetches.contains_key(ticket))
+            .for_each(|ticket| machine.files.release(*ticket));
+        for (ticket, what) in
+            wanted.prefetches.iter().filter(|(ticket, _)| !old.prefetches.contains_key(ticket))
+        {
+            let what = match what.clone() {
+                Fetch::Image(image) => Prefetch::Image(image),
+                Fetch::Dataset { dataset, tenant } => Prefetch::Dataset {
+                    flow: Flow::new(Class::Start, &tenant, dataset.label()),
+                    dataset: *dataset,
+                    fetch: true,
+                },
+            };
+            machine.files.prefetch(*ticket, what);
+        }
+        self.wanted = Some(wanted);
+    }
+
+    pub fn stored(&mut self, id: RankId, stream: usize, offset: u64) {
+        if let Some(upload) = self.all.get_mut(&local_key(id)).and_then(|rank| rank.logs.get_mut(stream)) {
+            *upload = Upload::at(offset);
+        }
+    }
+
+    /// Staging starts nothing itself, but asks for the start to be repeated.
+    pub fn staged(&mut self, job: JobId) {
+        self.all.iter_mut().filter(|(key, _)| key.job == job).for_each(|(_, rank)| rank.was_started = false);
+    }
+
+    fn report_of(&mut self, key: AttemptKey) -> &mut RankReport {
+        let report = &mut self.all.entry(key).or_default().report;
+        report.guard = given_name(&self.machine.workspace.attempt(key)).unwrap_or_default();
+        report
+    }
+
+    pub fn hear(&mut self, event: BackendEvent) {
+        match event {
+            BackendEvent::Adopted { running } => {
+                for key in running {
+                    self.report_of(key);
+                }
+            }
+            BackendEvent::Staging { key, staging } => self.report_of(key).staging = Some(*staging),
+            BackendEvent::Note { key, text } => self.report_of(key).note = Some(text),
+            BackendEvent::Started { key, at } => self.report_of(key).started_at = Some(at),
+            BackendEvent::Ended { key, outcome, started_at, at } => {
+                let instance = self.instance.clone();
+                let report = self.report_of(key);
+                // A copy of this machine's disk has the files of a guard that may still run on the original.
+                report.is_certain =
+                    report.guard == instance || started_at.is_some() && !is_inferred(&outcome);
+                (report.started_at, report.ended) =
+                    (started_at, Some(Ended { outcome, started_at, at, output_lost: 0 }));
+            }
+            BackendEvent::GpusWithheld(shares) => {
+                self.report.withheld_gpus = shares.into_iter().flat_map(|share| share.gpus).compact_collect();
+            }
+            BackendEvent::Cluster(state) => {
+                state.nodes.into_iter().for_each(|node| self.machine.capacity = node)
+            }
+            _ => {}
+        }
+    }
+
+    /// Takes the next step for every rank, and tells the peer what has changed. Blocks briefly.
+    pub async fn reconcile(&mut self) {
+        let is_absent = self.peer.as_ref().is_none_or(|(outbox, _)| outbox.is_closed());
+        self.machine.cache.is_peer_absent.store(is_absent, Ordering::Relaxed);
+        let Some(wanted) = &self.wanted else { return };
+        let phases: BTreeMap<AttemptKey, Phase> =
+            wanted.ranks.iter().map(|(id, phase)| (local_key(*id), *phase)).compact_collect();
+        self.report.prefetches.retain(|ticket, _| wanted.prefetches.contains_key(ticket));
+        self.report.ranks.clear();
+        let is_left = |(key, rank): &(&AttemptKey, &Rank)| {
+            rank.report.ended.is_none() && matches!(phases.get(key), None | Some(Phase::GivenUp))
+        };
+        let leftover = |(_, rank): (_, &Rank)| Leftover {
+            gpus: rank.order.as_ref().map(|order| order.gpus.clone()),
+            stopped_at: rank.stopped_at,
+        };
+        let left: Vec<Leftover> = self.all.iter().filter(is_left).map(leftover).collect();
+        for (key, mut rank) in std::mem::take(&mut self.all) {
+            let phase = phases.get(&key).copied();
+            match (phase, &rank.report.ended) {
+                (None, Some(_)) if rank.courier.as_ref().is_some_and(|thread| !thread.is_finished()) => {
+                    rank.milestones.forgotten.cancel();
+                }
+                (None, Some(ended)) => {
+                    rank.milestones.forgotten.cancel();
+                    delivery::keep_unsent(&self.machine.workspace, key, &ended.outcome);
+                    self.machine.files.command(BackendCommand::Forget { key }).await;
+                    continue;
+                }
+                (None | Some(Phase::GivenUp), None) if rank.stopped_at.is_none() => {
+                    rank.stopped_at = Some(clock::now());
+                    let stop =
+                        BackendCommand::Stop { key, notice: Span::ZERO, reason: StopReason::Superseded };
+                    self.machine.files.command(stop).await;
+                }
+                (Some(Phase::Starting), None) if !rank.was_started => self.start(key, &mut rank, &left).await,
+                _ => {}
+            }
+            if let Some(phase) = phase {
+                self.send(key, &mut rank, phase);
+                self.report.ranks.extend(rank.order.as_ref().map(|order| (order.id, rank.report.clone())));
+            }
+            self.all.insert(key, rank);
+        }
+        if let Some((outbox, sent)) =
+            self.peer.as_mut().filter(|(_, sent)| sent.as_ref() != Some(&self.report))
+        {
+            let queued = outbox.try_send(ToPeer::Report(Box::new(self.report.clone())));
+            *sent = queued.is_ok().then(|| self.report.clone());
+        }
+    }
+
+    async fn start(&self, key: AttemptKey, rank: &mut Rank, left: &[Leftover]) {
+        let Some(order) = &rank.order else { return };
+        let is_new = self.machine.workspace.attempt(key).is_absent();
+        let is_in_the_way = |old: &&Leftover| {
+            order.gpus.iter().any(|gpu| old.gpus.as_ref().is_none_or(|held| held.contains(gpu)))
+        };
+        let refusal = match left.iter().find(is_in_the_way) {
+            _ if !is_new => None,
+            Some(old) if old.stopped_at.is_none_or(|at| clock::now().since(at) < FREED_WITHIN) => return,
+            Some(_) => Some("an earlier job that cannot be killed still holds its GPUs".into()),
+            None => {
+                order.is_port_taken().then(|| format!("another program uses port {}", order.work.master.1))
+            }
+        };
+        rank.was_started = true;
+        if let Some(outcome) = refusal.map(Outcome::Refused) {
+            rank.report.ended = Some(Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 });
+            return;
+        }
+        self.machine.backend.run_as(key, order.remote_rank(&self.machine.state, &self.instance));
+        let start = order.start(self.address, &self.machine.backend.provider().variables);
+        self.machine.files.command(BackendCommand::Start(Box::new(start))).await;
+    }
+
+    /// Sends a rank's logs and files.
+    fn send(
+        &self,
+        key: AttemptKey,
+        Rank { order, report, logs, courier, milestones, .. }: &mut Rank,
+        phase: Phase,
+    ) {
+        let (Some(order), workspace) = (order, &self.machine.workspace) else { return };
+        // Until then, this machine may be a copy, whose files are stale.
+        let has_ended = report.ended.is_some() && (report.is_certain || phase == Phase::GivenUp);
+        if let Some((outbox, _)) = self.peer.as_ref().filter(|_| !report.has_sent_logs) {
+            for (stream, upload) in logs.iter_mut().enumerate() {
+                if let Some(chunk) = upload.next(&workspace.attempt(key).logs(), order.id, stream) {
+                    // A chunk that gets no answer is sent again.
+                    let _ = outbox.try_send(ToPeer::Log(chunk));
+                }
+            }
+            report.has_sent_logs = has_ended && logs.iter().all(|upload| upload.is_complete);
+        }
+        if has_ended {
+            milestones.ended.cancel();
+        }
+        let Some(transfers) = order.work.transfers.as_ref().filter(|_| report.started_at.is_some()) else {
+            report.has_sent_files = has_ended;
+            return;
+        };
+        if courier.is_none() && (has_ended || report.ended.is_none() && transfers.checkpoints.is_some()) {
+            let delivery = Delivery {
+                workspace: workspace.clone(),
+                key,
+                job: order.work.spec.clone(),
+                transfers: transfers.clone(),
+                milestones: milestones.clone(),
+            };
+            *courier = delivery
+                .start()
+                .inspect_err(|error| tracing::warn!(%key, "cannot send a rank's files yet: {error}"))
+                .ok();
+        }
+        report.has_sent_files = courier.as_ref().is_some_and(JoinHandle::is_finished);
+    }
+}

@@ -1,0 +1,228 @@
+//! One attempt on agents: who may run its ranks, for how long, and how it has ended. It does no I/O.
+//!
+//! Each rank has a lease of its own, which lasts for the grace period from the last answer to its guard. A rank has ended
+//! when somebody has seen that, or when that lease is over and the peer has given the rank up, so that it is never renewed.
+//! Nothing else counts, because a machine may be a clone.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use starling_backend::hold::Hold;
+use starling_backend::remote::Begun;
+use starling_base::{Instant, Leeway, Span};
+use starling_model::files::DatasetUse;
+use starling_model::{Outcome, pause};
+use starling_protocol::api::{StopReason, Unreachable};
+use starling_supervisor::files::{Binding, Ended, Stop};
+use starling_supervisor::guard::stopped_by;
+
+use super::fleet::MachineId;
+use super::protocol::{Phase, RankReport, Work, derive, part};
+
+/// A guard asks at least every 10 s.
+const SILENT: Span = Span::secs(30);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Place {
+    pub machine: MachineId,
+    pub node: String,
+    pub gpus: Vec<u32>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RankEnd {
+    pub rank: u32,
+    pub ended: Ended,
+    /// Nobody saw it.
+    pub is_lost: bool,
+}
+
+/// The content of `machines.json` in the attempt's folder.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Kept {
+    pub work: Work,
+    pub secret: String,
+    /// By rank.
+    pub places: Vec<Place>,
+    pub binding: Binding,
+    /// In the order in which they became known.
+    pub ends: Vec<RankEnd>,
+}
+
+/// An attempt that is not forgotten.
+pub struct Attempt {
+    pub kept: Kept,
+    pub hold: Hold,
+    pub begun: Option<Begun>,
+    /// The guards that have asked to begin.
+    pub asked: BTreeMap<u32, String>,
+    /// By rank: when its guard was last answered. An earlier run of the peer may have done so just now.
+    pub answered: Vec<Instant>,
+    /// By rank: what its agent said last.
+    pub reports: Vec<RankReport>,
+    pub datasets: BTreeMap<String, DatasetUse>,
+    pub note: Option<String>,
+    pub has_started: bool,
+    /// Since when all ranks have ended.
+    pub closing_since: Option<Instant>,
+    /// Its end is on disk.
+    pub is_closed: bool,
+    /// When the core was last told that it is unreachable.
+    pub unreachable_at: Option<Instant>,
+    /// Until when the core knows of room for a successor.
+    pub replaceable_until: Instant,
+}
+
+impl Attempt {
+    pub fn new(kept: Kept, now: Instant) -> Self {
+        Self {
+            hold: Hold::new(kept.binding, now),
+            begun: None,
+            asked: BTreeMap::new(),
+            answered: vec![now; kept.places.len()],
+            reports: vec![RankReport::default(); kept.places.len()],
+            datasets: BTreeMap::new(),
+            note: None,
+            has_started: false,
+            closing_since: None,
+            is_closed: false,
+            unreachable_at: None,
+            replaceable_until: Instant(0),
+            kept,
+        }
+    }
+
+    pub fn places(&self) -> impl Iterator<Item = (u32, &Place)> {
+        (0..).zip(&self.kept.places)
+    }
+
+    pub fn ranks_on<'a>(&'a self, machine: &'a MachineId) -> impl Iterator<Item = u32> + 'a {
+        self.places().filter(move |(_, place)| place.machine == *machine).map(|(rank, _)| rank)
+    }
+
+    pub fn secret(&self, rank: u32) -> Vec<u8> {
+        derive(&self.kept.secret, &part(rank, self.kept.places.len() as u32))
+    }
+
+    pub fn has_right(&self, rank: u32, guard: &str) -> bool {
+        self.begun.as_ref().and_then(|begun| begun.pods.get(&rank)).is_some_and(|name| name == guard)
+    }
+
+    pub fn end(&self, rank: u32) -> Option<&RankEnd> {
+        self.kept.ends.iter().find(|end| end.rank == rank)
+    }
+
+    pub fn phase(&self, rank: u32) -> Phase {
+        match self.end(rank) {
+            Some(end) if !end.is_lost => Phase::Ended,
+            None if !self.is_closed && self.begun.is_some() => Phase::Running,
+            None if !self.is_closed => Phase::Starting,
+            _ => Phase::GivenUp,
+        }
+    }
+
+    pub fn running(&self) -> impl Iterator<Item = u32> {
+        self.places().map(|(rank, _)| rank).filter(|rank| self.phase(*rank) == Phase::Running)
+    }
+
+    fn silent_for(&self, span: Span, now: Instant) -> Vec<u32> {
+        self.running().filter(|rank| now.since(self.answered[*rank as usize]) >= span).collect()
+    }
+
+    /// The ranks that may be given up. Without a grace period, only a stop that starts no other attempt allows that.
+    pub fn lost(&self, leeway: Leeway, is_last_stop: bool, now: Instant) -> Vec<u32> {
+        let spec = &self.kept.work.spec;
+        match spec.on_lost_contact.grace.zip(pause::grace_of_nodes(spec)) {
+            Some((lease, longer)) => {
+                let is_lost = |rank: &u32| {
+                    let grace = match (is_last_stop, self.is_gone(*rank)) {
+                        // Only a clone of the machine could still run it, and no attempt waits for its end.
+                        (true, true) => lease.min(SILENT),
+                        (false, false) => longer,
+                        _ => lease,
+                    };
+                    now.since(self.answered[*rank as usize]) >= leeway.outlast(grace)
+                };
+                self.running().filter(is_lost).collect()
+            }
+            None if is_last_stop => self.silent_for(SILENT, now),
+            None => Vec::new(),
+        }
+    }
+
+    /// Whether the rank's machine, or a clone of it, says so.
+    pub fn is_gone(&self, rank: u32) -> bool {
+        self.reports[rank as usize].ended.is_some()
+    }
+
+    /// Whether it could still succeed if its silent machines came back.
+    pub fn may_go_on(&self) -> bool {
+        self.stop(Span::ZERO).is_none() && !self.running().any(|rank| self.is_gone(rank))
+    }
+
+    pub fn why_lost(&self, rank: u32) -> String {
+        let node = &self.kept.places[rank as usize].node;
+        match self.reports[rank as usize].ended.as_ref().map(|ended| &ended.outcome) {
+            Some(Outcome::Stopped(why)) => format!("its node {node}{}{why}", super::REPORTS_GONE),
+            _ => format!("its node {node} does not answer"),
+        }
+    }
+
+    pub fn unreachable(&self, now: Instant) -> Option<Unreachable> {
+        let grace = self.kept.work.spec.on_lost_contact.grace;
+        let silent = self.silent_for(grace.map_or(SILENT, |grace| grace.min(SILENT)), now);
+        Some(Unreachable {
+            why: self.why_lost(*silent.first()?),
+            partly: silent.len() < self.running().count(),
+        })
+    }
+
+    /// What its running guards are told. One rank's failure settles the result of all.
+    pub fn stop(&self, notice: Span) -> Option<Stop> {
+        let has_failed = self.kept.ends.iter().any(|end| end.ended.outcome != Outcome::Exited(0));
+        self.hold
+            .stop
+            .map(|(stop, _)| stop)
+            .or(has_failed.then_some(Stop { reason: StopReason::Superseded, notice }))
+    }
+
+    /// Whether it has ended in a way that no further attempt follows.
+    pub fn is_last(&self) -> bool {
+        let spec = &self.kept.work.spec;
+        self.result().is_some_and(|ended| match ended.outcome {
+            Outcome::Exited(0) | Outcome::Cancelled => true,
+            Outcome::Exited(_) | Outcome::Signaled(_) | Outcome::TimedOut => {
+                spec.retries == 0 && !spec.options().continue_at_limit
+            }
+            _ => false,
+        })
+    }
+
+    /// How it has ended, once all ranks have.
+    pub fn result(&self) -> Option<Ended> {
+        let ends = self.kept.ends.iter().map(|end| &end.ended);
+        let at = ends.clone().map(|end| end.at).max().filter(|_| ends.len() == self.kept.places.len())?;
+        let cause = ends.clone().map(|end| &end.outcome).find(|outcome| **outcome != Outcome::Exited(0));
+        // Ranks crash when they lose a member of their gang, which is no failure of the program.
+        let precedence = |outcome: &&Outcome| match outcome {
+            Outcome::Exited(0) => 3,
+            told if **told == stopped_by(StopReason::Superseded) => 2,
+            // The first failure has stopped it before its start.
+            Outcome::NotStarted(_) | Outcome::Refused(_) if Some(*outcome) != cause => 2,
+            Outcome::Exited(_) | Outcome::Signaled(_) => 1,
+            _ => 0,
+        };
+        let first = ends.clone().map(|end| &end.outcome).min_by_key(precedence)?;
+        let outcome = match (first, self.hold.stop) {
+            (Outcome::Stopped(_) | Outcome::NotStarted(_), Some((stop, _))) => stopped_by(stop.reason),
+            _ => first.clone(),
+        };
+        let started_at = ends.clone().filter_map(|end| end.started_at).min();
+        Some(Ended {
+            outcome,
+            started_at,
+            at,
+            output_lost: ends.map(|end| end.output_lost).fold(0, u64::saturating_add),
+        })
+    }
+}

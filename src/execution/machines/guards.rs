@@ -1,0 +1,223 @@
+//! Answers the guards on agents' machines, and decides which files their tokens open.
+
+use std::io;
+use std::sync::Arc;
+
+use starling_backend::hold::Hold;
+use starling_backend::line::Hears;
+use starling_backend::remote::{Begun, FileServer, RemoteAttempts, samples};
+use starling_base::{Span, TreeId, lock};
+use starling_data::Limits;
+use starling_model::group_address;
+use starling_os::clock;
+use starling_protocol::api::AttemptKey;
+use starling_supervisor::channel::{AGENT_PROTOCOL, Transfers};
+use starling_supervisor::files::{AttemptDir, sync, write_json};
+use starling_supervisor::group_addresses::AddressSource;
+use starling_supervisor::guard::remote::{Answer, Question, What};
+use starling_supervisor::replica::tunnel::Tunnels;
+use starling_supervisor::secrets::SecretSource;
+use starling_supervisor::status::Status;
+use starling_supervisor::{channel, extension, inside, status};
+
+use super::attempt::{Attempt, RankEnd};
+use super::keeper::{BEGUN, Keeper, State, log_failure};
+use super::protocol::{Fetch, Phase, hash};
+use super::session;
+
+pub fn rank_of(part: &str) -> u32 {
+    part.strip_prefix("node-").and_then(|number| number.parse().ok()).unwrap_or(0)
+}
+
+impl Keeper {
+    pub async fn enter(
+        &self,
+        key: AttemptKey,
+        rank: u32,
+        target: inside::Target,
+    ) -> io::Result<inside::Stream> {
+        let check = || {
+            let state = lock(&self.state);
+            let attempt = state.attempts.get(&key).filter(|attempt| attempt.running().any(|own| own == rank));
+            let attempt = attempt.ok_or_else(inside::not_running)?;
+            let why = attempt.why_lost(rank);
+            if attempt.is_gone(rank) { Err(io::Error::new(io::ErrorKind::NotFound, why)) } else { Ok(why) }
+        };
+        match self.tunnels.enter((key, rank), target, || check().map(drop), || self.out.wake(key)).await {
+            // The rank has started over this connection, so no setting is to blame.
+            Err(error) if error.to_string() == starling_supervisor::replica::tunnel::NO_CONNECTION => {
+                Err(io::Error::new(error.kind(), check()?))
+            }
+            entered => entered,
+        }
+    }
+
+    fn rank_secret(&self, key: AttemptKey, rank: u32) -> Option<Vec<u8>> {
+        let state = lock(&self.state);
+        let attempt = state.attempts.get(&key)?;
+        state.nodes.member(&attempt.kept.places.get(rank as usize)?.machine).map(|_| attempt.secret(rank))
+    }
+
+    /// Gives the right to run, once and durably, when a guard of every rank has asked for it.
+    fn begin(&self, key: AttemptKey, attempt: &mut Attempt, rank: u32, guard: &str) {
+        attempt.asked.insert(rank, guard.to_owned());
+        if attempt.asked.len() == attempt.kept.places.len() {
+            let (dir, begun) = (self.dir(key), Begun { pods: attempt.asked.clone() });
+            let written = write_json(&dir.file(BEGUN), &begun).and_then(|()| sync(dir.path()));
+            attempt.begun =
+                log_failure(key, "record the permission to run an attempt", written).then_some(begun);
+            attempt.answered.fill(clock::now());
+        }
+    }
+
+    fn answer_guard(
+        &self,
+        state: &mut State,
+        Question { key, part, guard, nonce, what }: Question,
+    ) -> Answer {
+        let (rank, dir) = (rank_of(&part), self.dir(key));
+        let Some(attempt) = state.attempts.get_mut(&key) else { return Hold::unknown(nonce) };
+        if what == What::Begin && attempt.phase(rank) == Phase::Starting {
+            self.begin(key, attempt, rank, &guard);
+            if attempt.begun.is_none() {
+                return Answer { nonce, ..Answer::default() };
+            }
+            state.nodes.notify(&attempt.kept.places);
+        }
+        if !attempt.has_right(rank, &guard) || attempt.phase(rank) != Phase::Running {
+            return Answer { may: Some(false), ..Hold::unknown(nonce) };
+        }
+        let (now, stop) = (clock::now(), attempt.stop(self.config.notice));
+        attempt.answered[rank as usize] = now;
+        let mut answer = attempt.hold.answer(nonce, stop, &self.renewals, now);
+        match what {
+            What::Begin => {
+                let work = &attempt.kept.work;
+                answer.may = Some(true);
+                answer.master =
+                    work.spec.env.contains_key(group_address::VARIABLE).then(|| work.master.0.clone());
+            }
+            What::Started(started) => self.started(key, attempt, started.at),
+            What::Ended(ended) => {
+                self.rank_ended(&state.nodes, key, attempt, RankEnd { rank, ended, is_lost: false })
+            }
+            What::Samples(text) => match Status::from_message(&text) {
+                Some(status) => {
+                    self.note(key, attempt, status.note.as_ref());
+                    let stored = status.store(&dir, rank).ok();
+                    answer.may =
+                        stored.map(|()| !(status.is_silent && status::are_silent(&dir, attempt.running())));
+                }
+                None => {
+                    samples::store(&dir, rank, Some(attempt.kept.places[rank as usize].node.clone()), &text)
+                }
+            },
+            _ => {}
+        }
+        answer
+    }
+}
+
+impl Hears for Keeper {
+    fn cannot_pause(&self, key: AttemptKey, why: &str) {
+        self.out.say(self.out.unpausable.note(key, why));
+    }
+
+    fn secret(&self, key: AttemptKey) -> Option<Vec<u8>> {
+        self.rank_secret(key, 0)
+    }
+
+    fn secret_of_part(&self, key: AttemptKey, part: &str) -> Option<Vec<u8>> {
+        self.rank_secret(key, rank_of(part))
+    }
+
+    fn heard(&self, question: Question) -> Answer {
+        let (key, rank) = (question.key, rank_of(&question.part));
+        let mut answer = Answer { nonce: question.nonce.clone(), ..Answer::default() };
+        // The agent sends the first two, so they are no sign of life from the guard, and get no lease.
+        match question.what {
+            What::Files(report) => {
+                answer.files = Some(self.remote().files_reported(key, (rank, &question.guard), &report))
+            }
+            What::Outputs(report) => {
+                answer.may = Some(self.remote().outputs_reported(key, rank, &question.guard, report))
+            }
+            _ => answer = self.answer_guard(&mut lock(&self.state), question),
+        }
+        answer
+    }
+
+    /// Such a guard uses an extension only for one grace period from each answer.
+    fn extension(&self, key: AttemptKey) -> Option<Span> {
+        extension::read(&self.dir(key)).ok()?
+    }
+
+    fn secret_source(&self) -> Option<Arc<dyn SecretSource>> {
+        self.secrets.get().cloned()
+    }
+
+    fn address_source(&self) -> Option<Arc<dyn AddressSource>> {
+        self.addresses.get().cloned()
+    }
+
+    fn tunnels(&self) -> Option<&Tunnels> {
+        Some(&self.tunnels)
+    }
+
+    fn transfer(self: Arc<Self>, stream: std::net::TcpStream) {
+        let this = self.clone();
+        self.files.accept(stream, move |stream, permit| async move {
+            if stream.get_ref().1.alpn_protocol() != Some(AGENT_PROTOCOL) {
+                return <dyn RemoteAttempts>::serve_files(this, stream, permit).await;
+            }
+            if let Some(Err(error)) =
+                this.shutdown.run_until_cancelled(session::serve(&this, stream, permit)).await
+            {
+                tracing::info!(%error, "an agent's connection has ended");
+            }
+        });
+    }
+}
+
+impl RemoteAttempts for Keeper {
+    fn files(&self) -> &FileServer {
+        &self.files
+    }
+
+    fn dir(&self, key: AttemptKey) -> AttemptDir {
+        AttemptDir::new(self.attempts().join(key.to_string()))
+    }
+
+    fn plan(&self, key: AttemptKey) -> Option<(u32, Transfers)> {
+        let state = lock(&self.state);
+        let kept = &state.attempts.get(&key)?.kept;
+        Some((kept.places.len() as u32, kept.work.transfers.clone()?))
+    }
+
+    fn is_live(&self, key: AttemptKey) -> bool {
+        lock(&self.state).attempts.get(&key).is_some_and(|attempt| !attempt.is_closed)
+    }
+
+    /// A rank writes with its own token. An agent reads with its credential what its ranks and prefetches need.
+    fn authorize(&self, token: &str, tree: TreeId, writes: bool) -> Option<Limits> {
+        if writes {
+            let (ranks, _) =
+                self.plan(starling_supervisor::attempt_keys::parse_key(token.rsplit_once('.')?.0)?)?;
+            let key =
+                (0..ranks).find_map(|rank| channel::verify(token, |key| self.rank_secret(key, rank)))?;
+            return self.remote().allows(key, tree, true);
+        }
+        let (id, state) = (hash(token), lock(&self.state));
+        state.nodes.member(&id)?;
+        let mut prefetches = state.nodes.prefetches.values().filter(|(_, machines)| machines.contains(&id));
+        if prefetches
+            .any(|(what, _)| matches!(what, Fetch::Dataset { dataset, .. } if dataset.tree.id == tree))
+        {
+            return Some(Limits::NONE);
+        }
+        let own = state.attempts.iter().filter(|(_, attempt)| attempt.ranks_on(&id).next().is_some());
+        let keys: Vec<AttemptKey> = own.map(|(key, _)| *key).collect();
+        drop(state);
+        keys.into_iter().find_map(|key| self.remote().allows(key, tree, false))
+    }
+}

@@ -1,0 +1,496 @@
+//! The `machines` backend: a cluster of plain servers, each of which runs an [agent](crate::agent).
+//!
+//! The core assigns machines and GPUs, and the agents start a guard for each rank. As in a pod, the guard asks the peer
+//! itself for the right to run and for its lease, so an agent's restart stops nothing.
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+pub(crate) mod addresses;
+pub mod agent;
+mod attempt;
+mod disks;
+mod fleet;
+mod guards;
+mod keeper;
+mod nodes;
+pub(crate) mod power;
+mod prefetch;
+pub(crate) mod protocol;
+pub(crate) mod registry_login;
+mod session;
+pub(crate) mod stand_in;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::Context;
+use async_trait::async_trait;
+use serde_json::json;
+use starling_backend::checkpoints::{Progress, Snapshots};
+use starling_backend::common_spec::LogLimits;
+use starling_backend::job_files::{SentOutputs, Trees};
+use starling_backend::remote::{IsOver, RemoteAttempts};
+use starling_backend::{AgentDisks, Backend, Discovery, line};
+use starling_base::{Bytes, CompactCollect, ContactId, Instant, Leeway, PeerName, Span, lock};
+use starling_data::Hold;
+use starling_model::check::Check;
+use starling_model::files::DatasetUse;
+use starling_model::node_health::{MachineRequest, NodeRefusal, NodeStatus, Restrictions};
+use starling_model::report::pod_terms::{DatasetPlaces, PodTerms};
+use starling_model::samples::Samples;
+use starling_model::staging::{Part, PartState};
+use starling_model::topology::Topology;
+use starling_os::supervisor::essential;
+use starling_os::task::{self, SpawnBoxed};
+use starling_os::{clock, network};
+use starling_protocol::api::AttemptKey;
+use starling_protocol::prefetch::NodeCopies;
+use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::channel::TransferReport;
+use starling_supervisor::inside;
+use starling_supervisor::isolation::exposure;
+use starling_supervisor::workspace::Workspace;
+use tokio::sync::{broadcast, mpsc, watch};
+use tokio_util::task::TaskTracker;
+
+use self::fleet::Fleet;
+pub use self::fleet::{KnownRoot, kinds};
+use self::keeper::Keeper;
+pub use self::nodes::EXPECTED;
+use self::prefetch::{Prefetch, SPARE_MACHINES};
+use self::protocol::{Fetch, PIN_LENGTH, TOKEN_PREFIX, hash, random_secret};
+pub use self::stand_in::guard_main;
+
+/// The backend's name.
+pub const KIND: &str = starling_model::config::MachinesConfig::BACKEND;
+/// The reason why an attempt is unreachable has these words if its machine is back without it.
+pub const REPORTS_GONE: &str = " reports that ";
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// What the backend is told.
+#[derive(Clone)]
+pub struct MachinesConfig {
+    /// Its own folder.
+    pub folder: PathBuf,
+    /// The `starling` binary.
+    pub self_exe: PathBuf,
+    /// The cluster's name.
+    pub peer: PeerName,
+    /// Where agents and guards connect.
+    pub listen: SocketAddr,
+    /// The address in tokens. None means this machine's.
+    pub host: Option<String>,
+    /// The configuration with which agents run jobs, as TOML.
+    pub settings: String,
+    /// The peer's own files, which an agent on the same machine hides from jobs.
+    pub hidden: Vec<PathBuf>,
+    /// The time that a gang's ranks get after one of them has failed.
+    pub notice: Span,
+    /// The allowance for clocks and for the time that a kill takes.
+    pub leeway: Leeway,
+    /// How much output is kept.
+    pub logs: LogLimits,
+    /// How many ended attempts keep their logs.
+    pub attempts_kept: usize,
+    /// Gives the trust root of the moment, whose rotation ends the tokens.
+    pub root: Arc<dyn Fn() -> KnownRoot + Send + Sync>,
+}
+
+/// Runs attempts on agents.
+pub struct MachinesBackend {
+    keeper: Arc<Keeper>,
+    /// Where it listens, once it does.
+    listening: OnceLock<SocketAddr>,
+    tasks: TaskTracker,
+}
+
+impl MachinesBackend {
+    /// Makes its folder, and reads which machines have joined. Blocks.
+    pub fn new(config: MachinesConfig) -> anyhow::Result<Self> {
+        let folder = config.folder.display().to_string();
+        Ok(Self {
+            keeper: Arc::new(Keeper::new(config).context(folder)?),
+            listening: OnceLock::new(),
+            tasks: TaskTracker::new(),
+        })
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Keeper) -> T + Send + 'static,
+    ) -> Option<T> {
+        let keeper = self.keeper.clone();
+        let done = task::spawn_blocking(move || work(&keeper)).await;
+        done.inspect_err(
+            |error| tracing::error!(%error, "the machines backend could not carry out a request"),
+        )
+        .ok()
+    }
+
+    fn is_over(&self, key: AttemptKey) -> IsOver {
+        let keeper = self.keeper.clone();
+        Arc::new(move |rank, _| {
+            let state = lock(&keeper.state);
+            state.attempts.get(&key).is_none_or(|attempt| !state.nodes.may_send_files(attempt, rank))
+        })
+    }
+}
+
+impl Drop for MachinesBackend {
+    fn drop(&mut self) {
+        self.keeper.shutdown.cancel();
+    }
+}
+
+/// Blocks.
+fn change_machines(
+    keeper: &Keeper,
+    listening: SocketAddr,
+    request: MachineRequest,
+) -> Result<String, NodeRefusal> {
+    let not_saved =
+        |error: io::Error| NodeRefusal::NotSaved(format!("the peer cannot write to its disk: {error}"));
+    let (root, now) = ((keeper.config.root)(), clock::wall());
+    let revoke = |revoke: &dyn Fn(&mut Fleet)| {
+        let nodes = &mut lock(&keeper.state).nodes;
+        let mut ended = nodes.fleet.tokens(root, now);
+        let saved = nodes.change(|fleet| {
+            revoke(fleet);
+            Ok(())
+        });
+        saved.map_err(not_saved)?.map_err(NodeRefusal::NotSaved)?;
+        let left = nodes.fleet.tokens(root, now);
+        ended.retain(|token| !left.contains(token));
+        Ok(json!(ended).to_string())
+    };
+    match request {
+        MachineRequest::ListTokens => {
+            Ok(json!(lock(&keeper.state).nodes.fleet.tokens(root, now)).to_string())
+        }
+        MachineRequest::RevokeToken(id) => revoke(&|fleet| fleet.revoke_token(&id)),
+        MachineRequest::RevokeTokenOf(node) => revoke(&|fleet| fleet.revoke_token_of(&node)),
+        MachineRequest::Token { ttl, uses } => {
+            let token = format!(
+                "{TOKEN_PREFIX}{}{}",
+                &hash(&keeper.files.certificate)[..PIN_LENGTH],
+                random_secret()
+            );
+            let added =
+                lock(&keeper.state).nodes.change(|fleet| fleet.add_token(&token, ttl, uses, root, now));
+            added.map_err(not_saved)?.map_err(NodeRefusal::NotSaved)?;
+            let named = keeper
+                .config
+                .host
+                .as_ref()
+                .and_then(|host| host.parse::<starling_base::address::Address>().ok());
+            let own = std::iter::once(listening.ip())
+                .chain(network::own_addresses())
+                .find(|ip| !ip.is_unspecified());
+            let own = SocketAddr::new(own.unwrap_or(std::net::Ipv4Addr::LOCALHOST.into()), listening.port());
+            Ok(format!("{token}@{}", named.map_or(own.into(), |host| host.or_port(own.port()))))
+        }
+        MachineRequest::Remove { node, force } => {
+            let id = lock(&keeper.state).nodes.named(&node).ok_or(NodeRefusal::Unknown)?;
+            lock(&keeper.state).nodes.dismiss(&id, force).map_err(not_saved)?;
+            keeper.look();
+            let state = match lock(&keeper.state).nodes.fleet.machines.get(&id) {
+                None => "removed",
+                Some(machine) if machine.is_revoked => "revoked",
+                Some(_) => "leaving",
+            };
+            Ok(state.into())
+        }
+    }
+}
+
+/// Passes the keeper's events on to the core, and its wake-ups to guards.
+async fn pass_on(
+    keeper: Arc<Keeper>,
+    events: mpsc::Sender<BackendEvent>,
+    wake: broadcast::Sender<AttemptKey>,
+) {
+    loop {
+        // A guard that is not connected asks by itself.
+        keeper.out.take_wakes().into_iter().for_each(|key| drop(wake.send(key)));
+        match keeper.out.next_event() {
+            Some(event) => drop(events.send(event).await),
+            None => keeper.out.changed.notified().await,
+        }
+    }
+}
+
+/// It keeps the stand-in silent for as long as it may give up ranks.
+async fn look_regularly(keeper: Arc<Keeper>, _present: starling_os::FileLock) {
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let keeper = keeper.clone();
+        if let Err(error) = task::spawn_blocking(move || keeper.look()).await {
+            tracing::error!(%error, "looking at attempts failed");
+        }
+    }
+}
+
+#[async_trait]
+impl Backend for MachinesBackend {
+    fn kind(&self) -> &'static str {
+        KIND
+    }
+
+    async fn discover(&self) -> anyhow::Result<Discovery> {
+        let nodes = &lock(&self.keeper.state).nodes;
+        let container_runtime = nodes.container_runtime.borrow().clone();
+        Ok(Discovery { nodes: nodes.fleet.nodes(), container_runtime, ..Discovery::default() })
+    }
+
+    fn topologies(&self) -> BTreeMap<String, Topology> {
+        let of = |machine: &fleet::Machine| {
+            Some((machine.name.clone(), machine.hardware.as_ref()?.topology.clone()))
+        };
+        lock(&self.keeper.state).nodes.fleet.machines.values().filter_map(of).compact_collect()
+    }
+
+    fn container_runtime(&self) -> Option<watch::Receiver<Option<String>>> {
+        Some(lock(&self.keeper.state).nodes.container_runtime.subscribe())
+    }
+
+    fn agent_disks(&self) -> Option<&dyn AgentDisks> {
+        Some(&*self.keeper)
+    }
+
+    async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {
+        let (keeper, stop) = (&self.keeper, &self.keeper.shutdown);
+        let (wanted, file) = (keeper.config.listen, keeper.config.folder.join("line.json"));
+        let relieved = self.blocking(|keeper| stand_in::relieve(&keeper.config.folder)).await;
+        let present = relieved.context("the backend's folder cannot be locked")??;
+        let listener = line::listen(wanted, &file).await.map_err(|error| {
+            anyhow::anyhow!(
+                "cannot listen for agents on {wanted}: {error}. Choose another port with machines.listen"
+            )
+        })?;
+        let local = listener.local_addr()?;
+        line::announce(*self.listening.get_or_init(|| local), "localhost", &file)?;
+        self.blocking(Keeper::adopt).await.context("the adoption of attempts failed")??;
+        stand_in::start(&keeper.config.self_exe, &keeper.config.folder, local)?;
+        let (wake, _) = broadcast::channel(1_024);
+        self.tasks.spawn_boxed(essential(
+            "guard connections",
+            line::serve(listener, keeper.clone(), wake.clone(), stop.clone()),
+        ));
+        let both = futures::future::join(
+            pass_on(keeper.clone(), events, wake),
+            look_regularly(keeper.clone(), present),
+        );
+        self.tasks.spawn_boxed(essential("attempts on agents", stop.clone().run_until_cancelled_owned(both)));
+        Ok(())
+    }
+
+    async fn command(&self, command: BackendCommand) {
+        self.blocking(|keeper| keeper.command(command)).await;
+    }
+
+    async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
+        let renew = move |keeper: &Keeper| {
+            let state = lock(&keeper.state);
+            keeper.renewals.renewed(
+                (contact, incarnation),
+                sent_at,
+                state.attempts.values().map(|attempt| &attempt.hold),
+            );
+        };
+        self.blocking(renew).await;
+    }
+
+    async fn extend_grace(&self, key: AttemptKey, grace: Span) {
+        self.blocking(move |keeper| starling_supervisor::extension::grant([keeper.dir(key)], grace)).await;
+    }
+
+    async fn replaceable(&self, key: AttemptKey) {
+        let until = clock::now() + starling_backend::hold::REPLACEABLE_FOR;
+        lock(&self.keeper.state).attempts.entry(key).and_modify(|attempt| attempt.replaceable_until = until);
+    }
+
+    fn nodes(&self) -> Vec<NodeStatus> {
+        lock(&self.keeper.state).nodes.statuses()
+    }
+
+    fn restrict(&self, restrictions: &Restrictions) {
+        let nodes = &mut lock(&self.keeper.state).nodes;
+        nodes.restrictions.clone_from(restrictions);
+        nodes.notify_all();
+        if nodes.is_published() {
+            nodes.publish(&self.keeper.out);
+        }
+    }
+
+    fn cap_power(&self, watts: Option<u32>) -> Result<bool, String> {
+        power::cap(&mut lock(&self.keeper.state).nodes, watts)
+    }
+
+    fn repaired(&self, node: &str) {
+        let nodes = &mut lock(&self.keeper.state).nodes;
+        if let Some(link) = nodes.named(node).and_then(|id| nodes.links.get_mut(&id)) {
+            link.repairs += 1;
+            link.changed.notify_one();
+        }
+    }
+
+    async fn change_machines(&self, request: MachineRequest) -> Result<String, NodeRefusal> {
+        let not_now = || NodeRefusal::NotSaved("the peer is starting or stopping. Try again".into());
+        let listening = *self.listening.get().ok_or_else(not_now)?;
+        self.blocking(move |keeper| change_machines(keeper, listening, request)).await.ok_or_else(not_now)?
+    }
+
+    fn set_multi_user(&self, has_users: bool) {
+        let nodes = &mut lock(&self.keeper.state).nodes;
+        nodes.has_users = has_users;
+        nodes.notify_all();
+    }
+
+    fn exposure(&self, folder: &std::path::Path) -> Option<String> {
+        let config = starling_model::config::Config::check(&self.keeper.config.settings).ok()?;
+        let datasets = config.datasets.iter().filter_map(|dataset| dataset.path.as_ref());
+        exposure::by_settings(&config.isolation, datasets, folder)
+            .or_else(|| exposure::by_place(folder))
+            .or_else(|| {
+                let nodes = &lock(&self.keeper.state).nodes;
+                let is_open = |warning: &String| warning.contains(exposure::READS_ACCOUNT);
+                let link = nodes.links.values().find(|link| link.report.warnings.iter().any(is_open))?;
+                Some(format!("some jobs on {} can read every file that its agent can", link.hello.name))
+            })
+    }
+
+    async fn checks(&self) -> Vec<Check> {
+        lock(&self.keeper.state)
+            .nodes
+            .checks()
+            .into_iter()
+            .chain(self.keeper.out.unpausable.check())
+            .collect()
+    }
+
+    fn samples(&self, key: AttemptKey) -> Option<Samples> {
+        starling_backend::remote::samples::read(&self.keeper.dir(key))
+    }
+
+    async fn shutdown(&self) {
+        self.keeper.shutdown.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
+        starling_supervisor::guard::logs::list(&self.keeper.dir(key).logs()).ok()
+    }
+
+    async fn connect(&self, key: AttemptKey) -> io::Result<starling_supervisor::replica::Stream> {
+        self.keeper.tunnels.connect(key).await.map_err(|error| match error.kind() {
+            io::ErrorKind::TimedOut => io::Error::new(error.kind(), "the replica's node does not answer"),
+            _ => error,
+        })
+    }
+
+    async fn enter(&self, key: AttemptKey, rank: u32, target: inside::Target) -> io::Result<inside::Stream> {
+        self.keeper.enter(key, rank, target).await
+    }
+
+    fn serve_connections(&self, connector: Arc<dyn starling_supervisor::connections::Connector>) {
+        self.keeper.tunnels.serve_connections(connector);
+    }
+
+    fn workspace(&self) -> Option<Workspace> {
+        Some(Workspace::remote(self.keeper.attempts()))
+    }
+
+    async fn prefetch_image(
+        &self,
+        image: &str,
+        every_node: bool,
+        _: starling_backend::pull::PullProgress<'_>,
+    ) -> Result<(), String> {
+        let machines = if every_node { usize::MAX } else { SPARE_MACHINES };
+        Prefetch::begin(&self.keeper, Fetch::Image(image.into()), None, machines).wait(drop).await
+    }
+
+    async fn prefetch_to_nodes(&self, copies: &NodeCopies, progress: watch::Sender<Part>) {
+        let what =
+            Fetch::Dataset { dataset: Box::new(copies.dataset.clone()), tenant: copies.tenant.clone() };
+        let prefetch = Prefetch::begin(
+            &self.keeper,
+            what,
+            Some(&copies.resources),
+            copies.ranks as usize + SPARE_MACHINES,
+        );
+        let total = Some(Bytes(copies.dataset.tree.bytes.0.saturating_mul(prefetch.machines.len() as u64)));
+        progress.send_modify(|part| part.total = total);
+        let show = |done| {
+            progress.send_if_modified(|part| part.done.replace(done) != Some(done));
+        };
+        let end = prefetch
+            .wait(show)
+            .await
+            .map_or_else(|why| (PartState::Fails, why), |()| (PartState::There, String::new()));
+        progress.send_modify(|part| ((part.state, part.note), part.to) = (end, Some(clock::wall())));
+        // The copies are kept from eviction until the job starts or goes elsewhere.
+        std::future::pending().await
+    }
+
+    /// Each machine has one cache for all its ranks, so no rank copies a dataset for itself.
+    fn pod_terms(&self) -> Option<PodTerms> {
+        let places = DatasetPlaces { node_cache: Some(Bytes(1 << 50)), shared: true };
+        Some(PodTerms { places, ..PodTerms::default() })
+    }
+
+    async fn dataset_arrived(&self, key: AttemptKey, dataset: &DatasetUse, tree: Hold) {
+        self.keeper.files.dataset_arrived(key, dataset, tree);
+        let state = &mut *lock(&self.keeper.state);
+        if let Some(attempt) = state.attempts.get_mut(&key) {
+            attempt.datasets.insert(dataset.name.clone(), dataset.clone());
+            state.nodes.notify(&attempt.kept.places);
+        }
+    }
+
+    fn serve_secrets(&self, source: Arc<dyn starling_supervisor::secrets::SecretSource>) {
+        self.keeper.secrets.get_or_init(|| source);
+    }
+
+    fn serve_addresses(&self, source: Arc<dyn starling_supervisor::group_addresses::AddressSource>) {
+        self.keeper.addresses.get_or_init(|| source);
+    }
+
+    fn guards_fetch_secrets(&self) -> bool {
+        true
+    }
+
+    fn serve_trees(&self, trees: Arc<dyn Trees>) {
+        self.keeper.files.trees.get_or_init(|| trees);
+    }
+
+    async fn sent_snapshots(&self, key: AttemptKey, progress: &Progress, finishing: bool) -> Snapshots {
+        let finishing = finishing.then(|| self.is_over(key));
+        if let Some(is_over) = finishing.clone() {
+            // The other ranks must not wait for the parts of one that is gone.
+            let give_up = move |keeper: &Keeper| {
+                for (rank, guard) in
+                    keeper.remote().ran(key).into_iter().filter(|(rank, guard)| is_over(*rank, guard))
+                {
+                    keeper.remote().files_reported(
+                        key,
+                        (rank, &guard),
+                        &TransferReport { done: true, ..Default::default() },
+                    );
+                }
+            };
+            self.blocking(give_up).await;
+        }
+        <dyn RemoteAttempts>::sent_snapshots(self.keeper.clone(), key, progress, finishing).await
+    }
+
+    async fn sent_outputs(&self, key: AttemptKey) -> Vec<SentOutputs> {
+        <dyn RemoteAttempts>::sent_or_refused_outputs(self.keeper.clone(), key, self.is_over(key)).await
+    }
+}

@@ -1,0 +1,366 @@
+//! Knows which machines are connected and which of them take jobs, and tells the core.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use starling_backend::hold::Outbox;
+use starling_base::{CompactCollect, CompactSort, Instant, Span};
+use starling_model::check::{Check, Verdict};
+use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::report::NodesOut;
+use starling_model::{NodeCapacity, drivers, gpu_share, pause};
+use starling_os::clock;
+use starling_protocol::BackendEvent;
+use starling_protocol::api::{ClusterState, NodeShare, NodesNews};
+use starling_supervisor::files::{optional, read_json, sync, write_json};
+use tokio::sync::{Notify, watch};
+
+use super::attempt::{Attempt, Place};
+use super::fleet::{Fleet, Machine, MachineId};
+use super::protocol::{Fetch, Hello, PING_EVERY, Report, VERSION};
+
+/// A machine is down when its agent has not been heard for this long. That leaves time for a restart.
+const DOWN_AFTER: Span = Span::secs(20);
+const CHECKS_MAX: usize = 20;
+/// The status of a machine that may get jobs, although its agent has yet to find the peer.
+pub const EXPECTED: &str = "its agent has not connected since the peer started";
+
+/// An agent's connection.
+pub struct Link {
+    pub hello: Hello,
+    /// Makes its session send what has changed. It also tells one session from the next.
+    pub changed: Arc<Notify>,
+    pub report: Report,
+    /// Why the hardware in its report was not accepted.
+    pub problem: Option<String>,
+    pub repairs: u64,
+}
+
+pub struct Nodes {
+    file: PathBuf,
+    pub fleet: Fleet,
+    pub links: BTreeMap<MachineId, Link>,
+    /// When each agent was last heard, if this run of the peer has heard it.
+    pub heard: BTreeMap<MachineId, Instant>,
+    pub began: Instant,
+    pub restrictions: Restrictions,
+    pub power_cap: Option<super::power::PowerCap>,
+    pub has_users: bool,
+    /// What machines bring for queued jobs, by ticket.
+    pub prefetches: BTreeMap<u64, (Fetch, BTreeSet<MachineId>)>,
+    pub disks: super::disks::Disks,
+    pub container_runtime: watch::Sender<Option<String>>,
+    /// What the core knows.
+    told: (Vec<NodeCapacity>, Vec<BackendEvent>),
+}
+
+impl Nodes {
+    pub fn open(file: PathBuf) -> io::Result<Self> {
+        let fleet: Fleet = optional(read_json(&file))?.unwrap_or_default();
+        Ok(Self {
+            file,
+            links: BTreeMap::new(),
+            heard: BTreeMap::new(),
+            began: clock::now(),
+            restrictions: Restrictions::default(),
+            power_cap: None,
+            has_users: false,
+            prefetches: BTreeMap::new(),
+            disks: Default::default(),
+            container_runtime: watch::Sender::new(common_runtime(&fleet)),
+            told: (fleet.nodes(), Vec::new()),
+            fleet,
+        })
+    }
+
+    /// Makes a change once it is on disk. The inner error is the change's own refusal.
+    pub fn change(
+        &mut self,
+        change: impl FnOnce(&mut Fleet) -> Result<(), String>,
+    ) -> io::Result<Result<(), String>> {
+        let mut fleet = self.fleet.clone();
+        let done = change(&mut fleet);
+        if done.is_ok() && fleet != self.fleet {
+            write_json(&self.file, &fleet)?;
+            self.file.parent().map_or(Ok(()), sync)?;
+            self.fleet = fleet;
+        }
+        Ok(done)
+    }
+
+    /// Has a machine drained and removed. With `force`, it gets no more answers.
+    pub fn dismiss(&mut self, id: &MachineId, force: bool) -> io::Result<()> {
+        let mark = |machine: &mut Machine| {
+            (machine.is_leaving, machine.is_revoked) = (true, machine.is_revoked || force)
+        };
+        self.change(|fleet| fleet.machines.get_mut(id).map(mark).ok_or_else(String::new))
+            .map(|_| self.notify_all())
+    }
+
+    /// After a failure the machine stays, and the next look tries again.
+    pub fn remove(&mut self, id: &MachineId) {
+        if let Err(error) = self.change(|fleet| fleet.machines.remove(id).map(drop).ok_or_else(String::new)) {
+            return tracing::warn!(%error, "cannot remove a machine that has left");
+        }
+        self.heard.remove(id);
+        self.links.remove(id).into_iter().for_each(|link| link.changed.notify_one());
+    }
+
+    /// A machine that may be answered.
+    pub fn member(&self, id: &MachineId) -> Option<&Machine> {
+        self.fleet.machines.get(id).filter(|machine| !machine.is_revoked)
+    }
+
+    pub fn named(&self, name: &str) -> Option<MachineId> {
+        self.fleet.machines.iter().find(|(_, machine)| machine.name == name).map(|(id, _)| id.clone())
+    }
+
+    pub fn notify(&self, places: &[Place]) {
+        places
+            .iter()
+            .filter_map(|place| self.links.get(&place.machine))
+            .for_each(|link| link.changed.notify_one());
+    }
+
+    pub fn notify_all(&self) {
+        self.links.values().for_each(|link| link.changed.notify_one());
+    }
+
+    fn silence(&self, id: &MachineId) -> Span {
+        clock::now().since(*self.heard.get(id).unwrap_or(&self.began))
+    }
+
+    pub fn is_down(&self, id: &MachineId) -> bool {
+        self.member(id).is_none() || self.silence(id) >= DOWN_AFTER
+    }
+
+    /// Stores which machines are down. After a failure, the next look tries again.
+    pub fn remember_down(&mut self) {
+        let has_changed = |(id, machine): &(&MachineId, &Machine)| {
+            machine.was_down != (self.is_down(id) || machine.was_down && !self.heard.contains_key(*id))
+        };
+        let changed: Vec<MachineId> =
+            self.fleet.machines.iter().filter(has_changed).map(|(id, _)| id.clone()).collect();
+        if changed.is_empty() {
+            return;
+        }
+        let saved = self.change(|fleet| {
+            for id in changed {
+                fleet.machines.entry(id).and_modify(|machine| machine.was_down = !machine.was_down);
+            }
+            Ok(())
+        });
+        if let Err(error) = saved {
+            tracing::debug!(%error, "cannot record which machines are down");
+        }
+    }
+
+    /// Whether a machine of the attempt has yet to find a peer that has just started. After a power cut, GPU servers boot
+    /// more slowly than the peer's. By default they get five minutes.
+    pub fn may_be_booting(&self, attempt: &Attempt) -> bool {
+        let within = pause::grace_of_nodes(&attempt.kept.work.spec).unwrap_or_default();
+        clock::now().since(self.began) < within.min(pause::GRACE_WITHOUT_PAUSE).scale(5, 2)
+            && attempt
+                .running()
+                .any(|rank| !self.heard.contains_key(&attempt.kept.places[rank as usize].machine))
+    }
+
+    pub fn is_answering(&self, id: &MachineId) -> bool {
+        self.links.contains_key(id) && self.silence(id).to_std() < PING_EVERY * 2
+    }
+
+    /// Whether to wait for an ended rank's agent. A result is worth a long wait, but a job that must run again is not.
+    pub fn may_send(&self, attempt: &Attempt, rank: u32) -> bool {
+        let Some((end, Place { machine, .. })) =
+            attempt.end(rank).zip(attempt.kept.places.get(rank as usize))
+        else {
+            return false;
+        };
+        match end.is_lost {
+            _ if self.member(machine).is_none() => false,
+            true => self.is_answering(machine),
+            false => !self.is_down(machine) || attempt.is_last(),
+        }
+    }
+
+    pub fn may_send_files(&self, attempt: &Attempt, rank: u32) -> bool {
+        self.may_send(attempt, rank) && !attempt.reports[rank as usize].has_sent_files
+    }
+
+    /// Why a machine takes no jobs, apart from a cordon.
+    fn unavailable(&self, id: &MachineId, machine: &Machine) -> Option<String> {
+        let link = self.links.get(id);
+        // Just after the peer's start, its agents have yet to find it.
+        let is_expected = !self.heard.contains_key(id) && !self.is_down(id) && !machine.was_down;
+        Some(match link {
+            _ if machine.is_revoked => "it was removed, and the leases of its jobs are running out".into(),
+            _ if machine.is_leaving => "it is leaving, once its jobs have handed over their files".into(),
+            _ if !is_expected && !self.is_answering(id) => "its agent does not answer".into(),
+            Some(link) if link.hello.version != VERSION => {
+                format!(
+                    "its agent has version {}. Install {VERSION} there, and restart the agent",
+                    link.hello.version
+                )
+            }
+            Some(Link { problem: Some(why), .. }) => why.clone(),
+            Some(link) if link.report.is_disk_full => "its disk is full".into(),
+            _ if machine.hardware.is_none() => "its agent has not reported its hardware yet".into(),
+            _ => return None,
+        })
+    }
+
+    pub fn obstacle(&self, id: &MachineId, machine: &Machine) -> Option<String> {
+        let cordon = self.restrictions.cordoned.get(&machine.name).map(|why| format!("cordoned: {why}"));
+        self.unavailable(id, machine).or(cordon)
+    }
+
+    /// The machine of a share. It may have dropped out since the core chose it.
+    pub fn place(&self, share: &NodeShare) -> Result<Place, String> {
+        let found = self.fleet.machines.iter().find(|(_, machine)| machine.position == share.node);
+        let (id, machine) = found.ok_or("its node has left the cluster")?;
+        let is_gone = |gpu: &u32| {
+            machine.hardware.as_ref().is_none_or(|hardware| *gpu >= hardware.capacity.gpus)
+                || self.links.get(id).is_some_and(|link| link.report.withheld_gpus.contains(gpu))
+        };
+        match self.obstacle(id, machine) {
+            Some(why) => Err(format!("node {} takes no jobs: {why}", machine.name)),
+            None if share.gpus.iter().any(is_gone) => {
+                Err(format!("a GPU of node {} takes no jobs", machine.name))
+            }
+            None => Ok(Place { machine: id.clone(), node: machine.name.clone(), gpus: share.gpus.clone() }),
+        }
+    }
+
+    /// In the order of their positions.
+    pub fn statuses(&self) -> Vec<NodeStatus> {
+        let status = |(id, machine): (&MachineId, &Machine)| NodeStatus {
+            name: machine.name.clone(),
+            gpus: machine.hardware.as_ref().map_or(0, |hardware| hardware.capacity.gpus),
+            unavailable: self
+                .unavailable(id, machine)
+                .or_else(|| (!self.links.contains_key(id)).then(|| EXPECTED.into())),
+            is_down: self.is_down(id) && !machine.is_leaving,
+            is_cordoned: self.restrictions.cordoned.contains_key(&machine.name),
+            position: Some(machine.position),
+            failed_gpus: self.links.get(id).map(|link| link.report.failed_gpus.clone()).unwrap_or_default(),
+            ..NodeStatus::default()
+        };
+        let mut all: Vec<NodeStatus> = self.fleet.machines.iter().map(status).collect();
+        all.compact_sort_by_key(|node| node.position);
+        all
+    }
+
+    /// Whether the core has been told anything, which it must not be before the adoption.
+    pub fn is_published(&self) -> bool {
+        !self.told.1.is_empty()
+    }
+
+    /// Tells the core and the cluster's report what has changed.
+    pub fn publish(&mut self, out: &Outbox<()>) {
+        self.publish_disks();
+        let runtime = common_runtime(&self.fleet);
+        self.container_runtime.send_if_modified(|old| std::mem::replace(old, runtime) != *old);
+        let (nodes, machines) = (self.fleet.nodes(), &self.fleet.machines);
+        let mut closed: BTreeSet<u32> = (0..nodes.len() as u32).compact_collect();
+        let (mut degraded, mut withheld, mut reasons) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for (id, machine @ Machine { name, position, .. }) in machines {
+            if let Some(why) = self.obstacle(id, machine) {
+                reasons.insert(name.as_str(), why);
+            } else {
+                closed.remove(position);
+            }
+            degraded.extend(self.restrictions.degraded.contains(name).then_some(*position));
+            let gpus =
+                self.links.get(id).map(|link| &link.report.withheld_gpus).filter(|gpus| !gpus.is_empty());
+            withheld
+                .extend(gpus.map(|gpus| NodeShare { node: *position, gpus: gpus.iter().copied().collect() }));
+        }
+        let hardware = machines.values().filter_map(|machine| machine.hardware.as_ref());
+        let news = NodesNews {
+            out: NodesOut::of(reasons.iter().map(|(name, why)| (*name, why.as_str()))),
+            drivers: drivers::by_model(
+                hardware.filter_map(|h| Some((h.capacity.gpu_model.as_deref()?, h.versions.clone()))),
+            ),
+            images: self.common_images(),
+            ..NodesNews::default()
+        };
+        let why = match machines.is_empty() {
+            true => "it has no machines; `starling node token` adds one",
+            false => "none of its machines takes jobs; see `starling node list`",
+        };
+        let state = ClusterState {
+            closed: (closed.len() == nodes.len()).then(|| why.into()),
+            ..ClusterState::default()
+        };
+        let events = vec![
+            BackendEvent::NodesRestricted { cordoned: closed.into_iter().collect(), degraded },
+            BackendEvent::GpusWithheld(withheld),
+            BackendEvent::Nodes(Box::new(news)),
+            BackendEvent::Cluster(Box::new(state.clone())),
+        ];
+        if nodes != self.told.0 {
+            // The core's new table knows no restrictions, so it must offer nothing until they have followed.
+            let is_restricted = nodes.len() > machines.len()
+                || !reasons.is_empty()
+                || events[1] != BackendEvent::GpusWithheld(Vec::new());
+            let closed =
+                state.closed.clone().or_else(|| is_restricted.then(|| "its machines have changed".into()));
+            let state =
+                ClusterState { gpu_sharing: gpu_share::local(&nodes), nodes: nodes.clone(), closed, ..state };
+            out.say(BackendEvent::Cluster(Box::new(state)));
+            self.told.1.clear();
+        }
+        events.iter().filter(|event| !self.told.1.contains(event)).for_each(|event| out.say(event.clone()));
+        self.told = (nodes, events);
+    }
+
+    pub fn checks(&self) -> Vec<Check> {
+        let warning = |text, advice: &str| Check {
+            verdict: Verdict::Warning,
+            about: "machines",
+            text,
+            advice: advice.into(),
+        };
+        if self.fleet.machines.is_empty() {
+            return vec![warning("no machine has joined this cluster".into(), "Run `starling node token`.")];
+        }
+        let has_runtime =
+            |machine: &Machine| machine.hardware.as_ref().map(|h| h.container_runtime.is_some());
+        let others_run_images =
+            self.fleet.machines.values().any(|machine| has_runtime(machine) == Some(true));
+        let mut checks = Vec::new();
+        for (id, machine @ Machine { name, .. }) in &self.fleet.machines {
+            if others_run_images && has_runtime(machine) == Some(false) {
+                let text =
+                    format!("this cluster runs no images, because neither podman nor Docker works on {name}");
+                checks.push(warning(
+                    text,
+                    "Make one of them work for the agent's user, or remove that machine.",
+                ));
+            }
+            let own = self.links.get(id).into_iter().flat_map(|link| link.report.warnings.clone());
+            let all = self.unavailable(id, machine).into_iter().chain(self.disk_warnings(id)).chain(own);
+            checks.extend(all.map(|text| {
+                match text.starts_with(starling_supervisor::isolation::exposure::WITHHELD) {
+                    true => Check { verdict: Verdict::Passed, ..warning(format!("{name}: {text}"), "") },
+                    false => warning(format!("{name}: {text}"), "See docs/how-to/servers.md."),
+                }
+            }));
+        }
+        checks.compact_sort_by_key(|check| check.verdict == Verdict::Passed);
+        checks.truncate(CHECKS_MAX);
+        checks
+    }
+}
+
+/// A job may get any machine, so the cluster runs images only if all of them do.
+fn common_runtime(fleet: &Fleet) -> Option<String> {
+    let hardware = fleet
+        .machines
+        .values()
+        .filter(|machine| !machine.is_leaving)
+        .filter_map(|machine| machine.hardware.as_ref());
+    hardware.map(|hardware| &hardware.container_runtime).min()?.clone()
+}

@@ -1,0 +1,270 @@
+//! What an agent and its peer say to each other: JSON with a length in front, inside TLS on the guards' port.
+//!
+//! Each side sends its whole state whenever that changes, so a lost connection or a restart loses nothing. No message
+//! carries a lease, because guards ask the peer themselves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use data_encoding::HEXLOWER;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use starling_base::{PeerName, TraceId, WallTime};
+use starling_model::drivers::Versions;
+use starling_model::files::{CheckpointId, DatasetUse, Tree};
+use starling_model::report::Item;
+use starling_model::staging::{Part, Staging};
+use starling_model::topology::Topology;
+use starling_model::{JobSpec, NodeCapacity};
+use starling_protocol::api::AttemptKey;
+use starling_protocol::disks::{DiskRequest, DiskState, MachineStorage};
+use starling_supervisor::channel::Transfers;
+use starling_supervisor::files::Ended;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::timeout;
+
+/// Raise it when a message changes in a way that the other side must not ignore.
+pub const PROTOCOL: u32 = 1;
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// A token is this, the start of the hash of the peer's certificate, and a secret.
+pub const TOKEN_PREFIX: &str = "stn1-";
+pub const PIN_LENGTH: usize = 32;
+pub const PING_EVERY: Duration = Duration::from_secs(5);
+/// A connection that is silent for this long is closed. That ends no job.
+pub const SILENCE: Duration = Duration::from_secs(20);
+pub const HELLO_BYTES_MAX: u32 = 4 << 10;
+pub const MESSAGE_BYTES_MAX: u32 = 16 << 20;
+/// The endings of a rank's log files.
+pub const STREAMS: [&str; 2] = ["out", "err"];
+
+/// An attempt, and the number of one of its ranks.
+pub type RankId = (AttemptKey, u32);
+
+/// The agent's first message.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Hello {
+    pub protocol: u32,
+    pub version: String,
+    pub architecture: String,
+    pub name: String,
+    /// The agent makes it, so a join whose answer is lost can be repeated.
+    pub credential: String,
+    pub token: Option<String>,
+    /// It differs for each start of the agent's process.
+    pub instance: String,
+    /// Where other machines reach this one.
+    pub address: String,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ToAgent {
+    Welcome(Welcome),
+    Refused {
+        why: String,
+        is_final: bool,
+    },
+    /// The machine no longer belongs to the cluster.
+    Removed,
+    /// It is sent once on each connection, before the rank is first listed.
+    Run(Box<Order>),
+    Wanted(Wanted),
+    /// The answer to a [`LogChunk`]: how much of the stream the peer has.
+    Stored {
+        id: RankId,
+        stream: usize,
+        offset: u64,
+    },
+    Ping,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ToPeer {
+    Report(Box<Report>),
+    Log(LogChunk),
+    Ping,
+}
+
+/// What all machines of the cluster have in common.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Welcome {
+    pub cluster: PeerName,
+    pub version: String,
+    /// A configuration file with the sections that concern running jobs.
+    pub settings: String,
+    /// The peer's own files, for an agent on the peer's machine to hide from jobs.
+    pub hidden: Vec<PathBuf>,
+}
+
+/// What all ranks of an attempt are given.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Work {
+    pub spec: JobSpec,
+    pub trace: TraceId,
+    /// The job's own checkpoint path.
+    pub checkpoint: Option<String>,
+    pub restore: Option<(CheckpointId, Tree)>,
+    pub earlier_outputs: Option<Vec<Tree>>,
+    pub transfers: Option<Transfers>,
+    /// Where the ranks of a gang meet.
+    pub master: (String, u16),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Order {
+    pub id: RankId,
+    pub gpus: Vec<u32>,
+    /// The secret of this rank alone.
+    pub secret: String,
+    pub work: Work,
+}
+
+/// All that the peer wants of a machine. A rank that is not listed is stopped and cleaned up.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Wanted {
+    pub ranks: Vec<(RankId, Phase)>,
+    /// The newest versions of the datasets that those ranks read.
+    pub datasets: Vec<DatasetUse>,
+    /// By ticket.
+    pub prefetches: BTreeMap<u64, Fetch>,
+    /// The logins for the images that it is about to pull, or why they cannot be read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registry_login: Option<Result<String, String>>,
+    /// By ticket. Each is carried out once.
+    #[serde(default)]
+    pub disk_requests: BTreeMap<u64, DiskRequest>,
+    pub has_users: bool,
+    pub is_cordoned: bool,
+    /// None if the cluster has no schedule of caps.
+    pub power_cap: Option<super::power::PowerCap>,
+    /// It grows whenever the faults of the machine's GPUs are to be forgotten.
+    pub repairs: u64,
+}
+
+/// A rank as the peer sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    Starting,
+    #[default]
+    Running,
+    /// Somebody who saw its end has reported it.
+    Ended,
+    /// Its lease has run out, or it never got the right to run.
+    GivenUp,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fetch {
+    Image(String),
+    Dataset { dataset: Box<DatasetUse>, tenant: String },
+}
+
+/// What the peer remembers of a machine while it is away.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Hardware {
+    pub capacity: NodeCapacity,
+    pub topology: Topology,
+    /// The declared datasets that it has. None if its agent has not said so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub datasets: Option<Vec<Item>>,
+    pub versions: Versions,
+    pub container_runtime: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Report {
+    pub hardware: Option<Hardware>,
+    /// The GPUs that take no new jobs, and those that their jobs must leave.
+    pub withheld_gpus: BTreeSet<u32>,
+    pub failed_gpus: BTreeMap<u32, String>,
+    /// None from an agent that knows no power caps.
+    pub power: Option<super::power::PowerReport>,
+    /// For `starling doctor`.
+    pub warnings: Vec<String>,
+    pub is_disk_full: bool,
+    /// None from an older agent, which answers no requests either.
+    #[serde(default)]
+    pub disk: Option<DiskState>,
+    #[serde(default)]
+    pub disk_answers: BTreeMap<u64, MachineStorage>,
+    #[serde(default)]
+    pub images: Vec<Item>,
+    pub is_leaving: bool,
+    pub ranks: Vec<(RankId, RankReport)>,
+    pub prefetches: BTreeMap<u64, Part>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct RankReport {
+    /// The name of its guard on this machine, if it has had one.
+    pub guard: String,
+    pub staging: Option<Staging>,
+    pub note: Option<String>,
+    pub started_at: Option<WallTime>,
+    pub ended: Option<Ended>,
+    /// The end was seen, and not merely concluded from files, which could be a clone's.
+    pub is_certain: bool,
+    /// It has ended, and the peer has its whole log.
+    pub has_sent_logs: bool,
+    /// It has ended, and will send no more files.
+    pub has_sent_files: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LogChunk {
+    pub id: RankId,
+    /// An index into [`STREAMS`].
+    pub stream: usize,
+    pub offset: u64,
+    /// Rotation has deleted all that came before.
+    pub is_oldest: bool,
+    pub base64: String,
+}
+
+pub fn hash(text: &str) -> String {
+    HEXLOWER.encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref())
+}
+
+pub fn random_secret() -> String {
+    HEXLOWER.encode(&rand::random::<[u8; 16]>())
+}
+
+/// A secret for one purpose, which reveals neither its parent nor those for other purposes.
+pub fn derive(parent: &str, purpose: &str) -> Vec<u8> {
+    let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, parent.as_bytes());
+    ring::hmac::sign(&key, purpose.as_bytes()).as_ref().to_vec()
+}
+
+/// What a rank's guard calls itself on its line.
+pub fn part(rank: u32, ranks: u32) -> String {
+    if ranks > 1 { format!("node-{rank}") } else { String::new() }
+}
+
+pub async fn send(to: &mut (impl AsyncWrite + Unpin), message: &(impl Serialize + Sync)) -> io::Result<()> {
+    let body = serde_json::to_vec(message)?;
+    let length = u32::try_from(body.len()).map_err(io::Error::other)?;
+    to.write_all(&[&length.to_be_bytes()[..], &body].concat()).await?;
+    to.flush().await
+}
+
+/// Fails if no whole message arrives within [`SILENCE`].
+pub async fn receive<T: DeserializeOwned>(
+    from: &mut (impl AsyncRead + Unpin),
+    bytes_max: u32,
+) -> io::Result<T> {
+    let read = async {
+        let (length, mut body) = (from.read_u32().await?, Vec::new());
+        if length > bytes_max {
+            return Err(io::Error::other(format!("a message is longer than {bytes_max} bytes")));
+        }
+        from.take(length.into()).read_to_end(&mut body).await?;
+        Ok(serde_json::from_slice(&body)?)
+    };
+    timeout(SILENCE, read).await?
+}

@@ -1,0 +1,296 @@
+//! The peer's end of an agent's connection.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use data_encoding::{BASE64, HEXLOWER};
+use starling_base::text::words;
+use starling_base::{CompactCollect, lock};
+use starling_model::Outcome;
+use starling_model::node_health::REASON_MAX;
+use starling_os::{clock, task};
+use starling_protocol::BackendEvent;
+use starling_supervisor::replica::tunnel::Tunnel;
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
+
+use super::attempt::RankEnd;
+use super::fleet::MachineId;
+use super::keeper::{Keeper, State};
+use super::nodes::Link;
+use super::protocol::{
+    HELLO_BYTES_MAX, Hello, LogChunk, MESSAGE_BYTES_MAX, Order, PROTOCOL, Phase, RankId, RankReport, Report,
+    STREAMS, ToAgent, ToPeer, VERSION, Wanted, Welcome, hash, receive, send,
+};
+use super::registry_login;
+
+const WARNINGS_MAX: usize = 8;
+const WARNING_LENGTH_MAX: usize = 1_500;
+const NOTE_BYTES_MAX: usize = 1_000;
+
+#[derive(Clone)]
+struct Session {
+    keeper: Arc<Keeper>,
+    id: MachineId,
+    changed: Arc<Notify>,
+}
+
+/// `permit` bounds the callers that have not shown a credential yet.
+pub async fn serve(keeper: &Arc<Keeper>, mut stream: Tunnel, permit: OwnedSemaphorePermit) -> io::Result<()> {
+    let hello: Hello = receive(&mut stream, HELLO_BYTES_MAX).await?;
+    let session = Session { keeper: keeper.clone(), id: hash(&hello.credential), changed: Arc::default() };
+    if let Err((why, is_final)) = session.locked(|this, state| this.admit(state, hello)).await? {
+        return send(&mut stream, &ToAgent::Refused { why, is_final }).await;
+    }
+    drop(permit);
+    let ended = session.converse(stream).await;
+    let leave = |this: &Session, state: &mut State| {
+        if this.is_current(state) {
+            state.nodes.links.remove(&this.id);
+            state.nodes.publish(&this.keeper.out);
+        }
+    };
+    session.locked(leave).await.and(ended)
+}
+
+impl Session {
+    async fn locked<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self, &mut State) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let this = self.clone();
+        Ok(task::spawn_blocking(move || work(&this, &mut lock(&this.keeper.state))).await?)
+    }
+
+    fn is_current(&self, state: &State) -> bool {
+        state.nodes.links.get(&self.id).is_some_and(|link| Arc::ptr_eq(&link.changed, &self.changed))
+    }
+
+    /// The error says why not, and whether trying again is useless.
+    fn admit(&self, State { nodes, .. }: &mut State, mut hello: Hello) -> Result<(), (String, bool)> {
+        hello.version = words(&hello.version, 40);
+        if hello.protocol != PROTOCOL {
+            let why = format!(
+                "the peer has version {VERSION}, and cannot talk to an agent of {}. Install the same on both",
+                hello.version
+            );
+            return Err((why, false));
+        }
+        if nodes.links.get(&self.id).is_some_and(|link| link.hello.instance != hello.instance) {
+            let why = "another agent is connected as this machine. After a crash, that passes within 20 s. If this one is a copy, give it a new token and its own --name";
+            return Err((why.into(), false));
+        }
+        let (root, now) = ((self.keeper.config.root)(), clock::wall());
+        if nodes.fleet.must_wait(&hello, root, now) {
+            let why = "the peer has restarted, and reaches too few other peers to know that this token is still valid. Wait, or make a new one with `starling node token`";
+            return Err((why.into(), false));
+        }
+        let admitted = nodes.change(|fleet| fleet.admit(&hello, root, now));
+        admitted
+            .map_err(|error| (format!("the peer cannot write to its disk: {error}"), false))?
+            .map_err(|why| (why, true))?;
+        let link = Link {
+            hello,
+            changed: self.changed.clone(),
+            report: Report::default(),
+            problem: None,
+            repairs: 0,
+        };
+        nodes.links.insert(self.id.clone(), link);
+        nodes.heard.insert(self.id.clone(), clock::now());
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    async fn converse(&self, stream: Tunnel) -> io::Result<()> {
+        let ((mut reader, mut writer), (answer, mut answers)) =
+            (tokio::io::split(stream), mpsc::channel(1_024));
+        let listen = async {
+            loop {
+                let message = receive(&mut reader, MESSAGE_BYTES_MAX).await?;
+                if let Some(reply) = self.locked(|this, state| this.hear(state, message)).await? {
+                    // An agent that does not read repeats its question.
+                    let _ = answer.try_send(reply);
+                }
+            }
+        };
+        let speak = async {
+            let config = &self.keeper.config;
+            let (cluster, settings, hidden) =
+                (config.peer.clone(), config.settings.clone(), config.hidden.clone());
+            send(
+                &mut writer,
+                &ToAgent::Welcome(Welcome { cluster, version: VERSION.into(), settings, hidden }),
+            )
+            .await?;
+            let mut known = BTreeSet::new();
+            loop {
+                tokio::select! {
+                    biased;
+                    () = self.changed.notified() => {}
+                    Some(reply) = answers.recv() => {
+                        send(&mut writer, &reply).await?;
+                        continue;
+                    }
+                }
+                let look = move |this: &Self, state: &mut State| {
+                    let (orders, wanted) = this.wanted(state, &known)?;
+                    Some((orders, registry_login::images_to_pull(state, &wanted), wanted))
+                };
+                let Some((orders, images, mut wanted)) = self.locked(look).await? else {
+                    return send(&mut writer, &ToAgent::Removed).await;
+                };
+                wanted.registry_login = registry_login::read(&self.keeper, &images).await;
+                known = wanted.ranks.iter().map(|(id, _)| *id).compact_collect();
+                for order in orders {
+                    send(&mut writer, &ToAgent::Run(Box::new(order))).await?;
+                }
+                send(&mut writer, &ToAgent::Wanted(wanted)).await?;
+            }
+        };
+        tokio::select! {
+            biased;
+            ended = speak => ended,
+            ended = listen => ended,
+        }
+    }
+
+    /// None once the machine has been removed.
+    fn wanted(
+        &self,
+        State { nodes, attempts, .. }: &State,
+        known: &BTreeSet<RankId>,
+    ) -> Option<(Vec<Order>, Wanted)> {
+        let prefetches = nodes.prefetches.iter().filter(|(_, (_, machines))| machines.contains(&self.id));
+        let mut wanted = Wanted {
+            prefetches: prefetches.map(|(ticket, (what, _))| (*ticket, what.clone())).compact_collect(),
+            disk_requests: nodes.disks.requests_for(&self.id),
+            has_users: nodes.has_users,
+            power_cap: nodes.power_cap,
+            is_cordoned: nodes.restrictions.cordoned.contains_key(&nodes.member(&self.id)?.name),
+            repairs: nodes.links.get(&self.id).map_or(0, |link| link.repairs),
+            ..Wanted::default()
+        };
+        let mut orders = Vec::new();
+        for (key, attempt) in attempts {
+            for rank in attempt.ranks_on(&self.id) {
+                let id = (*key, rank);
+                wanted.ranks.push((id, attempt.phase(rank)));
+                wanted.datasets.extend(attempt.datasets.values().cloned());
+                if !known.contains(&id) {
+                    let (gpus, work) =
+                        (attempt.kept.places[rank as usize].gpus.clone(), attempt.kept.work.clone());
+                    orders.push(Order { id, gpus, secret: HEXLOWER.encode(&attempt.secret(rank)), work });
+                }
+            }
+        }
+        Some((orders, wanted))
+    }
+
+    fn hear(&self, state: &mut State, message: ToPeer) -> Option<ToAgent> {
+        state.nodes.member(&self.id).filter(|_| self.is_current(state))?;
+        state.nodes.heard.insert(self.id.clone(), clock::now());
+        match message {
+            ToPeer::Ping => Some(ToAgent::Ping),
+            ToPeer::Log(chunk) => self.store(state, &chunk),
+            ToPeer::Report(mut report) => {
+                for (id, rank) in std::mem::take(&mut report.ranks) {
+                    self.rank_reported(state, id, rank);
+                }
+                super::disks::bound(state, &self.id, &mut report);
+                self.machine_reported(state, *report);
+                None
+            }
+        }
+    }
+
+    /// Without an answer, as on a full disk, the agent sends the chunk again later.
+    fn store(&self, state: &State, chunk: &LogChunk) -> Option<ToAgent> {
+        let LogChunk { id: id @ (key, rank), stream, offset, is_oldest, .. } = *chunk;
+        let attempt =
+            state.attempts.get(&key).filter(|attempt| attempt.ranks_on(&self.id).any(|own| own == rank))?;
+        if attempt.is_closed {
+            return Some(ToAgent::Stored { id, stream, offset: u64::MAX });
+        }
+        let mut file = self.keeper.log_file(key, rank, STREAMS.get(stream)?);
+        if is_oldest && offset > file.offset() {
+            file.skip_to(offset.min(u64::MAX / 2)).ok()?;
+        }
+        let is_stored =
+            offset != file.offset() || file.write_all(&BASE64.decode(chunk.base64.as_bytes()).ok()?) == 0;
+        is_stored.then(|| ToAgent::Stored { id, stream, offset: file.offset() })
+    }
+
+    fn machine_reported(&self, State { nodes, .. }: &mut State, mut report: Report) {
+        let Some(known) = nodes.member(&self.id).cloned() else { return };
+        let mut problem = None;
+        if let Some(hardware) = report.hardware.as_ref().filter(|new| Some(*new) != known.hardware.as_ref()) {
+            let changed = nodes.change(|fleet| fleet.set_hardware(&self.id, hardware));
+            problem = changed
+                .unwrap_or_else(|error| Err(format!("the peer cannot save its hardware: {error}")))
+                .err();
+        }
+        if report.is_leaving
+            && !known.is_leaving
+            && let Err(error) = nodes.dismiss(&self.id, false)
+        {
+            problem = Some(format!("the peer cannot save that it is leaving: {error}"));
+        }
+        let gpus = nodes
+            .member(&self.id)
+            .and_then(|machine| machine.hardware.as_ref())
+            .map_or(0, |h| h.capacity.gpus);
+        report.withheld_gpus.retain(|gpu| *gpu < gpus);
+        report.failed_gpus.retain(|gpu, _| *gpu < gpus);
+        report.warnings.truncate(WARNINGS_MAX);
+        report.warnings.iter_mut().for_each(|text| *text = words(text, WARNING_LENGTH_MAX));
+        report.failed_gpus.values_mut().for_each(|text| *text = words(text, REASON_MAX));
+        if let Some(link) =
+            nodes.links.get_mut(&self.id).filter(|link| (&link.report, &link.problem) != (&report, &problem))
+        {
+            (link.report, link.problem) = (report, problem);
+            nodes.publish(&self.keeper.out);
+        }
+    }
+
+    fn rank_reported(&self, state: &mut State, (key, rank): RankId, mut report: RankReport) {
+        let keeper = &self.keeper;
+        let Some(attempt) =
+            state.attempts.get_mut(&key).filter(|attempt| attempt.ranks_on(&self.id).any(|own| own == rank))
+        else {
+            return;
+        };
+        let (phase, has_right) = (attempt.phase(rank), attempt.has_right(rank, &report.guard));
+        // A copy of the machine says nothing about a rank that the original has run.
+        if matches!(phase, Phase::Running | Phase::Ended) && !has_right {
+            return;
+        }
+        report.note = report.note.map(|note| words(&note, NOTE_BYTES_MAX));
+        let old = std::mem::replace(&mut attempt.reports[rank as usize], report.clone());
+        if let Some(staging) =
+            report.staging.filter(|new| !attempt.has_started && Some(new) != old.staging.as_ref())
+        {
+            keeper.out.say(BackendEvent::Staging { key, staging: Box::new(staging.bounded()) });
+        }
+        keeper.note(key, attempt, report.note.as_ref().filter(|new| Some(*new) != old.note.as_ref()));
+        // The guard's own word is lost if the peer was away.
+        report.started_at.into_iter().filter(|_| has_right).for_each(|at| keeper.started(key, attempt, at));
+        match (phase, report.ended) {
+            (Phase::Starting, Some(ended)) => {
+                let node = &attempt.kept.places[rank as usize].node;
+                let on_node = |why: &str| words(&format!("node {node}: {why}"), NOTE_BYTES_MAX);
+                let outcome = match ended.outcome {
+                    Outcome::NotStarted(why) => Outcome::NotStarted(on_node(&why)),
+                    Outcome::Refused(why) | Outcome::Stopped(why) => Outcome::Refused(on_node(&why)),
+                    _ => Outcome::Refused(on_node("its supervisor ended before the job started")),
+                };
+                keeper.close_unstarted(state, key, outcome);
+            }
+            (Phase::Running, Some(ended)) if report.is_certain => {
+                keeper.rank_ended(&state.nodes, key, attempt, RankEnd { rank, ended, is_lost: false });
+            }
+            _ => {}
+        }
+        keeper.look_at(state, key, false);
+    }
+}

@@ -1,0 +1,99 @@
+//! The first process of a container, which passes a notice on to the job's program.
+//!
+//! A runtime signals only that process, and ends the container with it. A shell there would ignore the notice, and an
+//! ordinary init would exit with the shell while the program is still saving.
+
+use std::io::{self, Read};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, Signal};
+use rustix::time::Timespec;
+use starling_model::options::{JobOptions, OPTIONS_VARIABLE};
+use starling_os::{processes, say};
+
+use super::notice::NOTIFY_ALL_VARIABLE;
+use super::recipients::Delivery;
+use super::signals::Signals;
+use super::{code_of, outcome_of, reaped};
+use crate::container::binary;
+use crate::container::tether::{InnerEnd, Report};
+use crate::environment::{self, Env};
+
+/// Holds the job's command as JSON. Its presence makes `starling guard` this process.
+pub const COMMAND_VARIABLE: &str = "STARLING_GUARD_INIT";
+/// Linux refuses a longer variable.
+const COMMAND_BYTES_MAX: usize = 127 << 10;
+const NOT_STARTED: u8 = 127;
+const KILLED: u8 = 137;
+const FOLLOW_UP_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
+
+/// Puts this process in front of a job's command. The binary must be mounted.
+pub fn wrap(argv: &mut Vec<String>, env: &mut Env) {
+    let command = serde_json::json!(argv).to_string();
+    if !argv.is_empty() && command.len() <= COMMAND_BYTES_MAX {
+        environment::set(env, COMMAND_VARIABLE, command);
+        *argv = vec![binary::IN_CONTAINER.into(), "guard".into(), "/".into()];
+    }
+}
+
+pub(super) fn main(command: &str) -> ExitCode {
+    ExitCode::from(run(command).unwrap_or_else(|error| {
+        say!("starling: the job's program could not be started: {error}");
+        NOT_STARTED
+    }))
+}
+
+fn run(command: &str) -> io::Result<u8> {
+    let argv: Vec<String> = serde_json::from_str(command)?;
+    let (program, arguments) = argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let options = std::env::var(OPTIONS_VARIABLE).ok().and_then(|text| JobOptions::decode(&text));
+    let to_all =
+        options.is_some_and(|options| options.warn_all) || std::env::var_os(NOTIFY_ALL_VARIABLE).is_some();
+    let (mut signals, (mut exits, writer)) = (Signals::new()?, UnixStream::pair()?);
+    exits.set_nonblocking(true)?;
+    signal_hook::low_level::pipe::register(Signal::CHILD.as_raw(), writer)?;
+    let tether = InnerEnd::open();
+    tether.report(Report::Started);
+    let child = Command::new(program).args(arguments).env_remove(COMMAND_VARIABLE).process_group(0).spawn();
+    let child = Pid::from_child(&child.map_err(|error| io::Error::other(format!("{program}: {error}")))?);
+    let (mut status, mut delivery, mut told_all) = (None, None::<Delivery>, false);
+    loop {
+        let _ = exits.read(&mut [0; 256]);
+        status = status.or(reaped().0.into_iter().find(|(pid, _)| *pid == child).map(|(_, status)| status));
+        for signal in signals.take() {
+            if signal == Signal::TERM {
+                tether.report(Report::Terminated);
+            }
+            // The container has no other process that could take the group's number.
+            let leader = child.as_raw_nonzero().get();
+            if to_all {
+                processes::signal_group(leader, signal);
+                told_all = true;
+            } else if signal == Signal::TERM {
+                delivery = Some(Delivery::send(leader, signal, true));
+            } else {
+                Delivery::send(leader, signal, false);
+            }
+        }
+        delivery.iter_mut().for_each(Delivery::follow_up);
+        if let Some(status) = status
+            && !delivery.as_ref().is_some_and(Delivery::is_awaited)
+            && !(told_all && status.signaled() && rustix::process::test_kill_process_group(child).is_ok())
+        {
+            return Ok(code_of(&outcome_of(status)));
+        }
+        let awaited = signals.fds().chain([exits.as_fd()]);
+        let mut fds: Vec<PollFd<'_>> =
+            awaited.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).chain(tether.closing()).collect();
+        // A signal interrupts it, which is as good as an event.
+        let _ = poll(&mut fds, delivery.is_some().then_some(&FOLLOW_UP_EVERY));
+        if fds.last().is_some_and(|tether| tether.revents().contains(PollFlags::ERR)) {
+            // The kernel kills the container's other processes.
+            return Ok(KILLED);
+        }
+    }
+}

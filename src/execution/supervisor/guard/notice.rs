@@ -1,0 +1,257 @@
+//! Gives a job notice: it waits for a save in progress, sends the signal, and lets the program use its time.
+
+use rustix::process::{Signal, test_kill_process_group};
+use starling_base::{Instant, Span};
+use starling_model::Outcome;
+use starling_os::processes;
+use starling_protocol::api::StopReason;
+use starling_spool::Saving;
+
+use super::checkpoints::share;
+use super::recipients::Delivery;
+use super::site_stops::SELF_REQUEUED;
+use super::{BY_SCHEDULER, Guard, Rank, Stopping, logs, rank};
+use crate::files::{NoticeTo, Stop};
+
+/// Set for sbatch scripts, where every process gets the signal, as on Slurm.
+pub(super) const NOTIFY_ALL_VARIABLE: &str = "STARLING_GUARD_NOTIFY_ALL";
+const SAVE_WAIT_MAX: Span = Span::secs(60);
+
+/// The time that a stop may take.
+#[derive(Debug, Clone, Copy)]
+pub struct Allowance {
+    /// The longest wait for a save in progress.
+    save: Span,
+    /// The longest time from the signal to the kill.
+    notice: Span,
+    pub total: Span,
+}
+
+impl Allowance {
+    pub(super) fn at_once(notice: Span) -> Self {
+        Self { save: Span::ZERO, notice, total: notice }
+    }
+
+    /// The wait comes on top of the notice.
+    pub(super) fn planned(notice: Span) -> Self {
+        let save = notice.scale(6, 1).min(SAVE_WAIT_MAX);
+        Self { save, notice, total: save + notice }
+    }
+
+    /// For an end that cannot be put off.
+    pub(super) fn within(total: Span) -> Self {
+        Self { save: total.scale(1, 3).min(SAVE_WAIT_MAX), notice: total, total }
+    }
+
+    pub fn of(stop: Stop) -> Self {
+        // The checkpoints of a superseded attempt are refused.
+        if stop.reason == StopReason::Superseded {
+            Self::at_once(stop.notice)
+        } else {
+            Self::planned(stop.notice)
+        }
+    }
+}
+
+/// A signal that waits for the end of a save.
+struct Pending {
+    since: Instant,
+    until: Instant,
+    /// The time that the job gets after it. An early warning has none.
+    notice: Option<Span>,
+}
+
+/// How far the notice has come.
+#[derive(Default)]
+pub(super) struct Notice {
+    pending: Option<Pending>,
+    deliveries: Vec<Delivery>,
+    /// The early warning was sent.
+    pub warned: bool,
+    /// The job was told to end, or got SIGTERM as a warning. No exit is a success after that.
+    pub told_to_end: bool,
+    /// The signal may have come during a save.
+    pub interrupted: bool,
+}
+
+impl Notice {
+    pub fn is_pending(&self) -> bool {
+        self.pending.is_some()
+    }
+
+    pub fn needs_polling(&self) -> bool {
+        self.is_pending() || !self.deliveries.is_empty()
+    }
+}
+
+impl Guard {
+    /// When the programs are told that their limit comes.
+    pub(super) fn warn_at(&self) -> Option<Instant> {
+        let is_due = self.stopping.is_none() && !self.notice.warned && !self.notice.is_pending();
+        let (since, _) = self.running_since.filter(|_| is_due)?;
+        Some(
+            since
+                + self.lease_pause.total()
+                + self.site.delay
+                + (self.spec.max_runtime? - self.spec.warn_before?),
+        )
+    }
+
+    /// Tells the programs that their limit comes, so that they save their progress.
+    pub(super) fn warn(&mut self, now: Instant) {
+        // If nobody is there yet who could hear it, the clock says it again.
+        if !self.ranks.iter().all(Rank::has_ended) && !self.notice.is_pending() {
+            self.hold(Allowance::within(self.spec.warn_before.unwrap_or(Span::ZERO)).save, None, now);
+        }
+    }
+
+    /// Stops it, unless it has ended by itself while the loop stood still: that must not be run again.
+    pub(super) fn interrupt(&mut self, outcome: Outcome, time: Allowance, now: Instant) {
+        if self.ranks.is_empty() || !self.ranks.iter().all(Rank::has_ended) || self.notice.told_to_end {
+            self.stop(outcome, time, now);
+        }
+    }
+
+    /// Gives notice, once; a later word may only make the end come sooner.
+    pub(super) fn stop(&mut self, outcome: Outcome, time: Allowance, now: Instant) {
+        let Some(stopping) = &mut self.stopping else {
+            self.stopping = Some(Stopping { outcome, kill_at: now + time.total });
+            return self.hold(time.save, Some(time.notice), now);
+        };
+        let may_wait = self.notice.is_pending() || self.spec.is_launcher();
+        stopping.kill_at = stopping.kill_at.min(now + if may_wait { time.total } else { time.notice });
+        if let Some(pending) = &mut self.notice.pending {
+            pending.until = pending.until.min(now + time.save);
+            pending.notice = pending.notice.map(|notice| notice.min(time.notice));
+        }
+    }
+
+    fn hold(&mut self, wait: Span, notice: Option<Span>, now: Instant) {
+        self.pauses.forbid();
+        let monitor = self.monitor.as_ref().filter(|_| share(&self.spec).is_some() && wait > Span::ZERO);
+        monitor.inspect(|monitor| monitor.set_urgent(true));
+        let until = if monitor.is_some() { now + wait } else { now };
+        self.notice.pending = Some(Pending { since: now, until, notice });
+        self.deliver(now);
+    }
+
+    /// Sends the signals whose time has come.
+    pub(super) fn deliver(&mut self, now: Instant) {
+        if self.is_frozen() {
+            return;
+        }
+        self.notice.deliveries.iter_mut().for_each(Delivery::follow_up);
+        let Some(Pending { since, until, notice }) = self.notice.pending else { return };
+        let saving = |since| self.monitor.as_ref().and_then(|monitor| monitor.saving(since));
+        // A scheduler may have signalled the programs itself, so this is noted while the signal waits too.
+        self.notice.interrupted = saving(Instant(0)).is_some_and(|saving| saving != Saving::No);
+        if now < until && saving(since).is_none_or(|saving| saving == Saving::Yes) {
+            return;
+        }
+        self.notice.pending = None;
+        self.monitor.iter().for_each(|monitor| monitor.set_urgent(false));
+        let signal = self.notice_signal();
+        let Some((stopping, notice)) = self.stopping.as_mut().zip(notice) else {
+            self.notify(signal, self.spec.notice_to, signal == Signal::TERM);
+            if !std::mem::replace(&mut self.notice.warned, true) {
+                self.run_command();
+            }
+            return;
+        };
+        // The guards that a launcher has started may still wait for a save.
+        if !self.spec.is_launcher() {
+            stopping.kill_at = stopping.kill_at.min(now + notice);
+        }
+        let foreseen = [Outcome::TimedOut, Outcome::Stopped(BY_SCHEDULER.into())].contains(&stopping.outcome);
+        if self.notice.warned && foreseen || stopping.outcome == Outcome::Stopped(SELF_REQUEUED.into()) {
+            // Its time to save is over.
+            if self.ranks.iter().all(|rank| rank.status.is_some()) {
+                self.notice.deliveries.iter().for_each(Delivery::terminate);
+            }
+            return self.notify(Signal::TERM, NoticeTo::All, true);
+        }
+        self.notify(signal, self.spec.notice_to, true);
+        self.run_command();
+    }
+
+    fn notify(&mut self, signal: Signal, to: NoticeTo, is_final: bool) {
+        self.notice.told_to_end |= is_final && !self.ranks.iter().all(Rank::has_ended);
+        if signal == Signal::TERM && self.site.signalled_all {
+            // Many programs abandon their save at a second one.
+            return;
+        }
+        // In a container, its first process chooses.
+        let is_literal = to != NoticeTo::All
+            || self.spec.options().warn_all
+            || self.spec.variable(NOTIFY_ALL_VARIABLE).is_some()
+            || self.spec.containers.is_some()
+            || self.spec.is_launcher();
+        if is_literal {
+            return self.signal_ranks(signal, to);
+        }
+        for rank in self.ranks.iter().filter(|rank| rank.status.is_none()) {
+            let delivery = Delivery::send(rank.pid.as_raw_nonzero().get(), signal, is_final);
+            self.notice.deliveries.extend((is_final && delivery.was_handled()).then_some(delivery));
+        }
+    }
+
+    /// Whether the notice has ended a rank's shell, while the program that it started is still saving.
+    pub(super) fn is_saving(&self) -> bool {
+        if !self.notice.deliveries.is_empty() {
+            return self.notice.deliveries.iter().any(Delivery::is_awaited);
+        }
+        let outlived = |rank: &Rank| {
+            rank.status.is_some_and(|status| status.signaled()) && test_kill_process_group(rank.pid).is_ok()
+        };
+        self.spec.notice_to == NoticeTo::All
+            && self.had_notice()
+            && (share(&self.spec).is_some() || self.site.signalled_all)
+            && self.ranks.iter().any(outlived)
+    }
+
+    pub(super) fn had_notice(&self) -> bool {
+        let asked = |outcome: &Outcome| {
+            matches!(outcome, Outcome::Stopped(_) | Outcome::TimedOut | Outcome::Cancelled)
+        };
+        let was_sent = self.notice.told_to_end || self.terminated;
+        self.notice.warned
+            || was_sent && self.stopping.as_ref().is_some_and(|stopping| asked(&stopping.outcome))
+    }
+
+    pub(super) fn signal_ranks(&self, signal: Signal, to: NoticeTo) {
+        for rank in self.ranks.iter().filter(|r| r.status.is_none()) {
+            let pid = rank.pid.as_raw_nonzero().get();
+            let others = match to {
+                NoticeTo::All => {
+                    processes::signal_group(pid, signal);
+                    continue;
+                }
+                NoticeTo::First => Vec::new(),
+                NoticeTo::Others => processes::descendants(pid),
+            };
+            for process in others.iter().filter(|p| !p.zombie) {
+                processes::signal(process.id, signal);
+            }
+            // A shell becomes its last command: then the first one is all that there is.
+            if others.is_empty() {
+                // Not reaped yet, so the number is its own.
+                let _ = rustix::process::kill_process(rank.pid, signal);
+            }
+        }
+    }
+
+    pub(super) fn notice_signal(&self) -> Signal {
+        self.spec.notice_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM)
+    }
+
+    /// Starts the job's own command for a warning, beside its programs; it ends with them at the latest.
+    fn run_command(&self) {
+        let running = self.ranks.iter().find(|r| r.status.is_none());
+        let Some(rank) = running.filter(|_| self.spec.warn_command.is_some()) else { return };
+        let mut command = rank::warning_step(&self.dir, rank.pid, self.spec.inherit, &self.secrets);
+        // It is reaped with the other children that are no ranks.
+        if let Err(error) = command.spawn() {
+            logs::note(&format!("{}: the warning command could not be started: {error}", self.spec.key));
+        }
+    }
+}

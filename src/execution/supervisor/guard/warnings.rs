@@ -1,0 +1,81 @@
+//! The warnings that an attempt begins or ends with, in its log and in the job's record.
+
+use std::{fs, io};
+
+use starling_model::Outcome;
+use starling_model::options::FIRST_RUN_VARIABLE;
+
+use super::checkpoints::share;
+use super::{Guard, Rank};
+use crate::dataset_stream;
+use crate::status::Status;
+
+/// The peer's own warnings, one on each line.
+const WARNINGS_VARIABLE: &str = "STARLING_GUARD_WARNINGS";
+
+impl Guard {
+    /// Notes the warnings for the record, and returns them as lines for the log.
+    pub(super) fn opening_warnings(&mut self) -> Vec<String> {
+        if self.spec.first_rank > 0 {
+            return Vec::new();
+        }
+        let peers = self.spec.variable(WARNINGS_VARIABLE).unwrap_or_default().lines();
+        let peers = peers.map(|line| (line.to_owned(), ""));
+        let all: Vec<(String, &str)> = self.missing_checkpoint().into_iter().chain(peers).collect();
+        if !all.is_empty() {
+            let note = all
+                .iter()
+                .map(|(note, _)| note.clone())
+                .chain(self.dir.note())
+                .collect::<Vec<_>>()
+                .join("; ");
+            // The log has the warnings in any case.
+            let _ = self.dir.write_note(&note);
+            if self.spec.remote.as_ref().is_some_and(|remote| remote.begin) {
+                self.tell(Status { note: Some(note), ..Status::default() }.message());
+            }
+        }
+        all.iter().map(|(note, advice)| format!("starling: warning: {note}{advice}\n")).collect()
+    }
+
+    /// Warns if the program has exited by itself while a dataset was still arriving.
+    pub(super) fn warn_of_unfinished_streams(&mut self) {
+        let has_exited =
+            self.stopping.as_ref().is_none_or(|stopping| matches!(stopping.outcome, Outcome::Exited(_)));
+        let data = self.spec.variable("STARLING_DATA").filter(|_| has_exited);
+        let (Some(warning), Some(Rank { streams: [_, stderr], .. })) =
+            (data.and_then(dataset_stream::early_end), self.ranks.first_mut())
+        else {
+            return;
+        };
+        stderr.warn(&warning);
+        let note = Vec::from_iter([warning].into_iter().chain(self.dir.note())).join("; ");
+        // The log has the warning in any case.
+        let _ = self.dir.write_note(&note);
+        if self.spec.remote.is_some() {
+            self.tell(Status { note: Some(note), ..Status::default() }.message());
+        }
+    }
+
+    /// What a later attempt says if it has nothing to resume from, and how the line in its log goes on.
+    fn missing_checkpoint(&self) -> Option<(String, &'static str)> {
+        if self.spec.key.epoch.0 <= 1 || self.spec.replica || self.spec.variable(FIRST_RUN_VARIABLE).is_some()
+        {
+            return None;
+        } else if let Some(share) = share(&self.spec) {
+            let note = "no checkpoint was restored, so this attempt starts from the beginning";
+            let advice = ". If the job saves to a folder of its own, name that folder in `checkpoint`.";
+            return share.spool.began_empty().then(|| (note.into(), advice));
+        }
+        let Some(path) = self.spec.variable("CHECKPOINT_PATH") else {
+            let note = "the job has no `checkpoint`, so this attempt starts from the beginning, unless it resumes from storage of its own";
+            return Some((note.into(), "."));
+        };
+        let is_empty = match fs::read_dir(self.spec.workdir.join(path)) {
+            Ok(mut entries) => entries.next().is_none(),
+            Err(error) => error.kind() == io::ErrorKind::NotFound && !path.contains("://"),
+        };
+        let advice = ", so this attempt may start from the beginning. With `checkpoint: auto`, checkpoints follow the job.";
+        is_empty.then(|| (format!("no checkpoint was found at {path:.300}"), advice))
+    }
+}

@@ -1,0 +1,78 @@
+//! The gate that keeps a queued allocation from running: a file in its attempt's folder, which only an admission removes.
+
+use std::path::Path;
+use std::{fs, io};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use starling_base::Span;
+use starling_os::{clock, say};
+use starling_protocol::allocation::is_queued;
+use starling_protocol::api::StartCommand;
+
+use crate::allocation::AllocationRules;
+use crate::files::{AttemptDir, Binding, GuardSpec, optional, sync};
+use crate::guard::remote::Asker;
+
+pub const GATE: &str = "queued";
+const LOOK_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+/// How long nodes stay idle for a silent peer, if Slurm can requeue their job. A mere restart of the peer takes less.
+const REQUEUE_AFTER: Span = Span::secs(20);
+const ASK_EVERY: Span = Span::secs(1);
+
+/// Closes the gate of a folder that is being prepared for this command, if that is a queued allocation.
+pub fn close_gate(folder: &Path, start: &StartCommand) -> io::Result<()> {
+    if is_queued(start) {
+        fs::write(folder.join(GATE), serde_json::to_vec(&crate::revision::Revision::of(start))?)
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether the gate is closed, or may be.
+pub fn is_gated(dir: &AttemptDir) -> bool {
+    starling_os::nfs::refresh_below(dir.path(), GATE.as_ref());
+    !matches!(optional(dir.file(GATE).symlink_metadata()), Ok(None))
+}
+
+/// Lets the attempt run under this command's lease.
+pub fn open_gate(dir: &AttemptDir, start: &StartCommand) -> io::Result<()> {
+    dir.rebind(Binding::to(start.binding))?;
+    sync(dir.path())?;
+    optional(fs::remove_file(dir.file(GATE)))?;
+    sync(dir.path())
+}
+
+/// Runs in a guard that shares its folder with the peer. Its questions tell the peer that the allocation has started.
+/// It waits for as long as the peer answers, and returns false if it must exit without running anything.
+pub(crate) fn wait_at_gate(dir: &AttemptDir, spec: &GuardSpec) -> bool {
+    let Some(remote) = &spec.remote else { return !is_gated(dir) };
+    let mut rules = AllocationRules::of(spec).filter(|_| remote.part.is_empty() && !dir.token_taken());
+    let mut asker = Asker::new(spec.key, remote.clone(), dir.clone());
+    // An admitted attempt cannot start without its peer either, if it needs a lease.
+    let (mut needs_answer, mut heard_at) = (rules.is_some() && spec.grace.is_some(), clock::now());
+    let is_held = |needs_answer: bool| needs_answer || is_gated(dir);
+    while is_held(needs_answer) {
+        if let Some(told) = asker.ask_if_due(clock::now(), ASK_EVERY) {
+            if told.stop.is_some() {
+                return !is_gated(dir);
+            }
+            (needs_answer, heard_at) = (false, clock::now());
+            continue;
+        }
+        let silence = clock::now().since(heard_at);
+        if let Some(rules) = rules.take_if(|_| silence >= REQUEUE_AFTER) {
+            if rules.requeue(dir) {
+                return false;
+            }
+            needs_answer = false;
+        } else if silence >= remote.patience.max(REQUEUE_AFTER) {
+            say!("its turn came while the peer did not answer");
+            return false;
+        }
+        // The peer writes to the line when it opens the gate. After an error, the next look only comes sooner.
+        let mut line = asker.fd().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
+        let _ = poll(line.as_mut_slice(), Some(&LOOK_EVERY));
+        asker.listen(false);
+    }
+    true
+}
