@@ -82,3 +82,8 @@ fn an_unstarted_attempt_whose_record_is_lost_frees_its_gpus() {
 fn a_paused_job_that_moves_to_an_unfit_cluster_causes_no_storm_of_requests() {
     holds(&run(7_080_000_420, &Fixed::only(Mix::draw_up_to(7_080_000_420, Form::Pause).forms())));
 }
+
+#[test]
+fn a_peer_may_leave_with_outputs_that_a_later_attempts_tree_includes() {
+    holds(&run(7_090_011_173, &Fixed::only(Mix::draw_up_to(7_090_011_173, Form::Pause).forms())));
+}

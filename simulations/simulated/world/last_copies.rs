@@ -76,9 +76,14 @@ impl World {
             || self.machines.iter().enumerate().filter(|(i, _)| *i != leaving).map(|(_, m)| &m.trees);
         let mut rotten = others().flat_map(|trees| &trees.rotten);
         let own = &self.machines[leaving].trees;
-        let is_last = |tree: &&TreeId| {
-            own.has(tree) && !own.discarded.contains(tree) && !others().any(|trees| trees.has(tree))
+        // A later attempt's outputs replace those that they include.
+        let contents = &self.files.contents;
+        let is_elsewhere = |tree: &TreeId| {
+            let wider =
+                contents.iter().filter(|(_, all)| contents.get(tree).is_some_and(|own| own.is_subset(all)));
+            wider.map(|(id, _)| id).chain([tree]).any(|id| others().any(|trees| trees.has(id)))
         };
+        let is_last = |tree: &&TreeId| own.has(tree) && !own.discarded.contains(tree) && !is_elsewhere(tree);
         if let Some(tree) = rotten.find(is_last).copied() {
             self.violation(format!("M4: peer {leaving} is removed with the last intact copy of {tree}"));
         }
