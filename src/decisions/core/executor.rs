@@ -37,8 +37,6 @@ mod survivors;
 mod usage;
 mod why;
 
-pub(crate) use self::node_disks::TOO_FEW_NODES_SUIT;
-
 use std::sync::Arc;
 
 use starling_base::text::{WORDS_MAX, node_list, words};
@@ -48,7 +46,7 @@ use starling_model::spec::JobSpec;
 use starling_model::staging::{PartState, Staging};
 use starling_model::stop_cause::StopCause;
 use starling_model::trace::{self, SpanNote};
-use starling_model::{AttemptSummary, JobRecord, Outcome, Placement};
+use starling_model::{AttemptSummary, JobRecord, Outcome, Placement, reserved};
 use starling_protocol::api::{
     AttemptKey, BackendCommand, BackendEvent, Event, Flash, Output, StartCommand, StopReason, Table,
     Unreachable, Write,
@@ -56,6 +54,7 @@ use starling_protocol::api::{
 use starling_protocol::message::Message;
 
 use self::attempt::{Attempt, Closed, Phase, Row, Trail, row_key};
+pub(crate) use self::node_disks::TOO_FEW_NODES_SUIT;
 pub(super) use self::state::Executor;
 use crate::completion::Purpose;
 use crate::context::{Context, Effect, Timer};
@@ -660,20 +659,20 @@ fn start_command(
     (spec.image, spec.image_digest) = (spec.pinned_image(), None);
     if let Some(of) = &record.group_of {
         // The other groups' clusters are known only after placement.
-        let names = spec.env.get("STARLING_GROUPS").cloned().unwrap_or_default();
-        let at = names.split(',').zip(&of.clusters).map(|(name, cluster)| format!("{name}={cluster}"));
+        let names = reserved::GROUPS.get(&spec.env).unwrap_or_default();
+        let at = names.iter().zip(&of.clusters).map(|(name, cluster)| format!("{name}={cluster}"));
         spec.env.insert("STARLING_GROUP_CLUSTERS".into(), at.collect::<Vec<_>>().join(","));
         if of.expects_addresses(cx.view) || starling_model::group_address::is_reached_by_node(&spec) {
-            spec.env.insert(starling_model::group_address::VARIABLE.into(), String::new());
+            reserved::GROUP_ADDRESSES.set(&mut spec.env, &String::new());
         }
         spec.keep_shards_of(of.index as usize, &of.clusters);
     }
     spec.max_runtime = spec.max_runtime.map(|limit| limit.min(record.runtime_left().unwrap_or(limit)));
     if record.follows_only_failed_starts() {
-        spec.env.insert(starling_model::options::FIRST_RUN_VARIABLE.into(), "1".into());
+        reserved::FIRST_RUN.set(&mut spec.env, &());
     }
     if record.birth.minter == cx.cfg.name && spec.code().is_some() && spec.workdir.is_some() {
-        spec.env.insert(starling_model::origin::SUBMITTED_HERE_VARIABLE.into(), "1".into());
+        reserved::SUBMITTED_HERE.set(&mut spec.env, &());
     }
     let mut start = StartCommand {
         key: AttemptKey { job: record.id(), epoch: record.epoch },

@@ -4,13 +4,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::JobSpec;
 use crate::report::{CapacityReport, pod_terms};
+use crate::reserved::Environment;
+use crate::{JobSpec, reserved};
 
 /// The label with a cluster's architectures, separated by commas.
-pub const LABEL: &str = "cpu-arch";
-/// The entry of a spec's `env` with its image's, in the same form. A job file cannot set it.
-pub const VARIABLE: &str = "STARLING_IMAGE_ARCH";
+pub(crate) const LABEL: &str = "cpu-arch";
 
 /// The registries' name for what `uname -m` prints, if that is an architecture of servers.
 pub fn of_machine(machine: &str) -> Option<&'static str> {
@@ -40,7 +39,12 @@ pub fn own() -> &'static str {
 
 /// Those of the job's image, if its registry has named them.
 pub fn of_image(spec: &JobSpec) -> Option<&str> {
-    spec.env.get(VARIABLE).map(String::as_str)
+    spec.env.variable(reserved::IMAGE_ARCHITECTURES.name)
+}
+
+/// Those of a cluster's nodes, as far as it has said.
+pub fn of_cluster(report: &CapacityReport) -> impl Iterator<Item = &str> {
+    report.labels.get(LABEL).into_iter().flat_map(|list| list.split(','))
 }
 
 /// Whether an image for these architectures runs on a machine of that one.

@@ -10,7 +10,7 @@ use crate::files::assessment::Assessments;
 use crate::files::{CheckpointId, Role, StoredTree};
 use crate::restarts::STABLE_AFTER;
 use crate::stop_cause::StopCause;
-use crate::{AttemptSummary, JobRecord, JobSpec, JobState, Outcome};
+use crate::{AttemptSummary, JobRecord, JobSpec, JobState, Outcome, reserved};
 
 const NO_PROGRESS: &str = " without storing a new checkpoint, so it does not continue";
 
@@ -51,9 +51,7 @@ fn failed_early(attempt: &AttemptSummary) -> bool {
 impl JobSpec {
     /// Whether the job continues in a new attempt when it meets a time limit that its cluster has set.
     pub fn outlasts_site_limits(&self) -> bool {
-        self.checkpointing().is_some()
-            && self.groups.list.is_empty()
-            && !self.env.contains_key("STARLING_GROUPS")
+        self.checkpointing().is_some() && self.groups.list.is_empty() && !reserved::GROUPS.is_set(&self.env)
     }
 }
 

@@ -5,10 +5,9 @@
 
 use starling_base::PeerName;
 
-use crate::JobSpec;
 use crate::files::FilesSpec;
-use crate::options::OPTIONS_VARIABLE;
 use crate::report::{BuildReport, MemberView, View};
+use crate::{JobSpec, reserved};
 
 /// The last wire version. Its peers announce further features by name.
 pub const WIRE_NAMED: u16 = 0x530f;
@@ -254,9 +253,9 @@ impl JobSpec {
             (Feature::Access, !secrets.is_empty()),
             (Feature::Requirements, !requirements.is_empty()),
             (Feature::Grace, crate::grace::extension(self).is_some()),
-            (Feature::ShardWeights, env.contains_key(crate::files::GROUP_GPUS_VARIABLE)),
+            (Feature::ShardWeights, reserved::GROUP_GPUS.is_set(env)),
         ];
-        let of_options = env.contains_key(OPTIONS_VARIABLE).then(|| self.options().features());
+        let of_options = reserved::OPTIONS.is_set(env).then(|| self.options().features());
         let needed = needs.into_iter().filter_map(|(feature, needed)| needed.then_some(feature));
         needed.chain(of_options.into_iter().flatten())
     }

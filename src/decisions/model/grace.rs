@@ -8,48 +8,41 @@ use std::sync::Arc;
 
 use starling_base::{Epoch, Span};
 
-use crate::pause::LIMIT_VARIABLE;
 use crate::record::{Change, Refused};
 use crate::spec::Run;
-use crate::{JobRecord, JobSpec};
+use crate::{JobRecord, JobSpec, reserved};
 
-const DEFAULT_VARIABLE: &str = "STARLING_GUARD_GRACE_DEFAULT";
-const EXTENDED_VARIABLE: &str = "STARLING_GUARD_GRACE_EXTENDED";
 /// The longest grace period that a job earns by running.
 pub const EARNED_MAX: Span = Span::secs(3_600);
-
-pub(crate) fn span_in(spec: &JobSpec, variable: &str) -> Option<Span> {
-    spec.env.get(variable)?.parse().ok().map(Span)
-}
 
 /// Gives a job a grace period that may be extended.
 pub fn set_default(spec: &mut JobSpec, grace: Span) {
     spec.on_lost_contact.grace = Some(grace);
-    spec.env.insert(DEFAULT_VARIABLE.into(), grace.0.to_string());
+    reserved::GRACE_DEFAULT.set(&mut spec.env, &grace);
 }
 
 /// The job's grace period, if it may be extended.
 pub fn default_of(spec: &JobSpec) -> Option<Span> {
-    span_in(spec, DEFAULT_VARIABLE).filter(|grace| spec.on_lost_contact.grace == Some(*grace))
+    reserved::GRACE_DEFAULT.get(&spec.env).filter(|grace| spec.on_lost_contact.grace == Some(*grace))
 }
 
 /// Whether the job's grace period is its peer's default.
 pub fn is_unset(spec: &JobSpec) -> bool {
     default_of(spec).is_some()
-        || (spec.on_lost_contact.grace.is_some() && spec.env.contains_key(LIMIT_VARIABLE))
+        || (spec.on_lost_contact.grace.is_some() && reserved::PAUSE_LIMIT.is_set(&spec.env))
 }
 
 /// A grace period that the job's user did not choose, and that outlasts a quota's default. Its tenant is
 /// [charged](crate::charges) for it from the start.
 pub fn imposed(spec: &JobSpec) -> Option<Span> {
     let is_long =
-        |grace: &Span| *grace > crate::tenant::GRACE_DEFAULT && spec.env.contains_key(LIMIT_VARIABLE);
+        |grace: &Span| *grace > crate::tenant::GRACE_DEFAULT && reserved::PAUSE_LIMIT.is_set(&spec.env);
     is_unsupervised(spec).then_some(Span::FOREVER).or(spec.on_lost_contact.grace.filter(is_long))
 }
 
 /// The extended grace period of the job's current attempt.
 pub fn extension(spec: &JobSpec) -> Option<Span> {
-    span_in(spec, EXTENDED_VARIABLE)
+    reserved::GRACE_EXTENDED.get(&spec.env)
 }
 
 /// How long the current attempt may outlive its lease. None is for ever.
@@ -61,7 +54,7 @@ pub fn in_force(spec: &JobSpec) -> Option<Span> {
 pub fn is_unsupervised(spec: &JobSpec) -> bool {
     spec.on_lost_contact.grace.is_none()
         && match spec.run {
-            Run::Image => spec.env.contains_key(DEFAULT_VARIABLE),
+            Run::Image => reserved::GRACE_DEFAULT.is_set(&spec.env),
             _ => spec.nodes > 1 && crate::sbatch::batch_script(&spec.run).is_some(),
         }
 }
@@ -74,10 +67,10 @@ pub fn earned(default: Span, ran: Span) -> Span {
 
 /// The spec without the reserved entries.
 pub fn unmarked(mut spec: JobSpec) -> JobSpec {
-    spec.env.retain(|name, _| {
-        ![DEFAULT_VARIABLE, EXTENDED_VARIABLE, LIMIT_VARIABLE, crate::files::GROUP_GPUS_VARIABLE]
-            .contains(&name.as_str())
-    });
+    reserved::GRACE_DEFAULT.remove(&mut spec.env);
+    reserved::GRACE_EXTENDED.remove(&mut spec.env);
+    reserved::PAUSE_LIMIT.remove(&mut spec.env);
+    reserved::GROUP_GPUS.remove(&mut spec.env);
     crate::origin::untied(spec)
 }
 
@@ -95,13 +88,13 @@ impl JobRecord {
             return Err(Refused::Cancelled);
         }
         let grace = grace.max(in_force(&self.spec).unwrap_or(Span::FOREVER));
-        Arc::make_mut(&mut self.spec).env.insert(EXTENDED_VARIABLE.into(), grace.0.to_string());
+        reserved::GRACE_EXTENDED.set(&mut Arc::make_mut(&mut self.spec).env, &grace);
         Ok(())
     }
 
     pub(crate) fn end_extension(&mut self) {
         if extension(&self.spec).is_some() {
-            Arc::make_mut(&mut self.spec).env.remove(EXTENDED_VARIABLE);
+            reserved::GRACE_EXTENDED.remove(&mut Arc::make_mut(&mut self.spec).env);
         }
     }
 

@@ -13,10 +13,10 @@ use starling_base::address::Address;
 use crate::groups::GroupOf;
 use crate::report::View;
 use crate::spec::Communication;
-use crate::{JobRecord, JobSpec};
+use crate::{JobRecord, JobSpec, reserved};
 
 /// The variable that lists the addresses. The core sets it to nothing where a group must wait for them.
-pub const VARIABLE: &str = "STARLING_GROUP_ADDRESSES";
+pub const VARIABLE: &str = reserved::GROUP_ADDRESSES.name;
 /// In `node_address`, this stands for a group's first node.
 pub const NODE: &str = "{node}";
 

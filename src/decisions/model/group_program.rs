@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::spec::{Group, Run};
-use crate::{JobSpec, architecture};
+use crate::{JobSpec, reserved};
 
 /// What a group has in place of its job's settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -48,8 +48,8 @@ pub fn spec_of(job: &JobSpec, group: &Group) -> JobSpec {
     spec.env.extend(own.env);
     if own.image.is_some() {
         (spec.image, spec.image_digest) = (own.image, own.image_digest);
-        spec.env.remove(architecture::VARIABLE);
-        spec.env.extend(own.architectures.map(|all| (architecture::VARIABLE.into(), all)));
+        reserved::IMAGE_ARCHITECTURES.remove(&mut spec.env);
+        own.architectures.iter().for_each(|all| reserved::IMAGE_ARCHITECTURES.set(&mut spec.env, all));
     }
     spec.set_options(&options);
     spec
@@ -66,6 +66,7 @@ pub fn specs(job: &JobSpec) -> Vec<JobSpec> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::architecture;
     use crate::feature::Feature;
     use crate::spec_input::{Preview, parse_spec, render_spec, split_setup};
 
@@ -82,12 +83,12 @@ mod tests {
         let mut job = read(text);
         let stored =
             r#"{"groups":{"b":{"run":{"Argv":["z"]},"image":"j","env":{"B":"2"},"local_rank":"3"}}}"#;
-        assert_eq!(job.env[crate::options::OPTIONS_VARIABLE], stored);
+        assert_eq!(job.env["STARLING_OPTIONS"], stored);
         let mut options = job.options();
         options.groups.get_mut("b").expect("its program").image_digest = Some("of-j".into());
         job.set_options(&options);
         job.image_digest = Some("of-i".into());
-        job.env.insert(architecture::VARIABLE.into(), "arm64".into());
+        job.env.insert("STARLING_IMAGE_ARCH".into(), "arm64".into());
         assert_eq!(job.as_submitted(), read(text));
 
         let [a, b] = &specs(&job)[..] else { panic!("two groups") };

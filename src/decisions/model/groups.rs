@@ -21,6 +21,7 @@ use super::group_address::GroupAddress;
 use super::record::{AttemptSummary, JobRecord, JobState, Outcome, Placement, Refused};
 use super::recovery::{JUMP, RECOVERED, recoveries};
 use super::spec::JobSpec;
+use crate::reserved;
 
 /// How the reason begins for which the groups of a cancelled job are halted.
 pub const JOB_CANCELLED: &str = "its job was cancelled";
@@ -185,12 +186,12 @@ impl JobRecord {
         let suffix: String = format!("-{}", group.name).chars().take(most / 2).collect();
         let name: String = self.spec.name.chars().take(most - suffix.len()).collect();
         let mut own = super::group_program::spec_of(&self.spec, group);
-        let names: Vec<&str> = self.spec.groups.list.iter().map(|g| g.name.as_str()).collect();
+        let names = self.spec.groups.list.iter().map(|g| g.name.clone()).collect();
+        reserved::GROUPS.set(&mut own.env, &names);
+        reserved::GROUP_INDEX.set(&mut own.env, &index);
         for (name, value) in [
             ("STARLING_GROUP", group.name.clone()),
-            ("STARLING_GROUP_INDEX", index.to_string()),
             ("STARLING_GROUP_COUNT", names.len().to_string()),
-            ("STARLING_GROUPS", names.join(",")),
             ("STARLING_GROUP_JOB_ID", self.id().to_string()),
         ] {
             own.env.insert(name.into(), value);

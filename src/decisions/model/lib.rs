@@ -57,6 +57,7 @@ pub mod report;
 pub mod report_json;
 pub mod requirements;
 pub mod reserve;
+pub mod reserved;
 pub mod restarts;
 pub mod restore;
 pub mod resume;

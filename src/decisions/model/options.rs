@@ -8,16 +8,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use starling_base::Span;
 
-use crate::JobSpec;
 use crate::connect::JobPort;
 use crate::feature::Feature;
 use crate::group_program::GroupProgram;
 use crate::resume::Resumed;
+use crate::{JobSpec, reserved};
 
-/// The entry of a spec's `env` that holds its options as JSON. A job file cannot set it.
-pub const OPTIONS_VARIABLE: &str = "STARLING_OPTIONS";
-/// Tells the supervisor of a later attempt that no earlier one has run, so that no work can be missing.
-pub const FIRST_RUN_VARIABLE: &str = "STARLING_GUARD_FIRST_RUN";
 /// The time between periodic snapshots of a job that states none.
 pub const SNAPSHOT_EVERY: Span = Span::secs(300);
 /// The most folders that `checkpoint` may name.
@@ -67,9 +63,9 @@ pub struct JobOptions {
 }
 
 impl JobOptions {
-    /// Reads the value of [`OPTIONS_VARIABLE`].
+    /// Reads options as a spec stores them.
     pub fn decode(text: &str) -> Option<Self> {
-        serde_json::from_str(text).ok()
+        reserved::OPTIONS.decode(text)
     }
 
     /// What a peer needs for a job with these options. Every field is named, so that a new one must be given a feature.
@@ -100,18 +96,17 @@ impl JobOptions {
 }
 
 impl JobSpec {
-    /// The job's further settings.
+    /// The job's further settings. If they cannot be decoded, no peer accepts the job and no supervisor starts it.
     pub fn options(&self) -> JobOptions {
-        self.env.get(OPTIONS_VARIABLE).and_then(|text| JobOptions::decode(text)).unwrap_or_default()
+        reserved::OPTIONS.get(&self.env).unwrap_or_default()
     }
 
     /// Replaces them. The defaults leave no trace, so that older peers can run the job.
     pub fn set_options(&mut self, options: &JobOptions) {
         if *options == JobOptions::default() {
-            self.env.remove(OPTIONS_VARIABLE);
+            reserved::OPTIONS.remove(&mut self.env);
         } else {
-            let text = serde_json::to_string(options).expect("options have only plain fields");
-            self.env.insert(OPTIONS_VARIABLE.into(), text);
+            reserved::OPTIONS.set(&mut self.env, options);
         }
     }
 

@@ -10,17 +10,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, PeerName};
 
 use crate::record::Refused;
-use crate::{JobRecord, JobSpec, sbatch};
-
-/// The commit that was checked out in the uploaded folder.
-pub const COMMIT_VARIABLE: &str = "STARLING_GIT_COMMIT";
-/// `1` if that folder had uncommitted changes, and `0` if not.
-pub const DIRTY_VARIABLE: &str = "STARLING_GIT_DIRTY";
-/// The inode number of a script's uploaded folder, which tells it from another folder under the same path.
-pub const INODE_VARIABLE: &str = "STARLING_SUBMIT_INODE";
-/// Tells the backend that its own peer took the script's submission.
-pub const SUBMITTED_HERE_VARIABLE: &str = "STARLING_GUARD_SUBMITTED_HERE";
-const TIE_VARIABLE: &str = "STARLING_GUARD_TIE";
+use crate::{JobRecord, JobSpec, reserved, sbatch};
 
 /// The state of the repository from which a job's code was uploaded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -40,22 +30,21 @@ impl GitState {
 
     /// What a job's variables say.
     pub fn of(spec: &JobSpec) -> Option<Self> {
-        Self::new(
-            spec.env.get(COMMIT_VARIABLE)?,
-            spec.env.get(DIRTY_VARIABLE).is_some_and(|dirty| dirty == "1"),
-        )
+        Self::new(&reserved::GIT_COMMIT.get(&spec.env)?, reserved::GIT_DIRTY.get(&spec.env) == Some(true))
     }
 
     /// Sets those variables.
     pub fn write(&self, env: &mut BTreeMap<String, String>) {
-        env.insert(COMMIT_VARIABLE.into(), self.commit.clone());
-        env.insert(DIRTY_VARIABLE.into(), u8::from(self.dirty).to_string());
+        reserved::GIT_COMMIT.set(env, &self.commit);
+        reserved::GIT_DIRTY.set(env, &self.dirty);
     }
 }
 
 /// Removes what the client has said about the uploaded folder.
 pub fn forget_folder(spec: &mut JobSpec) {
-    spec.env.retain(|name, _| ![COMMIT_VARIABLE, DIRTY_VARIABLE, INODE_VARIABLE].contains(&name.as_str()));
+    reserved::GIT_COMMIT.remove(&mut spec.env);
+    reserved::GIT_DIRTY.remove(&mut spec.env);
+    reserved::SUBMIT_INODE.remove(&mut spec.env);
 }
 
 /// Whether the job is an sbatch script with a folder of its own, in which it may run.
@@ -70,26 +59,22 @@ pub fn needs_tie(spec: &JobSpec) -> bool {
 }
 
 #[derive(Serialize, Deserialize)]
-struct FolderTie {
-    /// The first attempt in the folder.
-    epoch: Epoch,
+pub(crate) struct FolderTie {
     /// The job's own `placement.clusters`.
     asked: Vec<PeerName>,
-}
-
-fn tie_of(spec: &JobSpec) -> Option<FolderTie> {
-    serde_json::from_str(spec.env.get(TIE_VARIABLE)?).ok()
+    /// The first attempt in the folder.
+    epoch: Epoch,
 }
 
 /// Whether the job has run in its own folder at the one cluster that it may now use.
 pub fn is_tied(spec: &JobSpec) -> bool {
-    spec.env.contains_key(TIE_VARIABLE)
+    reserved::FOLDER_TIE.is_set(&spec.env)
 }
 
 /// The spec with the clusters that its submitter allowed.
 pub fn untied(mut spec: JobSpec) -> JobSpec {
-    if let Some(tie) = tie_of(&spec) {
-        spec.env.remove(TIE_VARIABLE);
+    if let Some(tie) = reserved::FOLDER_TIE.get(&spec.env) {
+        reserved::FOLDER_TIE.remove(&mut spec.env);
         spec.placement.clusters = tie.asked;
     }
     spec
@@ -111,7 +96,7 @@ impl JobRecord {
         if !is_tied(&self.spec) {
             let spec = Arc::make_mut(&mut self.spec);
             let asked = std::mem::replace(&mut spec.placement.clusters, vec![placement.cluster.clone()]);
-            spec.env.insert(TIE_VARIABLE.into(), serde_json::json!(FolderTie { epoch, asked }).to_string());
+            reserved::FOLDER_TIE.set(&mut spec.env, &FolderTie { epoch, asked });
         }
         Ok(())
     }
@@ -125,7 +110,7 @@ impl JobRecord {
     /// An attempt that has ended without starting has left nothing in the folder.
     pub(crate) fn untie_if_unstarted(&mut self, epoch: Epoch) {
         let has_started = self.attempts.iter().any(|a| a.epoch == epoch && a.started_at.is_some());
-        if !has_started && tie_of(&self.spec).is_some_and(|tie| tie.epoch == epoch) {
+        if !has_started && reserved::FOLDER_TIE.get(&self.spec.env).is_some_and(|tie| tie.epoch == epoch) {
             self.untie();
         }
     }

@@ -11,7 +11,7 @@ use crate::partitions::Needs;
 use crate::{JobSpec, NodeCapacity, sbatch};
 
 /// Precedes a partition's name in the key of its label.
-pub const LABEL_PREFIX: &str = "slurm.partition/";
+pub(crate) const LABEL_PREFIX: &str = "slurm.partition/";
 /// Gossip refuses a longer key or value.
 const LABEL_BYTES_MAX: usize = 512;
 /// The reported memory of a node whose scheduler does not know it. It is enough for any request.
@@ -65,6 +65,11 @@ pub fn labels(partitions: &BTreeMap<&str, PartitionLimits>) -> BTreeMap<String, 
             .zip(serde_json::to_string(limits).ok().filter(fits))
     };
     partitions.iter().map(label).collect::<Option<_>>().unwrap_or_default()
+}
+
+/// Removes the partitions from a cluster's labels.
+pub fn remove_from(labels: &mut BTreeMap<String, String>) {
+    labels.retain(|key, _| !key.starts_with(LABEL_PREFIX));
 }
 
 /// The partitions among a cluster's labels.

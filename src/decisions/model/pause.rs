@@ -9,10 +9,8 @@ use crate::extension::Amendment;
 use crate::files::{CheckpointChange, DropCause};
 use crate::record::{Change, Refused};
 use crate::report::View;
-use crate::{JobRecord, JobSpec, Placement, grace};
+use crate::{JobRecord, JobSpec, Placement, grace, reserved};
 
-/// A reserved entry of `env`, in every job whose grace period is the peer's default. Zero means that it never pauses.
-pub(crate) const LIMIT_VARIABLE: &str = "STARLING_GUARD_PAUSE_LIMIT";
 /// The default of `jobs.pause_limit`.
 pub const LIMIT_DEFAULT: Span = Span::secs(2 * 3_600);
 /// The grace period of a job that pauses, unless `timing.grace` is set.
@@ -30,12 +28,12 @@ const REASON: &str = "paused or lost at ";
 
 /// Notes that the job has not set its grace period, and how long it may be paused.
 pub fn set_limit(spec: &mut JobSpec, limit: Span) {
-    spec.env.insert(LIMIT_VARIABLE.into(), limit.0.to_string());
+    reserved::PAUSE_LIMIT.set(&mut spec.env, &limit);
 }
 
 /// How long an attempt may stay paused. None means that it is stopped instead.
 pub fn limit(spec: &JobSpec) -> Option<Span> {
-    let limit = grace::span_in(spec, LIMIT_VARIABLE)?;
+    let limit = reserved::PAUSE_LIMIT.get(&spec.env)?;
     (limit > Span::ZERO && spec.on_lost_contact.grace.is_some()).then_some(limit)
 }
 

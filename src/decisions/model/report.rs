@@ -1,6 +1,7 @@
 //! What a cluster gossips about itself, in facets, so that only what changed travels.
 
 mod inventory;
+pub mod labels;
 pub mod pod_terms;
 mod totals;
 pub mod unusable;

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use starling_base::secrets::REDACTED;
 use starling_base::{CompactSort, WallTime};
 
-use crate::JobSpec;
 use crate::feature::Feature;
 use crate::input::words;
 use crate::object::Kind;
 use crate::report::MemberView;
+use crate::{JobSpec, reserved};
 
 /// The longest value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 16 * 1024;
@@ -160,7 +160,7 @@ impl JobSpec {
     pub fn credential_warning(&self) -> Option<String> {
         const NAMED_MAX: usize = 8;
         let groups = self.options().groups;
-        let own = self.env.iter().filter(|(name, _)| *name != crate::options::OPTIONS_VARIABLE);
+        let own = self.env.iter().filter(|(name, _)| *name != reserved::OPTIONS.name);
         let all = own.chain(groups.values().flat_map(|group| &group.env));
         let found = all.filter(|(name, value)| looks_like_credential(name, value));
         let mut names: Vec<&str> = found.map(|(name, _)| name.as_str()).collect();

@@ -74,7 +74,7 @@ fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
 
 #[test]
 fn a_pod_keeps_to_the_architectures_of_its_images() {
-    use starling_model::architecture::{VARIABLE, own};
+    use starling_model::architecture::own;
     let nodes = [("A10", own()), ("L4", "s390x")].map(|(gpu, cpu)| {
         let labels = json!({ "nvidia.com/gpu.product": gpu, "kubernetes.io/arch": cpu });
         let status = json!({ "allocatable": { "nvidia.com/gpu": "8" }, "conditions": [{ "type": "Ready", "status": "True" }] });
@@ -85,7 +85,7 @@ fn a_pod_keeps_to_the_architectures_of_its_images() {
     assert_eq!(map.architectures()["L4"].as_deref(), Some("s390x"));
     assert!(map.guard_check().is_some_and(|check| check.advice.contains("built for s390x")));
     spec.resources.gpus = 1;
-    spec.env.insert(VARIABLE.into(), "s390x".into());
+    spec.env.insert("STARLING_IMAGE_ARCH".into(), "s390x".into());
     let (spec, config, needs) = (&spec, &config(), &Needs::of(&spec, &[0], &map).expect("it can run"));
     assert_eq!(needs.models, ["L4"], "although the other was granted");
     let pod =

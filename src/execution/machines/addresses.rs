@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use starling_model::{JobSpec, group_address};
+use starling_model::{JobSpec, group_address, reserved};
 use starling_os::network;
 
 use super::attempt::Place;
@@ -22,7 +22,7 @@ pub(super) fn of_first(fleet: &Fleet, places: &[Place], spec: &JobSpec, listen: 
         return Some(first.clone());
     }
     // The job's other groups may run anywhere.
-    let has_groups = spec.env.contains_key(group_address::VARIABLE);
+    let has_groups = reserved::GROUP_ADDRESSES.is_set(&spec.env);
     let gang = places.iter().filter_map(|place| fleet.machines.get(&place.machine));
     let seen_by =
         |other: &Machine| source_towards(other.address.parse().ok()?).filter(|ip| !ip.is_loopback());

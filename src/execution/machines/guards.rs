@@ -8,7 +8,7 @@ use starling_backend::line::Hears;
 use starling_backend::remote::{Begun, FileServer, RemoteAttempts, samples};
 use starling_base::{Span, TreeId, lock};
 use starling_data::Limits;
-use starling_model::group_address;
+use starling_model::{group_address, reserved};
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
 use starling_supervisor::channel::{AGENT_PROTOCOL, Transfers};
@@ -95,7 +95,7 @@ impl Keeper {
                 let work = &attempt.kept.work;
                 answer.may = Some(true);
                 answer.master =
-                    work.spec.env.contains_key(group_address::VARIABLE).then(|| work.master.0.clone());
+                    reserved::GROUP_ADDRESSES.is_set(&work.spec.env).then(|| work.master.0.clone());
             }
             What::Started(started) => self.started(key, attempt, started.at),
             What::Ended(ended) => {

@@ -8,6 +8,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 use starling_base::Span;
 use starling_model::input::words::span_text;
+use starling_model::reserved::Environment;
 use starling_model::spec::Run;
 use starling_model::stop_cause::StopCause;
 use starling_model::{JobSpec, Outcome, sbatch};

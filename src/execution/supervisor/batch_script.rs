@@ -3,11 +3,10 @@
 use std::path::Path;
 
 use starling_base::{JobId, PeerName};
-use starling_model::JobSpec;
-use starling_model::options::FIRST_RUN_VARIABLE;
 use starling_model::sbatch::{
     self, OutputFiles, SCRIPT_FOLDER_VARIABLE, SHIMS_MARKER, SHIMS_VARIABLE, Script,
 };
+use starling_model::{JobSpec, reserved};
 use starling_protocol::api::StartCommand;
 
 use crate::environment::{Env, set};
@@ -29,7 +28,7 @@ pub(crate) fn add_common_variables(env: &mut Env, command: &StartCommand) {
     for (name, value) in names.zip(values) {
         value.into_iter().for_each(|value| set(env, name, value));
     }
-    if command.key.epoch.0 > 1 && !spec.env.contains_key(FIRST_RUN_VARIABLE) {
+    if command.key.epoch.0 > 1 && !reserved::FIRST_RUN.is_set(&spec.env) {
         set(env, "SLURM_RESTART_COUNT", command.key.epoch.0 - 1);
     }
 }

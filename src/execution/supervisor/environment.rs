@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
 use starling_base::{PeerName, Span};
-use starling_model::options::FIRST_RUN_VARIABLE;
 use starling_model::spec::WarnSignal;
 use starling_model::trace::traceparent;
-use starling_model::{JobSpec, sbatch};
+use starling_model::{JobSpec, reserved, sbatch};
 use starling_os::processes::COOKIE_VARIABLE;
 use starling_protocol::api::StartCommand;
 use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Spool};
@@ -98,7 +97,8 @@ pub fn common_env(
     }
     // The supervisor acts on these outside any container, so a job must not set them.
     let is_reserved = |name: &str| {
-        name.starts_with("STARLING_GUARD_") && name != FIRST_RUN_VARIABLE || name == sbatch::REQUEUE_VARIABLE
+        name.starts_with("STARLING_GUARD_") && name != reserved::FIRST_RUN.name
+            || name == sbatch::REQUEUE_VARIABLE
     };
     for (name, value) in spec.env.iter().filter(|(name, _)| !is_reserved(name)) {
         set(&mut env, name, value);
@@ -132,7 +132,7 @@ pub fn common_env(
     if let Some(replica) = &spec.requirements.replica {
         // Unless the service fixes it, the guard picks it, on the job's own machine.
         let port = crate::replica::PORT_VARIABLE;
-        let fixed = spec.env.get(port).filter(|_| spec.env.contains_key("STARLING_GUARD_FIXED_PORT"));
+        let fixed = spec.env.get(port).filter(|_| reserved::FIXED_PORT.is_set(&spec.env));
         set(&mut env, port, fixed.map_or("", String::as_str));
         set(&mut env, "STARLING_SERVICE", &replica.service);
         set(&mut env, "STARLING_REVISION", replica.revision);
@@ -180,25 +180,24 @@ pub fn common_env(
 /// Adds what the guard needs to know and its spec has no field for.
 fn add_guard_settings(env: &mut Env, spec: &JobSpec) {
     if spec.checkpointing().is_some() && spec.checkpoint.as_ref().is_some_and(|c| c.every.is_none()) {
-        set(env, "STARLING_GUARD_DEFAULT_INTERVAL", 1);
+        reserved::DEFAULT_INTERVAL.set(env, &());
     }
     if let Some(limit) = starling_model::pause::limit(spec) {
-        set(env, crate::guard::lease_pause::LIMIT_VARIABLE, limit.0);
+        reserved::PAUSE_LIMIT.set(env, &limit);
     }
     if spec.resources.memory.0 > 0 {
-        set(env, "STARLING_GUARD_MEMORY", spec.resources.memory.0);
+        reserved::MEMORY.set(env, &spec.resources.memory.0);
     }
     if sbatch::batch_script(&spec.run).is_some() || sbatch::Script::of(&spec.run).is_some() {
-        set(env, "STARLING_GUARD_NOTIFY_ALL", 1);
+        reserved::NOTIFY_ALL.set(env, &());
     }
 }
 
 /// Adds a warning that the guard writes to the job's log and to the attempt's note.
 pub fn add_warning(env: &mut Env, text: &str) {
-    const NAME: &str = "STARLING_GUARD_WARNINGS";
-    match env.iter_mut().find(|(name, _)| name == NAME) {
+    match env.iter_mut().find(|(name, _)| name == reserved::WARNINGS.name) {
         Some((_, lines)) => lines.extend(["\n", text]),
-        None => set(env, NAME, text),
+        None => reserved::WARNINGS.set(env, &text.into()),
     }
 }
 

@@ -17,9 +17,10 @@ use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock, mkfifoat};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_base::{ContactId, Instant, Span, WallTime};
-use starling_model::Outcome;
-use starling_model::options::{JobOptions, OPTIONS_VARIABLE};
+use starling_model::options::JobOptions;
+use starling_model::reserved::Environment;
 use starling_model::staging::Staging;
+use starling_model::{Outcome, reserved};
 use starling_os::processes::ProcessId;
 use starling_os::{nfs, shared_folder};
 use starling_protocol::api::{AttemptKey, StopReason};
@@ -139,15 +140,16 @@ pub struct GuardSpec {
     pub sampling: Option<crate::sampling::Sampling>,
 }
 
-impl GuardSpec {
-    /// A variable of its first rank.
-    #[doc(hidden)]
-    pub fn variable(&self, name: &str) -> Option<&str> {
-        self.ranks.first()?.env.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+/// That of its first rank.
+impl Environment for GuardSpec {
+    fn variable(&self, name: &str) -> Option<&str> {
+        self.ranks.first()?.env.variable(name)
     }
+}
 
+impl GuardSpec {
     pub(crate) fn options(&self) -> JobOptions {
-        self.variable(OPTIONS_VARIABLE).and_then(JobOptions::decode).unwrap_or_default()
+        reserved::OPTIONS.get(self).unwrap_or_default()
     }
 
     /// Whether Slurm or Kubernetes starts its guard, and cleans up after it. Otherwise a peer or an agent does.
@@ -170,7 +172,7 @@ impl GuardSpec {
     /// The spec as a peer writes it, with the version that its content needs.
     pub(crate) fn versioned(&self) -> serde_json::Result<serde_json::Value> {
         let mut spec = serde_json::to_value(self)?;
-        if self.variable(OPTIONS_VARIABLE).is_some() {
+        if reserved::OPTIONS.is_set(self) {
             spec["version"] = VERSION_WITH_OPTIONS.into();
         } else if self.replica {
             spec["version"] = VERSION_OF_REPLICA.into();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use starling_model::{JobSpec, group_address};
+use starling_model::{JobSpec, group_address, reserved};
 
 use crate::environment::{Env, inherit, set};
 
@@ -73,7 +73,7 @@ fn exempt_own_ports(env: &mut Env, spec: &JobSpec) {
 
 /// Keeps requests for the job's other groups from the proxy, once their addresses are known.
 pub(crate) fn exempt_groups(env: &mut Env) {
-    let Some((_, groups)) = env.iter().find(|(name, _)| name == group_address::VARIABLE).cloned() else {
+    let Some(groups) = reserved::GROUP_ADDRESSES.get(env) else {
         return;
     };
     for (_, list) in env

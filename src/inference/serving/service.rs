@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName, WallTime};
 use starling_model::object::{Kind, check_name};
 use starling_model::spec::Then;
-use starling_model::{CapacityReport, JobSpec};
+use starling_model::{CapacityReport, JobSpec, reserved};
 
 use crate::settings::Settings;
 
@@ -375,8 +375,7 @@ impl Service {
         });
         let port = self.revision(replica.revision)?.settings.port;
         job.env.extend(port.map(|port| ("PORT".into(), port.to_string())));
-        // Without this mark, a backend replaces that variable with a free port.
-        job.env.extend(port.map(|_| ("STARLING_GUARD_FIXED_PORT".into(), "1".into())));
+        port.iter().for_each(|_| reserved::FIXED_PORT.set(&mut job.env, &()));
         job.name = format!("{}-{}", job.name, replica.number);
         // A replica that fails or is lost is replaced under a new number, long before its job could run again.
         (job.retries, job.on_lost_contact.then) = (0, Then::Fail);

@@ -89,12 +89,13 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-pub use args::agent::{AgentArgs, MACHINES_MARK};
-pub use args::{
-    API_OFF, ChaosArgs, Cli, Command, DemoArgs, DemoScenario, Global, ReplayArgs, RunArgs, UpArgs,
-    WorkCommand, command_line,
-};
+pub use args::agent::AgentArgs;
+pub use args::up::{api_addresses, take_machines};
 use args::{Action, ConfigCommand, Invocation};
+pub use args::{
+    ChaosArgs, Cli, Command, DemoArgs, DemoScenario, Global, ReplayArgs, RunArgs, UpArgs, WorkCommand,
+    command_line,
+};
 pub use exit::{EXIT_CODES, Failure, UP_EXIT_CODES};
 pub use grammar::check_spelling;
 use grammar::parse;
@@ -270,7 +271,6 @@ pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
         Action::Backup(args) => return Box::pin(backup::backup(asking, args)).await,
         Action::Restore(args) => return Box::pin(backup::restore(asking, args)).await,
         Action::Job(verb) => return Box::pin(retention::perform(asking, verb)).await,
-        Action::SetTenant(args, idle) => return Box::pin(tenants::set(asking, &args, Some(&idle))).await,
         Action::Enter(command) => return Box::pin(enter::perform(asking, command)).await,
         Action::Shell(args, flags) => return Box::pin(enter::shell(asking, args, flags)).await,
         Action::Lookup(what) => {

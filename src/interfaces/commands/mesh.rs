@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use starling_base::{Bytes, CompactCollect, PeerName};
 use starling_client::documents::*;
 use starling_model::drivers;
-use starling_model::partition_limits::{self, LABEL_PREFIX, memory_words};
-use starling_model::report::unusable;
+use starling_model::partition_limits::{self, memory_words};
+use starling_model::report::{labels, unusable};
 use starling_os::say;
 
 use super::args::{ClustersArgs, MemberCommand, TokenCommand};
@@ -86,7 +86,7 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
     let labels: Vec<String> = c
         .labels
         .iter()
-        .filter(|(key, _)| !key.starts_with(LABEL_PREFIX) && !key.starts_with(unusable::PREFIX))
+        .filter(|(key, _)| labels::is_shown(key))
         .map(|(k, v)| format!("{}={}", plain(k), plain(v)))
         .collect();
     let tenants = match c.allowed_tenants.as_deref() {

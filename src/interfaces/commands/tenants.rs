@@ -77,6 +77,9 @@ pub struct SetArgs {
     /// Reset the used GPU-hours to zero
     #[arg(long)]
     pub reset_hours: bool,
+    /// Cancel its jobs when all of their GPUs have been idle for this long
+    #[arg(long, value_name = "TIME|none")]
+    pub stop_when_idle: Option<String>,
 }
 
 fn keep(text: &str) -> Result<(PeerName, u64), String> {
@@ -140,10 +143,9 @@ fn path(name: &str) -> String {
     format!("/v1/tenants/{}", escape(name))
 }
 
-/// `starling tenant set`, with the value of `--stop-when-idle`.
-pub(crate) async fn set(asking: &Asking, args: &SetArgs, idle: Option<&str>) -> CommandResult {
+async fn set(asking: &Asking, args: &SetArgs) -> CommandResult {
     let mut body = body(args)?;
-    let idle = idle.map(|time| (time != "none").then_some(time));
+    let idle = args.stop_when_idle.as_deref().map(|time| (time != "none").then_some(time));
     body.extend(idle.map(|time| ("stop_when_idle".into(), json!(time))));
     let sent = Some(("application/json", Value::Object(body).to_string().into_bytes()));
     let document: TenantDocument = asking.client.send(Method::PUT, &path(&args.name), sent).await?;
@@ -213,7 +215,7 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
             let idle = document.stop_when_idle_ms.get(&name).map(|ms| idle_limit(Some(Span::millis(*ms))));
             Ok(Reply::new(&document, shown_with(asking, &document.quotas, on_disks(&document, &name), idle)))
         }
-        TenantCommand::Set(args) => set(asking, &args, None).await,
+        TenantCommand::Set(args) => set(asking, &args).await,
         TenantCommand::Remove { name } => {
             let document: TenantDocument = asking.client.send(Method::DELETE, &path(&name), None).await?;
             Ok(Reply::new(&document, format!("tenant {} no longer has any limits\n", plain(&name))))

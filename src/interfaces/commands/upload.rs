@@ -12,13 +12,12 @@ use starling_client::client::ClientFailure;
 use starling_client::documents::{ErrorBody, UploadLimitsDocument, size_words};
 use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER};
 use starling_data::{ErrorKind, Limits, Progress, Scan, SkipReason, Skipped, UploadOptions};
-use starling_model::JobSpec;
 use starling_model::files::Tree;
 use starling_model::origin::{self, GitState};
 use starling_model::spec::PlacementSpec;
 use starling_model::spec_input::{SpecErrors, parse_before_upload, with_code, with_env};
-use starling_os::say;
-use starling_os::task;
+use starling_model::{JobSpec, reserved};
+use starling_os::{say, task};
 use starling_serving::ServiceFile;
 
 use super::{Asking, Failure, mounts, named_files, plain, progress};
@@ -120,7 +119,7 @@ impl Uploaded {
         if origin::is_script_with_folder(spec)
             && let Ok(folder) = std::fs::metadata(&self.folder)
         {
-            variables.insert(origin::INODE_VARIABLE.into(), folder.ino().to_string());
+            reserved::SUBMIT_INODE.set(&mut variables, &folder.ino());
         }
         variables
     }

@@ -9,13 +9,12 @@ use maud::{Markup, html};
 use starling_base::{Bytes, CompactSort};
 use starling_client::documents::{ClusterDocument, HistoryEntry};
 use starling_model::gpu_share;
-use starling_model::partition_limits::{LABEL_PREFIX, memory_words};
-use starling_model::report::unusable;
+use starling_model::partition_limits::memory_words;
+use starling_model::report::{labels, unusable};
 use starling_protocol::api::{InspectReport, Look};
 use starling_server::api::input::Segment;
 use starling_server::api::{Api, ApiError, history, local};
-use starling_server::memory::Gpus;
-use starling_server::memory::Sample;
+use starling_server::memory::{Gpus, Sample};
 
 use super::html::{self, UNKNOWN, ago, and_more, brief, cell, cut, panel, percent, remark};
 use super::layout::{Page, answer};
@@ -193,7 +192,7 @@ fn details(c: &ClusterDocument) -> Markup {
             @for (label, load) in [("CPU load", c.cpu_use), ("GPU load", c.gpu_use)] {
                 dt { (label) } dd { (load.map_or_else(|| "not measured".into(), percent)) }
             }
-            @if !c.labels.is_empty() { dt { "Labels" } dd { @for (key, value) in c.labels.iter().filter(|(key, _)| !key.starts_with(LABEL_PREFIX) && !key.starts_with(unusable::PREFIX)) { (key) "=" (value) " " } } }
+            @if !c.labels.is_empty() { dt { "Labels" } dd { @for (key, value) in c.labels.iter().filter(|(key, _)| labels::is_shown(key)) { (key) "=" (value) " " } } }
         }
     };
     panel("Details", reported([c]), body)

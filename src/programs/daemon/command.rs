@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use starling_base::address::Address;
 use starling_base::secrets::scrub_addresses;
 use starling_base::{Bytes, MilliCpu};
-use starling_commands::{UpArgs, exit, state_folder};
+use starling_commands::{UpArgs, api_addresses, exit, state_folder, take_machines};
 use starling_model::config::{BackendKind, Config, IsolationMode, LISTEN_PORT};
 use starling_model::spec::limits::GPUS_PER_NODE_MAX;
 use starling_model::{NodeCapacity, gpu};
@@ -221,7 +221,8 @@ pub(crate) fn log() {
 
 /// Flags come before the file, the file before the defaults. Without a file the peer listens on loopback
 /// only, unless a flag says otherwise.
-fn settings(args: UpArgs) -> Result<Settings, String> {
+fn settings(mut args: UpArgs) -> Result<Settings, String> {
+    let (api, has_machines) = (api_addresses(&args), take_machines(&mut args));
     let mut extra = starling_model::config::ExtraConfig::default();
     let mut config = match &args.config {
         None => Config { listen: SocketAddr::from(([127, 0, 0, 1], 0)), ..Config::default() },
@@ -262,10 +263,7 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
         join: args.join.as_deref().map(join).transpose()?,
     };
     settings.listen = args.listen.unwrap_or(settings.listen);
-    if args.api.or(args.api_tls).is_some() {
-        [settings.api, settings.api_tls] =
-            [args.api, args.api_tls].map(|flag| flag.filter(|at| *at != starling_commands::API_OFF));
-    }
+    [settings.api, settings.api_tls] = api.unwrap_or([settings.api, settings.api_tls]);
     if args.advertise.len() > Entry::ADDRESSES_MAX {
         return Err(format!("starling: --advertise may be given at most {} times\n", Entry::ADDRESSES_MAX));
     }
@@ -283,7 +281,7 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
     kubernetes.namespace = args.namespace.or(kubernetes.namespace.take());
     settings.config_file = args.config;
     settings.labels.extend(args.labels);
-    if settings.labels.remove(starling_commands::MACHINES_MARK).is_some() {
+    if has_machines {
         extra.machines.get_or_insert_default();
     } else if args.backend.is_some() {
         extra.machines = None;

@@ -11,10 +11,9 @@ use starling_core::Peer;
 use starling_core::register::acceptor::Acceptor;
 use starling_event_loop::{BackendWork, CoreHandle, DriverParts};
 use starling_ingress::Ingress;
-use starling_model::architecture;
-use starling_model::drivers;
 use starling_model::energy::EnergyReport;
 use starling_model::report::{BuildReport, CapacityReport, Inventory, Item, NodesOut, Terms};
+use starling_model::{architecture, drivers};
 use starling_os::clock;
 use starling_os::supervisor::essential;
 use starling_os::task::SpawnBoxed;
@@ -249,15 +248,11 @@ impl Startup<'_> {
         let (events, backend_events) = mpsc::channel(4_096);
         self.spawn_until_shutdown("mesh view", core.follow_view(mesh.view()));
         let mut labels = settings.labels.clone();
-        // What a job may ask for without anybody's having said it here.
-        labels.entry("scheduler".into()).or_insert_with(|| backend.kind().into());
-        if !settings.extra().network.udp {
-            labels.insert(starling_model::config::NO_UDP_LABEL.into(), "true".into());
-        }
-        // Slurm's nodes run this binary too. Kubernetes names the architecture of each node.
-        if backend.kind() != "kubernetes" {
-            labels.entry(architecture::LABEL.into()).or_insert_with(|| architecture::own().into());
-        }
+        starling_model::report::labels::describe_peer(
+            &mut labels,
+            backend.kind(),
+            settings.extra().network.udp,
+        );
         // The machine's own driver says nothing of declared nodes.
         let own = nodes.iter().filter(|node| !node.declared).filter_map(|node| node.gpu_model.as_deref());
         let versions =

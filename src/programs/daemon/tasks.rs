@@ -172,7 +172,7 @@ impl BackendEvents {
             self.report_capacity();
         }
         let mut labels = self.capacity.labels.clone();
-        labels.retain(|key, _| !key.starts_with(starling_model::partition_limits::LABEL_PREFIX));
+        starling_model::partition_limits::remove_from(&mut labels);
         labels.extend(self.backend.partition_labels());
         if (&news.out, &news.slurm, &news.drivers, &labels)
             != (&self.capacity.nodes_out, &self.capacity.slurm, &self.versions.0, &self.capacity.labels)

@@ -5,6 +5,7 @@
 
 use starling_base::PeerName;
 use starling_model::feature::Feature;
+use starling_model::reserved;
 use starling_model::staging::{Part, PartKind};
 use starling_protocol::allocation::{ANY_NODE, NEEDS_ROOM, NativeQueue, set_queued_behind};
 use starling_protocol::api::NodeShare;
@@ -429,7 +430,7 @@ impl Executor {
         let Some(NativeQueue { pending_max, .. }) = self.allocations.queue else { return };
         for key in self.pending_attempts(pending_max, cx.now.wall) {
             let Some(spec) = self.attempts.get(&key).map(|attempt| &attempt.row.spec) else { continue };
-            let because = match spec.env.contains_key("STARLING_GROUPS") {
+            let because = match reserved::GROUPS.is_set(&spec.env) {
                 true => Some("the job's other groups wait for it".to_owned()),
                 false => room_at(cx, spec).map(|cluster| format!("{cluster} has room")),
             };

@@ -1,12 +1,12 @@
 //! Describes this cluster's attempts for the usage history, which is kept outside the core.
 
 use starling_base::WallTime;
+use starling_model::reserved;
 use starling_model::staging::{INTO_PODS, Staging};
 use starling_protocol::api::{AttemptKey, Event};
 use starling_protocol::usage::AttemptUsage;
 
-use super::Context;
-use super::{Attempt, Executor, Phase};
+use super::{Attempt, Context, Executor, Phase};
 
 fn held_at(attempt: &Attempt) -> Option<WallTime> {
     let parts = &attempt.staging.as_ref().filter(|_| attempt.row.spec.gpus_total() > 0)?.parts;
@@ -47,7 +47,7 @@ impl Executor {
         let model = node.and_then(|node| books.pools().get(usize::from(node.pool))?.clone());
         let ended_before = trail.and_then(|trail| trail.from.as_ref()).map(|(_, at)| *at);
         // The groups of a job run as jobs of their own, and the first one stands for all.
-        let leads = spec.env.get("STARLING_GROUP_INDEX").is_none_or(|index| index == "0");
+        let leads = reserved::GROUP_INDEX.get(&spec.env).is_none_or(|index| index == 0);
         AttemptUsage {
             key,
             tenant: spec.tenant.clone(),

@@ -4,9 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::files;
 use starling_base::{BoundedVec, Epoch, Home, Instant, JobId, KeyId, PeerName, Span, TraceId, WallTime};
-use starling_model::JobRecord;
 use starling_model::feature::Feature;
 use starling_model::files::{COPIES, CheckpointChange, FilesChange};
 use starling_model::groups::{HOMES_BYTES, PLACED_BYTES};
@@ -14,6 +12,7 @@ use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent
 use starling_model::report::{Liveness, View};
 use starling_model::spec::JobSpec;
 use starling_model::trace::{self, SpanNote};
+use starling_model::{JobRecord, reserved};
 use starling_protocol::api::{ClientError, ClientRequest, ClientResponse, Output};
 use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::message::{Message, Origin, RecordKey};
@@ -27,7 +26,7 @@ use crate::peer::{Peer, Timer};
 use crate::register::acceptor::{Value, ValueError};
 use crate::register::census;
 use crate::register::proposer::{Fresh, OpResult, PATIENCE, Task};
-use crate::reservations;
+use crate::{files, reservations};
 
 /// A search asks the ring's first members, then everybody, then the silent ones again, and then gives up.
 const LOCATE_WIDEN: Span = Span::millis(300);
@@ -270,6 +269,12 @@ impl Peer {
     fn can_take(&mut self, spec: &JobSpec) -> Result<(), ClientError> {
         if self.disk_full {
             return Err(ClientError::DiskFull);
+        }
+        if let Err(error) = reserved::OPTIONS.try_get(&spec.env) {
+            return Err(ClientError::FitsNowhere {
+                nearest: self.cfg.name.to_string(),
+                missing: error.to_string(),
+            });
         }
         let (held, _) = self.acceptor.counts();
         // Each group and each job of an array has a record too. Finished ones without files go beyond `retain_jobs`.

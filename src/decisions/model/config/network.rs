@@ -12,9 +12,6 @@ pub struct NetworkConfig {
     pub udp: bool,
 }
 
-/// A peer without UDP says so with this label in its capacity report, which cannot gain fields.
-pub const NO_UDP_LABEL: &str = "starling/no-udp";
-
 impl Default for NetworkConfig {
     fn default() -> Self {
         Self { udp: true }

@@ -5,12 +5,11 @@ use starling_base::{CompactSort, PeerName, TreeId};
 use super::{DatasetUse, StageMode, holders};
 use crate::feature::Feature;
 use crate::report::{Liveness, MemberView, View};
+use crate::reserved;
 use crate::spec::{JobSpec, PlacementSpec};
 
 /// How many clusters are asked for a dataset although nothing says that they have it.
 const GUESSES_MAX: usize = 8;
-/// A reserved entry of `env` with the GPUs of all groups. Without it, shards are dealt as older peers deal them.
-pub(crate) const GROUP_GPUS_VARIABLE: &str = "STARLING_GUARD_GROUP_GPUS";
 
 impl MemberView {
     /// Whether it is known to run a version that keeps checkpoints and datasets.
@@ -79,12 +78,8 @@ impl JobSpec {
     #[doc(hidden)]
     pub fn weigh_groups(&mut self) {
         if self.groups.list.len() > 1 && self.shards().next().is_some() {
-            let gpus = self
-                .groups
-                .list
-                .iter()
-                .map(|g| (u64::from(g.nodes) * u64::from(g.resources.gpus)).to_string());
-            self.env.insert(GROUP_GPUS_VARIABLE.into(), Vec::from_iter(gpus).join(","));
+            let gpus = self.groups.list.iter().map(|g| g.nodes.saturating_mul(g.resources.gpus));
+            reserved::GROUP_GPUS.set(&mut self.env, &gpus.collect());
         }
     }
 
@@ -99,11 +94,7 @@ impl JobSpec {
         }
         shards.compact_sort_by_key(|shard| (std::cmp::Reverse(shard.tree.bytes), &shard.entry));
         let (mut bytes, mut foreign) = (vec![0u64; clusters.len()], Vec::new());
-        let gpus = self
-            .env
-            .get(GROUP_GPUS_VARIABLE)
-            .and_then(|all| all.split(',').map(|n| n.parse().ok()).collect());
-        let gpus = gpus.filter(|gpus: &Vec<u32>| gpus.len() == clusters.len());
+        let gpus = reserved::GROUP_GPUS.get(&self.env).filter(|gpus| gpus.len() == clusters.len());
         for (shard, reader) in shards.iter().zip(deal(&shards, clusters, gpus.as_deref())) {
             bytes[reader] = bytes[reader].saturating_add(shard.tree.bytes.0.max(1));
             if reader != group {

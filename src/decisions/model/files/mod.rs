@@ -40,7 +40,6 @@ pub use checkpoint_change::{CheckpointChange, DropCause};
 pub use dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageMode, split_entry};
 pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
 pub use health::{CopyFault, Custody, loss};
-pub(crate) use locality::GROUP_GPUS_VARIABLE;
 pub use locality::dataset_sources;
 pub use outputs::{AttemptOutputs, OutputsChange, Shortfall};
 pub use restricted::Restricted;

@@ -4,8 +4,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{FilesSpec, Restriction};
-use crate::JobSpec;
 use crate::spec::PlacementSpec;
+use crate::{JobSpec, reserved};
 
 /// How the datasets of a job have narrowed its placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -48,7 +48,7 @@ impl JobSpec {
     pub fn as_submitted(&self) -> Self {
         let mut spec = Self { image_digest: None, submitted_by: None, ..crate::origin::untied(self.clone()) };
         crate::origin::forget_folder(&mut spec);
-        spec.env.remove(crate::architecture::VARIABLE);
+        reserved::IMAGE_ARCHITECTURES.remove(&mut spec.env);
         let mut options = spec.options();
         if !options.groups.is_empty() {
             options.groups.values_mut().for_each(|own| (own.image_digest, own.architectures) = (None, None));

@@ -14,13 +14,13 @@ use crate::files::{DatasetUse, StageMode};
 use crate::{JobSpec, architecture};
 
 /// All of these labels begin so.
-pub const PREFIX: &str = "starling/pod.";
+pub(crate) const PREFIX: &str = "starling/pod.";
 /// The cluster has no image for jobs that name none.
-pub const NEEDS_IMAGE: &str = "starling/pod.needs-image";
+pub(crate) const NEEDS_IMAGE: &str = "starling/pod.needs-image";
 /// Followed by a GPU model, or by nothing for nodes without GPUs.
-pub const DISK: &str = "starling/pod.disk.";
+pub(crate) const DISK: &str = "starling/pod.disk.";
 /// Followed by the same. Its value lists the CPU architectures of those nodes.
-pub const ARCH: &str = "starling/pod.arch.";
+pub(crate) const ARCH: &str = "starling/pod.arch.";
 /// Followed by a tenant, or by nothing for all others.
 const PLACES: &str = "starling/pod.datasets.";
 /// The most models, and the most tenants, that have a label.
@@ -81,6 +81,11 @@ pub fn copies_on_disk(stage: StageMode, is_mounted: bool) -> u64 {
     if stage == StageMode::Follow { 2 } else { u64::from(!is_mounted) }
 }
 
+/// Whether the cluster has no image for jobs that name none.
+pub fn needs_image(report: &CapacityReport) -> bool {
+    report.labels.contains_key(NEEDS_IMAGE)
+}
+
 /// The most ephemeral storage that a node with this GPU model has, if that is known.
 pub fn disk(report: &CapacityReport, model: Option<&str>) -> Option<Bytes> {
     read(report, DISK, model.unwrap_or_default())
@@ -94,11 +99,11 @@ fn read<T: DeserializeOwned>(report: &CapacityReport, kind: &str, name: &str) ->
 /// All of it, as the backend knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PodTerms {
-    /// See [`NEEDS_IMAGE`].
+    /// See [`needs_image`].
     pub needs_image: bool,
     /// See [`disk`].
     pub disks: BTreeMap<String, Bytes>,
-    /// See [`ARCH`]. None means that the architecture of some such node is unknown.
+    /// By GPU model. None means that the architecture of some such node is unknown.
     pub architectures: BTreeMap<String, Option<String>>,
     /// The places in the default namespace.
     pub places: DatasetPlaces,

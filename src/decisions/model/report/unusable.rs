@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::QueueReport;
 
 /// How those keys begin.
-pub const PREFIX: &str = "starling/gpus.";
+pub(super) const PREFIX: &str = "starling/gpus.";
 /// Released peers refuse a report with more keys.
 const KEYS_MAX: usize = 300;
 

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use super::{Script, batch_script, directives, last};
-use crate::JobSpec;
 use crate::spec_input::output_path;
+use crate::{JobSpec, reserved};
 
 /// For a job that runs in a copy of its folder, this variable holds the original's path.
-pub const UPLOADED_FOLDER_VARIABLE: &str = "STARLING_UPLOADED_FOLDER";
+pub const UPLOADED_FOLDER_VARIABLE: &str = reserved::UPLOADED_FOLDER.name;
 
 /// The patterns of a script's files. Each is relative if its file lies in the working folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,8 @@ impl OutputFiles {
         let submitted = Script::of(&spec.run).map(|script| script.text);
         let all = directives(batch_script(&spec.run).or(submitted).filter(|_| spec.image.is_none())?).0;
         let value = |name: &str| last(&all, name).map(|d| d.value.as_str());
-        let folder = spec.env.get(UPLOADED_FOLDER_VARIABLE).or(spec.workdir.as_ref());
+        let folder = reserved::UPLOADED_FOLDER.get(&spec.env).or_else(|| spec.workdir.clone());
+        let folder = folder.as_ref();
         let pattern = |name: &str| {
             if name.eq_ignore_ascii_case("none")
                 || ["", "/dev/null", "/dev/stdout", "/dev/stderr"].contains(&name)

@@ -39,7 +39,6 @@ fn job_port(text: &str, own: &JobSpec) -> Option<JobPort> {
 #[cfg(test)]
 mod tests {
     use crate::feature::Feature;
-    use crate::options::OPTIONS_VARIABLE;
     use crate::spec_input::{parse_spec, render_spec};
 
     #[test]
@@ -47,7 +46,7 @@ mod tests {
         let text = "run: x\ngroups: [{name: a}]\nconnect: {A: '.a:1', B: 'server.3:80'}";
         let spec = parse_spec(text.as_bytes()).expect("a job").spec;
         let stored = r#"{"connect":{"A":{"job":".a","port":1},"B":{"job":"server.3","port":80}}}"#;
-        assert_eq!(spec.env[OPTIONS_VARIABLE], stored);
+        assert_eq!(spec.env["STARLING_OPTIONS"], stored);
         assert!(spec.features().any(|feature| feature == Feature::Connect));
         assert_eq!(parse_spec(render_spec(&spec).as_bytes()).expect("the same job").spec, spec);
     }

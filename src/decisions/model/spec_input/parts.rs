@@ -13,7 +13,7 @@ use crate::gpu_share::{self, GpuShare};
 use crate::input::fill::{cpus, labels, memory, span, span_or};
 use crate::input::{Field, Fields, Mistakes, Value, words};
 use crate::options::JobOptions;
-use crate::origin::{COMMIT_VARIABLE, DIRTY_VARIABLE, INODE_VARIABLE};
+use crate::reserved::{GIT_COMMIT, GIT_DIRTY, SUBMIT_INODE};
 use crate::spec::{OnLostContact, PlacementSpec, Resources, Then, WarnSignal, WarnSpec, limits};
 
 /// Variables that the peer sets itself.
@@ -28,7 +28,8 @@ const RESERVED: &[&str] = &[
     "WORLD_SIZE",
 ];
 /// Of our names, those that a job may set for itself: what the examples run, and where they note it.
-const FREE: &[&str] = &["STARLING_BIN", "STARLING_LEDGER", COMMIT_VARIABLE, DIRTY_VARIABLE, INODE_VARIABLE];
+const FREE: &[&str] =
+    &["STARLING_BIN", "STARLING_LEDGER", GIT_COMMIT.name, GIT_DIRTY.name, SUBMIT_INODE.name];
 
 /// What a job gets that asks for nothing.
 pub fn no_resources() -> Resources {

@@ -7,6 +7,7 @@ use super::parts::POLICIES;
 use crate::array::After;
 use crate::group_program::GroupProgram;
 use crate::input::words::{size_text, span_text};
+use crate::reserved;
 use crate::spec::{Communication, Group, JobSpec, PlacementSpec, Resources, Run, Then, Traffic};
 
 /// Writes a job as YAML. `parse_spec` of it gives the same job; defaults are left out.
@@ -56,8 +57,8 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
         put("run", run);
     }
     let mut env = crate::grace::unmarked(spec.clone()).env;
-    env.remove(crate::options::OPTIONS_VARIABLE);
-    env.remove(crate::architecture::VARIABLE);
+    reserved::OPTIONS.remove(&mut env);
+    reserved::IMAGE_ARCHITECTURES.remove(&mut env);
     env.extend(options.local_rank.clone().map(|rank| ("LOCAL_RANK".into(), rank)));
     if !env.is_empty() {
         put("env", json!(env));

@@ -32,7 +32,6 @@ fn is_names(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use crate::feature::Feature;
-    use crate::options::OPTIONS_VARIABLE;
     use crate::partition_limits::placement_script;
     use crate::spec_input::{parse_spec, render_spec};
 
@@ -41,7 +40,7 @@ mod tests {
         let job = |text: &str| parse_spec(text.as_bytes()).expect(text).spec;
         let spec = job("run: x\nslurm: {account: abc@v100, qos: '7', partition: 'a,b'}");
         let stored = r#"{"slurm":{"account":"abc@v100","partition":"a,b","qos":"7"}}"#;
-        assert_eq!(spec.env[OPTIONS_VARIABLE], stored);
+        assert_eq!(spec.env["STARLING_OPTIONS"], stored);
         assert!(spec.features().any(|feature| feature == Feature::SlurmOptions));
         assert_eq!(job(&render_spec(&spec)), spec);
         let script = job("run: \"#SBATCH -A abc@v100 -q 7 -p a,b\\nx\"");

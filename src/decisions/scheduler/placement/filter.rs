@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use starling_base::{Instant, Span, WallTime};
 use starling_model::architecture;
 use starling_model::gpu_share::{self, Sharing, WHOLE};
-use starling_model::partition_limits::{self, LABEL_PREFIX, PartitionRefusal};
+use starling_model::partition_limits::{self, PartitionRefusal};
 use starling_model::partitions::{Needs, NodeSet};
 use starling_model::report::Liveness;
+use starling_model::report::labels::UnmetLabel;
 use starling_model::report::pod_terms::{self, DatasetPlaces};
 use starling_model::spec::{JobSpec, Run};
 
@@ -170,9 +171,9 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
     if (spec.image.is_some() || spec.run == Run::Image) && capacity.container_runtime.is_none() {
         no(Reason::NoImages)?;
     }
-    if spec.image.is_none() && capacity.labels.contains_key(pod_terms::NEEDS_IMAGE) {
+    if spec.image.is_none() && pod_terms::needs_image(capacity) {
         no(Reason::Label {
-            key: pod_terms::NEEDS_IMAGE.into(),
+            key: UnmetLabel::DefaultImage.key(),
             wanted: "false".into(),
             have: Some("true".into()),
         })?;
@@ -181,11 +182,11 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
     if let Some(PartitionRefusal { partition, wanted, allowed }) =
         partition_limits::refusal(spec, &capacity.labels, accepts)
     {
-        no(Reason::Label { key: format!("{LABEL_PREFIX}{partition}"), wanted, have: Some(allowed) })?;
+        no(Reason::Label { key: UnmetLabel::Partition(&partition).key(), wanted, have: Some(allowed) })?;
     }
     if let have @ Some(_) = architecture::mismatch(spec, capacity, accepts) {
         let wanted = architecture::of_image(spec).unwrap_or_default().into();
-        no(Reason::Label { key: architecture::VARIABLE.into(), wanted, have })?;
+        no(Reason::Label { key: UnmetLabel::Architecture.key(), wanted, have })?;
     }
     let mut lacks_share = false;
     for unmet in super::requirements::unmet(spec, capacity, accepts) {
@@ -259,7 +260,7 @@ fn disk(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String]) -> Optio
             (room.saturating_add(each.saturating_mul(shape.count.into())), largest.max(Some(has)));
     }
     (room < u64::from(spec.nodes)).then(|| Reason::Label {
-        key: pod_terms::DISK.into(),
+        key: UnmetLabel::PodDisk.key(),
         wanted: format!("{} x {needed}", spec.nodes),
         have: largest.map(|bytes| bytes.to_string()),
     })

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, MilliCpu, PeerName, Span};
 use starling_model::architecture;
-use starling_model::partition_limits::LABEL_PREFIX;
+use starling_model::report::labels::UnmetLabel;
 use starling_model::report::pod_terms;
 
 /// A reason against running one job at one cluster.
@@ -267,11 +267,13 @@ impl Reason {
             Self::TenantNotAllowed { .. } => "tenant-not-allowed",
             Self::Region { .. } => "region",
             Self::Zone { .. } => "zone",
-            Self::Label { key, .. } if key.starts_with(LABEL_PREFIX) => "partition",
-            Self::Label { key, .. } if key == pod_terms::NEEDS_IMAGE => "needs-image",
-            Self::Label { key, .. } if key == pod_terms::DISK => "ephemeral-storage",
-            Self::Label { key, .. } if key == architecture::VARIABLE => "architecture",
-            Self::Label { .. } => "label",
+            Self::Label { key, .. } => match UnmetLabel::of(key) {
+                UnmetLabel::Partition(_) => "partition",
+                UnmetLabel::DefaultImage => "needs-image",
+                UnmetLabel::PodDisk => "ephemeral-storage",
+                UnmetLabel::Architecture => "architecture",
+                UnmetLabel::Requested(_) => "label",
+            },
             Self::Partition { .. } => "partition",
             Self::Feature { .. } => "feature",
             Self::Compliance { .. } => "compliance",

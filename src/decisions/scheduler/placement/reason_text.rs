@@ -4,7 +4,7 @@ use std::fmt;
 
 use starling_base::{PeerName, WallTime};
 use starling_model::access::tenant_not_allowed;
-use starling_model::partition_limits::LABEL_PREFIX;
+use starling_model::report::labels::UnmetLabel;
 use starling_model::report::pod_terms;
 use starling_model::stop_cause::RESERVED_FOR_TENANT;
 use starling_model::timestamp::to_rfc3339;
@@ -56,23 +56,23 @@ impl fmt::Display for Reason {
                 write!(f, "is in region {have:?}; wanted: {}", wanted.join(", "))
             }
             Self::Zone { have, wanted } => write!(f, "is in zone {have:?}; wanted: {}", wanted.join(", ")),
-            Self::Label { key, .. } if key == pod_terms::NEEDS_IMAGE => {
-                f.write_str("has no default image (kubernetes.image), so the job must name one with --image")
-            }
-            Self::Label { key, wanted, have: Some(have) } if key == pod_terms::DISK => write!(
-                f,
-                "its pods would need {wanted} of ephemeral storage for datasets, but a node has at most {have}; see node_cache and kubernetes.shared_claim"
-            ),
-            Self::Label { key, wanted, have: Some(have) } if key == architecture::VARIABLE => {
-                write!(f, "has {have} CPUs for this job, but the image is built only for {wanted}")
-            }
-            Self::Label { key, wanted, have: Some(have) } => match key.strip_prefix(LABEL_PREFIX) {
-                Some(name) => write!(f, "wants {wanted}, but the Slurm partition {name} allows {have}"),
-                None => write!(f, "wants label {key}={wanted}, has {have}"),
+            Self::Label { key, wanted, have } => match (UnmetLabel::of(key), have) {
+                (UnmetLabel::DefaultImage, _) => {
+                    f.write_str("has no default image (kubernetes.image), so the job must name one with --image")
+                }
+                (_, None) => write!(f, "wants label {key}={wanted}, has no such label"),
+                (UnmetLabel::PodDisk, Some(have)) => write!(
+                    f,
+                    "its pods would need {wanted} of ephemeral storage for datasets, but a node has at most {have}; see node_cache and kubernetes.shared_claim"
+                ),
+                (UnmetLabel::Architecture, Some(have)) => {
+                    write!(f, "has {have} CPUs for this job, but the image is built only for {wanted}")
+                }
+                (UnmetLabel::Partition(name), Some(have)) => {
+                    write!(f, "wants {wanted}, but the Slurm partition {name} allows {have}")
+                }
+                (UnmetLabel::Requested(_), Some(have)) => write!(f, "wants label {key}={wanted}, has {have}"),
             },
-            Self::Label { key, wanted, have: None } => {
-                write!(f, "wants label {key}={wanted}, has no such label")
-            }
             Self::Partition { wanted, have } => {
                 write!(f, "its Slurm has no partition {}; has {}", some(wanted), some(have))
             }

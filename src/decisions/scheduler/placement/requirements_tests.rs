@@ -60,7 +60,7 @@ fn an_image_must_be_built_for_some_node_that_the_job_could_get() {
         ("T4", "s390x", true),
     ] {
         let mut spec = job(&format!("resources: {{gpu: {gpu}}}"));
-        spec.env.insert(architecture::VARIABLE.into(), image.into());
+        spec.env.insert("STARLING_IMAGE_ARCH".into(), image.into());
         let expected: &[&str] = if fits { &[] } else { &["architecture"] };
         assert_eq!(codes(&rows(&spec, vec![site.clone()])[0]), expected, "{gpu} {image}");
     }

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use starling_model::JobSpec;
-use starling_model::group_address::VARIABLE;
+use starling_model::{JobSpec, reserved};
 use starling_protocol::api::StartCommand;
 use starling_supervisor::group_addresses::{ASK_EVERY, AddressSource};
 
@@ -19,7 +18,7 @@ impl JobFiles {
 
     /// Whether an attempt of this job needs this step. Guards that have a line wait by themselves.
     pub(super) fn needs_addresses(&self, spec: &JobSpec) -> bool {
-        spec.env.contains_key(VARIABLE) && !self.is_agent && !self.backend.guards_fetch_secrets()
+        reserved::GROUP_ADDRESSES.is_set(&spec.env) && !self.is_agent && !self.backend.guards_fetch_secrets()
     }
 
     /// Staging is cancelled if the attempt is stopped meanwhile.

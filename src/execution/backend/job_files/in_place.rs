@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use starling_data::Error;
-use starling_model::{JobSpec, origin};
+use starling_model::{JobSpec, origin, reserved};
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::DataEvent;
 use starling_supervisor::workspace::selection::kept;
@@ -56,17 +56,17 @@ impl JobFiles {
 
 /// Whether this is the very folder from which the job was submitted, however it has changed since. Blocks.
 fn is_original(folder: &Path, spec: &JobSpec) -> bool {
-    let is_same_peer = spec.env.contains_key(origin::SUBMITTED_HERE_VARIABLE);
+    let is_same_peer = reserved::SUBMITTED_HERE.is_set(&spec.env);
     let host = spec.env.get("SLURM_SUBMIT_HOST");
     let is_same_host =
         host.is_some_and(|host| host.as_bytes() == rustix::system::uname().nodename().to_bytes());
     // Older clients do not send the number.
-    let Some(inode) = spec.env.get(origin::INODE_VARIABLE) else {
+    if !reserved::SUBMIT_INODE.is_set(&spec.env) {
         return is_same_peer && (is_same_host || host.is_none());
-    };
+    }
     let is_on_network =
         || rustix::fs::statfs(folder).is_ok_and(|disk| NETWORK_FILE_SYSTEMS.contains(&disk.f_type.into()));
     // Machines that were made from one disk image have the same numbers too.
-    folder.metadata().is_ok_and(|meta| inode.parse() == Ok(meta.ino()))
+    folder.metadata().is_ok_and(|meta| reserved::SUBMIT_INODE.get(&spec.env) == Some(meta.ino()))
         && (is_same_peer || is_same_host || is_on_network())
 }

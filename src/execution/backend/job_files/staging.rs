@@ -13,7 +13,7 @@ use starling_data::{Error, ErrorKind, Hold};
 use starling_model::files::CheckpointId;
 use starling_model::flow::{Class, Flow};
 use starling_model::secret::SecretValues;
-use starling_model::{JobSpec, Outcome, sbatch};
+use starling_model::{JobSpec, Outcome, reserved, sbatch};
 use starling_os::clock;
 use starling_protocol::allocation::is_queued;
 use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
@@ -213,7 +213,7 @@ impl JobFiles {
             Place::Backend { .. } => {}
         }
         if let Some(list) = &staged.addresses {
-            start.spec.env.insert(starling_model::group_address::VARIABLE.into(), list.clone());
+            reserved::GROUP_ADDRESSES.set(&mut start.spec.env, list);
         }
         if let Restore::From { outputs, .. } | Restore::Outputs(outputs) = &mut start.restore {
             let tree = staged.outputs.as_ref().and_then(describe);
@@ -472,6 +472,6 @@ pub fn run_in(spec: &mut JobSpec, folder: &Path) {
         }
     }
     if sbatch::batch_script(&spec.run).is_some() {
-        spec.env.insert(sbatch::UPLOADED_FOLDER_VARIABLE.into(), original);
+        reserved::UPLOADED_FOLDER.set(&mut spec.env, &original);
     }
 }

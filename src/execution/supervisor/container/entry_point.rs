@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_base::Span;
 use starling_model::image::ImageCommand;
+use starling_model::reserved::Environment;
 
 use super::{client, tether};
 use crate::environment::{Env, set};

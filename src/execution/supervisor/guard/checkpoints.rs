@@ -11,7 +11,8 @@ use std::sync::mpsc::SyncSender;
 
 use rustix::process::{Pid, Signal, WaitStatus, kill_process};
 use starling_base::{Instant, Span};
-use starling_model::Outcome;
+use starling_model::reserved::Environment;
+use starling_model::{Outcome, reserved};
 use starling_os::clock;
 use starling_os::processes::ProcessId;
 use starling_spool::{Ending, Exit, RANKS_VARIABLE, SPOOL_VARIABLE, Schedule, Spool, Watcher};
@@ -26,8 +27,6 @@ use crate::files::{AttemptDir, GuardSpec};
 pub const WATCHER_VARIABLE: &str = "STARLING_GUARD_WATCHER";
 /// The job's run time in microseconds. Without it, frequent pauses of the lease would put off every snapshot.
 const RAN_VARIABLE: &str = "STARLING_GUARD_RAN";
-/// Set if the job has not chosen the interval of its snapshots.
-const DEFAULT_INTERVAL_VARIABLE: &str = "STARLING_GUARD_DEFAULT_INTERVAL";
 /// How often the guard looks whether others have finished saving.
 pub const SAVING_POLL: Span = Span::millis(50);
 /// The signals of a crash or a kill. A shell reports them as 128 plus their number.
@@ -187,7 +186,7 @@ pub fn watch(dir: &Path, guard: &str) -> ExitCode {
     };
     let (Some(share), Some(every)) = (share(&spec), every(&spec)) else { return ExitCode::FAILURE };
     let nodes = if share.ranks as usize > spec.ranks.len() { share.ranks } else { 1 };
-    let schedule = Schedule { every, is_default: spec.variable(DEFAULT_INTERVAL_VARIABLE).is_some() };
+    let schedule = Schedule { every, is_default: reserved::DEFAULT_INTERVAL.is_set(&spec) };
     let since =
         AttemptDir::new(dir.to_owned()).guarded().ok().flatten().map_or(0, |guarded| guarded.guard.start);
     let Ok(socket) = rustix::stdio::stdin().try_clone_to_owned() else { return ExitCode::FAILURE };

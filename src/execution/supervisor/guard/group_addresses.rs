@@ -1,7 +1,7 @@
 //! Waits for the addresses of a job's other groups, and puts them into the environment of the guard's ranks.
 
 use starling_base::Span;
-use starling_model::group_address::VARIABLE;
+use starling_model::reserved;
 use starling_os::clock;
 
 use super::Guard;
@@ -14,7 +14,7 @@ use crate::group_addresses::ASK_EVERY;
 const FILE: &str = "group-addresses.json";
 
 fn waits(spec: &GuardSpec) -> bool {
-    spec.remote.is_some() && spec.ranks.iter().flat_map(|rank| &rank.env).any(|(name, _)| name == VARIABLE)
+    spec.remote.is_some() && spec.ranks.iter().any(|rank| reserved::GROUP_ADDRESSES.is_set(&rank.env))
 }
 
 /// In the step: gives the ranks what the guard has learned.
@@ -22,7 +22,7 @@ pub(super) fn fill(dir: &AttemptDir, spec: &mut GuardSpec) -> Result<(), String>
     if waits(spec) {
         let list: String =
             read_json(&dir.file(FILE)).map_err(|e| format!("the groups' addresses cannot be read: {e}"))?;
-        spec.ranks.iter_mut().for_each(|rank| set(&mut rank.env, VARIABLE, &list));
+        spec.ranks.iter_mut().for_each(|rank| set(&mut rank.env, reserved::GROUP_ADDRESSES.name, &list));
     }
     spec.ranks.iter_mut().for_each(|rank| crate::site_variables::exempt_groups(&mut rank.env));
     Ok(())

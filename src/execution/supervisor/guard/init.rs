@@ -12,10 +12,9 @@ use std::process::{Command, ExitCode};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal};
 use rustix::time::Timespec;
-use starling_model::options::{JobOptions, OPTIONS_VARIABLE};
+use starling_model::reserved;
 use starling_os::{processes, say};
 
-use super::notice::NOTIFY_ALL_VARIABLE;
 use super::recipients::Delivery;
 use super::signals::Signals;
 use super::{code_of, outcome_of, reaped};
@@ -50,9 +49,9 @@ pub(super) fn main(command: &str) -> ExitCode {
 fn run(command: &str) -> io::Result<u8> {
     let argv: Vec<String> = serde_json::from_str(command)?;
     let (program, arguments) = argv.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let options = std::env::var(OPTIONS_VARIABLE).ok().and_then(|text| JobOptions::decode(&text));
-    let to_all =
-        options.is_some_and(|options| options.warn_all) || std::env::var_os(NOTIFY_ALL_VARIABLE).is_some();
+    let own = |name: &str| Some((name.to_owned(), std::env::var(name).ok()?));
+    let env = Vec::from_iter([reserved::OPTIONS.name, reserved::NOTIFY_ALL.name].into_iter().filter_map(own));
+    let to_all = super::notice::goes_to_all(&env);
     let (mut signals, (mut exits, writer)) = (Signals::new()?, UnixStream::pair()?);
     exits.set_nonblocking(true)?;
     signal_hook::low_level::pipe::register(Signal::CHILD.as_raw(), writer)?;

@@ -49,8 +49,8 @@ use rustix::process::{Pid, Signal, WaitStatus};
 use rustix::time::{TimerfdClockId, TimerfdFlags, Timespec, timerfd_create};
 use starling_base::text::node_list;
 use starling_base::{Instant, Span, WallTime};
-use starling_model::Outcome;
 use starling_model::stop_cause::StopCause;
+use starling_model::{Outcome, reserved};
 pub use starling_os::GuardEntry as Entry;
 use starling_os::{clock, processes, say};
 use starling_protocol::api::StopReason;
@@ -185,7 +185,10 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
     }
     let scheduled = spec.is_scheduled();
     let mut guard = Guard::new(dir, spec, lock)?;
-    let outcome = guard.fetch_files().err().unwrap_or_else(|| guard.run());
+    let outcome = match reserved::OPTIONS.try_get(&guard.spec) {
+        Ok(_) => guard.fetch_files().err().unwrap_or_else(|| guard.run()),
+        Err(error) => Outcome::NotStarted(error.to_string()),
+    };
     let code = if scheduled && !guard.is_planned_stop(&outcome) { code_of(&outcome) } else { 0 };
     if let Some(sampler) = guard.sampler.take() {
         let has_failed = matches!(outcome, Outcome::Exited(1..) | Outcome::Signaled(_));

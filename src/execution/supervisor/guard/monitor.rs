@@ -11,6 +11,8 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 
 use starling_base::{Bytes, Instant, Span, lock};
+use starling_model::reserved;
+use starling_model::reserved::Environment;
 use starling_os::{clock, shared_folder};
 use starling_spool::{Observer, Saving, Spool};
 
@@ -20,8 +22,6 @@ use super::remote::Asker;
 use crate::files::{AttemptDir, GuardSpec};
 use crate::status::{self, Status};
 
-/// The memory that the job has asked for on each node, in bytes.
-const MEMORY_VARIABLE: &str = "STARLING_GUARD_MEMORY";
 /// The pause between two looks is this many times as long as a look, within the bounds below.
 const PAUSE_PER_LOOK: u64 = 100;
 const PAUSE_MIN: Span = Span::millis(250);
@@ -67,7 +67,7 @@ impl Monitor {
         pauses: &Pauses,
     ) -> io::Result<Option<Self>> {
         let (share, stall_timeout) = (share(spec), spec.options().stall_timeout);
-        let memory = spec.variable(MEMORY_VARIABLE).and_then(|bytes| bytes.parse::<u64>().ok());
+        let memory = reserved::MEMORY.get(spec);
         let memory = memory.map(|bytes| Bytes(bytes.saturating_mul(spec.ranks.len() as u64)));
         let memory = memory.filter(|_| crate::limits::Limits::of(spec).is_none());
         if spec.is_launcher() || share.is_none() && stall_timeout.is_none() && memory.is_none() {

@@ -2,7 +2,7 @@
 
 use rustix::process::{Signal, test_kill_process_group};
 use starling_base::{Instant, Span};
-use starling_model::Outcome;
+use starling_model::{Outcome, reserved};
 use starling_os::processes;
 use starling_protocol::api::StopReason;
 use starling_spool::Saving;
@@ -13,8 +13,6 @@ use super::site_stops::SELF_REQUEUED;
 use super::{BY_SCHEDULER, Guard, Rank, Stopping, logs, rank};
 use crate::files::{NoticeTo, Stop};
 
-/// Set for sbatch scripts, where every process gets the signal, as on Slurm.
-pub(super) const NOTIFY_ALL_VARIABLE: &str = "STARLING_GUARD_NOTIFY_ALL";
 const SAVE_WAIT_MAX: Span = Span::secs(60);
 
 /// The time that a stop may take.
@@ -182,8 +180,7 @@ impl Guard {
         }
         // In a container, its first process chooses.
         let is_literal = to != NoticeTo::All
-            || self.spec.options().warn_all
-            || self.spec.variable(NOTIFY_ALL_VARIABLE).is_some()
+            || goes_to_all(&self.spec)
             || self.spec.containers.is_some()
             || self.spec.is_launcher();
         if is_literal {
@@ -254,4 +251,9 @@ impl Guard {
             logs::note(&format!("{}: the warning command could not be started: {error}", self.spec.key));
         }
     }
+}
+
+/// Whether every process of the job gets the notice, including a program's workers.
+pub(super) fn goes_to_all(env: &dyn reserved::Environment) -> bool {
+    reserved::NOTIFY_ALL.is_set(env) || reserved::OPTIONS.get(env).is_some_and(|options| options.warn_all)
 }

@@ -17,6 +17,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use rustix::time::Timespec;
 use starling_base::Instant;
+use starling_model::reserved::Environment;
 use starling_model::secret::SecretValues;
 use starling_os::{clock, processes};
 

@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use starling_base::{Instant, Span};
 use starling_model::Outcome;
+use starling_model::reserved::Environment;
 use starling_model::sbatch::REQUEUE_VARIABLE;
 use starling_model::stop_cause::StopCause;
 use starling_os::clock;

@@ -2,16 +2,13 @@
 
 use std::{fs, io};
 
-use starling_model::Outcome;
-use starling_model::options::FIRST_RUN_VARIABLE;
+use starling_model::reserved::Environment;
+use starling_model::{Outcome, reserved};
 
 use super::checkpoints::share;
 use super::{Guard, Rank};
 use crate::dataset_stream;
 use crate::status::Status;
-
-/// The peer's own warnings, one on each line.
-const WARNINGS_VARIABLE: &str = "STARLING_GUARD_WARNINGS";
 
 impl Guard {
     /// Notes the warnings for the record, and returns them as lines for the log.
@@ -19,8 +16,8 @@ impl Guard {
         if self.spec.first_rank > 0 {
             return Vec::new();
         }
-        let peers = self.spec.variable(WARNINGS_VARIABLE).unwrap_or_default().lines();
-        let peers = peers.map(|line| (line.to_owned(), ""));
+        let peers = reserved::WARNINGS.get(&self.spec).unwrap_or_default();
+        let peers = peers.lines().map(|line| (line.to_owned(), ""));
         let all: Vec<(String, &str)> = self.missing_checkpoint().into_iter().chain(peers).collect();
         if !all.is_empty() {
             let note = all
@@ -59,8 +56,7 @@ impl Guard {
 
     /// What a later attempt says if it has nothing to resume from, and how the line in its log goes on.
     fn missing_checkpoint(&self) -> Option<(String, &'static str)> {
-        if self.spec.key.epoch.0 <= 1 || self.spec.replica || self.spec.variable(FIRST_RUN_VARIABLE).is_some()
-        {
+        if self.spec.key.epoch.0 <= 1 || self.spec.replica || reserved::FIRST_RUN.is_set(&self.spec) {
             return None;
         } else if let Some(share) = share(&self.spec) {
             let note = "no checkpoint was restored, so this attempt starts from the beginning";

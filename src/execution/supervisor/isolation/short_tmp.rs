@@ -8,6 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
+use starling_model::reserved::Environment;
 
 use super::layers::TEMPORARY;
 use crate::environment::Env;

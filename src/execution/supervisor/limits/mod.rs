@@ -14,6 +14,7 @@ use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, MilliCpu};
 use starling_model::check::{Check, Verdict};
+use starling_model::reserved::Environment;
 use starling_model::spec::Resources;
 
 pub use self::alarm::MemoryAlarm;

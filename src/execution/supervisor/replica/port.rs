@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use starling_model::replica::PORT_IN_USE;
+use starling_model::reserved::Environment;
 use starling_os::processes::{self, ProcessId};
 use starling_os::task;
 use tokio::net::TcpStream;

@@ -7,11 +7,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName, WallTime};
 use starling_model::files::{ResultStatus, Tree};
-use starling_model::options::{JobOptions, OPTIONS_VARIABLE};
+use starling_model::options::JobOptions;
 use starling_model::report::{Liveness, View};
 use starling_model::retention::Retention;
 use starling_model::timestamp::to_rfc3339;
-use starling_model::{JobRecord, JobState};
+use starling_model::{JobRecord, JobState, reserved};
 
 use super::{JobDocument, JobList, OutputsState};
 
@@ -92,10 +92,10 @@ impl JobDetails {
         };
         let resumes = record.spec.options().resumes.map(|resumed| resumed.birth.id());
         // The record keeps them in `env`, where they would look like one of the user's variables.
-        let options =
-            job.spec.as_mut().and_then(|spec| JobOptions::decode(&spec.env.remove(OPTIONS_VARIABLE)?));
+        let options = job.spec.as_ref().and_then(|spec| reserved::OPTIONS.get(&spec.env));
         if let Some(spec) = &mut job.spec {
-            spec.env.remove(starling_model::architecture::VARIABLE);
+            reserved::OPTIONS.remove(&mut spec.env);
+            reserved::IMAGE_ARCHITECTURES.remove(&mut spec.env);
         }
         let (resumed_as, kept) =
             (record.resumed_as(), (record.retention() == Retention::Kept).then_some(true));

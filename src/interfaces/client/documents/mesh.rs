@@ -145,7 +145,7 @@ impl ClusterDocument {
             labels: capacity
                 .into_iter()
                 .flat_map(|c| c.labels.clone())
-                .filter(|(key, _)| !key.starts_with(starling_model::report::pod_terms::PREFIX))
+                .filter(|(key, _)| starling_model::report::labels::is_published(key))
                 .chain(queue.into_iter().flat_map(unusable_labels))
                 .compact_collect(),
             allowed_tenants: capacity.and_then(|c| c.terms.tenants.0.clone()).map(Vec::from_iter),

@@ -6,10 +6,6 @@ use std::path::PathBuf;
 use clap::Args;
 use starling_base::PeerName;
 
-/// The key of the label that stands for `up --backend machines`, because `UpArgs` can hold only the released backends.
-/// No flag or file can set this label.
-pub const MACHINES_MARK: &str = "=machines";
-
 /// Run this machine as a node of a cluster of plain servers
 #[derive(Debug, Clone, Args)]
 pub struct AgentArgs {

@@ -5,9 +5,9 @@
 
 use std::path::PathBuf;
 
-use clap::{Arg, ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches, Subcommand};
+use clap::{ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches, Subcommand};
 
-use super::agent::{AgentArgs, MACHINES_MARK};
+use super::agent::AgentArgs;
 use super::{ChaosArgs, Cli, Command, Global, JobsArgs, RunArgs};
 use crate::backup::{BackupArgs, RestoreArgs};
 use crate::doctor::DoctorArgs;
@@ -15,7 +15,6 @@ use crate::enter::{EnterCommand, shell_command};
 use crate::join_tokens::JoinTokenCommand;
 use crate::lookup::Lookup;
 use crate::storage::StorageArgs;
-use crate::tenants::SetArgs;
 
 /// A parsed command line.
 #[derive(Debug)]
@@ -24,70 +23,69 @@ pub struct Invocation {
     pub action: Action,
 }
 
-/// What a command line asks for.
-#[derive(Debug)]
+/// What a command line asks for. A variant declares the command of its name, unless it is skipped: those are forms of
+/// other commands, which [`Invocation::read`] and the grammar tell apart.
+#[derive(Debug, Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "one is parsed per process")]
 pub enum Action {
-    Run(RunArgs, RunFlags),
-    Resume(ResumeArgs),
-    Storage(StorageArgs),
     Backup(BackupArgs),
     Restore(RestoreArgs),
-    /// `starling doctor --run`, or one of its jobs.
-    Doctor(DoctorArgs),
-    Job(JobVerb),
+    #[command(flatten)]
     Enter(EnterCommand),
-    Shell(RunArgs, RunFlags),
+    Agent(AgentArgs),
+    /// Print the entry with which ssh and rsync reach JOB.starling
     SshConfig,
+    Resume(ResumeArgs),
+    Storage(StorageArgs),
+    #[command(skip)]
+    Run(RunArgs, RunFlags),
+    #[command(skip)]
+    Shell(RunArgs, RunFlags),
+    /// `starling doctor --run`, or one of its jobs.
+    #[command(skip)]
+    Doctor(DoctorArgs),
+    #[command(skip)]
+    Job(JobVerb),
+    #[command(skip)]
     Lookup(Lookup),
     /// `starling move` without a cluster.
+    #[command(skip)]
     MoveAnywhere(String),
     /// A bare `starling job list`, whose verb may also be the name of a job.
+    #[command(skip)]
     JobsUnlessNamed(String, JobsArgs),
-    Agent(AgentArgs),
+    #[command(skip)]
     JoinToken(JoinTokenCommand),
-    /// `starling tenant set`, with the value of `--stop-when-idle`.
-    SetTenant(SetArgs, String),
     /// `starling chaos --storage`
+    #[command(skip)]
     StorageChaos(ChaosArgs),
     /// Any command that [`Command`] describes completely.
+    #[command(skip)]
     Released(Command),
+}
+
+#[derive(Args)]
+struct ChaosFlags {
+    /// Test stored files instead: a greedy tenant, flipped bits, replaced peers and a backup
+    #[arg(long, conflicts_with_all = ["minutes", "jobs_per_minute", "report", "plan"])]
+    storage: bool,
+}
+
+/// Adding a type's flags or commands would also replace the description by the type's comment.
+fn extend(command: clap::Command, add: fn(clap::Command) -> clap::Command) -> clap::Command {
+    let about = command.get_about().cloned().unwrap_or_default();
+    add(command).about(about)
 }
 
 /// The commands and flags under their first names, which keep working. The grammar that users see rearranges these.
 pub fn command_line() -> clap::Command {
-    let run = |run: clap::Command| {
-        // Adding a struct's flags also replaces the description by its comment.
-        let about = run.get_about().cloned().unwrap_or_default();
-        RunFlags::augment_args(run).about(about).mut_arg("checkpoint", |flag| flag.action(ArgAction::Append))
-    };
-    let idle = Arg::new("stop_when_idle")
-        .long("stop-when-idle")
-        .value_name("TIME|none")
-        .help("Cancel its jobs when all of their GPUs have been idle for this long");
-    let storage = Arg::new("storage")
-        .long("storage")
-        .action(ArgAction::SetTrue)
-        .conflicts_with_all(["minutes", "jobs_per_minute", "report", "plan"])
-        .help("Test stored files instead: a greedy tenant, flipped bits, replaced peers and a backup");
-    Cli::command()
-        .mut_subcommand("run", run)
+    extend(Cli::command(), Action::augment_subcommands)
+        .mut_subcommand("run", RunFlags::add_to)
         .mut_subcommand("move", |command| command.mut_arg("cluster", |cluster| cluster.required(false)))
-        .mut_subcommand("tenant", |tenant| tenant.mut_subcommand("set", |set| set.arg(idle)))
         .mut_subcommand("doctor", DoctorArgs::augment_args)
-        .mut_subcommand("chaos", |chaos| chaos.arg(storage))
-        .subcommand(BackupArgs::augment_args(clap::Command::new("backup")))
-        .subcommand(RestoreArgs::augment_args(clap::Command::new("restore")))
-        .subcommands(EnterCommand::augment_subcommands(clap::Command::default()).get_subcommands().cloned())
-        .subcommand(shell_command())
-        .subcommand(AgentArgs::augment_args(clap::Command::new("agent")))
-        .subcommand(
-            clap::Command::new("ssh-config")
-                .about("Print the entry with which ssh and rsync reach JOB.starling"),
-        )
+        .mut_subcommand("chaos", ChaosFlags::augment_args)
         .mut_subcommand("job", JobVerb::add_to)
-        .subcommand(ResumeArgs::augment_args(clap::Command::new("resume")))
-        .subcommand(StorageArgs::augment_args(clap::Command::new("storage")))
+        .subcommand(shell_command())
 }
 
 impl Invocation {
@@ -102,20 +100,12 @@ impl Invocation {
                     RunFlags { checkpoints, ..RunFlags::from_arg_matches(own)? },
                 )
             }
-            Some(("chaos", own)) if own.get_flag("storage") => {
+            Some(("chaos", own)) if ChaosFlags::from_arg_matches(own)?.storage => {
                 Action::StorageChaos(ChaosArgs::from_arg_matches(own)?)
-            }
-            Some(("tenant", own)) => {
-                let set = own.subcommand_matches("set");
-                match set.zip(set.and_then(|set| set.get_one::<String>("stop_when_idle"))) {
-                    Some((set, time)) => Action::SetTenant(SetArgs::from_arg_matches(set)?, time.clone()),
-                    None => Action::Released(Command::from_arg_matches(matches)?),
-                }
             }
             Some(("doctor", own)) if own.get_flag("run") || own.contains_id("probe") => {
                 Action::Doctor(DoctorArgs::from_arg_matches(own)?)
             }
-            Some(("agent", own)) => Action::Agent(AgentArgs::from_arg_matches(own)?),
             Some(("lookup", own)) => match Lookup::from_arg_matches(own)? {
                 Lookup::Peer { name: None } => Action::Released(Command::Peer),
                 other => Action::Lookup(other),
@@ -123,21 +113,12 @@ impl Invocation {
             Some(("move", own)) if !own.contains_id("cluster") => {
                 Action::MoveAnywhere(own.get_one("id").cloned().unwrap_or_default())
             }
-            Some(("ssh-config", _)) => Action::SshConfig,
-            Some((name, _)) if EnterCommand::has_subcommand(name) => {
-                Action::Enter(EnterCommand::from_arg_matches(matches)?)
-            }
-            Some(("backup", own)) => Action::Backup(BackupArgs::from_arg_matches(own)?),
-            Some(("restore", own)) => Action::Restore(RestoreArgs::from_arg_matches(own)?),
             Some(("job", own)) if own.subcommand().is_some() => JobVerb::read(own)?,
-            Some(("resume", own)) => Action::Resume(ResumeArgs::from_arg_matches(own)?),
-            Some(("storage", own)) => Action::Storage(StorageArgs::from_arg_matches(own)?),
+            Some((name, _)) if Action::has_subcommand(name) => Action::from_arg_matches(matches)?,
             _ => Action::Released(Command::from_arg_matches(matches)?),
         };
-        if let (Action::Released(Command::Up(args)), Some((_, own))) = (&mut action, matches.subcommand())
-            && own.get_raw("backend").into_iter().flatten().any(|word| word == "machines")
-        {
-            args.labels.push((MACHINES_MARK.into(), String::new()));
+        if let (Action::Released(Command::Up(args)), Some((_, own))) = (&mut action, matches.subcommand()) {
+            super::up::mark_machines(args, own);
         }
         Ok(Self { global: Global::from_arg_matches(matches)?, action })
     }
@@ -154,22 +135,8 @@ impl Action {
     pub fn is_dry_run(&self) -> bool {
         match self {
             Self::Run(args, _) | Self::Shell(args, _) => args.dry_run,
-            Self::Enter(_)
-            | Self::SshConfig
-            | Self::Lookup(_)
-            | Self::MoveAnywhere(_)
-            | Self::JobsUnlessNamed(..)
-            | Self::Agent(_)
-            | Self::JoinToken(_)
-            | Self::Resume(_)
-            | Self::Job(_)
-            | Self::SetTenant(..)
-            | Self::Storage(_)
-            | Self::Backup(_)
-            | Self::Restore(_)
-            | Self::Doctor(_)
-            | Self::StorageChaos(_) => false,
             Self::Released(command) => command.is_dry_run(),
+            _ => false,
         }
     }
 }
@@ -210,6 +177,11 @@ pub struct RunFlags {
 }
 
 impl RunFlags {
+    /// Adds them to a command that has the [`RunArgs`].
+    pub fn add_to(run: clap::Command) -> clap::Command {
+        extend(run, Self::augment_args).mut_arg("checkpoint", |flag| flag.action(ArgAction::Append))
+    }
+
     /// The flags that are options of sbatch, by name.
     pub fn slurm_options(&self) -> [(&'static str, &Option<String>); 3] {
         [("account", &self.account), ("qos", &self.qos), ("partition", &self.partition)]

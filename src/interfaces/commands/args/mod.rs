@@ -7,6 +7,7 @@ mod invocation;
 mod jobs;
 mod lab;
 mod overrides;
+pub mod up;
 
 use std::path::PathBuf;
 
@@ -16,6 +17,7 @@ pub use clusters::*;
 pub use invocation::*;
 pub use jobs::*;
 pub use lab::*;
+pub use up::UpArgs;
 
 use super::slurm::SlurmCommand;
 

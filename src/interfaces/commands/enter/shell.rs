@@ -48,9 +48,8 @@ const UNUSED: [&str; 5] = ["array", "hold", "key", "wait", "follow"];
 /// The command line, which is that of `run`.
 pub fn shell_command() -> clap::Command {
     let optional = |arg: Arg| arg.required(false).help("Run this in place of a prompt");
-    let command = RunFlags::augment_args(RunArgs::augment_args(clap::Command::new("shell")))
+    let command = RunFlags::add_to(RunArgs::augment_args(clap::Command::new("shell")))
         .about("Start a job with this folder and a prompt; it ends when you leave")
-        .mut_arg("checkpoint", |flag| flag.action(clap::ArgAction::Append))
         .mut_arg("name", |flag| flag.help("Job name (default: shell)"))
         .mut_arg("workdir", |flag| {
             flag.help("Upload this folder and start in a copy of it (default: the current folder)")

@@ -8,7 +8,7 @@ use starling_base::{CompactCollect, PeerName};
 use starling_client::documents::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
 use starling_model::image::ImageName;
 use starling_model::input::words;
-use starling_model::{JobSpec, architecture};
+use starling_model::{JobSpec, architecture, reserved};
 use starling_peering::ImagePull;
 
 use super::input::Bounded;
@@ -53,8 +53,7 @@ async fn pin_one(api: &Api, spec: &mut JobSpec) -> Option<String> {
 fn mesh_architectures(api: &Api) -> String {
     let view = api.handle.view();
     let reports = view.members.values().filter_map(|member| member.report.as_ref()?.capacity.as_ref());
-    let labels = reports.filter_map(|report| report.labels.get(architecture::LABEL));
-    architecture::list(labels.flat_map(|label| label.split(',')))
+    architecture::list(reports.flat_map(architecture::of_cluster))
 }
 
 /// Nearly every image runs on amd64, so a dry run waits for the registry only if the mesh has other CPUs.
@@ -68,7 +67,7 @@ pub(super) async fn pin_for_dry_run(api: &Api, spec: &mut JobSpec) {
 async fn note_architectures(api: &Api, spec: &mut JobSpec) -> Option<String> {
     match api.handle.image_architectures(&spec.pinned_image()?).await {
         Ok(all) => {
-            spec.env.extend(all.map(|all| (architecture::VARIABLE.into(), all)));
+            all.iter().for_each(|all| reserved::IMAGE_ARCHITECTURES.set(&mut spec.env, all));
             None
         }
         Err(why) => {

@@ -97,9 +97,7 @@ pub async fn queue(
 
 /// Whether a member uses UDP, if it has reported.
 pub(super) fn uses_udp(member: &MemberView) -> Option<bool> {
-    Some(
-        !member.report.as_ref()?.capacity.as_ref()?.labels.contains_key(starling_model::config::NO_UDP_LABEL),
-    )
+    Some(starling_model::report::labels::uses_udp(member.report.as_ref()?.capacity.as_ref()?))
 }
 
 /// `GET /v1/links`

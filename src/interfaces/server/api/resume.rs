@@ -15,7 +15,7 @@ use starling_model::files::{Role, StoredTree};
 use starling_model::origin::{self, GitState};
 use starling_model::report::Liveness;
 use starling_model::sbatch::{self, batch_script};
-use starling_model::{JobRecord, JobSpec};
+use starling_model::{JobRecord, JobSpec, reserved};
 use starling_protocol::api::ClientError;
 use tokio::time::Instant;
 
@@ -186,7 +186,9 @@ fn apply(api: &Api, changes: &ResumeRequest, spec: &mut JobSpec) -> ApiResult<()
         origin::forget_folder(spec);
         git.iter().flatten().for_each(|git| git.write(&mut spec.env));
         // The new code may come from any folder, so a script runs in its own only if that has the same contents.
-        spec.env.extend(batch_script(&spec.run).map(|_| (origin::INODE_VARIABLE.into(), "0".into())));
+        if batch_script(&spec.run).is_some() {
+            reserved::SUBMIT_INODE.set(&mut spec.env, &0);
+        }
     }
     spec.files.get_or_insert_default().code = Some(code);
     // Only an sbatch script runs in a folder that it has also uploaded.

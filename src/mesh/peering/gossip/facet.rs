@@ -214,7 +214,7 @@ fn capacity(all: &CapacityReport) -> String {
             "this cluster's node report is too large, so it is published without partitions and features"
         );
         let mut less = CapacityReport { slurm: None, ..all.clone() };
-        less.labels.retain(|key, _| !key.starts_with(starling_model::partition_limits::LABEL_PREFIX));
+        starling_model::partition_limits::remove_from(&mut less.labels);
         text = json(&less);
         if text.len() > VALUE_BYTES_MAX {
             less.nodes_out = all.nodes_out.counted();

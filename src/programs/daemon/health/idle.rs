@@ -5,8 +5,8 @@ use std::sync::Arc;
 use starling_base::{Span, lock};
 use starling_controllers::idle;
 use starling_event_loop::CoreHandle;
-use starling_model::JobSpec;
 use starling_model::samples::Samples;
+use starling_model::{JobSpec, reserved};
 use starling_peering::PeerHandle;
 use starling_protocol::ClientRequest;
 
@@ -23,7 +23,7 @@ pub struct Idleness {
 impl Idleness {
     /// None for a replica, which waits for requests, and for a group, which may wait for the other groups.
     pub fn of(spec: &JobSpec) -> Option<Self> {
-        (spec.requirements.replica.is_none() && !spec.env.contains_key("STARLING_GROUPS")).then(|| Self {
+        (spec.requirements.replica.is_none() && !reserved::GROUPS.is_set(&spec.env)).then(|| Self {
             gpus: spec.nodes as usize * spec.resources.gpus as usize,
             own_limit: spec.options().stop_when_idle,
             lasted: Span::ZERO,

@@ -65,6 +65,15 @@ fn a_job_whose_code_never_arrives_fails_without_running() {
 }
 
 #[test]
+fn options_that_cannot_be_decoded_are_refused() {
+    let mut spec = with_code();
+    spec.env.insert("STARLING_OPTIONS".into(), r#"{"checkpoint_paths":"results"}"#.into());
+    let answer = Mesh::new(&[("a", 1)]).ask("a", ClientRequest::Submit { spec: Box::new(spec), key: None });
+    let ClientResponse::Error(error) = answer else { panic!("{answer:?}") };
+    assert!(error.to_string().contains("STARLING_OPTIONS cannot be decoded"), "{error}");
+}
+
+#[test]
 fn a_mesh_of_older_peers_refuses_a_job_with_files() {
     let mut mesh = Mesh::new(&[("a", 1), ("b", 1), ("c", 1)]);
     mesh.wire = WIRE_FILES - 1;

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use starling_model::architecture;
 use starling_model::files::FilesSpec;
-use starling_model::options::OPTIONS_VARIABLE;
 use starling_model::partition_limits::placement_script;
 use starling_model::policy::Weights;
 use starling_model::spec::{JobSpec, Run};
+use starling_model::{architecture, reserved};
 
 use super::Index;
 use super::row::{Row, make_row};
@@ -92,7 +91,7 @@ impl Index {
 
 /// The parts of a spec that decide where it may run and what that takes; the rest is as in every key.
 fn key_of(spec: &JobSpec) -> JobSpec {
-    let kept = [OPTIONS_VARIABLE, architecture::VARIABLE]
+    let kept = [reserved::OPTIONS.name, reserved::IMAGE_ARCHITECTURES.name]
         .into_iter()
         .filter_map(|name| spec.env.get_key_value(name));
     JobSpec {

@@ -19,6 +19,7 @@ use starling_base::text::words;
 use starling_base::{Span, TreeId, lock};
 use starling_data::{Error, ErrorKind, Manifest, Progress, Scan};
 use starling_model::files::NOTE_BYTES_MAX;
+use starling_model::reserved;
 use starling_os::clock;
 use starling_spool::Spool;
 use tokio_util::sync::CancellationToken;
@@ -51,8 +52,8 @@ pub(super) const PAUSE: Span = Span::secs(1);
 
 /// Makes a wait for the peer last through any absence that a paused job would outlast.
 pub(super) fn outlasting(patience: Span, spec: &GuardSpec) -> Span {
-    let limit = spec.variable(super::lease_pause::LIMIT_VARIABLE).and_then(|limit| limit.parse().ok());
-    limit.zip(spec.grace).map_or(patience, |(limit, grace)| patience.max(Span(limit) + grace))
+    let limit = reserved::PAUSE_LIMIT.get(spec);
+    limit.zip(spec.grace).map_or(patience, |(limit, grace)| patience.max(limit + grace))
 }
 
 /// What the child does.

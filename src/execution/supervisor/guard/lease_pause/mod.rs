@@ -9,8 +9,8 @@ use std::io;
 use std::sync::Arc;
 
 use starling_base::{Instant, Span, lock};
-use starling_model::Outcome;
 use starling_model::stop_cause::StopCause;
+use starling_model::{Outcome, reserved};
 use starling_os::clock;
 use starling_os::processes::ProcessId;
 
@@ -22,8 +22,6 @@ use super::{Guard, LOST_CONTACT, Rank};
 use crate::files::write_json_unsynced;
 use crate::unpausable;
 
-/// Holds the longest pause in microseconds, if the job is to be paused.
-pub(crate) const LIMIT_VARIABLE: &str = "STARLING_GUARD_PAUSE_LIMIT";
 /// The ranks of a gang go on within about this time of each other.
 const ASK_EVERY: Span = Span::secs(1);
 /// A timeout that has passed during a pause fires at once. NCCL and torchrun's rendezvous may need their ten minutes to
@@ -97,7 +95,7 @@ impl LeasePause {
 
 impl Guard {
     fn pause_limit(&self) -> Option<Span> {
-        self.spec.variable(LIMIT_VARIABLE).filter(|_| !self.spec.replica)?.parse().ok().map(Span)
+        reserved::PAUSE_LIMIT.get(&self.spec).filter(|_| !self.spec.replica)
     }
 
     /// Gives up a start for its lease. The grace period of a job that pauses is too short for that, so it waits for three.

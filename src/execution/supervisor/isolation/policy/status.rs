@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use starling_model::JobSpec;
 use starling_model::config::{IsolationMethod, IsolationMode};
 use starling_model::isolation::Status;
+use starling_model::reserved::Environment;
 use starling_model::spec::Run;
 
 use super::{Isolation, Support};
