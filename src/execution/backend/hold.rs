@@ -29,9 +29,9 @@ impl Renewals {
         &self,
         (contact, incarnation): (ContactId, u64),
         sent_at: Instant,
-        holds: impl Iterator<Item = &'h Hold>,
+        holds: impl Iterator<Item = &'h RemoteLease>,
     ) {
-        let each = |hold: &Hold| hold.binding.each().map(|b| (b.contact, b.incarnation));
+        let each = |hold: &RemoteLease| hold.binding.each().map(|b| (b.contact, b.incarnation));
         let used: BTreeSet<(ContactId, u64)> = holds.flat_map(each).compact_collect();
         let mut renewals = lock(&self.0);
         renewals.retain(|binding, _| used.contains(binding));
@@ -46,7 +46,7 @@ impl Renewals {
 
 /// The life of one attempt, as far as its peer gives it.
 #[derive(Debug, Clone)]
-pub struct Hold {
+pub struct RemoteLease {
     /// The cluster lease that keeps the attempt alive.
     pub binding: Binding,
     /// Until when a guard may believe that it may live: grace counted from our last answer.
@@ -57,7 +57,7 @@ pub struct Hold {
     pub stop: Option<(Stop, Instant)>,
 }
 
-impl Hold {
+impl RemoteLease {
     /// Nobody knows how lately an earlier run of the peer answered: as if just now.
     pub fn new(binding: Binding, now: Instant) -> Self {
         Self { binding, leased_at: now, fenced: None, stop: None }
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn two_contacts_let_it_live_by_the_older_renewal_and_by_none_without_both() {
-        let mut hold = Hold::new(Binding { and: Some(TWO), ..Binding::to(ONE) }, at(0));
+        let mut hold = RemoteLease::new(Binding { and: Some(TWO), ..Binding::to(ONE) }, at(0));
         let renewals = Renewals::default();
         renewals.first(ONE, at(10));
         assert_eq!(hold.answer("n".into(), None, &renewals, at(20)).age_us, None);
@@ -189,14 +189,14 @@ mod tests {
         let answer = hold.answer("n".into(), None, &renewals, at(20));
         assert_eq!((answer.age_us, hold.leased_at), (Some(10_000_000), at(20)));
         // What nobody is bound to is forgotten.
-        let other = Hold::new(Binding::to(TWO), at(0));
+        let other = RemoteLease::new(Binding::to(TWO), at(0));
         renewals.renewed(TWO, at(15), [&other].into_iter());
         assert_eq!(renewals.oldest(Binding::to(ONE)), None);
     }
 
     #[test]
     fn a_fenced_one_gets_no_time_and_is_over_when_its_grace_is() {
-        let mut hold = Hold::new(Binding::to(ONE), at(100));
+        let mut hold = RemoteLease::new(Binding::to(ONE), at(100));
         let renewals = Renewals::default();
         renewals.first(ONE, at(100));
         assert!(hold.fence("its node is gone", at(101)) && !hold.fence("again", at(102)));
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn what_nobody_can_prove_to_have_ended_ends_by_the_record_alone() {
-        let mut hold = Hold::new(Binding::to(ONE), at(0));
+        let mut hold = RemoteLease::new(Binding::to(ONE), at(0));
         let all = [StopReason::Cancel, StopReason::Superseded, StopReason::Drain, StopReason::Timeout];
         assert!(all.iter().all(|r| !hold.for_ever(None, *r)), "it may say itself how it ends");
         hold.fence("its node is gone", at(1));
@@ -225,13 +225,13 @@ mod tests {
 
     #[test]
     fn a_later_stop_only_hastens_and_a_cancel_stays_one() {
-        let mut hold = Hold::new(Binding::to(ONE), at(0));
+        let mut hold = RemoteLease::new(Binding::to(ONE), at(0));
         let stop = |reason, notice| Stop { reason, notice: Span::secs(notice) };
         // A cancel may wait six times its notice for a save.
         hold.stop(stop(StopReason::Cancel, 10), at(0));
         hold.stop(stop(StopReason::Superseded, 90), at(5));
         assert_eq!(hold.stop.map(|(s, at)| (s.reason, at)), Some((StopReason::Cancel, at(70))));
-        let mut hold = Hold::new(Binding::to(ONE), at(0));
+        let mut hold = RemoteLease::new(Binding::to(ONE), at(0));
         hold.stop(stop(StopReason::Superseded, 60), at(0));
         hold.stop(stop(StopReason::Cancel, 1), at(5));
         assert_eq!(hold.stop.map(|(s, at)| (s.reason, at)), Some((StopReason::Cancel, at(12))));

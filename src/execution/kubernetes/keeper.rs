@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use data_encoding::HEXLOWER;
-use starling_backend::hold::{Hold, Outbox, Renewals};
+use starling_backend::hold::{Outbox, RemoteLease, Renewals};
 use starling_backend::line::Hears;
 pub(super) use starling_backend::remote::Begun;
 use starling_backend::remote::RemoteAttempts;
@@ -57,7 +57,7 @@ const OUTPUT_PATIENCE: Span = Span::secs(10);
 #[derive(Debug)]
 pub(super) struct Live {
     pub kept: Kept,
-    pub hold: Hold,
+    pub hold: RemoteLease,
     /// Its Job is there, with this identity.
     pub uid: Option<String>,
     /// The Job is being made, released or looked for.
@@ -130,7 +130,7 @@ pub(super) enum Act {
     /// Make the Job and what belongs to it, as far as it is not there; and let pods come.
     Make(AttemptKey, bool),
     /// Take pods back that hold a part of what a gang needs.
-    Hold(AttemptKey),
+    RemoteLease(AttemptKey),
     /// Is there a Job of this name?
     Look(AttemptKey),
     /// Is there a pod that may run of what is to be given back?
@@ -372,7 +372,7 @@ impl Keeper {
     fn answer(&self, key: AttemptKey, nonce: String) -> Answer {
         let mut live = lock(&self.live);
         let Some(live) = live.get_mut(&key) else {
-            return Hold::unknown(nonce);
+            return RemoteLease::unknown(nonce);
         };
         let mut stop = live.hold.stop.map(|(stop, _)| stop);
         if stop.is_none() && (live.first_failure.is_some() || live.has_succeeded()) {
@@ -802,7 +802,7 @@ impl Live {
         let now = clock::now();
         Self {
             kept,
-            hold: Hold::new(binding, now),
+            hold: RemoteLease::new(binding, now),
             uid: None,
             busy: false,
             released: false,

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use starling_backend::hold::Hold;
+use starling_backend::hold::RemoteLease;
 use starling_backend::remote::Begun;
 use starling_base::{Instant, Leeway, Span};
 use starling_model::files::DatasetUse;
@@ -52,7 +52,7 @@ pub struct Kept {
 /// An attempt that is not forgotten.
 pub struct Attempt {
     pub kept: Kept,
-    pub hold: Hold,
+    pub hold: RemoteLease,
     pub begun: Option<Begun>,
     /// The guards that have asked to begin.
     pub asked: BTreeMap<u32, String>,
@@ -76,7 +76,7 @@ pub struct Attempt {
 impl Attempt {
     pub fn new(kept: Kept, now: Instant) -> Self {
         Self {
-            hold: Hold::new(kept.binding, now),
+            hold: RemoteLease::new(kept.binding, now),
             begun: None,
             asked: BTreeMap::new(),
             answered: vec![now; kept.places.len()],

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use starling_backend::hold::Hold;
+use starling_backend::hold::RemoteLease;
 use starling_backend::line::Hears;
 use starling_backend::remote::{Begun, FileServer, RemoteAttempts, samples};
 use starling_base::{Span, TreeId, lock};
@@ -76,7 +76,7 @@ impl Keeper {
         Question { key, part, guard, nonce, what }: Question,
     ) -> Answer {
         let (rank, dir) = (rank_of(&part), self.dir(key));
-        let Some(attempt) = state.attempts.get_mut(&key) else { return Hold::unknown(nonce) };
+        let Some(attempt) = state.attempts.get_mut(&key) else { return RemoteLease::unknown(nonce) };
         if what == What::Begin && attempt.phase(rank) == Phase::Starting {
             self.begin(key, attempt, rank, &guard);
             if attempt.begun.is_none() {
@@ -85,7 +85,7 @@ impl Keeper {
             state.nodes.notify(&attempt.kept.places);
         }
         if !attempt.has_right(rank, &guard) || attempt.phase(rank) != Phase::Running {
-            return Answer { may: Some(false), ..Hold::unknown(nonce) };
+            return Answer { may: Some(false), ..RemoteLease::unknown(nonce) };
         }
         let (now, stop) = (clock::now(), attempt.stop(self.config.notice));
         attempt.answered[rank as usize] = now;

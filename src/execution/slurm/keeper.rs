@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
 use data_encoding::HEXLOWER;
-use starling_backend::hold::{Hold, Outbox, Renewals};
+use starling_backend::hold::{Outbox, RemoteLease, Renewals};
 use starling_backend::line::Hears;
 use starling_base::text::{WORDS_MAX, words};
 use starling_base::{CompactSort, ContactId, Instant, Span, lock};
@@ -86,7 +86,7 @@ enum Phase {
 #[derive(Debug)]
 struct Live {
     kept: Kept,
-    hold: Hold,
+    hold: RemoteLease,
     phase: Phase,
     turn: submissions::Turn,
     native: Option<u64>,
@@ -254,7 +254,7 @@ impl Keeper {
     fn answer(&self, key: AttemptKey, nonce: String) -> Answer {
         let mut live = lock(&self.live);
         let Some(live) = live.get_mut(&key) else {
-            return Hold::unknown(nonce);
+            return RemoteLease::unknown(nonce);
         };
         self.allocation_started(key, live);
         let stop = live.hold.stop.map(|(stop, _)| stop);
@@ -919,7 +919,7 @@ impl Live {
         Self {
             turn: submissions::Turn::new(&kept),
             kept,
-            hold: Hold::new(binding, now),
+            hold: RemoteLease::new(binding, now),
             phase: Phase::Wanted,
             native: None,
             submits: 0,
