@@ -1,6 +1,8 @@
 //! Rules that no compiler checks: the core does no I/O, files say what they are and stay small, bincode stays in
 //! the codec, and nothing outside the tests unwraps.
 
+#[path = "boundaries.rs"]
+mod boundaries;
 #[path = "deploy.rs"]
 mod deploy;
 #[path = "links.rs"]
@@ -9,9 +11,8 @@ mod links;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The crates that do no I/O. Cargo keeps imports going one way.
-const PURE: [&str; 9] =
-    ["base", "model", "import", "scheduler", "protocol", "alerts", "serving", "removal", "core"];
+/// The folders whose crates do no I/O.
+const PURE: [&str; 3] = ["foundations/base/", "decisions/", "inference/serving/"];
 /// Source files with an `impl Peer` block. New subsystems borrow a `Context` instead, so this only shrinks.
 const IMPL_PEER_FILES: usize = 8;
 const LINES_MAX: usize = 500;
@@ -162,7 +163,9 @@ fn the_core_is_a_function() {
     // `.await` needs an `async` around it.
     let clocks = ["std::time::Instant", "SystemTime", "async "];
     let mut wrong = Vec::new();
-    for source in sources().iter().filter(|s| PURE.contains(&member(&s.path)) && !is_test(&s.path)) {
+    for source in
+        sources().iter().filter(|s| PURE.iter().any(|pure| s.path.starts_with(pure)) && !is_test(&s.path))
+    {
         for word in banned.iter().chain(&clocks) {
             wrong.extend(lines_with(&source.code, word).map(|l| format!("src/{}:{l}: {word}", source.path)));
         }

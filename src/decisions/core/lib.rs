@@ -2,6 +2,17 @@
 //!
 //! The real peer (`starling-daemon`) and the simulator drive this same code. Its inputs and outputs are defined in
 //! `starling-protocol`. Start reading at [`peer`].
+//!
+//! - `register/` stores, moves, recovers and forgets records. It imports no other subsystem.
+//! - `jobs/` takes requests. In `jobs/coordinator/`, a job is placed, and given up (`lease_expiry.rs`, `paused.rs`).
+//! - `executor/` queues and starts attempts at this cluster, also in its own scheduler (`native_queue.rs`), under
+//!   `lease.rs`.
+//! - `files/` keeps, verifies and exports copies. `quota/`, `reservations/`, `objects/` and `idempotency/` are the others.
+//!
+//! A subsystem is a struct that `subsystems.rs` lists, such as `jobs/array_cancel.rs`. It sends, writes, sets timers and
+//! asks for effects through a borrowed `Context`. The effects run after its method has returned, so their outputs follow
+//! its own unless it sets a `Context::barrier`. Work that spans subsystems is a short method in `wiring/`, or takes the
+//! other subsystem as an argument. `step_cost.rs` bounds what one step may do.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

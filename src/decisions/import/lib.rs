@@ -3,6 +3,8 @@
 //! in silence. Which is which: docs/how-to/import-jobs.md.
 //!
 //! Pure and bounded: the readers of job files are used, and what comes out is a job that they take.
+//!
+//! `sbatch/`, `kubernetes/` and `skypilot/` each convert one format, and `overrides.rs` applies flags to a file.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,4 +1,11 @@
 //! Job specs, records, reports and configuration. Values are validated when they are built, and nothing here does I/O.
+//!
+//! - A job's life: `record.rs` has every change as a pure function, with rules in `restarts.rs`, `pause.rs`, `grace.rs`,
+//!   `continuation.rs`, `resume.rs`, `dependency.rs`, `groups.rs` and `retention.rs`. `files/` says who keeps its files.
+//! - What people write: `input/` reads YAML, JSON, TOML and CSV for `spec_input/` (job files) and `config/` (settings).
+//!   `sbatch/options.rs` lists every option of sbatch, and `pod/` says what a job may add to its pod.
+//! - What released types have no field for: `options.rs`, `config/extra.rs`, `reserved.rs`, `report/labels.rs` and
+//!   `stop_cause.rs`. `feature.rs` says which peers understand it.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,6 +1,9 @@
 //! The types that cross the core's boundary: its inputs and outputs, the messages between peers, and their encoding.
 //!
 //! Everything around the core depends on this crate and not on the core, so an edit to the core rebuilds little.
+//!
+//! - Start at `api.rs`. `value.rs` encodes records, and `ring.rs` chooses their replicas.
+//! - A new message is an `ObjectMessage::Named` with a `Feature`. The golden bytes in `codec/tests.rs` must not change.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,5 +1,10 @@
-//! Runs attempts. This crate has the `Backend` trait with its conformance suite, the guard (the supervisor process of
-//! each attempt), and the local and machines backends. The Slurm and Kubernetes backends build on it.
+//! The [`Backend`] trait, and the peer's side of what all backends share. docs/development/backends.md says how to add one.
+//!
+//! - `conformance.rs` has the tests that every backend must pass, and `fake.rs` is the smallest backend.
+//! - `job_files/` stages code, checkpoints and datasets, collects outputs, and shares out the disk. `checkpoints/` reports
+//!   snapshots.
+//! - For supervisors on other machines, `line.rs` answers their questions, `hold.rs` keeps their leases, and `remote/`
+//!   serves their files.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -8,6 +8,10 @@
 //! One watch per kind of object supplies what Kubernetes knows ([`feed`]), and guards report the rest over a TCP
 //! connection (`starling_backend::line`). A state that cannot be determined stays *unknown*, and nothing is concluded
 //! from it (`keeper`, `ends`).
+//!
+//! - `manifest.rs`, `template.rs`, `job_pod.rs` and `admission.rs` make a pod, and `lost.rs` handles dead nodes.
+//! - `nodes.rs`, `load.rs`, `gpus.rs` and `dra.rs` count capacity. `pod_files.rs`, `transfers.rs` and `prefill.rs` move
+//!   files.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -3,6 +3,9 @@
 //! Every attempt has a folder and a supervisor process (`guard`), and both outlive the peer. The peer may therefore
 //! crash, stop or be upgraded while jobs run, and it finds them again by their folders. The peer only prepares the
 //! folder, starts the guard, passes on lease renewals and requests, and reports what it reads in the folder.
+//!
+//! `keeper.rs` starts the guards with a `guard_spec.rs`. `discovery.rs`, `health.rs` and `late_gpus.rs` find and check
+//! GPUs.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod discovery;

@@ -2,6 +2,9 @@
 //!
 //! The core assigns machines and GPUs, and the agents start a guard for each rank. As in a pod, the guard asks the peer
 //! itself for the right to run and for its lease, so an agent's restart stops nothing.
+//!
+//! - At the peer, `attempt.rs` has the rules, `fleet.rs` admits machines, and `disks.rs` follows their disks.
+//! - `agent/` drives a local backend on each machine, and `protocol.rs` is what the two ends say.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub(crate) mod addresses;

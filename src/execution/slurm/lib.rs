@@ -9,6 +9,10 @@
 //! Guards ask the peer over a TCP connection how long they may run (`starling_backend::line`). One `squeue` per
 //! interval, for all attempts, supplies what Slurm knows (`keeper`). A state that cannot be determined stays *unknown*, and
 //! nothing is concluded from it.
+//!
+//! - `request.rs`, `limits.rs` and `refusals.rs` decide what Slurm is asked for, and `keeper/ends.rs` what an end means.
+//! - `poll.rs`, `nodes.rs`, `gres.rs` and `site.rs` read capacity. `access.rs` and `users.rs` choose accounts and Unix
+//!   users.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,4 +1,12 @@
-//! The supervisor.
+//! Supervises one attempt on the machine where it runs, independently of the peer. The code calls it the guard.
+//!
+//! - `guard/` is the process. It enforces the lease (`lease_pause/`), stops the job (`notice.rs`, `site_stops.rs`), takes
+//!   snapshots (`checkpoints.rs`) and samples (`sampler/`). Without a shared disk, `courier/` moves files over
+//!   `channel.rs`.
+//! - A backend instructs it through `files.rs`, the attempt's folder, and on other machines also through `guard/remote.rs`.
+//! - What a job sees: `environment.rs`, `workspace.rs`, `container.rs`, `gpus/`, `limits/`, `job_cache/` and `secrets/`. In
+//!   `isolation/`, `policy.rs` decides what `mounts.rs` and `ruleset.rs` enforce.
+//! - Ways in and out: `inside/` for shells, `replica/` for requests to services, and `connections.rs` to other jobs.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod allocation;

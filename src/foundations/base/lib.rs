@@ -1,4 +1,7 @@
 //! Types that every crate shares: identifiers, time, units, seeded randomness and bounded collections.
+//!
+//! `ids.rs` has the identifiers, `decode.rs` reads text files as people save them, and `share.rs` gives each tenant its
+//! share of a limit.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

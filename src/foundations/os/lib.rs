@@ -1,4 +1,8 @@
 //! Access to the machine that several crates share: clocks, name look-ups, processes, private files and standard error.
+//!
+//! - `supervisor.rs` marks the tasks that a peer cannot work without, and `turns.rs` queues work fairly among tenants.
+//! - `pause.rs` and `pause/` pause processes. `nfs.rs`, `file_lock.rs` and `shared_folder.rs` handle files that other
+//!   machines or users share.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -3,6 +3,9 @@
 //! A request enters at `listener`, is checked in `admission` and queued in `entry`, crosses to another peer in `hop` if it must, and gets
 //! a slot in `replica`. Its response streams back through `reply`. The crate `serving` makes the decisions, and `service`
 //! holds their state. Everything runs on the ingress's own threads. docs/reference/ingress.md describes what callers see.
+//!
+//! `models.rs` is the OpenAI address, `duplex.rs` carries WebSockets and gRPC, and `job_streams.rs` carries shells between
+//! peers.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,6 +1,9 @@
 //! The decisions behind inference services, without I/O. The caller supplies the time and carries out the results.
 //!
 //! docs/reference/service.md explains the design, and `simulations/simulated/serving/` runs all of it together.
+//!
+//! `router.rs` and `slots.rs` route, `probe.rs` and `conduct.rs` judge health, and `planner/` carries out updates and what
+//! `autoscaler.rs` wants.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,4 +1,6 @@
 //! The HTTP API as its callers see it: the JSON documents, the limits, and a client.
+//!
+//! Start at `documents.rs`. `expected.rs` decides which peer may answer, and `failover.rs` tries the next one.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,5 +1,11 @@
 //! The command line. It reaches peers only through the HTTP API. The commands that start peers are supplied through
 //! `Wiring`.
+//!
+//! - A flag is a field of its command's struct. A new command is a variant of `Action` in `args/invocation.rs`, which
+//!   `perform` below carries out. The help takes its place from `grammar/nouns.rs`, and its example from
+//!   `help/examples.rs`.
+//! - Most commands have a module of their name. A job passes through `job_file.rs` or `run_document.rs`, then `upload.rs`
+//!   and `submit.rs`. `connect.rs` finds the peer.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

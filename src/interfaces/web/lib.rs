@@ -6,6 +6,8 @@
 //! `/page/live` reports a change, and makes ordinary API calls. There is no build step, and the content security policy
 //! forbids external resources. The server refuses requests from other sites, and every view shows only what the caller's
 //! `Api` sees. `session.js` signs in, and `logs.js` shows logs.
+//!
+//! Each view has a file of its name, and `chart.rs` draws the charts.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

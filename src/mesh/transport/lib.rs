@@ -1,6 +1,6 @@
 //! Identities, TLS and QUIC: how peers authenticate each other and exchange messages.
 //!
-//! The runtime uses [`Net`] and the words in [`api`]; [`Identity`] is the peer's name, its key and the
+//! The crate `peering` uses [`Net`] and the words in [`api`]; [`Identity`] is the peer's name, its key and the
 //! mesh's trust root on disk. Everything else in this layer is private to it:
 //!
 //! - identity: `keys` (signatures), `certs` (the mesh's certificates), `root` (its rotation), `state` (files), `tls`

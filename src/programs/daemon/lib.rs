@@ -1,4 +1,9 @@
-//! Assembles a running peer from the other crates, and shuts it down in order.
+//! `starling up` and `starling agent`: assembles a running peer from the other crates, and shuts it down in order.
+//!
+//! - `command.rs` reads the settings, `start.rs` starts the parts, `backends.rs` makes the backend, and `handle.rs` answers
+//!   the API. `health/` cordons bad nodes, and `images/` resolves tags.
+//! - Wrap a task that the peer cannot work without in `essential`. If it panics, the peer exits with an error so that it is
+//!   restarted, and jobs go on. A task for one request fails alone, and a service's controller is started again.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -7,6 +7,9 @@
 //!
 //! The crate knows nothing of jobs or peers. Its `async` functions need a tokio runtime and do
 //! their file I/O on blocking threads; dropping one cancels it.
+//!
+//! `scan/upload.rs` decides what is uploaded, `store/collect.rs` what a full disk deletes, and `store/scrub.rs` finds
+//! corrupt copies. `times.rs` keeps modification times.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,4 +1,6 @@
 //! What a peer writes down for people: events, the audit log and usage, and the time zones in which they are added up.
+//!
+//! `usage/ledger.rs` books usage and `usage/tally.rs` adds it up. `eventlog/archive.rs` and `usage/summary.rs` age both.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

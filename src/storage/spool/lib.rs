@@ -15,6 +15,10 @@
 //!
 //! A container sees only `ROOT/job`. The job may have put anything there, so no link below it is ever followed.
 //! Every function blocks.
+//!
+//! - `automatic.rs`, `capture.rs`, `instant.rs` and `votes.rs` copy the folders of a running job.
+//! - `names.rs`, `formats.rs`, `torn.rs`, `cut.rs`, `rhythm.rs`, `observer.rs` and `last.rs` tell finished saves from
+//!   others.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

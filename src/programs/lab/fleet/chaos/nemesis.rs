@@ -23,7 +23,7 @@ use super::proxy::Proxy;
 const ENDS_WITHIN: Duration = Duration::from_secs(25);
 /// What looks after the processes looks this often, and starts one again that ended.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How `up` ends when its disk fails (node/command.rs): the one end that a peer may choose for itself.
+/// How `up` ends when its disk fails (daemon/command.rs): the one end that a peer may choose for itself.
 const EXIT_DISK: i32 = 74;
 
 /// Something that was done to peers. Times are boot-time microseconds.
