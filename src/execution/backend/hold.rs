@@ -8,7 +8,7 @@ use starling_base::{CompactCollect, ContactId, Instant, Leeway, Span, lock};
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason};
 use starling_supervisor::files::{Binding, Stop};
-use starling_supervisor::guard::notice::Allowance;
+use starling_supervisor::guard::notice::NoticeAllowance;
 use starling_supervisor::guard::remote::Answer;
 use tokio::sync::Notify;
 
@@ -65,7 +65,7 @@ impl RemoteLease {
 
     /// A later word may only make the end come sooner, and a cancel is a cancel.
     pub fn stop(&mut self, stop: Stop, now: Instant) {
-        let kill_at = now + Allowance::of(stop).total;
+        let kill_at = now + NoticeAllowance::of(stop).total;
         let at = self.stop.map_or(kill_at, |(_, at)| at.min(kill_at));
         let reason = match self.stop {
             Some((old, _)) if stop.reason != StopReason::Cancel => old.reason,

@@ -34,7 +34,7 @@ const CONNECTIONS_MAX: usize = 16_384;
 const SILENCE: std::time::Duration = std::time::Duration::from_secs(120);
 
 /// Who answers guards.
-pub trait Hears: Send + Sync + 'static {
+pub trait GuardListener: Send + Sync + 'static {
     /// The secret of an attempt's guards; none of one that is not known.
     fn secret(&self, key: AttemptKey) -> Option<Vec<u8>>;
     /// The secret of one of those guards, where each has its own.
@@ -97,7 +97,7 @@ pub fn line_file(local: SocketAddr, host: &str) -> io::Result<LineFile> {
 /// Serves guards until it is stopped.
 pub async fn serve(
     listener: TcpListener,
-    keeper: Arc<impl Hears>,
+    keeper: Arc<impl GuardListener>,
     wake: broadcast::Sender<AttemptKey>,
     stop: CancellationToken,
 ) {
@@ -131,7 +131,7 @@ pub async fn serve(
 
 async fn converse(
     stream: TcpStream,
-    keeper: Arc<impl Hears>,
+    keeper: Arc<impl GuardListener>,
     mut wake: broadcast::Receiver<AttemptKey>,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;

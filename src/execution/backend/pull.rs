@@ -10,7 +10,7 @@ use starling_model::flow::{Class, Flow};
 use starling_model::image::{DOCKER_HUB, ImageName};
 use starling_model::staging::PullWords;
 use starling_os::processes;
-use starling_supervisor::guard::bring::{ASK_TIME_MAX, Lines, PULL_TIME_MAX, command};
+use starling_supervisor::guard::bring::{ASK_TIME_MAX, PULL_TIME_MAX, PullOutput, command};
 use starling_supervisor::secrets::{SecretSource, memory_file};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
@@ -106,7 +106,7 @@ pub async fn pull(
     }
     let mut running = Running(Command::from(pull).spawn().map_err(failed)?);
     let mut pipe = Receiver::from_file(pipe).map_err(failed)?;
-    let (mut lines, mut said, mut buffer) = (Lines::default(), PullWords::default(), [0; 4_096]);
+    let (mut lines, mut said, mut buffer) = (PullOutput::default(), PullWords::default(), [0; 4_096]);
     let follow = async {
         while let read @ 1.. = pipe.read(&mut buffer).await? {
             lines.take(&buffer[..read], &mut |line| said.line(line.unwrap_or_default()));

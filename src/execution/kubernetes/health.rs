@@ -14,7 +14,7 @@ use starling_protocol::BackendEvent;
 use starling_protocol::api::AttemptKey;
 use starling_supervisor::dataset_stream::ENDED_EARLY;
 use starling_supervisor::status;
-use starling_supervisor::status::Status;
+use starling_supervisor::status::GuardStatus;
 
 use super::dra::Offers;
 use super::ends::Sight;
@@ -166,7 +166,7 @@ impl Keeper {
     }
 
     /// Stores a guard's status. Returns whether the guard may go on, which it may unless its whole gang is silent.
-    pub(super) fn keep_status(&self, key: AttemptKey, rank: u32, status: &Status) -> Option<bool> {
+    pub(super) fn keep_status(&self, key: AttemptKey, rank: u32, status: &GuardStatus) -> Option<bool> {
         let running: Vec<u32> = {
             let mut all = lock(&self.live);
             let live = all.get_mut(&key)?;

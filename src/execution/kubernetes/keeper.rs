@@ -17,7 +17,7 @@ use std::{fs, io};
 
 use data_encoding::HEXLOWER;
 use starling_backend::hold::{Outbox, RemoteLease, Renewals};
-use starling_backend::line::Hears;
+use starling_backend::line::GuardListener;
 pub(super) use starling_backend::remote::Begun;
 use starling_backend::remote::RemoteAttempts;
 use starling_base::{CompactCollect, CompactSort, ContactId, Instant, Span, WallTime, lock};
@@ -33,7 +33,7 @@ use starling_supervisor::guard;
 use starling_supervisor::guard::remote::{Answer, LineFile, Question, What};
 use starling_supervisor::replica::tunnel::Tunnels;
 use starling_supervisor::secrets::SecretSource;
-use starling_supervisor::status::Status;
+use starling_supervisor::status::GuardStatus;
 
 use super::back::Back;
 use super::features::Features;
@@ -130,7 +130,7 @@ pub(super) enum Act {
     /// Make the Job and what belongs to it, as far as it is not there; and let pods come.
     Make(AttemptKey, bool),
     /// Take pods back that hold a part of what a gang needs.
-    RemoteLease(AttemptKey),
+    Hold(AttemptKey),
     /// Is there a Job of this name?
     Look(AttemptKey),
     /// Is there a pod that may run of what is to be given back?
@@ -290,7 +290,7 @@ impl Keeper {
             What::Files(report) => answer.files = Some(self.files_reported(key, (index, &guard), &report)),
             What::Samples(text) => {
                 if self.has_right(key, index, &guard) {
-                    match Status::from_message(&text) {
+                    match GuardStatus::from_message(&text) {
                         Some(status) => answer.may = self.keep_status(key, index, &status),
                         None => self.keep_samples(key, (index, &guard), &text),
                     }
@@ -764,7 +764,7 @@ impl Keeper {
     }
 }
 
-impl Hears for Keeper {
+impl GuardListener for Keeper {
     fn cannot_pause(&self, key: AttemptKey, why: &str) {
         self.out.say(self.out.unpausable.note(key, why));
     }

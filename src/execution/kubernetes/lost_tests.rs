@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use starling_backend::conformance::{key, script, start, stop};
-use starling_backend::line::Hears;
+use starling_backend::line::GuardListener;
 use starling_base::PeerName;
 use starling_protocol::BackendCommand;
 use starling_supervisor::guard::remote::{Answer, LineFile, Question, What};

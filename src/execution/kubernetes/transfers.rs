@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use starling_backend::line::Hears;
+use starling_backend::line::GuardListener;
 use starling_backend::remote::{FileServer, IsOver, RemoteAttempts};
 use starling_base::{TreeId, lock};
 use starling_data::{Limits, View};

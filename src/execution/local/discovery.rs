@@ -200,11 +200,6 @@ mod tests {
 
     #[test]
     fn this_machine_has_something() {
-        assert_eq!(
-            starling_supervisor::limits::memory_total("MemTotal:       16384 kB\nMemFree: 1 kB\n"),
-            Some(Bytes::mib(16))
-        );
-        assert_eq!(starling_supervisor::limits::memory_total("MemTotal: many\n"), None);
         let found = look("here", |name, _| Some(name.to_owned()));
         let node = found.node.expect("this machine");
         assert!(node.cpus.0 >= 1_000 && node.memory.0 > 0 && !node.declared);

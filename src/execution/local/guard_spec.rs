@@ -9,7 +9,6 @@ use starling_backend::common_spec::common_spec;
 use starling_backend::provisions::Provisions;
 use starling_base::CompactCollect;
 use starling_model::JobSpec;
-use starling_model::gpu::Vendor;
 use starling_model::spec::Run;
 use starling_model::staging::{Part, PartKind, Staging};
 use starling_os::clock;
@@ -18,7 +17,7 @@ use starling_supervisor::container::{ContainerRun, binary, entry_point};
 use starling_supervisor::environment::{Env, INHERITED, SHELL, common_env, inherit, set, spool_of};
 use starling_supervisor::files::{GuardSpec, RankSpec};
 use starling_supervisor::gpus::Device;
-use starling_supervisor::gpus::access::Assignment;
+use starling_supervisor::gpus::access::GpuAssignment;
 use starling_supervisor::isolation::stable_paths::StablePaths;
 use starling_supervisor::isolation::{ContainerMounts, Isolation, view};
 use starling_supervisor::sampling::Sampling;
@@ -36,7 +35,7 @@ struct Common<'a> {
 }
 
 /// What this machine adds to a command.
-pub struct Host<'a> {
+pub struct AttemptHost<'a> {
     /// The peer's configuration.
     pub config: &'a LocalConfig,
     /// The attempt's folder.
@@ -45,7 +44,7 @@ pub struct Host<'a> {
     pub runtime: Option<&'a Path>,
 }
 
-impl Host<'_> {
+impl AttemptHost<'_> {
     /// What the attempt's folders are named after. Under an agent, each rank has its own.
     fn folder_key(&self, command: &StartCommand) -> AttemptKey {
         starling_supervisor::attempt_keys::parse_key_of(self.dir).unwrap_or(command.key)
@@ -55,7 +54,7 @@ impl Host<'_> {
 /// What the guard is told. The error says why this cluster cannot run the job. `devices` is none where GPUs are declared.
 pub(crate) fn guard_spec(
     command: &StartCommand,
-    host: &Host<'_>,
+    host: &AttemptHost<'_>,
     devices: Option<&[Device]>,
     isolation: Option<&Isolation>,
     provisions: &Provisions<'_>,
@@ -144,7 +143,7 @@ fn free_port() -> std::io::Result<u16> {
 
 fn rank_spec(
     command: &StartCommand,
-    host: &Host<'_>,
+    host: &AttemptHost<'_>,
     devices: Option<&[Device]>,
     isolation: Option<&Isolation>,
     common: &Common<'_>,
@@ -157,7 +156,7 @@ fn rank_spec(
     for name in ["STARLING_RANK", "RANK", "NODE_RANK"] {
         set(&mut env, name, rank);
     }
-    let gpus = Assignment::of(share, devices, &host.config.declared)?;
+    let gpus = GpuAssignment::of(share, devices, &host.config.declared)?;
     for (name, value) in gpus.variables(spec.image.is_some()) {
         set(&mut env, name, value);
     }
@@ -336,7 +335,7 @@ mod tests {
         spec.env.insert("DOCKER_HOST".into(), "tcp://other".into());
         let config =
             LocalConfig::new(folder.path().into(), "/bin/true".into(), PeerName::new("a").expect("a name"));
-        let host = Host { config: &config, dir: folder.path(), runtime: Some(Path::new("docker")) };
+        let host = AttemptHost { config: &config, dir: folder.path(), runtime: Some(Path::new("docker")) };
         let command = StartCommand { checkpoint: Some(format!("{saved}/step-7")), ..start(key(1), spec) };
         let rank = guard_spec(&command, &host, None, None, &Provisions::default())
             .expect("it can run")

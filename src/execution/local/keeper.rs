@@ -29,7 +29,7 @@ use super::guard_spec::guard_spec;
 use super::health::Slots;
 use super::nodes::Nodes;
 use super::{LocalConfig, orphan};
-use crate::guard_spec::Host;
+use crate::guard_spec::AttemptHost;
 
 /// Commands and checks of one attempt come one after another; attempts share this many locks.
 const LOCKS: usize = 64;
@@ -277,7 +277,7 @@ impl Keeper {
         }
         let runtime = start.spec.image.as_ref().and_then(|_| self.runtime.program());
         let devices = self.slots.get().map(Slots::devices);
-        let host = Host { config: &self.config, dir: dir.path(), runtime: runtime.as_deref() };
+        let host = AttemptHost { config: &self.config, dir: dir.path(), runtime: runtime.as_deref() };
         let mut given =
             self.provider.provide(&start.spec, &self.config.isolation.config, self.isolation.has_users());
         given.container_options.extend(runtime.iter().flat_map(|_| self.runtime.options()));

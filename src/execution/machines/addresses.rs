@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use starling_model::{JobSpec, group_address, reserved};
+use starling_model::{JobSpec, reserved};
 use starling_os::network;
 
 use super::attempt::Place;

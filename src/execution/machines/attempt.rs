@@ -39,7 +39,7 @@ pub struct RankEnd {
 
 /// The content of `machines.json` in the attempt's folder.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Kept {
+pub struct StoredAttempt {
     pub work: Work,
     pub secret: String,
     /// By rank.
@@ -51,7 +51,7 @@ pub struct Kept {
 
 /// An attempt that is not forgotten.
 pub struct Attempt {
-    pub kept: Kept,
+    pub kept: StoredAttempt,
     pub hold: RemoteLease,
     pub begun: Option<Begun>,
     /// The guards that have asked to begin.
@@ -74,7 +74,7 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    pub fn new(kept: Kept, now: Instant) -> Self {
+    pub fn new(kept: StoredAttempt, now: Instant) -> Self {
         Self {
             hold: RemoteLease::new(kept.binding, now),
             begun: None,

@@ -14,7 +14,7 @@ use starling_supervisor::job_cache::is_folder_name;
 use tokio::sync::watch;
 
 use super::fleet::{Machine, MachineId};
-use super::keeper::{Keeper, State};
+use super::keeper::{Keeper, KeeperState};
 use super::nodes::Nodes;
 use super::protocol::Report;
 
@@ -40,7 +40,7 @@ impl Disks {
 }
 
 /// Cuts down what a machine says, so that it can neither spoil the cluster's report nor stop the jobs of other machines.
-pub fn bound(State { nodes, attempts, .. }: &State, id: &MachineId, report: &mut Report) {
+pub fn bound(KeeperState { nodes, attempts, .. }: &KeeperState, id: &MachineId, report: &mut Report) {
     report.images.retain(|image| is_reportable(&image.name) && image.size <= SIZE_MAX);
     report.images.truncate(IMAGES_MAX);
     if let Some(datasets) = report.hardware.as_mut().and_then(|hardware| hardware.datasets.as_mut()) {

@@ -4,11 +4,11 @@ use std::io;
 use std::sync::Arc;
 
 use starling_backend::hold::RemoteLease;
-use starling_backend::line::Hears;
+use starling_backend::line::GuardListener;
 use starling_backend::remote::{Begun, FileServer, RemoteAttempts, samples};
 use starling_base::{Span, TreeId, lock};
 use starling_data::Limits;
-use starling_model::{group_address, reserved};
+use starling_model::reserved;
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
 use starling_supervisor::channel::{AGENT_PROTOCOL, Transfers};
@@ -17,11 +17,11 @@ use starling_supervisor::group_addresses::AddressSource;
 use starling_supervisor::guard::remote::{Answer, Question, What};
 use starling_supervisor::replica::tunnel::Tunnels;
 use starling_supervisor::secrets::SecretSource;
-use starling_supervisor::status::Status;
+use starling_supervisor::status::GuardStatus;
 use starling_supervisor::{channel, extension, inside, status};
 
 use super::attempt::{Attempt, RankEnd};
-use super::keeper::{BEGUN, Keeper, State, log_failure};
+use super::keeper::{BEGUN, Keeper, KeeperState, log_failure};
 use super::protocol::{Fetch, Phase, hash};
 use super::session;
 
@@ -72,7 +72,7 @@ impl Keeper {
 
     fn answer_guard(
         &self,
-        state: &mut State,
+        state: &mut KeeperState,
         Question { key, part, guard, nonce, what }: Question,
     ) -> Answer {
         let (rank, dir) = (rank_of(&part), self.dir(key));
@@ -101,7 +101,7 @@ impl Keeper {
             What::Ended(ended) => {
                 self.rank_ended(&state.nodes, key, attempt, RankEnd { rank, ended, is_lost: false })
             }
-            What::Samples(text) => match Status::from_message(&text) {
+            What::Samples(text) => match GuardStatus::from_message(&text) {
                 Some(status) => {
                     self.note(key, attempt, status.note.as_ref());
                     let stored = status.store(&dir, rank).ok();
@@ -118,7 +118,7 @@ impl Keeper {
     }
 }
 
-impl Hears for Keeper {
+impl GuardListener for Keeper {
     fn cannot_pause(&self, key: AttemptKey, why: &str) {
         self.out.say(self.out.unpausable.note(key, why));
     }

@@ -26,7 +26,7 @@ use starling_supervisor::replica::tunnel::Tunnels;
 use starling_supervisor::secrets::SecretSource;
 
 use super::MachinesConfig;
-use super::attempt::{Attempt, Kept, Place, RankEnd};
+use super::attempt::{Attempt, Place, RankEnd, StoredAttempt};
 use super::nodes::Nodes;
 use super::protocol::{Work, random_secret};
 
@@ -45,14 +45,14 @@ const PAUSE_MIN: Span = Span::secs(10);
 /// How often the core is told again that an attempt is unreachable.
 const REPEAT_EVERY: Span = Span::secs(10);
 
-pub struct State {
+pub struct KeeperState {
     pub nodes: Nodes,
     pub attempts: BTreeMap<AttemptKey, Attempt>,
     forgotten: VecDeque<AttemptKey>,
     looked_at: Instant,
 }
 
-impl State {
+impl KeeperState {
     /// A peer that was suspended has heard nobody. As after a restart, it gives agents time to say how their ranks ended.
     fn allow_for_pause(&mut self) {
         let now = clock::now();
@@ -65,7 +65,7 @@ impl State {
 
 pub struct Keeper {
     pub config: MachinesConfig,
-    pub state: Mutex<State>,
+    pub state: Mutex<KeeperState>,
     pub out: Outbox<()>,
     pub renewals: Renewals,
     pub files: FileServer,
@@ -99,7 +99,7 @@ impl Keeper {
         let nodes = Nodes::open(config.folder.join(FLEET))?;
         Ok(Self {
             files: FileServer::open(&config.folder.join("transfer-key.json"), "rank")?,
-            state: Mutex::new(State {
+            state: Mutex::new(KeeperState {
                 nodes,
                 attempts: BTreeMap::new(),
                 forgotten: VecDeque::new(),
@@ -129,7 +129,7 @@ impl Keeper {
         RotatingFile::new(path, limits.file_bytes.0, limits.files)
     }
 
-    fn save(&self, key: AttemptKey, kept: &Kept) -> io::Result<()> {
+    fn save(&self, key: AttemptKey, kept: &StoredAttempt) -> io::Result<()> {
         write_json(&self.dir(key).file(KEPT), kept).and_then(|()| sync(self.dir(key).path()))
     }
 
@@ -184,7 +184,7 @@ impl Keeper {
         }
     }
 
-    fn unless_ended(&self, key: AttemptKey, act: impl FnOnce(&mut State)) {
+    fn unless_ended(&self, key: AttemptKey, act: impl FnOnce(&mut KeeperState)) {
         let mut state = lock(&self.state);
         match self.dir(key).ended() {
             Ok(Some(ended)) => self.say_ended(key, ended),
@@ -193,7 +193,7 @@ impl Keeper {
         }
     }
 
-    fn start(&self, state: &mut State, start: &StartCommand) {
+    fn start(&self, state: &mut KeeperState, start: &StartCommand) {
         let (key, dir) = (start.key, self.dir(start.key));
         if state.attempts.contains_key(&key) {
             if let Ok(Some(started)) = dir.started() {
@@ -220,7 +220,7 @@ impl Keeper {
         state.attempts.insert(key, Attempt::new(kept, clock::now()));
     }
 
-    fn describe(&self, state: &State, start: &StartCommand) -> Result<Kept, String> {
+    fn describe(&self, state: &KeeperState, start: &StartCommand) -> Result<StoredAttempt, String> {
         let places: Vec<Place> =
             start.shares.iter().map(|share| state.nodes.place(share)).collect::<Result<_, _>>()?;
         let first =
@@ -253,7 +253,7 @@ impl Keeper {
             transfers: self.files.trees.get().and_then(plan),
             master: (first, port.ok_or("no port is free for MASTER_PORT")?),
         };
-        Ok(Kept {
+        Ok(StoredAttempt {
             work,
             secret: random_secret(),
             places,
@@ -262,7 +262,7 @@ impl Keeper {
         })
     }
 
-    fn stop(&self, state: &mut State, key: AttemptKey, stop: Stop) {
+    fn stop(&self, state: &mut KeeperState, key: AttemptKey, stop: Stop) {
         let Some(attempt) = state.attempts.get_mut(&key).filter(|attempt| attempt.begun.is_some()) else {
             return self.close_unstarted(state, key, stopped_by(stop.reason));
         };
@@ -295,7 +295,7 @@ impl Keeper {
     }
 
     /// Ends an attempt of which no guard has the right to run.
-    pub fn close_unstarted(&self, state: &mut State, key: AttemptKey, outcome: Outcome) {
+    pub fn close_unstarted(&self, state: &mut KeeperState, key: AttemptKey, outcome: Outcome) {
         let (dir, ended) = (self.dir(key), ended_now(outcome));
         if !log_failure(key, "record that an attempt did not start", dir.close_unstarted(&ended)) {
             // A restarted peer must not start it. This works on a full disk too.
@@ -364,9 +364,9 @@ impl Keeper {
         attempt.may_go_on() && (pause::limit(&attempt.kept.work.spec).is_some() || is_confined())
     }
 
-    pub fn look_at(&self, state: &mut State, key: AttemptKey, is_confirmed: bool) {
+    pub fn look_at(&self, state: &mut KeeperState, key: AttemptKey, is_confirmed: bool) {
         state.allow_for_pause();
-        let (State { nodes, attempts, .. }, now) = (&mut *state, clock::now());
+        let (KeeperState { nodes, attempts, .. }, now) = (&mut *state, clock::now());
         let Some(attempt) = attempts.get_mut(&key).filter(|attempt| !attempt.is_closed) else { return };
         if attempt.begun.is_none() {
             let down = attempt.kept.places.iter().find(|place| nodes.is_down(&place.machine));
@@ -437,7 +437,7 @@ impl Keeper {
     }
 
     /// Moves the jobs of the machines that are leaving, and removes each machine once it has handed everything over.
-    fn drain(&self, State { nodes, attempts, .. }: &mut State) {
+    fn drain(&self, KeeperState { nodes, attempts, .. }: &mut KeeperState) {
         let mut empty = Vec::new();
         for (id, machine) in nodes.fleet.machines.iter().filter(|(_, machine)| machine.is_leaving) {
             let mut is_needed = false;

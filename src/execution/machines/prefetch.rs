@@ -9,7 +9,7 @@ use starling_model::staging::PartState;
 use starling_model::{Resources, gpu};
 
 use super::fleet::MachineId;
-use super::keeper::{Keeper, State};
+use super::keeper::{Keeper, KeeperState};
 use super::protocol::Fetch;
 
 /// The core chooses a job's machines later, so this many more than it needs get a copy.
@@ -24,7 +24,7 @@ pub struct Prefetch<'a> {
 }
 
 /// The machines that could run a rank, in the order in which the core is likely to choose them.
-fn candidates(State { nodes, attempts, .. }: &State, need: Option<&Resources>) -> Vec<MachineId> {
+fn candidates(KeeperState { nodes, attempts, .. }: &KeeperState, need: Option<&Resources>) -> Vec<MachineId> {
     let (gpus, models) = need.map_or((0, &[][..]), |need| (need.gpus, &need.gpu));
     let mut ranked = BTreeSet::new();
     for (id, machine) in

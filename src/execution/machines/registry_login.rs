@@ -12,13 +12,13 @@ use starling_model::secret::SecretValues;
 use starling_protocol::api::AttemptKey;
 use starling_supervisor::secrets::{NoSecrets, SecretSource};
 
-use super::keeper::{Keeper, State};
+use super::keeper::{Keeper, KeeperState};
 use super::protocol::{Fetch, Phase, Wanted};
 
 /// The agent hears nothing meanwhile, so this is well below the silence that ends its connection.
 const READ_WITHIN: Duration = Duration::from_secs(10);
 
-pub(super) fn images_to_pull(state: &State, wanted: &Wanted) -> Vec<ImageName> {
+pub(super) fn images_to_pull(state: &KeeperState, wanted: &Wanted) -> Vec<ImageName> {
     let starting = wanted.ranks.iter().filter(|(_, phase)| *phase == Phase::Starting);
     let of_ranks =
         starting.filter_map(|((key, _), _)| state.attempts.get(key)?.kept.work.spec.image.as_ref());

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 
 use super::attempt::RankEnd;
 use super::fleet::MachineId;
-use super::keeper::{Keeper, State};
+use super::keeper::{Keeper, KeeperState};
 use super::nodes::Link;
 use super::protocol::{
     HELLO_BYTES_MAX, Hello, LogChunk, MESSAGE_BYTES_MAX, Order, PROTOCOL, Phase, RankId, RankReport, Report,
@@ -44,7 +44,7 @@ pub async fn serve(keeper: &Arc<Keeper>, mut stream: Tunnel, permit: OwnedSemaph
     }
     drop(permit);
     let ended = session.converse(stream).await;
-    let leave = |this: &Session, state: &mut State| {
+    let leave = |this: &Session, state: &mut KeeperState| {
         if this.is_current(state) {
             state.nodes.links.remove(&this.id);
             state.nodes.publish(&this.keeper.out);
@@ -56,18 +56,22 @@ pub async fn serve(keeper: &Arc<Keeper>, mut stream: Tunnel, permit: OwnedSemaph
 impl Session {
     async fn locked<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Self, &mut State) -> T + Send + 'static,
+        work: impl FnOnce(&Self, &mut KeeperState) -> T + Send + 'static,
     ) -> io::Result<T> {
         let this = self.clone();
         Ok(task::spawn_blocking(move || work(&this, &mut lock(&this.keeper.state))).await?)
     }
 
-    fn is_current(&self, state: &State) -> bool {
+    fn is_current(&self, state: &KeeperState) -> bool {
         state.nodes.links.get(&self.id).is_some_and(|link| Arc::ptr_eq(&link.changed, &self.changed))
     }
 
     /// The error says why not, and whether trying again is useless.
-    fn admit(&self, State { nodes, .. }: &mut State, mut hello: Hello) -> Result<(), (String, bool)> {
+    fn admit(
+        &self,
+        KeeperState { nodes, .. }: &mut KeeperState,
+        mut hello: Hello,
+    ) -> Result<(), (String, bool)> {
         hello.version = words(&hello.version, 40);
         if hello.protocol != PROTOCOL {
             let why = format!(
@@ -133,7 +137,7 @@ impl Session {
                         continue;
                     }
                 }
-                let look = move |this: &Self, state: &mut State| {
+                let look = move |this: &Self, state: &mut KeeperState| {
                     let (orders, wanted) = this.wanted(state, &known)?;
                     Some((orders, registry_login::images_to_pull(state, &wanted), wanted))
                 };
@@ -158,7 +162,7 @@ impl Session {
     /// None once the machine has been removed.
     fn wanted(
         &self,
-        State { nodes, attempts, .. }: &State,
+        KeeperState { nodes, attempts, .. }: &KeeperState,
         known: &BTreeSet<RankId>,
     ) -> Option<(Vec<Order>, Wanted)> {
         let prefetches = nodes.prefetches.iter().filter(|(_, (_, machines))| machines.contains(&self.id));
@@ -187,7 +191,7 @@ impl Session {
         Some((orders, wanted))
     }
 
-    fn hear(&self, state: &mut State, message: ToPeer) -> Option<ToAgent> {
+    fn hear(&self, state: &mut KeeperState, message: ToPeer) -> Option<ToAgent> {
         state.nodes.member(&self.id).filter(|_| self.is_current(state))?;
         state.nodes.heard.insert(self.id.clone(), clock::now());
         match message {
@@ -205,7 +209,7 @@ impl Session {
     }
 
     /// Without an answer, as on a full disk, the agent sends the chunk again later.
-    fn store(&self, state: &State, chunk: &LogChunk) -> Option<ToAgent> {
+    fn store(&self, state: &KeeperState, chunk: &LogChunk) -> Option<ToAgent> {
         let LogChunk { id: id @ (key, rank), stream, offset, is_oldest, .. } = *chunk;
         let attempt =
             state.attempts.get(&key).filter(|attempt| attempt.ranks_on(&self.id).any(|own| own == rank))?;
@@ -221,7 +225,7 @@ impl Session {
         is_stored.then(|| ToAgent::Stored { id, stream, offset: file.offset() })
     }
 
-    fn machine_reported(&self, State { nodes, .. }: &mut State, mut report: Report) {
+    fn machine_reported(&self, KeeperState { nodes, .. }: &mut KeeperState, mut report: Report) {
         let Some(known) = nodes.member(&self.id).cloned() else { return };
         let mut problem = None;
         if let Some(hardware) = report.hardware.as_ref().filter(|new| Some(*new) != known.hardware.as_ref()) {
@@ -253,7 +257,7 @@ impl Session {
         }
     }
 
-    fn rank_reported(&self, state: &mut State, (key, rank): RankId, mut report: RankReport) {
+    fn rank_reported(&self, state: &mut KeeperState, (key, rank): RankId, mut report: RankReport) {
         let keeper = &self.keeper;
         let Some(attempt) =
             state.attempts.get_mut(&key).filter(|attempt| attempt.ranks_on(&self.id).any(|own| own == rank))

@@ -3,7 +3,7 @@
 use std::fs;
 
 use starling_backend::conformance::{Ear, key};
-use starling_backend::line::Hears;
+use starling_backend::line::GuardListener;
 use starling_model::{Outcome, pause};
 use starling_supervisor::channel;
 use starling_supervisor::files::Ended;

@@ -27,7 +27,7 @@ use std::{fs, io};
 
 use data_encoding::HEXLOWER;
 use starling_backend::hold::{Outbox, RemoteLease, Renewals};
-use starling_backend::line::Hears;
+use starling_backend::line::GuardListener;
 use starling_base::text::{WORDS_MAX, words};
 use starling_base::{CompactSort, ContactId, Instant, Span, lock};
 use starling_model::Outcome;
@@ -892,7 +892,7 @@ impl Keeper {
     }
 }
 
-impl Hears for Keeper {
+impl GuardListener for Keeper {
     fn cannot_pause(&self, key: AttemptKey, why: &str) {
         self.out.say(self.out.unpausable.note(key, why));
     }

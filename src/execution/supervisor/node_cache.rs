@@ -21,7 +21,7 @@ use starling_os::say;
 use crate::files::{RankSpec, optional};
 use crate::read_only::{remove_read_only, set_folder_modes};
 
-/// Carries a `Plan` to the step that starts a rank. The program never sees it.
+/// Carries a `NodeCachePlan` to the step that starts a rank. The program never sees it.
 pub const PLAN_VARIABLE: &str = "STARLING_GUARD_NODE_CACHE";
 
 const FILES: &str = "files";
@@ -31,14 +31,14 @@ const LOCK: &str = ".lock";
 
 /// What a rank copies to its node before its program starts.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Plan {
+pub struct NodeCachePlan {
     pub folder: PathBuf,
     pub bytes: Bytes,
-    pub datasets: Vec<Planned>,
+    pub datasets: Vec<PlannedDataset>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Planned {
+pub struct PlannedDataset {
     pub tree: Tree,
     /// The cluster's copy.
     pub path: PathBuf,
@@ -156,14 +156,14 @@ pub fn take_plan(rank: &mut RankSpec) -> Option<String> {
 ///
 /// A dataset that cannot be copied is read from the cluster's copy, and the job's log says so.
 pub fn carry_out(plan: &str, rank: &mut RankSpec) -> Vec<File> {
-    let Ok(plan) = serde_json::from_str::<Plan>(plan) else { return Vec::new() };
+    let Ok(plan) = serde_json::from_str::<NodeCachePlan>(plan) else { return Vec::new() };
     if starling_os::nfs::holds(&plan.folder) {
         // The lock on a folder stays within a node, so another node would evict what this job reads.
         say!("starling: node_cache.path is on NFS, so it is not used. Name a folder on the node's own disk");
         return Vec::new();
     }
     let (cache, mut locks) = (NodeCache::new(plan.folder.clone(), plan.bytes.0), Vec::new());
-    for Planned { tree, path } in &plan.datasets {
+    for PlannedDataset { tree, path } in &plan.datasets {
         let found =
             cache.get_or_fill(&tree.id, tree.bytes.0, |empty| copy_folder(path, empty)).and_then(|found| {
                 let (local, lock) = found.ok_or_else(|| io::Error::other("it has no room"))?;

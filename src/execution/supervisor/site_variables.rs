@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use starling_model::{JobSpec, group_address, reserved};
+use starling_model::{JobSpec, reserved};
 
 use crate::environment::{Env, inherit, set};
 

@@ -23,7 +23,7 @@ const ENTRIES_MAX: usize = 8_192;
 /// The report of one guard.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Status {
+pub struct GuardStatus {
     /// What the job's owner should know now.
     pub notices: Vec<String>,
     /// The warning for the job's record.
@@ -32,7 +32,7 @@ pub struct Status {
     pub is_silent: bool,
 }
 
-impl Status {
+impl GuardStatus {
     /// A job may be able to write what its guard reports.
     fn bounded(self) -> Self {
         let plain = |text: &String| words(text, TEXT_BYTES_MAX);
@@ -76,7 +76,7 @@ fn node(attempt: &AttemptDir, rank: u32) -> AttemptDir {
 /// Whether each of these nodes of a gang is silent or has ended.
 pub fn are_silent(attempt: &AttemptDir, ranks: impl IntoIterator<Item = u32>) -> bool {
     ranks.into_iter().map(|rank| node(attempt, rank)).all(|node| {
-        Status::read(node.path()).is_some_and(|status| status.is_silent)
+        GuardStatus::read(node.path()).is_some_and(|status| status.is_silent)
             || matches!(node.ended(), Ok(Some(_)))
     })
 }
@@ -86,7 +86,7 @@ pub fn notices(attempt: &AttemptDir) -> Vec<String> {
     let entries = fs::read_dir(attempt.path()).into_iter().flatten().flatten().take(ENTRIES_MAX);
     let nodes = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"node-"));
     let nodes = nodes.map(|entry| entry.path()).filter(|node| shared_folder::is_trusted(node));
-    let statuses = nodes.chain([attempt.path().to_owned()]).filter_map(|folder| Status::read(&folder));
+    let statuses = nodes.chain([attempt.path().to_owned()]).filter_map(|folder| GuardStatus::read(&folder));
     let all: std::collections::BTreeSet<String> =
         statuses.flat_map(|status| status.notices).compact_collect();
     all.into_iter().take(NOTICES_MAX).collect()
@@ -99,10 +99,10 @@ mod tests {
     #[test]
     fn a_pods_status_keeps_its_format_and_a_gang_is_silent_only_as_a_whole() {
         let text = r#"status:{"notices":["late"],"note":"anew","is_silent":true}"#;
-        let status = Status { notices: vec!["late".into()], note: Some("anew".into()), is_silent: true };
-        assert_eq!(Status::from_message(text).as_ref(), Some(&status));
+        let status = GuardStatus { notices: vec!["late".into()], note: Some("anew".into()), is_silent: true };
+        assert_eq!(GuardStatus::from_message(text).as_ref(), Some(&status));
         assert!(
-            matches!(status.message(), What::Samples(sent) if Status::from_message(&sent).as_ref() == Some(&status))
+            matches!(status.message(), What::Samples(sent) if GuardStatus::from_message(&sent).as_ref() == Some(&status))
         );
         let folder = tempfile::tempdir().expect("a folder");
         let attempt = AttemptDir::new(folder.path().into());

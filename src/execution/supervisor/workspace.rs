@@ -186,7 +186,7 @@ impl Workspace {
         .await
     }
 
-    pub async fn note_restored(&self, key: AttemptKey, restored: Restored) -> Result<(), Error> {
+    pub async fn note_restored(&self, key: AttemptKey, restored: RestoredTrees) -> Result<(), Error> {
         let home = self.home(key);
         blocking(move || {
             let written =
@@ -197,7 +197,7 @@ impl Workspace {
     }
 
     /// None if the attempt started from the beginning, or in the user's folder.
-    pub async fn restored(&self, key: AttemptKey) -> Option<Restored> {
+    pub async fn restored(&self, key: AttemptKey) -> Option<RestoredTrees> {
         let file = self.home(key).join(RESTORED);
         blocking(move || Ok(read_json(&file).ok())).await.ok()?
     }
@@ -477,7 +477,7 @@ pub fn failed(verb: &str, path: &Path, error: &io::Error) -> Error {
 
 /// What the working folder of an attempt that resumes was given.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Restored {
+pub struct RestoredTrees {
     /// The earlier outputs. What the attempt deletes of them is gone from its result.
     pub outputs: Vec<TreeId>,
     /// The trees that were written into the folder, of which the outputs of a gang's pods are edits.

@@ -10,7 +10,7 @@ use starling_base::{Bytes, CompactSort};
 use starling_client::documents::{ClusterDocument, HistoryEntry};
 use starling_model::gpu_share;
 use starling_model::partition_limits::memory_words;
-use starling_model::report::{labels, unusable};
+use starling_model::report::labels;
 use starling_protocol::api::{InspectReport, Look};
 use starling_server::api::input::Segment;
 use starling_server::api::{Api, ApiError, history, local};

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use starling_commands::{AgentArgs, exit, state_folder};
 use starling_machines::agent;
-use starling_machines::agent::{AgentError, Options};
+use starling_machines::agent::{AgentError, AgentOptions};
 use starling_os::say;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -20,7 +20,7 @@ pub fn main(args: AgentArgs) -> ExitCode {
             return ExitCode::from(exit::USAGE);
         }
     };
-    let options = Options {
+    let options = AgentOptions {
         state,
         join: args.join,
         name: args.name,
@@ -62,7 +62,7 @@ pub fn main(args: AgentArgs) -> ExitCode {
 }
 
 /// Returns whether the machine has left.
-fn run(options: &Options) -> Result<bool, AgentError> {
+fn run(options: &AgentOptions) -> Result<bool, AgentError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let ended = runtime.block_on(async {
         let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);

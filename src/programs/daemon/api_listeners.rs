@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Node, Settings, UpError};
+use super::{DaemonHandle, Settings, UpError};
 
 /// The API's TCP sockets.
 pub(super) struct Tcp {
@@ -42,7 +42,7 @@ impl Tcp {
     pub fn authenticator(
         &self,
         settings: &Settings,
-        node: &Arc<Node>,
+        node: &Arc<DaemonHandle>,
         sso: Option<Arc<Sso>>,
         (tracker, cancel): (&TaskTracker, &CancellationToken),
     ) -> Result<Arc<Authenticator>, UpError> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use starling_backend::Backend;
 use starling_backend::job_files::datasets::DatasetOptions;
-use starling_backend::job_files::{Core, DiskMeter, JobFiles, Trees};
+use starling_backend::job_files::{CoreLink, DiskMeter, JobFiles, Trees};
 use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_data::{Error, Hold, Limits, Manifest, Progress, Store};
 use starling_event_loop::{BackendWork, CoreHandle};
@@ -91,7 +91,7 @@ impl Trees for Service {
 struct ToCore(CoreHandle);
 
 #[async_trait]
-impl Core for ToCore {
+impl CoreLink for ToCore {
     async fn report(&self, event: BackendEvent) {
         self.0.input(Input::Backend(event)).await;
     }

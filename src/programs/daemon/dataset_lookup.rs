@@ -14,7 +14,7 @@ use starling_model::report::View;
 use starling_os::clock;
 use tokio::sync::{Mutex, watch};
 
-use super::Node;
+use super::DaemonHandle;
 
 /// All jobs that follow one dataset share a read of its record for this long.
 const FRESH_FOR: Span = Span::secs(2);
@@ -25,7 +25,7 @@ pub struct DatasetLookup {
     name: PeerName,
     view: watch::Receiver<Arc<View>>,
     /// The peer is assembled after staging, which it contains.
-    node: OnceLock<Weak<Node>>,
+    node: OnceLock<Weak<DaemonHandle>>,
     reads: Mutex<BTreeMap<String, Read>>,
 }
 
@@ -39,7 +39,7 @@ impl DatasetLookup {
         !self.view.borrow().members.values().any(|member| member.supports(feature).is_no())
     }
 
-    pub fn read_through(&self, node: &Arc<Node>) {
+    pub fn read_through(&self, node: &Arc<DaemonHandle>) {
         self.node.get_or_init(|| Arc::downgrade(node));
     }
 

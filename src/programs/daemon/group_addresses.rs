@@ -16,7 +16,7 @@ use starling_protocol::api::AttemptKey;
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_supervisor::group_addresses::{ASK_EVERY, AddressSource};
 
-use super::Node;
+use super::DaemonHandle;
 
 /// Less than the time for which a guard waits for an answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ type Round = Shared<BoxFuture<'static, Found>>;
 
 pub struct GroupAddresses {
     /// The peer is assembled after its backend.
-    node: OnceLock<Weak<Node>>,
+    node: OnceLock<Weak<DaemonHandle>>,
     node_address: Option<String>,
     /// The guards of one attempt share each round of reads.
     rounds: Arc<Mutex<BTreeMap<AttemptKey, Round>>>,
@@ -39,7 +39,7 @@ impl GroupAddresses {
         Arc::new(Self { node: OnceLock::new(), node_address, rounds: Arc::default() })
     }
 
-    pub fn read_through(&self, node: &Arc<Node>) {
+    pub fn read_through(&self, node: &Arc<DaemonHandle>) {
         self.node.get_or_init(|| Arc::downgrade(node));
     }
 }
@@ -78,7 +78,7 @@ impl AddressSource for GroupAddresses {
 
 /// One round. It gives nothing while a group is missing or a record cannot be read.
 async fn meet(
-    node: Arc<Node>,
+    node: Arc<DaemonHandle>,
     key: AttemptKey,
     mut host: Option<String>,
     first_node: Option<String>,
@@ -101,7 +101,7 @@ async fn meet(
     group_address::list(epoch, names.zip(groups.iter().map(Box::as_ref)))
 }
 
-async fn record(node: &Node, request: ClientRequest) -> Option<Box<JobRecord>> {
+async fn record(node: &DaemonHandle, request: ClientRequest) -> Option<Box<JobRecord>> {
     match node.call(request).await {
         Ok(ClientResponse::Job(record)) => Some(record),
         _ => None,

@@ -21,7 +21,7 @@ use starling_s3::S3;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use super::{Node, Settings, UpError};
+use super::{DaemonHandle, Settings, UpError};
 
 /// Egress is booked and the usage log is synced this often.
 const TICK: Span = Span::secs(10);
@@ -53,7 +53,7 @@ impl History {
     /// Begins to record usage, and returns the work that keeps the logs until `cancel`.
     pub fn start(
         self,
-        node: &Arc<Node>,
+        node: &Arc<DaemonHandle>,
         site: CapacityReport,
         backend: Arc<dyn Backend>,
         cancel: CancellationToken,
@@ -88,7 +88,7 @@ fn capacity<'v>(view: &'v View, peer: &starling_base::PeerName) -> Option<&'v Ca
 }
 
 /// Gives the ledger the cluster's present nodes, prices and egress, and has it synced.
-async fn book(usage: &UsageLog, node: &Node) {
+async fn book(usage: &UsageLog, node: &DaemonHandle) {
     let (view, me) = (node.view(), node.about().name);
     let sent = node.data().as_ref().map(DataService::take_sent).unwrap_or_default();
     // Queries report a log that cannot be opened or written.
@@ -104,7 +104,7 @@ async fn book(usage: &UsageLog, node: &Node) {
         .await;
 }
 
-async fn age(events: &EventLog, usage: &UsageLog, config: &HistoryConfig, node: &Node) {
+async fn age(events: &EventLog, usage: &UsageLog, config: &HistoryConfig, node: &DaemonHandle) {
     let (fine, folder) = (config.fine, config.archive.as_ref().map(|to| to.join(node.about().name)));
     jumps::watch();
     loop {

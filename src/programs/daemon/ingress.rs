@@ -32,7 +32,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::{Node, Settings, UpError};
+use super::{DaemonHandle, Settings, UpError};
 
 /// The file in the state folder with the services as last read. It lets a peer route after a restart without a majority.
 const CACHE_FILE: &str = "services.json";
@@ -51,7 +51,7 @@ struct Links {
     directory: Arc<Directory>,
     tcp: bool,
     /// The peer is assembled after its ingress.
-    node: OnceLock<Weak<Node>>,
+    node: OnceLock<Weak<DaemonHandle>>,
     poll_wanted: Notify,
     /// Rises when a poll of the catalog begins and when it ends, so it is odd during one.
     polls: watch::Sender<u64>,
@@ -160,7 +160,7 @@ impl Started {
     pub fn serve(
         self,
         settings: &Settings,
-        node: &Arc<Node>,
+        node: &Arc<DaemonHandle>,
     ) -> Result<(IngressThreads, Option<SocketAddr>), UpError> {
         self.links.node.get_or_init(|| Arc::downgrade(node));
         let catalog = follow_catalog(node.clone(), self.links, settings.state.join(CACHE_FILE));
@@ -176,7 +176,7 @@ impl Started {
 /// Runs this peer's share of the controllers of services and of the resource pool. `listening` is where the ingress takes requests.
 pub(super) fn control(
     settings: &Settings,
-    node: &Arc<Node>,
+    node: &Arc<DaemonHandle>,
     watched: Watched,
     listening: Option<SocketAddr>,
 ) -> impl Future<Output = ()> + use<> {
@@ -205,7 +205,7 @@ pub(super) fn serve_job_streams(ingress: &Ingress, router: axum::Router) -> impl
 }
 
 /// Cancels the replicas here that their service has lost track of, as after a recovery.
-async fn cancel_orphans(node: Arc<Node>) {
+async fn cancel_orphans(node: Arc<DaemonHandle>) {
     loop {
         sleep(ORPHANS_EVERY).await;
         let cached = node.ingress().services();
@@ -234,7 +234,11 @@ pub(super) fn url(settings: &Settings, address: SocketAddr) -> String {
     }
 }
 
-fn certificate(settings: &Settings, listen: SocketAddr, node: &Node) -> io::Result<Option<Certificate>> {
+fn certificate(
+    settings: &Settings,
+    listen: SocketAddr,
+    node: &DaemonHandle,
+) -> io::Result<Option<Certificate>> {
     if let Some(chain) = &settings.ingress.certificate {
         return Certificate::read(chain, settings.ingress.key.as_ref().unwrap_or(chain)).map(Some);
     } else if listen.ip().is_loopback() {
@@ -279,7 +283,7 @@ async fn follow_gossip(ingress: Ingress, mesh: Mesh) {
 }
 
 /// Keeps the ingress's services, and their copy on disk, in line with the catalog.
-async fn follow_catalog(node: Arc<Node>, links: Arc<Links>, file: PathBuf) {
+async fn follow_catalog(node: Arc<DaemonHandle>, links: Arc<Links>, file: PathBuf) {
     let mut saved = BTreeMap::new();
     loop {
         links.polls.send_modify(|polls| *polls += 1);
@@ -299,7 +303,7 @@ async fn follow_catalog(node: Arc<Node>, links: Arc<Links>, file: PathBuf) {
 }
 
 /// Reads the services on which the cache and the local catalog disagree. Only a majority's answer changes the cache.
-async fn read_changes(node: &Node) {
+async fn read_changes(node: &DaemonHandle) {
     let Ok(catalog) = objects::known::<Service>(node).await else { return };
     let cached = node.ingress().services();
     let newer =

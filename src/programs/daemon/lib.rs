@@ -22,6 +22,7 @@ mod energy;
 mod error;
 mod export;
 mod group_addresses;
+mod handle;
 mod health;
 mod history;
 mod images;
@@ -31,7 +32,6 @@ mod ingress_tests;
 mod inventory;
 mod joining;
 mod metrics;
-mod node;
 mod open;
 mod outlet;
 mod proxy_head;
@@ -52,15 +52,14 @@ use std::sync::Arc;
 
 use data_work::DataWork;
 pub use error::UpError;
-pub use node::Node;
+pub use handle::DaemonHandle;
 pub use open::{OpenError, Opened, Wish};
 use seeing::Seeing;
 pub use settings::{OnShutdown, Settings};
 use starling_backend::Backend;
 use starling_controllers::decisions::DecisionFile;
-use starling_os::clock;
 use starling_os::supervisor::{self, essential};
-use starling_os::task;
+use starling_os::{clock, task};
 use starling_peering::data::DataThreads;
 use starling_peering::mesh::reconnect_at_start;
 use starling_peering::reactor::Reactor;
@@ -79,7 +78,7 @@ pub fn now() -> Now {
 /// A running peer.
 pub struct Running {
     /// What the surface sees.
-    pub node: Arc<Node>,
+    pub node: Arc<DaemonHandle>,
     /// Where QUIC listens.
     pub quic: SocketAddr,
     /// Where the HTTP API listens on TCP, if it does.
@@ -112,7 +111,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let (mut opened, records) = open::open(&settings).await?;
     let has_attempts = opened.image.tables.get(&Table::Attempts).is_some_and(|rows| !rows.is_empty());
     whereabouts::keep(&settings, has_attempts).map_err(OpenError::Whereabouts)?;
-    let drain_file = DecisionFile::<node::Drain>::new(&settings.state, "drain");
+    let drain_file = DecisionFile::<handle::Drain>::new(&settings.state, "drain");
     let drain = drain_file.load().map_err(UpError::Decision)?;
     let (tracker, cancel) = (TaskTracker::new(), CancellationToken::new());
     let reactor = Reactor::start().map_err(UpError::Threads)?;

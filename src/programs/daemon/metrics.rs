@@ -7,9 +7,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::node::NodeParts;
+use crate::handle::DaemonParts;
 
-pub(crate) fn text(parts: &NodeParts) -> String {
+pub(crate) fn text(parts: &DaemonParts) -> String {
     let mut registry = Registry::default();
     parts.store.metrics().register(&mut registry);
     parts.net.register(&mut registry);

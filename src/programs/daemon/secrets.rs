@@ -18,7 +18,7 @@ use starling_s3::ConfigSecrets;
 use starling_supervisor::secrets::{NoSecrets, SecretSource};
 use tokio::time::Instant;
 
-use super::Node;
+use super::DaemonHandle;
 
 /// The guards of one attempt share a read for this long, and so do the requests to an object store.
 const FRESH_FOR: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ type Reading = Shared<BoxFuture<'static, Result<Read, NoSecrets>>>;
 
 pub struct Secrets {
     /// The peer is assembled after the parts that need secrets.
-    node: OnceLock<Weak<Node>>,
+    node: OnceLock<Weak<DaemonHandle>>,
     registry_login: Option<SecretRef>,
     attempts: Arc<Mutex<BTreeMap<AttemptKey, Reading>>>,
     /// The values that the configuration names, and when each was last asked for.
@@ -51,11 +51,11 @@ impl Secrets {
         Arc::new(Self { node: OnceLock::new(), registry_login, attempts, configured })
     }
 
-    pub fn read_through(&self, node: &Arc<Node>) {
+    pub fn read_through(&self, node: &Arc<DaemonHandle>) {
         self.node.get_or_init(|| Arc::downgrade(node));
     }
 
-    fn node(&self) -> Option<Arc<Node>> {
+    fn node(&self) -> Option<Arc<DaemonHandle>> {
         self.node.get()?.upgrade()
     }
 
@@ -78,7 +78,7 @@ impl Secrets {
 }
 
 /// The job's record alone says which secrets an attempt gets. Its folder does not, because a job may be able to write there.
-async fn read_attempt(node: Arc<Node>, key: AttemptKey) -> Result<Read, NoSecrets> {
+async fn read_attempt(node: Arc<DaemonHandle>, key: AttemptKey) -> Result<Read, NoSecrets> {
     let record = match node.call(ClientRequest::Get { job: key.job }).await {
         Ok(ClientResponse::Job(record)) => record,
         _ => return Err(NoSecrets::NotNow("the replicas of the job's record do not answer".into())),

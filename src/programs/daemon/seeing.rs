@@ -13,11 +13,11 @@ use starling_server::{measure, memory};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Node, tasks};
+use super::{DaemonHandle, tasks};
 
 /// The tasks, and what they fill.
 pub(super) struct Seeing {
-    pub node: Arc<Node>,
+    pub node: Arc<DaemonHandle>,
     pub log: EventLog,
     pub watched: Watched,
     pub alerts: AlertsConfig,
@@ -29,7 +29,7 @@ pub(super) struct Seeing {
 
 impl Seeing {
     pub fn new(
-        node: Arc<Node>,
+        node: Arc<DaemonHandle>,
         log: EventLog,
         (alerts, state): (AlertsConfig, PathBuf),
         tracker: TaskTracker,

@@ -11,9 +11,9 @@ use starling_core::Peer;
 use starling_core::register::acceptor::Acceptor;
 use starling_event_loop::{BackendWork, CoreHandle, DriverParts};
 use starling_ingress::Ingress;
+use starling_model::drivers;
 use starling_model::energy::EnergyReport;
 use starling_model::report::{BuildReport, CapacityReport, Inventory, Item, NodesOut, Terms};
-use starling_model::{architecture, drivers};
 use starling_os::clock;
 use starling_os::supervisor::essential;
 use starling_os::task::SpawnBoxed;
@@ -37,8 +37,9 @@ use tokio_util::task::TaskTracker;
 use crate::data_work::DataWork;
 use crate::seeing::Seeing;
 use crate::{
-    Node, Opened, Settings, UpError, api_listeners, backends, data_service, dataset_lookup, group_addresses,
-    health, history, images, ingress, inventory, node, now, replicas, secrets, tasks, trust, users,
+    DaemonHandle, Opened, Settings, UpError, api_listeners, backends, data_service, dataset_lookup,
+    group_addresses, handle, health, history, images, ingress, inventory, now, replicas, secrets, tasks,
+    trust, users,
 };
 
 /// What every phase needs.
@@ -322,8 +323,8 @@ impl Startup<'_> {
         Core { handle: core, replicas, history }: &Core,
         (pinned, work): Backlog,
         tcp: &api_listeners::Tcp,
-        (drain_file, drain): (DecisionFile<node::Drain>, node::Drain),
-    ) -> (Arc<Node>, DataWork, oneshot::Sender<()>) {
+        (drain_file, drain): (DecisionFile<handle::Drain>, handle::Drain),
+    ) -> (Arc<DaemonHandle>, DataWork, oneshot::Sender<()>) {
         let Self { settings, ref opened, cancel, .. } = *self;
         let Opened { identity, members, store, .. } = opened;
         let secrets = secrets::Secrets::new(settings.registries.auth_secret.clone());
@@ -369,7 +370,7 @@ impl Startup<'_> {
         };
         self.spawn("backend commands", tasks::backend_work(carry_out, work, adoption));
         let (api, api_tls) = tcp.addresses();
-        let node = Arc::new(Node::new(node::NodeParts {
+        let node = Arc::new(DaemonHandle::new(handle::DaemonParts {
             core: core.clone(),
             net: net.clone(),
             mesh: mesh.clone(),
@@ -411,7 +412,7 @@ impl Startup<'_> {
     /// Starts the history, the alerts and the export of traces.
     pub fn observe(
         &self,
-        node: &Arc<Node>,
+        node: &Arc<DaemonHandle>,
         history: history::History,
         capacity: CapacityReport,
         backend: &Arc<dyn Backend>,
@@ -440,7 +441,7 @@ impl Startup<'_> {
     pub fn answer_peers(
         &self,
         Network { net, mesh, keyring, data, ingress, .. }: &Network,
-        node: &Arc<Node>,
+        node: &Arc<DaemonHandle>,
         backend: &Arc<dyn Backend>,
         router: axum::Router,
         incoming: Arrivals,
@@ -474,7 +475,7 @@ impl Startup<'_> {
     /// Opens the API to users. Its tasks are tracked apart, because they end first.
     pub fn serve_api(
         &self,
-        node: &Arc<Node>,
+        node: &Arc<DaemonHandle>,
         tcp: api_listeners::Tcp,
         router: axum::Router,
         sso: Option<Arc<starling_server::sso::Sso>>,

@@ -2,9 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, MilliCpu, PeerName, Span};
-use starling_model::architecture;
 use starling_model::report::labels::UnmetLabel;
-use starling_model::report::pod_terms;
 
 /// A reason against running one job at one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

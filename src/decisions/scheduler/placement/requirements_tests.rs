@@ -1,7 +1,6 @@
 //! Tests where jobs with volumes or minimum driver versions may run.
 
 use starling_model::access::AllowedTenants;
-use starling_model::architecture;
 use starling_model::drivers::{Version, Versions};
 use starling_model::feature::WIRE_NAMED;
 use starling_model::report::pod_terms::PodTerms;

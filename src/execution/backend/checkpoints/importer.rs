@@ -10,7 +10,7 @@ use starling_model::files::{Snapshot, Tree};
 use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Problem, Progress, Spool, Spooled};
-use starling_supervisor::workspace::unsaved::Baseline;
+use starling_supervisor::workspace::unsaved::OutputBaseline;
 use starling_supervisor::workspace::{Workspace, blocking};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -238,7 +238,7 @@ impl Importer {
             (self.workspace.spool(self.key), spooled.clone());
         let previous = self.previous;
         let task = task::spawn(async move {
-            let unsaved_outputs = blocking(move || Ok(Baseline::has_changed(&spool))).await?;
+            let unsaved_outputs = blocking(move || Ok(OutputBaseline::has_changed(&spool))).await?;
             let (limits, store) = (trees.checkpoint_limits(), trees.store().clone());
             let (scan, capture) = blocking(move || {
                 let mut capture = store.capture(previous, has_ended);

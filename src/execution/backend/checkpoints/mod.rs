@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::importer::Importer;
 use crate::Backend;
-use crate::job_files::{Core, Trees};
+use crate::job_files::{CoreLink, Trees};
 
 /// How often an attempt's spool is looked at, and the first pause before an event is repeated.
 const POLL: Span = Span::millis(100);
@@ -63,10 +63,10 @@ pub struct Snapshots {
 }
 
 /// Follows the attempts whose checkpoints the mesh keeps.
-pub struct Reporter {
+pub struct CheckpointReporter {
     backend: Arc<dyn Backend>,
     trees: Arc<dyn Trees>,
-    core: Arc<dyn Core>,
+    core: Arc<dyn CoreLink>,
     workspace: Option<Workspace>,
     attempts: Mutex<BTreeMap<AttemptKey, Arc<Attempt>>>,
     pacer: Mutex<Pacer>,
@@ -141,11 +141,11 @@ impl Repeater {
     }
 }
 
-impl Reporter {
+impl CheckpointReporter {
     pub(crate) fn new(
         backend: Arc<dyn Backend>,
         trees: Arc<dyn Trees>,
-        core: Arc<dyn Core>,
+        core: Arc<dyn CoreLink>,
         cancel: CancellationToken,
     ) -> Arc<Self> {
         let workspace = backend.workspace();

@@ -2,6 +2,7 @@
 
 use starling_model::files::Unsaved;
 use starling_spool::{Ending, Exit};
+use starling_supervisor::workspace::unsaved;
 
 use super::*;
 
@@ -49,8 +50,10 @@ async fn a_resumed_attempt_has_its_outputs_and_takes_kept_folders_from_the_check
     let spec = keeping(job(desk.code().await, &[]), "saves");
     let earlier = desk.earlier(&[("log", "1"), ("scratch", "x"), ("saves/torn", "t")]).await;
     let folder = desk.resume(&spec, &[("saves/1", "s")], &earlier).await;
-    let has_unsaved =
-        || unsaved::Baseline::has_changed(&desk.backend.workspace.spool(key(1))).map(|unsaved| unsaved.kind);
+    let has_unsaved = || {
+        unsaved::OutputBaseline::has_changed(&desk.backend.workspace.spool(key(1)))
+            .map(|unsaved| unsaved.kind)
+    };
     write(&folder.join("saves/2"), "s");
     assert_eq!(has_unsaved(), Some(Unsaved::Nothing));
     write(&folder.join("log"), "12");
@@ -74,7 +77,8 @@ async fn a_later_attempt_makes_up_only_for_the_files_that_it_writes_anew() {
         (desk, folder, earlier)
     };
     let (lost, folder, _) = attempt("restored").await;
-    let look = || unsaved::Baseline::has_changed(&lost.backend.workspace.spool(key(1))).expect("known").files;
+    let look =
+        || unsaved::OutputBaseline::has_changed(&lost.backend.workspace.spool(key(1))).expect("known").files;
     fs::File::open(folder.join("restored"))
         .and_then(|file| file.set_modified(std::time::UNIX_EPOCH))
         .expect("set");
@@ -154,7 +158,7 @@ async fn finish_checkpoints(desk: &Desk) -> Option<String> {
     struct Told(mpsc::Sender<DataEvent>);
 
     #[async_trait]
-    impl Core for Told {
+    impl CoreLink for Told {
         async fn report(&self, _: BackendEvent) {}
         async fn tell(&self, event: DataEvent) {
             let _ = self.0.send(event).await;
@@ -163,7 +167,7 @@ async fn finish_checkpoints(desk: &Desk) -> Option<String> {
     }
 
     let (told, mut events) = mpsc::channel(64);
-    let reporter = crate::checkpoints::Reporter::new(
+    let reporter = crate::checkpoints::CheckpointReporter::new(
         desk.backend.clone(),
         desk.service.clone(),
         Arc::new(Told(told)),

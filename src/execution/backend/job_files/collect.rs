@@ -12,8 +12,10 @@ use starling_model::files::{AttemptOutputs, Shortfall, Tree};
 use starling_model::sbatch::OutputFiles;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::{DataEvent, EarlierOutputs};
-use starling_supervisor::workspace::selection::{Selected, Selection, declared, kept, note_of, select};
-use starling_supervisor::workspace::{Restored, Workspace, blocking};
+use starling_supervisor::workspace::selection::{
+    OutputSelection, SelectedOutputs, declared, kept, note_of, select,
+};
+use starling_supervisor::workspace::{RestoredTrees, Workspace, blocking};
 
 use super::JobFiles;
 use crate::Backend;
@@ -23,7 +25,7 @@ const FIRST_RESCAN: u32 = 4;
 
 /// The outputs of an attempt while they are being put together.
 #[derive(Default)]
-pub(super) struct Found {
+pub(super) struct CollectedOutputs {
     pub tree: Option<Hold>,
     pub report: AttemptOutputs,
     /// The named paths that are missing, unless another rank or an earlier attempt wrote them.
@@ -35,12 +37,12 @@ pub(super) struct Found {
 #[derive(Default)]
 pub(super) struct LeftBehind {
     tries: u32,
-    selected: Option<Arc<Selected>>,
+    selected: Option<Arc<SelectedOutputs>>,
     /// All of the files, for users to fetch.
     served: Option<Hold>,
 }
 
-impl Found {
+impl CollectedOutputs {
     pub fn not_stored(&mut self, error: &Error) {
         let why = match error.kind {
             // The store's own message says to try again, which is not up to the user.
@@ -89,7 +91,10 @@ impl JobFiles {
         spec: &JobSpec,
         earlier: &[EarlierOutputs],
     ) -> AttemptOutputs {
-        let mut found = Found { left: lock(&self.left).remove(&key).unwrap_or_default(), ..Found::default() };
+        let mut found = CollectedOutputs {
+            left: lock(&self.left).remove(&key).unwrap_or_default(),
+            ..CollectedOutputs::default()
+        };
         let restored = workspace.restored(key).await;
         let stored = match workspace.shared {
             true => self.outputs_here(workspace, key, spec, &mut found).await,
@@ -106,7 +111,7 @@ impl JobFiles {
                 self.written(workspace, key, tree, spec, earlier).await.unwrap_or_default();
         }
         self.add_earlier(&mut found, spec, earlier, restored.as_ref()).await;
-        let Found { tree, mut report, mut absent, left } = found;
+        let CollectedOutputs { tree, mut report, mut absent, left } = found;
         if let Some(tree) = &tree
             && let Ok(manifest) = tree.manifest().await
         {
@@ -132,7 +137,7 @@ impl JobFiles {
         workspace: &Workspace,
         key: AttemptKey,
         spec: &JobSpec,
-        found: &mut Found,
+        found: &mut CollectedOutputs,
     ) -> Result<(), Error> {
         let (backend, here, job) = (self.backend.clone(), workspace.clone(), spec.clone());
         let limits = (self.trees.named_output_limits(), self.trees.output_limits());
@@ -198,7 +203,11 @@ impl JobFiles {
         Ok(())
     }
 
-    async fn serve_in_place(&self, selection: Selection, selected: &Selected) -> Result<Hold, Error> {
+    async fn serve_in_place(
+        &self,
+        selection: OutputSelection,
+        selected: &SelectedOutputs,
+    ) -> Result<Hold, Error> {
         let all = match selected.is_over_limit {
             true => blocking(move || selection.scan_within(Limits::NONE, Limits::NONE)).await?,
             false => selected.scan.clone(),
@@ -211,8 +220,8 @@ impl JobFiles {
         &self,
         key: AttemptKey,
         spec: &JobSpec,
-        restored: Option<&Restored>,
-        found: &mut Found,
+        restored: Option<&RestoredTrees>,
+        found: &mut CollectedOutputs,
     ) -> Result<(), Error> {
         let mut ranks = self.backend.sent_outputs(key).await;
         if ranks.iter().any(|sent| sent.awaits_room) {
@@ -272,7 +281,7 @@ impl JobFiles {
     async fn merge_ranks(
         &self,
         trees: Vec<Option<Hold>>,
-        restored: Option<&Restored>,
+        restored: Option<&RestoredTrees>,
     ) -> Result<(Option<Hold>, Vec<PathBuf>), Error> {
         let mut trees: Vec<_> =
             trees.into_iter().enumerate().filter_map(|(rank, tree)| Some((rank, tree?))).collect();
@@ -325,7 +334,7 @@ pub async fn store_live_paths(
         let selection = selection.transpose()?.flatten().filter(|selection| !selection.paths.is_empty());
         selection.ok_or_else(|| Error::new(ErrorKind::NotFound, unseen))?.scan()
     });
-    let Selected { scan, note, is_over_limit, .. } = selected.await?;
+    let SelectedOutputs { scan, note, is_over_limit, .. } = selected.await?;
     if is_over_limit {
         let (bytes, files) = (Bytes(limits.bytes), limits.files);
         let why =

@@ -7,12 +7,12 @@ use starling_model::files::Shortfall;
 use starling_model::flow::{Class, Flow};
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::data::{EarlierOutputs, Restore};
-use starling_supervisor::workspace::folder::Folder;
+use starling_supervisor::workspace::folder::WorkingFolder;
 use starling_supervisor::workspace::selection::{declared, kept};
-use starling_supervisor::workspace::{Restored, Workspace, blocking, unsaved};
+use starling_supervisor::workspace::{RestoredTrees, Workspace, blocking, unsaved};
 
 use super::JobFiles;
-use super::collect::Found;
+use super::collect::CollectedOutputs;
 use super::parts::Parts;
 use super::staging::NotStaged;
 
@@ -36,7 +36,7 @@ impl JobFiles {
         &self,
         workspace: &Workspace,
         start: &StartCommand,
-        folder: Option<&Folder>,
+        folder: Option<&WorkingFolder>,
         parts: &Parts,
     ) -> Result<Option<Hold>, NotStaged> {
         let has_outputs = start.spec.files.as_ref().is_some_and(|files| files.has_outputs());
@@ -74,10 +74,10 @@ impl JobFiles {
         &self,
         workspace: &Workspace,
         start: &StartCommand,
-        folder: Option<&Folder>,
+        folder: Option<&WorkingFolder>,
         mut layers: Vec<Layer>,
     ) -> Result<Option<Hold>, Error> {
-        if let Some(Folder::User(folder)) = folder {
+        if let Some(WorkingFolder::User(folder)) = folder {
             // What the user's folder has already may be newer.
             for layer in &mut layers {
                 let (manifest, folder) = (layer.tree.manifest().await?, folder.clone());
@@ -98,14 +98,14 @@ impl JobFiles {
             let _turn = self.checkouts.take(&start.spec.tenant).await;
             folder.add(tree, start.spec.image.is_some()).await?;
         }
-        if !matches!(folder, Some(Folder::User(_))) {
+        if !matches!(folder, Some(WorkingFolder::User(_))) {
             let mut base = Vec::from_iter(tree.as_ref().map(Hold::id));
             if let Restore::From { tree, .. } = &start.restore
                 && !kept(&start.spec).is_empty()
             {
                 base.push(tree.id);
             }
-            workspace.note_restored(start.key, Restored { outputs, base }).await?;
+            workspace.note_restored(start.key, RestoredTrees { outputs, base }).await?;
         }
         Ok(tree.filter(|_| !workspace.shared))
     }
@@ -148,10 +148,10 @@ impl JobFiles {
     /// Adds the earlier outputs that the attempt's folder did not have. The record keeps those that cannot be reached.
     pub(super) async fn add_earlier(
         &self,
-        found: &mut Found,
+        found: &mut CollectedOutputs,
         spec: &JobSpec,
         all: &[EarlierOutputs],
-        restored: Option<&Restored>,
+        restored: Option<&RestoredTrees>,
     ) {
         let is_whole = found.report.shortfall.is_none();
         if !is_whole && found.tree.is_none() {

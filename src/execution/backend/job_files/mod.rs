@@ -44,7 +44,7 @@ use self::leftovers::Leftovers;
 use self::staging::Stage;
 pub use self::staging::run_in;
 use crate::Backend;
-use crate::checkpoints::Reporter;
+use crate::checkpoints::CheckpointReporter;
 
 /// How many attempts may check out their code at once. The same number may store outputs, and logs.
 const COPIES_AT_ONCE: usize = 4;
@@ -100,7 +100,7 @@ pub trait Trees: Send + Sync + 'static {
 
 /// The way back to the core.
 #[async_trait]
-pub trait Core: Send + Sync + 'static {
+pub trait CoreLink: Send + Sync + 'static {
     /// Reports an event in the backend's name.
     async fn report(&self, event: BackendEvent);
     /// Reports news of the job's files.
@@ -130,14 +130,14 @@ pub struct SentOutputs {
 pub struct JobFiles {
     backend: Arc<dyn Backend>,
     trees: Arc<dyn Trees>,
-    core: Arc<dyn Core>,
+    core: Arc<dyn CoreLink>,
     workspace: Option<Workspace>,
     leftovers: Option<Arc<Leftovers>>,
     tenants: Mutex<disk::Tenants>,
     /// How long a failing fetch of code is retried.
     patience: Span,
     stages: Mutex<BTreeMap<AttemptKey, Stage>>,
-    checkpoints: Arc<Reporter>,
+    checkpoints: Arc<CheckpointReporter>,
     left: Mutex<BTreeMap<AttemptKey, collect::LeftBehind>>,
     /// The tasks of the core's prefetch requests, by ticket.
     prefetches: Mutex<BTreeMap<u64, DropGuard>>,
@@ -158,7 +158,7 @@ impl JobFiles {
     pub fn new(
         backend: Arc<dyn Backend>,
         trees: Arc<dyn Trees>,
-        core: Arc<dyn Core>,
+        core: Arc<dyn CoreLink>,
         cancel: CancellationToken,
     ) -> Self {
         backend.serve_trees(trees.clone());
@@ -175,7 +175,12 @@ impl JobFiles {
             workspace,
             leftovers,
             tenants: Mutex::default(),
-            checkpoints: Reporter::new(backend.clone(), trees.clone(), core.clone(), cancel.clone()),
+            checkpoints: CheckpointReporter::new(
+                backend.clone(),
+                trees.clone(),
+                core.clone(),
+                cancel.clone(),
+            ),
             datasets: Datasets::open(backend.clone(), trees.clone(), cancel.clone()),
             backend,
             trees,
@@ -247,7 +252,7 @@ impl JobFiles {
     }
 
     /// What reports the checkpoints of running attempts.
-    pub fn checkpoints(&self) -> &Arc<Reporter> {
+    pub fn checkpoints(&self) -> &Arc<CheckpointReporter> {
         &self.checkpoints
     }
 

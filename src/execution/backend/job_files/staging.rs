@@ -22,7 +22,7 @@ use starling_protocol::prefetch::StagedData;
 use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::revision;
 use starling_supervisor::revision::Revision;
-use starling_supervisor::workspace::folder::Folder;
+use starling_supervisor::workspace::folder::WorkingFolder;
 use starling_supervisor::workspace::selection::kept;
 use starling_supervisor::workspace::{Workspace, blocking};
 use tokio_util::sync::DropGuard;
@@ -432,10 +432,10 @@ async fn writable_folder(
     workspace: &Workspace,
     start: &StartCommand,
     place: &Place,
-) -> Result<Option<Folder>, NotStaged> {
+) -> Result<Option<WorkingFolder>, NotStaged> {
     let (here, spec, keeps_folders) = (workspace.clone(), start.spec.clone(), !kept(&start.spec).is_empty());
     match place {
-        Place::Folder(folder) => Ok(Some(Folder::Own(folder.clone()))),
+        Place::Folder(folder) => Ok(Some(WorkingFolder::Own(folder.clone()))),
         _ if !workspace.shared || spec.workdir.is_none() || spec.checkpoint.is_none() => Ok(None),
         _ => match blocking(move || Ok(here.user_folder(&spec))).await.map_err(NotStaged::Failed)? {
             Err(why) if keeps_folders => Err(NotStaged::Impossible(format!(

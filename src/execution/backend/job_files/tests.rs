@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use starling_base::{Bytes, ContactId, Instant};
-use starling_data::{StoreConfig, UploadOptions, scan_upload};
+use starling_data::{ErrorKind, StoreConfig, UploadOptions, scan_upload};
 use starling_model::files::{AttemptOutputs, CheckpointId, FilesSpec, Shortfall, Tree};
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{StartCommand, StopReason};
@@ -90,7 +90,7 @@ impl Trees for Service {
 struct Ear(mpsc::Sender<Option<Outcome>>);
 
 #[async_trait]
-impl Core for Ear {
+impl CoreLink for Ear {
     async fn report(&self, event: BackendEvent) {
         if let BackendEvent::Ended { outcome, .. } = event {
             let _ = self.0.send(Some(outcome)).await;

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::{AgentError, Event, Options};
+use super::{AgentError, AgentOptions, Event};
 use crate::protocol::{
     Hello, MESSAGE_BYTES_MAX, PIN_LENGTH, PING_EVERY, PROTOCOL, TOKEN_PREFIX, ToAgent, ToPeer, VERSION,
     Welcome, derive, hash, random_secret, receive, send,
@@ -86,7 +86,7 @@ fn parse_join(text: &str) -> Result<(String, String), String> {
 
 impl Link {
     /// Blocks.
-    pub fn open(options: &Options) -> Result<Self, AgentError> {
+    pub fn open(options: &AgentOptions) -> Result<Self, AgentError> {
         let file = options.state.join(FILE);
         let saved: Membership = optional(read_json(&file))?.unwrap_or_default();
         let mut link = Self {

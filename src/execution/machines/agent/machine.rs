@@ -7,7 +7,7 @@ use anyhow::anyhow;
 use async_trait::async_trait;
 use starling_backend::Backend;
 use starling_backend::common_spec::LogLimits;
-use starling_backend::job_files::{Core, JobFiles};
+use starling_backend::job_files::{CoreLink, JobFiles};
 use starling_base::{Bytes, CompactCollect, JobId, PeerName};
 use starling_local::{LocalBackend, LocalConfig};
 use starling_model::config::{Config, ExtraConfig};
@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use super::cache::Cache;
 use super::disk::Disk;
 use super::link::Membership;
-use super::{Event, Options};
+use super::{AgentOptions, Event};
 use crate::protocol::{Hardware, Report, Welcome};
 use crate::registry_login::LentLogin;
 
@@ -47,7 +47,7 @@ pub struct Machine {
 struct Loop(mpsc::UnboundedSender<Event>);
 
 #[async_trait]
-impl Core for Loop {
+impl CoreLink for Loop {
     async fn report(&self, event: BackendEvent) {
         let _ = self.0.send(Event::Backend(event));
     }
@@ -84,7 +84,7 @@ fn local_config(state: &Path, binary: &Path, cluster: PeerName, config: &Config)
 impl Machine {
     /// Finds the machine's hardware, and the ranks that an earlier run of the agent has started.
     pub async fn open(
-        options: &Options,
+        options: &AgentOptions,
         binary: &Path,
         membership: Membership,
         welcome: &Welcome,

@@ -40,7 +40,7 @@ const MACHINE_EVERY: Span = Span::secs(2);
 
 /// What an agent is started with.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct AgentOptions {
     /// Its folder.
     pub state: PathBuf,
     /// `TOKEN@HOST:PORT`, which it needs only once.
@@ -89,7 +89,7 @@ enum Event {
 
 /// Runs until the machine has left its cluster. Dropping the future leaves the jobs running. It blocks briefly, so run it
 /// outside the runtime's workers.
-pub async fn run(options: &Options) -> Result<(), AgentError> {
+pub async fn run(options: &AgentOptions) -> Result<(), AgentError> {
     let state = &options.state;
     if state.join("identity").exists() {
         return Err(AgentError::Usage(format!(
@@ -129,7 +129,7 @@ pub async fn run(options: &Options) -> Result<(), AgentError> {
     }
 }
 
-async fn serve(options: &Options) -> Result<(), AgentError> {
+async fn serve(options: &AgentOptions) -> Result<(), AgentError> {
     let (mut link, binary) = (Link::open(options)?, std::env::current_exe()?);
     let connection = link.connect().await?;
     let (membership, instance) = (link.membership.clone(), link.instance.clone());

@@ -15,7 +15,7 @@ use starling_protocol::api::{AttemptKey, StopReason};
 use starling_protocol::prefetch::Prefetch;
 use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::files::Ended;
-use starling_supervisor::guard::courier::delivery::Delivery;
+use starling_supervisor::guard::courier::delivery::FileDelivery;
 use starling_supervisor::guard::courier::{Milestones, delivery};
 use starling_supervisor::guard::remote::given_name;
 use tokio::sync::mpsc;
@@ -281,7 +281,7 @@ impl Ranks {
             return;
         };
         if courier.is_none() && (has_ended || report.ended.is_none() && transfers.checkpoints.is_some()) {
-            let delivery = Delivery {
+            let delivery = FileDelivery {
                 workspace: workspace.clone(),
                 key,
                 job: order.work.spec.clone(),

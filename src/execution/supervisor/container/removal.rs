@@ -12,7 +12,7 @@ use starling_os::{processes, say};
 use super::client::{call, call_while};
 use crate::files::{AttemptDir, GuardSpec};
 use crate::guard::{FOLDER_GONE, is_gone};
-use crate::status::Status;
+use crate::status::GuardStatus;
 
 const WAITING: &str = "the attempt cannot end until its container is known to have stopped";
 /// The limit on a call grows by this with each round, because a busy runtime may only be slow.
@@ -65,13 +65,13 @@ impl Containers {
     /// Returns true when the runtime says that none of them runs, or false once both the runtime and the attempt's folder
     /// have been deleted. `meanwhile` is that of [`call_while`].
     pub fn remove(&self, dir: &AttemptDir, meanwhile: fn(Pid)) -> bool {
-        let (mut left, before) = (self.names.clone(), Status::read(dir.path()).unwrap_or_default());
+        let (mut left, before) = (self.names.clone(), GuardStatus::read(dir.path()).unwrap_or_default());
         let others: Vec<_> =
             before.notices.iter().filter(|text| !text.starts_with(WAITING)).cloned().collect();
         let show = |notice: Option<String>| {
             let notices = notice.into_iter().chain(others.clone()).collect();
             // A full disk must not stop the removal.
-            let _ = Status { notices, ..before.clone() }.write(dir.path());
+            let _ = GuardStatus { notices, ..before.clone() }.write(dir.path());
         };
         let mut gone = 0;
         self.kill_processes();
@@ -123,7 +123,7 @@ impl Containers {
 
 /// The notice of an attempt that is waiting for its runtime.
 pub fn obstacle(dir: &AttemptDir) -> Option<String> {
-    Status::read(dir.path())?.notices.into_iter().find(|text| text.starts_with(WAITING))
+    GuardStatus::read(dir.path())?.notices.into_iter().find(|text| text.starts_with(WAITING))
 }
 
 #[cfg(test)]

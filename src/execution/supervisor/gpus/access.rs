@@ -26,7 +26,7 @@ const ASCEND_DRIVER: &[&str] = &[
 
 /// The accelerators of one rank.
 #[derive(Debug)]
-pub struct Assignment {
+pub struct GpuAssignment {
     vendor: Vendor,
     devices: Vec<Device>,
     /// False if they are only declared.
@@ -39,7 +39,7 @@ fn has_uuids(devices: &[Device]) -> bool {
         .any(|device| device.vendor == Vendor::Nvidia && device.uuid.as_ref() == Some(&device.selector))
 }
 
-impl Assignment {
+impl GpuAssignment {
     /// Looks up a share in the machine's `real` devices, or, without those, in the `declared` nodes.
     pub fn of(share: &NodeShare, real: Option<&[Device]>, declared: &[NodeCapacity]) -> Result<Self, String> {
         let Some(real) = real else {
@@ -155,14 +155,14 @@ impl Assignment {
 mod tests {
     use super::*;
 
-    fn assigned(vendor: Vendor, file: &str, gpus: &[u32]) -> Assignment {
+    fn assigned(vendor: Vendor, file: &str, gpus: &[u32]) -> GpuAssignment {
         // The peer's own variables have hidden the first two.
         let device = |i| Device { file: Some(format!("{file}{i}").into()), ..Device::numbered(vendor, i) };
         let real: Vec<Device> = (2..6).map(device).collect();
-        Assignment::of(&NodeShare { node: 0, gpus: gpus.to_vec() }, Some(&real), &[]).expect("assigned")
+        GpuAssignment::of(&NodeShare { node: 0, gpus: gpus.to_vec() }, Some(&real), &[]).expect("assigned")
     }
 
-    fn variables(assignment: &Assignment, in_container: bool) -> String {
+    fn variables(assignment: &GpuAssignment, in_container: bool) -> String {
         let all = assignment.variables(in_container).into_iter().skip(1);
         all.map(|(name, value)| format!("{}={value}", name.trim_end_matches("_VISIBLE_DEVICES")))
             .collect::<Vec<_>>()
@@ -227,11 +227,11 @@ mod tests {
         };
         let share = NodeShare { node: 2, gpus: vec![1] };
         let declared =
-            Assignment::of(&share, None, &[group("H100"), group("Ascend-910B")]).expect("assigned");
+            GpuAssignment::of(&share, None, &[group("H100"), group("Ascend-910B")]).expect("assigned");
         assert_eq!(variables(&declared, true), "ASCEND_RT=1 CUDA=1");
         assert!(declared.container_options(true).is_empty());
         let failed = Device { fault: Some("it is lost".into()), ..Device::numbered(Vendor::Nvidia, 7) };
-        let refused = Assignment::of(&share, Some(&[failed.clone(), failed]), &[]).expect_err("refused");
+        let refused = GpuAssignment::of(&share, Some(&[failed.clone(), failed]), &[]).expect_err("refused");
         assert_eq!(refused, "GPU 7 is unavailable: it is lost");
     }
 }

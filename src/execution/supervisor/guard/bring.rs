@@ -119,7 +119,7 @@ impl Guard {
                 Ok(started) => started,
                 Err(error) => return failed(&error),
             };
-        let (mut lines, mut pipe) = (Lines::default(), Some(pipe));
+        let (mut lines, mut pipe) = (PullOutput::default(), Some(pipe));
         let until = clock::now() + most;
         loop {
             let ended = child.try_wait();
@@ -191,12 +191,12 @@ fn write(dir: &AttemptDir, staging: Staging) {
 
 /// Lines, also those that are drawn over each other with a carriage return.
 #[derive(Default)]
-pub struct Lines {
+pub struct PullOutput {
     open: Vec<u8>,
     pub last: String,
 }
 
-impl Lines {
+impl PullOutput {
     /// Takes what is there. True at the end.
     fn read(&mut self, pipe: &mut File, heard: &mut dyn FnMut(Option<&str>)) -> bool {
         let mut buffer = [0; LINE_BYTES_MAX];
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn lines_end_with_either_sign_and_are_bounded() {
-        let (mut lines, mut seen) = (Lines::default(), Vec::new());
+        let (mut lines, mut seen) = (PullOutput::default(), Vec::new());
         let mut heard = |line: Option<&str>| seen.extend(line.map(str::to_owned));
         lines.take(b"one\rtw", &mut heard);
         lines.take(b"o\n\n  \nth", &mut heard);

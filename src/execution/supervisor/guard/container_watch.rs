@@ -5,7 +5,7 @@ use starling_model::Outcome;
 use starling_os::clock;
 
 use super::Guard;
-use super::notice::Allowance;
+use super::notice::NoticeAllowance;
 use crate::container::tether::{Report, Tether};
 
 /// A runtime may first have to copy a large image for the container's user namespace.
@@ -55,7 +55,7 @@ impl Guard {
         {
             let why =
                 format!("its container did not start within {START_TIME_MAX}; run `starling doctor` there");
-            self.stop(Outcome::Stopped(why), Allowance::at_once(self.spec.notice), now);
+            self.stop(Outcome::Stopped(why), NoticeAllowance::at_once(self.spec.notice), now);
         }
     }
 
@@ -70,7 +70,7 @@ impl Guard {
         } else {
             self.terminated = true;
             let outcome = Outcome::Stopped("its container was stopped from outside Starling".into());
-            self.stop(outcome, Allowance::at_once(self.spec.notice), clock::now());
+            self.stop(outcome, NoticeAllowance::at_once(self.spec.notice), clock::now());
         }
     }
 }

@@ -15,7 +15,7 @@ use rustix::time::Timespec;
 use starling_model::reserved;
 use starling_os::{processes, say};
 
-use super::recipients::Delivery;
+use super::recipients::SignalDelivery;
 use super::signals::Signals;
 use super::{code_of, outcome_of, reaped};
 use crate::container::binary;
@@ -59,7 +59,7 @@ fn run(command: &str) -> io::Result<u8> {
     tether.report(Report::Started);
     let child = Command::new(program).args(arguments).env_remove(COMMAND_VARIABLE).process_group(0).spawn();
     let child = Pid::from_child(&child.map_err(|error| io::Error::other(format!("{program}: {error}")))?);
-    let (mut status, mut delivery, mut told_all) = (None, None::<Delivery>, false);
+    let (mut status, mut delivery, mut told_all) = (None, None::<SignalDelivery>, false);
     loop {
         let _ = exits.read(&mut [0; 256]);
         status = status.or(reaped().0.into_iter().find(|(pid, _)| *pid == child).map(|(_, status)| status));
@@ -73,14 +73,14 @@ fn run(command: &str) -> io::Result<u8> {
                 processes::signal_group(leader, signal);
                 told_all = true;
             } else if signal == Signal::TERM {
-                delivery = Some(Delivery::send(leader, signal, true));
+                delivery = Some(SignalDelivery::send(leader, signal, true));
             } else {
-                Delivery::send(leader, signal, false);
+                SignalDelivery::send(leader, signal, false);
             }
         }
-        delivery.iter_mut().for_each(Delivery::follow_up);
+        delivery.iter_mut().for_each(SignalDelivery::follow_up);
         if let Some(status) = status
-            && !delivery.as_ref().is_some_and(Delivery::is_awaited)
+            && !delivery.as_ref().is_some_and(SignalDelivery::is_awaited)
             && !(told_all && status.signaled() && rustix::process::test_kill_process_group(child).is_ok())
         {
             return Ok(code_of(&outcome_of(status)));

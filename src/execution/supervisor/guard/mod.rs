@@ -60,7 +60,7 @@ pub use self::courier::{Prefill, STEP_VARIABLE as TRANSFER_STEP_VARIABLE, Step a
 use self::deadline::Deadline;
 use self::logs::{RotatingFile, Stream};
 use self::monitor::Monitor;
-use self::notice::{Allowance, Notice};
+use self::notice::{Notice, NoticeAllowance};
 pub use self::pod::{
     HOSTS_FILE, HOSTS_VARIABLE, TRIAL_VARIABLE, WARNINGS_VARIABLE, spec_text as pod_spec_text,
 };
@@ -571,7 +571,7 @@ impl Guard {
             // A renewal after this does not help: the job was told, and ends as it was told.
             self.interrupt(
                 Outcome::Stopped(LOST_CONTACT.into()),
-                Allowance::within(deadline.kill_at().since(now)),
+                NoticeAllowance::within(deadline.kill_at().since(now)),
                 now,
             );
         }
@@ -582,10 +582,10 @@ impl Guard {
             self.warn(now);
         }
         if self.enforced_limit().is_some_and(|limit| now >= limit) {
-            self.interrupt(Outcome::TimedOut, Allowance::planned(self.spec.notice), now);
+            self.interrupt(Outcome::TimedOut, NoticeAllowance::planned(self.spec.notice), now);
         }
         if self.stopping.is_none() && self.monitor.as_ref().is_some_and(Monitor::has_stalled) {
-            self.interrupt(StopCause::Stalled.outcome(), Allowance::at_once(self.spec.notice), now);
+            self.interrupt(StopCause::Stalled.outcome(), NoticeAllowance::at_once(self.spec.notice), now);
         }
         self.deliver(clock::now());
         self.log_notices();
@@ -686,7 +686,7 @@ impl Guard {
         {
             stopping.outcome = outcome.clone();
         }
-        self.interrupt(outcome, Allowance::of(stop), now);
+        self.interrupt(outcome, NoticeAllowance::of(stop), now);
     }
 
     fn kill_at(&self) -> Option<Instant> {
@@ -786,7 +786,7 @@ impl Guard {
                 && (self.stopping.is_none() || self.notice.is_pending())
             {
                 let outcome = if self.notice.told_to_end { Outcome::TimedOut } else { outcome };
-                self.stop(outcome, Allowance::at_once(self.spec.notice), clock::now());
+                self.stop(outcome, NoticeAllowance::at_once(self.spec.notice), clock::now());
             }
         }
     }

@@ -20,7 +20,7 @@ use super::checkpoints::share;
 use super::pauses::Pauses;
 use super::remote::Asker;
 use crate::files::{AttemptDir, GuardSpec};
-use crate::status::{self, Status};
+use crate::status::{self, GuardStatus};
 
 /// The pause between two looks is this many times as long as a look, within the bounds below.
 const PAUSE_PER_LOOK: u64 = 100;
@@ -89,7 +89,7 @@ impl Monitor {
             guards: spec.guards(),
             fingerprint: String::new(),
             overdue: None,
-            reported: Status::default(),
+            reported: GuardStatus::default(),
             report_due: Instant(0),
             log_due: Instant(0),
         };
@@ -168,7 +168,7 @@ struct Thread {
     guards: u32,
     fingerprint: String,
     overdue: Option<String>,
-    reported: Status,
+    reported: GuardStatus,
     report_due: Instant,
     log_due: Instant,
 }
@@ -232,7 +232,7 @@ impl Thread {
         let notices = self.overdue.iter().chain(&state.memory).cloned().collect();
         state.has_stalled |= is_silent && self.guards == 1;
         drop(state);
-        let status = Status { notices, note: None, is_silent: is_silent && self.guards > 1 };
+        let status = GuardStatus { notices, note: None, is_silent: is_silent && self.guards > 1 };
         let has_woken = self.reported.is_silent && !status.is_silent;
         if now < self.report_due && !has_woken || status == self.reported && !status.is_silent {
             return;
@@ -245,7 +245,7 @@ impl Thread {
     }
 
     /// Returns whether the whole gang is silent, or None if the report has not arrived.
-    fn send(&mut self, status: &Status) -> Option<bool> {
+    fn send(&mut self, status: &GuardStatus) -> Option<bool> {
         if let Some(asker) = &mut self.asker {
             return asker.confirm(status.message())?.may.map(|may_go_on| !may_go_on);
         } else if *status != self.reported {

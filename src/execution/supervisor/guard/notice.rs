@@ -8,7 +8,7 @@ use starling_protocol::api::StopReason;
 use starling_spool::Saving;
 
 use super::checkpoints::share;
-use super::recipients::Delivery;
+use super::recipients::SignalDelivery;
 use super::site_stops::SELF_REQUEUED;
 use super::{BY_SCHEDULER, Guard, Rank, Stopping, logs, rank};
 use crate::files::{NoticeTo, Stop};
@@ -17,7 +17,7 @@ const SAVE_WAIT_MAX: Span = Span::secs(60);
 
 /// The time that a stop may take.
 #[derive(Debug, Clone, Copy)]
-pub struct Allowance {
+pub struct NoticeAllowance {
     /// The longest wait for a save in progress.
     save: Span,
     /// The longest time from the signal to the kill.
@@ -25,7 +25,7 @@ pub struct Allowance {
     pub total: Span,
 }
 
-impl Allowance {
+impl NoticeAllowance {
     pub(super) fn at_once(notice: Span) -> Self {
         Self { save: Span::ZERO, notice, total: notice }
     }
@@ -63,7 +63,7 @@ struct Pending {
 #[derive(Default)]
 pub(super) struct Notice {
     pending: Option<Pending>,
-    deliveries: Vec<Delivery>,
+    deliveries: Vec<SignalDelivery>,
     /// The early warning was sent.
     pub warned: bool,
     /// The job was told to end, or got SIGTERM as a warning. No exit is a success after that.
@@ -99,19 +99,19 @@ impl Guard {
     pub(super) fn warn(&mut self, now: Instant) {
         // If nobody is there yet who could hear it, the clock says it again.
         if !self.ranks.iter().all(Rank::has_ended) && !self.notice.is_pending() {
-            self.hold(Allowance::within(self.spec.warn_before.unwrap_or(Span::ZERO)).save, None, now);
+            self.hold(NoticeAllowance::within(self.spec.warn_before.unwrap_or(Span::ZERO)).save, None, now);
         }
     }
 
     /// Stops it, unless it has ended by itself while the loop stood still: that must not be run again.
-    pub(super) fn interrupt(&mut self, outcome: Outcome, time: Allowance, now: Instant) {
+    pub(super) fn interrupt(&mut self, outcome: Outcome, time: NoticeAllowance, now: Instant) {
         if self.ranks.is_empty() || !self.ranks.iter().all(Rank::has_ended) || self.notice.told_to_end {
             self.stop(outcome, time, now);
         }
     }
 
     /// Gives notice, once; a later word may only make the end come sooner.
-    pub(super) fn stop(&mut self, outcome: Outcome, time: Allowance, now: Instant) {
+    pub(super) fn stop(&mut self, outcome: Outcome, time: NoticeAllowance, now: Instant) {
         let Some(stopping) = &mut self.stopping else {
             self.stopping = Some(Stopping { outcome, kill_at: now + time.total });
             return self.hold(time.save, Some(time.notice), now);
@@ -138,7 +138,7 @@ impl Guard {
         if self.is_frozen() {
             return;
         }
-        self.notice.deliveries.iter_mut().for_each(Delivery::follow_up);
+        self.notice.deliveries.iter_mut().for_each(SignalDelivery::follow_up);
         let Some(Pending { since, until, notice }) = self.notice.pending else { return };
         let saving = |since| self.monitor.as_ref().and_then(|monitor| monitor.saving(since));
         // A scheduler may have signalled the programs itself, so this is noted while the signal waits too.
@@ -164,7 +164,7 @@ impl Guard {
         if self.notice.warned && foreseen || stopping.outcome == Outcome::Stopped(SELF_REQUEUED.into()) {
             // Its time to save is over.
             if self.ranks.iter().all(|rank| rank.status.is_some()) {
-                self.notice.deliveries.iter().for_each(Delivery::terminate);
+                self.notice.deliveries.iter().for_each(SignalDelivery::terminate);
             }
             return self.notify(Signal::TERM, NoticeTo::All, true);
         }
@@ -187,7 +187,7 @@ impl Guard {
             return self.signal_ranks(signal, to);
         }
         for rank in self.ranks.iter().filter(|rank| rank.status.is_none()) {
-            let delivery = Delivery::send(rank.pid.as_raw_nonzero().get(), signal, is_final);
+            let delivery = SignalDelivery::send(rank.pid.as_raw_nonzero().get(), signal, is_final);
             self.notice.deliveries.extend((is_final && delivery.was_handled()).then_some(delivery));
         }
     }
@@ -195,7 +195,7 @@ impl Guard {
     /// Whether the notice has ended a rank's shell, while the program that it started is still saving.
     pub(super) fn is_saving(&self) -> bool {
         if !self.notice.deliveries.is_empty() {
-            return self.notice.deliveries.iter().any(Delivery::is_awaited);
+            return self.notice.deliveries.iter().any(SignalDelivery::is_awaited);
         }
         let outlived = |rank: &Rank| {
             rank.status.is_some_and(|status| status.signaled()) && test_kill_process_group(rank.pid).is_ok()

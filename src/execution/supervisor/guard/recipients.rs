@@ -125,7 +125,7 @@ impl Node {
 
 /// A notice on its way through a rank's processes.
 #[derive(Debug)]
-pub(super) struct Delivery {
+pub(super) struct SignalDelivery {
     signal: Signal,
     /// The job is to end. Otherwise this is only an early warning, which must not kill its shells.
     is_final: bool,
@@ -155,7 +155,7 @@ pub(super) fn is_handled(leader: i32, signal: Signal) -> bool {
     all.iter().filter(|p| p.group == leader).any(|p| below(&Node::read(p.id, &all, 0), signal))
 }
 
-impl Delivery {
+impl SignalDelivery {
     /// Sends the notice to the rank whose process group has this leader, which must not be reaped yet.
     pub fn send(leader: i32, signal: Signal, is_final: bool) -> Self {
         let all: Vec<Process> = processes::all().into_iter().filter(|process| !process.zombie).collect();

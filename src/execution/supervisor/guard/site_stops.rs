@@ -14,7 +14,7 @@ use starling_model::sbatch::REQUEUE_VARIABLE;
 use starling_model::stop_cause::StopCause;
 use starling_os::clock;
 
-use super::notice::Allowance;
+use super::notice::NoticeAllowance;
 use super::recipients::is_handled;
 use super::{BY_SCHEDULER, Guard};
 use crate::allocation::{
@@ -134,7 +134,7 @@ impl Guard {
     fn plan_limit_stop(&mut self) {
         let Some(state) = self.site.rules.as_ref().and_then(AllocationRules::ask) else { return };
         self.site.limit = self.site_limit(&state).map(|limit| {
-            let usual = Allowance::planned(self.spec.notice).total.min(limit.scale(1, 4));
+            let usual = NoticeAllowance::planned(self.spec.notice).total.min(limit.scale(1, 4));
             let margin = usual.max(self.spec.warn_before.unwrap_or(Span::ZERO).min(limit.scale(1, 2)));
             let outcome = Outcome::Stopped(limit_words(Some(limit), &state.partition));
             LimitStop { at: clock::now() + (state.left.max(margin) - margin), margin, outcome }
@@ -154,12 +154,16 @@ impl Guard {
             if let Some(stop) = self.site.limit.as_ref().filter(|stop| clock::now() + SKEW >= stop.at) {
                 match self.has_nothing_to_save() {
                     true => self.site.limit = None,
-                    false => self.interrupt(stop.outcome.clone(), Allowance::within(stop.margin), now),
+                    false => self.interrupt(stop.outcome.clone(), NoticeAllowance::within(stop.margin), now),
                 }
             }
         }
         if self.stopping.is_none() && self.asked_for_requeue() {
-            self.interrupt(Outcome::Stopped(SELF_REQUEUED.into()), Allowance::at_once(self.spec.notice), now);
+            self.interrupt(
+                Outcome::Stopped(SELF_REQUEUED.into()),
+                NoticeAllowance::at_once(self.spec.notice),
+                now,
+            );
         }
     }
 
@@ -193,7 +197,7 @@ impl Guard {
             rules.and_then(AllocationRules::ask).is_some_and(|s| s.is_preempted && !s.is_completing);
         self.site.is_gang_preempted |= has_grace;
         let (why, notice) = if has_grace { (PREEMPTED, PREEMPTION_NOTICE) } else { (BY_SCHEDULER, notice) };
-        self.stop(Outcome::Stopped(why.into()), Allowance::within(notice), now);
+        self.stop(Outcome::Stopped(why.into()), NoticeAllowance::within(notice), now);
     }
 
     /// Once the programs have ended, replaces their exit code if the site has caused their end.
@@ -208,7 +212,7 @@ impl Guard {
         let requeued = self.asked_for_requeue().then(|| Outcome::Stopped(SELF_REQUEUED.into()));
         if let Some(outcome) = requeued.or_else(|| self.slurms_verdict()).or_else(|| self.ended_for_limit()) {
             self.terminated = true;
-            self.stop(outcome.clone(), Allowance::at_once(self.spec.notice), clock::now());
+            self.stop(outcome.clone(), NoticeAllowance::at_once(self.spec.notice), clock::now());
             self.stopping.iter_mut().for_each(|stopping| stopping.outcome = outcome.clone());
         }
     }

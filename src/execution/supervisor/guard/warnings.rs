@@ -8,7 +8,7 @@ use starling_model::{Outcome, reserved};
 use super::checkpoints::share;
 use super::{Guard, Rank};
 use crate::dataset_stream;
-use crate::status::Status;
+use crate::status::GuardStatus;
 
 impl Guard {
     /// Notes the warnings for the record, and returns them as lines for the log.
@@ -29,7 +29,7 @@ impl Guard {
             // The log has the warnings in any case.
             let _ = self.dir.write_note(&note);
             if self.spec.remote.as_ref().is_some_and(|remote| remote.begin) {
-                self.tell(Status { note: Some(note), ..Status::default() }.message());
+                self.tell(GuardStatus { note: Some(note), ..GuardStatus::default() }.message());
             }
         }
         all.iter().map(|(note, advice)| format!("starling: warning: {note}{advice}\n")).collect()
@@ -50,7 +50,7 @@ impl Guard {
         // The log has the warning in any case.
         let _ = self.dir.write_note(&note);
         if self.spec.remote.is_some() {
-            self.tell(Status { note: Some(note), ..Status::default() }.message());
+            self.tell(GuardStatus { note: Some(note), ..GuardStatus::default() }.message());
         }
     }
 

@@ -9,21 +9,21 @@ use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
 
 use super::selection::{declared, kept};
-use super::unsaved::Baseline;
+use super::unsaved::OutputBaseline;
 use crate::container::ownership::give_to_image_user;
 use crate::isolation::real;
 use crate::workspace::{Workspace, blocking, failed, open_to_any_user};
 
 /// A working folder that the peer may write to.
 #[derive(Clone)]
-pub enum Folder {
+pub enum WorkingFolder {
     /// It was made for the attempt.
     Own(PathBuf),
     /// It is the job's `workdir`, whose newer files must stay as they are.
     User(PathBuf),
 }
 
-impl Folder {
+impl WorkingFolder {
     /// Writes a tree into it.
     pub async fn add(&self, tree: &Hold, for_image: bool) -> Result<(), Error> {
         let (Self::Own(path) | Self::User(path)) = self;
@@ -43,7 +43,7 @@ impl Folder {
 
 impl Workspace {
     /// The job's `workdir`, if the peer may use it and its kept folders with its own rights. The error says why not. Blocks.
-    pub fn user_folder(&self, spec: &JobSpec) -> Result<Folder, String> {
+    pub fn user_folder(&self, spec: &JobSpec) -> Result<WorkingFolder, String> {
         let folder = real(Path::new(spec.workdir.as_deref().unwrap_or_default()));
         if !folder.is_dir() {
             return Err(format!("there is no folder {}", folder.display()));
@@ -66,18 +66,23 @@ impl Workspace {
                 ));
             }
         }
-        Ok(Folder::User(folder))
+        Ok(WorkingFolder::User(folder))
     }
 
     /// Moves any checked-out checkpoint to where the job expects it, and gives the folders to the job's user. All else
     /// must be in them by now.
-    pub async fn finish_folders(&self, start: &StartCommand, folder: Option<Folder>) -> Result<(), Error> {
+    pub async fn finish_folders(
+        &self,
+        start: &StartCommand,
+        folder: Option<WorkingFolder>,
+    ) -> Result<(), Error> {
         let (spool, spec) = (self.spool(start.key), start.spec.clone());
         let commits = matches!(start.restore, Restore::From { job_commits: true, .. });
         let resumes = start.restore.outputs().is_some();
         let runtime = self.container_runtime.clone();
         blocking(move || {
-            let own = if let Some(Folder::Own(folder)) = &folder { Some(folder.clone()) } else { None };
+            let own =
+                if let Some(WorkingFolder::Own(folder)) = &folder { Some(folder.clone()) } else { None };
             let change_owner = |checkpoint: Option<PathBuf>| {
                 let folders: Vec<PathBuf> = own.clone().into_iter().chain(checkpoint).collect();
                 let has_changed = (runtime.as_ref().zip(spec.image.as_ref()))
@@ -94,16 +99,16 @@ impl Workspace {
             }
             let finish = || {
                 let paths = spec.options().checkpoint_paths;
-                if let Some(Folder::User(folder)) = &folder
+                if let Some(WorkingFolder::User(folder)) = &folder
                     && !paths.is_empty()
                 {
                     spool.restore_into_user_folder(folder, &paths)?;
                 }
-                if let Some(Folder::Own(folder) | Folder::User(folder)) = &folder {
+                if let Some(WorkingFolder::Own(folder) | WorkingFolder::User(folder)) = &folder {
                     spool.keep(folder, &paths)?;
                 }
                 let has_code = spec.files.as_ref().is_some_and(|files| files.code.is_some());
-                if !has_code && matches!(folder, Some(Folder::Own(_))) {
+                if !has_code && matches!(folder, Some(WorkingFolder::Own(_))) {
                     spool.create_kept_folders()?;
                 }
                 if commits {
@@ -116,7 +121,7 @@ impl Workspace {
                 if !spec.files.as_ref().is_some_and(|files| files.has_outputs()) {
                     return Ok(());
                 }
-                Baseline::record(&spool, own.clone(), declared(&spec), kept(&spec))
+                OutputBaseline::record(&spool, own.clone(), declared(&spec), kept(&spec))
             };
             finish().map_err(|e| failed("restore the checkpoint from", spool.root(), &e))
         })

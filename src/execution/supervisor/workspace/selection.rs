@@ -31,7 +31,7 @@ pub fn kept(spec: &JobSpec) -> Vec<PathBuf> {
 }
 
 /// What to scan.
-pub struct Selection {
+pub struct OutputSelection {
     pub folder: PathBuf,
     /// If there are none, the files that differ from `code` are the outputs.
     pub paths: Vec<PathBuf>,
@@ -48,7 +48,7 @@ pub struct Selection {
 }
 
 /// The outputs that fit, and the paths that were left out.
-pub struct Selected {
+pub struct SelectedOutputs {
     pub scan: Scan,
     /// Names those that exist in the folder.
     pub note: Option<String>,
@@ -57,7 +57,7 @@ pub struct Selected {
     pub absent: Vec<(PathBuf, SkipReason)>,
 }
 
-impl Selection {
+impl OutputSelection {
     fn base(&self) -> Option<&Manifest> {
         self.code.as_ref().filter(|_| self.paths.is_empty())
     }
@@ -94,7 +94,7 @@ impl Selection {
     }
 
     /// Blocks.
-    pub fn scan(&self) -> Result<Selected, Error> {
+    pub fn scan(&self) -> Result<SelectedOutputs, Error> {
         let scan = self.scan_within(self.limits, self.unnamed_limits)?;
         let (mut lost, mut absent) = (Vec::new(), Vec::new());
         for skipped in scan.skipped().iter().filter(|skipped| skipped.reason.is_loss()) {
@@ -109,7 +109,7 @@ impl Selection {
         }
         let over = lost.iter().find(|(_, reason)| *reason == SkipReason::OverLimit);
         let limit = over.map(|(path, _)| self.limit_words(path)).unwrap_or_default();
-        Ok(Selected {
+        Ok(SelectedOutputs {
             note: note_of(&lost).map(|note| note + &limit),
             is_over_limit: over.is_some(),
             scan,
@@ -161,7 +161,7 @@ pub fn select(
     spec: &JobSpec,
     mut paths: Vec<PathBuf>,
     (limits, unnamed_limits): (Limits, Limits),
-) -> Result<Option<Selection>, Error> {
+) -> Result<Option<OutputSelection>, Error> {
     let (dir, own) = (workspace.attempt(key), workspace.has(key));
     let folder = if own { Some(workspace.files(key)) } else { spec.workdir.as_ref().map(PathBuf::from) };
     let Some(folder) = folder.filter(|_| dir.token_taken()) else { return Ok(None) };
@@ -176,7 +176,7 @@ pub fn select(
     }
     // A folder that was made for the attempt holds only what the job could read. Any other may hold more.
     let readable = if own || paths.is_empty() { Ok(None) } else { workspace.output_permit(spec) };
-    Ok(Some(Selection {
+    Ok(Some(OutputSelection {
         folder,
         code: workspace.code(key).or_else(|error| if paths.is_empty() { Err(error) } else { Ok(None) })?,
         paths: output_files::fill_in(&dir, &paths),

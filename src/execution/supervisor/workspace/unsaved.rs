@@ -19,7 +19,7 @@ use starling_spool::{SPOOL_VARIABLE, Spool, is_diagnostic};
 
 use crate::files::{read_json, write_json_unsynced};
 
-/// Below a spool's root: its [`Baseline`], the files as they were last [`Seen`], and the mark that `setup` has ended.
+/// Below a spool's root: its [`OutputBaseline`], the files as they were last [`Seen`], and the mark that `setup` has ended.
 const BASELINE: &str = "outputs.json";
 const SEEN: &str = "outputs-seen.json";
 const SETUP_ENDED: &str = "job/spool/setup-ended";
@@ -42,7 +42,7 @@ pub fn mark_end_of_setup(run: &mut Run) {
 
 /// The outputs outside an attempt's checkpoint as they were at its start.
 #[derive(Serialize, Deserialize)]
-pub struct Baseline {
+pub struct OutputBaseline {
     folder: PathBuf,
     paths: Vec<PathBuf>,
     kept: Vec<PathBuf>,
@@ -50,7 +50,7 @@ pub struct Baseline {
     versions: Option<BTreeSet<u64>>,
 }
 
-impl Baseline {
+impl OutputBaseline {
     /// Call it just before the start. There is no `folder` if the outputs go to one that outlasts the attempt. Blocks.
     pub fn record(
         spool: &Spool,
@@ -198,11 +198,11 @@ mod tests {
     fn a_table_can_be_written_again_only_once_it_was_seen_rewritten() {
         let [root, work] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let spool = Spool::at(root.path());
-        Baseline::record(&spool, Some(work.path().into()), Vec::new(), Vec::new()).unwrap();
+        OutputBaseline::record(&spool, Some(work.path().into()), Vec::new(), Vec::new()).unwrap();
         for (rows, is_replaceable) in [("1\n", false), ("1\n2\n", false), ("3\n", true)] {
             std::fs::write(work.path().join("preds.csv"), rows).unwrap();
             assert_eq!(
-                Baseline::has_changed(&spool).unwrap().files[0].key.is_some(),
+                OutputBaseline::has_changed(&spool).unwrap().files[0].key.is_some(),
                 is_replaceable,
                 "{rows}"
             );

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use starling_base::{PeerName, Span};
-use starling_model::config::{API_PORT, BackendKind, LISTEN_PORT};
 
 /// `starling incident list`.
 #[derive(Debug, Clone, Args)]

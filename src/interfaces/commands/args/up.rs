@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
-use starling_base::{PeerName, Span};
+use clap::Args;
+use starling_base::PeerName;
 use starling_model::config::{API_PORT, BackendKind, LISTEN_PORT};
 
 /// `starling up`.

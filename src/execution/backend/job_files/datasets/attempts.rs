@@ -17,7 +17,7 @@ use starling_protocol::prefetch::StagedData;
 use starling_supervisor::attempt_keys::parse_key_of;
 use starling_supervisor::dataset_stream::swap_link;
 use starling_supervisor::files::{optional, read_json, write_json};
-use starling_supervisor::node_cache::{Plan, Planned};
+use starling_supervisor::node_cache::{NodeCachePlan, PlannedDataset};
 use starling_supervisor::workspace::{blocking, failed};
 use tokio_util::sync::CancellationToken;
 
@@ -89,7 +89,7 @@ impl Datasets {
             if mode == StageMode::Follow {
                 path = path.map(|_| link);
             } else if !streams {
-                copies.extend(path.clone().map(|path| Planned { tree: dataset.tree, path }));
+                copies.extend(path.clone().map(|path| PlannedDataset { tree: dataset.tree, path }));
             }
             staged.paths.extend(path.map(|path| (dataset.entry.clone(), path)));
             readings.push((reading, held));
@@ -104,7 +104,7 @@ impl Datasets {
         let cache = &self.options.node_cache;
         if let Some(folder) = cache.path.clone().filter(|_| !copies.is_empty()) {
             staged.node_cache =
-                serde_json::to_string(&Plan { folder, bytes: cache.bytes, datasets: copies }).ok();
+                serde_json::to_string(&NodeCachePlan { folder, bytes: cache.bytes, datasets: copies }).ok();
         }
         Ok(staged)
     }

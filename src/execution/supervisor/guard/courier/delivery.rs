@@ -17,13 +17,13 @@ use super::{Courier, Milestones, SEND_PATIENCE, patiently};
 use crate::channel::{OutputsReport, Transfers};
 use crate::guard::remote::What;
 use crate::workspace::Workspace;
-use crate::workspace::selection::{Selection, select};
+use crate::workspace::selection::{OutputSelection, select};
 
 /// Marks an attempt's folder once the peer has all that the rank wrote.
 const SENT: &str = "sent";
 
 /// The files of one rank that has started.
-pub struct Delivery {
+pub struct FileDelivery {
     pub workspace: Workspace,
     /// The rank's name at the agent's local backend.
     pub key: AttemptKey,
@@ -65,7 +65,7 @@ fn persistently<T>(work: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
     }
 }
 
-impl Delivery {
+impl FileDelivery {
     /// The thread ends when everything is sent, or when the peer has forgotten the attempt. Blocks briefly.
     pub fn start(mut self) -> anyhow::Result<thread::JoinHandle<()>> {
         let dir = self.workspace.attempt(self.key);
@@ -142,7 +142,7 @@ impl Delivery {
             // In the user's own folder, nothing tells this job's files from those of others.
             Some(selection) if selection.paths.is_empty() && selection.code.is_none() => Ok(true),
             Some(selection) => {
-                courier.send_selection(Selection { with_times: self.transfers.with_times, ..selection })
+                courier.send_selection(OutputSelection { with_times: self.transfers.with_times, ..selection })
             }
             None => Err(anyhow::anyhow!("its working folder is gone")),
         }

@@ -31,8 +31,8 @@ use super::{logs, pod};
 use crate::channel;
 use crate::channel::{OutputsReport, TransferNews, TransferReport, Transfers};
 use crate::files::{AttemptDir, GuardSpec, read_json, write_json_unsynced};
-use crate::workspace::selection::Selection;
-use crate::workspace::unsaved::Baseline;
+use crate::workspace::selection::OutputSelection;
+use crate::workspace::unsaved::OutputBaseline;
 
 /// Tells the child which [`Step`] to take.
 pub const STEP_VARIABLE: &str = "STARLING_GUARD_TRANSFER";
@@ -244,7 +244,12 @@ impl Courier {
             }
             spool.restored()?;
             if is_own || !self.transfers.outputs.is_empty() {
-                Baseline::record(&spool, Some(workdir.clone()), self.transfers.outputs.clone(), self.kept())?;
+                OutputBaseline::record(
+                    &spool,
+                    Some(workdir.clone()),
+                    self.transfers.outputs.clone(),
+                    self.kept(),
+                )?;
             }
         }
         self.fetch_datasets()?;
@@ -285,7 +290,7 @@ impl Courier {
             Some(_) if outputs.is_empty() => Some(read()?),
             _ => read().ok(),
         };
-        let selection = Selection {
+        let selection = OutputSelection {
             folder: self.spec.workdir.clone(),
             paths: super::output_files::fill_in(&self.dir, outputs),
             code,
@@ -299,7 +304,7 @@ impl Courier {
     }
 
     /// Returns whether the peer has every selected file.
-    fn send_selection(&self, mut selection: Selection) -> anyhow::Result<bool> {
+    fn send_selection(&self, mut selection: OutputSelection) -> anyhow::Result<bool> {
         let Transfers { outputs, limits, unnamed_limits, .. } = &self.transfers;
         // In a gang, another rank may have written the named path.
         let alone = self.spec.remote.as_ref().is_none_or(|line| line.part.is_empty());

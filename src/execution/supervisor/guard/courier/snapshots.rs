@@ -16,7 +16,7 @@ use super::{Courier, PAUSE, SEND_PATIENCE, outlasting, patiently};
 use crate::channel::{SnapshotPart, TransferReport, Verdict};
 use crate::guard::logs;
 use crate::guard::remote::What;
-use crate::workspace::unsaved::Baseline;
+use crate::workspace::unsaved::OutputBaseline;
 
 /// How often the spool is looked at, and how often the peer is asked while a commit is not durable.
 const LOOK_EVERY: Span = Span::millis(100);
@@ -171,7 +171,7 @@ impl Courier {
 
     fn send_snapshot(&self, snapshot: &Spooled, patience: Span) -> Result<(), Error> {
         let Some(checkpoints) = &self.transfers.checkpoints else { return Ok(()) };
-        let unsaved = self.spool().and_then(|spool| Baseline::has_changed(&spool));
+        let unsaved = self.spool().and_then(|spool| OutputBaseline::has_changed(&spool));
         let unsaved_outputs = unsaved.as_ref().map(|unsaved| unsaved.kind);
         lock(&self.state).unsaved_files = unsaved.map(|unsaved| unsaved.files);
         let (scan, peer) = (snapshot.scan(checkpoints.settings.limits)?, self.connect()?);

@@ -47,7 +47,7 @@ use crate::proxy_head::{PROXY_HEAD_BYTES_MAX, ProxyHead};
 /// A proxied request must begin to be answered within this.
 const PROXY_PATIENCE: Span = Span::secs(20);
 
-pub(super) struct NodeParts {
+pub(super) struct DaemonParts {
     pub core: CoreHandle,
     pub net: Net,
     pub mesh: Mesh,
@@ -83,15 +83,15 @@ pub(super) struct NodeParts {
 }
 
 /// A running peer.
-pub struct Node {
+pub struct DaemonHandle {
     /// A trait object, or the compiler proves for every async method anew that all the parts are `Sync`.
-    parts: Box<dyn std::ops::Deref<Target = NodeParts> + Send + Sync>,
+    parts: Box<dyn std::ops::Deref<Target = DaemonParts> + Send + Sync>,
     draining: Arc<std::sync::atomic::AtomicBool>,
     /// Events and audit entries are written down.
     seen: std::sync::atomic::AtomicBool,
 }
 
-impl Node {
+impl DaemonHandle {
     fn is_witness(&self) -> bool {
         self.members().iter().any(|m| m.witness && m.name == *self.parts.identity.name())
     }
@@ -101,7 +101,7 @@ impl Node {
         self.parts.members.list().entry(&self.about().name).is_some_and(|entry| entry.generation > 1)
     }
 
-    pub(super) fn new(parts: NodeParts) -> Self {
+    pub(super) fn new(parts: DaemonParts) -> Self {
         let draining = Arc::new(parts.drain.draining.into());
         Self { parts: Box::new(Box::new(parts)), draining, seen: Default::default() }
     }
@@ -169,7 +169,7 @@ impl Node {
 }
 
 #[async_trait]
-impl PeerHandle for Node {
+impl PeerHandle for DaemonHandle {
     fn about(&self) -> SelfInfo {
         let parts = &self.parts;
         SelfInfo {
