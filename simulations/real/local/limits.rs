@@ -132,6 +132,9 @@ async fn an_impossible_job_says_why() {
         Outcome::NotStarted(why) => assert!(why.contains(word), "{why}"),
         other => panic!("{other:?}"),
     };
+    let mut garbled = script("exit 0");
+    garbled.env.insert("STARLING_OPTIONS".into(), "{".into());
+    not_started(run(&*machine.backend, &mut ear, key(99), garbled).await, "cannot be decoded");
     let mut lost = script("exit 0");
     lost.workdir = Some("/no/such/folder".into());
     not_started(run(&*machine.backend, &mut ear, key(1), lost).await, "/no/such/folder");
