@@ -87,3 +87,28 @@ fn a_paused_job_that_moves_to_an_unfit_cluster_causes_no_storm_of_requests() {
 fn a_peer_may_leave_with_outputs_that_a_later_attempts_tree_includes() {
     holds(&run(7_090_011_173, &Fixed::only(Mix::draw_up_to(7_090_011_173, Form::Pause).forms())));
 }
+
+#[test]
+fn a_removal_verifies_copies_whose_new_holder_was_never_announced() {
+    holds(&run(7_100_001_838, &Fixed::only(Mix::draw_up_to(7_100_001_838, Form::Pause).forms())));
+}
+
+#[test]
+fn a_removal_replaces_copies_whose_new_holder_was_never_announced() {
+    holds(&run(7_100_003_010, &Fixed::only(Mix::draw_up_to(7_100_003_010, Form::Pause).forms())));
+}
+
+#[test]
+fn a_removal_learns_where_the_groups_of_a_waiting_job_have_moved() {
+    holds(&run(7_100_004_244, &Fixed::only(Mix::draw_up_to(7_100_004_244, Form::Pause).forms())));
+}
+
+#[test]
+fn limits_in_a_quota_record_that_has_lost_are_not_acknowledged() {
+    holds(&run(7_200_002_804, &Fixed::only(Mix::draw_up_to(7_200_002_804, Form::Pause).forms())));
+}
+
+#[test]
+fn a_recovered_array_may_have_lost_its_cancel() {
+    holds(&run(7_200_001_339, &Fixed::only(Mix::draw_up_to(7_200_001_339, Form::Pause).forms())));
+}

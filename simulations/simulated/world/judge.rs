@@ -427,6 +427,15 @@ impl World {
         match first.state {
             JobState::Succeeded if finished => seen.succeeded += 1,
             JobState::Cancelled if job.cancelled => seen.cancelled += 1,
+            // The surviving copy of an array may lack the cancel that has reached some of its jobs.
+            JobState::Failed
+                if job.cancelled
+                    && spec.array.is_some()
+                    && first.cancel.is_none()
+                    && self.membership.rebuilt.contains(&id) =>
+            {
+                seen.cancelled += 1
+            }
             JobState::Failed | JobState::Cancelled if self.may_end_early(spec, id, Some(first)) => {
                 seen.cancelled += 1
             }

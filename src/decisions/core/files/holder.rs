@@ -41,7 +41,7 @@ const SALVAGE_WITHIN: Span = Span::secs(60);
 /// The records that list this disk, or may.
 #[derive(Debug, Default)]
 pub(super) struct Holder {
-    records: BTreeMap<RecordKey, Followed>,
+    pub records: BTreeMap<RecordKey, Followed>,
     queue: BTreeSet<(Instant, RecordKey)>,
     in_flight: usize,
     /// Records without a pin so far.
@@ -129,12 +129,6 @@ impl Holder {
     /// A copy of each of these records has failed a requested verification.
     pub fn doubt(&mut self, records: Vec<RecordKey>) {
         self.unsound.extend(records.into_iter().filter(|key| self.records.contains_key(key)));
-    }
-
-    /// The pinned trees that one of these members may hold too. A record that is short of copies may have got new holders.
-    pub fn trees_shared_with(&self, peers: &BTreeSet<PeerName>) -> impl Iterator<Item = TreeId> {
-        let shared = |f: &&Followed| f.short || f.partners.is_empty() || !f.partners.is_disjoint(peers);
-        self.records.values().filter(shared).flat_map(|followed| followed.row.pins.values().copied())
     }
 
     /// Pins what a chosen value lists for this disk, and goes on from a fresh read.
@@ -453,7 +447,8 @@ impl Holder {
 #[cfg(test)]
 mod tests {
     use starling_base::Bytes;
-    use starling_model::files::{Role, Tree, holders::Plan};
+    use starling_model::files::holders::Plan;
+    use starling_model::files::{Role, Tree};
     use starling_model::record::Refused;
     use starling_protocol::value::Value;
 

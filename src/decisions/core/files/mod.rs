@@ -184,9 +184,7 @@ impl Files {
         match request.action {
             CensusAction::Verify => self.verification.add(cx, self.pins.trees()),
             CensusAction::Evacuate if !request.without.contains(&cx.cfg.name) => {
-                if self.verification.is_new_removal(cx.now.mono, &request.without) {
-                    self.verification.add(cx, self.holder.trees_shared_with(&request.without));
-                }
+                self.verification.prepare_removal(cx, &mut self.holder, &request.without);
                 return self.unverified();
             }
             _ => {}
@@ -325,6 +323,7 @@ impl Files {
         }
         match purpose {
             FilesPurpose::Hold(key) => {
+                self.verification.on_read(cx, &self.holder, key, result);
                 let before = cx.out.len();
                 self.holder.on_result(cx, &mut self.pins, &self.accounts, key, result);
                 let deleted = cx.out[before..].iter().filter_map(|output| match output {

@@ -5,8 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_base::{Instant, PeerName, Span, TreeId};
 use starling_protocol::api::Output;
 use starling_protocol::data::DataCommand;
+use starling_protocol::message::RecordKey;
 
+use super::Subject;
+use super::holder::Holder;
 use crate::context::Context;
+use crate::register::proposer::OpResult;
 
 /// The most trees that the data service is asked about at once.
 const IN_FLIGHT_MAX: usize = 8;
@@ -17,20 +21,47 @@ const REMOVAL_EXPIRES: Span = Span::secs(60);
 pub(super) struct Verification {
     waiting: BTreeSet<TreeId>,
     in_flight: BTreeSet<TreeId>,
+    /// The records that are read again for a removal, because the hint of a new holder may have been lost.
+    unread: BTreeSet<RecordKey>,
     /// When each member's removal was last heard of.
     removals: BTreeMap<PeerName, Instant>,
 }
 
 impl Verification {
-    /// The number of trees that have yet to be read.
+    /// The number of trees and records that have yet to be read.
     pub fn left(&self) -> usize {
-        self.waiting.len() + self.in_flight.len()
+        self.waiting.len() + self.in_flight.len() + self.unread.len()
     }
 
-    /// Notes that these members are being removed, and returns whether that is news.
-    pub fn is_new_removal(&mut self, now: Instant, leaving: &BTreeSet<PeerName>) -> bool {
+    /// Verifies the copies that these members may hold too, once for each removal.
+    pub fn prepare_removal(&mut self, cx: &mut Context, holder: &mut Holder, leaving: &BTreeSet<PeerName>) {
+        let now = cx.now.mono;
         self.removals.retain(|_, heard| now.since(*heard) < REMOVAL_EXPIRES);
-        leaving.iter().filter(|peer| self.removals.insert((*peer).clone(), now).is_none()).count() > 0
+        if leaving.iter().filter(|peer| self.removals.insert((*peer).clone(), now).is_none()).count() == 0 {
+            return;
+        }
+        for (key, followed) in &holder.records {
+            let is_changing = followed.short || followed.due.is_none() || followed.partners.is_empty();
+            if is_changing || !followed.partners.is_disjoint(leaving) {
+                self.add(cx, followed.row.pins.values().copied());
+            } else {
+                self.unread.insert(*key);
+            }
+        }
+        holder.wake(cx, self.unread.iter().copied());
+    }
+
+    /// Verifies such a record's copies too, unless it has no holders that this disk did not know of.
+    pub fn on_read(&mut self, cx: &mut Context, holder: &Holder, key: RecordKey, result: &OpResult) {
+        let Some(followed) = self.unread.take(&key).and_then(|key| holder.records.get(&key)) else { return };
+        let record = if let OpResult::Value { value, .. } = result { Subject::of(value) } else { None };
+        let has_new_holder = |tree: &TreeId| {
+            record.is_none_or(|record| {
+                let mut copies = record.files().copies().filter(|(stored, _)| stored.tree.id == *tree);
+                copies.any(|(_, copy)| !followed.partners.contains(&copy.holder.peer))
+            })
+        };
+        self.add(cx, followed.row.pins.values().copied().filter(has_new_holder));
     }
 
     pub fn add(&mut self, cx: &mut Context, trees: impl Iterator<Item = TreeId>) {

@@ -400,6 +400,13 @@ impl Quota {
             OpResult::Value { refused: Some(why), .. } => {
                 ClientResponse::Error(ClientError::Refused(Refused::Quota(why.to_string())))
             }
+            OpResult::Value { value: Value::Ledger(ledger), .. }
+                if self.cards.get(&tenant).is_some_and(|known| known.id() < Card::of(&ledger).id()) =>
+            {
+                let why =
+                    format!("another peer has made a quota for tenant {tenant} at the same time: try again");
+                ClientResponse::Error(ClientError::Refused(Refused::Quota(why)))
+            }
             OpResult::Value { value: Value::Ledger(ledger), .. } => {
                 let (card, here) = (Card::of(&ledger), self.spend_report(usage, &tenant));
                 let report = TenantReport { card, ledger: Some(*ledger), here };

@@ -319,6 +319,14 @@ impl<P> Counter<'_, P> {
                 self.found.census.leases += u64::from(self.names(&homes));
                 self.endangers(&homes, 1);
             }
+            // It may have moved without this peer's knowledge.
+            if self.request.action == CensusAction::Evacuate
+                && self.names(&homes)
+                && self.found.suspects.len() < SUSPECTS_MAX
+                && !self.proposer.lines.contains_key(&key)
+            {
+                self.found.suspects.push(origin.clone());
+            }
             if stranded(&self.rest, &homes) {
                 let seed = || parent.child(rank).or_else(|| parent.group(rank)).map(Value::job);
                 self.candidate(|| Some(Candidate { key, origin, generation, seed: Some(seed()?) }));
