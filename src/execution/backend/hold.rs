@@ -10,6 +10,7 @@ use starling_protocol::api::{AttemptKey, StopReason};
 use starling_supervisor::files::{Binding, Stop};
 use starling_supervisor::guard::notice::NoticeAllowance;
 use starling_supervisor::guard::remote::Answer;
+use starling_supervisor::unpausable::Unpausable;
 use tokio::sync::Notify;
 
 /// How long the core's word holds that an unreachable attempt could be replaced. It is asked again every 10 s.
@@ -119,7 +120,7 @@ pub struct Outbox<A> {
     /// There is something.
     pub changed: Notify,
     /// For `doctor`.
-    pub unpausable: starling_supervisor::unpausable::Unpausable,
+    pub unpausable: Unpausable,
     events: Mutex<VecDeque<BackendEvent>>,
     acts: Mutex<VecDeque<A>>,
     wakes: Mutex<Vec<AttemptKey>>,

@@ -6,6 +6,7 @@ use std::path::Path;
 use starling_model::check::{Check, Verdict};
 use starling_model::config::{IsolationConfig, IsolationMethod, IsolationMode, JobsConfig};
 use starling_supervisor::environment::Env;
+use starling_supervisor::isolation::stable_paths;
 use starling_supervisor::isolation::stable_paths::{CONSEQUENCE, WORKDIR};
 use starling_supervisor::job_cache::{CacheShare, JobCache};
 use starling_supervisor::site_variables;
@@ -98,7 +99,7 @@ impl Provider {
     ) -> Vec<Check> {
         let problem = match self.obstacle(isolation, false) {
             Some(why) => Some((why.to_owned(), "Remove that setting from the configuration.")),
-            None => starling_supervisor::isolation::stable_paths::try_out(binary, folder).err().map(|why| {
+            None => stable_paths::try_out(binary, folder).err().map(|why| {
                 let advice = "Allow user namespaces, as docs/how-to/isolation.md explains. If they are allowed, create \
                               an empty folder /starling. Jobs with an image are not affected.";
                 (format!("this machine refuses the mounts ({why}){caveat}"), advice)

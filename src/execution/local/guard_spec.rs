@@ -18,11 +18,12 @@ use starling_supervisor::environment::{Env, INHERITED, SHELL, common_env, inheri
 use starling_supervisor::files::{GuardSpec, RankSpec};
 use starling_supervisor::gpus::Device;
 use starling_supervisor::gpus::access::GpuAssignment;
+use starling_supervisor::guard::init;
 use starling_supervisor::isolation::stable_paths::StablePaths;
 use starling_supervisor::isolation::{ContainerMounts, Isolation, view};
 use starling_supervisor::sampling::Sampling;
 use starling_supervisor::workspace::Workspace;
-use starling_supervisor::{batch_script, container, job_cache, site_variables};
+use starling_supervisor::{attempt_keys, batch_script, container, environment, job_cache, site_variables};
 
 use super::LocalConfig;
 
@@ -47,7 +48,7 @@ pub struct AttemptHost<'a> {
 impl AttemptHost<'_> {
     /// What the attempt's folders are named after. Under an agent, each rank has its own.
     fn folder_key(&self, command: &StartCommand) -> AttemptKey {
-        starling_supervisor::attempt_keys::parse_key_of(self.dir).unwrap_or(command.key)
+        attempt_keys::parse_key_of(self.dir).unwrap_or(command.key)
     }
 }
 
@@ -161,7 +162,7 @@ fn rank_spec(
         set(&mut env, name, value);
     }
     if let Some(warning) = gpus.warning(spec.image.is_some()) {
-        starling_supervisor::environment::add_warning(&mut env, warning);
+        environment::add_warning(&mut env, warning);
     }
     if devices.is_none() {
         set(&mut env, "STARLING_GPUS_VIRTUAL", 1);
@@ -223,7 +224,7 @@ fn rank_spec(
         mounts.writable.extend_from_slice(common.cache);
     }
     add_init(spec, runtime, &binary, &mut argv, &mut env);
-    if env.iter().any(|(name, _)| name == starling_supervisor::guard::init::COMMAND_VARIABLE) {
+    if env.iter().any(|(name, _)| name == init::COMMAND_VARIABLE) {
         options.extend(container::tether::mount(host.dir));
         options.push(entry_point::REPORTED_STOP.into());
     } else {
@@ -276,7 +277,7 @@ fn add_init(spec: &JobSpec, runtime: &Path, binary: &[binary::Mount], argv: &mut
         return;
     }
     let own = argv.clone();
-    starling_supervisor::guard::init::wrap(argv, env);
+    init::wrap(argv, env);
     call_loader(argv, binary);
     if *argv != own && has_shell {
         // A daemon that does not see one of the peer's files mounts an empty folder in its place.

@@ -22,7 +22,8 @@ use starling_supervisor::dataset_stream::ENDED_EARLY;
 use starling_supervisor::files::{AttemptDir, Binding, Ended, Stop};
 use starling_supervisor::isolation::Isolation;
 use starling_supervisor::lease::Lease;
-use starling_supervisor::{container, environment, files, guard, limits, secrets};
+use starling_supervisor::unpausable::Unpausable;
+use starling_supervisor::{cgroup, container, environment, files, guard, limits, secrets, unpausable};
 use tokio::sync::Notify;
 
 use super::guard_spec::guard_spec;
@@ -50,7 +51,7 @@ pub struct Keeper {
     pub(super) config: LocalConfig,
     pub(super) isolation: Arc<Isolation>,
     pub(super) provider: Provider,
-    pub(super) unpausable: starling_supervisor::unpausable::Unpausable,
+    pub(super) unpausable: Unpausable,
     pub(super) enforces_requests: bool,
     /// Wakes the watcher: there are events.
     pub(super) changed: Notify,
@@ -241,7 +242,7 @@ impl Keeper {
             Ok(child) => {
                 // Otherwise another guard is about to migrate a rank anyway.
                 if self.config.cgroups && lock(&self.live).values().all(|live| live.announced) {
-                    starling_supervisor::cgroup::prepare_migration(child.id());
+                    cgroup::prepare_migration(child.id());
                 }
                 lock(&self.live).insert(key, Live { child: Some(child), ..Live::default() });
             }
@@ -413,7 +414,7 @@ impl Keeper {
             }
             self.say(BackendEvent::Started { key, at: started.at });
         }
-        if let Some(why) = starling_supervisor::unpausable::reason(&dir) {
+        if let Some(why) = unpausable::reason(&dir) {
             self.say(self.unpausable.note(key, &why));
         }
         // Whether the guard lives is asked first: the last thing that it does is to write the end.

@@ -6,6 +6,7 @@
 //!
 //! `keeper.rs` starts the guards with a `guard_spec.rs`. `discovery.rs`, `health.rs` and `late_gpus.rs` find and check
 //! GPUs.
+#![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod discovery;
@@ -26,7 +27,9 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use starling_backend::common_spec::LogLimits;
-use starling_backend::{Backend, Discovery};
+use starling_backend::provisions::Provider;
+use starling_backend::pull::PullProgress;
+use starling_backend::{Backend, Discovery, pull};
 use starling_base::{Bytes, ContactId, Instant, PeerName, Span, lock};
 use starling_model::NodeCapacity;
 use starling_model::check::Check;
@@ -37,14 +40,17 @@ use starling_os::supervisor::essential;
 use starling_os::task::{self, SpawnBoxed};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::connections::Connector;
+use starling_supervisor::gpus::{power, xid};
 use starling_supervisor::inside::Target;
 use starling_supervisor::inside::entrance::Entrance;
 use starling_supervisor::isolation::Policy;
+use starling_supervisor::job_cache::JobCache;
 use starling_supervisor::replica::Stream;
 use starling_supervisor::replica::port::Program;
 use starling_supervisor::secrets::SecretSource;
 use starling_supervisor::workspace::Workspace;
-use starling_supervisor::{guard, inside};
+use starling_supervisor::{connections, extension, gpus, guard, inside, sampling, unpausable};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -159,7 +165,7 @@ impl LocalBackend {
     }
 
     #[doc(hidden)]
-    pub fn provider(&self) -> &starling_backend::provisions::Provider {
+    pub fn provider(&self) -> &Provider {
         &self.keeper.provider
     }
 
@@ -219,10 +225,7 @@ impl Backend for LocalBackend {
                 keeper.provider.checks(&config.isolation.config, &config.self_exe, &config.attempts(), "");
             checks.extend(keeper.check_limits());
             checks.extend(keeper.check_removals());
-            checks.extend(
-                starling_supervisor::unpausable::check_machine(config.cgroups)
-                    .or_else(|| keeper.unpausable.check()),
-            );
+            checks.extend(unpausable::check_machine(config.cgroups).or_else(|| keeper.unpausable.check()));
             checks
         };
         let (checks, runtime) =
@@ -234,16 +237,14 @@ impl Backend for LocalBackend {
         &self,
         image: &str,
         _every_node: bool,
-        progress: starling_backend::pull::PullProgress<'_>,
+        progress: PullProgress<'_>,
     ) -> Result<(), String> {
         let runtime =
             self.keeper.runtime.program().ok_or("neither podman nor docker is installed at this cluster")?;
         self.keeper.isolation.check_prefetch(image)?;
         let login = self.secrets.get().filter(|source| source.has_registry_login());
         let login = login.map(|source| (&**source, self.keeper.config.state_dir.as_path()));
-        starling_backend::pull::pull(&runtime, image, login, progress)
-            .await
-            .inspect(|()| self.images.note(image, true))
+        pull::pull(&runtime, image, login, progress).await.inspect(|()| self.images.note(image, true))
     }
 
     fn images(&self) -> Option<tokio::sync::watch::Receiver<Vec<starling_model::report::Item>>> {
@@ -256,7 +257,7 @@ impl Backend for LocalBackend {
 
     fn versions(&self) -> starling_model::drivers::Versions {
         let devices = self.keeper.slots.get().map(health::Slots::devices).unwrap_or_default();
-        devices.first().map(|device| starling_supervisor::gpus::versions(device.vendor)).unwrap_or_default()
+        devices.first().map(|device| gpus::versions(device.vendor)).unwrap_or_default()
     }
 
     fn topologies(&self) -> std::collections::BTreeMap<String, starling_model::topology::Topology> {
@@ -305,8 +306,7 @@ impl Backend for LocalBackend {
     async fn extend_grace(&self, key: AttemptKey, grace: starling_base::Span) {
         let keeper = self.keeper.clone();
         // The core repeats it.
-        let _ = task::spawn_blocking(move || starling_supervisor::extension::grant([keeper.dir(key)], grace))
-            .await;
+        let _ = task::spawn_blocking(move || extension::grant([keeper.dir(key)], grace)).await;
     }
 
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
@@ -326,7 +326,7 @@ impl Backend for LocalBackend {
     }
 
     fn cap_power(&self, watts: Option<u32>) -> Result<bool, String> {
-        starling_supervisor::gpus::power::set_cap(watts).map(|()| true)
+        power::set_cap(watts).map(|()| true)
     }
 
     fn nodes(&self) -> Vec<NodeStatus> {
@@ -343,11 +343,11 @@ impl Backend for LocalBackend {
     }
 
     fn repaired(&self, _node: &str) {
-        starling_supervisor::gpus::xid::forget();
+        xid::forget();
     }
 
     fn samples(&self, key: AttemptKey) -> Option<Samples> {
-        starling_supervisor::sampling::read([self.keeper.dir(key).file(starling_supervisor::sampling::FILE)])
+        sampling::read([self.keeper.dir(key).file(sampling::FILE)])
     }
 
     async fn shutdown(&self) {
@@ -380,17 +380,13 @@ impl Backend for LocalBackend {
         entrance.open(rank as usize, target).await
     }
 
-    fn serve_connections(&self, connector: Arc<dyn starling_supervisor::connections::Connector>) {
+    fn serve_connections(&self, connector: Arc<dyn Connector>) {
         let config = &self.keeper.config;
-        let listen = starling_supervisor::connections::listen_locally(
-            config.news(),
-            config.attempts(),
-            connector.clone(),
-        );
+        let listen = connections::listen_locally(config.news(), config.attempts(), connector.clone());
         self.tasks.spawn_on(self.stop.clone().run_until_cancelled_owned(listen), connector.runtime());
     }
 
-    fn job_cache(&self) -> Option<starling_supervisor::job_cache::JobCache> {
+    fn job_cache(&self) -> Option<JobCache> {
         self.keeper.provider.cache().cloned()
     }
 

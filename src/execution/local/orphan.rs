@@ -15,6 +15,8 @@ use starling_supervisor::container::removal::Containers;
 use starling_supervisor::files::{AttemptDir, Ended, GuardSpec, Guarded};
 use starling_supervisor::guard::reaper;
 use starling_supervisor::heartbeat;
+use starling_supervisor::isolation::short_tmp;
+use starling_supervisor::limits::Limits;
 
 /// Scans of all processes that must find nothing, one after another: a scan is no snapshot, and a process
 /// that forks and exits meanwhile may be missed by one.
@@ -108,12 +110,12 @@ fn end_tree(dir: &AttemptDir, spec: &GuardSpec, guarded: &Guarded, removals: &Re
     if let Some(cgroup) = &cgroup {
         cgroup.remove();
     }
-    starling_supervisor::limits::Limits::remove(spec);
+    Limits::remove(spec);
     Ok(outlived)
 }
 
 fn write(dir: &AttemptDir, outcome: Outcome, ran_until_now: bool) -> io::Result<Ended> {
-    starling_supervisor::isolation::short_tmp::remove(dir.path());
+    short_tmp::remove(dir.path());
     let started_at = dir.started()?.map(|s| s.at);
     let at = if ran_until_now { clock::wall() } else { heartbeat::last_sign([dir], started_at) };
     let ended = Ended { outcome, started_at, at, output_lost: 0 };

@@ -13,9 +13,11 @@ use starling_supervisor::guard::remote::NAME_FILE;
 pub struct RemoteRank {
     /// The attempt, as the peer and the job know it.
     pub key: AttemptKey,
+    /// Its number in the gang.
     pub rank: u32,
     /// The name under which the guard asks for the right to run.
     pub guard: String,
+    /// How its guard reaches the peer.
     pub line: Remote,
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use starling_backend::AgentDisks;
 use starling_base::share::WHOLE_SHARE;
 use starling_base::text::{WORDS_MAX, words};
 use starling_base::{Bytes, CompactCollect, CompactSort, Instant, Span, lock};
@@ -104,7 +105,7 @@ impl Nodes {
 }
 
 #[async_trait::async_trait]
-impl starling_backend::AgentDisks for Keeper {
+impl AgentDisks for Keeper {
     fn watch(&self) -> watch::Receiver<Vec<NodeDisk>> {
         let nodes = &lock(&self.state).nodes;
         let mut receiver = nodes.disks.told.subscribe();

@@ -15,10 +15,11 @@ use starling_supervisor::channel::{AGENT_PROTOCOL, Transfers};
 use starling_supervisor::files::{AttemptDir, sync, write_json};
 use starling_supervisor::group_addresses::AddressSource;
 use starling_supervisor::guard::remote::{Answer, Question, What};
+use starling_supervisor::replica::tunnel;
 use starling_supervisor::replica::tunnel::Tunnels;
 use starling_supervisor::secrets::SecretSource;
 use starling_supervisor::status::GuardStatus;
-use starling_supervisor::{channel, extension, inside, status};
+use starling_supervisor::{attempt_keys, channel, extension, inside, status};
 
 use super::attempt::{Attempt, RankEnd};
 use super::keeper::{BEGUN, Keeper, KeeperState, log_failure};
@@ -45,7 +46,7 @@ impl Keeper {
         };
         match self.tunnels.enter((key, rank), target, || check().map(drop), || self.out.wake(key)).await {
             // The rank has started over this connection, so no setting is to blame.
-            Err(error) if error.to_string() == starling_supervisor::replica::tunnel::NO_CONNECTION => {
+            Err(error) if error.to_string() == tunnel::NO_CONNECTION => {
                 Err(io::Error::new(error.kind(), check()?))
             }
             entered => entered,
@@ -201,8 +202,7 @@ impl RemoteAttempts for Keeper {
     /// A rank writes with its own token. An agent reads with its credential what its ranks and prefetches need.
     fn authorize(&self, token: &str, tree: TreeId, writes: bool) -> Option<Limits> {
         if writes {
-            let (ranks, _) =
-                self.plan(starling_supervisor::attempt_keys::parse_key(token.rsplit_once('.')?.0)?)?;
+            let (ranks, _) = self.plan(attempt_keys::parse_key(token.rsplit_once('.')?.0)?)?;
             let key =
                 (0..ranks).find_map(|rank| channel::verify(token, |key| self.rank_secret(key, rank)))?;
             return self.remote().allows(key, tree, true);

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::{fs, io};
 
 use starling_backend::hold::{Outbox, Renewals};
+use starling_backend::job_files::Trees;
 use starling_backend::remote;
 use starling_backend::remote::{FileServer, RemoteAttempts};
 use starling_base::{CompactCollect, Instant, Span, WallTime, lock};
@@ -16,6 +17,7 @@ use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
 use starling_protocol::data::Restore;
 use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::attempt_keys::attempts_to_adopt;
+use starling_supervisor::extension;
 use starling_supervisor::files::{
     AttemptDir, Binding, Ended, Started, Stop, optional, read_json, sync, write_json,
 };
@@ -235,7 +237,7 @@ impl Keeper {
         };
         let port = (rand::random_range(MASTER_PORTS)..MASTER_PORTS.end).chain(MASTER_PORTS).find(is_free);
         // Each agent chooses its own folders, and waits for the peer for as long as it takes.
-        let plan = |trees: &Arc<dyn starling_backend::job_files::Trees>| {
+        let plan = |trees: &Arc<dyn Trees>| {
             remote::plan(start, &**trees, &self.files.certificate, Path::new(""), Span::ZERO)
         };
         let work = Work {
@@ -359,8 +361,7 @@ impl Keeper {
     /// Whether silent machines may still bring back the attempt, its result or its last checkpoint.
     fn is_worth_keeping(&self, key: AttemptKey, attempt: &Attempt) -> bool {
         // The core grants this when no other cluster could run the job.
-        let is_confined =
-            || starling_supervisor::extension::read(&self.dir(key)).is_ok_and(|g| g == Some(Span::FOREVER));
+        let is_confined = || extension::read(&self.dir(key)).is_ok_and(|g| g == Some(Span::FOREVER));
         attempt.may_go_on() && (pause::limit(&attempt.kept.work.spec).is_some() || is_confined())
     }
 

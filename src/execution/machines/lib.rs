@@ -5,6 +5,7 @@
 //!
 //! - At the peer, `attempt.rs` has the rules, `fleet.rs` admits machines, and `disks.rs` follows their disks.
 //! - `agent/` drives a local backend on each machine, and `protocol.rs` is what the two ends say.
+#![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub(crate) mod addresses;
@@ -37,8 +38,9 @@ use serde_json::json;
 use starling_backend::checkpoints::{Progress, Snapshots};
 use starling_backend::common_spec::LogLimits;
 use starling_backend::job_files::{SentOutputs, Trees};
-use starling_backend::remote::{IsOver, RemoteAttempts};
-use starling_backend::{AgentDisks, Backend, Discovery, line};
+use starling_backend::pull::PullProgress;
+use starling_backend::remote::{IsOver, RemoteAttempts, samples};
+use starling_backend::{AgentDisks, Backend, Discovery, hold, line};
 use starling_base::{Bytes, CompactCollect, ContactId, Instant, Leeway, PeerName, Span, lock};
 use starling_data::Hold;
 use starling_model::check::Check;
@@ -55,9 +57,14 @@ use starling_protocol::api::AttemptKey;
 use starling_protocol::prefetch::NodeCopies;
 use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::channel::TransferReport;
-use starling_supervisor::inside;
+use starling_supervisor::connections::Connector;
+use starling_supervisor::group_addresses::AddressSource;
+use starling_supervisor::guard::logs;
 use starling_supervisor::isolation::exposure;
+use starling_supervisor::replica::Stream;
+use starling_supervisor::secrets::SecretSource;
 use starling_supervisor::workspace::Workspace;
+use starling_supervisor::{extension, inside};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::task::TaskTracker;
 
@@ -309,11 +316,11 @@ impl Backend for MachinesBackend {
     }
 
     async fn extend_grace(&self, key: AttemptKey, grace: Span) {
-        self.blocking(move |keeper| starling_supervisor::extension::grant([keeper.dir(key)], grace)).await;
+        self.blocking(move |keeper| extension::grant([keeper.dir(key)], grace)).await;
     }
 
     async fn replaceable(&self, key: AttemptKey) {
-        let until = clock::now() + starling_backend::hold::REPLACEABLE_FOR;
+        let until = clock::now() + hold::REPLACEABLE_FOR;
         lock(&self.keeper.state).attempts.entry(key).and_modify(|attempt| attempt.replaceable_until = until);
     }
 
@@ -377,7 +384,7 @@ impl Backend for MachinesBackend {
     }
 
     fn samples(&self, key: AttemptKey) -> Option<Samples> {
-        starling_backend::remote::samples::read(&self.keeper.dir(key))
+        samples::read(&self.keeper.dir(key))
     }
 
     async fn shutdown(&self) {
@@ -387,10 +394,10 @@ impl Backend for MachinesBackend {
     }
 
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
-        starling_supervisor::guard::logs::list(&self.keeper.dir(key).logs()).ok()
+        logs::list(&self.keeper.dir(key).logs()).ok()
     }
 
-    async fn connect(&self, key: AttemptKey) -> io::Result<starling_supervisor::replica::Stream> {
+    async fn connect(&self, key: AttemptKey) -> io::Result<Stream> {
         self.keeper.tunnels.connect(key).await.map_err(|error| match error.kind() {
             io::ErrorKind::TimedOut => io::Error::new(error.kind(), "the replica's node does not answer"),
             _ => error,
@@ -401,7 +408,7 @@ impl Backend for MachinesBackend {
         self.keeper.enter(key, rank, target).await
     }
 
-    fn serve_connections(&self, connector: Arc<dyn starling_supervisor::connections::Connector>) {
+    fn serve_connections(&self, connector: Arc<dyn Connector>) {
         self.keeper.tunnels.serve_connections(connector);
     }
 
@@ -409,12 +416,7 @@ impl Backend for MachinesBackend {
         Some(Workspace::remote(self.keeper.attempts()))
     }
 
-    async fn prefetch_image(
-        &self,
-        image: &str,
-        every_node: bool,
-        _: starling_backend::pull::PullProgress<'_>,
-    ) -> Result<(), String> {
+    async fn prefetch_image(&self, image: &str, every_node: bool, _: PullProgress<'_>) -> Result<(), String> {
         let machines = if every_node { usize::MAX } else { SPARE_MACHINES };
         Prefetch::begin(&self.keeper, Fetch::Image(image.into()), None, machines).wait(drop).await
     }
@@ -457,11 +459,11 @@ impl Backend for MachinesBackend {
         }
     }
 
-    fn serve_secrets(&self, source: Arc<dyn starling_supervisor::secrets::SecretSource>) {
+    fn serve_secrets(&self, source: Arc<dyn SecretSource>) {
         self.keeper.secrets.get_or_init(|| source);
     }
 
-    fn serve_addresses(&self, source: Arc<dyn starling_supervisor::group_addresses::AddressSource>) {
+    fn serve_addresses(&self, source: Arc<dyn AddressSource>) {
         self.keeper.addresses.get_or_init(|| source);
     }
 

@@ -15,6 +15,7 @@ use starling_os::clock;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{ClusterState, NodeShare, NodesNews};
 use starling_supervisor::files::{optional, read_json, sync, write_json};
+use starling_supervisor::isolation::exposure;
 use tokio::sync::{Notify, watch};
 
 use super::attempt::{Attempt, Place};
@@ -342,11 +343,9 @@ impl Nodes {
             }
             let own = self.links.get(id).into_iter().flat_map(|link| link.report.warnings.clone());
             let all = self.unavailable(id, machine).into_iter().chain(self.disk_warnings(id)).chain(own);
-            checks.extend(all.map(|text| {
-                match text.starts_with(starling_supervisor::isolation::exposure::WITHHELD) {
-                    true => Check { verdict: Verdict::Passed, ..warning(format!("{name}: {text}"), "") },
-                    false => warning(format!("{name}: {text}"), "See docs/how-to/servers.md."),
-                }
+            checks.extend(all.map(|text| match text.starts_with(exposure::WITHHELD) {
+                true => Check { verdict: Verdict::Passed, ..warning(format!("{name}: {text}"), "") },
+                false => warning(format!("{name}: {text}"), "See docs/how-to/servers.md."),
             }));
         }
         checks.compact_sort_by_key(|check| check.verdict == Verdict::Passed);

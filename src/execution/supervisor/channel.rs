@@ -290,6 +290,7 @@ pub fn connect(addresses: Vec<String>, certificate: &str, token: &str) -> Result
     remote.token(token)
 }
 
+/// The name in the channel's certificate.
 pub fn server_name() -> io::Result<ServerName<'static>> {
     ServerName::try_from(SERVER_NAME).map_err(io::Error::other)
 }

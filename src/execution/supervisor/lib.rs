@@ -7,6 +7,7 @@
 //! - What a job sees: `environment.rs`, `workspace.rs`, `container.rs`, `gpus/`, `limits/`, `job_cache/` and `secrets/`. In
 //!   `isolation/`, `policy.rs` decides what `mounts.rs` and `ruleset.rs` enforce.
 //! - Ways in and out: `inside/` for shells, `replica/` for requests to services, and `connections.rs` to other jobs.
+#![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod allocation;

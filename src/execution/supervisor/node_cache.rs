@@ -32,13 +32,18 @@ const LOCK: &str = ".lock";
 /// What a rank copies to its node before its program starts.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeCachePlan {
+    /// Where the cache is.
     pub folder: PathBuf,
+    /// The limit on its size.
     pub bytes: Bytes,
+    /// What the attempt reads.
     pub datasets: Vec<PlannedDataset>,
 }
 
+/// One dataset of a [`NodeCachePlan`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PlannedDataset {
+    /// Its content.
     pub tree: Tree,
     /// The cluster's copy.
     pub path: PathBuf,

@@ -13,6 +13,7 @@ use crate::allocation::AllocationRules;
 use crate::files::{AttemptDir, Binding, GuardSpec, optional, sync};
 use crate::guard::remote::Asker;
 
+/// The name of the gate's file.
 pub const GATE: &str = "queued";
 const LOOK_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// How long nodes stay idle for a silent peer, if Slurm can requeue their job. A mere restart of the peer takes less.

@@ -61,6 +61,7 @@ pub async fn find(peer: &Address, beside: &Path) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
+/// Whether the peer is reached through a proxy.
 pub fn is_proxied() -> bool {
     IS_PROXIED.load(Ordering::Relaxed)
 }

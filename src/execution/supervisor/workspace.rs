@@ -52,6 +52,7 @@ pub struct Workspace {
     root: PathBuf,
     /// Whether the nodes see these folders.
     pub shared: bool,
+    /// Makes the files that containers wrote accessible.
     pub container_runtime: Option<Arc<ContainerRuntime>>,
     /// The other Unix user to whom new folders are opened.
     pub user: Option<u32>,
@@ -106,6 +107,7 @@ impl Workspace {
         }
     }
 
+    /// Applies these rules to what the peer reads and writes for a job.
     pub fn with_isolation(self, isolation: Arc<Isolation>) -> Self {
         Self { isolation: Some(isolation).filter(|isolation| !isolation.is_off()), ..self }
     }
@@ -186,6 +188,7 @@ impl Workspace {
         .await
     }
 
+    /// Records what the attempt's folder was given.
     pub async fn note_restored(&self, key: AttemptKey, restored: RestoredTrees) -> Result<(), Error> {
         let home = self.home(key);
         blocking(move || {
@@ -380,6 +383,7 @@ impl Workspace {
         }
     }
 
+    /// Removes the folders that no attempt needs any more.
     pub async fn sweep(&self) {
         for key in self.stale_in(self.root.clone()).await {
             self.delete(key, self.home(key), self.files(key)).await;
@@ -469,6 +473,7 @@ pub fn unlock(root: &Path) -> bool {
     foreign
 }
 
+/// The error for a file operation that has failed.
 pub fn failed(verb: &str, path: &Path, error: &io::Error) -> Error {
     let full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     let kind = if full { ErrorKind::DiskFull } else { ErrorKind::Io };

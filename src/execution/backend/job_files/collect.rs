@@ -12,6 +12,7 @@ use starling_model::files::{AttemptOutputs, Shortfall, Tree};
 use starling_model::sbatch::OutputFiles;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::{DataEvent, EarlierOutputs};
+use starling_supervisor::guard::logs;
 use starling_supervisor::workspace::selection::{
     OutputSelection, SelectedOutputs, declared, kept, note_of, select,
 };
@@ -301,7 +302,7 @@ impl JobFiles {
         let scan = blocking(move || {
             let named = |path: PathBuf| Some((PathBuf::from(path.file_name()?), path));
             let logs = backend.logs(key).unwrap_or_default();
-            let positions = starling_supervisor::guard::logs::position_files(&logs);
+            let positions = logs::position_files(&logs);
             let files: Vec<_> = logs.into_iter().chain(positions).filter_map(named).collect();
             // The backend has bounded them already.
             scan_files(&files, Limits::NONE)

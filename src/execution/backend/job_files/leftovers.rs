@@ -14,6 +14,7 @@ use starling_data::Garbage;
 use starling_os::{clock, shared_folder};
 use starling_supervisor::files::AttemptDir;
 use starling_supervisor::job_cache::JobCache;
+use starling_supervisor::workspace;
 use starling_supervisor::workspace::Workspace;
 
 /// A folder with less than this is not worth deleting.
@@ -58,7 +59,7 @@ impl Leftovers {
             .map(move |folder| {
                 // A peer without root could not see into a folder that the job has made unreadable.
                 if kind == Kind::Scratch {
-                    starling_supervisor::workspace::unlock(&folder);
+                    workspace::unlock(&folder);
                 }
                 Leftover { kind, bytes: shared_folder::size(&folder), folder }
             })

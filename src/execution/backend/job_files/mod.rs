@@ -33,6 +33,8 @@ use starling_os::turns::Turns;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::group_addresses::AddressSource;
+use starling_supervisor::secrets::SecretSource;
 use starling_supervisor::workspace::Workspace;
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -142,8 +144,8 @@ pub struct JobFiles {
     /// The tasks of the core's prefetch requests, by ticket.
     prefetches: Mutex<BTreeMap<u64, DropGuard>>,
     datasets: Arc<Datasets>,
-    secrets: Option<Arc<dyn starling_supervisor::secrets::SecretSource>>,
-    addresses: Option<Arc<dyn starling_supervisor::group_addresses::AddressSource>>,
+    secrets: Option<Arc<dyn SecretSource>>,
+    addresses: Option<Arc<dyn AddressSource>>,
     /// It stages single ranks, whose guards and courier get everything else from the peer.
     is_agent: bool,
     checkouts: Turns,

@@ -20,11 +20,11 @@ use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
 use starling_protocol::data::{DataEvent, EarlierOutputs, Restore};
 use starling_protocol::prefetch::StagedData;
 use starling_protocol::{BackendCommand, BackendEvent};
-use starling_supervisor::revision;
 use starling_supervisor::revision::Revision;
 use starling_supervisor::workspace::folder::WorkingFolder;
 use starling_supervisor::workspace::selection::kept;
-use starling_supervisor::workspace::{Workspace, blocking};
+use starling_supervisor::workspace::{Workspace, blocking, unsaved};
+use starling_supervisor::{queued, revision};
 use tokio_util::sync::DropGuard;
 
 use super::JobFiles;
@@ -117,7 +117,7 @@ impl Staged {
 }
 
 async fn has_gate(workspace: &Workspace, key: AttemptKey) -> bool {
-    let gate = workspace.attempt(key).file(starling_supervisor::queued::GATE);
+    let gate = workspace.attempt(key).file(queued::GATE);
     blocking(move || Ok(gate.exists())).await.unwrap_or(false)
 }
 
@@ -226,7 +226,7 @@ impl JobFiles {
         start.data = staged.data.clone();
         start.secrets = std::mem::take(&mut staged.secrets);
         if has_checkpoints {
-            starling_supervisor::workspace::unsaved::mark_end_of_setup(&mut start.spec.run);
+            unsaved::mark_end_of_setup(&mut start.spec.run);
             start.checkpoint = workspace.shared.then(|| workspace.spool(key).folder().display().to_string());
         }
         staged.is_gated &= is_queued(&start);

@@ -6,6 +6,7 @@ use std::fs;
 use starling_base::CompactCollect;
 use starling_model::samples::Samples;
 use starling_supervisor::files::{AttemptDir, write_json_unsynced};
+use starling_supervisor::sampling;
 
 /// The folder in an attempt's own that has one file for each rank.
 const FOLDER: &str = "samples";
@@ -28,5 +29,5 @@ pub fn store(attempt: &AttemptDir, rank: u32, node: Option<String>, text: &str) 
 pub fn read(attempt: &AttemptDir) -> Option<Samples> {
     let files = fs::read_dir(attempt.file(FOLDER)).ok()?.flatten().map(|entry| entry.path());
     let finished = files.filter(|file| file.extension().is_some_and(|ending| ending == "json"));
-    starling_supervisor::sampling::read(finished.compact_collect::<BTreeSet<_>>())
+    sampling::read(finished.compact_collect::<BTreeSet<_>>())
 }

@@ -25,6 +25,7 @@ use starling_os::{FileLock, clock, private, say, task};
 use starling_protocol::BackendEvent;
 use starling_supervisor::files::{optional, read_json, write_json};
 use starling_supervisor::guard::remote::LineFile;
+use starling_supervisor::read_only;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -218,7 +219,7 @@ async fn serve(options: &AgentOptions) -> Result<(), AgentError> {
             ranks.machine.files.sweep().await;
             // The machine may go back to its owner. Folders that have the only copy of something stay.
             for copies in ["trees", "data"].map(|name| options.state.join(name)) {
-                if let Err(error) = starling_supervisor::read_only::remove_read_only(&copies) {
+                if let Err(error) = read_only::remove_read_only(&copies) {
                     say!("starling: warning: cannot remove {}: {error}", copies.display());
                 }
             }

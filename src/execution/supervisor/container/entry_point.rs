@@ -16,6 +16,7 @@ use crate::guard::init::COMMAND_VARIABLE;
 
 /// The image may name another signal, which Starling would pass on without a report.
 pub const REPORTED_STOP: &str = "--stop-signal=SIGTERM";
+/// Makes a stop by the container runtime kill the container.
 pub const KILLING_STOP: &str = "--stop-signal=SIGKILL";
 /// Holds, as JSON, the command line of Starling's first process and the job's arguments for the entry point.
 const PLAN_VARIABLE: &str = "STARLING_GUARD_ENTRY_POINT";

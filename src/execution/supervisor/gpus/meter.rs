@@ -22,8 +22,11 @@ const QUERY: &str = "--query-gpu=index,uuid,utilization.gpu,memory.used,power.dr
 pub struct Reading {
     /// From 0 to 1.
     pub utilization: Option<f64>,
+    /// The memory in use.
     pub memory_bytes: Option<f64>,
+    /// The power that it draws.
     pub watts: Option<f64>,
+    /// What is wrong with it, if anything.
     pub fault: Option<String>,
 }
 

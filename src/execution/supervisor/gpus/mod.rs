@@ -25,21 +25,25 @@ pub const ERRORS_IN_A_ROW: u32 = 3;
 /// One accelerator, or one partition of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
+    /// Who made it.
     pub vendor: Vendor,
     /// Its number in the vendor's runtime. MIG instances have their parent's.
     pub index: u32,
     /// How a visibility variable or a container runtime selects it now: by number or by UUID.
     pub selector: String,
+    /// Its id, if the driver gives one.
     pub uuid: Option<String>,
     /// The product's name. It is unknown if the device has failed.
     pub name: Option<String>,
     /// Zero if the driver does not say.
     pub memory: Bytes,
+    /// The memory that was in use when it was listed.
     pub memory_used: Bytes,
     /// The device file that a container needs, unless the container runtime finds it.
     pub file: Option<PathBuf>,
     /// The N of its `/dev/nvidiaN`, which need not be its index.
     pub minor: Option<u32>,
+    /// Whether it is a MIG instance.
     pub is_mig: bool,
     /// Why no job may get it.
     pub fault: Option<String>,

@@ -33,6 +33,7 @@ const RECOVERY_ACTION: u32 = 230;
 /// The recovery action under which running programs may finish.
 const DRAIN_AND_RESET: u64 = 4;
 const NO_INSTANCES: &str = "it is in MIG mode and has no instances";
+/// Why a GPU in that mode takes no jobs.
 pub const PROHIBITED: &str = "its compute mode prohibits new programs";
 
 static LIBRARY: Mutex<Option<Arc<Nvml>>> = Mutex::new(None);

@@ -15,8 +15,11 @@ use crate::environment::SMALL_HEAP;
 
 /// Makes `starling guard` try NVIDIA's library.
 pub const VARIABLE: &str = "STARLING_GUARD_TRY_NVML";
+/// The obstacle after a driver's upgrade without a reboot.
 pub const MISMATCH: &str = "NVIDIA's libraries no longer match the loaded driver";
+/// The obstacle if the library is missing or broken.
 pub const NO_LIBRARY: &str = "new programs cannot open NVIDIA's library";
+/// The obstacle for a GPU whose NVLink fabric is not ready.
 pub const NO_FABRIC: &str = "NVIDIA's fabric manager has not set it up";
 const OPENED: &str = "opened";
 
@@ -29,6 +32,7 @@ pub struct Obstacles {
 }
 
 impl Obstacles {
+    /// What keeps a new program from using this GPU.
     pub fn of_gpu(&self, index: u32) -> Option<&'static str> {
         self.library.or(self.without_fabric.contains(&index).then_some(NO_FABRIC))
     }

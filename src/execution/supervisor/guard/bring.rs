@@ -193,6 +193,7 @@ fn write(dir: &AttemptDir, staging: Staging) {
 #[derive(Default)]
 pub struct PullOutput {
     open: Vec<u8>,
+    /// The latest line.
     pub last: String,
 }
 
@@ -212,6 +213,7 @@ impl PullOutput {
         false
     }
 
+    /// Adds output, and tells `heard` of the progress in it.
     pub fn take(&mut self, bytes: &[u8], heard: &mut dyn FnMut(Option<&str>)) {
         for b in bytes {
             if matches!(b, b'\n' | b'\r') {

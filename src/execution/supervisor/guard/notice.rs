@@ -22,6 +22,7 @@ pub struct NoticeAllowance {
     save: Span,
     /// The longest time from the signal to the kill.
     notice: Span,
+    /// The whole time until the kill.
     pub total: Span,
 }
 
@@ -41,6 +42,7 @@ impl NoticeAllowance {
         Self { save: total.scale(1, 3).min(SAVE_WAIT_MAX), notice: total, total }
     }
 
+    /// What this stop allows.
     pub fn of(stop: Stop) -> Self {
         // The checkpoints of a superseded attempt are refused.
         if stop.reason == StopReason::Superseded {

@@ -113,8 +113,10 @@ pub struct Answer {
 /// An answer as it is sent. Older guards ignore the rest.
 #[derive(Serialize, Deserialize)]
 pub struct FullAnswer {
+    /// The part that every version knows.
     #[serde(flatten)]
     pub answer: Answer,
+    /// The attempt's extended grace period, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extended_grace: Option<Span>,
     /// Somebody wants to enter this guard's rank.
@@ -125,6 +127,7 @@ pub struct FullAnswer {
 /// A question as it is sent. Older peers ignore the rest.
 #[derive(Serialize, Deserialize)]
 pub struct FullQuestion {
+    /// The part that every version knows.
     #[serde(flatten)]
     pub question: Question,
     /// The guard understands `is_visited`.
@@ -480,6 +483,7 @@ fn nonce() -> String {
 /// The file in which an agent names a guard.
 pub const NAME_FILE: &str = "guard-name";
 
+/// The name that the guard's starter has chosen for it, if any.
 pub fn given_name(dir: &AttemptDir) -> Option<String> {
     read_json(&dir.file(NAME_FILE)).ok()
 }

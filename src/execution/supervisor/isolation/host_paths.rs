@@ -54,7 +54,9 @@ pub struct View {
 /// What a container gets from the host.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ContainerMounts {
+    /// The folders that the job may change.
     pub writable: Vec<PathBuf>,
+    /// The folders that it may only read.
     pub read_only: Vec<PathBuf>,
     /// Further options of `run`.
     pub options: Vec<String>,

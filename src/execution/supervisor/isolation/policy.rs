@@ -81,14 +81,17 @@ impl Isolation {
         }
     }
 
+    /// Notes whether the mesh has users.
     pub fn set_has_users(&self, has_users: bool) {
         self.has_users.store(has_users, Ordering::SeqCst);
     }
 
+    /// Whether the mesh has users.
     pub fn has_users(&self) -> bool {
         self.has_users.load(Ordering::SeqCst)
     }
 
+    /// Whether the operator has turned isolation off.
     pub fn is_off(&self) -> bool {
         self.config.mode == IsolationMode::Off
     }

@@ -18,6 +18,7 @@ use crate::files::GuardSpec;
 
 const DAEMON_PATIENCE: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
+/// Tells the guard that the attempt has run out of memory.
 pub struct MemoryAlarm {
     limit: Bytes,
     source: Source,

@@ -19,11 +19,14 @@ const JOBS: &str = "starling-jobs";
 /// A cgroup in one hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
+    /// Where the hierarchy is mounted.
     pub mount: PathBuf,
+    /// The group's path below that.
     pub below: PathBuf,
 }
 
 impl Place {
+    /// The group's folder.
     pub fn path(&self) -> PathBuf {
         self.mount.join(&self.below)
     }

@@ -42,6 +42,7 @@ const IDLE_TIME: Duration = Duration::from_secs(30);
 /// A guard finds a restarted peer within this time.
 const FORWARDER_TIME: Duration = Duration::from_secs(20);
 const KNOCK_EVERY: Duration = Duration::from_millis(500);
+/// Why a rank without a line cannot be reached.
 pub const NO_CONNECTION: &str = "the job's node has no TCP connection to its cluster's peer, and a shared folder cannot carry a stream. \
     Ask the cluster's operator to check guard_host and guard_listen";
 

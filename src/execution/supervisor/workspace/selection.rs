@@ -32,10 +32,13 @@ pub fn kept(spec: &JobSpec) -> Vec<PathBuf> {
 
 /// What to scan.
 pub struct OutputSelection {
+    /// The working folder.
     pub folder: PathBuf,
     /// If there are none, the files that differ from `code` are the outputs.
     pub paths: Vec<PathBuf>,
+    /// The code as it was checked out there.
     pub code: Option<Manifest>,
+    /// The folders that are kept as the checkpoint.
     pub kept: Vec<PathBuf>,
     /// The limit on all outputs,
     pub limits: Limits,
@@ -49,9 +52,11 @@ pub struct OutputSelection {
 
 /// The outputs that fit, and the paths that were left out.
 pub struct SelectedOutputs {
+    /// The files that were chosen.
     pub scan: Scan,
     /// Names those that exist in the folder.
     pub note: Option<String>,
+    /// Whether a limit has left some out.
     pub is_over_limit: bool,
     /// The named paths that do not.
     pub absent: Vec<(PathBuf, SkipReason)>,
@@ -144,6 +149,7 @@ impl OutputSelection {
     }
 }
 
+/// A note for the user that names the files that are left out.
 pub fn note_of(lost: &[(PathBuf, SkipReason)]) -> Option<String> {
     let name = |(path, reason): &(PathBuf, SkipReason)| {
         format!("\"{}\" ({reason})", words(&path_text(path), PATH_BYTES_MAX))

@@ -24,11 +24,15 @@ const SENT: &str = "sent";
 
 /// The files of one rank that has started.
 pub struct FileDelivery {
+    /// Where its folders are.
     pub workspace: Workspace,
     /// The rank's name at the agent's local backend.
     pub key: AttemptKey,
+    /// The job that it belongs to.
     pub job: JobSpec,
+    /// What is sent, and where to.
     pub transfers: Transfers,
+    /// Tells the thread when the rank has ended or is forgotten.
     pub milestones: Milestones,
 }
 

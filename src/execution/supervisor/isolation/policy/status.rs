@@ -40,6 +40,7 @@ fn jobs_of_the_account(running: &[AttemptDir], is_meant: impl Fn(&Confinement) -
 }
 
 impl Isolation {
+    /// How well jobs are confined, for `starling doctor`.
     pub fn status(&self) -> Status {
         let has_users = self.has_users.load(Ordering::SeqCst);
         let support = if self.is_off() { Ok(Support::default()) } else { self.support(has_users) };
