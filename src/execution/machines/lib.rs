@@ -2,7 +2,6 @@
 //!
 //! The core assigns machines and GPUs, and the agents start a guard for each rank. As in a pod, the guard asks the peer
 //! itself for the right to run and for its lease, so an agent's restart stops nothing.
-//!
 //! - At the peer, `attempt.rs` has the rules, `fleet.rs` admits machines, and `disks.rs` follows their disks.
 //! - `agent/` drives a local backend on each machine, and `protocol.rs` is what the two ends say.
 #![warn(missing_docs)]

@@ -11,8 +11,7 @@
 //! nothing is concluded from it.
 //!
 //! - `request.rs`, `limits.rs` and `refusals.rs` decide what Slurm is asked for, and `keeper/ends.rs` what an end means.
-//! - `poll.rs`, `nodes.rs`, `gres.rs` and `site.rs` read capacity. `access.rs` and `users.rs` choose accounts and Unix
-//!   users.
+//! - `poll.rs`, `nodes.rs`, `gres.rs` and `site.rs` read capacity. `access.rs` and `users.rs` choose the account.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
@@ -496,8 +495,6 @@ mod tests {
 }
 
 #[cfg(test)]
-#[path = "load_tests.rs"]
 mod load_tests;
 #[cfg(test)]
-#[path = "watch_tests.rs"]
 mod watch_tests;
