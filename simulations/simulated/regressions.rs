@@ -112,3 +112,23 @@ fn limits_in_a_quota_record_that_has_lost_are_not_acknowledged() {
 fn a_recovered_array_may_have_lost_its_cancel() {
     holds(&run(7_200_001_339, &Fixed::only(Mix::draw_up_to(7_200_001_339, Form::Pause).forms())));
 }
+
+#[test]
+fn an_operator_removes_nobody_at_a_peer_that_has_missed_every_other_survivor() {
+    holds(&run(7_300_002_205, &Fixed::only(Mix::draw_up_to(7_300_002_205, Form::Pause).forms())));
+}
+
+#[test]
+fn a_minority_removes_no_member() {
+    holds(&run(7_300_007_995, &Fixed::only(Mix::draw_up_to(7_300_007_995, Form::Pause).forms())));
+}
+
+#[test]
+fn a_recovery_waits_for_a_holder_that_has_restarted() {
+    holds(&run(7_300_008_857, &Fixed::only(Mix::draw_up_to(7_300_008_857, Form::Pause).forms())));
+}
+
+#[test]
+fn code_that_a_former_holder_still_pins_is_not_lost() {
+    holds(&run(7_400_009_914, &Fixed::only(Mix::draw_up_to(7_400_009_914, Form::Pause).forms())));
+}

@@ -218,6 +218,8 @@ impl World {
                 continue;
             };
             let (job, twice, lost) = (record.id(), code.holders().count() >= 2, self.is_lost(code));
+            // A holder whose copy was dropped keeps it while no listed one can be reached, and lists it again.
+            let is_kept = self.machines.iter().any(|m| m.trees.kept.contains(&code.tree.id));
             let is_input = |stored: &&StoredTree| matches!(stored.role, Role::Version { .. });
             if record
                 .files
@@ -234,7 +236,9 @@ impl World {
             self.files.safe.extend(twice.then_some(job));
             match (lost, self.files.safe.contains(&job)) {
                 (true, false) => self.user(Act::Cancel(n)),
-                (true, true) if self.healed => self.violation(format!("F2: the code of job {n} is lost")),
+                (true, true) if self.healed && !is_kept => {
+                    self.violation(format!("F2: the code of job {n} is lost"))
+                }
                 _ => {}
             }
         }

@@ -381,6 +381,13 @@ impl World {
             }
             (Ok(Output::Remove(_)), Procedure::Recover(lost, _)) => self.remove_lost(via, lost),
             (Ok(Output::Done), &Procedure::Remove(target, _)) => {
+                // A peer that knows of no other survivor cannot tell that it is cut off, so the manual has the operator check its list.
+                let (list, present) = (&self.machines[via].list, self.present());
+                let others: Vec<bool> =
+                    present.into_iter().filter(|i| ![via, target].contains(i)).map(|i| list.has(i)).collect();
+                if !others.is_empty() && !others.contains(&true) {
+                    return;
+                }
                 let kind = if self.can_ask(via, target) { "remove-live" } else { "remove-dead" };
                 return self.remove(via, target, kind);
             }

@@ -108,7 +108,12 @@ impl Assessment {
             }
             (left.records, left.immovable, left.leases) = (0, 0, 0);
         }
-        Ok(Self { verdict: left.removal(alive, round.down.len()), left, alive, others_are_older, down })
+        let verdict = match left.removal(alive, round.down.len()) {
+            // A minority may be cut off, and know neither the peers that have joined since nor their records.
+            Removal::Ready if round.down.len() > round.answers.len() + round.older.len() => Removal::Unknown,
+            verdict => verdict,
+        };
+        Ok(Self { verdict, left, alive, others_are_older, down })
     }
 
     /// Why the member cannot be removed however long one waits, and what to do about it.

@@ -50,6 +50,7 @@ fn a_live_member_is_drained_only_if_it_can_leave_and_must_be_empty_twice_in_a_ro
         (&Census { records: 1, ..empty.clone() }, &Census { immovable: 1, ..empty.clone() });
     assert_eq!(trace(until(DEADLINE), "a b c", &[stuck]), "Count Unsafe");
     assert_eq!(trace(until(DEADLINE), "a b", &[empty; 3]), "Count Evacuate Evacuate Done");
+    assert_eq!(trace(until(DEADLINE), "a", &[empty]), "Count Unsafe", "a minority decides nothing");
     assert_eq!(trace(until(Instant(0)), "a b c", &[moving; 2]), "Count Drain Evacuate Unfinished");
     let steps = trace(until(DEADLINE), "a b c", &[empty, empty, moving, empty, empty]);
     assert_eq!(steps, "Count Drain Evacuate Evacuate Evacuate Evacuate Done");

@@ -28,6 +28,15 @@ pub(super) struct Row {
     /// What a job's record listed when the pins last changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<Box<FilesBackup>>,
+    /// A recovery waits until the backup has been compared with the rebuilt record, also across a restart.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_salvaging: bool,
+}
+
+impl Row {
+    pub fn new(owner: Owner) -> Self {
+        Self { owner, pins: BTreeMap::new(), backup: None, is_salvaging: false }
+    }
 }
 
 #[derive(Debug)]
@@ -51,6 +60,12 @@ pub(super) struct Followed {
 }
 
 impl Followed {
+    pub fn set_salvaging(&mut self, cx: &mut Context, is_salvaging: bool) {
+        if std::mem::replace(&mut self.row.is_salvaging, is_salvaging) != is_salvaging {
+            self.save(cx);
+        }
+    }
+
     /// A found tree needs a row too, because a crash may come just after the record has listed it.
     pub fn save(&mut self, cx: &mut Context) {
         let is_needed = !self.row.pins.is_empty() || !self.found.is_empty();

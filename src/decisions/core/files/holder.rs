@@ -66,6 +66,8 @@ impl Holder {
             let row = row?;
             let key = row.owner.origin().key();
             row.pins.values().for_each(|tree| pins.restore(*tree, key));
+            // The first tick sets the deadline.
+            holder.salvaging.extend(row.is_salvaging.then_some((key, Instant(u64::MAX))));
             holder.follow(key, row, Instant(0));
             holder.records.entry(key).and_modify(|followed| followed.is_saved = true);
         }
@@ -100,7 +102,7 @@ impl Holder {
             None if ending || self.hinted.len() >= HINTED_MAX => return,
             None => {
                 self.hinted.insert(key);
-                self.follow(key, Row { owner, pins: BTreeMap::new(), backup: None }, cx.now.mono);
+                self.follow(key, Row::new(owner), cx.now.mono);
             }
         }
         self.wake(cx, [key]);
@@ -118,7 +120,7 @@ impl Holder {
     pub fn found(&mut self, cx: &mut Context, owner: Owner, tree: TreeId) -> bool {
         let key = owner.origin().key();
         if !self.records.contains_key(&key) {
-            self.follow(key, Row { owner, pins: BTreeMap::new(), backup: None }, cx.now.mono);
+            self.follow(key, Row::new(owner), cx.now.mono);
         }
         let is_new = self.records.get_mut(&key).is_some_and(|followed| followed.found.insert(tree));
         self.records.entry(key).and_modify(|followed| followed.save(cx));
@@ -135,11 +137,7 @@ impl Holder {
     pub fn adopt(&mut self, cx: &mut Context, pins: &mut Pins, record: &JobRecord) {
         let key = RecordKey::Job(record.id());
         if !self.records.contains_key(&key) {
-            self.follow(
-                key,
-                Row { owner: Owner::Job(record.birth.clone()), pins: BTreeMap::new(), backup: None },
-                cx.now.mono,
-            );
+            self.follow(key, Row::new(Owner::Job(record.birth.clone())), cx.now.mono);
         }
         self.match_pins(cx, pins, key, Subject::Job(record));
         self.only_here.extend(record.files.copying_outputs().then_some(key));
@@ -147,7 +145,8 @@ impl Holder {
     }
 
     pub fn expect_rebuild(&mut self, cx: &mut Context, key: RecordKey) {
-        if self.records.get(&key).is_some_and(|followed| followed.row.backup.is_some()) {
+        if let Some(followed) = self.records.get_mut(&key).filter(|followed| followed.row.backup.is_some()) {
+            followed.set_salvaging(cx, true);
             self.salvaging.insert(key, cx.now.mono + SALVAGE_WITHIN);
             self.wake(cx, [key]);
         }
@@ -170,7 +169,12 @@ impl Holder {
 
     pub fn tick(&mut self, cx: &mut Context, leaving: BTreeSet<PeerName>) {
         self.leaving = leaving;
-        self.salvaging.retain(|key, deadline| cx.now.mono < *deadline && self.records.contains_key(key));
+        self.salvaging.retain(|key, deadline| {
+            *deadline = (cx.now.mono + SALVAGE_WITHIN).min(*deadline);
+            let Some(followed) = self.records.get_mut(key) else { return false };
+            followed.set_salvaging(cx, cx.now.mono < *deadline);
+            followed.row.is_salvaging
+        });
         if self.records.is_empty() {
             return;
         }
@@ -297,7 +301,10 @@ impl Holder {
         {
             Offer::Ready(task) => return Some(*task),
             Offer::Verifying => {}
-            Offer::Nothing => _ = self.salvaging.remove(&key),
+            Offer::Nothing => {
+                self.salvaging.remove(&key);
+                self.records.get_mut(&key)?.set_salvaging(cx, false);
+            }
         }
         None
     }
