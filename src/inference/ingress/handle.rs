@@ -63,6 +63,7 @@ impl Ingress {
             clusters: Default::default(),
             services: Default::default(),
             hops: Default::default(),
+            wide_windows: Pool::new(crate::hop::WIDE_WINDOWS_MAX),
             job_streams: Default::default(),
             strays: Default::default(),
             changed: Default::default(),

@@ -1,6 +1,6 @@
 //! Carries requests between peers, as HTTP/2 on a connection that the mesh has authenticated.
 //!
-//! All requests to a peer share one connection. So a request needs no handshake, a dead peer is noticed by pings, and the
+//! Requests to a peer share their connection. So a request needs no handshake, a dead peer is noticed by pings, and the
 //! fallback takes a single stream of the QUIC link. That stream is always read, so a slow caller cannot stall the link.
 
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, client, server};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use starling_base::PeerName;
+use starling_base::{PeerName, Span};
 use starling_model::feature::Feature;
 use starling_model::flow::{Class, Flow};
 use starling_serving::Witness;
@@ -47,6 +47,11 @@ const UNUSED_MAX: Duration = Duration::from_secs(600);
 const TIMEOUT_SLACK: Duration = Duration::from_secs(10);
 /// What a stalled caller's response may take of the entry peer's memory.
 const RESPONSE_WINDOW: u32 = 128 << 10;
+/// A response moves one window in each round trip, so one from a distant cluster gets this window instead.
+const WIDE_WINDOW: u32 = 4 << 20;
+const DISTANT: Span = Span::millis(10);
+/// How many responses have it at once, which bounds what stalled callers take.
+pub const WIDE_WINDOWS_MAX: u64 = 64;
 const REQUEST_WINDOW: u32 = 1 << 20;
 /// As large as OpenSSH's window, so that a download from a job is not slower over a long path.
 const JOB_STREAM_WINDOW: u32 = 2 << 20;
@@ -79,7 +84,12 @@ pub enum Sent {
 pub enum Lane {
     Services,
     RestrictedService(String),
-    JobStreams { regions: Vec<String>, compliance: Vec<String> },
+    /// The same lane with [`WIDE_WINDOW`]. HTTP/2 has one initial window for all streams of a connection.
+    Wide(Box<Lane>),
+    JobStreams {
+        regions: Vec<String>,
+        compliance: Vec<String>,
+    },
 }
 
 type Key = (PeerName, Lane);
@@ -107,6 +117,11 @@ pub async fn forward(
     let service = served.known().service;
     let restricted = is_restricted(&service);
     let lane = if restricted { Lane::RestrictedService(served.name.clone()) } else { Lane::Services };
+    let is_distant = call.protocol != Protocol::WebSocket && served.state().round_trip(peer) >= Some(DISTANT);
+    let window = is_distant.then(|| shared.wide_windows.permit(Some(served.party.clone())));
+    let window =
+        window.and_then(|mut window| window.grow(1, shared.has_several_services()).is_ok().then_some(window));
+    let lane = if window.is_some() { Lane::Wide(Box::new(lane)) } else { lane };
     let Some((mut sender, _)) = sender(shared, (peer.clone(), lane), WAIT_FOR_CONNECTION).await else {
         return Ok(Sent::Unreachable);
     };
@@ -131,7 +146,7 @@ pub async fn forward(
         request.headers_mut().insert(headers::AFFINITY, affinity.into());
     }
     // The replica may be of any revision.
-    let longest = |of: fn(&starling_serving::Settings) -> starling_base::Span| {
+    let longest = |of: fn(&starling_serving::Settings) -> Span| {
         service.revisions.iter().map(|revision| of(&revision.settings).to_std()).max().unwrap_or_default()
             + TIMEOUT_SLACK
     };
@@ -154,7 +169,7 @@ pub async fn forward(
     if call.protocol == Protocol::WebSocket && head.headers.remove(headers::PROTOCOL).is_some() {
         head.status = StatusCode::SWITCHING_PROTOCOLS;
     }
-    let reply = Reply::relay(call, &head, Either::Left(body), due, silence, None);
+    let reply = Reply::relay(call, &head, Either::Left(body), due, silence, None).holding(window);
     Ok(Sent::Answered(Response::from_parts(head, reply)))
 }
 
@@ -183,9 +198,10 @@ pub async fn sender(shared: &Arc<Shared>, key: Key, within: Duration) -> Option<
     connected.clone()
 }
 
-fn may_relay(shared: &Shared, (_, lane): &Key, relay: &PeerName) -> bool {
+fn may_relay(shared: &Shared, (peer, lane): &Key, relay: &PeerName) -> bool {
     match lane.clone() {
         Lane::Services => true,
+        Lane::Wide(lane) => may_relay(shared, &(peer.clone(), *lane), relay),
         Lane::RestrictedService(name) => shared
             .service(&name)
             .is_some_and(|served| lock(&shared.clusters).allows(&served.known().service, relay)),
@@ -231,12 +247,17 @@ async fn connect(shared: &Shared, key: &Key) -> io::Result<(Sender, Route)> {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let is_bulk = matches!(key.1, Lane::JobStreams { .. }) && route == Route::Tcp;
+    let window = match key.1 {
+        Lane::Wide(_) if route == Route::Tcp => WIDE_WINDOW,
+        _ if is_bulk => JOB_STREAM_WINDOW,
+        _ => RESPONSE_WINDOW,
+    };
     let handshake = client::conn::http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .keep_alive_interval(PING_EVERY)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
-        .initial_stream_window_size(if is_bulk { JOB_STREAM_WINDOW } else { RESPONSE_WINDOW })
+        .initial_stream_window_size(window)
         .max_frame_size(is_bulk.then_some(FRAME_BYTES_MAX))
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_header_list_size(RESPONSE_HEADER_LIST_MAX)

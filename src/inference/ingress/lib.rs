@@ -171,6 +171,8 @@ struct Shared {
     job_streams: job_streams::Inbound,
     /// The memory for request bodies.
     bodies: Pool,
+    /// The responses of distant clusters that may take more memory than others.
+    wide_windows: Pool,
     /// Whether there is more than one service. Otherwise nothing is kept free for others.
     several_services: AtomicBool,
     rate_limits: Mutex<starling_serving::rate::RateLimits>,

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::http::response::Parts;
+use starling_base::share::Permit;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
@@ -43,6 +44,7 @@ pub struct Relay {
     timer: Option<Pin<Box<Sleep>>>,
     replica_ended: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     broken: bool,
+    _window: Option<Permit>,
 }
 
 impl Reply {
@@ -72,11 +74,20 @@ impl Reply {
             timer: None,
             replica_ended: None,
             broken: false,
+            _window: None,
         });
         if relay.is_socket() {
             relay.moved();
         }
         Self::Stream(relay)
+    }
+
+    /// Keeps the permit for a wide window until the stream ends.
+    pub fn holding(mut self, window: Option<Permit>) -> Self {
+        if let Self::Stream(relay) = &mut self {
+            relay._window = window;
+        }
+        self
     }
 
     /// Has the request counted when the stream ends.

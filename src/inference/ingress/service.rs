@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use hyper::header::HeaderValue;
 use starling_base::share::Party;
-use starling_base::{Instant, PeerName};
+use starling_base::{Instant, PeerName, Span};
 use starling_serving::router::Offer;
 use starling_serving::{Doubt, Load, Meter, Miss, Probe, ReplicaReport, ReplicaState, Router};
 use starling_serving::{Service, ServiceReport, Settings, Slots};
@@ -184,6 +184,10 @@ impl State {
         }
     }
 
+    pub fn round_trip(&self, cluster: &PeerName) -> Option<Span> {
+        self.others.iter().find(|offer| offer.cluster == *cluster).map(|offer| offer.rtt)
+    }
+
     /// Must follow every change to a replica's health, and its addition or removal. Each one's state depends on the others.
     pub fn replicas_changed(&mut self) {
         let another_answers = self.others_answer || self.replicas.values().any(Member::answers);
@@ -225,7 +229,7 @@ impl State {
         let own = (self.allowed_here && self.slots.total() > 0).then(|| Offer {
             cluster: self.me.clone(),
             same_region: true,
-            rtt: starling_base::Span::ZERO,
+            rtt: Span::ZERO,
             free: 0,
         });
         self.router.update(now(), own.into_iter().chain(self.others.iter().cloned()));

@@ -101,3 +101,19 @@ async fn a_peer_without_services_publishes_nothing() {
     ingress.put_service("chat", 1, service("slots: 1"));
     until(|| network.published.load(Ordering::Relaxed) == 1).await;
 }
+
+#[tokio::test]
+async fn a_limited_number_of_distant_responses_get_a_wide_window() {
+    let [entry, overseas] = mesh([("a", "eu"), ("overseas", "us")], &service("slots: 2"), &config());
+    let (mut stub, windows) = (overseas.replica(1).await, &entry.ingress.shared.wide_windows);
+    let mut others = windows.permit(None);
+    others.grow(windows.free() - 1, false).unwrap();
+    let mut wide = entry.ask("").await;
+    let streaming = stub.stream_to(&mut wide).await;
+    assert_eq!(windows.free(), 0);
+    let mut narrow = entry.ask("").await;
+    stub.request().await.1.answer("narrow").await;
+    narrow.expect(200, "narrow").await;
+    drop((wide, streaming));
+    until(|| windows.free() == 1).await;
+}

@@ -277,7 +277,7 @@ impl Mesh for Plug {
 
 /// Peers by name and region, all alive. Each is further from the others than the one before it.
 fn view(peers: &[(&str, &str)]) -> View {
-    let link = |(n, (to, _)): (usize, &(&str, &str))| json!({"to": to, "rtt_us": 100 * (n + 1), "loss_ppm": 0, "at": WallTime(0), "direct": true});
+    let link = |(n, (to, _)): (usize, &(&str, &str))| json!({"to": to, "rtt_us": if *to == "overseas" { 150_000 } else { 100 * (n + 1) }, "loss_ppm": 0, "at": WallTime(0), "direct": true});
     let links: Vec<_> = peers.iter().enumerate().map(link).collect();
     let member = |(peer, region): &(&str, &str)| {
         let capacity = json!({
