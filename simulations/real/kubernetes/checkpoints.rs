@@ -175,6 +175,10 @@ run: |
     }
     let committed = kept(&succeeded(&kube.state, &id)).into_iter().find(|(_, committed)| *committed);
     assert_eq!(committed, Some(("2.10000000002".into(), true)));
+    starling_harness::resuming::a_sharded_gang_resumes(
+        &kube.state,
+        serde_json::json!({ "resources": { "cpus": 0.1 } }),
+    );
 }
 
 pub fn a_pod_that_has_waited_for_a_moved_job_gets_its_last_files() {

@@ -13,7 +13,7 @@ use starling_harness::inside::Entered;
 use starling_harness::mesh::SmallDisk;
 use starling_harness::peers::Peer;
 use starling_harness::process::Process;
-use starling_harness::resuming::{COUNTER, GANG, said};
+use starling_harness::resuming::{COUNTER, GANG, a_sharded_gang_resumes, said};
 use starling_harness::round_trip::{self, fetch, settled, submit_file, text};
 use starling_harness::{
     absence, cli, exited, job_state, kill_attempts, of_attempts, secret_jobs, service_calls, submit,
@@ -81,6 +81,20 @@ fn code_outputs_and_a_gangs_checkpoints_travel_without_a_shared_disk() {
         round_trip::is_cleaned(&agent.state.join("work"));
         round_trip::is_cleaned(&agent.state.join("checkpoints"));
     }
+}
+
+#[test]
+fn the_peer_reads_a_gangs_checkpoint_no_more_often_for_more_ranks() {
+    let lab = Servers::start(2, "");
+    let read = || {
+        let counts = text(Path::new(&format!("/proc/{}/io", lab.peer.id())));
+        counts.split_whitespace().nth(1).expect("rchar").parse::<u64>().expect("a number")
+    };
+    let before = read();
+    a_sharded_gang_resumes(&lab.peer.state, json!({ "resources": { "gpus": 2 } }));
+    // Each of at most four snapshots is verified once, and each of two restores is verified and sent once.
+    let times = (read() - before) / (16 << 20);
+    assert!((4..=8).contains(&times), "it read the common file {times} times");
 }
 
 #[test]
@@ -197,6 +211,8 @@ fn a_job_on_a_dead_machine_is_given_up_once_a_machine_or_a_cluster_has_room() {
         let (state, file) = (lab.peer.state.clone(), lab.folder.path().join("beats"));
         let id = submit(&state, &absence::beating(&file, ""));
         absence::goes_on(&file, 1);
+        // The job may beat before its peer has heard of its start.
+        runs_as(&state, &id, 1);
         lab.agents[0].kill();
         kill_attempts(&lab.agents[0].state);
         node_is(&state, "m0", "down");

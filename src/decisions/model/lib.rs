@@ -72,6 +72,7 @@ pub mod retention;
 pub mod samples;
 pub mod sbatch;
 pub mod secret;
+pub mod shards;
 pub mod spec;
 pub mod spec_input;
 pub mod staging;

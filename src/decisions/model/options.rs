@@ -27,6 +27,9 @@ pub struct JobOptions {
     /// The folders that are kept and restored in place, relative to the working folder. None lies in another.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub checkpoint_paths: Vec<String>,
+    /// Patterns for the names of a checkpoint's files that only one node needs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub checkpoint_shards: Vec<String>,
     /// An attempt that reaches its time limit is followed by another, if it stored a checkpoint.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub continue_at_limit: bool,
@@ -72,6 +75,8 @@ impl JobOptions {
     pub(crate) fn features(&self) -> Vec<Feature> {
         let Self {
             checkpoint_paths: _,
+            // A peer that ignores it restores every file.
+            checkpoint_shards: _,
             continue_at_limit: _,
             stall_timeout: _,
             warn_all: _,

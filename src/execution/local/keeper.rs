@@ -180,7 +180,7 @@ impl Keeper {
         let mut used = leases.take().unwrap_or_default();
         for (_, dir) in running {
             let contacts = self.config.contacts();
-            let Some(binding) = files::optional(dir.binding())? else { continue };
+            let Some(binding) = files::unless_torn(dir.binding())? else { continue };
             let leases = binding.each().map(|b| files::lease_path(&contacts, b));
             used.extend(leases.flat_map(|path| [path.with_extension("tmp"), path]));
         }
@@ -313,7 +313,7 @@ impl Keeper {
             true => Stdio::null(),
             false => secrets::memory_file(&secrets::encode(&start.secrets))?.into(),
         };
-        Command::new(&self.config.self_exe)
+        Command::new(self.isolation.supervisor())
             .arg("guard")
             .arg(dir.path())
             .env_clear()

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Span, TreeId};
 use starling_data::{Error, ErrorKind, Limits, Remote};
 use starling_model::files::{Assessment, StageMode, Taken, Unsaved, UnsavedFile};
+use starling_model::shards::Shards;
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Ballot, LastPart, Problem, Progress, Settings, Tally};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -80,6 +81,9 @@ pub struct CheckpointTransfers {
     /// The job is known to commit its checkpoints itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub job_commits: bool,
+    /// The files that only one node of a gang restores.
+    #[serde(default, skip_serializing_if = "Shards::is_empty")]
+    pub shards: Shards,
 }
 
 /// How one dataset reaches a pod.

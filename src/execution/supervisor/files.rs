@@ -359,7 +359,9 @@ impl AttemptDir {
                 fs::set_permissions(aside.run(), fs::Permissions::from_mode(0o777))?;
             }
             write_json(&aside.file("spec.json"), &spec.versioned()?)?;
-            write_json(&aside.file("binding"), &binding)?;
+            // A local attempt ends with its machine's boot, and nothing needs its binding then.
+            let write = if spec.is_scheduled() { write_json } else { write_json_unsynced };
+            write(&aside.file("binding"), &binding)?;
             private_file(&aside.file("ended.tmp"))?.write_all(&[b' '; ENDED_BYTES])?;
             private_file(&aside.file("lock"))?;
             private_file(&aside.file("run-token"))?;
@@ -675,6 +677,14 @@ pub fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         Ok(value) => Ok(Some(value)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e),
+    }
+}
+
+/// The same for a file that was not synced, and that a power failure may therefore have left empty or garbled.
+pub fn unless_torn<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(e) if matches!(e.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) => Ok(None),
+        other => optional(other),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! - `guard/` is the process. It enforces the lease (`lease_pause/`), stops the job (`notice.rs`, `site_stops.rs`), takes
 //!   snapshots (`checkpoints.rs`) and samples (`sampler/`). Without a shared disk, `courier/` moves files over
-//!   `channel.rs`.
+//!   `channel.rs`, and `gang_restore.rs` passes a checkpoint from node to node.
 //! - A backend instructs it through `files.rs`, the attempt's folder, and on other machines also through `guard/remote.rs`.
 //! - What a job sees: `environment.rs`, `workspace.rs`, `container.rs`, `gpus/`, `limits/`, `job_cache/` and `secrets/`. In
 //!   `isolation/`, `policy.rs` decides what `mounts.rs` and `ruleset.rs` enforce.
@@ -19,8 +19,10 @@ pub mod connections;
 pub mod container;
 pub mod dataset_stream;
 pub mod environment;
+mod executable;
 pub mod extension;
 pub mod files;
+pub mod gang_restore;
 pub mod gpus;
 pub mod group_addresses;
 pub mod guard;

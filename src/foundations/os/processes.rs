@@ -132,6 +132,26 @@ pub fn descendants(root: i32) -> Vec<Process> {
     found
 }
 
+/// The same from the kernel's lists of children, so that the machine's other processes cost nothing. A list may skip a
+/// child while another one exits, so this is only for callers that look again.
+pub fn listed_descendants(root: i32) -> Vec<Process> {
+    if !fs::exists("/proc/thread-self/children").unwrap_or(false) {
+        return descendants(root);
+    }
+    let (mut found, mut next) = (Vec::new(), vec![root]);
+    while let Some(parent) = next.pop() {
+        let threads = fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
+        let lists: String =
+            threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
+        let children = lists.split_ascii_whitespace().filter_map(|pid| read(pid.parse().ok()?));
+        for child in children.filter(|child| child.parent == parent) {
+            next.push(child.id.pid);
+            found.push(child);
+        }
+    }
+    found
+}
+
 /// What is left of an attempt whose guard is dead: processes that carry its cookie or its [`mark`], and members of the
 /// session that only its guard made. None is taken for a proof, so what cannot be read is an error.
 pub fn leftovers(guard: ProcessId, cookie: &str) -> io::Result<Vec<Process>> {

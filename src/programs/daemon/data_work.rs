@@ -56,6 +56,9 @@ impl Trees for Service {
     fn checkpoint_limits(&self) -> Limits {
         self.0.checkpoint_limits()
     }
+    fn may_have_users(&self) -> bool {
+        self.2.may_have_users()
+    }
     fn keeps_times(&self) -> bool {
         self.2.mesh_supports(starling_model::feature::Feature::FileTimes)
     }

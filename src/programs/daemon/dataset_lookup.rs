@@ -12,6 +12,7 @@ use starling_model::flow::Flow;
 use starling_model::object::Object;
 use starling_model::report::View;
 use starling_os::clock;
+use starling_peering::PeerHandle;
 use tokio::sync::{Mutex, watch};
 
 use super::DaemonHandle;
@@ -32,6 +33,15 @@ pub struct DatasetLookup {
 impl DatasetLookup {
     pub fn new(name: PeerName, view: watch::Receiver<Arc<View>>) -> Self {
         Self { name, view, node: OnceLock::new(), reads: Mutex::default() }
+    }
+
+    /// False only once the mesh is known to have no users.
+    pub fn may_have_users(&self) -> bool {
+        self.node
+            .get()
+            .and_then(Weak::upgrade)
+            .and_then(|node| node.directory())
+            .is_none_or(|directory| directory.in_use())
     }
 
     /// Whether no member is known to lack a feature.

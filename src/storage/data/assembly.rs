@@ -18,7 +18,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::folder::{Folder, file_type, is_executable};
 use crate::freshness::Stamp;
 use crate::manifest::{Entry, Kind, Manifest};
-use crate::reader::{Files, Reader, holds, holds_all, sized, split, unpack};
+use crate::reader::{BATCH_CHUNKS, Files, Reader, holds, holds_all, sized, split, unpack};
 use crate::write_behind::WriteBehind;
 
 /// Up to this many entries are synced one by one. For more, one `syncfs` is much cheaper, although
@@ -107,6 +107,11 @@ impl Assembly {
 
     pub fn has(&self, chunk: u32) -> bool {
         self.have.get(chunk as usize) == Some(&true)
+    }
+
+    /// How many of the first of these chunks are in place, counting no further than one batch can go.
+    pub fn in_place(&self, chunks: &[u32]) -> usize {
+        chunks.iter().take(BATCH_CHUNKS).take_while(|at| self.has(**at)).count()
     }
 
     /// Reads the chunks that are in place. It stays valid when the staging folder is renamed.

@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind, Result, blocking, lock};
 use crate::folder::{Folder, file_type, is_executable, try_lock};
 use crate::manifest::{Entry, Kind, Manifest};
 use crate::progress::Meter;
-use crate::reader::{Reader, holds_all};
+use crate::reader::{Batch, Reader, holds_all};
 
 /// The start of the name of a staging folder.
 pub(crate) const STAGING_PREFIX: &str = ".starling-partial-";
@@ -43,6 +43,7 @@ struct State {
 }
 
 /// A tree on its way into a folder.
+#[derive(Clone)]
 pub(crate) struct Checkout(Arc<Mutex<State>>);
 
 impl Checkout {
@@ -101,6 +102,14 @@ return Err(Error::new(ErrorKind::InTheWay, message));
             blocking(move || lock(&state).assembly.write_verified(batch.bytes)).await?;
         }
         Ok(())
+    }
+
+    /// A batch from the start of these chunks and its length, unless the first one has yet to arrive. Blocks.
+    pub fn arrived_batch(&self, chunks: &[u32]) -> Result<Option<(Batch, usize)>> {
+        let mut state = lock(&self.0);
+        let (count, mut reader) = (state.assembly.in_place(chunks), state.assembly.reader()?);
+        drop(state);
+        (count > 0).then(|| reader.batch(&chunks[..count])).transpose()
     }
 
     pub async fn missing(&self) -> Result<Vec<u32>> {

@@ -3,7 +3,12 @@
 //! The cut points are those of FastCDC 2020, and a test compares them with the `fastcdc` crate's. The search is
 //! written here because it is the largest cost of a scan, and this one works on data that is still in the CPU's cache.
 
+use std::collections::HashMap;
+use std::fs::File;
 use std::io::{self, Read};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::thread;
 
 use fastcdc::v2020::{Normalization, get_gear_with_seed, select_masks};
 
@@ -20,6 +25,18 @@ const READ_BYTES: usize = 128 << 10;
 const WINDOW: usize = 64;
 /// Two runs of this length are searched side by side, so that the CPU need not wait for each hash in turn.
 const LANE: usize = 4096;
+/// How much of a file one thread takes at a time. About two chunks of each segment are hashed twice.
+const SEGMENT_BYTES: Range<u64> = 16 << 20..128 << 20;
+const THREADS_MAX: u64 = 8;
+
+/// Reads from a position of its own, so that threads can share a file.
+struct ReadAt<'a>(&'a File, u64);
+
+impl Read for ReadAt<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read_at(buffer, self.1).inspect(|len| self.1 += *len as u64)
+    }
+}
 
 pub(crate) fn hash(bytes: &[u8]) -> Hash {
     *blake3::hash(bytes).as_bytes()
@@ -40,10 +57,81 @@ impl Chunker {
 
     /// Reads exactly `size` bytes, and calls `each` with every chunk's length and hash.
     pub fn cut(&mut self, mut file: impl Read, size: u64, mut each: impl FnMut(u32, Hash)) -> io::Result<()> {
+        self.cut_first(&mut file, size, size, &mut each)
+    }
+
+    /// The same, on several threads if the file is large.
+    pub fn cut_file(&mut self, file: &File, size: u64, mut each: impl FnMut(u32, Hash)) -> io::Result<()> {
+        if size < 2 * SEGMENT_BYTES.start {
+            return self.cut(ReadAt(file, 0), size, each);
+        }
+        let threads = thread::available_parallelism().map_or(1, |count| count.get() as u64).min(THREADS_MAX);
+        self.cut_segments(
+            file,
+            size,
+            (threads, size.div_ceil(threads).clamp(SEGMENT_BYTES.start, SEGMENT_BYTES.end)),
+            &mut each,
+        )
+    }
+
+    /// Where a chunk ends depends only on where it starts. So a thread that starts anywhere soon meets a true cut point,
+    /// and all of its later chunks are right.
+    pub fn cut_segments(
+        &mut self,
+        file: &File,
+        size: u64,
+        (threads, segment): (u64, u64),
+        each: &mut dyn FnMut(u32, Hash),
+    ) -> io::Result<()> {
+        let cut_from = |chunker: &mut Self, mut start: u64, enough: u64| {
+            let mut chunks = HashMap::new();
+            chunker.cut_first(&mut ReadAt(file, start), size - start, enough, &mut |len, hash| {
+                chunks.insert(start, (len, hash));
+                start += u64::from(len);
+            })?;
+            io::Result::Ok(chunks)
+        };
+        let mut at = 0;
+        while at < size {
+            let end = size.min(at + threads * segment);
+            let mut by_start = thread::scope(|scope| {
+                let spawn = |start| {
+                    thread::Builder::new()
+                        .spawn_scoped(scope, move || cut_from(&mut Self::new(), start, segment))
+                        .ok()
+                };
+                let others: Vec<_> =
+                    (at + segment..end).step_by(segment as usize).filter_map(spawn).collect();
+                let mut chunks = cut_from(self, at, segment)?;
+                // What a thread has failed to do is done below.
+                chunks.extend(others.into_iter().filter_map(|thread| thread.join().ok()?.ok()).flatten());
+                io::Result::Ok(chunks)
+            })?;
+            while at < end {
+                match by_start.remove(&at) {
+                    Some((len, hash)) => {
+                        each(len, hash);
+                        at += u64::from(len);
+                    }
+                    None => by_start.extend(cut_from(self, at, 1)?),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Cuts the chunks that start within the first `enough` of `size` bytes.
+    fn cut_first(
+        &mut self,
+        file: &mut dyn Read,
+        size: u64,
+        enough: u64,
+        each: &mut dyn FnMut(u32, Hash),
+    ) -> io::Result<()> {
         // A cut is less likely before the average length than after it.
         let (strict, loose) = select_masks(CHUNK_AVERAGE, Normalization::Level1);
         let (mut left, mut filled) = (size, 0);
-        while left > 0 {
+        while left > size.saturating_sub(enough) {
             let most = left.min(CHUNK_MAX as u64) as usize;
             let mut from = 0;
             let len = loop {

@@ -35,8 +35,8 @@ mod write_behind;
 pub use encryption::Key;
 pub use error::{Error, ErrorKind, Result};
 pub use http::{
-    Body, FetchError, Proofs, Prover, Remote, Route, blocks, fetch, handle, handle_arriving, handle_manifest,
-    serve,
+    Body, Download, EXTRA_HEADER, FetchError, Proofs, Prover, Remote, Route, blocks, fetch, handle,
+    handle_arriving, handle_manifest, handle_message, serve,
 };
 pub use limits::Limits;
 pub use manifest::{Entries, Entry, Kind, Manifest, path_text};
@@ -47,7 +47,10 @@ pub use scan::{
     git_head, holds_tree, is_environment, scan_files, scan_folder, scan_outputs, scan_parts,
     scan_permitted_outputs, scan_upload,
 };
-pub use store::merge::{Layer, Rewrites};
-pub use store::{CacheReservation, Capture, Collected, Garbage, Hold, Store, StoreConfig, StoredTree, View};
+pub use store::merge::{Layer, Rewrites, UNCHANGED_LIST};
+pub use store::{
+    CacheReservation, Capture, CaptureHistory, Collected, Garbage, Hold, Stillness, Store, StoreConfig,
+    StoredTree, View,
+};
 pub use times::{TIME_LIST_BYTES_MAX, TIME_LIST_PREFIX, listed_times, order_change_times, set_times};
 pub use write_behind::copy_flushing;

@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
@@ -23,7 +24,9 @@ use crate::manifest::{Chunk, Entry, Kind, Manifest};
 
 /// A batch ends with the chunk that takes it to this size, or to [`BATCH_CHUNKS`].
 pub(crate) const BATCH_BYTES: usize = 1 << 20;
-const BATCH_CHUNKS: usize = 512;
+pub(crate) const BATCH_CHUNKS: usize = 512;
+/// How often a reader that has caught up with a transfer looks for new chunks.
+pub(crate) const POLL: Duration = Duration::from_millis(25);
 const SPARE_MAX: usize = 2;
 pub(crate) const BATCH_BYTES_MAX: usize = BATCH_BYTES + 4 + CHUNK_MAX;
 
@@ -158,6 +161,24 @@ impl Reader {
             Ok(Some((batch, (start(reader, next), start))))
         }))
     }
+}
+
+/// Batches of these chunks, each as soon as `arrived` can read it. That function may block.
+pub(crate) fn as_they_arrive(
+    chunks: Vec<u32>,
+    arrived: impl Fn(&[u32]) -> Result<Option<(Batch, usize)>> + Clone + Send + 'static,
+) -> BoxStream<'static, Result<Bytes>> {
+    stream::try_unfold((arrived, Arc::<[u32]>::from(chunks), 0), |(arrived, chunks, from)| async move {
+        while from < chunks.len() {
+            let (read, wanted) = (arrived.clone(), chunks.clone());
+            match crate::error::blocking(move || read(&wanted[from..])).await? {
+                Some((batch, count)) => return Ok(Some((batch.bytes, (arrived, chunks, from + count)))),
+                None => tokio::time::sleep(POLL).await,
+            }
+        }
+        Ok(None)
+    })
+    .boxed()
 }
 
 /// Opens a file that the caller named by its own path. A link at the end is not followed, because a

@@ -13,6 +13,7 @@ use starling_os::clock;
 
 use crate::commit::{Commit, Committed};
 use crate::dir::{self, Dir};
+use crate::shared_copy::COPYING;
 use crate::{SPOOL, Spool, not_taken};
 
 const POLL: Duration = Duration::from_millis(20);
@@ -111,9 +112,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The other ranks wait for the result.
-    pub fn follow(&self) -> Outcome {
-        let mut looks = 0;
+    /// The other ranks help to copy, and wait for the result.
+    pub fn follow(&self, rank: u32) -> Outcome {
+        let (mut looks, mut has_helped) = (0, false);
         loop {
             let values = self.spool.open(SPOOL).map_err(not_taken)?;
             looks += 1;
@@ -125,6 +126,12 @@ impl<'a> Round<'a> {
             }
             if let Some(outcome) = values.get(&self.queued_name()) {
                 return outcome;
+            }
+            if !has_helped && values.get(COPYING) == Some(self.number) {
+                // Rank 0 copies what is left, and reports what fails.
+                let _ = self.spool.help_to_copy(rank);
+                has_helped = true;
+                continue;
             }
             if clock::now() >= self.until {
                 self.decide(Err(self.late(&values)))?;

@@ -1,5 +1,6 @@
 //! What `starling checkpoint commit` does inside a job.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
@@ -18,6 +19,8 @@ use crate::{AWAITED, BYPASSED, Progress, SPOOL, Spool, not_taken, queue, setting
 
 /// A background writer may touch the folder during a copy. Only what changed is copied again.
 const TRIES: u32 = 4;
+/// The number of the last commit of another folder, if the job has no way left to write to its files.
+const STILL: &str = "still";
 const POLL: Duration = Duration::from_millis(50);
 
 /// One rank's request for a snapshot.
@@ -52,7 +55,7 @@ impl Spool {
     /// Takes a snapshot, once all ranks have asked for it. On return the job may change its files again.
     pub fn commit(&self, commit: &Commit<'_>) -> Result<Committed, Error> {
         if commit.rank > 0 {
-            return Round::join(self, commit).map_err(not_taken)?.follow();
+            return Round::join(self, commit).map_err(not_taken)?.follow(commit.rank);
         }
         let spool = self.open(SPOOL).map_err(not_taken)?;
         let _lock = spool.lock().map_err(not_taken)?;
@@ -66,7 +69,11 @@ impl Spool {
                 }
                 began = clock::now();
                 other = self.other_folder(&spool, commit.folder)?;
-                let survey = match &other {
+                if other.is_none() && commit.ranks > 1 {
+                    // It only saves time.
+                    let _ = self.copy_together(&spool, round.number);
+                }
+                let mut survey = match &other {
                     Some(folder) => take(folder, &spool, settings.limits, &mut renamed)?,
                     None => self.copy_patiently(&spool, settings.limits)?,
                 };
@@ -80,6 +87,11 @@ impl Spool {
                 } else {
                     queue::next_sequence(&spool)
                 };
+                if other.is_some() {
+                    // Writers on other nodes cannot be seen.
+                    let is_still = !renamed || commit.ranks == 1 && has_no_writers(&mut survey);
+                    spool.set(STILL, &is_still.then_some(sequence))?;
+                }
                 Ok((Committed { sequence, files: survey.files(), bytes: survey.bytes() }, survey))
             };
             prepare().map_err(not_taken)
@@ -150,6 +162,12 @@ impl Spool {
         }
     }
 
+    /// Whether the job says that a snapshot's files never change. That holds for copies, but not for every moved folder.
+    pub fn is_still(&self, sequence: u64) -> bool {
+        self.open(SPOOL)
+            .is_ok_and(|spool| spool.get::<bool>(BYPASSED).is_none() || spool.get(STILL) == Some(sequence))
+    }
+
     /// The number of the last snapshot that the job has waited for, or 0.
     pub fn awaited(&self) -> io::Result<u64> {
         Ok(self.open(SPOOL)?.get(AWAITED).unwrap_or(0))
@@ -191,12 +209,15 @@ impl Spool {
     }
 }
 
+fn has_no_writers(survey: &mut Survey) -> bool {
+    writers::find(0, true, survey);
+    survey.0.values().all(|item| !item.meta.is_file() || item.open.is_none() && item.meta.nlink() == 1)
+}
+
 /// Copies a folder, and fails if anything but its logs changes meanwhile.
 fn copy_unchanged(source: &Source, spool: &Dir, limits: Limits) -> io::Result<Survey> {
     let mut survey = source.survey(limits)?;
-    // A mapped file changes without a new version, so its earlier copy is of no use.
-    writers::find(0, true, &mut survey);
-    survey.0.values_mut().for_each(|item| item.open = item.open.filter(|open| open.is_mapped));
+    writers::find_mapped(&mut survey);
     copy::copy(source, &survey, spool, Method::Committed)?;
     let fingerprint = |survey: &Survey| survey.fingerprint_of(|item| !item.is_log());
     let is_same = fingerprint(&source.survey(limits)?) == fingerprint(&survey);

@@ -16,7 +16,7 @@ use crate::instant::{self, Before};
 use crate::patch::patch;
 use crate::source::Source;
 use crate::survey::{Item, Survey, is_cached, is_settled, version};
-use crate::{CACHE, times};
+use crate::{CACHE, SPOOL, Spool, restored, times};
 
 /// Where a snapshot is built.
 pub(crate) const PARTIAL: &str = "partial";
@@ -46,11 +46,14 @@ fn single_use(path: &Path) -> String {
 }
 
 /// Opens the cache, and removes all that a survey cannot use.
-fn pruned_cache(survey: &Survey, spool: &Dir) -> io::Result<Dir> {
+pub(crate) fn pruned_cache(survey: &Survey, spool: &Dir) -> io::Result<Dir> {
     let name = |(path, item): (&PathBuf, &Item)| {
         if item.open.is_some() { single_use(path) } else { version(&item.meta) }
     };
-    let versions: HashSet<OsString> = survey.0.iter().map(name).map(OsString::from).collect();
+    let mut versions: HashSet<OsString> = survey.0.iter().map(name).map(OsString::from).collect();
+    if restored::may_omit(spool) {
+        versions.extend(survey.0.values().map(restored::mark).map(OsString::from));
+    }
     let cache = spool.sub(CACHE).or_else(|_| spool.make(CACHE))?;
     for outdated in cache.names()?.iter().filter(|name| !versions.contains(*name)) {
         dir::remove(&cache.at(outdated))?;
@@ -136,10 +139,20 @@ fn stage_file(
     Ok(())
 }
 
+impl Spool {
+    /// Makes the next snapshot copy every file anew, because an earlier copy has decayed.
+    pub fn drop_cache(&self) -> io::Result<()> {
+        let spool = self.open(SPOOL)?;
+        let _lock = spool.try_lock()?;
+        dir::remove(&spool.at(CACHE))
+    }
+}
+
 /// Builds [`PARTIAL`] of the staged files, and syncs it.
 pub(crate) fn assemble(source: &Source, survey: &Survey, spool: &Dir) -> io::Result<()> {
     let build = || {
         let (cache, mut levels) = (spool.sub(CACHE)?, vec![spool.make(PARTIAL)?]);
+        let mut omitted = Vec::<u8>::new();
         for (path, item) in &survey.0 {
             levels.truncate(path.iter().count());
             let Some((to, name)) = levels.last().zip(path.file_name()) else { continue };
@@ -149,6 +162,8 @@ pub(crate) fn assemble(source: &Source, survey: &Survey, spool: &Dir) -> io::Res
                 levels.push(next);
             } else if let Some(target) = &item.target {
                 symlink(source.link_target(path, target.clone()), to.at(name))?;
+            } else if restored::is_unchanged(&cache, item) {
+                omitted.extend(path.as_os_str().as_encoded_bytes().iter().chain(&[0]));
             } else if !is_cached(&cache, item) {
                 fs::rename(cache.at(single_use(path)), to.at(name))?;
             } else if fs::hard_link(cache.at(&cached), to.at(name)).is_err() {
@@ -156,6 +171,7 @@ pub(crate) fn assemble(source: &Source, survey: &Survey, spool: &Dir) -> io::Res
             }
         }
         times::record(survey, &levels[0])?;
+        restored::list(&levels[0], &omitted)?;
         sync(&levels[0], survey)
     };
     build().inspect_err(|error| discard(spool, error))
@@ -179,7 +195,7 @@ fn update_copy(source: &File, meta: &Metadata, cache: &Dir, name: &str, is_pause
     }
 }
 
-fn copy_file(
+pub(crate) fn copy_file(
     source: &File,
     meta: &Metadata,
     to: &Dir,

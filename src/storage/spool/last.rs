@@ -13,7 +13,7 @@ use crate::observer::Evidence;
 use crate::source::Source;
 use crate::survey::{Item, Survey};
 use crate::torn::{Doubts, Torn};
-use crate::{BYPASSED, CACHE, SPOOL, Spool, barrier, commits, cut, names, queue, settings};
+use crate::{BYPASSED, CACHE, SPOOL, Spool, barrier, commits, cut, names, queue, restored, settings};
 
 /// Set once the last snapshot is in the queue.
 const TAKEN: &str = "last-taken";
@@ -179,7 +179,7 @@ impl Spool {
             let is_torn = left_out.is_empty() && !find(&survey, false).0.is_empty();
             Assessment { saved_in: survey.saved(&source, &spool, sequence).saved_in, is_torn, note }
         };
-        let folder = if source.kept.is_empty() {
+        let folder = if source.kept.is_empty() && !restored::omits_any(&spool, &survey) {
             for path in left_out.iter().rev() {
                 let (parent, name) = source.dir.parent_of(path)?;
                 dir::remove(&parent.at(name))?;

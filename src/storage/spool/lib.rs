@@ -17,6 +17,7 @@
 //! Every function blocks.
 //!
 //! - `automatic.rs`, `capture.rs`, `instant.rs` and `votes.rs` copy the folders of a running job.
+//! - `shared_copy.rs` and `restored.rs` keep a gang's commit from growing with the number of its ranks.
 //! - `names.rs`, `formats.rs`, `torn.rs`, `cut.rs`, `rhythm.rs`, `observer.rs` and `last.rs` tell finished saves from
 //!   others.
 #![warn(missing_docs)]
@@ -36,7 +37,9 @@ mod names;
 mod observer;
 mod patch;
 mod queue;
+mod restored;
 mod rhythm;
+mod shared_copy;
 mod source;
 mod survey;
 #[cfg(test)]

@@ -133,6 +133,7 @@ impl Spool {
         times.apply(&source)?;
         let spool = self.open(SPOOL)?;
         spool.set(RESUMED, &(resumed || spool.get(RESUMED) == Some(true)))?;
+        self.mark_restored(&stored)?;
         self.note_as_restored()
     }
 

@@ -14,7 +14,7 @@ use starling_data::Limits;
 use crate::dir::{self, Dir};
 use crate::names::{self, Kind};
 use crate::source::Source;
-use crate::{formats, settings};
+use crate::{formats, restored, settings};
 
 /// The stamp and size of each file when the folder was restored or last copied, by the hash of its path.
 const SAVED_FILES: &str = "saved-files.json";
@@ -120,9 +120,10 @@ pub(crate) fn is_settled(file: &Metadata, now: &Metadata) -> bool {
     millis(now) - millis(file) > if file.ctime_nsec() == 0 { 2_000 } else { 20 }
 }
 
-/// Whether the cache has a copy that is known to be up to date.
+/// Whether the cache has a copy that is known to be up to date, or needs none.
 pub(crate) fn is_cached(cache: &Dir, item: &Item) -> bool {
     item.open.is_none() && cache.at(version(&item.meta)).symlink_metadata().is_ok()
+        || restored::is_unchanged(cache, item)
 }
 
 pub(crate) fn key(path: &Path) -> u64 {

@@ -8,6 +8,7 @@ use starling_base::{Instant, Span};
 use super::automatic::Look;
 use super::*;
 
+mod gangs;
 mod history;
 mod saves;
 

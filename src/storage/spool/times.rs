@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use starling_data::{TIME_LIST_BYTES_MAX, TIME_LIST_PREFIX, listed_times, set_times};
+use starling_data::{TIME_LIST_BYTES_MAX, TIME_LIST_PREFIX, UNCHANGED_LIST, listed_times, set_times};
 
 use crate::dir::{self, Dir};
 use crate::source::Source;
@@ -33,7 +33,9 @@ impl Times {
 
     /// Whether this path in a snapshot is a list of times.
     pub fn is_list(path: &Path) -> bool {
-        path.as_os_str().as_bytes().starts_with(PREFIX) && path.iter().count() == 1
+        path.as_os_str().as_bytes().starts_with(PREFIX)
+            && path.iter().count() == 1
+            && path != Path::new(UNCHANGED_LIST)
     }
 
     /// Adds the content of one list.

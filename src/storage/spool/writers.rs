@@ -103,6 +103,12 @@ pub(crate) fn find(since: u64, is_thorough: bool, survey: &mut Survey) {
     }
 }
 
+/// Marks only the mapped files as open. They change without a new version, so their earlier copies are of no use.
+pub(crate) fn find_mapped(survey: &mut Survey) {
+    find(0, true, survey);
+    survey.0.values_mut().for_each(|item| item.open = item.open.filter(|open| open.is_mapped));
+}
+
 fn descriptors(process: &Path, names: &HashSet<&OsStr>) -> Vec<(u64, Open)> {
     let writer = |entry: fs::DirEntry| {
         // The name comes first, because a look at an unrelated file may hang. The link's mode says how it was opened.

@@ -105,8 +105,8 @@ const OTHER_KEYS: &str = "
     data.uri data.size data.stage dataset.uri dataset.size dataset.stage code.tree code.files code.bytes
     mounts.at mounts.upload mounts.data mounts.file mounts.folder mounts.copy
     groups.name groups.nodes groups.resources groups.run groups.env
-    checkpoint.path checkpoint.every checkpoint.copies checkpoint.keep checkpoint.to
-    checkpoint_path.every checkpoint_path.copies checkpoint_path.keep checkpoint_path.to";
+    checkpoint.path checkpoint.every checkpoint.copies checkpoint.keep checkpoint.shards checkpoint.to
+    checkpoint_path.every checkpoint_path.copies checkpoint_path.keep checkpoint_path.shards checkpoint_path.to";
 
 pub fn fields(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()

@@ -13,6 +13,7 @@ use crate::files::{CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX, Checkpointing, F
 use crate::input::fill::span_or;
 use crate::input::{Field, Fields, Mistakes, Value, words};
 use crate::options::{CHECKPOINT_PATHS_MAX, JobOptions};
+use crate::shards;
 use crate::spec::CheckpointSpec;
 
 const WANT: &str = "must be a folder in the working folder such as ./results, or auto, or an absolute path or a URI \
@@ -109,6 +110,15 @@ fn mapping(
         keep: count(managed("keep", m), CHECKPOINTS_KEPT_MAX, m).unwrap_or(usual.keep),
         to: managed("to", m).and_then(|field| super::files::export_target(field, m)),
     };
+    for item in
+        managed("shards", m).map(|field| field.one_or_many(m, shards::PATTERNS_MAX)).unwrap_or_default()
+    {
+        let want =
+            "must be the name of a file or folder with one {node} or {gpu} in it, such as \"rank-{gpu}.pt\"";
+        options
+            .checkpoint_shards
+            .extend(item.read(m, want, |text| shards::is_pattern(text).then(|| text.to_owned())));
+    }
     fields.finish(m, CHECKPOINT, FAMILIAR_CHECKPOINT);
     Some((CheckpointSpec { path: path?, every }, kept, auto))
 }
@@ -120,7 +130,10 @@ pub(super) fn value(spec: &JobSpec) -> Option<serde_json::Value> {
         Some(kept) => json!({"copies": kept.copies, "keep": kept.keep}),
         None => json!({"path": checkpoint.path}),
     };
-    let folders = spec.options().checkpoint_paths;
+    let JobOptions { checkpoint_paths: folders, checkpoint_shards, .. } = spec.options();
+    if !checkpoint_shards.is_empty() {
+        value["shards"] = json!(checkpoint_shards);
+    }
     if !folders.is_empty() {
         value["path"] = folders.iter().map(|folder| format!("./{folder}")).collect();
     }

@@ -103,6 +103,7 @@ job_keys! {
         every(text()): "duration or `auto` | 1 s to 10 years | 5 min, or none with storage of your own | the intended interval between checkpoints, passed in seconds as `STARLING_CHECKPOINT_EVERY`. Starling takes a snapshot this often if the job has finished a new save. With `auto`, Starling [chooses the interval](checkpoints.md#let-starling-choose-the-interval)",
         copies(count(1, CHECKPOINT_COPIES_MAX)): "number | 1 to 3 | 2 | how many clusters store each checkpoint; not with storage of your own",
         keep(count(1, CHECKPOINTS_KEPT_MAX)): "number | 1 to 8 | 3 | how many durable checkpoints are kept, besides the last committed one; not with storage of your own. With 1, there is none to fall back to",
+        shards(list(LIST_MAX)): "pattern or list of patterns | at most 16, of 255 bytes each | none | the names of the files that [only one node needs](checkpoints.md#large-gangs), such as `rank-{gpu}.pt`; not with storage of your own",
         to(text()): "`s3://BUCKET/PREFIX` | a prefix of at most 768 bytes | none | also [export](data.md#export-outputs-and-checkpoints) them to `PREFIX/JOB/ATTEMPT/checkpoint-N/`; not with storage of your own",
     }
     LOST_CONTACT "on_lost_contact" {

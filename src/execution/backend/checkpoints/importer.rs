@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use starling_base::text::words;
-use starling_base::{Bytes, Instant, Span, TreeId};
-use starling_data::{Error, ErrorKind};
+use starling_base::{Bytes, Instant, Span};
+use starling_data::{CaptureHistory, Error, ErrorKind, Stillness};
 use starling_model::files::{Snapshot, Tree};
 use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
@@ -26,7 +26,7 @@ const CAUSE_BYTES_MAX: usize = 120;
 
 enum Step {
     Idle,
-    Storing(Spooled, AbortOnDropHandle<Result<StoredSnapshot, Error>>),
+    Storing(Spooled, AbortOnDropHandle<Result<(StoredSnapshot, CaptureHistory), Error>>),
     Stored(StoredSnapshot),
     Failed(Spooled, Instant),
 }
@@ -38,8 +38,8 @@ pub(super) struct Importer {
     step: Step,
     /// The snapshots up to this number are dealt with.
     done: u64,
-    /// The tree that was stored last.
-    previous: Option<TreeId>,
+    /// What is known of the snapshot that was stored last.
+    previous: CaptureHistory,
     problem: Option<Problem>,
     published: Option<Progress>,
     took_last: bool,
@@ -62,7 +62,7 @@ impl Importer {
             trees,
             step,
             done: 0,
-            previous: None,
+            previous: CaptureHistory::default(),
             problem,
             published,
             took_last: false,
@@ -128,9 +128,9 @@ impl Importer {
         self.step = match std::mem::replace(&mut self.step, Step::Idle) {
             Step::Storing(spooled, task) if task.is_finished() => {
                 match task.await.unwrap_or_else(|error| Err(error.into())) {
-                    Ok(stored) => {
+                    Ok((stored, history)) => {
                         self.problem.take_if(|problem| problem.sequence == spooled.sequence);
-                        (self.failing_since, self.previous) = (None, Some(stored.hold.id()));
+                        (self.failing_since, self.previous) = (None, history);
                         Step::Stored(stored)
                     }
                     Err(error) => self.failed(spooled, &error, finishing).await,
@@ -154,6 +154,10 @@ impl Importer {
             _ => error.to_string(),
         };
         self.complain(spooled.sequence, why);
+        if error.kind == ErrorKind::Changed {
+            // If the job is committing just now, the next try drops it.
+            let _ = self.spool(Spool::drop_cache).await;
+        }
         let is_final = matches!(error.kind, ErrorKind::TooLarge | ErrorKind::Invalid);
         if is_final && !finishing {
             return self.release(spooled.sequence).await;
@@ -236,18 +240,27 @@ impl Importer {
         let (trees, snapshot, has_ended) = (self.trees.clone(), spooled.clone(), self.took_last);
         let (spool, Spooled { sequence, taken, assessment, .. }) =
             (self.workspace.spool(self.key), spooled.clone());
-        let previous = self.previous;
+        let previous = self.previous.clone();
         let task = task::spawn(async move {
-            let unsaved_outputs = blocking(move || Ok(OutputBaseline::has_changed(&spool))).await?;
+            let (unsaved_outputs, is_still) =
+                blocking(move || Ok((OutputBaseline::has_changed(&spool), spool.is_still(sequence)))).await?;
+            let stillness = match is_still {
+                _ if has_ended => Stillness::Certain,
+                false => Stillness::Unknown,
+                // The store shares equal files among tenants, so none may keep a way to write to one.
+                true if trees.may_have_users() => Stillness::Claimed,
+                true => Stillness::Trusted,
+            };
             let (limits, store) = (trees.checkpoint_limits(), trees.store().clone());
             let (scan, capture) = blocking(move || {
-                let mut capture = store.capture(previous, has_ended);
+                let mut capture = store.capture(previous, stillness);
                 Ok((snapshot.scan_with(limits, |path, limits| capture.scan(path, limits))?, capture))
             })
             .await?;
             if scan.manifest().files() == 0 {
                 return Err(Error::new(ErrorKind::Invalid, "the snapshot is empty"));
             }
+            let history = capture.history();
             let hold = match capture.import(&scan).await {
                 // Nothing writes to the spool any more, so the store can do without a copy.
                 Err(error) if has_ended && error.kind == ErrorKind::DiskFull => {
@@ -256,12 +269,8 @@ impl Importer {
                 imported => imported?,
             };
             let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
-            Ok(StoredSnapshot {
-                snapshot: Snapshot { sequence, tree, taken },
-                hold,
-                assessment,
-                unsaved_outputs,
-            })
+            let snapshot = Snapshot { sequence, tree, taken };
+            Ok((StoredSnapshot { snapshot, hold, assessment, unsaved_outputs }, history))
         });
         Step::Storing(spooled, AbortOnDropHandle::new(task))
     }

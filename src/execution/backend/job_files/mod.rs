@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use starling_base::{JobId, PeerName, Span, TreeId, lock};
-use starling_data::{Error, Hold, Limits, Manifest, Progress, Store};
+use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
 use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
 use starling_os::task::SpawnBoxed;
@@ -33,6 +33,7 @@ use starling_os::turns::Turns;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_spool::Spool;
 use starling_supervisor::group_addresses::AddressSource;
 use starling_supervisor::secrets::SecretSource;
 use starling_supervisor::workspace::Workspace;
@@ -75,6 +76,14 @@ pub trait Trees: Send + Sync + 'static {
     fn runtime(&self) -> &tokio::runtime::Handle;
     /// The local copy of a tree, fetched first if necessary.
     async fn fetch(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<Hold, Error>;
+    /// On an agent: writes what one rank of a gang needs of a checkpoint into its spool's folder.
+    async fn restore_rank(&self, _key: AttemptKey, _tree: TreeId, _spool: &Spool) -> Result<(), Error> {
+        Err(Error::new(ErrorKind::Invalid, "only an agent restores a single rank"))
+    }
+    /// Whether the mesh may have users. Otherwise all stored files belong to the people who run the jobs.
+    fn may_have_users(&self) -> bool {
+        true
+    }
     /// How far a running fetch has come.
     fn progress(&self, _tree: TreeId) -> Option<Progress> {
         None

@@ -8,7 +8,7 @@ use starling_model::flow::{Class, Flow};
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::{EarlierOutputs, Restore};
 use starling_spool::Settings;
-use starling_supervisor::workspace::Workspace;
+use starling_supervisor::workspace::{Workspace, blocking, failed};
 
 use super::JobFiles;
 use super::parts::Parts;
@@ -79,8 +79,26 @@ impl JobFiles {
         };
         let name = format!("checkpoint {checkpoint}");
         let (part, flow) = (parts.begin(&name, tree), Flow::of_job(Class::Start, &start.spec, &name));
+        if settings().lockstep {
+            workspace
+                .create_spool(start.key, settings(), None, image.clone())
+                .await
+                .map_err(NotStaged::Failed)?;
+        }
         let writing = AtomicBool::new(false);
         let restored = self.patiently(parts, Some(part), || async {
+            if settings().lockstep {
+                writing.store(true, Ordering::Relaxed);
+                let spool = workspace.spool(start.key);
+                self.trees.restore_rank(start.key, tree.id, &spool).await?;
+                if image.is_some() {
+                    blocking(move || {
+                        spool.open_to_any_user().map_err(|error| failed("write to", spool.root(), &error))
+                    })
+                    .await?;
+                }
+                return Ok(Ok(None));
+            }
             writing.store(false, Ordering::Relaxed);
             let hold = match self.trees.fetch(tree.id, from, &flow).await {
                 // Every holder has answered, so waiting would not help.
@@ -91,7 +109,7 @@ impl JobFiles {
             let _turn = self.checkouts.take(&start.spec.tenant).await;
             // If this finds the local copy corrupt, the next try repairs it from the other holders.
             workspace.create_spool(start.key, settings(), Some(&hold), image.clone()).await?;
-            Ok(Ok(hold))
+            Ok(Ok(Some(hold)))
         });
         let restored = self.unless_outdated(start, || writing.load(Ordering::Relaxed), restored).await?;
         let failed_here =
@@ -99,7 +117,7 @@ impl JobFiles {
         match restored {
             Ok(Ok(hold)) => {
                 parts.done(part);
-                Ok(Some(hold).filter(|_| !workspace.shared))
+                Ok(hold.filter(|_| !workspace.shared))
             }
             Ok(Err(answers)) => Err(NotStaged::Corrupt(checkpoint, answers)),
             Err(error) if failed_here(error.kind) => Err(NotStaged::Failed(error)),

@@ -30,6 +30,7 @@ use starling_supervisor::channel::{
     CONNECT_TIME, OutputsReport, ServerKey, TransferNews, TransferReport, Transfers,
 };
 use starling_supervisor::files::AttemptDir;
+use starling_supervisor::gang_restore;
 use starling_supervisor::replica::tunnel::Tunnel;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsAcceptor;
@@ -137,6 +138,10 @@ impl FileServer {
     }
 }
 
+fn denied() -> Error {
+    Error::new(ErrorKind::Denied, "the credential does not allow this tree, or its attempt is over")
+}
+
 impl dyn RemoteAttempts {
     /// Serves one connection.
     pub async fn serve_files(self: Arc<Self>, stream: Tunnel, _permit: OwnedSemaphorePermit) {
@@ -152,17 +157,21 @@ impl dyn RemoteAttempts {
         trees: Arc<dyn Trees>,
         request: Request<Incoming>,
     ) -> Response<Body> {
+        let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let token = header.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default().to_owned();
+        let mut segments = request.uri().path().rsplit('/');
+        if segments.next() == Some(gang_restore::ACTION)
+            && let Some(Ok(tree)) = segments.next().map(str::parse)
+        {
+            let join = move |message: &[u8]| self.join_chain(&token, tree, message).ok_or_else(denied);
+            return starling_data::handle_message(request.into_body(), join).await;
+        }
         let route = match Route::parse(request.method(), request.uri().path()) {
             Ok(route) => route,
             Err(error) => return error.response(),
         };
-        let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let token = header.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default().to_owned();
         let allowed = task::spawn_blocking(move || self.authorize(&token, route.tree, route.writes()));
-        let Ok(Some(limits)) = allowed.await else {
-            let message = "the credential does not allow this tree, or its attempt is over";
-            return Error::new(ErrorKind::Denied, message).response();
-        };
+        let Ok(Some(limits)) = allowed.await else { return denied().response() };
         // A streamed dataset is passed on while the peer is still fetching it.
         starling_data::handle_arriving(trees.store(), route, limits, request.into_body()).await
     }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use starling_base::Span;
 use starling_model::files::DatasetUse;
+use starling_model::shards::Shards;
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
 use starling_spool::Settings;
@@ -30,6 +31,7 @@ pub fn plan(
         handover,
         kept: start.spec.options().checkpoint_paths,
         job_commits: matches!(start.restore, Restore::From { job_commits: true, .. }),
+        shards: Shards::of(&start.spec),
     });
     let dataset = |(index, used): (usize, &DatasetUse)| DatasetTransfer {
         name: used.name.clone(),

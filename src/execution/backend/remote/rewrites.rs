@@ -5,12 +5,19 @@
 
 use futures::TryStreamExt;
 use starling_data::{Error, Hold, Kind, Manifest, Rewrites};
+use starling_model::shards::Shards;
 use starling_spool::Times;
 
 /// Compares each rank's part with the restored checkpoint.
-pub(super) async fn find(base: &Hold, parts: &[Hold]) -> Result<Rewrites, Error> {
+pub(super) async fn find(base: &Hold, parts: &[Hold], shards: &Shards) -> Result<Rewrites, Error> {
     let restored = base.manifest().await?;
     let (before, mut rewrites) = (times(base, &restored).await?, Rewrites::default());
+    rewrites.restored = Some(base.clone());
+    rewrites.owners.extend(
+        restored
+            .entries()
+            .filter_map(|entry| shards.owner(&entry.path).map(|owner| (entry.path, owner as usize))),
+    );
     for (index, part) in parts.iter().enumerate() {
         let manifest = part.manifest().await?;
         let now = times(part, &manifest).await?;
@@ -80,7 +87,7 @@ mod tests {
         let base = tree(&store, &[("config", "c", 1), ("stale", "s", 1), ("untimed", "u", 0)]).await;
         let first = tree(&store, &[("config", "c", 2), ("stale", "s", 1), ("untimed", "u", 2)]).await;
         let parts = [first, tree(&store, &[("own", "o", 2)]).await];
-        let rewrites = find(&base, &parts).await.expect("compared");
+        let rewrites = find(&base, &parts, &Shards::default()).await.expect("compared");
         let merged = store.merge(Some(&base), &parts, rewrites, Limits::NONE).await.expect("merged");
         let manifest = merged.manifest().await.expect("read");
         let kept =

@@ -13,10 +13,12 @@ use starling_model::files::{Assessment, Snapshot, Taken, Tree};
 use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Ballot, Progress, Tally};
+use starling_supervisor::attempt_keys::parse_key;
 use starling_supervisor::channel::{
     CheckpointTransfers, SnapshotPart, TransferNews, TransferReport, Verdict,
 };
 use starling_supervisor::files::{read_json, sync, write_json};
+use starling_supervisor::gang_restore::{ChainPlace, Joining};
 
 use super::inbox::Inbox;
 use super::outputs::UnsavedByRank;
@@ -44,6 +46,8 @@ pub(super) struct Received {
     /// Each rank's latest vote. Reports repeat it, so it is not stored.
     ballots: Vec<Option<Ballot>>,
     finishing_since: Option<Instant>,
+    /// The ranks that restore the checkpoint, in the order in which they have asked.
+    chain: Vec<Joining>,
 }
 
 impl dyn RemoteAttempts {
@@ -71,6 +75,7 @@ impl dyn RemoteAttempts {
             heard: BTreeMap::new(),
             ballots: vec![None; parts as usize],
             finishing_since: None,
+            chain: Vec::new(),
         };
         self.refresh(key, &mut received);
         Some(lock(&self.files().snapshots).entry(key).or_insert(Arc::new(Mutex::new(received))).clone())
@@ -88,6 +93,27 @@ impl dyn RemoteAttempts {
             received.parts.extend(hold.map(|hold| (part.tree, hold)));
         }
         received.inbox.arrived = received.parts.keys().copied().compact_collect();
+    }
+
+    /// Answers a [`Joining`], if the token allows it. Blocks.
+    pub(super) fn join_chain(&self, token: &str, tree: TreeId, message: &[u8]) -> Option<Vec<u8>> {
+        self.authorize(token, tree, false)?;
+        let joining: Joining = serde_json::from_slice(message).ok()?;
+        // A job's token names its attempt. An agent's names none, and it is believed.
+        let key = token.rsplit_once('.').and_then(|(key, _)| parse_key(key)).unwrap_or(joining.key);
+        let received = self.received(key)?;
+        let Received { chain, inbox, plan, .. } = &mut *lock(&received);
+        (plan.restore == Some(tree) && (joining.rank as usize) < inbox.ranks.len()).then_some(())?;
+        // A rank that tries again keeps its place, so that no two wait for each other.
+        let place = chain.iter().position(|known| known.rank == joining.rank).unwrap_or(chain.len());
+        chain.splice(place..chain.len().min(place + 1), [joining]);
+        let before = chain[..place].last().and_then(|before| before.link.clone());
+        serde_json::to_vec(&ChainPlace {
+            before,
+            has_next: place + 1 < inbox.ranks.len(),
+            shards: plan.shards.clone(),
+        })
+        .ok()
     }
 
     /// Whether some rank of the attempt is to send this tree now.
@@ -220,12 +246,13 @@ impl dyn RemoteAttempts {
             ([only], _) => only.clone(),
             (_, Some(service)) => {
                 // Every pod began with all ranks' files, so only its changes to them count.
+                let restored = base.clone();
                 let edited = plan.restore.is_some() && parts.iter().all(|part| part.whole_folder);
                 let base =
                     edited.then(|| base.ok_or_else(|| missing("the restored checkpoint"))).transpose()?;
                 let rewritten = match &base {
-                    Some(base) => rewrites::find(base, &trees).await?,
-                    None => Rewrites::default(),
+                    Some(base) => rewrites::find(base, &trees, &plan.shards).await?,
+                    None => Rewrites { restored, ..Rewrites::default() },
                 };
                 let clashes = service.store().clashes(base.clone(), &trees).await?;
                 if let Some(path) = clashes.iter().min_by_key(|path| starling_spool::is_diagnostic(path)) {

@@ -13,7 +13,10 @@ use starling_data::{Error, Hold, Limits, Manifest, Progress, Remote, Store, Stor
 use starling_model::config::Config;
 use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
+use starling_protocol::api::AttemptKey;
+use starling_spool::Spool;
 use starling_supervisor::channel;
+use starling_supervisor::gang_restore::GangRestore;
 use tokio::runtime::Handle;
 
 use super::link::Membership;
@@ -80,6 +83,21 @@ impl Cache {
         (busy.into_iter().map(|(tree, bytes)| (bytes, tree)).collect(), room.min(disk_room))
     }
 
+    fn download(&self, tree: TreeId) -> Arc<Download> {
+        let mut all = lock(&self.downloads);
+        all.retain(|_, download| download.strong_count() > 0);
+        let download = all.get(&tree).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(tree, Arc::downgrade(&download));
+        download
+    }
+
+    /// A failure would end a streamed dataset, whose job outlasts the peer's absence.
+    async fn wait_for_peer(&self) {
+        while self.is_peer_absent.load(Ordering::Relaxed) {
+            tokio::time::sleep(super::LOGS_EVERY).await;
+        }
+    }
+
     fn peer(&self) -> Result<Remote, Error> {
         let membership = &self.membership;
         channel::connect(vec![membership.peer.clone()], &membership.certificate, &membership.credential())
@@ -102,27 +120,30 @@ impl Trees for Cache {
     }
 
     async fn fetch(&self, tree: TreeId, _: &[PeerName], _: &Flow) -> Result<Hold, Error> {
-        let download = {
-            let mut all = lock(&self.downloads);
-            all.retain(|_, download| download.strong_count() > 0);
-            let download = all.get(&tree).and_then(Weak::upgrade).unwrap_or_default();
-            all.insert(tree, Arc::downgrade(&download));
-            download
-        };
+        let download = self.download(tree);
         let _turn = download.turn.lock().await;
         if let Some(hold) = self.store.hold(tree) {
             return Ok(hold);
         }
-        // A failure would end a streamed dataset, whose job outlasts the peer's absence.
-        while self.is_peer_absent.load(Ordering::Relaxed) {
-            tokio::time::sleep(super::LOGS_EVERY).await;
-        }
+        self.wait_for_peer().await;
         let shown = download.progress.clone();
         Ok(self
             .peer()?
             .fetch(tree, &self.store, Limits::NONE, move |progress| *lock(&shown) = Some(progress))
             .await?
             .0)
+    }
+
+    async fn restore_rank(&self, key: AttemptKey, tree: TreeId, spool: &Spool) -> Result<(), Error> {
+        self.wait_for_peer().await;
+        let (peer, download) = (self.peer()?, self.download(tree));
+        let restore = GangRestore {
+            peer: &peer,
+            peer_addresses: std::slice::from_ref(&self.membership.peer),
+            rank: super::rank::rank_of(key),
+            cache: Some(&self.store),
+        };
+        restore.run(tree, spool, move |progress| *lock(&download.progress) = Some(progress)).await
     }
 
     fn progress(&self, tree: TreeId) -> Option<Progress> {

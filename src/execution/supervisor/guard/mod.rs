@@ -433,6 +433,8 @@ impl Guard {
         self.memory_alarm = Limits::set_up(&self.spec)?;
         let warnings = self.opening_warnings();
         self.sandbox = Sandbox::prepare(Confinement::read(self.dir.path())?.as_ref())?;
+        // At worst, this rank copies the restored files into its snapshots.
+        let _ = checkpoints::share(&self.spec).map(|share| share.spool.note_new_owner());
         self.keep_deadline(own)?;
         // No thread can be started after the sandbox.
         self.monitor = Monitor::start(&self.spec, &self.dir, &self.wake, own.start, &self.pauses)
@@ -809,7 +811,7 @@ impl Guard {
             if childless && self.cgroup.as_ref().is_none_or(Cgroup::empty) {
                 break;
             }
-            processes::kill_all(&processes::descendants(own));
+            processes::kill_all(&processes::listed_descendants(own));
             // A chatty job fills its pipes again and again until it is dead.
             self.copy_output();
             std::thread::sleep(pause.to_std());

@@ -48,7 +48,7 @@ pub fn run(dir: &AttemptDir, spec: &GuardSpec) -> io::Result<ExitCode> {
     }
     let mut pause = Duration::from_millis(1);
     while !super::reaped().1 {
-        processes::kill_all(&processes::descendants(getpid().as_raw_nonzero().get()));
+        processes::kill_all(&processes::listed_descendants(getpid().as_raw_nonzero().get()));
         std::thread::sleep(pause);
         pause = (pause * 2).min(PAUSE_MAX);
     }

@@ -19,7 +19,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::{Guard, logs, rank};
 use crate::container::binary;
-use crate::files::{AttemptDir, GuardSpec, Guarded, poke, read_json, write_json};
+use crate::files::{AttemptDir, GuardSpec, Guarded, poke, read_json, write_json_unsynced};
 use crate::inside::{APPTAINER_VARIABLE, ROLE_VARIABLE, SERVER_ROLE, too_old};
 use crate::isolation::view;
 use crate::{container, environment, node_cache};
@@ -38,8 +38,9 @@ struct FullGuarded {
     takes_visits: bool,
 }
 
+/// It names a process, so nobody reads it after a reboot.
 pub(super) fn write_guarded(dir: &AttemptDir, guarded: Guarded) -> io::Result<()> {
-    write_json(&dir.file("guarded"), &FullGuarded { guarded, takes_visits: true })
+    write_json_unsynced(&dir.file("guarded"), &FullGuarded { guarded, takes_visits: true })
 }
 
 /// The folder's own path may be too long for a socket.

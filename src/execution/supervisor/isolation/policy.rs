@@ -19,6 +19,7 @@ use super::host_paths::{ContainerMounts, HostPaths};
 use super::system_files::SystemFiles;
 use super::{Confinement, Method, Tenancy, User, probe, real, short_tmp, users};
 use crate::environment;
+use crate::executable::Executable;
 use crate::files::GuardSpec;
 use crate::workspace::Workspace;
 
@@ -59,6 +60,8 @@ pub struct Isolation {
     config: IsolationConfig,
     state: PathBuf,
     binary: PathBuf,
+    /// Chosen once, because jobs may be able to add files beside the binary.
+    supervisor: Executable,
     paths: HostPaths,
     system: SystemFiles,
     has_users: AtomicBool,
@@ -74,6 +77,7 @@ impl Isolation {
             config: policy.config.clone(),
             state: state.to_owned(),
             binary: binary.to_owned(),
+            supervisor: Executable::beside(binary),
             system: SystemFiles::new(paths.named()),
             paths,
             has_users: AtomicBool::new(false),
@@ -84,6 +88,12 @@ impl Isolation {
     /// Notes whether the mesh has users.
     pub fn set_has_users(&self, has_users: bool) {
         self.has_users.store(has_users, Ordering::SeqCst);
+    }
+
+    /// What starts attempts. Blocks.
+    #[doc(hidden)]
+    pub fn supervisor(&self) -> &Path {
+        self.supervisor.path()
     }
 
     /// Whether the mesh has users.
@@ -211,6 +221,7 @@ impl Isolation {
             read_only.extend(declared.filter(|path| real(path) == **path).cloned());
         }
         read_only.push(binary.clone());
+        read_only.extend(Some(real(self.supervisor())).filter(|supervisor| *supervisor != binary));
         read_only.retain(|path| match tenant {
             Some(_) => !view.writable.contains(path),
             None => view.hides(path),

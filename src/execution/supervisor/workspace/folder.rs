@@ -116,6 +116,7 @@ impl Workspace {
                 }
                 spool.restored()?;
                 if change_owner(Some(spool.folder())) {
+                    spool.note_new_owner()?;
                     spool.note_as_restored()?;
                 }
                 if !spec.files.as_ref().is_some_and(|files| files.has_outputs()) {

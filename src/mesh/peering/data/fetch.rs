@@ -16,7 +16,7 @@ use super::routes::Routes;
 
 /// For each class, so that throttled prefetches cannot hold up a checkpoint.
 const FETCHES_MAX: usize = 32;
-const CLASSES: usize = Class::Prefetch as usize + 1;
+pub(super) const CLASSES: usize = Class::Prefetch as usize + 1;
 
 /// What the callers for one tree share.
 #[derive(Default)]

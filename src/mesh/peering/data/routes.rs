@@ -13,11 +13,13 @@ use starling_os::task::SpawnBoxed;
 use starling_transport::{MemberStream, Net, Tunnels, carrier};
 use tokio::io::DuplexStream;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::bandwidth::{Bandwidth, Paced, Path};
+use super::fetch::CLASSES;
 use super::metrics::Metrics;
 use super::transfers::{self, Kind, Transfer, Transfers};
 use super::{DataParts, MayRelay, Serves, lock};
@@ -30,6 +32,9 @@ const FIRST_STALL: Duration = Duration::from_secs(20);
 /// If a fetch of a peer without UDP needs a new connection sooner than this, its proxy may drop each one before a chunk
 /// has passed. It then takes a tunnel, because the link outlives such drops.
 const SHORT_LIVED: Duration = Duration::from_secs(60);
+
+/// How many connections the fetches of one class may add to their first ones. This bounds their memory.
+const EXTRA_CONNECTIONS_MAX: usize = 32;
 
 type Stream = Either<MemberStream, DuplexStream>;
 
@@ -47,6 +52,7 @@ pub(super) struct Routes {
     metrics: Metrics,
     /// The members that only a tunnel has reached, and when TCP was last tried.
     tunnelled: Mutex<HashMap<PeerName, Instant>>,
+    extra_connections: [Arc<Semaphore>; CLASSES],
 }
 
 /// One caller's wait for a fetch. The fetch has the most urgent class, and all restrictions, of those who wait for it.
@@ -87,6 +93,7 @@ impl Routes {
             runtime,
             metrics,
             tunnelled: Mutex::default(),
+            extra_connections: std::array::from_fn(|_| Arc::new(Semaphore::new(EXTRA_CONNECTIONS_MAX))),
         }
     }
 
@@ -108,7 +115,32 @@ impl Routes {
     pub fn source(self: &Arc<Self>, tree: TreeId, peer: &PeerName) -> Remote {
         // This flow is used only if the last caller has just left, and the fetch is about to stop.
         let transfer = self.transfers.fetch(tree, &Flow::new(Class::Prefetch, "default", "files"));
-        self.remote_of(transfer, peer, Some(*lock(&self.first_stall)))
+        let first = self.remote_of(transfer.clone(), peer, Some(*lock(&self.first_stall)));
+        let (routes, peer) = (self.clone(), peer.clone());
+        first.with_extra_connections(Remote::new(move || {
+            routes.clone().connect_extra(transfer.clone(), peer.clone())
+        }))
+    }
+
+    /// It never takes a tunnel, because all tunnels share one rate.
+    async fn connect_extra(
+        self: Arc<Self>,
+        transfer: Arc<Transfer>,
+        peer: PeerName,
+    ) -> io::Result<Paced<Stream>> {
+        let class = {
+            let state = lock(&transfer.state);
+            let latest = state.connections.iter().rfind(|connection| connection.peer == peer);
+            latest.filter(|connection| connection.path == Path::Tcp).ok_or(io::ErrorKind::Unsupported)?;
+            state.leading.class
+        };
+        let place =
+            self.extra_connections[class as usize].clone().try_acquire_owned().map_err(io::Error::other)?;
+        let stream = Either::Left(self.net.connect_tcp(&peer).await.map_err(io::Error::other)?);
+        self.metrics.tcp_connections.inc();
+        let mut paced = self.pace(&transfer, &peer, stream, Path::Tcp).await?;
+        paced.owner = Some(Arc::new((transfer, place)));
+        Ok(paced)
     }
 
     /// A member's store, for a transfer of its own.
@@ -164,12 +196,23 @@ impl Routes {
         stall: Option<Duration>,
     ) -> io::Result<Paced<Stream>> {
         let (stream, path) = self.connect(&transfer, peer.clone(), tcp).await?;
-        let flow = lock(&transfer.state).leading.clone();
-        let mut paced = self.bandwidth.connected(stream, &peer, path, &flow).await?;
+        let mut paced = self.pace(&transfer, &peer, stream, path).await?;
         if let Some(limit) = stall.filter(|_| paced.connection.path == Path::Tcp) {
             paced.fail_after_stall(limit);
         }
-        paced.owner = Some(transfer.clone());
+        paced.owner = Some(transfer);
+        Ok(paced)
+    }
+
+    async fn pace(
+        &self,
+        transfer: &Transfer,
+        peer: &PeerName,
+        stream: Stream,
+        path: Path,
+    ) -> io::Result<Paced<Stream>> {
+        let flow = lock(&transfer.state).leading.clone();
+        let paced = self.bandwidth.connected(stream, peer, path, &flow).await?;
         let mut state = lock(&transfer.state);
         state.connections.push(paced.connection.clone());
         // Somebody may have joined or left meanwhile.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use starling_base::PeerName;
-use starling_data::{Error, ErrorKind, Limits, Route, Store};
+use starling_data::{EXTRA_HEADER, Error, ErrorKind, Limits, Route, Store};
 use starling_os::task;
 use starling_transport::{RecvStream, SendStream, carrier, carries_services};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -133,6 +133,12 @@ impl Server {
             // Checked for every request, because a connection can outlive a membership.
             if !self.routes.net.is_member(peer) {
                 return Error::new(ErrorKind::Denied, format!("{peer} is no longer in the mesh")).response();
+            }
+            if request.headers().contains_key(EXTRA_HEADER)
+                && self.connections.available_permits() < CONNECTIONS_MAX / 2
+            {
+                return Error::new(ErrorKind::Busy, "the remaining connections are kept for other transfers")
+                    .response();
             }
             match Route::parse(request.method(), request.uri().path()) {
                 Ok(route) => {

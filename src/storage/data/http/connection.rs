@@ -12,6 +12,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
+use starling_base::TreeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::idle::{IDLE, Watched};
@@ -19,7 +20,9 @@ use super::route::Route;
 use super::wire::{self, Body, Frame, MEDIA_TYPE, broken};
 use crate::error::{Error, ErrorKind, Result, lock};
 
-const ERROR_BYTES_MAX: usize = 64 << 10;
+/// Marks the requests of a connection that a fetch can do without, so that a busy server may refuse them.
+pub const EXTRA_HEADER: &str = "starling-extra";
+const SHORT_TEXT_BYTES_MAX: usize = 64 << 10;
 
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
@@ -30,7 +33,9 @@ pub(super) type Bearer = Arc<dyn Fn() -> BoxFuture<'static, Result<String>> + Se
 
 #[derive(Clone)]
 pub(super) struct Connection {
-    connector: Connector,
+    pub connector: Connector,
+    /// Opens the connections that a fetch adds to this one.
+    pub extra: Option<Connector>,
     pub prefix: String,
     pub headers: HeaderMap,
     pub bearer: Option<Bearer>,
@@ -46,7 +51,23 @@ impl Connection {
         let headers =
             headers.into_iter().map(|(name, value)| (name, HeaderValue::from_static(value))).collect();
         let (spare, bytes) = Default::default();
-        Self { connector, prefix: "/v1/trees".into(), headers, bearer: None, idle: IDLE, spare, bytes }
+        Self {
+            connector,
+            extra: None,
+            prefix: "/v1/trees".into(),
+            headers,
+            bearer: None,
+            idle: IDLE,
+            spare,
+            bytes,
+        }
+    }
+
+    /// A further connection to the same server. Its bytes count as this one's.
+    pub fn another(&self) -> Option<Self> {
+        let mut other = Self { connector: self.extra.clone()?, spare: Arc::default(), ..self.clone() };
+        other.headers.insert(EXTRA_HEADER, HeaderValue::from_static("1"));
+        Some(other)
     }
 
     /// All bytes that were sent and received so far.
@@ -74,7 +95,26 @@ impl Connection {
 
     /// Returns the response whatever its status, and the connection that carries it.
     pub async fn send(&self, route: Route, body: Body) -> Result<(Response<Body>, SendRequest<Body>)> {
-        let uri = format!("{}/{}/{}", self.prefix, route.tree, route.action.name());
+        self.post(route.tree, route.action.name(), body).await
+    }
+
+    /// Sends a short message that is no part of the tree protocol, and returns its answer.
+    pub async fn exchange(&self, tree: TreeId, action: &str, message: Vec<u8>) -> Result<bytes::Bytes> {
+        let (response, sender) = self.post(tree, action, wire::full(message)).await?;
+        let (head, body) = response.into_parts();
+        let text =
+            short_text(body).await.ok_or_else(|| Error::new(ErrorKind::Network, "the answer ended early"))?;
+        *lock(&self.spare) = Some(sender);
+        if head.status.is_success() { Ok(text) } else { Err(Error::from_answer(head.status, &text)) }
+    }
+
+    async fn post(
+        &self,
+        tree: TreeId,
+        action: &str,
+        body: Body,
+    ) -> Result<(Response<Body>, SendRequest<Body>)> {
+        let uri = format!("{}/{tree}/{action}", self.prefix);
         let request = Request::post(uri).body(body);
         let mut request =
             request.map_err(|e| Error::invalid(format!("the path prefix is not valid: {e}")))?;
@@ -95,7 +135,7 @@ impl Connection {
         let (response, sender) = self.send(route, body).await?;
         let (head, body) = response.into_parts();
         if !head.status.is_success() {
-            let text = error_text(body).await;
+            let text = short_text(body).await;
             *lock(&self.spare) = text.is_some().then_some(sender);
             return Err(Error::from_answer(head.status, &text.unwrap_or_default()));
         }
@@ -110,7 +150,7 @@ impl Connection {
     }
 }
 
-fn error_text(body: Body) -> BoxFuture<'static, Option<bytes::Bytes>> {
-    let collected = Limited::new(body, ERROR_BYTES_MAX).collect();
+pub(super) fn short_text(body: Body) -> BoxFuture<'static, Option<bytes::Bytes>> {
+    let collected = Limited::new(body, SHORT_TEXT_BYTES_MAX).collect();
     Box::pin(futures::FutureExt::map(collected, |text| text.ok().map(|text| text.to_bytes())))
 }

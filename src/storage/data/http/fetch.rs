@@ -2,13 +2,18 @@
 //!
 //! The missing chunks wait in one queue, in the manifest's order. Each holder takes as many as it can
 //! send in a few seconds, so a faster one sends more. What a holder fails to send returns to the queue.
+//!
+//! One connection carries at most the kernel's send buffer in each round trip, which is 4 MiB by default. So a holder gets
+//! more connections while its rate rises.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
+use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt};
 use starling_base::TreeId;
 use tokio::sync::{Notify, Semaphore};
@@ -37,6 +42,15 @@ const TAKEOVER_CHECK: Duration = Duration::from_millis(500);
 const CORRUPT_MAX: usize = 8;
 /// The fetch fails after this many rounds in a row that bring nothing.
 const IDLE_ROUNDS_MAX: u32 = 2;
+
+/// A holder's connections double, up to this number, whenever its rate has risen by [`RISE`] since they last did.
+const CONNECTIONS_MAX: usize = 16;
+const RISE: f64 = 1.3;
+/// Below so many bytes per second, the link is the limit and not a buffer. No test depends on a rate.
+const RATE_MIN: f64 = if cfg!(test) { 1.0 } else { 2e6 };
+const RATE_INTERVAL: Duration = Duration::from_millis(750);
+/// No connection is added for so long after an extra one has failed.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
 
 /// Why a fetch failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,6 +193,8 @@ struct Queue {
     holders: usize,
     sending: usize,
     idle: usize,
+    /// The connections beyond each holder's first.
+    extra: usize,
     /// A request that takes longer gives way to an idle holder. This doubles each time, so that
     /// holders that are all slow do not pass the same chunks around for ever.
     patience: Duration,
@@ -210,8 +226,15 @@ impl<'a> Round<'a> {
         meter.expect(manifest.bytes(), bytes);
         let holders: Vec<&mut Holder> = holders.iter_mut().filter(|holder| !holder.gone).collect();
         let (chunks, patience) = (chunks.into(), 2 * REQUEST_TIME);
-        let queue =
-            Mutex::new(Queue { chunks, bytes, holders: holders.len(), sending: 0, idle: 0, patience });
+        let queue = Mutex::new(Queue {
+            chunks,
+            bytes,
+            holders: holders.len(),
+            sending: 0,
+            idle: 0,
+            extra: 0,
+            patience,
+        });
         let (changed, places) = (Notify::new(), Semaphore::new(HOLDERS_AT_ONCE));
         let round = Self { manifest, receiver, meter, queue, changed, places };
         let mut workers = Vec::new();
@@ -227,22 +250,74 @@ impl<'a> Round<'a> {
     /// Takes chunks from one holder until it has none to give.
     async fn work(&self, holder: &mut Holder) -> Result<(), End> {
         let _place = self.places.acquire().await;
+        let (remote, has_left) = (holder.remote.clone(), AtomicBool::new(false));
+        let first = async { self.use_first(holder).await.map(|()| has_left.store(true, Relaxed)) };
+        try_join(first, self.add_connections(&remote, &has_left)).await.map(drop)
+    }
+
+    async fn add_connections(&self, remote: &Remote, has_left: &AtomicBool) -> Result<(), End> {
+        let (mut extras, mut needed) = (FuturesUnordered::new(), RATE_MIN);
+        let (mut since, mut bytes, mut interval) = (Instant::now(), remote.wire_bytes(), RATE_INTERVAL);
+        while remote.0.extra.is_some() && !has_left.load(Relaxed) {
+            tokio::select! {
+                biased;
+                Some(ended) = extras.next() => {
+                    ended?;
+                    (needed, interval) = (RATE_MIN, REFUSAL_PAUSE);
+                }
+                () = sleep(RATE_INTERVAL) => {}
+            }
+            if since.elapsed() < interval {
+                continue;
+            }
+            let rate = (remote.wire_bytes() - bytes) as f64 / since.elapsed().as_secs_f64();
+            (since, bytes, interval) = (Instant::now(), remote.wire_bytes(), RATE_INTERVAL);
+            if rate >= needed {
+                needed = rate * RISE;
+                let open = extras.len() + 1;
+                for connection in (open..CONNECTIONS_MAX.min(2 * open)).filter_map(|_| remote.0.another()) {
+                    extras.push(self.use_extra(Holder::new(&Remote(connection))));
+                }
+            }
+        }
+        // They must give their chunks back.
+        while extras.try_next().await?.is_some() {}
+        Ok(())
+    }
+
+    /// Ends at any failure. Only the first connection judges a holder.
+    async fn use_extra(&self, mut holder: Holder) -> Result<(), End> {
+        lock(&self.queue).extra += 1;
+        while let Some(chunks) = self.take(&holder, &BTreeSet::new()).await
+            && let (Outcome::Complete, _) = self.transfer(&mut holder, &chunks).await?
+        {}
+        lock(&self.queue).extra -= 1;
+        Ok(())
+    }
+
+    /// Makes one request, and returns how many of its chunks have arrived. The others go back into the queue.
+    async fn transfer(&self, holder: &mut Holder, chunks: &[u32]) -> Result<(Outcome, usize), End> {
+        let (began, mut count) = (Instant::now(), 0);
+        let outcome = tokio::select! {
+            outcome = self.request(&holder.remote, chunks, &mut count) => outcome?,
+            () = self.late() => Outcome::Late,
+        };
+        self.give_back(&chunks[count..])?;
+        let rate = self.manifest.bytes_of(&chunks[..count]) as f64 / began.elapsed().as_secs_f64();
+        let most = holder.request_bytes.max(FIRST_REQUEST_BYTES).saturating_mul(8);
+        holder.request_bytes = ((rate * REQUEST_TIME.as_secs_f64()) as u64).clamp(1, most);
+        Ok((outcome, count))
+    }
+
+    async fn use_first(&self, holder: &mut Holder) -> Result<(), End> {
         let (mut corrupt, mut in_a_row) = (BTreeSet::new(), 0);
         while !holder.gone && in_a_row < CORRUPT_MAX {
-            let Some(chunks) = self.take(holder.request_bytes, &corrupt).await else { break };
-            let (began, mut count) = (Instant::now(), 0);
-            let outcome = tokio::select! {
-                outcome = self.request(&holder.remote, &chunks, &mut count) => outcome?,
-                () = self.late() => Outcome::Late,
-            };
-            self.give_back(&chunks[count..])?;
+            let Some(chunks) = self.take(holder, &corrupt).await else { break };
+            let (outcome, count) = self.transfer(holder, &chunks).await?;
             if count > 0 {
                 holder.delivered();
                 in_a_row = 0;
             }
-            let rate = self.manifest.bytes_of(&chunks[..count]) as f64 / began.elapsed().as_secs_f64();
-            let most = holder.request_bytes.max(FIRST_REQUEST_BYTES).saturating_mul(8);
-            holder.request_bytes = ((rate * REQUEST_TIME.as_secs_f64()) as u64).clamp(1, most);
             match outcome {
                 Outcome::Complete => {}
                 Outcome::Late => sleep(TAKEOVER_CHECK).await,
@@ -259,15 +334,16 @@ impl<'a> Round<'a> {
     }
 
     /// The next chunks for a holder. It waits as long as another holder may give some back.
-    async fn take(&self, bytes: u64, except: &BTreeSet<u32>) -> Option<Vec<u32>> {
+    async fn take(&self, holder: &Holder, except: &BTreeSet<u32>) -> Option<Vec<u32>> {
         loop {
             let changed = self.changed.notified();
             {
                 let mut queue = lock(&self.queue);
-                // Towards the end, each holder takes only its share, so that all finish together.
-                let share =
-                    (queue.bytes / queue.holders.min(HOLDERS_AT_ONCE) as u64).max(FIRST_REQUEST_BYTES);
-                let limit = if queue.holders == 1 { u64::MAX } else { bytes.min(share) };
+                // Towards the end, each connection takes only its share, so that all finish together.
+                let connections = queue.holders.min(HOLDERS_AT_ONCE) + queue.extra;
+                let share = (queue.bytes / connections as u64).max(FIRST_REQUEST_BYTES);
+                let stays_alone = connections == 1 && holder.remote.0.extra.is_none();
+                let limit = if stays_alone { u64::MAX } else { holder.request_bytes.min(share) };
                 let (mut taken, mut passed, mut size) = (Vec::new(), Vec::new(), 0);
                 while size < limit
                     && let Some(chunk) = queue.chunks.pop_front()

@@ -13,6 +13,7 @@
 
 pub mod blocks;
 mod connection;
+mod download;
 mod fetch;
 mod idle;
 mod proof;
@@ -21,9 +22,11 @@ mod route;
 mod server;
 pub(crate) mod wire;
 
+pub use self::connection::EXTRA_HEADER;
+pub use self::download::Download;
 pub use self::fetch::{FetchError, fetch};
 pub use self::proof::{Proofs, Prover};
 pub use self::remote::Remote;
 pub use self::route::Route;
-pub use self::server::{handle, handle_arriving, handle_manifest, serve};
+pub use self::server::{handle, handle_arriving, handle_manifest, handle_message, serve};
 pub use self::wire::Body;

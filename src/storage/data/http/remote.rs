@@ -14,10 +14,10 @@ use starling_base::TreeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::connection::{Connection, Duplex};
+use super::download::Download;
 use super::fetch::{FetchError, fetch};
 use super::route::{Action, Route};
 use super::wire::{self, Body, CHUNKS_WANTED_MAX, Frame, UPLOAD_BYTES, unexpected};
-use crate::checkout::Checkout;
 use crate::chunker::{Hash, hash};
 use crate::error::{Error, ErrorKind, Result, blocking, lock};
 use crate::limits::Limits;
@@ -74,6 +74,12 @@ impl Remote {
         Self::new(move || {
             future::ready(lock(&stream).take().ok_or(io::Error::other("the connection is closed")))
         })
+    }
+
+    /// Lets a fetch add connections while its rate rises. They are opened as those of `extra` are.
+    pub fn with_extra_connections(mut self, extra: Self) -> Self {
+        self.0.extra = Some(extra.0.connector);
+        self
     }
 
     /// Sets the path under which the server has the routes. The default is `/v1/trees`.
@@ -167,19 +173,20 @@ impl Remote {
         select: impl Fn(&Path) -> bool + Send + 'static,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<(Arc<Manifest>, Transfer)> {
-        let mut run = Run::new(self, Meter::new(progress));
-        let manifest = self.manifest(tree).await?;
-        let checkout = Checkout::begin_selected(manifest.clone(), folder, true, select).await?;
-        loop {
-            let chunks = checkout.missing().await?;
-            if chunks.is_empty() {
-                checkout.finish().await?;
-                return Ok((manifest.clone(), run.finish(manifest.bytes())));
-            }
-            run.meter.expect(manifest.bytes(), manifest.bytes_of(&chunks));
-            let round = checkout.write(self.chunks(&manifest, &chunks), &run.meter).await;
-            run.go_on(round).await?;
-        }
+        let (meter, bytes_before, manifest) =
+            (Meter::new(progress), self.wire_bytes(), self.manifest(tree).await?);
+        let download = Download::start(manifest.clone(), folder, select, meter.clone()).await?;
+        download.fill(self, &|_| true).await?;
+        download.finish().await?;
+        Ok((
+            manifest,
+            Transfer { content_bytes: meter.moved(), wire_bytes: self.wire_bytes() - bytes_before },
+        ))
+    }
+
+    /// Sends a short message about a tree to a server that takes it with [`handle_message`](crate::handle_message).
+    pub async fn exchange(&self, tree: TreeId, action: &str, message: Vec<u8>) -> Result<Bytes> {
+        self.0.exchange(tree, action, message).await
     }
 
     /// Whether the store has a tree.

@@ -13,6 +13,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use super::connection::short_text;
 use super::idle::{IDLE, Watched};
 use super::route::{Action, Route};
 use super::wire::{self, Body, CHUNKS_WANTED_MAX, Frame, MEDIA_TYPE, UPLOAD_BYTES, unexpected};
@@ -83,6 +84,15 @@ where
         Frame::WantPages(hashes) => Ok(wire::whole(page_frames(manifest, &hashes))),
         _ => Err(unexpected()),
     }))
+}
+
+/// Answers a message from [`Remote::exchange`](crate::Remote::exchange). `answer` may block.
+pub async fn handle_message(
+    body: Incoming,
+    answer: impl FnOnce(&[u8]) -> Result<Vec<u8>> + Send + 'static,
+) -> Response<Body> {
+    let message = short_text(wire::boxed(body)).await;
+    respond(blocking(move || answer(&message.ok_or_else(too_long)?)).await.map(wire::full))
 }
 
 /// A body of these frames, with heartbeats while the next one takes long.
@@ -197,7 +207,7 @@ fn too_long() -> Error {
     Error::new(ErrorKind::TooLarge, "the request is larger than the tree protocol allows")
 }
 
-async fn only_frame(mut request: Frames) -> Result<Frame> {
+pub(super) async fn only_frame(mut request: Frames) -> Result<Frame> {
     match (request.try_next().await?, request.try_next().await?) {
         (Some(frame), None) => Ok(frame),
         _ => Err(unexpected()),

@@ -120,7 +120,7 @@ pub(crate) fn whole(frames: impl IntoIterator<Item = Frame>) -> Body {
     full(parts.concat())
 }
 
-fn full(bytes: Vec<u8>) -> Body {
+pub(super) fn full(bytes: Vec<u8>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 

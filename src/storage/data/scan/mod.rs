@@ -12,7 +12,7 @@ mod whole;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Seek};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -167,7 +167,7 @@ impl<'a> Hasher<'a> {
         }
     }
 
-    fn file(&mut self, mut file: File) -> io::Result<Option<Hashed>> {
+    fn file(&mut self, file: File) -> io::Result<Option<Hashed>> {
         let version = |meta: &std::fs::Metadata| (meta.len(), meta.mtime(), meta.mtime_nsec());
         let done = self.progress.done;
         for _ in 0..HASH_TRIES {
@@ -176,7 +176,7 @@ impl<'a> Hasher<'a> {
                 break;
             }
             let mut chunks = Vec::new();
-            let read = self.chunker.cut(&file, before.len(), |len, hash| {
+            let read = self.chunker.cut_file(&file, before.len(), |len, hash| {
                 chunks.push((len, hash));
                 self.progress.done = self.progress.total.min(self.progress.done + u64::from(len));
                 (self.report)(self.progress);
@@ -187,7 +187,7 @@ impl<'a> Hasher<'a> {
                     let kind = Kind::File { size: before.len(), executable: before.mode() & 0o100 != 0 };
                     return Ok(Some((kind, chunks)));
                 }
-                _ => file.rewind()?,
+                _ => {}
             }
             self.progress.done = done;
         }

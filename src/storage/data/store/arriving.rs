@@ -1,10 +1,9 @@
 //! Reads a tree while the store is still receiving it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, stream};
+use futures::Stream;
 use starling_base::TreeId;
 
 use super::Store;
@@ -12,12 +11,7 @@ use super::receive::Stage;
 use crate::assembly::Assembly;
 use crate::error::{Error, ErrorKind, Result, blocking, lock};
 use crate::manifest::Manifest;
-use crate::reader::Reader;
-
-/// How often a reader that has caught up looks for new chunks.
-pub(super) const POLL: Duration = Duration::from_millis(25);
-/// More chunks than one batch holds.
-const LOOKAHEAD: usize = 1024;
+use crate::reader::{Batch, POLL, Reader, as_they_arrive};
 
 /// How far a tree has come.
 pub(super) enum Arrival<T> {
@@ -68,23 +62,12 @@ impl Store {
         tree: TreeId,
         chunks: Vec<u32>,
     ) -> impl Stream<Item = Result<Bytes>> + Send + use<> {
-        let state = (self.clone(), Arc::<[u32]>::from(chunks), 0);
-        stream::try_unfold(state, move |(store, chunks, from)| async move {
-            while from < chunks.len() {
-                let (reading, wanted) = (store.clone(), chunks.clone());
-                match blocking(move || reading.arrived_batch(tree, &wanted[from..])).await? {
-                    Some((batch, count)) => return Ok(Some((batch, (store, chunks, from + count)))),
-                    None => tokio::time::sleep(POLL).await,
-                }
-            }
-            Ok(None)
-        })
+        let store = self.clone();
+        as_they_arrive(chunks, move |chunks| store.arrived_batch(tree, chunks))
     }
 
-    fn arrived_batch(&self, tree: TreeId, chunks: &[u32]) -> Result<Option<(Bytes, usize)>> {
-        let count =
-            |assembly: &Assembly| chunks.iter().take(LOOKAHEAD).take_while(|at| assembly.has(**at)).count();
-        let (mut reader, count) = match self.arrival(tree, count)? {
+    fn arrived_batch(&self, tree: TreeId, chunks: &[u32]) -> Result<Option<(Batch, usize)>> {
+        let (mut reader, count) = match self.arrival(tree, |assembly| assembly.in_place(chunks))? {
             Arrival::Absent => return Err(not_arriving(tree)),
             Arrival::Begun => return Ok(None),
             Arrival::Partial(reader, count) => (reader, count),
@@ -93,8 +76,7 @@ impl Store {
         if chunks.last().is_some_and(|last| !reader.manifest.chunks().contains(last)) {
             return Err(Error::invalid("the request names a chunk that the tree does not have"));
         }
-        let batch = (count > 0).then(|| reader.batch(&chunks[..count])).transpose()?;
-        Ok(batch.map(|(batch, count)| (batch.bytes, count)))
+        (count > 0).then(|| reader.batch(&chunks[..count])).transpose()
     }
 }
 

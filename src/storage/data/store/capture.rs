@@ -3,12 +3,14 @@
 //! It is the store's file that is hashed, so it needs no second check. A file that cannot be captured, for whatever
 //! reason, is scanned and imported in the ordinary way, which also reports the errors.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread;
+use std::time::SystemTime;
 
 use rustix::fs::AtFlags;
 use starling_base::TreeId;
@@ -30,35 +32,56 @@ const STEPS_AHEAD: usize = 16;
 
 type Chunks = Vec<(u32, Hash)>;
 
+/// What may still happen to the files of a folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stillness {
+    /// They may be written to.
+    Unknown,
+    /// Their owner says that they never change.
+    Claimed,
+    /// The same, from an owner who may share them with the store by hard links.
+    Trusted,
+    /// No process is left that could write to them, as for [`Store::import_by_links`].
+    Certain,
+}
+
+/// What a capture tells the next one of the same job.
+#[derive(Debug, Clone, Default)]
+pub struct CaptureHistory {
+    tree: Option<TreeId>,
+    /// The inode and birth time of each large file that never changes.
+    unchanging: HashMap<PathBuf, (u64, SystemTime)>,
+}
+
 /// A scan and an import of one folder, in one pass.
 pub struct Capture {
     store: Store,
     previous: Option<Arc<Manifest>>,
-    may_link: bool,
+    before: CaptureHistory,
+    stillness: Stillness,
     /// Whether a copy of the whole folder fits without evicting anything.
     has_room: Option<bool>,
     scratch: Option<Scratch>,
     chunker: Option<Chunker>,
     /// Each captured file, and its path in the tree.
     files: Vec<(PathBuf, PathBuf)>,
-    /// The tree that they belong to.
-    tree: Option<TreeId>,
+    history: CaptureHistory,
 }
 
 impl Store {
-    /// Prepares to take in a folder. Files that it seems to share with the `previous` tree are not copied. With
-    /// `may_link`, nothing writes to the folder any more, as for [`Self::import_by_links`]. Blocks.
-    pub fn capture(&self, previous: Option<TreeId>, may_link: bool) -> Capture {
-        let previous = previous.and_then(|tree| self.peek(tree)?.load_manifest().ok());
+    /// Prepares to take in a folder. Files that it seems to share with the one `before` are not copied. Blocks.
+    pub fn capture(&self, before: CaptureHistory, stillness: Stillness) -> Capture {
+        let previous = before.tree.and_then(|tree| self.peek(tree)?.load_manifest().ok());
         Capture {
             store: self.clone(),
             previous,
-            may_link,
+            before,
+            stillness,
             has_room: None,
             scratch: None,
             chunker: None,
             files: Vec::new(),
-            tree: None,
+            history: CaptureHistory::default(),
         }
     }
 }
@@ -66,21 +89,26 @@ impl Store {
 impl Capture {
     /// Gives the same result as [`scan_folder`](crate::scan_folder). Blocks.
     pub fn scan(&mut self, folder: &Path, limits: Limits) -> Result<Scan> {
-        (self.tree, self.scratch, self.files) = (None, None, Vec::new());
+        (self.history, self.scratch, self.files) = Default::default();
         let scan = scan_folder_with(
             folder,
             limits,
             |_| {},
             |root, path, kind, total| self.file(root, path, kind, total),
         )?;
-        self.tree = Some(scan.id());
+        self.history.tree = Some(scan.id());
         Ok(scan)
+    }
+
+    /// What the scan has learned.
+    pub fn history(&self) -> CaptureHistory {
+        self.history.clone()
     }
 
     /// Gives the same result as [`Store::import`].
     pub async fn import(self, scan: &Scan) -> Result<Hold> {
         let mut receiver = self.store.receiver(scan.id(), Limits::NONE).await?;
-        if self.tree == Some(scan.id()) {
+        if self.history.tree == Some(scan.id()) {
             receiver.captured = self.files.into();
         }
         let imported = self.store.import_through(receiver, scan).await;
@@ -95,7 +123,25 @@ impl Capture {
         if kind.size().bytes < REFLINK_BYTES_MIN || self.store.0.key.is_some() {
             return None;
         }
-        let source = root.read(path).ok().filter(|file| !self.seems_stored(file, path, kind))?;
+        let source = root.read(path).ok()?;
+        let identity = source
+            .metadata()
+            .and_then(|meta| Ok((meta.ino(), meta.created()?)))
+            .ok()
+            .filter(|_| self.stillness != Stillness::Unknown);
+        if let Some(identity) = identity {
+            self.history.unchanging.insert(path.to_owned(), identity);
+            // Hashing it again would make any decay part of the new tree. The import verifies it instead.
+            if self.before.unchanging.get(path) == Some(&identity)
+                && let Some(previous) = &self.previous
+                && let Some(entry) = previous.entry(path).filter(|entry| entry.kind == *kind)
+            {
+                return Some(previous.content(&entry).collect());
+            }
+        }
+        if self.seems_stored(&source, path, kind) {
+            return None;
+        }
         let version = || source.metadata().ok().map(|meta| (meta.len(), meta.mtime(), meta.mtime_nsec()));
         let before = version().filter(|(len, ..)| *len == kind.size().bytes)?;
         let scratch = self.scratch.take().or_else(|| self.store.scratch().ok())?;
@@ -103,7 +149,15 @@ impl Capture {
         let needed = total.saturating_add(self.store.0.config.keep_free);
         self.has_room.get_or_insert_with(|| scratch.shortfall(needed) == 0);
         let name = PathBuf::from(self.files.len().to_string());
-        let chunks = match self.may_link.then(|| link(root, path, kind, &mut scratch, &name)).flatten() {
+        let linked = match self.stillness {
+            Stillness::Certain => link(root, path, &mut scratch, &name)
+                .filter(|file| take_over(file, &scratch, kind.is_executable()).unwrap_or(false)),
+            Stillness::Trusted if identity.is_some() => {
+                link(root, path, &mut scratch, &name).filter(|file| has_same_owner(file, &scratch))
+            }
+            _ => None,
+        };
+        let chunks = match linked {
             Some(linked) => self.hash(&linked, kind),
             None => self.copy(&source, kind, &mut scratch, &name),
         };
@@ -146,23 +200,31 @@ impl Capture {
         };
         thread::scope(|scope| {
             let copying = thread::Builder::new().spawn_scoped(scope, copy).ok()?;
-            let chunks = self.hash(Growing { file: file.take(0), steps }, kind);
-            copying.join().ok()?.ok().and(chunks)
+            let (growing, mut chunks) = (Growing { file: file.take(0), steps }, Vec::new());
+            let hashed = self
+                .chunker
+                .get_or_insert_with(Chunker::new)
+                .cut(growing, size, |len, hash| chunks.push((len, hash)));
+            copying.join().ok()?.and(hashed).ok().map(|()| chunks)
         })
     }
 
-    fn hash(&mut self, file: impl Read, kind: &Kind) -> Option<Chunks> {
+    fn hash(&mut self, file: &File, kind: &Kind) -> Option<Chunks> {
         let (chunker, mut chunks) = (self.chunker.get_or_insert_with(Chunker::new), Vec::new());
-        chunker.cut(file, kind.size().bytes, |len, hash| chunks.push((len, hash))).ok()?;
+        chunker.cut_file(file, kind.size().bytes, |len, hash| chunks.push((len, hash))).ok()?;
         Some(chunks)
     }
 }
 
-fn link(root: &mut Folder, path: &Path, kind: &Kind, scratch: &mut Folder, name: &Path) -> Option<File> {
+fn link(root: &mut Folder, path: &Path, scratch: &mut Folder, name: &Path) -> Option<File> {
     let (parent, old) = root.locate(path).ok()?;
     rustix::fs::linkat(parent, old, &*scratch, name, AtFlags::empty()).ok()?;
-    let file = scratch.read(name).ok()?;
-    take_over(&file, scratch, kind.is_executable()).ok()?.then_some(file)
+    scratch.read(name).ok()
+}
+
+/// The store could not change the mode or time of another user's file.
+fn has_same_owner(file: &File, folder: &Folder) -> bool {
+    matches!((file.metadata(), rustix::fs::fstat(folder)), (Ok(file), Ok(folder)) if file.uid() == folder.st_uid)
 }
 
 /// Frees the memory that caches a part of a file, so that its copy does not push the job's data out of the cache.

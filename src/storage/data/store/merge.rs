@@ -10,14 +10,55 @@ use super::{Hold, Need, Store};
 use crate::error::{Error, ErrorKind, Result, blocking};
 use crate::limits::Limits;
 use crate::manifest::{Content, Entry, Kind, Manifest, NAME_BYTES_MAX};
+use crate::reader::sized;
 
-/// What a merge cannot see in the trees: the base's files that parts wrote again, perhaps with the same bytes.
+/// The file in which a part names the restored files that it leaves out because they are unchanged. Each path ends in NUL.
+/// Its name begins like a list of times, so that no file of a job has it.
+pub const UNCHANGED_LIST: &str = ".starling-times-unchanged";
+
+/// What a merge cannot see in the trees: which files each part began with, and which it wrote again with the same bytes.
 #[derive(Debug, Default)]
 pub struct Rewrites {
     /// The index of the first part that rewrote each path. That counts as a change.
     pub first: BTreeMap<PathBuf, usize>,
     /// Paths that some part may have rewritten. They are not deleted, but any change wins over them.
     pub possible: BTreeSet<PathBuf>,
+    /// The tree that the parts' [`UNCHANGED_LIST`]s refer to.
+    pub restored: Option<Hold>,
+    /// The paths that only one part began with, and its index.
+    pub owners: BTreeMap<PathBuf, usize>,
+}
+
+impl Rewrites {
+    /// Whether a part lacks a path only because it never had it. Deleting a folder deletes every part's files in it.
+    fn was_withheld(&self, path: &Path, index: usize, part: &Manifest) -> bool {
+        let is_foreign = |path: &Path| self.owners.get(path).is_some_and(|owner| *owner != index);
+        is_foreign(path)
+            && path.ancestors().find(|above| !is_foreign(above)).is_none_or(|folder| {
+                folder.as_os_str().is_empty()
+                    || part.entry(folder).is_some_and(|entry| entry.kind == Kind::Folder)
+            })
+    }
+}
+
+/// Reads a part's [`UNCHANGED_LIST`]. Blocks.
+fn unchanged(part: &Hold, restored: &Manifest) -> Result<BTreeMap<PathBuf, Entry>> {
+    let (mut reader, mut list, mut buffer) = (part.open_reader()?, Vec::new(), Vec::new());
+    let unknown = || Error::invalid("a rank's part refers to a file that the restored checkpoint lacks");
+    for index in reader.manifest.entry(Path::new(UNCHANGED_LIST)).map_or(0..0, |entry| entry.chunks) {
+        let chunk = reader.manifest.chunk(index);
+        let bytes = sized(&mut buffer, &chunk);
+        reader.read(&chunk, bytes)?;
+        list.extend_from_slice(bytes);
+        if list.len() > restored.records().len() {
+            return Err(unknown());
+        }
+    }
+    let paths = list
+        .split(|byte| *byte == 0)
+        .filter(|path| !path.is_empty())
+        .map(|path| Path::new(OsStr::from_bytes(path)));
+    paths.map(|path| Ok((path.to_owned(), restored.entry(path).ok_or_else(unknown)?))).collect()
 }
 
 /// A tree, without some of its paths.
@@ -61,10 +102,10 @@ impl Store {
         limits: Limits,
     ) -> Result<Hold> {
         let (old, edits) = (base.cloned(), parts.to_vec());
+        let sources: Vec<Hold> = parts.iter().chain(&rewrites.restored).cloned().collect();
         let manifest = Arc::new(blocking(move || merged(old.as_ref(), &edits, &rewrites)).await?);
         limits.check(manifest.size())?;
-        // Every file that is kept is in some part, so the base is not needed as a source.
-        self.assemble(manifest, parts).await
+        self.assemble(manifest, &sources).await
     }
 
     /// Merges the outputs of ranks, and loses none. Where they differ, the first keeps the name, and the others are
@@ -89,6 +130,7 @@ impl Store {
                 };
                 paths.extend(part.entries().filter(is_dropped).map(|entry| entry.path));
             }
+            paths.remove(Path::new(UNCHANGED_LIST));
             Ok(paths.into_iter().collect())
         })
         .await
@@ -119,7 +161,15 @@ fn changes(base: Option<&Hold>, parts: &[Hold], rewrites: &Rewrites) -> Result<B
     let base = base.map(Hold::load_manifest).transpose()?;
     let in_base = |path: &Path| base.as_ref().and_then(|base| Some(content(base, &base.entry(path)?)));
     let (mut entries, mut deleted) = (BTreeMap::<PathBuf, Content>::new(), BTreeSet::new());
+    let restored = rewrites.restored.as_ref().map(Hold::load_manifest).transpose()?;
     for (index, part) in parts.iter().enumerate() {
+        let left_out =
+            restored.as_ref().map(|restored| unchanged(part, restored)).transpose()?.unwrap_or_default();
+        if let (None, Some(restored)) = (&base, &restored) {
+            for (path, entry) in &left_out {
+                entries.entry(path.clone()).or_insert_with(|| content(restored, entry));
+            }
+        }
         let part = part.load_manifest()?;
         for entry in part.entries() {
             let own = content(&part, &entry);
@@ -129,7 +179,11 @@ fn changes(base: Option<&Hold>, parts: &[Hold], rewrites: &Rewrites) -> Result<B
             }
         }
         let old = base.iter().flat_map(|base| base.entries());
-        deleted.extend(old.map(|entry| entry.path).filter(|path| part.entry(path).is_none()));
+        deleted.extend(old.map(|entry| entry.path).filter(|path| {
+            part.entry(path).is_none()
+                && !left_out.contains_key(path)
+                && !rewrites.was_withheld(path, index, &part)
+        }));
     }
     deleted.retain(|path| !rewrites.possible.contains(path));
     if let Some(base) = &base {
@@ -148,6 +202,9 @@ fn folders_above(entries: &BTreeMap<PathBuf, Content>) -> BTreeSet<PathBuf> {
 /// Blocks.
 fn merged(base: Option<&Hold>, parts: &[Hold], rewrites: &Rewrites) -> Result<Manifest> {
     let mut entries = changes(base, parts, rewrites)?;
+    if entries.remove(Path::new(UNCHANGED_LIST)).is_some() && rewrites.restored.is_none() {
+        return Err(Error::new(ErrorKind::NotFound, "the restored checkpoint is no longer stored"));
+    }
     // One part may have deleted a folder to which another has added.
     for folder in folders_above(&entries) {
         if entries.entry(folder.clone()).or_insert((Kind::Folder, Vec::new())).0 != Kind::Folder {
@@ -233,6 +290,46 @@ mod tests {
             .import(&scan_folder(folder.path(), Limits::NONE, |_| {}).expect("scanned"))
             .await
             .expect("stored")
+    }
+
+    #[tokio::test]
+    async fn a_file_that_a_part_left_out_or_never_had_stays_unless_it_was_deleted() {
+        let folder = tempfile::tempdir().unwrap();
+        let store =
+            Store::open(folder.path(), StoreConfig { keep_free: 0, ..StoreConfig::default() }).unwrap();
+        let base = tree(
+            &store,
+            &[("frozen", "f"), ("gone", "g"), ("old/1", "o"), ("rank-1/kept", "k"), ("rank-1/gone", "r")],
+        )
+        .await;
+        let parts = [
+            tree(&store, &[("new", "n"), (UNCHANGED_LIST, "frozen\0")]).await,
+            tree(&store, &[("rank-1/new", "m"), (UNCHANGED_LIST, "frozen\0gone\0old/1\0rank-1/kept\0")])
+                .await,
+        ];
+        let known = || Rewrites {
+            restored: Some(base.clone()),
+            owners: ["old/1", "rank-1", "rank-1/kept", "rank-1/gone"].map(|path| (path.into(), 1)).into(),
+            ..Rewrites::default()
+        };
+        let merged = store.merge(Some(&base), &parts, known(), Limits::NONE).await.unwrap();
+        merged.verify().await.unwrap();
+        assert_eq!(
+            merged.id(),
+            tree(&store, &[("frozen", "f"), ("new", "n"), ("rank-1/kept", "k"), ("rank-1/new", "m")])
+                .await
+                .id()
+        );
+        assert!(store.clashes(Some(base.clone()), &parts).await.unwrap().is_empty());
+        assert_eq!(store.merge(None, &parts, known(), Limits::NONE).await.unwrap().files(), 6);
+
+        let without_base = store.merge(None, &parts, Rewrites::default(), Limits::NONE).await;
+        assert_eq!(without_base.unwrap_err().kind, ErrorKind::NotFound);
+        let wrong = [tree(&store, &[(UNCHANGED_LIST, "other\0")]).await];
+        assert_eq!(
+            store.merge(Some(&base), &wrong, known(), Limits::NONE).await.unwrap_err().kind,
+            ErrorKind::Invalid
+        );
     }
 
     #[tokio::test]

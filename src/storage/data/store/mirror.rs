@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use rustix::fs::{AtFlags, CWD, FileType, Stat};
 use starling_base::TreeId;
 
-use super::arriving::{Arrival, POLL};
+use super::arriving::Arrival;
 use super::{Hold, Store};
 use crate::assembly::{Assembly, sync_tree};
 use crate::error::{Error, ErrorKind, Result, blocking};
@@ -17,7 +17,7 @@ use crate::folder::{Folder, file_type, read_only, try_lock};
 use crate::freshness::{Stamp, check_entry};
 use crate::manifest::{Entry, Kind, Manifest};
 use crate::progress::Progress;
-use crate::reader::{Files, Reader, sized};
+use crate::reader::{Files, POLL, Reader, sized};
 use crate::times;
 
 /// Tells work on a blocking thread that nobody waits for it any more.

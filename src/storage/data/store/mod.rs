@@ -46,7 +46,7 @@ use std::time::{Duration, SystemTime};
 use starling_base::TreeId;
 use starling_os::FileLock;
 
-pub use self::capture::Capture;
+pub use self::capture::{Capture, CaptureHistory, Stillness};
 pub use self::collect::Collected;
 pub use self::hold::Hold;
 use self::in_place::Source;

@@ -32,6 +32,8 @@ const SESSIONS_MAX: usize = 256;
 const SESSION_IDLE: Duration = Duration::from_secs(120);
 /// The most stored trees from which one step takes pages or chunks, since each must be loaded.
 const SOURCES_MAX: usize = 8;
+/// A search looks at every stored tree, which is not worth it for a tree of up to this size, such as a log.
+const UNSEARCHED_BYTES_MAX: u64 = 64 << 10;
 
 pub(super) struct Session {
     pub stage: Arc<Mutex<Stage>>,
@@ -267,7 +269,10 @@ impl Receiver {
     /// Takes the pages that stored trees have, and returns some of those that are still wanted.
     fn reuse_pages(&self, collector: &mut Collector) -> Result<Vec<Hash>> {
         let mut tried = Vec::new();
-        while tried.len() < SOURCES_MAX
+        // Only a copy of the same tree has its first page, and a small tree has no other.
+        let may_find = !collector.is_empty() || self.store.peek(self.tree).is_some();
+        while may_find
+            && tried.len() < SOURCES_MAX
             && let Some(source) = self.store.best_source(&Wanted::new(collector.wanted()), &tried)
         {
             tried.push(source.id());
@@ -292,7 +297,8 @@ impl Receiver {
         let mut tried = Vec::new();
         // A damaged copy of the same tree, or its folder in place, is the best source.
         let mut sources: Vec<Hold> = self.store.peek(self.tree).into_iter().chain(given).collect();
-        let most = sources.len() + SOURCES_MAX;
+        let is_small = manifest.bytes() + manifest.files() * ENTRY_BYTES <= UNSEARCHED_BYTES_MAX;
+        let most = sources.len() + if is_small && sources.is_empty() { 0 } else { SOURCES_MAX };
         sources.reverse();
         while tried.len() < most {
             let best = || {

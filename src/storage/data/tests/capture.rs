@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 
 use super::*;
+use crate::Stillness::*;
 
 fn checkpoint(len: usize) -> TempDir {
     let folder = awkward_folder();
@@ -14,9 +15,10 @@ fn inode(root: &Path) -> u64 {
     root.join("a/weights").metadata().unwrap().ino()
 }
 
-async fn captured(disk: &Disk, folder: &Path, previous: Option<&Scan>, may_link: bool) -> Scan {
-    let mut capture = disk.store.capture(previous.map(Scan::id), may_link);
+async fn captured(disk: &Disk, folder: &Path, history: &mut CaptureHistory, stillness: Stillness) -> Scan {
+    let mut capture = disk.store.capture(history.clone(), stillness);
     let scan = capture.scan(folder, Limits::NONE).unwrap();
+    *history = capture.history();
     capture.import(&scan).await.unwrap();
     disk.assert_has(&scan, folder).await;
     assert_eq!(fs::read_dir(disk.folder.path().join("scratch")).unwrap().count(), 0);
@@ -27,7 +29,7 @@ async fn captured(disk: &Disk, folder: &Path, previous: Option<&Scan>, may_link:
 async fn a_large_file_is_not_read_again_after_the_scan() {
     // It takes two flushes, and more steps than the copy may be ahead.
     let (disk, folder) = (Disk::new(), checkpoint(70 * MIB + 1));
-    let mut capture = disk.store.capture(None, false);
+    let mut capture = disk.store.capture(Default::default(), Unknown);
     let scan = capture.scan(folder.path(), Limits::NONE).unwrap();
     assert_eq!(scan.id(), scan_all(folder.path()).id());
     write(folder.path(), "a/weights", "overwritten");
@@ -36,36 +38,63 @@ async fn a_large_file_is_not_read_again_after_the_scan() {
 
 #[tokio::test]
 async fn a_file_is_linked_only_if_nothing_else_can_write_to_it() {
-    for (may_link, has_other_name) in [(true, false), (true, true), (false, false)] {
+    for (stillness, has_other_name, is_linked) in [
+        (Certain, false, true),
+        (Certain, true, false),
+        (Trusted, true, true),
+        (Claimed, false, false),
+        (Unknown, false, false),
+    ] {
         let (disk, folder, elsewhere) = (Disk::new(), checkpoint(2 * MIB), temporary());
         if has_other_name {
             fs::hard_link(folder.path().join("a/weights"), elsewhere.path().join("name")).unwrap();
         }
-        let stored = disk.stored(&captured(&disk, folder.path(), None, may_link).await).join("files");
-        assert_eq!(inode(&stored) == inode(folder.path()), may_link && !has_other_name);
+        let stored = disk
+            .stored(&captured(&disk, folder.path(), &mut Default::default(), stillness).await)
+            .join("files");
+        assert_eq!(inode(&stored) == inode(folder.path()), is_linked);
     }
 }
 
 #[tokio::test]
 async fn an_unchanged_file_is_shared_and_a_change_in_its_middle_is_kept() {
     let (disk, folder) = (Disk::new(), checkpoint(10 * MIB));
-    let first = captured(&disk, folder.path(), None, false).await;
+    let mut history = CaptureHistory::default();
+    let first = captured(&disk, folder.path(), &mut history, Unknown).await;
     let stored = |scan: &Scan| inode(&disk.stored(scan).join("files"));
-    for (step, previous) in [("1", Some(&first)), ("2", None)] {
+    for (step, previous) in [("1", &mut history), ("2", &mut Default::default())] {
         write(folder.path(), "step", step);
-        assert_eq!(stored(&captured(&disk, folder.path(), previous, false).await), stored(&first));
+        assert_eq!(stored(&captured(&disk, folder.path(), previous, Unknown).await), stored(&first));
     }
     flip_byte(&folder.path().join("a/weights"), 5 * MIB);
-    assert_ne!(stored(&captured(&disk, folder.path(), Some(&first), false).await), stored(&first));
+    assert_ne!(stored(&captured(&disk, folder.path(), &mut history, Unknown).await), stored(&first));
 }
 
 #[tokio::test]
 async fn a_full_disk_fails_the_import_and_leaves_the_folder_whole() {
     let (disk, folder) =
         (Disk::with(StoreConfig { keep_free: u64::MAX, ..Disk::EAGER }), checkpoint(2 * MIB));
-    let mut capture = disk.store.capture(None, true);
+    let mut capture = disk.store.capture(Default::default(), Certain);
     let scan = capture.scan(folder.path(), Limits::NONE).unwrap();
     assert_fails(capture.import(&scan).await, ErrorKind::DiskFull, "too full");
     assert_eq!(scan_all(folder.path()).id(), scan.id());
     assert_eq!(folder.path().join("a/weights").metadata().unwrap().nlink(), 1);
+}
+
+#[tokio::test]
+async fn decay_of_a_file_that_never_changes_enters_no_new_tree() {
+    for stillness in [Claimed, Trusted] {
+        let (disk, folder, mut history) = (Disk::new(), checkpoint(2 * MIB), CaptureHistory::default());
+        captured(&disk, folder.path(), &mut history, stillness).await;
+        write(folder.path(), "step", "2");
+        let intact = scan_all(folder.path());
+        flip_byte(&folder.path().join("a/weights"), MIB);
+        let mut capture = disk.store.capture(history, stillness);
+        let scan = capture.scan(folder.path(), Limits::NONE).unwrap();
+        assert_eq!(scan.id(), intact.id());
+        match capture.import(&scan).await {
+            imported if stillness == Trusted => assert_fails(imported, ErrorKind::Changed, "weights"),
+            imported => imported.unwrap().verify().await.unwrap(),
+        }
+    }
 }

@@ -106,3 +106,24 @@ async fn the_previous_version_is_found_among_many_newer_trees_that_share_a_littl
         assert_eq!(fetch_into(&disk, &scan, &[remote(&source)]).await, Ok(3));
     }
 }
+
+#[tokio::test]
+async fn an_extra_connection_takes_a_share_and_its_failure_costs_nothing() {
+    let (_folder, scan, [holder]) = held().await;
+    let stalling = || faulty(&holder.store, Fault::Stall, 5 * MIB as u64);
+    let holders = [Remote::over(stalling()).with_extra_connections(reconnecting(&holder))];
+    assert_eq!(fetch_into(&Disk::new(), &scan, &holders).await, Ok(scan.manifest().bytes()));
+
+    // The first connection is replaced only after the extra one has had its time.
+    let (stalling, store) = (std::sync::Mutex::new(Some(stalling())), holder.store.clone());
+    let first = Remote::new(move || {
+        std::future::ready(Ok(stalling
+            .lock()
+            .unwrap()
+            .take()
+            .unwrap_or_else(|| faulty(&store, Fault::Break, u64::MAX))))
+    });
+    let breaking = Remote::over(faulty(&holder.store, Fault::Break, 3 * MIB as u64));
+    let holders = [first.idle(Duration::from_secs(3)).with_extra_connections(breaking)];
+    assert_eq!(fetch_into(&Disk::new(), &scan, &holders).await, Ok(scan.manifest().bytes()));
+}

@@ -138,3 +138,20 @@ fn a_tree_has_only_one_id() {
     let wrapper = [&[1, 1][..], &hash(&leaf)].concat();
     assert_fails(collect(&[leaf, wrapper], Limits::NONE), ErrorKind::Invalid, "standard boundaries");
 }
+
+#[test]
+fn threads_find_the_same_chunks() {
+    // In the zeros, a thread meets no true cut point.
+    let (folder, bytes) =
+        (temporary(), [noise("a", 9 * MIB), vec![0; 13 * MIB], noise("b", 9 * MIB + 1)].concat());
+    write(folder.path(), "file", &bytes);
+    let (file, size, mut expected) =
+        (fs::File::open(folder.path().join("file")).unwrap(), bytes.len() as u64, Vec::new());
+    Chunker::new().cut(&bytes[..], size, |len, hash| expected.push((len, hash))).unwrap();
+    for division in [(1, size), (3, 5_000_001), (8, 1 << 20)] {
+        let mut found = Vec::new();
+        Chunker::new().cut_segments(&file, size, division, &mut |len, hash| found.push((len, hash))).unwrap();
+        assert_eq!(found, expected);
+    }
+    assert!(Chunker::new().cut_segments(&file, size + 1, (2, 16 << 20), &mut |_, _| {}).is_err());
+}

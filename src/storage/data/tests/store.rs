@@ -24,6 +24,7 @@ async fn every_kind_of_entry_and_name_survives_a_restart() {
 #[tokio::test]
 async fn stored_trees_share_files_but_checkouts_do_not() {
     let (folder, disk, target) = (folder_with(&["same", "old"]), Disk::new(), temporary());
+    write(folder.path(), "worth a search", noise("large", MIB));
     let first = disk.add(folder.path()).await;
     fs::rename(folder.path().join("old"), folder.path().join("new")).expect("renames");
     let second = disk.add(folder.path()).await;
@@ -285,6 +286,7 @@ async fn a_deleted_jobs_tree_is_not_cached_unless_it_is_wanted_again() {
 #[tokio::test]
 async fn an_import_by_links_shares_only_files_that_nobody_else_can_change() {
     let (folder, elsewhere) = (folder_with(&["model", "linked", "stored"]), temporary());
+    write(folder.path(), "worth a search", noise("large", MIB));
     let disk = Disk::new();
     let earlier = disk.add(folder_with(&["stored"]).path()).await;
     fs::hard_link(folder.path().join("linked"), elsewhere.path().join("cache")).expect("links");

@@ -31,6 +31,7 @@ use super::{logs, pod};
 use crate::channel;
 use crate::channel::{OutputsReport, TransferNews, TransferReport, Transfers};
 use crate::files::{AttemptDir, GuardSpec, read_json, write_json_unsynced};
+use crate::gang_restore::GangRestore;
 use crate::workspace::selection::OutputSelection;
 use crate::workspace::unsaved::OutputBaseline;
 
@@ -226,7 +227,13 @@ impl Courier {
         }
         if let (Some(checkpoints), Some(spool)) = (&self.transfers.checkpoints, self.spool()) {
             spool.create(&checkpoints.settings)?;
-            if let Some(tree) = checkpoints.restore {
+            if let Some(tree) = checkpoints.restore.filter(|_| checkpoints.settings.lockstep) {
+                let (peer, rank) = (self.connect()?, (self.spec.key, self.spec.first_rank));
+                let restore = GangRestore { peer: &peer, peer_addresses: &self.addresses, rank, cache: None };
+                patiently(FETCH_PATIENCE, |moved| {
+                    self.runtime.block_on(restore.run(tree, &spool, self.shown(moved)))
+                })?;
+            } else if let Some(tree) = checkpoints.restore {
                 self.download(tree, &spool.folder())?;
             }
             if !checkpoints.kept.is_empty() {

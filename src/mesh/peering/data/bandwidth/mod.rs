@@ -13,6 +13,7 @@ mod shaper;
 mod wire;
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
@@ -205,6 +206,7 @@ impl Bandwidth {
     fn set_lanes(&self, state: &mut State, connection: &Connection) {
         let (peer, terms, theirs) =
             (&connection.peer, self.terms(connection), lock(&connection.status).their_quotas);
+        let party = BuildHasherDefault::<DefaultHasher>::new().hash_one((peer, &terms.tenant));
         let scopes = |quotas: Quotas| {
             let tenant = Scope::Tenant(terms.tenant.clone());
             [(Scope::Total, quotas.total), (Scope::Link(peer.clone()), quotas.link), (tenant, quotas.tenant)]
@@ -227,7 +229,7 @@ impl Bandwidth {
                 state.shaper.set_rate(self.now(), bucket, *rate);
             }
             let buckets = rates.into_iter().map(|(bucket, _)| bucket).collect();
-            state.shaper.set_lane((connection.id, direction), terms.class, buckets);
+            state.shaper.set_lane((connection.id, direction), terms.class, party, buckets);
         }
         self.dispatch(state);
     }

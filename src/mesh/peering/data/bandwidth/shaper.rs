@@ -89,6 +89,8 @@ impl Tokens {
 
 struct Lane {
     class: Class,
+    /// Lanes of one party and class divide one weight, so that more connections win no larger share.
+    party: u64,
     buckets: Vec<Bucket>,
     paused: bool,
     /// When it asked, and the buckets at which it has not had its turn yet.
@@ -98,7 +100,7 @@ struct Lane {
     held: Option<(Bottleneck, Duration)>,
 }
 
-/// Each class gets eight times the bandwidth of the next one, per connection.
+/// Each class gets eight times the bandwidth of the next one, for each tenant and link.
 fn weight(class: Class) -> u128 {
     match class {
         Class::Checkpoint => 512,
@@ -130,13 +132,14 @@ impl Shaper {
     }
 
     /// Adds a lane, or changes its class and buckets.
-    pub fn set_lane(&mut self, id: LaneId, class: Class, buckets: Vec<Bucket>) {
-        let new = Lane { class, buckets: Vec::new(), paused: false, request: None, granted: 0, held: None };
+    pub fn set_lane(&mut self, id: LaneId, class: Class, party: u64, buckets: Vec<Bucket>) {
+        let new =
+            Lane { class, party, buckets: Vec::new(), paused: false, request: None, granted: 0, held: None };
         let lane = self.lanes.entry(id).or_insert(new);
         if let Some((_, ahead)) = &mut lane.request {
             ahead.clone_from(&buckets);
         }
-        (lane.class, lane.buckets) = (class, buckets);
+        (lane.class, lane.party, lane.buckets) = (class, party, buckets);
     }
 
     /// A paused lane gets only what keeps its connection alive.
@@ -189,8 +192,14 @@ impl Shaper {
     pub fn dispatch(&mut self, now: Duration) -> (Vec<LaneId>, Option<Duration>) {
         let mut waiting: Vec<_> = self.lanes.iter_mut().filter(|(_, lane)| lane.request.is_some()).collect();
         let waited = |lane: &Lane| lane.request.as_ref().map_or(Duration::ZERO, |r| now.saturating_sub(r.0));
-        waiting
-            .sort_by_key(|(_, lane)| std::cmp::Reverse((waited(lane).as_micros() + 1) * weight(lane.class)));
+        let mut rivals = BTreeMap::<_, u128>::new();
+        waiting.iter().for_each(|(id, lane)| *rivals.entry((id.1, lane.class, lane.party)).or_default() += 1);
+        waiting.sort_by_cached_key(|(id, lane)| {
+            std::cmp::Reverse(
+                (waited(lane).as_nanos() + 1_000) * weight(lane.class)
+                    / rivals[&(id.1, lane.class, lane.party)],
+            )
+        });
         let (mut granted, mut next) = (Vec::new(), None::<Duration>);
         for (id, lane) in waiting {
             let Some((since, ahead)) = &mut lane.request else { continue };
@@ -249,7 +258,7 @@ mod tests {
         let mut shaper = Shaper::default();
         rates.iter().for_each(|(bucket, rate)| shaper.set_rate(Duration::ZERO, bucket, Some(*rate)));
         for (n, (class, buckets)) in lanes.iter().enumerate() {
-            shaper.set_lane((n as u64, Direction::Send), *class, buckets.to_vec());
+            shaper.set_lane((n as u64, Direction::Send), *class, n as u64, buckets.to_vec());
         }
         shaper
     }
@@ -288,6 +297,14 @@ mod tests {
         assert!(near(rates.iter().sum(), 10 * MB), "{rates:?}");
         assert!(rates.windows(2).all(|pair| pair[0] > 4 * pair[1] && pair[1] > 0), "{rates:?}");
         assert_eq!(shaper.held((3, Direction::Send), Duration::ZERO), Some(Bottleneck::Priority));
+    }
+
+    #[test]
+    fn more_connections_win_no_larger_share() {
+        let mut shaper = shaper(&[(total(), 10 * MB)], &[(Checkpoint, &[total()])]);
+        (1..=16).for_each(|n| shaper.set_lane((n, Direction::Send), Start, 1, vec![total()]));
+        let got = run(&mut shaper, 20);
+        assert!(got[0].0 > 8 * MB, "{got:?}");
     }
 
     #[test]
