@@ -13,6 +13,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from . import long_link
+
 BINARY = str(Path(os.environ.get("STARLING_BINARY", "target/release/starling")).resolve())
 CLUSTERS = ["berlin", "oslo", "paris"]
 GPUS = 2
@@ -43,8 +45,8 @@ def first_child(pid: int) -> int:
 class Cluster:
     """A peer in a PID namespace of its own, so that one signal ends it with all of its jobs."""
 
-    def __init__(self, name: str, *flags: str, group: int | None = None) -> None:
-        self.name, self.address, self.group = name, "127.0.0.1:0", group
+    def __init__(self, name: str, *flags: str, group: int | None = None, address: str = "127.0.0.1:0") -> None:
+        self.name, self.address, self.group = name, address, group
         self.start(*flags)
 
     def start(self, *flags: str) -> None:
@@ -58,7 +60,9 @@ class Cluster:
     def launch(self, line: list[str], *flags: str) -> subprocess.Popen[bytes]:
         log = Path(f"{self.name}.log")
         line += [BINARY, "up", "--name", self.name, "--state-dir", os.path.abspath(self.name), "--config", "peer.toml"]
-        line += ["--listen", self.address, "--virtual-gpus", f"H100:{GPUS}", *flags]
+        line += ["--listen", self.address, *flags]
+        if "--backend" not in flags:
+            line += ["--virtual-gpus", f"H100:{GPUS}"]
         with log.open("w") as file:
             process = subprocess.Popen(line, stdout=file, stderr=file, group=self.group)
         try:
@@ -93,18 +97,24 @@ class Cluster:
         self.process.wait()
 
 
-def start_mesh(stack: ExitStack, settings: str = "", own_network: bool = False) -> dict[str, Cluster]:
+def start_mesh(stack: ExitStack, settings: str = "", own_network: bool = False, round_trip_ms: int = 0) -> dict[str, Cluster]:
     """With `own_network`, the caller moves to a new network namespace, where group ids tell the clusters apart."""
-    if own_network:
+    if own_network or round_trip_ms:
         if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET) != 0:
             raise OSError(ctypes.get_errno(), "cannot create a network namespace")
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    if round_trip_ms:
+        long_link.create(stack, round_trip_ms)
     Path("peer.toml").write_text(CONFIG + settings)
     clusters: dict[str, Cluster] = {}
     for name in CLUSTERS:
         first = clusters.get(CLUSTERS[0])
         flags = ["--join", f"{starling(first.name, 'peer', 'token')['token']}@{first.address}"] if first else []
-        clusters[name] = Cluster(name, *flags, group=60_000 + len(clusters) if own_network else None)
+        address = "127.0.0.1:0"
+        if round_trip_ms:
+            address = f"{long_link.NEAR}:{7420 + len(clusters)}"
+            flags = [flag.replace(long_link.NEAR, long_link.FAR) for flag in [*flags, "--advertise", address]]
+        clusters[name] = Cluster(name, *flags, group=60_000 + len(clusters) if own_network else None, address=address)
         stack.callback(clusters[name].kill)
     return clusters
 

@@ -182,9 +182,9 @@ impl Workload {
         Ok((last - begun) / 1e3)
     }
 
-    /// The command of an array's jobs, which find their index in this variable.
+    /// The command of an array's jobs, which find their index in this variable. Each prints it, because equal logs are stored once.
     pub fn array_command(&self, variable: &str) -> String {
-        report_start(&self.dir(), &format!("array-'${variable}'"))
+        format!("echo job ${variable}; {}", report_start(&self.dir(), &format!("array-'${variable}'")))
     }
 
     /// Seconds from this wall-clock time in milliseconds until the array's last job has run.
