@@ -98,6 +98,20 @@ fn the_peer_reads_a_gangs_checkpoint_no_more_often_for_more_ranks() {
 }
 
 #[test]
+fn the_result_has_the_shards_that_only_one_node_restored() {
+    let lab = Servers::start(1, "");
+    let (state, laptop) = (&lab.peer.state, lab.folder.path());
+    let spec = json!({
+        "workdir": ".", "nodes": 2, "retries": 1, "checkpoint": { "path": "./saves", "shards": "*{node}" },
+        "run": "test -e saves/$RANK && exit; mkdir saves; echo saved $RANK >saves/$RANK; $STARLING_BIN checkpoint commit --wait; exit 3",
+    });
+    let id = submit_file(&laptop.join("gang"), state, "job.yaml", &spec.to_string());
+    assert_eq!(of_attempts(&settled(state, &id), "outcome"), [exited(3), exited(0)]);
+    let saves = fetch(laptop, state, &id).join("saves");
+    assert_eq!(["0", "1"].map(|rank| text(&saves.join(rank))), ["saved 0", "saved 1"]);
+}
+
+#[test]
 fn a_dataset_is_copied_once_and_only_to_the_machine_that_reads_it() {
     let lab = Servers::start(2, "");
     let (state, data) = (&lab.peer.state, lab.folder.path().join("data"));

@@ -22,7 +22,7 @@ use starling_data::{Download, Error, ErrorKind, Kind, Progress, Remote, Store};
 use starling_model::shards::Shards;
 use starling_os::network;
 use starling_protocol::api::AttemptKey;
-use starling_spool::Spool;
+use starling_spool::{Spool, Times};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
@@ -113,7 +113,8 @@ impl GangRestore<'_> {
                 .await?;
         }
         let (is_chained, patterns) = (common >= CHAINED_BYTES_MIN, shards.clone());
-        let is_wanted = move |path: &Path| patterns.owner(path).is_none_or(|owner| owner == rank);
+        let is_wanted =
+            move |path: &Path| Times::is_list(path) || patterns.owner(path).is_none_or(|owner| owner == rank);
         let download = Download::begin(manifest, &spool.folder(), is_wanted, progress).await?;
         let fill = async {
             let is_common = |path: &Path| shards.owner(path).is_none();

@@ -10,6 +10,7 @@ use starling_data::{
 use starling_model::JobSpec;
 use starling_model::files::{AttemptOutputs, Shortfall, Tree};
 use starling_model::sbatch::OutputFiles;
+use starling_model::shards::Shards;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::{DataEvent, EarlierOutputs};
 use starling_supervisor::guard::logs;
@@ -262,10 +263,10 @@ impl JobFiles {
         let _turn = self.outputs.take(&spec.tenant).await;
         if ranks.iter().any(|sent| sent.all.is_some()) {
             let all = ranks.iter().map(|sent| sent.all.clone().or_else(|| sent.tree.clone()));
-            found.left.served = self.merge_ranks(all.collect(), restored).await?.0;
+            found.left.served = self.merge_ranks(all.collect(), spec, restored).await?.0;
         }
         let (tree, renamed) =
-            self.merge_ranks(ranks.into_iter().map(|sent| sent.tree).collect(), restored).await?;
+            self.merge_ranks(ranks.into_iter().map(|sent| sent.tree).collect(), spec, restored).await?;
         found.tree = tree;
         if let [first, rest @ ..] = &renamed[..] {
             let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
@@ -282,6 +283,7 @@ impl JobFiles {
     async fn merge_ranks(
         &self,
         trees: Vec<Option<Hold>>,
+        spec: &JobSpec,
         restored: Option<&RestoredTrees>,
     ) -> Result<(Option<Hold>, Vec<PathBuf>), Error> {
         let mut trees: Vec<_> =
@@ -293,7 +295,11 @@ impl JobFiles {
         let base = restored.iter().flat_map(|restored| &restored.base).filter_map(|tree| store.hold(*tree));
         let base: Vec<Layer> = base.map(Layer::whole).collect();
         let base = if base.is_empty() { None } else { Some(store.overlay(base).await?) };
-        store.unite(base, trees).await.map(|(tree, renamed)| (Some(tree), renamed))
+        let (shards, kept) = (Shards::of(spec), kept(spec));
+        let is_shard = move |path: &Path| {
+            shards.owner(path).is_some() && kept.iter().any(|folder| path.starts_with(folder))
+        };
+        store.unite(base, trees, is_shard).await.map(|(tree, renamed)| (Some(tree), renamed))
     }
 
     async fn store_logs(&self, key: AttemptKey) -> Result<Option<Tree>, Error> {

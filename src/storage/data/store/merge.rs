@@ -109,10 +109,15 @@ impl Store {
     }
 
     /// Merges the outputs of ranks, and loses none. Where they differ, the first keeps the name, and the others are
-    /// put beside it. It also returns their new paths.
-    pub async fn unite(&self, base: Option<Hold>, parts: Vec<(usize, Hold)>) -> Result<(Hold, Vec<PathBuf>)> {
+    /// put beside it. It also returns their new paths. A shard, which only one rank began with, stays while any has it.
+    pub async fn unite(
+        &self,
+        base: Option<Hold>,
+        parts: Vec<(usize, Hold)>,
+        is_shard: impl Fn(&Path) -> bool + Send + 'static,
+    ) -> Result<(Hold, Vec<PathBuf>)> {
         let sources: Vec<Hold> = parts.iter().map(|(_, tree)| tree.clone()).collect();
-        let (manifest, renamed) = blocking(move || united(base.as_ref(), &parts)).await?;
+        let (manifest, renamed) = blocking(move || united(base.as_ref(), &parts, &is_shard)).await?;
         Ok((self.assemble(Arc::new(manifest), &sources).await?, renamed))
     }
 
@@ -233,9 +238,18 @@ fn overlaid(layers: &[Layer]) -> Result<Manifest> {
 }
 
 /// Like [`merged`], but a change that loses is kept under another name. Also returns those names. Blocks.
-fn united(base: Option<&Hold>, parts: &[(usize, Hold)]) -> Result<(Manifest, Vec<PathBuf>)> {
+fn united(
+    base: Option<&Hold>,
+    parts: &[(usize, Hold)],
+    is_shard: &dyn Fn(&Path) -> bool,
+) -> Result<(Manifest, Vec<PathBuf>)> {
     let trees: Vec<Hold> = parts.iter().map(|(_, tree)| tree.clone()).collect();
-    let mut entries = changes(base, &trees, &Rewrites::default())?;
+    let mut kept = Rewrites::default();
+    for tree in &trees {
+        kept.possible
+            .extend(tree.load_manifest()?.entries().map(|entry| entry.path).filter(|path| is_shard(path)));
+    }
+    let mut entries = changes(base, &trees, &kept)?;
     // Where one part has a file and another a folder, the file gives way.
     entries.extend(folders_above(&entries).into_iter().map(|folder| (folder, (Kind::Folder, Vec::new()))));
     let base = base.map(Hold::load_manifest).transpose()?;
