@@ -20,7 +20,17 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from common import long_link
-from common.mesh import BINARY, CLUSTERS, CONFIG, Cluster, sandbox, starling, start_mesh, until
+from common.mesh import (
+    BINARY,
+    CLUSTERS,
+    CONFIG,
+    Cluster,
+    enter_own_network,
+    sandbox,
+    starling,
+    start_mesh,
+    until,
+)
 from common.random_file import write_random
 
 COMMON = Path(__file__).resolve().parent / "common"
@@ -98,7 +108,10 @@ def measure_gang(stack: ExitStack, megabytes: int, ranks: int, own_shards: bool)
 
 
 def measure(stack: ExitStack, megabytes: int, round_trip_ms: int) -> dict[str, float]:
-    clusters = start_mesh(stack, round_trip_ms=round_trip_ms)
+    if round_trip_ms:
+        enter_own_network()
+        long_link.create(stack, round_trip_ms)
+    clusters = start_mesh(stack, hosts=(long_link.NEAR, long_link.FAR) if round_trip_ms else None)
     copy = synced_copy(megabytes)
     rates = {"plain_mbit": long_link.plain_rate(megabytes, 16)} if round_trip_ms else {}
     inbox = submit(stack, "checkpoint_job.py", megabytes)

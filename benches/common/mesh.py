@@ -13,8 +13,6 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from . import long_link
-
 BINARY = str(Path(os.environ.get("STARLING_BINARY", "target/release/starling")).resolve())
 CLUSTERS = ["berlin", "oslo", "paris"]
 GPUS = 2
@@ -97,23 +95,30 @@ class Cluster:
         self.process.wait()
 
 
-def start_mesh(stack: ExitStack, settings: str = "", own_network: bool = False, round_trip_ms: int = 0) -> dict[str, Cluster]:
-    """With `own_network`, the caller moves to a new network namespace, where group ids tell the clusters apart."""
-    if own_network or round_trip_ms:
-        if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET) != 0:
-            raise OSError(ctypes.get_errno(), "cannot create a network namespace")
-        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    if round_trip_ms:
-        long_link.create(stack, round_trip_ms)
+def enter_own_network() -> None:
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET) != 0:
+        raise OSError(ctypes.get_errno(), "cannot create a network namespace")
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+
+
+def start_mesh(
+    stack: ExitStack, settings: str = "", own_network: bool = False, hosts: tuple[str, str] | None = None
+) -> dict[str, Cluster]:
+    """With `own_network`, the caller moves to a new network namespace, where group ids tell the clusters apart.
+
+    With `hosts`, the peers listen on fixed ports of the first, and reach each other at the second.
+    """
+    if own_network:
+        enter_own_network()
     Path("peer.toml").write_text(CONFIG + settings)
     clusters: dict[str, Cluster] = {}
     for name in CLUSTERS:
         first = clusters.get(CLUSTERS[0])
         flags = ["--join", f"{starling(first.name, 'peer', 'token')['token']}@{first.address}"] if first else []
         address = "127.0.0.1:0"
-        if round_trip_ms:
-            address = f"{long_link.NEAR}:{7420 + len(clusters)}"
-            flags = [flag.replace(long_link.NEAR, long_link.FAR) for flag in [*flags, "--advertise", address]]
+        if hosts:
+            address = f"{hosts[0]}:{7420 + len(clusters)}"
+            flags = [flag.replace(*hosts) for flag in [*flags, "--advertise", address]]
         clusters[name] = Cluster(name, *flags, group=60_000 + len(clusters) if own_network else None, address=address)
         stack.callback(clusters[name].kill)
     return clusters
