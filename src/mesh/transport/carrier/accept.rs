@@ -54,7 +54,11 @@ fn enter(
         return None;
     }
     let (queue, queued) = mpsc::channel(QUEUED_MAX);
-    carriers.insert(address, Carrier { queue, far_end: FarEnd::Accepted { from, proxied } });
+    // With a full window, QUIC sends nothing but ever rarer probes. If those were lost between carriers, the caller
+    // would take each new one for silent. The answer to this packet tells QUIC what to send again.
+    let latest = carriers.remove(&address).and_then(|earlier| earlier.latest);
+    let _empty = latest.clone().map(|frame| queue.try_send(frame));
+    carriers.insert(address, Carrier { queue, far_end: FarEnd::Accepted { from, proxied }, latest });
     Some(queued)
 }
 
@@ -100,6 +104,11 @@ async fn serve(
         biased;
         () = unlinked => {}
         ended = carry => tracing::debug!(?ended, "a carrier has ended"),
+    }
+    if linked(&shared).contains(&address) {
+        // The entry notes what QUIC sends until the replacement comes.
+        let replaced = async { while queue.recv().await.is_some() {} };
+        let _never = tokio::time::timeout(SILENCE, replaced).await;
     }
     let mut carriers = lock(&socket.carriers);
     // Otherwise the entry is that of its replacement.

@@ -16,7 +16,7 @@ const NAMES_MAX: usize = 1 << 16;
 /// Released interfaces and errors hold only socket addresses, so names are interned here.
 static NAMES: Mutex<BTreeMap<SocketAddr, Address>> = Mutex::new(BTreeMap::new());
 
-pub(super) fn synthetic(of: &[u8]) -> SocketAddr {
+pub(crate) fn synthetic(of: &[u8]) -> SocketAddr {
     let mut ip = [0; 16];
     ip[..8].copy_from_slice(&PREFIX);
     ip[8..].copy_from_slice(&digest(&SHA256, of).as_ref()[..8]);

@@ -133,7 +133,7 @@ impl Socket {
         let (address, socket) = (synthetic(&call.secret), self.clone());
         let (queue, queued) = mpsc::channel(QUEUED_MAX);
         let far_end = FarEnd::Dialled { to: call.to.clone(), proxy: opened.proxy.clone() };
-        lock(&self.carriers).insert(address, Carrier { queue, far_end });
+        lock(&self.carriers).insert(address, Carrier { queue, far_end, latest: None });
         self.runtime.spawn_boxed(async move {
             call.keep(&socket, opened, queued).await;
             lock(&socket.carriers).remove(&address);

@@ -19,6 +19,8 @@ use std::sync::Arc;
 
 pub(crate) use accept::take;
 pub(crate) use addresses::is_synthetic;
+#[cfg(test)]
+pub(crate) use addresses::synthetic;
 pub use addresses::{named, unresolved};
 pub(crate) use socket::Socket;
 use starling_base::PeerName;

@@ -34,6 +34,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(1);
 pub(super) struct Carrier {
     pub queue: mpsc::Sender<Vec<u8>>,
     pub far_end: FarEnd,
+    /// The frame that QUIC sent last, whether or not it could be delivered.
+    pub latest: Option<Vec<u8>>,
 }
 
 pub(crate) struct Socket {
@@ -170,11 +172,12 @@ impl AsyncUdpSocket for Socket {
         if !is_synthetic(transmit.destination) {
             return self.udp.try_send(transmit);
         }
-        if let Some(carrier) = lock(&self.carriers).get(&transmit.destination) {
+        if let Some(carrier) = lock(&self.carriers).get_mut(&transmit.destination) {
             for packet in transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX)) {
+                let frame =
+                    carrier.latest.insert([&(packet.len() as u16).to_be_bytes()[..], packet].concat());
                 // A full queue drops the packet, as a router's does.
-                let _full =
-                    carrier.queue.try_send([&(packet.len() as u16).to_be_bytes()[..], packet].concat());
+                let _full = carrier.queue.try_send(frame.clone());
             }
         }
         Ok(())

@@ -99,6 +99,25 @@ async fn stranger(to: SocketAddr, secret: u8) -> Option<tokio_rustls::client::Tl
 }
 
 #[tokio::test]
+async fn a_new_carrier_begins_with_the_packet_that_the_old_one_may_have_lost() {
+    let peer = Mesh::new(|_| {}).peer("b", 2);
+    let to = listen(&peer).await;
+    let _silent = stranger(to, 1).await.expect("accepted");
+    let destination = carrier::synthetic(&[1; 16]);
+    let packets = quinn::udp::Transmit {
+        destination,
+        ecn: None,
+        contents: b"oldnew",
+        segment_size: Some(3),
+        src_ip: None,
+    };
+    quinn::AsyncUdpSocket::try_send(&*peer.net.shared.socket, &packets).expect("sent");
+    let (mut replacement, mut frame) = (stranger(to, 1).await.expect("accepted"), [0; 5]);
+    replacement.read_exact(&mut frame).await.expect("a packet");
+    assert_eq!(&frame, b"\0\x03new");
+}
+
+#[tokio::test]
 async fn carriers_without_a_link_are_limited_and_leave_room_for_members() {
     let mut pair = pair().await;
     let (to, mut held) = (*lock(&pair.target), Vec::new());
