@@ -22,12 +22,13 @@ use crate::folder::Folder;
 use crate::freshness::Stamp;
 use crate::manifest::{Chunk, Entry, Kind, Manifest};
 
-/// A batch ends with the chunk that takes it to this size, or to [`BATCH_CHUNKS`].
+/// A batch has at most this size, unless it is one chunk. So on a slow link, small files do not wait for a large chunk.
 pub(crate) const BATCH_BYTES: usize = 1 << 20;
 pub(crate) const BATCH_CHUNKS: usize = 512;
 /// How often a reader that has caught up with a transfer looks for new chunks.
 pub(crate) const POLL: Duration = Duration::from_millis(25);
 const SPARE_MAX: usize = 2;
+/// Older peers and backups end a batch only with the chunk that takes it past its size.
 pub(crate) const BATCH_BYTES_MAX: usize = BATCH_BYTES + 4 + CHUNK_MAX;
 
 /// The verified content of one file.
@@ -124,9 +125,12 @@ impl Reader {
     /// It ends before a bad chunk, so that the receiver learns which one to get elsewhere.
     pub fn batch(&mut self, chunks: &[u32]) -> Result<(Batch, usize)> {
         let (mut count, mut size) = (0, 0);
-        while count < chunks.len().min(BATCH_CHUNKS) && size < BATCH_BYTES {
-            size += 4 + self.manifest.chunk(chunks[count]).len as usize;
-            count += 1;
+        for index in chunks.iter().take(BATCH_CHUNKS) {
+            let longer = size + 4 + self.manifest.chunk(*index).len as usize;
+            if count > 0 && longer > BATCH_BYTES {
+                break;
+            }
+            (count, size) = (count + 1, longer);
         }
         let spare = lock(&self.spare).pop().filter(|buffer| buffer.len() >= size);
         let (mut bytes, mut at, mut read) = (spare.unwrap_or_else(|| vec![0; size]), 0, 0);

@@ -337,3 +337,12 @@ async fn malformed_requests_get_an_error() {
     assert_fails(route("delete"), ErrorKind::NotFound, "POST");
     assert_fails(Route::parse(&Method::POST, "/../pages"), ErrorKind::Invalid, "not a tree id");
 }
+
+#[test]
+fn a_small_file_does_not_wait_for_a_large_chunk_behind_it() {
+    let folder = folder_with(&["a", "b"]);
+    write(folder.path(), "c", vec![0; 2 * MIB]);
+    let mut reader = scan(folder.path()).reader().expect("opened");
+    let counts = [&[0, 1, 2][..], &[2]].map(|chunks| reader.batch(chunks).expect("read").1);
+    assert_eq!(counts, [2, 1]);
+}
