@@ -1,25 +1,12 @@
 //! Decides which servers the client accepts as peers, and which certificate it shows them.
 
-use std::sync::Arc;
-
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
-use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::RootCertStore;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use starling_http::tls_checked_by;
 use starling_model::access::KEY_HOLDER_NAME;
 
 use crate::expected::ExpectedPeer;
-
-/// A server counts as a peer when the mesh's root signed its certificate, whatever address it is
-/// reached at: peers move, and the root signs nothing but members.
-#[derive(Debug)]
-struct MeshVerifier {
-    /// None accepts any server.
-    roots: Option<RootCertStore>,
-    expected: ExpectedPeer,
-    provider: Arc<CryptoProvider>,
-}
 
 pub type Shown = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
@@ -41,7 +28,15 @@ pub fn config(
     expected: ExpectedPeer,
     shown: Option<Shown>,
 ) -> Result<rustls::ClientConfig, String> {
-    build(Some(roots(pem)?), expected, shown)
+    let roots = roots(pem)?;
+    let config = tls_checked_by(move |end_entity, intermediates, _, now| {
+        check_peer(&roots, &expected, end_entity, intermediates, now)
+    });
+    let config = config.map_err(|e| e.to_string())?;
+    match shown {
+        None => Ok(config.with_no_client_auth()),
+        Some((chain, key)) => config.with_client_auth_cert(chain, key).map_err(|e| e.to_string()),
+    }
 }
 
 fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
@@ -57,74 +52,33 @@ fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
 
 /// Accepts any server. It is only for asking a server which root it claims.
 pub fn unverified() -> Result<rustls::ClientConfig, String> {
-    build(None, ExpectedPeer::default(), None)
+    Ok(tls_checked_by(|_, _, _, _| Ok(())).map_err(|e| e.to_string())?.with_no_client_auth())
 }
 
-fn build(
-    roots: Option<RootCertStore>,
-    expected: ExpectedPeer,
-    shown: Option<Shown>,
-) -> Result<rustls::ClientConfig, String> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = MeshVerifier { roots, expected, provider: provider.clone() };
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|e| e.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier));
-    match shown {
-        None => Ok(config.with_no_client_auth()),
-        Some((chain, key)) => config.with_client_auth_cert(chain, key).map_err(|e| e.to_string()),
-    }
-}
-
-impl ServerCertVerifier for MeshVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
-        let parsed = rustls::server::ParsedCertificate::try_from(end_entity)?;
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        rustls::client::verify_server_cert_signed_by_trust_anchor(
-            &parsed,
-            roots,
-            intermediates,
-            now,
-            algorithms,
-        )?;
-        let holders = ServerName::try_from(KEY_HOLDER_NAME).expect("a constant DNS name");
-        let holds_ca_key = rustls::client::verify_server_name(&parsed, &holders).is_ok();
-        let (_, read) = x509_parser::parse_x509_certificate(end_entity)
-            .map_err(|_| rustls::CertificateError::BadEncoding)?;
-        let key = data_encoding::HEXLOWER.encode(&read.public_key().subject_public_key.data);
-        self.expected.check(&key, holds_ca_key).map_err(rustls::Error::General)?;
-        Ok(ServerCertVerified::assertion())
-    }
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("only TLS 1.3 is spoken".into()))
-    }
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, cert, dss, algorithms)
-    }
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
+/// A server counts as a peer when the mesh's root signed its certificate, whatever address it is
+/// reached at: peers move, and the root signs nothing but members.
+fn check_peer(
+    roots: &RootCertStore,
+    expected: &ExpectedPeer,
+    end_entity: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    now: UnixTime,
+) -> Result<(), rustls::Error> {
+    let parsed = rustls::server::ParsedCertificate::try_from(end_entity)?;
+    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+    rustls::client::verify_server_cert_signed_by_trust_anchor(
+        &parsed,
+        roots,
+        intermediates,
+        now,
+        algorithms,
+    )?;
+    let holders = ServerName::try_from(KEY_HOLDER_NAME).expect("a constant DNS name");
+    let holds_ca_key = rustls::client::verify_server_name(&parsed, &holders).is_ok();
+    let (_, read) =
+        x509_parser::parse_x509_certificate(end_entity).map_err(|_| rustls::CertificateError::BadEncoding)?;
+    let key = data_encoding::HEXLOWER.encode(&read.public_key().subject_public_key.data);
+    expected.check(&key, holds_ca_key).map_err(rustls::Error::General)
 }
 
 #[cfg(test)]

@@ -154,22 +154,15 @@ async fn tls_takes_a_token_and_only_its_own_mesh_is_believed() {
 #[tokio::test]
 async fn a_client_certificate_of_the_mesh_needs_no_token() {
     let tls = tls().await;
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(pem(&tls.dir.path().join("ca.pem")).remove(0)).expect("a root");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    // Names are not what is tried here: the chain is, and it is the server that checks it.
     let shown = |dir: &Path| {
-        rustls::ClientConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("versions")
-            .with_root_certificates(roots.clone())
+        believing_any_server()
             .with_client_auth_cert(pem(&dir.join("peer.pem")).into_iter().take(1).collect(), key(dir))
             .expect("config")
     };
     let other = self::tls().await;
     for (dir, good) in [(tls.dir.path(), true), (other.dir.path(), false)] {
-        let mut config = shown(dir);
-        // Names are not what is tried here: the chain is, and it is the server that checks it.
-        config.dangerous().set_certificate_verifier(Arc::new(AnyServer));
+        let config = shown(dir);
         let tcp = tokio::net::TcpStream::connect(tls.address).await.expect("connect");
         let name = rustls_pki_types::ServerName::try_from("peer").expect("a name");
         let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
@@ -192,13 +185,7 @@ async fn a_renewed_certificate_is_shown_from_then_on() {
     let tls = tls().await;
     let shown = || async {
         let tcp = tokio::net::TcpStream::connect(tls.address).await.expect("connect");
-        let config =
-            rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-                .with_protocol_versions(&[&rustls::version::TLS13])
-                .expect("versions")
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyServer))
-                .with_no_client_auth();
+        let config = believing_any_server().with_no_client_auth();
         let name = rustls_pki_types::ServerName::try_from("peer").expect("a name");
         let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
         let stream = connector.connect(name, tcp).await.expect("TLS");
@@ -214,39 +201,8 @@ async fn a_renewed_certificate_is_shown_from_then_on() {
     tls.running.stop().await;
 }
 
-#[derive(Debug)]
-struct AnyServer;
-
-impl rustls::client::danger::ServerCertVerifier for AnyServer {
-    fn verify_server_cert(
-        &self,
-        _: &rustls_pki_types::CertificateDer<'_>,
-        _: &[rustls_pki_types::CertificateDer<'_>],
-        _: &rustls_pki_types::ServerName<'_>,
-        _: &[u8],
-        _: rustls_pki_types::UnixTime,
-    ) -> Result<rustls::client::danger::ServerCertVerified, rustls::Error> {
-        Ok(rustls::client::danger::ServerCertVerified::assertion())
-    }
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &rustls_pki_types::CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("TLS 1.2".into()))
-    }
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &rustls_pki_types::CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Ok(rustls::client::danger::HandshakeSignatureValid::assertion())
-    }
-    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        rustls::crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
-    }
+fn believing_any_server() -> rustls::ConfigBuilder<rustls::ClientConfig, rustls::client::WantsClientCert> {
+    starling_http::tls_checked_by(|_, _, _, _| Ok(())).expect("TLS 1.3")
 }
 
 /// Where each kind of request is worked on.

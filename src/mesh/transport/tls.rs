@@ -7,12 +7,13 @@ use std::sync::Arc;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, IdleTimeout, TransportConfig, VarInt};
 use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use starling_http::tls_checked_by;
 use starling_model::access::KEY_HOLDER_NAME;
 
 use super::api::{NetConfig, NetError};
@@ -198,12 +199,10 @@ pub(super) fn carrier_config() -> Result<rustls::ClientConfig, NetError> {
 }
 
 fn without_certificate(pinned: Pinned, protocol: &[u8]) -> Result<rustls::ClientConfig, NetError> {
-    let mut tls = rustls::ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(failed)?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(pinned))
-        .with_no_client_auth();
+    let tls = tls_checked_by(move |end_entity, intermediates, name, now| {
+        pinned.check(end_entity, intermediates, name, now)
+    });
+    let mut tls = tls.map_err(failed)?.with_no_client_auth();
     tls.alpn_protocols = vec![protocol.to_vec()];
     tls.resumption = rustls::client::Resumption::disabled();
     Ok(tls)
@@ -271,58 +270,37 @@ enum Pinned {
     LeftToQuic,
 }
 
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
+impl Pinned {
+    fn check(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
+    ) -> Result<(), rustls::Error> {
         let unknown = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
         let expected = match self {
             Self::Root(expected) => expected,
-            Self::LeftToQuic => return Ok(ServerCertVerified::assertion()),
+            Self::LeftToQuic => return Ok(()),
             Self::Keys(keys) => {
                 let known = certs::key_in(end_entity).is_some_and(|key| keys.contains(&key));
-                return known.then(ServerCertVerified::assertion).ok_or(unknown);
+                return known.then_some(()).ok_or(unknown);
             }
         };
         let root = intermediates.iter().take(4).find(|der| fingerprint(der) == expected.ca_fingerprint);
         let root = root.ok_or(unknown)?;
         let mut roots = RootCertStore::empty();
         roots.add(root.clone().into_owned())?;
-        let verified = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
             .build()
             .map_err(|e| rustls::Error::General(e.to_string()))?
-            .verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
+            .verify_server_cert(end_entity, &[], server_name, &[], now)?;
         if expected.key_holder {
             let name = ServerName::try_from(KEY_HOLDER_NAME).expect("a constant DNS name");
             rustls::client::verify_server_name(&end_entity.try_into()?, &name)
                 .map_err(|_| CertificateError::ApplicationVerificationFailure)?;
         }
-        Ok(verified)
-    }
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _certificate: &CertificateDer<'_>,
-        _signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("TLS 1.3 only".into()))
-    }
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
-    }
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        Ok(())
     }
 }
 

@@ -3,49 +3,12 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use rustls_pki_types::PrivatePkcs8KeyDer;
 
 use super::*;
 use crate::api::{JOIN_BYTES_MAX, JoinHandler};
 use crate::link::close;
 use crate::tls::{ALPN_JOIN, ALPN_MESH};
-
-/// Believes any server, and keeps what it showed.
-#[derive(Debug, Default)]
-struct Gullible(Mutex<Vec<Vec<u8>>>);
-
-impl rustls::client::danger::ServerCertVerifier for Gullible {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
-        _name: &rustls_pki_types::ServerName<'_>,
-        _ocsp: &[u8],
-        _now: rustls_pki_types::UnixTime,
-    ) -> Result<rustls::client::danger::ServerCertVerified, rustls::Error> {
-        lock(&self.0).extend([leaf].into_iter().chain(rest).map(|der| der.to_vec()));
-        Ok(rustls::client::danger::ServerCertVerified::assertion())
-    }
-    fn verify_tls12_signature(
-        &self,
-        _m: &[u8],
-        _c: &CertificateDer<'_>,
-        _d: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        unreachable!("TLS 1.3 only")
-    }
-    fn verify_tls13_signature(
-        &self,
-        _m: &[u8],
-        _c: &CertificateDer<'_>,
-        _d: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Ok(rustls::client::danger::HandshakeSignatureValid::assertion())
-    }
-    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        certs::provider().signature_verification_algorithms.supported_schemes()
-    }
-}
 
 /// What a caller with this certificate (or none) gets: the bytes of certificates and streams, and the end.
 async fn intrude(
@@ -53,12 +16,15 @@ async fn intrude(
     shown: Option<(Vec<u8>, &Identity)>,
     alpn: &[u8],
 ) -> (Vec<u8>, quinn::ConnectionError) {
-    let gullible = Arc::new(Gullible::default());
-    let tls = rustls::ClientConfig::builder_with_provider(certs::provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("TLS 1.3")
-        .dangerous()
-        .with_custom_certificate_verifier(gullible.clone());
+    // It believes any server, and keeps what that showed.
+    let certificates = Arc::new(Mutex::new(Vec::<Vec<u8>>::new()));
+    let kept = certificates.clone();
+    let tls = starling_http::tls_checked_by(move |leaf, rest, _, _| {
+        lock(&kept).push(leaf.to_vec());
+        lock(&kept).extend(rest.iter().map(|der| der.to_vec()));
+        Ok(())
+    })
+    .expect("TLS 1.3");
     let mut tls = match shown {
         None => tls.with_no_client_auth(),
         Some((der, identity)) => {
@@ -85,7 +51,7 @@ async fn intrude(
         }
     };
     assert!(got.is_empty(), "no bytes of ours on a stream");
-    got.extend(lock(&gullible.0).concat());
+    got.extend(lock(&certificates).concat());
     (got, end)
 }
 
