@@ -11,7 +11,8 @@ use starling_supervisor::files::{Binding, Stop};
 use starling_supervisor::guard::notice::NoticeAllowance;
 use starling_supervisor::guard::remote::Answer;
 use starling_supervisor::unpausable::Unpausable;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
 
 /// How long the core's word holds that an unreachable attempt could be replaced. It is asked again every 10 s.
 pub const REPLACEABLE_FOR: Span = Span::secs(10);
@@ -165,6 +166,30 @@ impl<A> Outbox<A> {
     /// Takes the attempts whose guards must be woken.
     pub fn take_wakes(&self) -> Vec<AttemptKey> {
         std::mem::take(&mut *lock(&self.wakes))
+    }
+    /// Passes on all that is queued, and waits for more. False once the loop must end.
+    pub async fn pass_on(
+        &self,
+        wake: &broadcast::Sender<AttemptKey>,
+        carry_out: impl FnMut(A),
+        events: &mpsc::Sender<BackendEvent>,
+        stop: &CancellationToken,
+    ) -> bool {
+        for key in self.take_wakes() {
+            // Without a guard on the line nobody hears it.
+            let _ = wake.send(key);
+        }
+        self.take_acts().into_iter().for_each(carry_out);
+        while let Some(event) = self.next_event() {
+            tokio::select! { biased;
+                () = stop.cancelled() => return false,
+                sent = events.send(event) => if sent.is_err() { return false },
+            }
+        }
+        tokio::select! { biased;
+            () = stop.cancelled() => false,
+            () = self.changed.notified() => true,
+        }
     }
 }
 

@@ -8,7 +8,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use starling_base::address::Address;
 use starling_os::clock;
@@ -33,6 +33,17 @@ const CONNECTIONS_MAX: usize = 16_384;
 /// Without a secret nothing is kept open for longer than a guard ever is silent.
 const SILENCE: std::time::Duration = std::time::Duration::from_secs(120);
 
+/// What the peer offers to guards besides their leases.
+#[derive(Default)]
+pub struct Offers {
+    /// The peer's secrets, if it has any to deliver.
+    pub secrets: OnceLock<Arc<dyn SecretSource>>,
+    /// What knows the addresses of a job's groups.
+    pub addresses: OnceLock<Arc<dyn AddressSource>>,
+    /// The tunnels to replicas.
+    pub tunnels: Tunnels,
+}
+
 /// Who answers guards.
 pub trait GuardListener: Send + Sync + 'static {
     /// The secret of an attempt's guards; none of one that is not known.
@@ -49,18 +60,8 @@ pub trait GuardListener: Send + Sync + 'static {
     }
     /// A guard would have to stop its attempt when the lease runs out.
     fn cannot_pause(&self, _key: AttemptKey, _why: &str) {}
-    /// The peer's secrets, if it has any to deliver.
-    fn secret_source(&self) -> Option<Arc<dyn SecretSource>> {
-        None
-    }
-    /// What knows the addresses of a job's groups.
-    fn address_source(&self) -> Option<Arc<dyn AddressSource>> {
-        None
-    }
-    /// Where the tunnels to replicas are kept.
-    fn tunnels(&self) -> Option<&Tunnels> {
-        None
-    }
+    /// What guards get besides their leases.
+    fn offers(&self) -> &Offers;
     /// Takes a connection on which a guard wants to move files. By default it is closed.
     fn transfer(self: Arc<Self>, _stream: std::net::TcpStream) {}
 }
@@ -160,7 +161,8 @@ async fn converse(
                 }
                 let Some(question) = claimed(&line) else { return Ok(()) };
                 let text = std::mem::take(&mut line);
-                let (hears, source, groups) = (keeper.clone(), keeper.secret_source(), keeper.address_source());
+                let (hears, offers) = (keeper.clone(), keeper.offers());
+                let (source, groups) = (offers.secrets.get().cloned(), offers.addresses.get().cloned());
                 let heard = task::spawn_blocking(move || {
                     let secret = hears.secret_of_part(question.key, &question.part)?;
                     let FullQuestion { question, takes_visits, for_visit, pause_obstacle } = open(&secret, From::Guard, &text)?;
@@ -169,7 +171,7 @@ async fn converse(
                         hears.cannot_pause(question.key, &why);
                     }
                     let rank = question.part.strip_prefix("node-").and_then(|n| n.parse().ok()).unwrap_or(0);
-                    let is_visited = hears.tunnels().is_some_and(|all| all.is_visited(question.key, rank, takes_visits));
+                    let is_visited = hears.offers().tunnels.is_visited(question.key, rank, takes_visits);
                     let (key, what) = (question.key, question.what.clone());
                     let answer = match what {
                         // A forwarder's word says nothing about its guard.
@@ -183,7 +185,7 @@ async fn converse(
                 else {
                     return Ok(());
                 };
-                let tunnels = keeper.tunnels().filter(|_| what == What::Tunnel);
+                let tunnels = (what == What::Tunnel).then_some(&offers.tunnels);
                 answer.certificate = tunnels.map(Tunnels::certificate).transpose()?;
                 match (what, groups) {
                     _ if answer.stop.is_some() => {}

@@ -9,6 +9,7 @@ use starling_base::{PeerName, Span};
 use starling_os::clock;
 use starling_protocol::api::StopReason;
 use starling_protocol::{BackendCommand, BackendEvent};
+use starling_supervisor::files::ended_now;
 
 use super::super::KubernetesConfig;
 use super::super::ends::{Made, Sight};
@@ -248,10 +249,7 @@ fn an_end_that_could_not_be_written_is_told_once_it_can() {
     let desk = Desk::new(true, |_| {});
     let in_the_way = desk.keeper.dir(key(1)).file("ended");
     std::fs::create_dir(&in_the_way).expect("made");
-    let outcome = Outcome::Exited(0);
-    let ended =
-        starling_supervisor::files::Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
-    desk.keeper.part_ended(key(1), 0, ended);
+    desk.keeper.part_ended(key(1), 0, ended_now(Outcome::Exited(0)));
     assert_eq!(desk.ended(), None);
     std::fs::remove_dir(&in_the_way).expect("removed");
     desk.look(true);

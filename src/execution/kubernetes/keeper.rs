@@ -17,7 +17,7 @@ use std::{fs, io};
 
 use data_encoding::HEXLOWER;
 use starling_backend::hold::{Outbox, RemoteLease, Renewals};
-use starling_backend::line::GuardListener;
+use starling_backend::line::{GuardListener, Offers};
 pub(super) use starling_backend::remote::Begun;
 use starling_backend::remote::RemoteAttempts;
 use starling_base::{CompactCollect, CompactSort, ContactId, Instant, Span, WallTime, lock};
@@ -27,12 +27,11 @@ use starling_os::clock;
 use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
 use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::attempt_keys::attempts_to_adopt;
-use starling_supervisor::files::{AttemptDir, Binding, Ended, Stop, optional, read_json, write_json};
-use starling_supervisor::group_addresses::AddressSource;
+use starling_supervisor::files::{
+    AttemptDir, Binding, Ended, Stop, ended_now, optional, read_json, write_json,
+};
 use starling_supervisor::guard;
 use starling_supervisor::guard::remote::{Answer, LineFile, Question, What};
-use starling_supervisor::replica::tunnel::Tunnels;
-use starling_supervisor::secrets::SecretSource;
 use starling_supervisor::status::GuardStatus;
 
 use super::back::Back;
@@ -155,9 +154,7 @@ pub struct Keeper {
     pub(super) renewals: Renewals,
     /// The core decides when an attempt that lacks room gives up its place.
     pub(super) keeps_places: std::sync::atomic::AtomicBool,
-    pub(super) addresses: std::sync::OnceLock<Arc<dyn AddressSource>>,
-    pub(super) secrets: std::sync::OnceLock<Arc<dyn SecretSource>>,
-    pub(super) tunnels: Tunnels,
+    pub(super) offers: Offers,
     /// Ended, and the rest of the output is still being read: since when.
     closing: Mutex<BTreeMap<AttemptKey, (Ended, Instant)>>,
     /// Output being read, by attempt and pod.
@@ -198,9 +195,7 @@ impl Keeper {
             forgotten: Mutex::default(),
             renewals: Renewals::default(),
             keeps_places: Default::default(),
-            addresses: Default::default(),
-            secrets: Default::default(),
-            tunnels: Tunnels::default(),
+            offers: Offers::default(),
             closing: Mutex::default(),
             reading: Mutex::default(),
             map: Mutex::default(),
@@ -481,7 +476,7 @@ impl Keeper {
 
     /// Under a name that nothing ever ran under, and now never will.
     pub(super) fn close_unstarted(&self, key: AttemptKey, outcome: Outcome) {
-        let ended = Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
+        let ended = ended_now(outcome);
         if let Err(error) = self.dir(key).close_unstarted(&ended) {
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt did not start");
         }
@@ -782,14 +777,8 @@ impl GuardListener for Keeper {
     fn heard(&self, question: Question) -> Answer {
         self.guard_spoke(question)
     }
-    fn secret_source(&self) -> Option<Arc<dyn SecretSource>> {
-        self.secrets.get().cloned()
-    }
-    fn address_source(&self) -> Option<Arc<dyn AddressSource>> {
-        self.addresses.get().cloned()
-    }
-    fn tunnels(&self) -> Option<&Tunnels> {
-        Some(&self.tunnels)
+    fn offers(&self) -> &Offers {
+        &self.offers
     }
     fn transfer(self: Arc<Self>, stream: std::net::TcpStream) {
         let this: Arc<dyn RemoteAttempts> = self.clone();

@@ -320,7 +320,7 @@ impl Backend for KubernetesBackend {
     }
 
     async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_supervisor::replica::Stream> {
-        self.keeper.tunnels.connect(key).await
+        self.keeper.offers.tunnels.connect(key).await
     }
 
     async fn enter(
@@ -329,23 +329,20 @@ impl Backend for KubernetesBackend {
         rank: u32,
         target: inside::Target,
     ) -> std::io::Result<inside::Stream> {
-        let keeper = &self.keeper;
-        keeper
-            .tunnels
-            .enter((key, rank), target, || keeper.check_entry(key, rank), || keeper.out.wake(key))
-            .await
+        let (keeper, tunnels) = (&self.keeper, &self.keeper.offers.tunnels);
+        tunnels.enter((key, rank), target, || keeper.check_entry(key, rank), || keeper.out.wake(key)).await
     }
 
     fn serve_secrets(&self, source: Arc<dyn starling_supervisor::secrets::SecretSource>) {
-        self.keeper.secrets.get_or_init(|| source);
+        self.keeper.offers.secrets.get_or_init(|| source);
     }
 
     fn serve_connections(&self, connector: Arc<dyn starling_supervisor::connections::Connector>) {
-        self.keeper.tunnels.serve_connections(connector);
+        self.keeper.offers.tunnels.serve_connections(connector);
     }
 
     fn serve_addresses(&self, source: Arc<dyn starling_supervisor::group_addresses::AddressSource>) {
-        self.keeper.addresses.get_or_init(|| source);
+        self.keeper.offers.addresses.get_or_init(|| source);
     }
 
     fn use_native_queue(&self, enabled: bool) -> Option<starling_base::Span> {

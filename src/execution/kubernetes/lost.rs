@@ -13,7 +13,7 @@ use starling_model::{Outcome, pause};
 use starling_os::clock;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{AttemptKey, StopReason, Unreachable};
-use starling_supervisor::files::Ended;
+use starling_supervisor::files::{Ended, ended_now};
 use starling_supervisor::heartbeat;
 
 use super::ends::{OVER_PATIENCE, Sight};
@@ -56,11 +56,6 @@ impl Suspicion {
         let times = self.down.values_mut().map(|(_, since)| since).chain(self.deleting.values_mut());
         times.chain(self.reported.values_mut()).for_each(|since| *since = *since - by);
     }
-}
-
-/// The end of a rank that no guard has reported.
-pub(super) fn ended_now(outcome: Outcome) -> Ended {
-    Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 }
 }
 
 impl Live {

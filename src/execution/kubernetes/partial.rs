@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use starling_base::{Instant, lock};
 use starling_model::Outcome;
 use starling_protocol::api::AttemptKey;
+use starling_supervisor::files::ended_now;
 
 use super::back::{Step, UNSEEN};
 use super::ends::{ABSENT_ANSWERS, GANG_PATIENCE};
 use super::keeper::{Act, Keeper, Live};
-use super::lost::ended_now;
 use super::objects::Job;
 use super::pods::PodView;
 use super::waits::{lacks_room, part_failed_with};

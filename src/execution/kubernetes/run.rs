@@ -152,27 +152,16 @@ impl Watch {
 
     /// Reads what was seen, passes events on and carries out what the book wants.
     pub(super) async fn pass_on(self, events: mpsc::Sender<BackendEvent>) {
+        let carry_out = |act: Act| {
+            self.tasks.spawn_boxed(essential("Kubernetes command", self.clone().carry_out(act)));
+        };
         loop {
             if self.keeper.has_seen() {
                 let keeper = self.keeper.clone();
                 let _ = task::spawn_blocking(move || keeper.digest()).await;
             }
-            for key in self.keeper.out.take_wakes() {
-                // Without a guard on the line nobody hears it.
-                let _ = self.wake.send(key);
-            }
-            for act in self.keeper.out.take_acts() {
-                self.tasks.spawn_boxed(essential("Kubernetes command", self.clone().carry_out(act)));
-            }
-            while let Some(event) = self.keeper.out.next_event() {
-                tokio::select! { biased;
-                    () = self.stop.cancelled() => return,
-                    sent = events.send(event) => if sent.is_err() { return },
-                }
-            }
-            tokio::select! { biased;
-                () = self.stop.cancelled() => return,
-                () = self.keeper.out.changed.notified() => {}
+            if !self.keeper.out.pass_on(&self.wake, &carry_out, &events, &self.stop).await {
+                return;
             }
         }
     }

@@ -19,7 +19,7 @@ use starling_protocol::api::StopReason;
 use starling_protocol::data::Restore;
 use starling_spool::Progress;
 use starling_supervisor::channel::{OutputsReport, ServerKey, SnapshotPart, Verdict};
-use starling_supervisor::files::Ended;
+use starling_supervisor::files::ended_now;
 use starling_supervisor::guard::remote::{Question, What};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -152,8 +152,7 @@ impl Desk {
     }
 
     fn end(&self, pod: &Pod) {
-        let ended =
-            Ended { outcome: Outcome::Exited(0), started_at: None, at: clock::wall(), output_lost: 0 };
+        let ended = ended_now(Outcome::Exited(0));
         self.say(pod.key, "pod", What::Ended(ended));
     }
 }

@@ -19,7 +19,7 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::attempt_keys::attempts_to_adopt;
 use starling_supervisor::container::probe::ContainerRuntime;
 use starling_supervisor::dataset_stream::ENDED_EARLY;
-use starling_supervisor::files::{AttemptDir, Binding, Ended, Stop};
+use starling_supervisor::files::{AttemptDir, Binding, Ended, Stop, ended_now};
 use starling_supervisor::isolation::Isolation;
 use starling_supervisor::lease::Lease;
 use starling_supervisor::unpausable::Unpausable;
@@ -334,7 +334,7 @@ impl Keeper {
 
     /// Under a name that nothing ever ran under, and now never will.
     fn close_unstarted(&self, key: AttemptKey, outcome: Outcome) {
-        let ended = Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
+        let ended = ended_now(outcome);
         if let Err(error) = self.dir(key).close_unstarted(&ended) {
             // It did not start; a full disk must not keep that from being said.
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt did not start");

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use starling_backend::hold::RemoteLease;
-use starling_backend::line::GuardListener;
+use starling_backend::line::{GuardListener, Offers};
 use starling_backend::remote::{Begun, FileServer, RemoteAttempts, samples};
 use starling_base::{Span, TreeId, lock};
 use starling_data::Limits;
@@ -13,11 +13,8 @@ use starling_os::clock;
 use starling_protocol::api::AttemptKey;
 use starling_supervisor::channel::{AGENT_PROTOCOL, Transfers};
 use starling_supervisor::files::{AttemptDir, sync, write_json};
-use starling_supervisor::group_addresses::AddressSource;
 use starling_supervisor::guard::remote::{Answer, Question, What};
 use starling_supervisor::replica::tunnel;
-use starling_supervisor::replica::tunnel::Tunnels;
-use starling_supervisor::secrets::SecretSource;
 use starling_supervisor::status::GuardStatus;
 use starling_supervisor::{attempt_keys, channel, extension, inside, status};
 
@@ -44,7 +41,8 @@ impl Keeper {
             let why = attempt.why_lost(rank);
             if attempt.is_gone(rank) { Err(io::Error::new(io::ErrorKind::NotFound, why)) } else { Ok(why) }
         };
-        match self.tunnels.enter((key, rank), target, || check().map(drop), || self.out.wake(key)).await {
+        let tunnels = &self.offers.tunnels;
+        match tunnels.enter((key, rank), target, || check().map(drop), || self.out.wake(key)).await {
             // The rank has started over this connection, so no setting is to blame.
             Err(error) if error.to_string() == tunnel::NO_CONNECTION => {
                 Err(io::Error::new(error.kind(), check()?))
@@ -153,16 +151,8 @@ impl GuardListener for Keeper {
         extension::read(&self.dir(key)).ok()?
     }
 
-    fn secret_source(&self) -> Option<Arc<dyn SecretSource>> {
-        self.secrets.get().cloned()
-    }
-
-    fn address_source(&self) -> Option<Arc<dyn AddressSource>> {
-        self.addresses.get().cloned()
-    }
-
-    fn tunnels(&self) -> Option<&Tunnels> {
-        Some(&self.tunnels)
+    fn offers(&self) -> &Offers {
+        &self.offers
     }
 
     fn transfer(self: Arc<Self>, stream: std::net::TcpStream) {

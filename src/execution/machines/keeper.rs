@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use starling_backend::hold::{Outbox, Renewals};
 use starling_backend::job_files::Trees;
+use starling_backend::line::Offers;
 use starling_backend::remote;
 use starling_backend::remote::{FileServer, RemoteAttempts};
 use starling_base::{CompactCollect, Instant, Span, WallTime, lock};
@@ -19,13 +20,10 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::attempt_keys::attempts_to_adopt;
 use starling_supervisor::extension;
 use starling_supervisor::files::{
-    AttemptDir, Binding, Ended, Started, Stop, optional, read_json, sync, write_json,
+    AttemptDir, Binding, Ended, Started, Stop, ended_now, optional, read_json, sync, write_json,
 };
-use starling_supervisor::group_addresses::AddressSource;
 use starling_supervisor::guard::logs::RotatingFile;
 use starling_supervisor::guard::stopped_by;
-use starling_supervisor::replica::tunnel::Tunnels;
-use starling_supervisor::secrets::SecretSource;
 
 use super::MachinesConfig;
 use super::attempt::{Attempt, Place, RankEnd, StoredAttempt};
@@ -71,14 +69,8 @@ pub struct Keeper {
     pub out: Outbox<()>,
     pub renewals: Renewals,
     pub files: FileServer,
-    pub tunnels: Tunnels,
-    pub secrets: OnceLock<Arc<dyn SecretSource>>,
-    pub addresses: OnceLock<Arc<dyn AddressSource>>,
+    pub offers: Offers,
     pub shutdown: tokio_util::sync::CancellationToken,
-}
-
-fn ended_now(outcome: Outcome) -> Ended {
-    Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 }
 }
 
 /// The attempt in a folder, if agents may have heard of it.
@@ -109,9 +101,7 @@ impl Keeper {
             }),
             out: Outbox::default(),
             renewals: Renewals::default(),
-            tunnels: Tunnels::default(),
-            secrets: OnceLock::new(),
-            addresses: OnceLock::new(),
+            offers: Offers::default(),
             shutdown: Default::default(),
             config,
         })

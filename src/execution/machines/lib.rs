@@ -397,7 +397,7 @@ impl Backend for MachinesBackend {
     }
 
     async fn connect(&self, key: AttemptKey) -> io::Result<Stream> {
-        self.keeper.tunnels.connect(key).await.map_err(|error| match error.kind() {
+        self.keeper.offers.tunnels.connect(key).await.map_err(|error| match error.kind() {
             io::ErrorKind::TimedOut => io::Error::new(error.kind(), "the replica's node does not answer"),
             _ => error,
         })
@@ -408,7 +408,7 @@ impl Backend for MachinesBackend {
     }
 
     fn serve_connections(&self, connector: Arc<dyn Connector>) {
-        self.keeper.tunnels.serve_connections(connector);
+        self.keeper.offers.tunnels.serve_connections(connector);
     }
 
     fn workspace(&self) -> Option<Workspace> {
@@ -459,11 +459,11 @@ impl Backend for MachinesBackend {
     }
 
     fn serve_secrets(&self, source: Arc<dyn SecretSource>) {
-        self.keeper.secrets.get_or_init(|| source);
+        self.keeper.offers.secrets.get_or_init(|| source);
     }
 
     fn serve_addresses(&self, source: Arc<dyn AddressSource>) {
-        self.keeper.addresses.get_or_init(|| source);
+        self.keeper.offers.addresses.get_or_init(|| source);
     }
 
     fn guards_fetch_secrets(&self) -> bool {

@@ -31,7 +31,8 @@ pub(super) fn images_to_pull(state: &KeeperState, wanted: &Wanted) -> Vec<ImageN
 
 /// None leaves the agent to its machine's own logins.
 pub(super) async fn read(keeper: &Keeper, images: &[ImageName]) -> Option<Result<String, String>> {
-    let source = keeper.secrets.get().filter(|source| source.has_registry_login() && !images.is_empty())?;
+    let source =
+        keeper.offers.secrets.get().filter(|source| source.has_registry_login() && !images.is_empty())?;
     let read = tokio::time::timeout(READ_WITHIN, source.registry_login()).await;
     read.unwrap_or_else(|_| Err("its replicas do not answer".into()))
         .and_then(|all| only_for(&all, images))

@@ -6,7 +6,7 @@ use starling_backend::conformance::{Ear, key};
 use starling_backend::line::GuardListener;
 use starling_model::{Outcome, pause};
 use starling_supervisor::channel;
-use starling_supervisor::files::Ended;
+use starling_supervisor::files::ended_now;
 use starling_supervisor::guard::remote::{Question, What};
 
 use super::attempt::{Attempt, RankEnd};
@@ -106,11 +106,7 @@ async fn only_one_guard_ever_runs_a_rank_and_a_revoked_machine_gets_nothing() {
 fn a_rank_is_lost_only_after_its_lease_and_then_the_crash_of_its_gang_is_no_failure() {
     let mut attempt = Attempt::new(serde_json::from_str(ATTEMPT).expect("it opens"), Instant(0));
     attempt.begun = Some(Default::default());
-    let end = |rank, outcome| RankEnd {
-        rank,
-        ended: Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 },
-        is_lost: false,
-    };
+    let end = |rank, outcome| RankEnd { rank, ended: ended_now(outcome), is_lost: false };
     attempt.kept.ends.push(end(0, Outcome::Exited(1)));
     let lost = |seconds| attempt.lost(Leeway::DEFAULT, true, Instant(0) + Span::secs(seconds));
     assert_eq!((lost(120), lost(180), attempt.result()), (vec![], vec![1], None));
@@ -168,8 +164,7 @@ async fn a_paused_gang_is_given_up_only_for_a_successor_or_once_a_rank_is_gone_a
             pause::set_limit(&mut attempt.kept.work.spec, pause::LIMIT_DEFAULT);
             attempt.answered.fill(at);
             let outcome = Outcome::Stopped("the machine restarted".into());
-            attempt.reports[0].ended =
-                is_gone.then(|| Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 });
+            attempt.reports[0].ended = is_gone.then(|| ended_now(outcome));
             state
                 .nodes
                 .heard
@@ -229,8 +224,7 @@ fn a_rank_that_never_started_decides_only_if_it_was_the_first_to_fail() {
     for order in [[&failed, &unstarted], [&unstarted, &failed]] {
         let mut attempt = Attempt::new(serde_json::from_str(ATTEMPT).expect("it opens"), Instant(0));
         let end = |(rank, outcome): (u32, &Outcome)| {
-            let ended =
-                Ended { outcome: outcome.clone(), started_at: None, at: clock::wall(), output_lost: 0 };
+            let ended = ended_now(outcome.clone());
             RankEnd { rank, ended, is_lost: false }
         };
         attempt.kept.ends = (0..).zip(order).map(end).collect();

@@ -27,7 +27,7 @@ use std::{fs, io};
 
 use data_encoding::HEXLOWER;
 use starling_backend::hold::{Outbox, RemoteLease, Renewals};
-use starling_backend::line::GuardListener;
+use starling_backend::line::{GuardListener, Offers};
 use starling_base::text::{WORDS_MAX, words};
 use starling_base::{CompactSort, ContactId, Instant, Span, lock};
 use starling_model::Outcome;
@@ -35,12 +35,11 @@ use starling_model::staging::Part;
 use starling_os::clock;
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::{BackendCommand, BackendEvent};
-use starling_supervisor::files::{Binding, Ended, Started, Stop, optional, read_json, write_json_unsynced};
-use starling_supervisor::group_addresses::AddressSource;
+use starling_supervisor::files::{
+    Binding, Ended, Started, Stop, ended_now, optional, read_json, write_json_unsynced,
+};
 use starling_supervisor::guard;
 use starling_supervisor::guard::remote::{Answer, Question, What};
-use starling_supervisor::replica::tunnel::Tunnels;
-use starling_supervisor::secrets::SecretSource;
 
 use self::cancels::Cancels;
 pub use self::ends::slurm_outcome;
@@ -147,9 +146,7 @@ pub struct Keeper {
     counted: Mutex<BTreeSet<(u64, bool)>>,
     pub(super) pace: super::poll::Pace,
     renewals: Renewals,
-    pub(super) addresses: std::sync::OnceLock<std::sync::Arc<dyn AddressSource>>,
-    pub(super) secrets: std::sync::OnceLock<std::sync::Arc<dyn SecretSource>>,
-    pub(super) tunnels: Tunnels,
+    pub(super) offers: Offers,
     map: Mutex<NodeMap>,
     /// What is asked of Slurm seldom.
     pub(super) seldom: Seldom,
@@ -182,9 +179,7 @@ impl Keeper {
             counted: Mutex::default(),
             pace: Default::default(),
             renewals: Renewals::default(),
-            addresses: Default::default(),
-            secrets: Default::default(),
-            tunnels: Tunnels::default(),
+            offers: Offers::default(),
             map: Mutex::default(),
             seldom: Seldom::default(),
             wanted_within: WANTED_WITHIN,
@@ -475,7 +470,7 @@ impl Keeper {
             Outcome::Refused(why) => Outcome::Refused(words(&why, WORDS_MAX)),
             other => other,
         };
-        let ended = Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
+        let ended = ended_now(outcome);
         if let Err(error) = self.dir(key).close_unstarted(&ended) {
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt did not start");
         }
@@ -539,12 +534,7 @@ impl Keeper {
         };
         if fenced_for_ever {
             // Nobody could ever prove that it has ended. Its record moved on: that was an operator's word.
-            let ended = Ended {
-                outcome: guard::stopped_by(stop.reason),
-                started_at: None,
-                at: clock::wall(),
-                output_lost: 0,
-            };
+            let ended = ended_now(guard::stopped_by(stop.reason));
             return self.guess_end(key, ended);
         }
         if let Err(error) = dir.write_stop(stop) {
@@ -902,14 +892,8 @@ impl GuardListener for Keeper {
     fn heard(&self, question: Question) -> Answer {
         self.guard_spoke(question)
     }
-    fn secret_source(&self) -> Option<std::sync::Arc<dyn SecretSource>> {
-        self.secrets.get().cloned()
-    }
-    fn address_source(&self) -> Option<std::sync::Arc<dyn AddressSource>> {
-        self.addresses.get().cloned()
-    }
-    fn tunnels(&self) -> Option<&Tunnels> {
-        Some(&self.tunnels)
+    fn offers(&self) -> &Offers {
+        &self.offers
     }
 }
 

@@ -342,7 +342,7 @@ impl Backend for SlurmBackend {
     }
 
     async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_supervisor::replica::Stream> {
-        self.keeper.tunnels.connect(key).await
+        self.keeper.offers.tunnels.connect(key).await
     }
 
     async fn enter(
@@ -351,23 +351,20 @@ impl Backend for SlurmBackend {
         rank: u32,
         target: inside::Target,
     ) -> std::io::Result<inside::Stream> {
-        let keeper = &self.keeper;
-        keeper
-            .tunnels
-            .enter((key, rank), target, || keeper.check_entry(key, rank), || keeper.out.wake(key))
-            .await
+        let (keeper, tunnels) = (&self.keeper, &self.keeper.offers.tunnels);
+        tunnels.enter((key, rank), target, || keeper.check_entry(key, rank), || keeper.out.wake(key)).await
     }
 
     fn serve_secrets(&self, source: Arc<dyn starling_supervisor::secrets::SecretSource>) {
-        self.keeper.secrets.get_or_init(|| source);
+        self.keeper.offers.secrets.get_or_init(|| source);
     }
 
     fn serve_connections(&self, connector: Arc<dyn starling_supervisor::connections::Connector>) {
-        self.keeper.tunnels.serve_connections(connector);
+        self.keeper.offers.tunnels.serve_connections(connector);
     }
 
     fn serve_addresses(&self, source: Arc<dyn starling_supervisor::group_addresses::AddressSource>) {
-        self.keeper.addresses.get_or_init(|| source);
+        self.keeper.offers.addresses.get_or_init(|| source);
     }
 
     fn guards_fetch_secrets(&self) -> bool {
@@ -401,25 +398,10 @@ struct Watch {
 impl Watch {
     /// Passes events on and carries out what the book wants of Slurm.
     async fn pass_on(self, events: mpsc::Sender<BackendEvent>) {
-        loop {
-            for key in self.keeper.out.take_wakes() {
-                // Without a guard on the line nobody hears it.
-                let _ = self.wake.send(key);
-            }
-            for act in self.keeper.out.take_acts() {
-                self.tasks.spawn_boxed(essential("Slurm command", self.clone().carry_out(act)));
-            }
-            while let Some(event) = self.keeper.out.next_event() {
-                tokio::select! { biased;
-                    () = self.stop.cancelled() => return,
-                    sent = events.send(event) => if sent.is_err() { return },
-                }
-            }
-            tokio::select! { biased;
-                () = self.stop.cancelled() => return,
-                () = self.keeper.out.changed.notified() => {}
-            }
-        }
+        let carry_out = |act: Act| {
+            self.tasks.spawn_boxed(essential("Slurm command", self.clone().carry_out(act)));
+        };
+        while self.keeper.out.pass_on(&self.wake, &carry_out, &events, &self.stop).await {}
     }
 
     /// Gives an attempt the requeued batch job of the attempt before it, if there is one.

@@ -289,6 +289,11 @@ pub struct Ended {
     pub output_lost: u64,
 }
 
+/// An end at this moment, of an attempt whose start is not known.
+pub fn ended_now(outcome: Outcome) -> Ended {
+    Ended { outcome, started_at: None, at: starling_os::clock::wall(), output_lost: 0 }
+}
+
 /// The peer wants it to stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stop {

@@ -14,7 +14,7 @@ use starling_os::clock;
 use starling_protocol::api::{AttemptKey, StopReason};
 use starling_protocol::prefetch::Prefetch;
 use starling_protocol::{BackendCommand, BackendEvent};
-use starling_supervisor::files::Ended;
+use starling_supervisor::files::{Ended, ended_now};
 use starling_supervisor::guard::courier::delivery::FileDelivery;
 use starling_supervisor::guard::courier::{Milestones, delivery};
 use starling_supervisor::guard::remote::given_name;
@@ -246,7 +246,7 @@ impl Ranks {
         };
         rank.was_started = true;
         if let Some(outcome) = refusal.map(Outcome::Refused) {
-            rank.report.ended = Some(Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 });
+            rank.report.ended = Some(ended_now(outcome));
             return;
         }
         self.machine.backend.run_as(key, order.remote_rank(&self.machine.state, &self.instance));
