@@ -101,6 +101,11 @@ pub enum ClientFailure {
 /// A body to send, with its media type.
 pub type Payload = Option<(&'static str, Vec<u8>)>;
 
+/// A JSON document as the body of a request.
+pub fn json_body(document: &serde_json::Value) -> Payload {
+    Some(("application/json", document.to_string().into_bytes()))
+}
+
 /// Gives the bearer token for the next request. Its argument is a token that a peer has just refused, if there is one.
 pub type TokenSource =
     Arc<dyn Fn(Option<String>) -> BoxFuture<'static, Result<String, ClientFailure>> + Send + Sync>;

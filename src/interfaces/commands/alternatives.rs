@@ -2,6 +2,7 @@
 
 use axum::http::Method;
 use serde_json::json;
+use starling_client::client::json_body;
 use starling_client::documents::{ClusterList, WhyDocument};
 use starling_model::spec_input::{Preview, job_before_upload, with_keys};
 use starling_model::{JobSpec, NodeCapacity, gpu};
@@ -20,7 +21,7 @@ pub async fn choose(asking: &Asking, draft: &mut Draft) -> Result<(), Failure> {
         for key in ["resources", "placement", "image"].into_iter().filter(|key| !keys[key].is_null()) {
             probe[key] = keys[key].clone();
         }
-        let body = Some(("application/json", probe.to_string().into_bytes()));
+        let body = json_body(&probe);
         let why: WhyDocument = asking.client.send(Method::POST, "/v1/jobs?dry_run=true", body).await?;
         if why.refused.is_none() && why.clusters.iter().any(|cluster| cluster.fits_ever) {
             let chosen = ["resources", "placement"].into_iter().filter(|key| !keys[key].is_null());

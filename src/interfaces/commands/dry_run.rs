@@ -6,6 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use axum::http::Method;
 use serde_json::{Value, json};
+use starling_client::client::json_body;
 use starling_client::documents::{ServiceChange, ServiceCheckBody, ServiceComparison, WhyDocument};
 use starling_model::spec_input::{Preview, parse_before_upload, parse_spec};
 use starling_os::say;
@@ -83,7 +84,7 @@ pub async fn service(asking: &Asking, file: &Path, draft: Draft) -> CommandResul
             new_datasets: Vec::new(),
             new_quota: None,
         };
-        let body = Some(("application/json", json!(body).to_string().into_bytes()));
+        let body = json_body(&json!(body));
         let compared: ServiceComparison =
             asking.client.send(Method::POST, &format!("/v1/services/{name}/check"), body).await?;
         let effect = match compared.change {

@@ -6,6 +6,7 @@ use axum::http::Method;
 use clap::Subcommand;
 use serde_json::json;
 use starling_base::PeerName;
+use starling_client::client::json_body;
 use starling_client::documents::{ImagePrefetchDocument, ImagePullDocument};
 
 use super::{Asking, CommandResult, Failure, Reply, exit, plain, progress};
@@ -51,9 +52,9 @@ async fn pull(
 ) -> Result<ImagePrefetchDocument, Failure> {
     let mut all = ImagePrefetchDocument { image, clusters: Vec::new() };
     loop {
-        let body = json!({ "image": all.image, "clusters": pulling }).to_string().into_bytes();
+        let body = json!({ "image": all.image, "clusters": pulling });
         let now: ImagePrefetchDocument =
-            asking.client.send(Method::POST, "/v1/images/prefetch", Some(("application/json", body))).await?;
+            asking.client.send(Method::POST, "/v1/images/prefetch", json_body(&body)).await?;
         let (done, busy): (Vec<_>, Vec<_>) = now.clusters.into_iter().partition(|pull| pull.done);
         all.image = now.image;
         all.clusters.extend(done);

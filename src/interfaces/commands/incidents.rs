@@ -2,7 +2,7 @@
 
 use axum::http::Method;
 use serde_json::{Value, json};
-use starling_client::client::escape;
+use starling_client::client::{escape, json_body};
 use starling_client::documents::*;
 use starling_model::alert::Severity;
 use starling_model::files_alert::kind_name;
@@ -144,9 +144,8 @@ pub async fn silence(asking: &Asking, args: SilenceArgs) -> CommandResult {
             return Err(Failure::usage("the silence needs a duration", hint));
         }
     };
-    let body = json!({ "what": what, "for": format!("{millis}ms") }).to_string().into_bytes();
-    let done: Value =
-        asking.client.send(Method::POST, "/v1/silences", Some(("application/json", body))).await?;
+    let body = json!({ "what": what, "for": format!("{millis}ms") });
+    let done: Value = asking.client.send(Method::POST, "/v1/silences", json_body(&body)).await?;
     let what = plain(done["what"].as_str().unwrap_or(&what));
     let text = if millis == 0 {
         format!("{what} is no longer silenced\n")

@@ -4,7 +4,7 @@ use axum::http::Method;
 use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
 use serde_json::json;
 use starling_base::PeerName;
-use starling_client::client::escape;
+use starling_client::client::{escape, json_body};
 use starling_client::documents::{NodeTokenList, PeerTokenList, wall_now};
 
 use crate::nodes::query;
@@ -91,9 +91,8 @@ pub async fn perform(asking: &Asking, command: JoinTokenCommand) -> CommandResul
         }
         JoinTokenCommand::Node(NodeTokenVerb::Rm { id, cluster }) => {
             let path = format!("/v1/nodes/tokens/remove{}", query(cluster.as_ref()));
-            let body = json!({ "id": id }).to_string().into_bytes();
-            let done: NodeTokenList =
-                client.send(Method::POST, &path, Some(("application/json", body))).await?;
+            let body = json!({ "id": id });
+            let done: NodeTokenList = client.send(Method::POST, &path, json_body(&body)).await?;
             Ok(Reply::new(&done, revoked(&id, &done.cluster)))
         }
         JoinTokenCommand::Peer(PeerTokenVerb::List) => {

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::json;
 use starling_base::text::names;
 use starling_base::{CompactSort, PeerName};
-use starling_client::client::ClientFailure;
+use starling_client::client::{ClientFailure, json_body};
 use starling_client::documents::{
     RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument, StrandedRecord, TransferList,
     has_no_copy,
@@ -156,7 +156,7 @@ pub async fn recover(asking: &Asking, args: RecoverArgs) -> CommandResult {
 }
 
 async fn step(asking: &Asking, lost: &[PeerName]) -> Result<RecoveryDocument, ClientFailure> {
-    let body = Some(("application/json", json!({ "lost": lost }).to_string().into_bytes()));
+    let body = json_body(&json!({ "lost": lost }));
     asking.client.send(Method::POST, &format!("/v1/recovery?wait={WAIT}"), body).await
 }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::http::Method;
 use serde_json::{Value, json};
 use starling_base::{Bytes, CompactCollect, PeerName};
+use starling_client::client::json_body;
 use starling_client::documents::*;
 use starling_model::drivers;
 use starling_model::partition_limits::{self, memory_words};
@@ -369,9 +370,7 @@ pub async fn token(asking: &Asking, command: TokenCommand) -> CommandResult {
     if no_admit {
         body["admit"] = false.into();
     }
-    let body = body.to_string().into_bytes();
-    let made: Value =
-        asking.client.send(Method::POST, "/v1/tokens", Some(("application/json", body))).await?;
+    let made: Value = asking.client.send(Method::POST, "/v1/tokens", json_body(&body)).await?;
     let part = |key: &str| plain(made[key].as_str().unwrap_or_default());
     // A peer of the release sends no command.
     let command = match part("command") {

@@ -4,6 +4,7 @@ use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use starling_base::{PeerName, Span};
+use starling_client::client::json_body;
 use starling_client::documents::{NodeDocument, NodeList, NodeRemoval, NodeToken, wall_now};
 use starling_model::node_health::{NodeHealth, NodeReport};
 
@@ -100,10 +101,9 @@ pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
             ("cordon", json!({ "node": target.node.1, "reason": reason, "network": network }), target)
         }
         NodeCommand::Token { ttl, uses, cluster } => {
-            let body = json!({ "ttl_ms": ttl.as_millis(), "uses": uses }).to_string().into_bytes();
+            let body = json!({ "ttl_ms": ttl.as_millis(), "uses": uses });
             let path = format!("/v1/nodes/tokens{}", query(cluster.as_ref()));
-            let token: NodeToken =
-                asking.client.send(Method::POST, &path, Some(("application/json", body))).await?;
+            let token: NodeToken = asking.client.send(Method::POST, &path, json_body(&body)).await?;
             return Ok(Reply::new(&token, format!("starling agent --join {}\n", plain(&token.join))));
         }
         NodeCommand::Rm { target, force } => {
@@ -117,10 +117,9 @@ pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
             "leave out one of them",
         ));
     }
-    let (path, body) = (format!("/v1/{verb}{}", query(target.cluster())), body.to_string().into_bytes());
+    let path = format!("/v1/{verb}{}", query(target.cluster()));
     if verb == REMOVE {
-        let done: NodeRemoval =
-            asking.client.send(Method::POST, &path, Some(("application/json", body))).await?;
+        let done: NodeRemoval = asking.client.send(Method::POST, &path, json_body(&body)).await?;
         let effect = match done.state.as_str() {
             "removed" => "has been removed",
             "revoked" => "is revoked. Its jobs run again once their grace period is over",
@@ -135,8 +134,7 @@ pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
         }
         return Ok(Reply::new(&done, text));
     }
-    let done: NodeDocument =
-        asking.client.send(Method::POST, &path, Some(("application/json", body))).await?;
+    let done: NodeDocument = asking.client.send(Method::POST, &path, json_body(&body)).await?;
     let reason = plain(done.node.reason.as_deref().unwrap_or("it has left the cluster"));
     let effect = match done.node.state {
         NodeHealth::Cordoned => {

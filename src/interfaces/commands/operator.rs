@@ -1,9 +1,9 @@
 //! The commands with which an operator intervenes in a job: `move`, `checkpoint rm`, `job confirm-lost` and `job release`.
 
 use axum::http::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 use starling_base::PeerName;
-use starling_client::client::{Payload, escape};
+use starling_client::client::{escape, json_body};
 use starling_client::documents::JobDetails;
 use starling_os::say;
 
@@ -57,7 +57,8 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
         return Err(Failure::usage(text, hint));
     }
     let path = format!("/v1/jobs/{}/confirm-lost", job.id);
-    let job: JobDetails = asking.client.send(Method::POST, &path, body(&json!({ "epoch": epoch }))).await?;
+    let job: JobDetails =
+        asking.client.send(Method::POST, &path, json_body(&json!({ "epoch": epoch }))).await?;
     Ok(said(&job))
 }
 
@@ -65,7 +66,7 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
 pub async fn move_job(asking: &Asking, id: &str, cluster: Option<PeerName>) -> CommandResult {
     let path = format!("/v1/jobs/{}/move", names::latest_to_change(asking, id, "Move").await?.id);
     let to = cluster.map_or_else(|| json!({}), |cluster| json!({ "to": cluster }));
-    let job: JobDetails = asking.client.send(Method::POST, &path, body(&to)).await?;
+    let job: JobDetails = asking.client.send(Method::POST, &path, json_body(&to)).await?;
     if job.reason.ends_with("was called off") {
         return Ok(said(&job));
     }
@@ -96,7 +97,7 @@ fn restart_warning(job: &JobDetails) -> Option<String> {
 pub async fn reject_checkpoint(asking: &Asking, id: &str, name: Option<String>) -> CommandResult {
     let path = format!("/v1/jobs/{}/checkpoints/reject", escape(id));
     let job: JobDetails =
-        asking.client.send(Method::POST, &path, body(&json!({ "checkpoint": name }))).await?;
+        asking.client.send(Method::POST, &path, json_body(&json!({ "checkpoint": name }))).await?;
     let newest = job.files.as_ref().and_then(|files| files.checkpoints.as_ref()?.kept.first());
     let from =
         newest.map_or_else(|| "the beginning".to_owned(), |kept| format!("checkpoint {}", plain(&kept.name)));
@@ -106,10 +107,6 @@ pub async fn reject_checkpoint(asking: &Asking, id: &str, name: Option<String>) 
         (true, None) => "it has no checkpoint any more".to_owned(),
     };
     Ok(Reply::new(&job, format!("job {}: {text}\n", job.id.short())))
-}
-
-fn body(value: &Value) -> Payload {
-    Some(("application/json", value.to_string().into_bytes()))
 }
 
 fn said(job: &JobDetails) -> Reply {

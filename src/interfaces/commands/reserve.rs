@@ -6,7 +6,7 @@ use axum::http::Method;
 use clap::Args;
 use serde_json::{Value, json};
 use starling_base::{PeerName, Span, WallTime};
-use starling_client::client::escape;
+use starling_client::client::{escape, json_body};
 use starling_client::documents::*;
 use starling_model::JobState;
 use starling_model::timestamp::to_rfc3339;
@@ -121,7 +121,7 @@ pub async fn request(
     wait: bool,
 ) -> Result<ReservationDocument, super::Failure> {
     let headers = Vec::from_iter(key.map(|key| ("idempotency-key", key)));
-    let sent = Some(("application/json", body.to_string().into_bytes()));
+    let sent = json_body(body);
     let taken: SubmitDocument =
         asking.client.json(Method::POST, "/v1/reservations", sent, &headers, ANSWER_WITHIN).await?;
     let path = format!("/v1/reservations/{}", taken.id);

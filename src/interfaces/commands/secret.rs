@@ -6,7 +6,7 @@ use axum::http::Method;
 use clap::Subcommand;
 use serde_json::json;
 use starling_base::decode::{encoded_bytes_max, transcode};
-use starling_client::client::{ClientFailure, escape};
+use starling_client::client::{ClientFailure, escape, json_body};
 use starling_client::documents::{SecretDocument, SecretKeyDocument, SecretList, SecretRemoval, wall_now};
 use starling_model::secret::{VALUE_BYTES_MAX, check_name, check_value};
 use starling_os::say;
@@ -59,9 +59,8 @@ pub async fn secret(asking: &Asking, command: SecretCommand) -> CommandResult {
                 return Err(Failure::usage("other users could read a value on the command line", HOW));
             }
             let path = path_of(&name, tenant.as_deref())?;
-            let body = json!({ "value": read_value(&name)? }).to_string().into_bytes();
-            let set: SecretDocument =
-                asking.client.send(Method::PUT, &path, Some(("application/json", body))).await?;
+            let body = json!({ "value": read_value(&name)? });
+            let set: SecretDocument = asking.client.send(Method::PUT, &path, json_body(&body)).await?;
             Ok(Reply::new(&set, format!("stored the secret {name} of tenant {}\n", plain(&set.tenant))))
         }
         SecretCommand::List { tenant } => list(asking, tenant.as_deref()).await,

@@ -7,7 +7,7 @@ use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use starling_client::client::{ClientFailure, escape};
+use starling_client::client::{ClientFailure, escape, json_body};
 use starling_client::documents::{
     ServiceApplied, ServiceChange, ServiceDetails, ServiceDocument, ServiceKeyDocument, ServiceKeyRequest,
     ServiceList, ServiceState, WhyDocument,
@@ -192,8 +192,7 @@ async fn post<T: DeserializeOwned>(
     part: &str,
     body: Value,
 ) -> Result<T, Failure> {
-    let body = Some(("application/json", body.to_string().into_bytes()));
-    Ok(asking.client.send(Method::POST, &format!("{}/{part}", path(name)), body).await?)
+    Ok(asking.client.send(Method::POST, &format!("{}/{part}", path(name)), json_body(&body)).await?)
 }
 
 /// `starling service show NAME`, and `starling why NAME` for a service.

@@ -6,7 +6,7 @@ use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use starling_base::CompactCollect;
-use starling_client::client::escape;
+use starling_client::client::{escape, json_body};
 use starling_client::documents::{SsoDetails, SsoMapping, SsoName, SsoSettings, SsoSetup, wall_now};
 use starling_model::access::{MEMBER_PRIORITY_MAX, Role};
 
@@ -132,11 +132,7 @@ pub async fn sso(asking: &Asking, command: SsoCommand) -> CommandResult {
                 web_client_secret: args.web_client_secret_file.as_deref().map(read_secret).transpose()?,
                 mfa_claims: args.mfa_claim,
             };
-            (
-                Method::PUT,
-                SETTINGS.into(),
-                Some(("application/json", json!(settings).to_string().into_bytes())),
-            )
+            (Method::PUT, SETTINGS.into(), json_body(&json!(settings)))
         }
         SsoCommand::Release { name } => {
             let path = format!("/v1/sso/names/{}", escape(&name));

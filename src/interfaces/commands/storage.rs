@@ -6,6 +6,7 @@ use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use starling_base::{Bytes, CompactSort, PeerName};
+use starling_client::client::json_body;
 use starling_client::documents::{ClusterStorage, StorageCleanBody, StorageCleaned, StorageReport};
 use starling_model::files::CopyFault;
 use starling_os::say;
@@ -98,10 +99,9 @@ async fn clean(asking: &Asking, tenant: String, (cluster, node): Place, yes: boo
         );
         confirm::ask(&plain(&question), "`starling storage show` shows their size").await?;
     }
-    let body = json!(StorageCleanBody { tenant, node }).to_string().into_bytes();
+    let body = json!(StorageCleanBody { tenant, node });
     let path = format!("/v1/storage/clean?cluster={cluster}");
-    let done: StorageCleaned =
-        asking.client.send(Method::POST, &path, Some(("application/json", body))).await?;
+    let done: StorageCleaned = asking.client.send(Method::POST, &path, json_body(&body)).await?;
     let deleted = done.machines.iter().map(|disk| disk.deleted_bytes).fold(0, u64::saturating_add);
     let (mut text, mut code) = (format!("Deleted {}.\n", Bytes(deleted)), exit::OK);
     for (disk, why) in done.machines.iter().filter_map(|disk| Some((disk, disk.problem.as_ref()?))) {

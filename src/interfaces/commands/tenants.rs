@@ -4,7 +4,7 @@ use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use starling_base::{Bytes, CompactSort, PeerName, Span};
-use starling_client::client::escape;
+use starling_client::client::{escape, json_body};
 use starling_client::documents::*;
 
 use super::output::{Table, plain};
@@ -147,7 +147,7 @@ async fn set(asking: &Asking, args: &SetArgs) -> CommandResult {
     let mut body = body(args)?;
     let idle = args.stop_when_idle.as_deref().map(|time| (time != "none").then_some(time));
     body.extend(idle.map(|time| ("stop_when_idle".into(), json!(time))));
-    let sent = Some(("application/json", Value::Object(body).to_string().into_bytes()));
+    let sent = json_body(&Value::Object(body));
     let document: TenantDocument = asking.client.send(Method::PUT, &path(&args.name), sent).await?;
     let mut text = shown_with(asking, &document, None, idle.map(idle_limit));
     if document.limits.is_some() {
@@ -233,8 +233,7 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
                     format!("starling tenant reclaim {} {cluster} --yes", plain(&name)),
                 ));
             }
-            let payload = json!({ "cluster": cluster }).to_string().into_bytes();
-            let sent = Some(("application/json", payload));
+            let sent = json_body(&json!({ "cluster": cluster }));
             let path = format!("{}/reclaim", path(&name));
             let document: TenantDocument = asking.client.send(Method::POST, &path, sent).await?;
             Ok(Reply::new(&document, shown(asking, &document)))

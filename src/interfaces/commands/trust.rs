@@ -4,6 +4,7 @@ use axum::http::Method;
 use clap::Subcommand;
 use serde_json::{Value, json};
 use starling_base::PeerName;
+use starling_client::client::json_body;
 use starling_client::documents::{TrustDocument, TrustedMember, wall_now};
 
 use super::output::{Style, Table, brief, plain};
@@ -74,8 +75,8 @@ pub async fn trust(asking: &Asking, command: TrustCommand) -> CommandResult {
 }
 
 async fn post(asking: &Asking, action: &str, body: Value, waiting: &str) -> Result<TrustDocument, Failure> {
-    let (path, body) = (format!("/v1/trust/{action}"), ("application/json", body.to_string().into_bytes()));
-    Ok(progress::announced(waiting, asking.client.send(Method::POST, &path, Some(body))).await?)
+    let path = format!("/v1/trust/{action}");
+    Ok(progress::announced(waiting, asking.client.send(Method::POST, &path, json_body(&body))).await?)
 }
 
 fn yes_or_no(yes: bool) -> String {

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling_base::Span;
-use starling_client::client::escape;
+use starling_client::client::{escape, json_body};
 use starling_client::documents::*;
 use starling_model::access::Role;
 use starling_os::say;
@@ -103,7 +103,7 @@ async fn send<T: DeserializeOwned>(
     path: &str,
     body: Value,
 ) -> Result<T, Failure> {
-    let payload = (!body.is_null()).then(|| ("application/json", body.to_string().into_bytes()));
+    let payload = if body.is_null() { None } else { json_body(&body) };
     Ok(asking.client.send(method, path, payload).await?)
 }
 

@@ -25,6 +25,7 @@ use axum::http::Method;
 use clap::Args;
 pub use export::{ExportArgs, export, of_kind};
 use serde_json::{Value, json};
+use starling_client::client::json_body;
 use starling_client::documents::{APPLY_LOCK_MS, ServiceChange};
 use starling_os::say;
 
@@ -136,8 +137,7 @@ impl Lock<'_> {
 }
 
 async fn send(asking: &Asking, method: Method, path: &str, body: &Value) -> Result<(), Failure> {
-    let payload = Some(("application/json", body.to_string().into_bytes()));
-    asking.client.send::<Value>(method, path, payload).await?;
+    asking.client.send::<Value>(method, path, json_body(body)).await?;
     Ok(())
 }
 

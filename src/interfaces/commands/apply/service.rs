@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use axum::http::Method;
 use serde_json::json;
+use starling_client::client::json_body;
 use starling_client::documents::{
     NewQuota, ServiceChange, ServiceCheckBody, ServiceComparison, ServiceFileDocument,
 };
@@ -104,10 +105,9 @@ async fn compare(
         new_datasets: planner.new_datasets.iter().filter(used).cloned().collect(),
         new_quota: quota.map(|limits| NewQuota { grace_ms: limits.grace.map(|grace| grace.as_millis()) }),
     };
-    let (path, payload) =
-        (format!("/v1/services/{}/check", wanted.name), json!(body).to_string().into_bytes());
+    let path = format!("/v1/services/{}/check", wanted.name);
     let ServiceComparison { mut change, current, proposed } =
-        asking.client.send(Method::POST, &path, Some(("application/json", payload))).await?;
+        asking.client.send(Method::POST, &path, json_body(&json!(body))).await?;
 
     let mut notes = Vec::new();
     for (name, version) in current.iter().flat_map(|current| &current.datasets).filter(|(name, _)| used(name))

@@ -3,7 +3,7 @@
 use axum::http::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_client::client::escape;
+use starling_client::client::{escape, json_body};
 use starling_client::documents::{BackupItem, BackupKind, Omission, SsoDetails, SsoSetup};
 
 use crate::apply::{self, Lock};
@@ -57,10 +57,7 @@ async fn sso(asking: &Asking, body: &Value) -> Result<bool, Failure> {
         .map_err(|cause| Failure::usage(format!("it cannot be read: {cause}"), ""))?;
     let current: SsoDetails = asking.client.get("/v1/sso/settings").await?;
     let put = async |path: &str, body: Value| {
-        asking
-            .client
-            .send::<Value>(Method::PUT, path, Some(("application/json", body.to_string().into_bytes())))
-            .await
+        asking.client.send::<Value>(Method::PUT, path, json_body(&body)).await
     };
     if current.settings.is_none() {
         put("/v1/sso/settings", json!(saved.settings)).await?;

@@ -25,7 +25,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use starling_base::{Bytes, CompactSort, lock};
 use starling_client::backup_key::BackupKey;
-use starling_client::client::{Client, ClientFailure, Target};
+use starling_client::client::{Client, ClientFailure, Target, json_body};
 use starling_client::documents::{BackupItem, BackupKind, BackupList, BackupListRequest, Omission};
 use starling_os::say;
 
@@ -90,9 +90,7 @@ impl Session {
     }
 
     async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, ClientFailure> {
-        self.client()
-            .send(Method::POST, path, Some(("application/json", json!(body).to_string().into_bytes())))
-            .await
+        self.client().send(Method::POST, path, json_body(&json!(body))).await
     }
 
     /// All pages of one kind's names.

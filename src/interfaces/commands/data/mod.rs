@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use starling_base::{Bytes, CompactCollect, PeerName};
-use starling_client::client::ClientFailure;
+use starling_client::client::{ClientFailure, json_body};
 use starling_client::documents::{
     DatasetDocument, DatasetList, DatasetRemoval, ErrorBody, VersionDocument, size_words, wall_now,
 };
@@ -116,10 +116,7 @@ async fn post<T: DeserializeOwned>(
     path: &str,
     body: &impl Serialize,
 ) -> Result<T, ClientFailure> {
-    asking
-        .client
-        .send(Method::POST, path, Some(("application/json", json!(body).to_string().into_bytes())))
-        .await
+    asking.client.send(Method::POST, path, json_body(&json!(body))).await
 }
 
 /// False only if the mesh has no version of this dataset that the caller can see.

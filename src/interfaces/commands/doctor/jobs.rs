@@ -9,7 +9,7 @@ use axum::http::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling_base::{JobId, PeerName};
-use starling_client::client::{Client, ClientFailure};
+use starling_client::client::{Client, ClientFailure, json_body};
 use starling_client::documents::{ClusterDocument, JobDocument, JobList, QueueDocument, WhyDocument};
 use starling_model::Outcome;
 use tokio::time::{Instant, sleep, timeout};
@@ -83,7 +83,7 @@ impl<'a> Runner<'a> {
     }
 
     pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, ClientFailure> {
-        let payload = (!body.is_null()).then(|| ("application/json", body.to_string().into_bytes()));
+        let payload = if body.is_null() { None } else { json_body(body) };
         self.client.send(Method::POST, path, payload).await
     }
 

@@ -16,7 +16,7 @@ use axum::http::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 use starling_base::{Bytes, CompactCollect, MilliCpu, Span};
-use starling_client::client::ClientFailure;
+use starling_client::client::{ClientFailure, json_body};
 use starling_client::documents::{JobDocument, TenantDocument, TenantList};
 use starling_commands::DemoArgs;
 use starling_model::spec::JobSpec;
@@ -307,9 +307,8 @@ async fn quota(yard: &mut Yard<'_>) -> Result<Verdict, FleetError> {
     const TENANT: &str = "accepted";
     let limit = GPUS + 2;
     let path = format!("/v1/tenants/{TENANT}");
-    let body = json!({ "gpus": limit, "grace": "30s" }).to_string().into_bytes();
-    let _: TenantDocument =
-        yard.fleet.peers[0].client.send(Method::PUT, &path, Some(("application/json", body))).await?;
+    let body = json!({ "gpus": limit, "grace": "30s" });
+    let _: TenantDocument = yard.fleet.peers[0].client.send(Method::PUT, &path, json_body(&body)).await?;
     let begun = Instant::now();
     for peer in &yard.fleet.peers {
         while !peer.client.get::<TenantList>("/v1/tenants").await?.tenants.iter().any(|t| t.tenant == TENANT)

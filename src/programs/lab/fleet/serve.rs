@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use axum::http::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
-use starling_client::client::{Client, Target};
+use starling_client::client::{Client, Target, json_body};
 use starling_client::documents::{ServiceApplied, ServiceDocument, ServiceKeyDocument};
 use starling_commands::DemoArgs;
 use starling_model::config::Config;
@@ -40,9 +40,9 @@ pub struct Served {
 pub async fn complete(url: &str, key: &str, tokens: u64) -> Result<Served, String> {
     let (peer, name) = url.rsplit_once('/').ok_or("the address has no service")?;
     let client = Client::new(peer.parse::<Target>()?, Some(key.into()), None).map_err(|e| e.to_string())?;
-    let body = json!({ "stream": true, "max_tokens": tokens }).to_string().into_bytes();
+    let body = json!({ "stream": true, "max_tokens": tokens });
     let path = format!("/{name}/v1/chat/completions");
-    let opened = client.open(Method::POST, &path, Some(("application/json", body)), &[], WITHIN).await;
+    let opened = client.open(Method::POST, &path, json_body(&body), &[], WITHIN).await;
     let (mut answer, mut bytes) = (opened.map_err(|e| e.to_string())?, Vec::new());
     while let Some(chunk) = answer.chunk().await.map_err(|e| e.to_string())? {
         bytes.extend(chunk);
@@ -169,10 +169,9 @@ async fn show(fleet: &mut Fleet, keep: bool) -> Result<Summary, FleetError> {
         "on_lost_contact": { "grace": "8s" },
         "service": { "ready": "/health", "slots": 2 * CALLERS, "replicas": { "min": REPLICAS, "max": REPLICAS } },
     });
-    let json = |body: Value| Some(("application/json", body.to_string().into_bytes()));
-    let applied: ServiceApplied = entry.send(Method::POST, "/v1/services", json(file)).await?;
+    let applied: ServiceApplied = entry.send(Method::POST, "/v1/services", json_body(&file)).await?;
     let made: ServiceKeyDocument =
-        entry.send(Method::POST, &format!("{SERVICE}/keys"), json(json!({}))).await?;
+        entry.send(Method::POST, &format!("{SERVICE}/keys"), json_body(&json!({}))).await?;
     let (url, key) = (applied.service.url.unwrap_or_default(), made.key);
     say!("applied the service chat, whose {REPLICAS} replicas run at {}", others.join(" or "));
     let begun = Instant::now();

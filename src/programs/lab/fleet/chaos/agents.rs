@@ -7,6 +7,7 @@ use std::{fmt, fs};
 
 use axum::http::Method;
 use starling_base::{Rng, Span, lock};
+use starling_client::client::json_body;
 use starling_client::documents::{NodeToken, boottime_now};
 use starling_model::config::Config;
 use starling_os::private;
@@ -115,9 +116,8 @@ impl Agents {
         fleet.spawn(CLUSTER, None)?;
         fleet.ready(CLUSTER).await?;
         let body = serde_json::json!({ "ttl_ms": 600_000, "uses": hosts.len() });
-        let body = Some(("application/json", body.to_string().into_bytes()));
         let token: NodeToken =
-            fleet.peers[CLUSTER].client.send(Method::POST, "/v1/nodes/tokens", body).await?;
+            fleet.peers[CLUSTER].client.send(Method::POST, "/v1/nodes/tokens", json_body(&body)).await?;
         let mut agents = Vec::new();
         for host in hosts {
             let name = format!("m{}", agents.len() + 1);
