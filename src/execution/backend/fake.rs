@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use async_trait::async_trait;
-use starling_base::{ContactId, Instant, WallTime};
+use starling_base::{ContactId, Instant, WallTime, lock};
 use starling_model::{NodeCapacity, Outcome};
 use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
 use starling_protocol::{BackendCommand, BackendEvent};
@@ -43,14 +43,10 @@ impl FakeBackend {
         Self { nodes, state: Mutex::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Ends a running attempt. False if it does not run.
     pub async fn finish(&self, key: AttemptKey, outcome: Outcome) -> bool {
         let event = {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             match state.attempts.get_mut(&key) {
                 Some(attempt) if attempt.ended.is_none() => attempt.ended = Some(outcome.clone()),
                 _ => return false,
@@ -63,27 +59,27 @@ impl FakeBackend {
 
     /// Attempts that run.
     pub fn running(&self) -> Vec<AttemptKey> {
-        self.state().attempts.iter().filter(|(_, a)| a.ended.is_none()).map(|(key, _)| *key).collect()
+        lock(&self.state).attempts.iter().filter(|(_, a)| a.ended.is_none()).map(|(key, _)| *key).collect()
     }
     /// Every start that was really made, in order.
     pub fn starts(&self) -> Vec<StartCommand> {
-        self.state().starts.clone()
+        lock(&self.state).starts.clone()
     }
     /// What a running attempt follows.
     pub fn binding(&self, key: AttemptKey) -> Option<(ContactId, u64)> {
-        self.state().attempts.get(&key)?.binding
+        lock(&self.state).attempts.get(&key)?.binding
     }
     /// The newest renewal that was passed on.
     pub fn renewed_at(&self, contact: ContactId, incarnation: u64) -> Option<Instant> {
-        self.state().renewals.get(&(contact, incarnation)).copied()
+        lock(&self.state).renewals.get(&(contact, incarnation)).copied()
     }
     /// Gives an attempt log files.
     pub fn set_logs(&self, key: AttemptKey, files: Vec<PathBuf>) {
-        self.state().logs.insert(key, files);
+        lock(&self.state).logs.insert(key, files);
     }
 
     async fn say(&self, event: BackendEvent) {
-        let sender = self.state().events.clone();
+        let sender = lock(&self.state).events.clone();
         if let Some(sender) = sender {
             // A peer that is gone hears of it when it adopts again.
             let _ = sender.send(event).await;
@@ -111,7 +107,7 @@ impl Backend for FakeBackend {
 
     async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {
         let attempts = {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             state.events = Some(events);
             state.attempts.clone()
         };
@@ -128,7 +124,7 @@ impl Backend for FakeBackend {
 
     async fn command(&self, command: BackendCommand) {
         let event = {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             match command {
                 BackendCommand::Start(start) => {
                     let key = start.key;
@@ -175,13 +171,13 @@ impl Backend for FakeBackend {
     }
 
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let newest = state.renewals.entry((contact, incarnation)).or_default();
         *newest = (*newest).max(sent_at);
     }
 
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
-        self.state().logs.get(&key).cloned()
+        lock(&self.state).logs.get(&key).cloned()
     }
 }
 

@@ -14,7 +14,7 @@ use kube::client::Body;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_os::clock;
 use tokio::sync::Semaphore;
 
@@ -192,13 +192,9 @@ impl Api {
         format!("/{group}/namespaces/{}/{kind}", self.namespace)
     }
 
-    fn pace(&self) -> std::sync::MutexGuard<'_, Pace> {
-        self.pace.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
-
     async fn wait_turn(&self) {
         loop {
-            let wait = self.pace().take(clock::now());
+            let wait = lock(&self.pace).take(clock::now());
             if wait == Span::ZERO {
                 return;
             }
@@ -209,7 +205,7 @@ impl Api {
     /// The server wants to hear nothing for a while.
     fn hush(&self, seconds: u64) {
         let until = clock::now() + Span::secs(seconds.max(1)).min(RETRY_AFTER_MAX);
-        let mut pace = self.pace();
+        let mut pace = lock(&self.pace);
         pace.silent_until = pace.silent_until.max(until);
     }
 

@@ -6,11 +6,11 @@
 //! to its jobs.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
-use starling_base::{Instant, Span, WallTime};
+use starling_base::{Instant, Span, WallTime, lock};
 
 /// Names the file of a test clock.
 pub const TEST_CLOCK: &str = "STARLING_TEST_CLOCK";
@@ -138,7 +138,7 @@ struct Known {
 
 impl Test {
     fn lock(&self, machine: Instant) -> std::sync::MutexGuard<'_, Known> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.known);
         if known.read_at.is_none_or(|at| machine.since(at) >= READ_EVERY) {
             known.read_at = Some(machine);
             // One that is missing or broken changes nothing.

@@ -1,8 +1,8 @@
 //! Watches the wall clock for jumps, so that a wrong time of day does not make stored things look old enough to delete.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
-use starling_base::{Instant, Span, WallTime};
+use starling_base::{Instant, Span, WallTime, lock};
 
 use crate::clock;
 
@@ -37,7 +37,7 @@ impl ClockWatch {
 /// For how long this process has seen the clock steady, and whether a jump came before that.
 fn observe() -> (Span, bool) {
     static WATCH: Mutex<Option<ClockWatch>> = Mutex::new(None);
-    let mut watch = WATCH.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut watch = lock(&WATCH);
     let (mono, wall) = (clock::machine(), clock::wall());
     let watch = watch.get_or_insert_with(|| ClockWatch::new(mono, wall));
     (watch.observe(mono, wall), watch.has_jumped)

@@ -7,14 +7,14 @@ mod tracer;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, io, thread};
 
 use nix::errno::Errno;
 use nix::sys::ptrace;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus};
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 
 pub use self::tracer::Tracer;
 use crate::clock;
@@ -30,7 +30,7 @@ static IS_HOLDING: AtomicBool = AtomicBool::new(false);
 /// How many pauses this process holds.
 fn pauses() -> MutexGuard<'static, usize> {
     static PAUSES: Mutex<usize> = Mutex::new(0);
-    PAUSES.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&PAUSES)
 }
 
 /// Pauses what `find` lists, parents first, and runs `work`. `find` is asked again until it lists nothing new.

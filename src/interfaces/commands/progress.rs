@@ -1,10 +1,10 @@
 //! Shows the progress of a transfer on standard error: a bar on a terminal, and elsewhere a line every few seconds.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use starling_base::Bytes;
+use starling_base::{Bytes, lock};
 use starling_data::Progress;
 use starling_os::say;
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ pub fn meter(label: String) -> impl Fn(Progress) + Send + Sync + 'static {
     move |Progress { done, total }| {
         bar.set_length(total);
         bar.set_position(done);
-        let mut last_line = last_line.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_line = lock(&last_line);
         if bar.is_hidden() && last_line.elapsed() >= LINE_EVERY {
             *last_line = Instant::now();
             say!("{label}: {} of {}", Bytes(done), Bytes(total));

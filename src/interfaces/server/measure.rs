@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use starling_base::lock;
 use starling_peering::PeerHandle;
 use starling_protocol::api::Event;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
@@ -117,7 +118,7 @@ pub async fn watch(handle: Arc<dyn PeerHandle>, measures: Arc<Mutex<Measures>>, 
             event = events.recv() => event,
         };
         {
-            let mut measures = measures.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut measures = lock(&measures);
             match event {
                 Ok(event) => measures.note(&event),
                 Err(RecvError::Lagged(missed)) => measures.missed(missed),

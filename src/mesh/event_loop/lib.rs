@@ -12,10 +12,10 @@ pub mod load;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use dashmap::DashMap;
-use starling_base::{ContactId, Instant, PeerName, Span};
+use starling_base::{ContactId, Instant, PeerName, Span, lock};
 use starling_core::Peer;
 use starling_model::report::{ContactReport, QueueReport, View};
 use starling_peering::handle::CallError;
@@ -81,7 +81,7 @@ impl CoreHandle {
     /// Brings the view to the core as it changes, until either ends.
     pub fn follow_view(&self, mut view: watch::Receiver<Arc<View>>) -> impl Future<Output = ()> + use<> {
         view.mark_changed();
-        *self.view.lock().unwrap_or_else(PoisonError::into_inner) = Some(view.clone());
+        *lock(&self.view) = Some(view.clone());
         let core = self.clone();
         async move { while view.changed().await.is_ok() && core.pass_view().await {} }
     }
@@ -89,7 +89,7 @@ impl CoreHandle {
     /// Hands over the view if the core lacks it. False when the peer is stopping.
     async fn pass_view(&self) -> bool {
         let Ok(place) = self.inputs.reserve().await else { return false };
-        let mut view = self.view.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut view = lock(&self.view);
         if let Some(view) = view.as_mut().filter(|view| view.has_changed().unwrap_or(false)) {
             place.send(Input::View(view.borrow_and_update().clone()));
         }

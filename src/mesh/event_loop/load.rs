@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Mutex, PoisonError};
 
+use starling_base::lock;
 use starling_core::register::acceptor::{Acceptor, RowDecoder, ValueError};
 use starling_protocol::DiskImage;
 use starling_store::{Store, StoreError};
@@ -51,10 +52,10 @@ pub fn open(dir: &Path) -> Result<Loaded, StoreError> {
 
 fn decode(batches: &Mutex<Receiver<Batch>>, records: &Mutex<Result<Acceptor, ValueError>>) {
     let mut decoder = RowDecoder::default();
-    let next = || batches.lock().unwrap_or_else(PoisonError::into_inner).recv().ok();
+    let next = || lock(batches).recv().ok();
     while let Some(batch) = next() {
         let rows: Result<Vec<_>, _> = batch.iter().map(|(key, row)| decoder.decode(key, row)).collect();
-        let mut records = records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = lock(records);
         match (&mut *records, rows) {
             (Ok(acceptor), Ok(rows)) => rows.into_iter().for_each(|row| acceptor.load(row)),
             (Ok(_), Err(error)) => *records = Err(error),

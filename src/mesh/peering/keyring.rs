@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -15,7 +15,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
-use starling_base::{CompactCollect, PeerName};
+use starling_base::{CompactCollect, PeerName, lock};
 use starling_model::secret::{Ciphertext, KEYS_MAX, SecretRef};
 use starling_os::task;
 use starling_transport::Net;
@@ -190,7 +190,7 @@ impl Keyring {
     }
 
     fn save(&self, new: Vec<Key>) -> io::Result<()> {
-        let _turn = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = lock(&self.writing);
         let mut keys = BTreeMap::clone(&self.keys.load());
         keys.extend(new.into_iter().map(|key| (id_of(&key), key)));
         if keys.len() > HELD_MAX {

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use ring::rand::SecureRandom;
-use starling_base::PeerName;
 use starling_base::address::AddressError;
+use starling_base::{PeerName, lock};
 use starling_core::register::acceptor::{Acceptor, ValueError};
 use starling_event_loop::load::{self, Loaded};
 use starling_os::task;
@@ -340,18 +340,18 @@ impl StoreKv {
 
 impl DurableKv for StoreKv {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.rows.lock().unwrap_or_else(PoisonError::into_inner).get(key).cloned())
+        Ok(lock(&self.rows).get(key).cloned())
     }
 
     fn scan(&self, prefix: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
+        let rows = lock(&self.rows);
         let from = rows.range(prefix.to_vec()..).take_while(|(k, _)| k.starts_with(prefix));
         Ok(from.map(|(k, v)| (k.clone(), v.clone())).collect())
     }
 
     fn put_all(&self, changed: Vec<(Vec<u8>, Option<Vec<u8>>)>) -> io::Result<()> {
         // Held over the commit, so that memory and disk see the writes in one order.
-        let mut rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rows = lock(&self.rows);
         let write = |(key, value): &(Vec<u8>, Option<Vec<u8>>)| Write {
             table: Table::Runtime,
             key: key.clone(),

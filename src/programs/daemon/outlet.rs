@@ -1,8 +1,8 @@
 //! Passes the core's messages, reports and usage on.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
-use starling_base::{Instant, PeerName, Span};
+use starling_base::{Instant, PeerName, Span, lock};
 use starling_event_loop::Outlet;
 use starling_model::report::{ContactReport, QueueReport};
 use starling_peering::gossip::Facet;
@@ -34,7 +34,7 @@ impl MeshOutlet {
     /// is old when it reads the record.
     fn tells(&self, queue: &QueueReport, contact: &ContactReport) -> bool {
         let now = super::now().mono;
-        let mut last = self.contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.contact);
         let same = |old: &ContactReport| ContactReport { nonce: contact.nonce, ..old.clone() } == *contact;
         let idle = queue.running == 0 && queue.queued == 0;
         // In a large mesh a report stays current without being repeated.

@@ -1,10 +1,11 @@
 //! Reads the logs of one job, and follows them across broken connections, peer restarts and new attempts.
 
 use std::io::{IsTerminal, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::http::Method;
+use starling_base::lock;
 use starling_client::client::{Answer, Client, ClientFailure, escape};
 use starling_client::documents::JobDocument;
 use starling_client::logs::{Frame, Renderer, Source};
@@ -48,12 +49,12 @@ impl Output {
 
     /// Takes what was collected.
     pub fn collected(&self) -> Option<Vec<u8>> {
-        Some(std::mem::take(&mut *self.0.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner)))
+        Some(std::mem::take(&mut *lock(self.0.as_ref()?)))
     }
 
     fn write(&self, bytes: &[u8]) -> Result<(), Stop> {
         if let Some(buffer) = &self.0 {
-            let mut buffer = buffer.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut buffer = lock(buffer);
             if buffer.len() + bytes.len() > JSON_BYTES_MAX {
                 return Err(Stop::OutputClosed);
             }

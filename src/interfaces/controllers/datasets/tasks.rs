@@ -1,9 +1,10 @@
 //! Runs work that may outlast a request, such as the import of a large dataset, and keeps its status for clients to poll.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use starling_base::lock;
 use starling_base::share::{Party, Pool};
 use starling_os::task::SpawnBoxed;
 use tokio::runtime::Handle;
@@ -116,7 +117,7 @@ impl<K: PartialEq, T: Clone + Default + Send + Sync + 'static> Tasks<K, T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, (K, Task<T>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

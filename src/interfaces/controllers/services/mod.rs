@@ -5,10 +5,10 @@ mod controller;
 mod jobs;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use starling_base::PeerName;
+use starling_base::{PeerName, lock};
 use starling_client::documents::ServicePlanDocument;
 use starling_model::report::Liveness;
 use starling_os::task;
@@ -54,7 +54,7 @@ pub struct Board {
 
 /// The last plan of each service that this peer controls.
 pub fn plans(board: &Board) -> MutexGuard<'_, BTreeMap<String, ServicePlanDocument>> {
-    board.plans.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&board.plans)
 }
 
 /// Where this peer takes requests for services, if it does.

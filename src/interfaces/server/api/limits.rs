@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use starling_base::PeerName;
 use starling_base::share::{Party, Permit, Pool, Shortage};
+use starling_base::{PeerName, lock};
 pub use starling_client::limits::BODY_BYTES_MAX;
 use starling_model::access::Principal;
 use starling_os::turns::{Turn, Turns};
@@ -190,12 +190,12 @@ impl Api {
 impl Limits {
     /// Answers so far by route and status.
     pub fn answered(&self) -> Vec<((String, u16), u64)> {
-        let answered = self.answered.lock().unwrap_or_else(PoisonError::into_inner);
+        let answered = lock(&self.answered);
         answered.iter().map(|(k, v)| (k.clone(), *v)).collect()
     }
 
     fn count(&self, route: &str, status: u16) {
-        let mut answered = self.answered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answered = lock(&self.answered);
         *answered.entry((route.to_owned(), status)).or_default() += 1;
     }
 }

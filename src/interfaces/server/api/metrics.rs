@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::PoisonError;
 
 use axum::Json;
 use axum::extract::State;
@@ -14,7 +13,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::registry::Registry;
 use starling_alerts::ServiceHealth;
-use starling_base::CompactCollect;
+use starling_base::{CompactCollect, lock};
 use starling_client::documents::{HealthDocument, boottime_now, wall_now};
 use starling_model::files::CopyFault;
 use starling_model::report::unusable::Unusable;
@@ -297,7 +296,7 @@ fn links(out: &mut Encoder<'_>, links: &[LinkSample]) -> fmt::Result {
 }
 
 fn events(out: &mut Encoder<'_>, api: &Api) -> fmt::Result {
-    let measures = api.measures.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let measures = lock(&api.measures).clone();
     for (name, help, histogram) in [
         (
             "schedule_seconds",

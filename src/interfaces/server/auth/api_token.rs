@@ -2,9 +2,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use ring::digest::{Digest, SHA256, digest};
+use starling_base::lock;
 use starling_os::private;
 use tokio::sync::watch;
 
@@ -60,7 +61,7 @@ impl ApiToken {
 
     /// Writes a new token to the file and ends the old one. Returns the token and the file, and waits for the disk.
     pub(crate) fn rotate(&self) -> io::Result<(String, PathBuf)> {
-        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = lock(&self.file);
         let path = file.clone().ok_or_else(|| io::Error::other("this server has no token file"))?;
         let token = write_new(&path)?;
         self.hash.send_replace(Some(hash(&token)));

@@ -2,10 +2,9 @@
 //! state.
 
 use std::collections::VecDeque;
-use std::sync::PoisonError;
 
 use starling_alerts::{Facts, TenantUse, Window};
-use starling_base::{Instant, Span};
+use starling_base::{Instant, Span, lock};
 use starling_client::documents::{boottime_now, wall_now};
 use starling_model::report::unusable::Unusable;
 use starling_model::report::{NodesOut, Report};
@@ -75,7 +74,7 @@ impl Measured {
     }
 
     fn sample(&mut self, api: &Api, timeouts: u64) -> Sample {
-        let measures = api.measures.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let measures = lock(&api.measures).clone();
         let kind = |name: &str| measures.kinds.get(name).copied().unwrap_or(0);
         let text = api.handle.metrics();
         let commit = |line: &str| {

@@ -15,10 +15,10 @@ mod watch;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use starling_alerts::{Book, Marks, ServiceHealth, Silences, is_about_service};
-use starling_base::{CompactSort, IncidentId, PeerName, WallTime};
+use starling_base::{CompactSort, IncidentId, PeerName, WallTime, lock};
 use starling_client::documents::*;
 use starling_controllers::decisions::DecisionFile;
 use starling_model::alert::{AlertKind, AlertsReport, Severity, Silence};
@@ -86,7 +86,7 @@ pub enum SilenceError {
 
 impl Desk {
     fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.held)
     }
 
     /// Open incidents by severity, for metrics.

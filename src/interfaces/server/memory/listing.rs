@@ -1,10 +1,10 @@
 //! Lists the mesh's jobs for the web UI, and caches the lists so that many viewers cause one query.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use starling_base::PeerName;
+use starling_base::{PeerName, lock};
 use starling_client::documents::JobDetails;
 use starling_model::JobState;
 use starling_os::task;
@@ -88,7 +88,7 @@ pub async fn unfinished(api: &Api) -> Option<Arc<Listing>> {
     let (owned, wanted) = (api.clone(), filter.clone());
     let refresh = task::spawn(async move {
         let list = jobs(&owned, wanted.clone()).await.ok();
-        let mut last = owned.memory.jobs.unfinished.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&owned.memory.jobs.unfinished);
         last.retain(|other| other.filter != wanted);
         last.extend(list);
         if last.len() > LISTS_MAX {
@@ -96,7 +96,7 @@ pub async fn unfinished(api: &Api) -> Option<Arc<Listing>> {
         }
     });
     let _ = tokio::time::timeout(OVERVIEW_WAITS, refresh).await;
-    let last = api.memory.jobs.unfinished.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = lock(&api.memory.jobs.unfinished);
     last.iter().find(|list| list.filter == filter).cloned()
 }
 

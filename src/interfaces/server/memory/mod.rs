@@ -6,10 +6,10 @@ pub mod traffic;
 pub mod usage;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use starling_base::PeerName;
+use starling_base::{PeerName, lock};
 use starling_client::documents::{ClusterDocument, GpuCount, wall_now};
 use starling_model::report::unusable::Unusable;
 use starling_peering::PeerHandle;
@@ -99,12 +99,12 @@ pub struct Memory {
 impl Memory {
     /// Samples, oldest first.
     pub fn samples(&self) -> Vec<Sample> {
-        self.samples.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+        lock(&self.samples).iter().cloned().collect()
     }
 
     /// Takes a sample in.
     pub fn sample(&self, sample: Sample) {
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = lock(&self.samples);
         if samples.len() >= SAMPLES_MAX {
             samples.pop_front();
         }

@@ -1,8 +1,9 @@
 //! Keeps an hour of each service's traffic for its charts.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use starling_base::lock;
 use starling_client::documents::{ServiceDocument, wall_now};
 use starling_controllers::{objects, services};
 use starling_serving::Service;
@@ -34,7 +35,7 @@ pub(super) type History = Mutex<BTreeMap<String, VecDeque<TrafficSample>>>;
 pub fn of(api: &Api, service: &ServiceDocument) -> Vec<TrafficSample> {
     // Before that, another tenant's service may have had the name.
     let since = service.revisions.iter().map(|revision| revision.created_at_ms).min().unwrap_or(u64::MAX);
-    let history = api.memory.traffic.lock().unwrap_or_else(PoisonError::into_inner);
+    let history = lock(&api.memory.traffic);
     history.get(&service.name).into_iter().flatten().filter(|sample| sample.at_ms >= since).copied().collect()
 }
 
@@ -55,7 +56,7 @@ pub(crate) async fn watch(api: &Api) {
     loop {
         tokio::time::sleep(SAMPLE_EVERY).await;
         let Ok(names) = objects::known::<Service>(&*api.handle).await else { continue };
-        let mut history = api.memory.traffic.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = lock(&api.memory.traffic);
         let mut earlier = std::mem::take(&mut *history);
         for name in names.into_keys().take(SERVICES_MAX) {
             let mut samples = earlier.remove(&name).unwrap_or_default();

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 pub use line::{Authority, BODY_BYTES_MAX, CurrentRoot};
 use line::{Line, Signed};
 pub use lines::{Edit, Lines, changed_at, passed_on_at};
-use starling_base::{CompactCollect, WallTime};
+use starling_base::{CompactCollect, WallTime, lock};
 use tokio::sync::{broadcast, watch};
 
 use crate::members::DurableKv;
@@ -130,7 +130,7 @@ impl Directory {
         change: impl FnOnce(&mut Edit<'_>) -> Result<T, DirectoryError>,
     ) -> Result<T, DirectoryError> {
         self.follow_root()?;
-        let _alone = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.writer);
         let (result, entries, size) = {
             let before = self.read();
             let mut edit = Edit { before: &before, entries: BTreeMap::new(), now };
@@ -160,7 +160,7 @@ impl Directory {
     /// Takes the lines from another peer that are new and genuine. Returns how many it took and how many it refused.
     fn offer(&self, offered: Vec<Signed>, now: WallTime) -> Result<(usize, usize), DirectoryError> {
         self.follow_root()?;
-        let _alone = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.writer);
         let (mut changes, mut refused) = (Changes::new(), 0);
         {
             let held = self.read();
@@ -192,7 +192,7 @@ impl Directory {
 
     /// Forgets the entries that expired long ago.
     fn prune(&self, now: WallTime) -> Result<(), DirectoryError> {
-        let _alone = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.writer);
         let old: Changes = {
             let held = self.read();
             let old = held.after("").filter(|(_, line)| line.entry.forgotten(now));

@@ -4,9 +4,7 @@
 //! has pulled the new ones, and then forgets those that were not replaced, because the retired key may have forged them.
 //! Only removals are carried over by the other key holders, so that a revocation made while cut off stays in force.
 
-use std::sync::PoisonError;
-
-use starling_base::CompactCollect;
+use starling_base::{CompactCollect, lock};
 
 use super::line::{Entry, Line, key};
 use super::{Changes, Directory, DirectoryError};
@@ -17,7 +15,7 @@ const SEAL: (&str, &str) = ("~", "sealed");
 impl Directory {
     /// Signs with the current root what this peer may carry over from retired ones.
     pub(super) fn follow_root(&self) -> Result<(), DirectoryError> {
-        let _alone = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.writer);
         let root = self.authority.root();
         let mut changes = Changes::new();
         {
@@ -52,7 +50,7 @@ impl Directory {
 
     /// Forgets the lines of retired roots in a range of keys that was pulled from a copy complete under `root`.
     pub(super) fn retire(&self, root: u64, after: &str, until: Option<&str>) -> Result<(), DirectoryError> {
-        let _alone = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.writer);
         let old: Changes = {
             let held = self.read();
             if root != self.authority.root().number || !held.has_older_than(root) {

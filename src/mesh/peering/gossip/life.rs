@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use chitchat::{ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable};
-use starling_base::{PeerName, Rng};
+use starling_base::{PeerName, Rng, lock};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -81,7 +81,7 @@ impl Loop {
             return;
         }
         self.sight.send_replace(Arc::default());
-        self.shared.beats.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        lock(&self.shared.beats).clear();
         let _never_closed = paused.wait_for(|paused| !paused).await;
     }
 
@@ -162,7 +162,7 @@ impl Loop {
     }
 
     fn mark_all_dirty(&self) {
-        let mut own = self.shared.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = lock(&self.shared.own);
         own.1 = own.0.keys().cloned().collect();
         self.shared.dirty.notify_one();
     }
@@ -177,7 +177,7 @@ impl Loop {
     /// Hands what changed to chitchat, signed for the version it will get.
     async fn set_dirty(&self, handle: &ChitchatHandle, id: &ChitchatId) {
         let changed: Vec<(String, String)> = {
-            let mut own = self.shared.own.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut own = lock(&self.shared.own);
             let keys = std::mem::take(&mut own.1);
             keys.into_iter().filter_map(|key| own.0.get(&key).cloned().map(|text| (key, text))).collect()
         };
@@ -211,8 +211,7 @@ impl Loop {
             let chitchat = chitchat.lock().await;
             self.screen.clean(direct.then_some(&from), &bytes, &list, id, chitchat.node_states())
         };
-        *self.shared.dropped.lock().unwrap_or_else(PoisonError::into_inner) =
-            (self.screen.dropped, self.screen.heard.clone());
+        *lock(&self.shared.dropped) = (self.screen.dropped, self.screen.heard.clone());
         let Some((bytes, news)) = clean else { return };
         self.note_lag(Instant::now());
         if envelope::answers(&bytes) {
@@ -283,7 +282,7 @@ impl Loop {
     /// Learns how far apart a member's heartbeats come. As chitchat's detector does, a mean of the last ten or so, that
     /// begins with what a quiet mesh delivers.
     fn note_beats(&self, now: starling_base::Instant, beats: &BTreeMap<PeerName, u64>) {
-        let mut seen = self.shared.beats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = lock(&self.shared.beats);
         seen.retain(|name, _| beats.contains_key(name));
         for (name, beat) in beats {
             let Some((last, mean)) = seen.get_mut(name) else {

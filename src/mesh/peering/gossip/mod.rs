@@ -15,7 +15,7 @@ pub mod socket;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,7 +28,7 @@ use screen::{Dropped, Screen};
 pub use screen::{Heard, pseudo_addr};
 pub use socket::GossipLink;
 use socket::{Pace, Sent};
-use starling_base::{Instant, MeshId, PeerName, Rng};
+use starling_base::{Instant, MeshId, PeerName, Rng, lock};
 use starling_os::supervisor::essential;
 use starling_os::task::SpawnBoxed;
 use tokio::sync::{Notify, mpsc, watch};
@@ -197,7 +197,7 @@ impl Gossip {
     /// Says this of the peer from now on. Equal text costs nothing; it travels within an interval.
     pub fn publish(&self, facet: &Facet) -> Result<(), FacetError> {
         let mut urgent = false;
-        let mut own = self.shared.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = lock(&self.shared.own);
         let mut pages = facet.write()?;
         if matches!(facet, Facet::Links(_)) {
             // Pages that are no longer needed become empty; a deleted key could come back.
@@ -251,7 +251,7 @@ impl Gossip {
 
     /// Visits every key that this peer has published, with its text.
     pub(crate) fn each_own(&self, mut visit: impl FnMut(&str, &str)) {
-        let own = self.shared.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let own = lock(&self.shared.own);
         own.0.iter().for_each(|(key, text)| visit(key, text));
     }
 
@@ -287,7 +287,7 @@ impl Gossip {
     /// How long each other member has been silent, in its own average intervals: the phi by which chitchat's detector
     /// calls a member dead, as this side has seen its heartbeats.
     pub fn phi(&self, now: Instant) -> BTreeMap<PeerName, f64> {
-        let beats = self.shared.beats.lock().unwrap_or_else(PoisonError::into_inner);
+        let beats = lock(&self.shared.beats);
         let phi = |(last, mean): &(Instant, f64)| now.since(*last).as_secs_f64() / mean.max(0.001);
         beats.iter().map(|(name, seen)| (name.clone(), phi(seen))).collect()
     }
@@ -299,7 +299,7 @@ impl Gossip {
 
     /// Named counters for metrics.
     pub fn counters(&self) -> BTreeMap<&'static str, u64> {
-        let (dropped, heard) = self.shared.dropped.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let (dropped, heard) = lock(&self.shared.dropped).clone();
         let sent = &self.shared.sent;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let own = [

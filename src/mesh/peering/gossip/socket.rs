@@ -22,7 +22,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -30,7 +30,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Serializable};
-use starling_base::PeerName;
+use starling_base::{PeerName, lock};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -101,18 +101,14 @@ impl Pace {
         self.members.store(count, Ordering::Relaxed);
     }
 
-    fn state(&self) -> std::sync::MutexGuard<'_, PaceState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Something worth knowing changed: gossip fast again.
     pub fn changed(&self) {
-        self.state().changed = Instant::now();
+        lock(&self.state).changed = Instant::now();
     }
 
     /// A flash goes by.
     pub fn flash(&self, now: Instant) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.aside.is_none_or(|until| now >= until + ASIDE_PAUSE) {
             state.aside = Some(now + ASIDE);
         }
@@ -120,29 +116,29 @@ impl Pace {
 
     /// When what came in may be worked on, if that is not now.
     pub fn aside(&self, now: Instant) -> Option<Instant> {
-        self.state().aside.filter(|until| now < *until)
+        lock(&self.state).aside.filter(|until| now < *until)
     }
 
     /// The next round goes out whatever the interval.
     pub fn force(&self) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.forced = true;
         state.burst = None;
     }
 
     /// An exchange that this side opened was answered, or did not get out.
     pub fn answered(&self) {
-        self.state().open.pop();
+        lock(&self.state).open.pop();
     }
 
     /// The same for the exchange with this peer.
     pub fn answered_by(&self, peer: SocketAddr) {
-        self.state().open.retain(|(asked, _)| *asked != Some(peer));
+        lock(&self.state).open.retain(|(asked, _)| *asked != Some(peer));
     }
 
     /// The interval now: a quarter of the time since the last change, within the limits of a mesh of this size.
     pub fn interval(&self, now: Instant) -> Duration {
-        let quiet = now.saturating_duration_since(self.state().changed);
+        let quiet = now.saturating_duration_since(lock(&self.state).changed);
         let members = u32::try_from(self.members.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
         let fast = self.fast.max(FAST_PER_MEMBER.saturating_mul(members));
         (quiet / 4).clamp(fast, self.slow.max(SLOW_PER_MEMBER.saturating_mul(members)).max(fast))
@@ -160,7 +156,7 @@ impl Pace {
 
     fn open(&self, to: Option<SocketAddr>, now: Instant) -> bool {
         let interval = self.interval(now);
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let since = |at: Instant| now.saturating_duration_since(at);
         let left = match state.burst {
             Some((begun, left)) if since(begun) < BURST.min(self.fast / 2) => left,
@@ -221,7 +217,7 @@ pub struct LinkTransport {
 #[async_trait]
 impl Transport for LinkTransport {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let received = self.received.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let received = lock(&self.received).take();
         Ok(Box::new(LinkSocket {
             link: self.link.clone(),
             names: self.names.clone(),
@@ -334,7 +330,7 @@ mod tests {
         for second in 10..20 {
             assert!(pace.allows_to(dead, start + ms(second * 1_000)));
         }
-        pace.state().changed = start + ms(19_100);
+        lock(&pace.state).changed = start + ms(19_100);
         for at in [19_200, 19_400, 19_600, 19_800] {
             assert!(
                 pace.allows_to(dead, start + ms(at)) && pace.allows_to(live, start + ms(at + 1)),

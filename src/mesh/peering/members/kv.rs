@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Mutex;
 
+use starling_base::lock;
+
 /// One row to write; no value removes the key.
 pub type Row = (Vec<u8>, Option<Vec<u8>>);
 
@@ -34,17 +36,14 @@ impl MemoryKv {
     pub fn fail_writes(&self, fail: bool) {
         self.fail.store(fail, std::sync::atomic::Ordering::SeqCst);
     }
-    fn rows(&self) -> std::sync::MutexGuard<'_, BTreeMap<Vec<u8>, Vec<u8>>> {
-        self.rows.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
 }
 
 impl DurableKv for MemoryKv {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.rows().get(key).cloned())
+        Ok(lock(&self.rows).get(key).cloned())
     }
     fn scan(&self, prefix: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let rows = self.rows();
+        let rows = lock(&self.rows);
         let from = rows.range(prefix.to_vec()..).take_while(|(k, _)| k.starts_with(prefix));
         Ok(from.map(|(k, v)| (k.clone(), v.clone())).collect())
     }
@@ -52,7 +51,7 @@ impl DurableKv for MemoryKv {
         if self.fail.load(std::sync::atomic::Ordering::SeqCst) {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
-        let mut rows = self.rows();
+        let mut rows = lock(&self.rows);
         for (key, value) in new {
             match value {
                 Some(value) => drop(rows.insert(key, value)),

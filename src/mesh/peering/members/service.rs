@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
-use starling_base::{CompactCollect, PeerName, StoreId};
+use starling_base::{CompactCollect, PeerName, StoreId, lock};
 use starling_transport::PublicKey;
 use tokio::sync::watch;
 
@@ -120,7 +120,7 @@ impl Members {
         lines: impl FnOnce(&MemberList) -> Result<Vec<SignedEntry>, E>,
         commit: impl FnOnce() -> Result<(), E>,
     ) -> Result<(), E> {
-        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.change);
         let lines = lines(&self.list())?;
         let row = serde_json::to_vec(&lines).map_err(|e| MembersError::Malformed(e.to_string()))?;
         let list = verified_list(lines, &ca)?;
@@ -165,7 +165,7 @@ impl Members {
 
     /// Signs and adds a member. Admitting the same candidate again gives the line it has.
     pub fn admit(&self, wanted: Candidate, ca: &dyn CaSigner) -> Result<SignedEntry, MembersError> {
-        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.change);
         self.check(&wanted)?;
         let list = self.list();
         if list.member(&wanted.name).is_some()
@@ -191,7 +191,7 @@ impl Members {
 
     /// Takes a member off the list. Its name may be admitted again later, with a new generation.
     pub fn remove(&self, name: &PeerName, ca: &dyn CaSigner) -> Result<SignedEntry, MembersError> {
-        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.change);
         let mut entry =
             self.list().member(name).cloned().ok_or_else(|| MembersError::NoSuchMember(name.clone()))?;
         // A leaked key may have written the last generation. A removal wins within a generation too.
@@ -207,7 +207,7 @@ impl Members {
         addresses: Vec<String>,
         ca: &dyn CaSigner,
     ) -> Result<Option<SignedEntry>, MembersError> {
-        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.change);
         let mut entry =
             self.list().member(name).cloned().ok_or_else(|| MembersError::NoSuchMember(name.clone()))?;
         if entry.addresses == addresses {
@@ -220,7 +220,7 @@ impl Members {
 
     /// Lists a member as a holder of the CA key, if it is not listed as one yet.
     pub fn mark_holder(&self, name: &PeerName, ca: &dyn CaSigner) -> Result<(), MembersError> {
-        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.change);
         let Some(entry) = self.list().member(name).filter(|entry| !entry.can_admit).cloned() else {
             return Ok(());
         };
@@ -235,7 +235,7 @@ impl Members {
         store: StoreId,
         ca: &dyn CaSigner,
     ) -> Result<Option<SignedEntry>, MembersError> {
-        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.change);
         let mut entry =
             self.list().member(name).cloned().ok_or_else(|| MembersError::NoSuchMember(name.clone()))?;
         if entry.store == store {
@@ -252,7 +252,7 @@ impl Members {
 
     /// Takes what is new and genuine of the lines that another peer sent.
     pub fn offer(&self, lines: Vec<SignedEntry>) -> Result<Offer, MembersError> {
-        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.change);
         let mut list = (*self.list()).clone();
         let mut offer = Offer::default();
         let before = self.list();

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt;
 use starling_base::address::Address;
-use starling_base::{CompactCollect, PeerName};
+use starling_base::{CompactCollect, PeerName, lock};
 use starling_model::config::LISTEN_PORT;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -53,15 +53,11 @@ impl AddressBook {
         Self { members, known: Mutex::new(known), changed: Notify::new() }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stores that `peer` answered at `address`, which has these records. Waits for the disk.
     pub fn remember(&self, peer: &PeerName, address: &Address, records: Vec<SocketAddr>) -> io::Result<()> {
         let key = [GIVEN_ADDRESS_ROWS, peer.as_str().as_bytes()].concat();
         self.members.kv().put(&key, Some(address.to_string().as_bytes()))?;
-        let mut known = self.known();
+        let mut known = lock(&self.known);
         known.given.insert(peer.clone(), address.clone());
         known.records.insert(address.clone(), records);
         self.changed.notify_one();
@@ -72,13 +68,13 @@ impl AddressBook {
         let list = self.members.list();
         let Some(entry) = list.member(peer) else { return Vec::new() };
         let advertised = entry.addresses.iter().filter_map(|text| text.parse::<Address>().ok());
-        advertised.map(|a| a.or_port(LISTEN_PORT)).chain(self.known().given.get(peer).cloned()).collect()
+        advertised.map(|a| a.or_port(LISTEN_PORT)).chain(lock(&self.known).given.get(peer).cloned()).collect()
     }
 
     /// Every socket address of a member, the advertised ones first.
     pub fn sockets(&self, peer: &PeerName) -> Vec<SocketAddr> {
         let (addresses, mut sockets) = (self.addresses(peer), Vec::new());
-        let known = self.known();
+        let known = lock(&self.known);
         for address in &addresses {
             let records = known.records.get(address).into_iter().flatten().copied();
             for socket in address.socket().into_iter().chain(records) {
@@ -119,9 +115,9 @@ impl AddressBook {
                     names.insert(address);
                 }
             }
-            self.known().records.retain(|address, _| names.contains(address));
+            lock(&self.known).records.retain(|address, _| names.contains(address));
             // A new name is due even if its member has connected already: file transfers need its records.
-            due.extend(names.iter().filter(|name| !self.known().records.contains_key(*name)).cloned());
+            due.extend(names.iter().filter(|name| !lock(&self.known).records.contains_key(*name)).cloned());
             let mut lookups = Vec::new();
             for address in due {
                 let found = lookup(address.clone());
@@ -140,7 +136,7 @@ impl AddressBook {
     }
 
     fn record(&self, address: Address, found: io::Result<Vec<SocketAddr>>) {
-        let mut known = self.known();
+        let mut known = lock(&self.known);
         match found {
             Ok(records) => drop(known.records.insert(address, records)),
             Err(error) if !known.records.contains_key(&address) => {

@@ -1,12 +1,12 @@
 //! The tokens that this peer issued: what is on disk, what is spent, what is over.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
-use starling_base::{Instant, Span, WallTime};
+use starling_base::{Instant, Span, WallTime, lock};
 use starling_protocol::api::Now;
 
 use super::{TTL_MAX, Token, UnusedToken, id_of};
@@ -131,10 +131,6 @@ impl TokenBook {
         Ok(Self { kv, books: Mutex::new(Books { open, unknown: (now.mono, 0) }) })
     }
 
-    fn books(&self) -> std::sync::MutexGuard<'_, Books> {
-        self.books.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Makes a token that is good for `ttl`. `admit`: its bearer gets the CA key and may admit others.
     pub fn create(
         &self,
@@ -146,7 +142,7 @@ impl TokenBook {
         if ttl < Span::secs(1) || ttl > TTL_MAX {
             return Err(TokenError::Ttl(ttl));
         }
-        let mut books = self.books();
+        let mut books = lock(&self.books);
         self.sweep(&mut books, now)?;
         if books.open.len() >= OPEN_MAX {
             return Err(TokenError::TooMany);
@@ -170,7 +166,7 @@ impl TokenBook {
         now: Now,
         allowed: impl FnOnce() -> Result<(), E>,
     ) -> Result<bool, E> {
-        let mut books = self.books();
+        let mut books = lock(&self.books);
         let Some(open) = books.open.get_mut(&token.id) else {
             return Err(Self::count_unknown(&mut books, now).into());
         };
@@ -209,11 +205,11 @@ impl TokenBook {
 
     /// Whether this is a token whose bearer does not get the CA key.
     pub(super) fn withholds_key(&self, token: &Token) -> bool {
-        self.books().open.get(&token.id).is_some_and(|open| !open.row.admit)
+        lock(&self.books).open.get(&token.id).is_some_and(|open| !open.row.admit)
     }
 
     pub(super) fn unused(&self, now: Now) -> Vec<UnusedToken> {
-        let books = self.books();
+        let books = lock(&self.books);
         let is_usable =
             |open: &Open| open.row.spent.is_none() && now.wall < open.row.expires && now.mono < open.deadline;
         books.open.iter().filter(|(_, open)| is_usable(open)).map(|(id, open)| open.describe(id)).collect()
@@ -221,7 +217,7 @@ impl TokenBook {
 
     /// Forgets the token with this id, unless it is spent.
     pub(super) fn revoke(&self, id: &str) -> Result<Option<UnusedToken>, TokenError> {
-        let mut books = self.books();
+        let mut books = lock(&self.books);
         let found =
             books.open.iter().find(|(own, open)| open.row.spent.is_none() && open.describe(own).id == id);
         let Some((&id, _)) = found else { return Ok(None) };
@@ -231,7 +227,7 @@ impl TokenBook {
 
     /// Forgets every token, spent or not.
     pub(super) fn revoke_all(&self) -> std::io::Result<()> {
-        let mut books = self.books();
+        let mut books = lock(&self.books);
         self.kv.put_all(books.open.keys().map(|id| (row_key(id), None)).collect())?;
         books.open.clear();
         Ok(())

@@ -14,13 +14,13 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use starling_base::CompactCollect;
+use starling_base::{CompactCollect, lock};
 use starling_os::say;
 
 /// Where `ip netns` keeps its names.
@@ -146,7 +146,7 @@ impl Network {
     }
 
     fn change(&self, change: impl FnOnce(&mut Ways)) -> Result<(), NetworkError> {
-        let mut old = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut old = lock(&self.ways);
         let mut new = old.clone();
         change(&mut new);
         for from in 0..self.hosts.len() {

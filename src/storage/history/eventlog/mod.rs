@@ -17,14 +17,14 @@ mod shares;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use archive::{Archive, Coarse, Segment, Tier};
 pub use audit::{AuditEntry, AuditNote, Verdict};
 pub use lines::Lines;
 use starling_base::share::{Party, Permit, Pool};
-use starling_base::{Epoch, JobId, Span, WallTime};
+use starling_base::{Epoch, JobId, Span, WallTime, lock};
 use starling_os::supervisor::Essential;
 use starling_os::task;
 use starling_protocol::api::Event;
@@ -240,13 +240,13 @@ impl EventLog {
     /// For whoever brings events in bunches, until this goes: each that is received is a reader who waits for them.
     pub fn feed(&self) -> tokio::sync::mpsc::Receiver<tokio::sync::oneshot::Sender<()>> {
         let (asks, asked) = tokio::sync::mpsc::channel(16);
-        *self.feeder.lock().unwrap_or_else(PoisonError::into_inner) = Some(asks);
+        *lock(&self.feeder) = Some(asks);
         asked
     }
 
     /// Resolves when everything that was noted before is in its file.
     pub async fn flushed(&self) {
-        let feeder = self.feeder.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let feeder = lock(&self.feeder).clone();
         let (done, wait) = tokio::sync::oneshot::channel();
         if let Some(feeder) = feeder
             && feeder.send(done).await.is_ok()

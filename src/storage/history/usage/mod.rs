@@ -15,13 +15,13 @@ mod tests;
 
 use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub use durations::Histogram;
 pub use ledger::{Ledger, Meter};
 pub use levels::Levels;
-use starling_base::Now;
+use starling_base::{Now, lock};
 use starling_model::report::CapacityReport;
 use starling_os::supervisor::Essential;
 use starling_os::task;
@@ -78,7 +78,7 @@ impl UsageLog {
 
     /// Takes an attempt's start or end, without waiting.
     pub fn note(&self, attempt: AttemptUsage) {
-        let mut inbox = self.inbox.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inbox = lock(&self.inbox);
         if inbox.attempts.len() >= WAITING_MAX {
             inbox.lost += 1;
             return;
@@ -135,7 +135,7 @@ impl Starter {
 
     fn run(&self, mut ledger: Ledger, clock: impl Fn() -> Now) {
         for work in &self.work {
-            let inbox = std::mem::take(&mut *self.inbox.lock().unwrap_or_else(PoisonError::into_inner));
+            let inbox = std::mem::take(&mut *lock(&self.inbox));
             let now = clock();
             ledger.advance(now);
             ledger.count_lost(inbox.lost);

@@ -10,12 +10,13 @@ mod states;
 mod tests;
 mod throttle;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use axum::extract::{MatchedPath, Request};
 use axum::http::{Extensions, Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::Response;
+use starling_base::lock;
 use starling_client::documents::wall_now;
 use starling_model::JobRecord;
 use starling_peering::eventlog::{AuditNote, EventLog};
@@ -50,7 +51,7 @@ tokio::task_local! {
 
 /// Does nothing outside a request, as in a background task.
 fn describe(change: impl FnOnce(&mut Details)) {
-    let _ = DETAILS.try_with(|details| change(&mut details.lock().unwrap_or_else(PoisonError::into_inner)));
+    let _ = DETAILS.try_with(|details| change(&mut lock(details)));
 }
 
 fn cut(text: &str) -> String {
@@ -169,7 +170,7 @@ impl<'r> Pending<'r> {
     pub fn answered(&mut self, status: StatusCode, created: Option<&str>) {
         self.status = status.as_u16();
         if let Some(id) = created {
-            self.details.lock().unwrap_or_else(PoisonError::into_inner).object = Some(cut(id));
+            lock(&self.details).object = Some(cut(id));
         }
     }
 
@@ -182,7 +183,7 @@ impl<'r> Pending<'r> {
     }
 
     fn is_change(&self) -> bool {
-        let has_action = self.details.lock().unwrap_or_else(PoisonError::into_inner).action.is_some();
+        let has_action = lock(&self.details).action.is_some();
         has_action && !self.is_read() && !self.is_transfer_step()
     }
 
@@ -222,7 +223,7 @@ impl<'r> Pending<'r> {
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        let details = std::mem::take(&mut *self.details.lock().unwrap_or_else(PoisonError::into_inner));
+        let details = std::mem::take(&mut *lock(&self.details));
         let is_stranger = self.caller == Some(Caller::Anonymous) && details.user.is_none();
         let Some(mut note) = self.note(details) else { return };
         let wanted = match is_stranger {

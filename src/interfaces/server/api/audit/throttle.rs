@@ -1,8 +1,9 @@
 //! Keeps repetitions of one access, and floods of calls without credentials, from filling the audit log.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use starling_base::lock;
 use starling_peering::eventlog::AuditNote;
 
 /// An access ends after this long without a call.
@@ -31,7 +32,7 @@ impl Throttle {
     /// Whether to record a call without valid credentials. After the first few of an hour, only those whose number is a
     /// power of two are recorded. The entry gives the number, so it shows the size of a flood.
     pub(super) fn admits_stranger(&self, note: &mut AuditNote) -> bool {
-        let mut strangers = self.strangers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut strangers = lock(&self.strangers);
         let (since, count) = strangers.entry(note.action.clone()).or_insert((note.at_ms, 0));
         if note.at_ms.abs_diff(*since) >= HOUR_MS {
             (*since, *count) = (note.at_ms, 0);
@@ -48,7 +49,7 @@ impl Throttle {
             |(first, last): &(u64, u64)| now.abs_diff(*last) < IDLE_MS && now.abs_diff(*first) < HOUR_MS;
         let AuditNote { who, action, tenant, object, after, status, .. } = note.clone();
         let access = (who, action, tenant, object, after, status);
-        let mut accesses = self.accesses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut accesses = lock(&self.accesses);
         if let Some(times) = accesses.get_mut(&access).filter(|times| goes_on(times)) {
             times.1 = now;
             return false;

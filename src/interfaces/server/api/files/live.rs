@@ -4,11 +4,11 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use axum::Json;
 use axum::extract::State;
-use starling_base::{Home, JobId, PeerName, TreeId};
+use starling_base::{Home, JobId, PeerName, TreeId, lock};
 use starling_client::documents::LiveFilesRequest;
 use starling_model::files::{Role, StoredTree, Tree, TreeCopy};
 use starling_model::spec::limits::LIST_MAX;
@@ -42,7 +42,7 @@ impl Default for LiveTrees {
 
 impl LiveTrees {
     pub(super) fn find(&self, job: JobId, tree: TreeId) -> Option<StoredTree> {
-        let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = lock(&self.recent);
         recent
             .iter()
             .find(|(of, stored)| (*of, stored.tree.id) == (job, tree))
@@ -62,7 +62,7 @@ impl LiveTrees {
             copies,
             export: None,
         };
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = lock(&self.recent);
         recent.push_front((record.id(), stored));
         recent.truncate(REMEMBERED_MAX);
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::http::Method;
 use futures::StreamExt;
-use starling_base::Rng;
+use starling_base::{Rng, lock};
 use starling_client::client::{Client, ClientFailure};
 use starling_client::documents::{CancelDocument, boottime_now};
 use starling_model::JobRecord;
@@ -74,7 +74,7 @@ impl Histories {
     }
 
     fn add(&self, job: &str, op: Op) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         let ops = all.entry(job.to_owned()).or_default();
         let same = |o: &Op| o.told.is_none() && o.ask == op.ask && o.interval.call <= op.interval.call;
         if op.told.is_some() || !ops.iter().any(same) {

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::process::ExitStatus;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use starling_base::{CompactCollect, Span};
+use starling_base::{CompactCollect, Span, lock};
 use starling_client::documents::boottime_now;
 
 use super::super::forwarder::{self, Packets};
@@ -68,7 +68,7 @@ pub struct Diary {
 pub type Shared = Mutex<Diary>;
 
 fn with<T>(diary: &Shared, change: impl FnOnce(&mut Diary) -> T) -> T {
-    change(&mut diary.lock().unwrap_or_else(PoisonError::into_inner))
+    change(&mut lock(diary))
 }
 
 fn note(diary: &Shared, begun: u64, planned: &Planned, peers: usize, more: &str) {
