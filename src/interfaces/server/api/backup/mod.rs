@@ -13,13 +13,10 @@ pub(super) mod usage;
 
 use axum::body::{Body, Bytes};
 use serde::{Deserialize, Serialize};
-use starling_base::JobId;
 use starling_client::documents::{BACKUP_OBJECT_BYTES_MAX, BackupKind};
-use starling_model::JobRecord;
 use starling_model::files::{Restriction, Tree};
-use starling_protocol::api::ClientError;
 
-use super::{Api, ApiError, ApiResult, resolve};
+use super::{ApiError, ApiResult};
 
 /// The body of a dataset's or a service's item.
 #[derive(Serialize, Deserialize)]
@@ -39,13 +36,6 @@ struct SavedVersion {
 
 fn other_kind(kind: BackupKind) -> ApiError {
     ApiError::BadRequest(format!("kind: this route does not handle the kind {kind}"))
-}
-
-async fn find_job(api: &Api, id: JobId) -> ApiResult<Option<JobRecord>> {
-    match resolve::get(api, id).await {
-        Err(ApiError::Core(ClientError::NoSuchJob(_))) => Ok(None),
-        found => found.map(Some),
-    }
 }
 
 async fn large_body(body: Body) -> ApiResult<Bytes> {

@@ -25,12 +25,13 @@ use starling_protocol::ring::Ring;
 use starling_serving::Service;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{SavedObject, SavedVersion, find_job, large_body, other_kind, spread, usage};
+use super::{SavedObject, SavedVersion, large_body, other_kind, spread, usage};
 use crate::api::error::refused;
 use crate::api::files::Bulk;
 use crate::api::files::entitled::Destination;
 use crate::api::input_rights::{self, Origin};
 use crate::api::jobs::Named;
+use crate::api::retention::existing;
 use crate::api::{Api, ApiError, ApiResult, audit};
 
 /// `POST /v1/restore/check`
@@ -194,7 +195,7 @@ async fn job(api: &Api, item: &BackupItem, create: bool) -> ApiResult<RestoreSta
     audit::concerns_job(&saved);
     input_rights::require_of_job(api, &saved).await?;
     let (restriction, view) = (Restriction::of(&saved.spec.placement), api.handle.view());
-    let record = match find_job(api, saved.id()).await? {
+    let record = match existing(api, saved.id()).await? {
         Some(record) => record,
         None => {
             let (status, receivers) = absent(api, item, &restriction).await?;

@@ -28,9 +28,10 @@ use starling_protocol::api::JobFilter;
 use starling_serving::Service;
 use tokio::time::Instant;
 
-use super::{SavedObject, SavedVersion, bucket, find_job, other_kind, usage};
+use super::{SavedObject, SavedVersion, bucket, other_kind, usage};
 use crate::api::files::{Bulk, Location};
 use crate::api::input::Bounded;
+use crate::api::retention::existing;
 use crate::api::{Api, ApiError, ApiResult, audit};
 
 const JOBS_PER_PAGE: usize = 1_000;
@@ -183,7 +184,7 @@ async fn record(api: &Api, name: &str) -> ApiResult<Option<JobRecord>> {
     let wrong =
         || ApiError::BadRequest("name: must be a job's full id, which a dot and a rank may follow".into());
     let (id, rank) = name.split_once('.').map_or((name, None), |(id, rank)| (id, Some(rank)));
-    let found = find_job(api, id.parse().map_err(|_| wrong())?).await?;
+    let found = existing(api, id.parse().map_err(|_| wrong())?).await?;
     let (Some(parent), Some(rank)) = (&found, rank) else { return Ok(found) };
     let rank: u32 = rank.parse().map_err(|_| wrong())?;
     let birth = parent.child_birth(rank).ok_or_else(wrong)?;
@@ -192,7 +193,7 @@ async fn record(api: &Api, name: &str) -> ApiResult<Option<JobRecord>> {
         Some(array) => parent.child(rank).filter(|_| !array.has_ended(rank)),
         None => parent.group(rank),
     };
-    Ok(find_job(api, birth.id()).await?.or_else(unborn))
+    Ok(existing(api, birth.id()).await?.or_else(unborn))
 }
 
 fn is_handing_over(record: &JobRecord) -> bool {
