@@ -90,10 +90,7 @@ impl<'a> Entered<'a> {
         fs::write(folder.path().join("config"), cli(self.state, &["ssh-config"]).ok().out).expect("written");
         let mut shell = command_of(Path::new("timeout"));
         shell.arg(LONG.as_secs().to_string()).args(["sh", "-ec", script]).current_dir(folder.path());
-        let done =
-            shell.env("JOB", format!("{}.rank{}.starling", self.id, self.rank)).output().expect("a shell");
-        let [out, err] = [done.stdout, done.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        Out { code: done.status.code().unwrap_or(-1), out, err }
+        shell.env("JOB", format!("{}.rank{}.starling", self.id, self.rank)).output().expect("a shell").into()
     }
 
     /// The response to an HTTP request through `port-forward`. It is empty if the connection is refused.

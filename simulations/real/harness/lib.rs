@@ -30,7 +30,7 @@ pub mod speed;
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -85,6 +85,13 @@ pub struct Out {
     pub err: String,
 }
 
+impl From<Output> for Out {
+    fn from(done: Output) -> Self {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Self { code: done.status.code().unwrap_or(-1), out: text(&done.stdout), err: text(&done.stderr) }
+    }
+}
+
 impl Out {
     /// Its standard output as JSON.
     pub fn json(&self) -> Value {
@@ -123,9 +130,21 @@ pub fn command_of(binary: &Path) -> Command {
 pub fn cli(state: &Path, args: &[&str]) -> Out {
     let mut command = command();
     // Before the arguments: what follows `--` is the job's.
-    let done = command.arg("--state").arg(state).args(args).output().expect("the binary starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Out { code: done.status.code().unwrap_or(-1), out: text(&done.stdout), err: text(&done.stderr) }
+    command.arg("--state").arg(state).args(args).output().expect("the binary starts").into()
+}
+
+/// A client of the unix socket of a state folder.
+pub fn client_of(state: &Path) -> Client {
+    Client::new(Target::Unix(state.join("api.sock")), None, None).expect("a client")
+}
+
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+}
+
+/// `GET` of a text that must be there, such as a page or the metrics.
+pub fn get_text(state: &Path, path: &str) -> String {
+    block_on(client_of(state).text(path)).expect(path)
 }
 
 /// Asks the API over the unix socket of a state folder. The error is the status with its document; 0 for no
@@ -137,11 +156,10 @@ pub fn ask(
     body: Option<&[u8]>,
     headers: &[(&'static str, &str)],
 ) -> Result<Value, (u16, ErrorBody)> {
-    let client = Client::new(Target::Unix(state.join("api.sock")), None, None).expect("a client");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let client = client_of(state);
     let headers: Vec<_> = headers.iter().map(|(k, v)| (*k, (*v).to_owned())).collect();
     let payload = body.map(|b| ("application/yaml", b.to_vec()));
-    let answer = runtime.block_on(client.json(method, path, payload, &headers, Duration::from_secs(40)));
+    let answer = block_on(client.json(method, path, payload, &headers, Duration::from_secs(40)));
     answer.map_err(|failure| match failure {
         ClientFailure::Api(status, body) => (status, body),
         other => {

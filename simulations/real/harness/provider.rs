@@ -7,8 +7,9 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use crate::inside::Background;
 use crate::pipe::ChildPipe;
 
 /// The public client that people sign in with.
@@ -17,7 +18,7 @@ pub const CLIENT_ID: &str = "starling";
 pub const MACHINE_AUDIENCE: &str = "starling-api";
 
 pub struct Provider {
-    process: Child,
+    process: Background,
     answers: BufReader<ChildPipe>,
     issuer: String,
 }
@@ -42,7 +43,7 @@ impl Provider {
             .spawn()
             .expect("Node.js starts");
         let answers = ChildPipe::stdout(&mut process);
-        let mut provider = Self { process, answers, issuer: String::new() };
+        let mut provider = Self { process: Background(process), answers, issuer: String::new() };
         provider.issuer = provider.line();
         Some(provider)
     }
@@ -78,11 +79,6 @@ impl Provider {
         self.ask("google");
     }
 
-    /// Sets how long new ID tokens are valid.
-    pub fn set_lifetime(&mut self, seconds: u32) {
-        self.ask(&format!("lifetime {seconds}"));
-    }
-
     /// While it is down, it drops every connection. It keeps its port, so that no other test gets it.
     pub fn set_down(&mut self, down: bool) {
         self.ask(if down { "down" } else { "up" });
@@ -91,7 +87,7 @@ impl Provider {
     fn ask(&mut self, command: &str) -> String {
         // A failed test shows this.
         println!("to the provider: {command}");
-        writeln!(self.process.stdin.as_mut().expect("a pipe"), "{command}").expect("the provider runs");
+        writeln!(self.process.0.stdin.as_mut().expect("a pipe"), "{command}").expect("the provider runs");
         self.line()
     }
 
@@ -99,12 +95,5 @@ impl Provider {
         let mut line = String::new();
         assert!(self.answers.read_line(&mut line).expect("text") > 0, "the provider has ended");
         line.trim().to_owned()
-    }
-}
-
-impl Drop for Provider {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

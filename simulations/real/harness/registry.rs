@@ -1,10 +1,11 @@
 //! Debian's docker-registry, as an origin or as a pull-through cache, with images that are made on the spot.
 
 use std::fs::{self, File};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
+use crate::inside::Background;
 use crate::until;
 
 /// The login of a private registry.
@@ -17,7 +18,7 @@ const HTPASSWD: &str = "ada:$2b$04$abcdefghijklmnopqrstuuoI2DXyj.y98AsFuUI3PYF9Y
 pub struct Registry {
     /// Its host and port.
     pub address: String,
-    process: Child,
+    _process: Background,
     folder: TempDir,
 }
 
@@ -61,7 +62,8 @@ impl Registry {
             .stdin(Stdio::null())
             .stdout(out.try_clone().expect("a log"))
             .stderr(out);
-        let mut this = Self { address: String::new(), process: serve.spawn().expect("it starts"), folder };
+        let mut this =
+            Self { address: String::new(), _process: Background(serve.spawn().expect("it starts")), folder };
         this.address = until("the registry listens", || {
             let log = fs::read_to_string(&log).map_err(|e| e.to_string())?;
             let address = log.split_once("listening on ").and_then(|(_, rest)| rest.split_once('"'));
@@ -94,13 +96,5 @@ impl Registry {
                 line.contains("\"GET /v2/") && line.contains(&format!("/blobs/{layer} HTTP/1.1\" 200"))
             })
             .count()
-    }
-}
-
-impl Drop for Registry {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

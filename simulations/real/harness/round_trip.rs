@@ -8,10 +8,7 @@ use crate::{Out, cli, command, job, of_attempts, until};
 
 /// Runs `starling ARGS` in a folder.
 pub fn cli_at(folder: &Path, state: &Path, args: &[&str]) -> Out {
-    let done =
-        command().current_dir(folder).arg("--state").arg(state).args(args).output().expect("it starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Out { code: done.status.code().unwrap_or(-1), out: text(&done.stdout), err: text(&done.stderr) }
+    command().current_dir(folder).arg("--state").arg(state).args(args).output().expect("it starts").into()
 }
 
 /// Trains with these flags of `starling run`, deletes the project, and checks the results and the logs. Returns the

@@ -26,9 +26,7 @@ pub fn cli_with_input(state: &Path, args: &[&str], input: &str) -> Out {
     let mut child = pipes.spawn().expect("the binary starts");
     // A command that refuses its arguments reads nothing.
     let _ = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
-    let done = child.wait_with_output().expect("it ends");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Out { code: done.status.code().unwrap_or(-1), out: text(&done.stdout), err: text(&done.stderr) }
+    child.wait_with_output().expect("it ends").into()
 }
 
 /// Stores `TOKEN` and `PEM`. The flags come before the command.

@@ -20,9 +20,7 @@ pub fn apply(state: &Path, folder: &Path, script: &str, keys: &str) -> Out {
     std::fs::write(folder.join("chat.yaml"), file).expect("written");
     let mut command = command();
     command.current_dir(folder).arg("--state").arg(state).args(["--json", "service", "apply", "chat.yaml"]);
-    let done = command.output().expect("it runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Out { code: done.status.code().unwrap_or(-1), out: text(&done.stdout), err: text(&done.stderr) }
+    command.output().expect("it runs").into()
 }
 
 pub fn wait_for(state: &Path, what: &str, holds: impl Fn(&Value) -> bool) -> Value {

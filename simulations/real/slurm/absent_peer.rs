@@ -11,7 +11,7 @@ use super::ground::Ground;
 use super::harness::absence::{self, DEFAULTS, SOON, TWO_NODES, beats, extended, goes_on};
 use super::harness::{cli, in_state, job, of_attempts, submit, succeeded, until};
 use super::peers::Peer;
-use super::queues::{ForeignLoad, block, own_jobs};
+use super::queues::{block, foreign_load, own_jobs};
 use super::shared_site::SharedSite;
 
 /// Counts seconds until the test lets it end.
@@ -21,7 +21,7 @@ const SCRIPT: &str = "#!/bin/sh\n#SBATCH --gres=gpu:1 --mem=100M\nsrun sh count.
 
 pub fn scripts_outlast_five_minutes_without_the_peer_as_under_sbatch(ground: &mut Ground) {
     let mut site = SharedSite::start(ground, "reboots", "", None);
-    let _load = ForeignLoad::start(&site);
+    let _load = foreign_load(&site);
     let [other, _third] = ["other", "third"]
         .map(|name| Peer::start(&ground.folder("reboots-mesh"), name, "", Some(&site.peer)));
     fs::write(site.folder.join("count.sh"), COUNT).expect("written");

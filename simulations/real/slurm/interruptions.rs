@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::ground::Ground;
 use super::harness::{cli, ended, of_attempts, submit, succeeded, try_submit};
-use super::queues::ForeignLoad;
+use super::queues::foreign_load;
 use super::shared_site::SharedSite;
 
 /// Works until SIGTERM, saves and exits with 0. With a save, it finishes. It notes each event in the file `NAME.RANK`.
@@ -65,7 +65,7 @@ fn first_stop(site: &SharedSite, id: &str) -> Value {
 
 pub fn a_preempted_job_is_signalled_once_and_runs_again(ground: &mut Ground) {
     let site = site(ground, "preempting", "");
-    let _load = ForeignLoad::start(&site);
+    let _load = foreign_load(&site);
     let plain = site.plain(&["step", "plain"]);
     let jobs = [
         site.starling(&["step", "script"]),
@@ -94,7 +94,7 @@ pub fn a_preempted_job_is_signalled_once_and_runs_again(ground: &mut Ground) {
 
 pub fn a_job_with_checkpoints_passes_through_a_time_limit(ground: &mut Ground) {
     let site = site(ground, "limited", "partition = \"short\"\n");
-    let _load = ForeignLoad::start(&site);
+    let _load = foreign_load(&site);
     let state = &site.peer.state;
     let (_, refusal) =
         try_submit(state, "{run: 'true', max_runtime: 10m}", None).expect_err("it is too long");
@@ -127,7 +127,7 @@ pub fn a_job_with_checkpoints_passes_through_a_time_limit(ground: &mut Ground) {
 
 pub fn a_script_requeues_itself(ground: &mut Ground) {
     let site = site(ground, "requeuing", "");
-    let _load = ForeignLoad::start(&site);
+    let _load = foreign_load(&site);
     let cases = [("--requeue", "run0 run1"), ("--nice=0", "run0 run1"), ("--no-requeue", "run0 refused")];
     let jobs = cases.map(|(option, _)| {
         let plain = site.plain(&[option, "requeues", &format!("plain{option}")]);

@@ -1,10 +1,11 @@
 //! Jobs wait in the queues of clusters that another user keeps full.
 
 use std::fs;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::ground::Ground;
+use super::harness::inside::Background;
 use super::harness::{cli, job, of_attempts, submit, succeeded, until};
 use super::shared_site::SharedSite;
 
@@ -15,22 +16,11 @@ const KEEP_FULL: &str = r#"while [ $SECONDS -lt 900 ]; do
 done"#;
 
 /// Another user, who keeps a site full until this is dropped.
-pub struct ForeignLoad(Child);
-
-impl ForeignLoad {
-    pub fn start(site: &SharedSite) -> Self {
-        let child =
-            Command::new("bash").args(["-c", KEEP_FULL]).env("SLURM_CONF", site.cluster.conf()).spawn();
-        let load = Self(child.expect("it starts"));
-        wait_until_full(site);
-        load
-    }
-}
-
-impl Drop for ForeignLoad {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
+pub fn foreign_load(site: &SharedSite) -> Background {
+    let child = Command::new("bash").args(["-c", KEEP_FULL]).env("SLURM_CONF", site.cluster.conf()).spawn();
+    let load = Background(child.expect("it starts"));
+    wait_until_full(site);
+    load
 }
 
 fn wait_until_full(site: &SharedSite) {
@@ -122,7 +112,7 @@ pub fn allocations_keep_to_their_limit_and_can_preempt(ground: &mut Ground) {
 pub fn jobs_get_their_turn_on_one_full_cluster_and_on_two(ground: &mut Ground) {
     const PAIRS: u32 = 10;
     let site = SharedSite::start(ground, "full", "", None);
-    let _load = ForeignLoad::start(&site);
+    let _load = foreign_load(&site);
     let (state, mut waits) = (&site.peer.state, [0.0; 2]);
     for pair in 0..PAIRS {
         // Each way goes first in half of the pairs.
@@ -141,7 +131,7 @@ pub fn jobs_get_their_turn_on_one_full_cluster_and_on_two(ground: &mut Ground) {
     println!("mean wait: {:.1} s under sbatch, {:.1} s through Starling", waits[0], waits[1]);
 
     let other = SharedSite::start(ground, "also-full", "", Some(&site.peer));
-    let _load = ForeignLoad::start(&other);
+    let _load = foreign_load(&other);
     let run = format!("echo $STARLING_CLUSTER >> {}/$STARLING_JOB_ID; sleep 3", site.folder.display());
     let jobs = [(); 12]
         .map(|()| submit(state, &format!("{{run: '{run}', resources: {{gpus: 4}}, max_runtime: 1m}}")));

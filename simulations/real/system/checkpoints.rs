@@ -168,7 +168,7 @@ fn only_changed_chunks_travel_and_a_commit_outlasts_a_restart_of_the_peer() {
     );
     let id = submit(mesh.state("alpha"), &spec("placement: {clusters: [alpha]}", &script));
     let received = |mesh: &Mesh| {
-        let metrics = metrics(mesh.state("beta"));
+        let metrics = get_text(mesh.state("beta"), "/metrics");
         let value = metrics.lines().find_map(|line| line.strip_prefix("starling_data_fetched_bytes_total "));
         value.expect("the metric").parse::<u64>().expect("a number")
     };
@@ -185,13 +185,6 @@ fn only_changed_chunks_travel_and_a_commit_outlasts_a_restart_of_the_peer() {
     said(mesh.state("alpha"), &id, r#""durable": true"#);
     let more = received(&mesh) - 24_000_000;
     assert!((1..12_000_000).contains(&more), "{more} bytes travelled for a change of 8");
-}
-
-fn metrics(state: &Path) -> String {
-    use starling::surface::client::{Client, Target};
-    let client = Client::new(Target::Unix(state.join("api.sock")), None, None).expect("a client");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(client.text("/metrics")).expect("the metrics")
 }
 
 #[test]
@@ -229,10 +222,7 @@ fn a_later_attempt_warns_when_an_explicit_path_is_empty() {
 
 #[test]
 fn a_container_of_another_user_commits_and_resumes() {
-    let podman = match Podman::make() {
-        Ok(podman) => podman,
-        Err(why) => return println!("not tried: checkpoints in a container: {why}"),
-    };
+    let Some(podman) = Podman::to_try("checkpoints in a container") else { return };
     // The image has no C library, so a dynamically linked binary must bring its own.
     let image = "localhost/starling-user:1";
     podman.said(&["create", "--name", "base", IMAGE, "sh"]).expect("created");

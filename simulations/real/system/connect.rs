@@ -116,10 +116,7 @@ fn the_operators_switch_and_restricted_data_limit_connections() {
 
 #[test]
 fn each_group_runs_its_own_program_where_that_can_run() {
-    let podman = match Podman::make() {
-        Ok(podman) => podman,
-        Err(why) => return println!("not tried: a group in a container: {why}"),
-    };
+    let Some(podman) = Podman::to_try("a group in a container") else { return };
     let with = |name, gpu, runtime: &str| Plan {
         gpu,
         tables: format!("[local]\ncontainer_runtime = '{runtime}'\n"),

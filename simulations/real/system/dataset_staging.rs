@@ -180,10 +180,7 @@ fn a_durable_copy_that_a_job_has_changed_is_repaired() {
 
 #[test]
 fn a_container_reads_its_datasets_and_cannot_write_them() {
-    let podman = match Podman::make() {
-        Ok(podman) => podman,
-        Err(why) => return println!("not tried: datasets in a container: {why}"),
-    };
+    let Some(podman) = Podman::to_try("datasets in a container") else { return };
     let fast = tempfile::tempdir().expect("a folder");
     let (program, cache) = (podman.program.display(), fast.path().display());
     let tables = format!("[local]\ncontainer_runtime = \"{program}\"\n[node_cache]\npath = \"{cache}\"\n");

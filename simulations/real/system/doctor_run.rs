@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -11,6 +11,7 @@ use starling_harness::doctor::{Checked, assert_no_job_is_left};
 
 use super::as_user::add_user;
 use super::gpus::{self, program};
+use super::harness::inside::Background;
 use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan};
 
@@ -95,14 +96,6 @@ fn a_full_cluster_keeps_its_job_even_against_a_guarantee() {
     assert_eq!(of_attempts(&in_state(state, &borrower, &["running"]), "outcome"), [Value::Null]);
 }
 
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
-
 #[test]
 fn it_gives_way_to_a_job_that_cannot_preempt_and_cleans_up_after_a_signal() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -121,7 +114,8 @@ fn it_gives_way_to_a_job_that_cannot_preempt_and_cleans_up_after_a_signal() {
         "--python",
         &python.to_string_lossy(),
     ]);
-    let mut doctor = Running(doctor.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("it starts"));
+    let mut doctor =
+        Background(doctor.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("it starts"));
     hangs_in("cuda");
     succeeded(state, &submit(state, "{run: 'true', priority: 0, resources: {gpus: 1, cpus: 10m}}"));
     hangs_in("gloo");

@@ -8,7 +8,8 @@ use std::process::Command;
 use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan};
 use super::project;
-use super::user_files::{cli_in, has_python};
+use super::round_trip::cli_at;
+use super::user_files::has_python;
 
 const PEERS: [&str; 3] = ["alpha", "beta", "gamma"];
 
@@ -74,7 +75,7 @@ fn a_training_script_runs_elsewhere_and_its_results_outlive_the_cluster() {
 
     // The job is held, so that it can start only after the folder and the submitting peer are gone.
     let line = ["--json", "run", "--gpu", "H100", "--hold", "--output", "out", "--", "python3", "train.py"];
-    let submitted = cli_in(&folder, mesh.state("alpha"), &line).ok();
+    let submitted = cli_at(&folder, mesh.state("alpha"), &line).ok();
     mesh.peer_mut("alpha").kill();
     fs::remove_dir_all(&folder).expect("removed");
     assert!(submitted.err.contains("6 files") && submitted.err.contains("scratch.tmp"), "{submitted:?}");
@@ -96,7 +97,7 @@ fn a_training_script_runs_elsewhere_and_its_results_outlive_the_cluster() {
     assert!(logs.starts_with("epoch 100: loss") && logs.trim_end().ends_with(project::LAST_LINE), "{logs}");
     mesh.peer_mut(ran_at).kill();
 
-    cli_in(&laptop, mesh.state("alpha"), &["get", &id, "./results"]).ok();
+    cli_at(&laptop, mesh.state("alpha"), &["get", &id, "./results"]).ok();
     assert_eq!(project::check_results(&laptop.join("results")), ran_at);
     assert_eq!(cli(mesh.state("alpha"), &["logs", &id]).ok().out, logs);
     assert_eq!(

@@ -4,13 +4,14 @@
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 
 use serde_json::Value;
 use starling_harness::agents::{Servers, node_is, token};
 use starling_harness::process::Process;
 
 use super::alerts::receiver;
+use super::harness::inside::Background;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 use super::registry::Registry;
@@ -294,7 +295,7 @@ fn an_image_is_refused_where_the_cpus_cannot_run_it() {
 }
 
 struct Alertmanager {
-    process: Child,
+    _process: Background,
     address: String,
 }
 
@@ -308,7 +309,7 @@ impl Alertmanager {
             .current_dir(folder)
             .stderr(File::create(&log)?)
             .spawn()?;
-        let mut this = Self { process, address: String::new() };
+        let mut this = Self { _process: Background(process), address: String::new() };
         this.address = until("Alertmanager listens", || {
             let text = fs::read_to_string(&log).map_err(|e| e.to_string())?;
             let line =
@@ -327,13 +328,6 @@ impl Alertmanager {
             let alerts: Vec<Value> = serde_json::from_slice(&answer.stdout).map_err(|e| e.to_string())?;
             if alerts.len() == count { Ok(alerts) } else { Err(format!("{alerts:?}")) }
         })
-    }
-}
-
-impl Drop for Alertmanager {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

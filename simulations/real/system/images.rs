@@ -31,13 +31,7 @@ fn lines(path: &Path) -> Vec<String> {
 /// a cancel leaves no container; a peer that was killed finds its container again, and it ran once.
 #[test]
 fn images_run_under_podman() {
-    let podman = match Podman::make() {
-        Ok(podman) => podman,
-        Err(why) => {
-            eprintln!("not tried: images under podman: {why}");
-            return;
-        }
-    };
+    let Some(podman) = Podman::to_try("images under podman") else { return };
     let mut mesh = Mesh::start([peer(&podman)]);
     let state = mesh.state("alpha").to_owned();
     let kept = mesh.folder.path().join("kept");
@@ -105,10 +99,7 @@ fn images_run_under_podman() {
 
 #[test]
 fn a_plain_job_has_its_folder_its_threads_and_its_notice_in_a_container() {
-    let podman = match Podman::make() {
-        Ok(podman) => podman,
-        Err(why) => return eprintln!("not tried: images under podman: {why}"),
-    };
+    let Some(podman) = Podman::to_try("images under podman") else { return };
     let mut alpha = peer(&podman);
     alpha.tables += "[jobs]\ncontainer_options = ['--user=1234']\n";
     let mesh = Mesh::start([alpha]);
@@ -131,10 +122,7 @@ fn a_plain_job_has_its_folder_its_threads_and_its_notice_in_a_container() {
 
 #[test]
 fn restored_files_belong_to_the_containers_user_also_after_a_resume_with_more_memory() {
-    let podman = match Podman::make() {
-        Ok(podman) => podman,
-        Err(why) => return eprintln!("not tried: images under podman: {why}"),
-    };
+    let Some(podman) = Podman::to_try("images under podman") else { return };
     let mut alpha = peer(&podman);
     alpha.tables += "[jobs]\ncontainer_options = ['--user=1234']\n";
     let mesh = Mesh::start([alpha]);
@@ -152,13 +140,7 @@ fn restored_files_belong_to_the_containers_user_also_after_a_resume_with_more_me
 /// The peer dies and does not come back: the guard ends the container at its deadline.
 #[test]
 fn a_container_does_not_outlive_its_lease() {
-    let podman = match Podman::make() {
-        Ok(podman) => podman,
-        Err(why) => {
-            eprintln!("not tried: images under podman: {why}");
-            return;
-        }
-    };
+    let Some(podman) = Podman::to_try("images under podman") else { return };
     let mut mesh = Mesh::start([peer(&podman)]);
     let state = mesh.state("alpha").to_owned();
     let spec = image("run: while :; do sleep 0.1; done\non_lost_contact: {grace: 5s}\n");
@@ -279,9 +261,7 @@ fn a_container_gets_secrets_and_a_private_image_is_pulled_with_one() {
 
 #[test]
 fn a_stop_from_outside_is_no_success() {
-    let Ok(podman) = Podman::make().map_err(|why| eprintln!("not tried: a stop from outside: {why}")) else {
-        return;
-    };
+    let Some(podman) = Podman::to_try("a stop from outside") else { return };
     let mesh = Mesh::start([peer(&podman)]);
     let state = mesh.state("alpha");
     says(state, &["doctor"], "podman answers");
@@ -305,9 +285,7 @@ fn a_stop_from_outside_is_no_success() {
 
 #[test]
 fn a_runtime_that_cannot_create_containers_is_reported() {
-    let Ok(podman) = Podman::make().map_err(|why| eprintln!("not tried: a broken podman: {why}")) else {
-        return;
-    };
+    let Some(podman) = Podman::to_try("a broken podman") else { return };
     let mut plan = peer(&podman);
     // Linux allows nobody so many open files.
     plan.tables += "[jobs]\ncontainer_options = ['--ulimit=nofile=4000000000']\n";
@@ -317,7 +295,7 @@ fn a_runtime_that_cannot_create_containers_is_reported() {
 
 #[test]
 fn a_container_ends_with_its_tether_without_a_call_to_its_runtime() {
-    let Ok(podman) = Podman::make().map_err(|why| eprintln!("not tried: the tether: {why}")) else { return };
+    let Some(podman) = Podman::to_try("the tether") else { return };
     let mut mesh = Mesh::start([peer(&podman)]);
     let state = &mesh.state("alpha").to_owned();
     says(state, &["doctor"], "podman answers");
@@ -336,10 +314,7 @@ fn a_container_ends_with_its_tether_without_a_call_to_its_runtime() {
 
 #[test]
 fn a_container_that_never_stops_writing_is_paused_for_its_snapshots() {
-    let Ok(podman) = Podman::make().inspect_err(|why| eprintln!("not tried: images under podman: {why}"))
-    else {
-        return;
-    };
+    let Some(podman) = Podman::to_try("images under podman") else { return };
     let mesh = Mesh::start([peer(&podman)]);
     let state = mesh.state("alpha");
     // Reading so large a file never fits between two writes.

@@ -55,10 +55,7 @@ fn files_travel_and_commands_end_with_their_client() {
 
 #[test]
 fn a_container_is_entered_and_ends_although_a_client_has_stopped_reading() {
-    let podman = match Podman::make() {
-        Ok(podman) => podman,
-        Err(why) => return println!("not tried: a shell in a container: {why}"),
-    };
+    let Some(podman) = Podman::to_try("a shell in a container") else { return };
     let folder = tempfile::tempdir().expect("a folder");
     let tables = format!("[local]\ncontainer_runtime = '{}'\n", podman.program.display());
     let peer = PeerProcess::start(folder.path(), Plan { tables, ..Plan::new("alpha") }, None);

@@ -452,10 +452,7 @@ fn a_shell_has_its_jobs_landlock_rules() {
 
 #[test]
 fn containers_mount_only_what_is_allowed() {
-    let podman = match Podman::make() {
-        Ok(podman) => podman,
-        Err(why) => return println!("not tried: the mounts of containers: {why}"),
-    };
+    let Some(podman) = Podman::to_try("the mounts of containers") else { return };
     let site = Site::start(
         None,
         &format!("[local]\ncontainer_runtime = \"{}\"\n[isolation]", podman.program.display()),

@@ -3,10 +3,11 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
+use super::harness::inside::Background;
 use super::harness::pipe::ChildPipe;
 use super::harness::{Out, cli, command_of, starling_exe};
 use super::mesh::{PeerProcess, Plan};
@@ -15,7 +16,7 @@ pub struct Laptop(pub PathBuf);
 
 /// A command that is still running. Dropping it kills it.
 pub struct Running {
-    pub child: Child,
+    pub child: Background,
     pub errors: BufReader<ChildPipe>,
 }
 
@@ -64,7 +65,7 @@ impl Laptop {
         // A command that fails early does not read it.
         let _ = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
         let errors = ChildPipe::stderr(&mut child);
-        Running { child, errors }
+        Running { child: Background(child), errors }
     }
 
     pub fn run(&self, args: &[&str]) -> Out {
@@ -100,17 +101,10 @@ impl Running {
         // Both are read at once, because a full pipe would block the command.
         std::thread::scope(|scope| {
             scope.spawn(|| self.errors.read_to_string(&mut err).expect("text"));
-            if self.child.stdout.is_some() {
-                ChildPipe::stdout(&mut self.child).read_to_string(&mut out).expect("text");
+            if self.child.0.stdout.is_some() {
+                ChildPipe::stdout(&mut self.child.0).read_to_string(&mut out).expect("text");
             }
         });
-        Out { code: self.child.wait().expect("it ends").code().unwrap_or(-1), out, err }
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        Out { code: self.child.0.wait().expect("it ends").code().unwrap_or(-1), out, err }
     }
 }

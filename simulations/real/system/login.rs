@@ -84,7 +84,7 @@ fn a_context_fails_over_without_running_a_job_twice() {
         .take();
     let id = id.as_str().expect("an id");
     let (mut logs, waiting) = (laptop.start(&["logs", "-f", id], ""), laptop.start(&["wait", id], ""));
-    let mut lines = ChildPipe::stdout(&mut logs.child).lines().map_while(Result::ok);
+    let mut lines = ChildPipe::stdout(&mut logs.child.0).lines().map_while(Result::ok);
     assert_eq!(lines.next().as_deref(), Some("one"));
     let used = laptop.context()["last"].clone();
     let victim = mesh.peers.iter().find(|peer| used == tls_address(peer)).expect("a peer").name;

@@ -64,6 +64,11 @@ pub struct Podman {
 }
 
 impl Podman {
+    /// Where this machine cannot run containers, says that `what` was not tried.
+    pub fn to_try(what: &str) -> Option<Self> {
+        Self::make().inspect_err(|why| println!("not tried: {what}: {why}")).ok()
+    }
+
     /// The reason where this machine cannot run containers.
     pub fn make() -> Result<Self, String> {
         let podman = on_path("podman").ok_or("podman is not installed")?;

@@ -26,9 +26,7 @@ fn token_of(peer: &PeerProcess) -> String {
 fn elsewhere(folder: &Path, env: &[(&str, &str)], args: &[&str]) -> Out {
     let mut command = command();
     command.arg("--state").arg(folder.join("nothing")).args(args).envs(env.iter().copied());
-    let done = command.output().expect("the binary starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Out { code: done.status.code().unwrap_or(-1), out: text(&done.stdout), err: text(&done.stderr) }
+    command.output().expect("the binary starts").into()
 }
 
 /// An exit code, and a text that says what is wrong and what to do.

@@ -13,10 +13,7 @@ use super::podman::{IMAGE, Podman};
 
 #[tokio::test]
 async fn a_replica_in_a_container_is_reachable() {
-    let podman = match Podman::make() {
-        Ok(podman) => podman,
-        Err(why) => return println!("not tried: a replica in a container: {why}"),
-    };
+    let Some(podman) = Podman::to_try("a replica in a container") else { return };
     let state = tempfile::tempdir().expect("a folder");
     let mut config =
         LocalConfig::new(state.path().into(), starling_exe().into(), PeerName::new("here").expect("a name"));

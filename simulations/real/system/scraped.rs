@@ -5,26 +5,19 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
 
+use super::harness::inside::Background;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 use super::seeing::{INGRESS, named, serve_a_request};
 
 struct Prometheus {
-    child: Child,
+    _child: Background,
     port: u16,
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        // It may have ended with an error, which the test shows.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 impl Prometheus {
@@ -100,7 +93,7 @@ fn a_real_prometheus_scrapes_every_peer_and_has_what_is_shown() {
         .stderr(log)
         .spawn()
         .expect("prometheus starts");
-    let prometheus = Prometheus { child, port };
+    let prometheus = Prometheus { _child: Background(child), port };
     let words = || fs::read_to_string(folder.join("prometheus.log")).unwrap_or_default();
     until("all peers are up", || {
         let found = prometheus.ask("/api/v1/targets").map_err(|e| format!("{e}\n{}", words()))?;

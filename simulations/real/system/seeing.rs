@@ -157,8 +157,7 @@ const MEANT: [&str; 7] = [
 ];
 
 pub fn metrics(mesh: &Mesh, name: &str) -> String {
-    use starling::surface::client::{Client, Target};
-    let client = Client::new(Target::Unix(mesh.state(name).join("api.sock")), None, None).expect("a client");
+    let client = client_of(mesh.state(name));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
         let within = std::time::Duration::from_secs(20);

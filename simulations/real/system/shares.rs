@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan, SmallDisk};
-use super::user_files::cli_in;
+use super::round_trip::cli_at;
 
 #[test]
 fn a_tenant_whose_outputs_fill_its_share_of_a_disk_is_refused_and_another_is_not() {
@@ -21,7 +21,7 @@ fn a_tenant_whose_outputs_fill_its_share_of_a_disk_is_refused_and_another_is_not
     fs::create_dir(&project).expect("a folder");
     fs::write(project.join("run.sh"), "head -c $1 /dev/urandom >out").expect("a script");
     let run = |tenant: &str, bytes: &str| {
-        cli_in(
+        cli_at(
             &project,
             &state,
             &["--json", "run", "--wait", "--tenant", tenant, "--", "sh", "run.sh", bytes],

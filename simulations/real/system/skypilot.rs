@@ -7,7 +7,7 @@ use std::process::Command;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 use super::object_storage::minio::{Minio, section};
-use super::user_files::cli_in;
+use super::round_trip::cli_at;
 
 /// Writes these files into a new project folder.
 fn project(mesh: &Mesh, files: &[(&str, &str)]) -> PathBuf {
@@ -21,7 +21,7 @@ fn project(mesh: &Mesh, files: &[(&str, &str)]) -> PathBuf {
 }
 
 fn run(mesh: &Mesh, line: &str) -> Out {
-    cli_in(&mesh.folder.path().join("project"), mesh.state("alpha"), &line.split(' ').collect::<Vec<_>>())
+    cli_at(&mesh.folder.path().join("project"), mesh.state("alpha"), &line.split(' ').collect::<Vec<_>>())
 }
 
 /// Submits `task.yaml` and waits for its success. Returns its id and what it printed.

@@ -41,10 +41,7 @@ fn part<'a>(job: &'a Value, kind: &str) -> Option<&'a Value> {
 
 /// The job's page as a browser gets it.
 fn page(state: &Path, id: &str) -> String {
-    use starling::surface::client::{Client, Target};
-    let client = Client::new(Target::Unix(state.join("api.sock")), None, None).expect("a client");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(client.text(&format!("/jobs/{id}"))).expect("a page")
+    get_text(state, &format!("/jobs/{id}"))
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::as_user::add_user;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 use super::resuming::{durable, said};
-use super::user_files::cli_in;
+use super::round_trip::cli_at;
 
 /// Saves one more step than it finds.
 const STEP: &str =
@@ -50,7 +50,7 @@ impl Project {
 
     /// Runs a command line whose words are separated by spaces.
     pub fn run(&self, line: &str) -> Out {
-        cli_in(&self.folder, self.state(), &line.split(' ').collect::<Vec<_>>())
+        cli_at(&self.folder, self.state(), &line.split(' ').collect::<Vec<_>>())
     }
 
     pub fn submit(&self, line: &str) -> String {

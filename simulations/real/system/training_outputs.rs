@@ -4,7 +4,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use starling_client::client::{Client, Target};
 
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
@@ -33,7 +32,7 @@ fn a_client_of_version_0_1_gets_no_times(state: &Path, id: &str, folder: &Path) 
     let (path, version) = (format!("/v1/jobs/{id}/outputs"), [("user-agent", "starling/0.1.0")]);
     let list = ask(state, Default::default(), &path, None, &version).expect("a list");
     let tree = serde_json::from_value(list["tree"].clone()).expect("a tree");
-    let client = Client::new(Target::Unix(state.join("api.sock")), None, None).expect("a client");
+    let client = client_of(state);
     let download =
         async { client.trees(&format!("/v1/jobs/{id}/trees"))?.download(tree, folder, |_| {}).await };
     let (manifest, _) = tokio::runtime::Runtime::new().expect("a runtime").block_on(download).expect("files");

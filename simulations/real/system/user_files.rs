@@ -12,14 +12,7 @@ use serde_json::{Value, json};
 use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan, SmallDisk};
 use super::project;
-
-/// Runs `starling ARGS` in a folder.
-pub fn cli_in(folder: &Path, state: &Path, args: &[&str]) -> Out {
-    let done =
-        command().current_dir(folder).arg("--state").arg(state).args(args).output().expect("it starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Out { code: done.status.code().unwrap_or(-1), out: text(&done.stdout), err: text(&done.stderr) }
-}
+use super::round_trip::cli_at;
 
 /// Whether Python is installed. If not, it says that the test is skipped.
 pub fn has_python() -> bool {
@@ -59,7 +52,7 @@ impl User {
 
     /// Runs a command line whose words are separated by spaces.
     fn run(&self, line: &str) -> Out {
-        cli_in(&self.folder, self.state(), &line.split(' ').collect::<Vec<_>>())
+        cli_at(&self.folder, self.state(), &line.split(' ').collect::<Vec<_>>())
     }
 
     /// Downloads a job's outputs into a folder outside the project.
@@ -408,7 +401,7 @@ fn a_peer_takes_an_upload_as_soon_as_it_answers() {
     let project = folder.path().join("project");
     project::write(&project);
     let peer = PeerProcess::start(folder.path(), Plan::new("alpha"), None);
-    cli_in(&project, &peer.state, &["run", "--workdir", ".", "--", "true"]).ok();
+    cli_at(&project, &peer.state, &["run", "--workdir", ".", "--", "true"]).ok();
 }
 
 #[test]
@@ -428,7 +421,7 @@ fn a_peer_of_the_first_release_runs_scripts_as_before() {
     user.mesh.peers.push(upgraded);
     user.mesh.agree();
     for peer in &user.mesh.peers {
-        let done = cli_in(&user.folder, &peer.state, &["--json", "submit", "--wait", "job.sbatch"]).ok();
+        let done = cli_at(&user.folder, &peer.state, &["--json", "submit", "--wait", "job.sbatch"]).ok();
         assert!(done.err.contains("submitted without its folder"), "{done:?}");
         assert_eq!(user.run(&format!("logs {}", id_of(&done))).ok().out, "in place\n");
     }

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use axum::http::Method;
-use starling_client::client::{Client, Target};
 use starling_client::stream::{self, Interruption};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
 use super::Scene;
 use crate::as_user::{User, add_user};
-use crate::harness::{LONG, ask, cli, in_state, submit, until};
+use crate::harness::{LONG, ask, cli, client_of, in_state, submit, until};
 use crate::laptop::{fails, plan};
 use crate::mesh::{Mesh, Plan};
 
@@ -48,7 +47,7 @@ fn a_stream_lasts_as_long_as_its_renewed_token() {
     let first = cli(&alpha.state, &["--json", "user", "token", "ada"]).ok().json();
     let tokens = [first["token"].as_str().expect("a token").to_owned(), scene.ada.token.clone()];
     let (count, mut counted) = watch::channel(0);
-    let client = Client::new(Target::Unix(alpha.state.join("api.sock")), None, None).expect("a client");
+    let client = client_of(&alpha.state);
     let client = client.with_tokens(Arc::new(move |_| {
         count.send_modify(|count| *count += 1);
         Box::pin(std::future::ready(Ok(tokens[usize::from(*count.borrow() > 1)].clone())))

@@ -4,11 +4,10 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use starling_client::client::{Client, Target};
 use starling_client::stream;
 
 use super::{Scene, exchange};
-use crate::harness::{cli, ended, in_state, of_attempts, until};
+use crate::harness::{cli, client_of, ended, in_state, of_attempts, until};
 use crate::laptop::fails;
 
 fn answers(address: &str, cluster: &str) {
@@ -77,7 +76,7 @@ fn a_client_that_does_not_read_stalls_alone_and_streams_are_limited() {
 
     // All places become free, including that of the stalled stream.
     let (beta, runtime) = (scene.mesh.state("beta"), tokio::runtime::Runtime::new().expect("a runtime"));
-    let client = Client::new(Target::Unix(beta.join("api.sock")), None, None).expect("a client");
+    let client = client_of(beta);
     let open = || runtime.block_on(stream::open(&client, &id, 0, Some(0))).map_err(|e| e.to_string());
     let streams: Vec<_> = (0..256).map(|_| until("a place is free", open)).collect();
     fails(&scene.exec(&id, "true"), 255, "beta carries at most 256 streams");

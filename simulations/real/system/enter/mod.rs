@@ -115,7 +115,7 @@ impl Scene {
     fn forward(&self, id: &str, ports: &[&str]) -> (Running, Vec<String>) {
         let line = ports.iter().fold(format!("--json port-forward {id}"), |line, port| line + " 0:" + port);
         let mut running = self.start(&line, "", "");
-        let lines = ChildPipe::stdout(&mut running.child).lines().map_while(Result::ok);
+        let lines = ChildPipe::stdout(&mut running.child.0).lines().map_while(Result::ok);
         let address =
             |line: String| Some(serde_json::from_str::<Value>(&line).ok()?["local"].as_str()?.to_owned());
         let addresses: Vec<String> = lines.take(ports.len()).filter_map(address).collect();

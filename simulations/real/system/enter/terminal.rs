@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::process::Child;
 
 use rustix::fs::{Mode, OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process};
@@ -10,12 +9,13 @@ use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
 use super::Scene;
+use crate::harness::inside::Background;
 use crate::harness::{ended, starling_exe, submit, until};
 use crate::laptop::fails;
 
 struct Terminal {
+    child: Background,
     master: File,
-    child: Child,
     unseen: String,
 }
 
@@ -30,7 +30,7 @@ impl Terminal {
         let mut command = scene.laptop.program(starling_exe().as_ref());
         command.args(line.split(' ')).current_dir(scene.laptop.0.join("project"));
         let child = command.stdin(end()).stdout(end()).stderr(end()).spawn().expect("it starts");
-        Self { master: master.into(), child, unseen: String::new() }
+        Self { child: Background(child), master: master.into(), unseen: String::new() }
     }
 
     fn is_raw(&self) -> bool {
@@ -57,21 +57,14 @@ impl Terminal {
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("a signal");
+        kill_process(Pid::from_child(&self.child.0), signal).expect("a signal");
     }
 
     fn ends_restored(mut self) -> i32 {
         let status =
-            until("it ends", || self.child.try_wait().expect("its state").ok_or_else(|| self.read()));
+            until("it ends", || self.child.0.try_wait().expect("its state").ok_or_else(|| self.read()));
         assert!(!self.is_raw());
         status.code().expect("an exit code")
-    }
-}
-
-impl Drop for Terminal {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

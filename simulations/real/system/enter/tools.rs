@@ -21,7 +21,7 @@ fn exec_passes_words_bytes_signals_and_exit_codes() {
     assert_eq!(scene.exec(&id, "kill -9 $$").code, 137);
     fails(&scene.run(&format!("exec {id} -- absent")), 127, "absent");
     let session = scene.session(&id);
-    kill_process(Pid::from_child(&session.child), Signal::INT).expect("a signal");
+    kill_process(Pid::from_child(&session.child.0), Signal::INT).expect("a signal");
     assert_eq!(session.end().code, 130);
     scene.script(
         &id,

@@ -17,7 +17,7 @@ const accounts = {
   eve: { groups: [], amr: ['pwd'] },
 };
 const redirects = ['http://127.0.0.1/', 'http://localhost/'];
-let lifetime = 3600;
+const lifetime = 3600;
 let down = false;
 let google = false;
 let provider, handle;
@@ -179,7 +179,6 @@ const commands = {
   key: useKey,
   redirect: (uri) => { redirects.push(uri); useKey('RS256'); },
   google: () => { google = true; useKey('RS256'); },
-  lifetime: (seconds) => { lifetime = Number(seconds); },
   down: () => { down = true; },
   up: () => { down = false; },
   machine: async () => {
