@@ -1,14 +1,13 @@
 //! A pod must tell a peer that is absent from a node that is cut off.
 
 use super::cluster::{control, kubectl};
-use super::ground::{Ground, runtime};
+use super::ground::Ground;
 use super::harness::absence::{SOON, a_gang_pauses_and_goes_on, beating, beats, extended, goes_on};
 use super::harness::{in_state, of_attempts, submit, succeeded, until};
 use super::peers::Peer;
 
 pub fn a_gang_is_paused_in_its_pods_and_goes_on() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let mut peer =
         Peer::start(&ground.folder("paused"), "kube", &format!("{}\n{SOON}", ground.peer_settings()), None);
     a_gang_pauses_and_goes_on(&mut peer, &ground.shared().join("paused"), |_| {});
@@ -16,8 +15,7 @@ pub fn a_gang_is_paused_in_its_pods_and_goes_on() {
 }
 
 pub fn a_confined_job_outlasts_its_peer_and_restarts_when_its_node_is_cut_off() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let settings =
         format!("{}\n[jobs]\nextend_grace = true\n[timing]\ngrace = \"15s\"\n", ground.peer_settings());
     let mut peer = Peer::start(&ground.folder("absent"), "kube", &settings, None);

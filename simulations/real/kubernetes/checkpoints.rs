@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::cluster::kubectl;
 use super::files::{kube_peer, peer_and_laptop};
-use super::ground::{Ground, runtime};
+use super::ground::Ground;
 use super::harness::{cli, job, submit, succeeded, until};
 use super::peers::Peer;
 
@@ -35,8 +35,7 @@ fn in_pod(pod: &str, script: &str) -> Result<String, String> {
 }
 
 pub fn a_deleted_pod_hands_its_last_snapshot_to_a_restarted_peer() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (mut kube, _) = peer_and_laptop(&ground);
     let id = submit(
         &kube.state,
@@ -73,8 +72,7 @@ run: |
 }
 
 pub fn a_killed_program_resumes_from_its_periodic_snapshot() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let one_node = "node_selector = { \"kubernetes.io/hostname\" = \"node1\" }";
     let cache = "[jobs]\ncache_path = \"/var/lib/starling-job-cache\"";
     let kube = kube_peer(&ground, format!("{}{one_node}\n{cache}\n", ground.peer_settings()));
@@ -108,8 +106,7 @@ run: |
 }
 
 pub fn a_gang_that_never_commits_resumes_from_a_periodic_snapshot() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (kube, _) = peer_and_laptop(&ground);
     // The ranks never stop writing, so they must be paused together. The crash tears the only save, so the job falls back.
     let id = submit(
@@ -146,8 +143,7 @@ run: |
 }
 
 pub fn a_gang_resumes_from_the_files_that_all_ranks_committed() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (kube, _) = peer_and_laptop(&ground);
     // In the second attempt each pod also has the other rank's old shard, which must not win over the new one.
     let id = submit(
@@ -182,8 +178,7 @@ run: |
 }
 
 pub fn a_pod_that_has_waited_for_a_moved_job_gets_its_last_files() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let pool = "[[nodes]]\nname = \"pool\"\ngpu = \"H100\"\ngpus = 1\n";
     let (peers, project) = (ground.folder("peers"), ground.folder("project"));
     let local = Peer::start(&peers, "loc", pool, None);

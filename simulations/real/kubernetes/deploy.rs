@@ -15,7 +15,7 @@ use starling::model::config::Config;
 
 use super::backend::{Desk, PULL_MAX, assert_given_back, none_left};
 use super::cluster::{MANIFESTS, kubectl};
-use super::ground::{ABSENT_IMAGE, GUARD_IMAGE, Ground, SHELL_IMAGE, block_on, runtime};
+use super::ground::{ABSENT_IMAGE, GUARD_IMAGE, Ground, SHELL_IMAGE, block_on};
 use super::harness::{cli, get, submit, succeeded, until};
 use super::kueue::VOLCANO;
 use super::proxy::{Proxy, Right};
@@ -147,8 +147,7 @@ pub fn the_account_may_what_the_backend_does_and_no_more() {
 /// `kubectl apply -k`, with only the names of the images changed. The peer finds the API server through its pod's
 /// account, and its guards find it by its Service's name.
 pub fn the_image_drives_the_cluster_it_runs_in() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let (manifests, state) = (ground.folder("manifests"), ground.folder("state"));
     for file in fs::read_dir(MANIFESTS).expect("the manifests") {
         let file = file.expect("a manifest");

@@ -7,7 +7,7 @@ use super::checkpoints::logged;
 use super::cluster::{self, control};
 use super::datasets::put;
 use super::files::kube_peer;
-use super::ground::{Ground, NAMESPACE, PODS, SHELL_IMAGE, runtime};
+use super::ground::{Ground, NAMESPACE, PODS, SHELL_IMAGE};
 use super::harness::{
     cli, ended, get, in_state, job_state, of_attempts, submit, succeeded, try_submit, until,
 };
@@ -52,8 +52,7 @@ fn submit_gang(ground: &Ground, peer: &Peer) -> (String, String) {
 }
 
 pub fn a_dataset_reaches_the_caches_once_and_before_gpus_are_held() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let kube = peer_with_a_cache(&ground);
     set_slow(true);
     let (id, warnings) = submit_gang(&ground, &kube);
@@ -98,8 +97,7 @@ pub fn a_dataset_reaches_the_caches_once_and_before_gpus_are_held() {
 }
 
 pub fn where_the_cache_is_forbidden_pods_copy_and_the_cost_is_shown() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     run(&format!("label namespace {NAMESPACE} pod-security.kubernetes.io/enforce=restricted"));
     let kube = peer_with_a_cache(&ground);
     let probe = submit(&kube.state, "data: [large]\nrun: ls $STARLING_DATA/a");
@@ -121,8 +119,7 @@ pub fn where_the_cache_is_forbidden_pods_copy_and_the_cost_is_shown() {
 }
 
 pub fn a_pod_over_its_own_limit_of_storage_fails() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let template = ground.folder("site").join("pod.yaml");
     let text = "spec:\n  volumes: [{name: small, emptyDir: {sizeLimit: 1Mi}}]\n  \
                 containers: [{name: main, volumeMounts: [{name: small, mountPath: /small}]}]";
@@ -139,8 +136,7 @@ pub fn a_pod_over_its_own_limit_of_storage_fails() {
 
 /// The test is the autoscaler: it opens the pool's node when a pod waits for one.
 pub fn a_declared_pool_takes_the_jobs_that_its_nodes_could_run() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     run("taint node node3 absent:NoSchedule");
     run("label node node3 pool=burst nvidia.com/gpu.product-");
     let settings = ground.peer_settings().replace(&format!("\nimage = \"{SHELL_IMAGE}\""), "");

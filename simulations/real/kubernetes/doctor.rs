@@ -1,12 +1,11 @@
 //! `starling doctor --run` on Kubernetes.
 
 use super::files::peer_and_laptop;
-use super::ground::{Ground, runtime};
+use super::ground::Ground;
 use super::harness::doctor::Checked;
 
 pub fn its_checks_run_here() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (kube, _) = peer_and_laptop(&ground);
     Checked::run(&kube.state, &[])
         .has("kube", "home tmpdir checkpoint", "passed", "")

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use super::cluster::kubectl;
-use super::ground::{Ground, PYTHON_IMAGE, runtime};
+use super::ground::{Ground, PYTHON_IMAGE};
 use super::harness::{cli, exited, in_state, of_attempts, until};
 use super::peers::Peer;
 use super::project::LAST_LINE;
@@ -28,8 +28,7 @@ pub fn peer_and_laptop(ground: &Ground) -> (Peer, PathBuf) {
 }
 
 pub fn a_training_script_runs_and_its_results_outlive_the_cluster() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (mut kube, laptop) = peer_and_laptop(&ground);
     let others = ["one", "two"].map(|name| Peer::start(&ground.folder("peers"), name, "", Some(&kube)));
     until("all peers know each other", || {
@@ -47,8 +46,7 @@ pub fn a_training_script_runs_and_its_results_outlive_the_cluster() {
 }
 
 pub fn an_sbatch_script_gets_its_variables_and_returns_its_output_file() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (kube, laptop) = peer_and_laptop(&ground);
     let folder = laptop.join("project");
     // The first script names a file, so its folder is uploaded. The second starts in a folder that the image has.
@@ -65,8 +63,7 @@ pub fn an_sbatch_script_gets_its_variables_and_returns_its_output_file() {
 }
 
 pub fn a_pod_finds_its_mounts() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (kube, laptop) = peer_and_laptop(&ground);
     let spec = "mounts: [{at: /in/job, upload: job.yaml}, {at: ~/job, upload: job.yaml}, {at: /results, folder: out}]\n\
                 run: cmp /in/job ~/job && echo same >/results/answer\n";
@@ -77,8 +74,7 @@ pub fn a_pod_finds_its_mounts() {
 }
 
 pub fn the_outputs_of_a_failed_gang_are_merged() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (kube, laptop) = peer_and_laptop(&ground);
     // Rank 1 fails. Rank 0 writes its file only when it is told to stop on that account.
     let spec = format!(
@@ -125,8 +121,7 @@ fn ends_without_its_peer(ground: &Ground, kube: &mut Peer, meanwhile: impl FnOnc
 }
 
 pub fn a_pod_keeps_its_outputs_until_its_peer_is_back() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (mut kube, laptop) = peer_and_laptop(&ground);
     let job = ends_without_its_peer(&ground, &mut kube, |_| {});
     let results = fetch(&laptop, &kube.state, job["id"].as_str().expect("an id"));
@@ -135,8 +130,7 @@ pub fn a_pod_keeps_its_outputs_until_its_peer_is_back() {
 }
 
 pub fn outputs_that_went_with_their_pod_are_reported_and_nothing_runs_again() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (mut kube, _) = peer_and_laptop(&ground);
     let job =
         ends_without_its_peer(&ground, &mut kube, |pod| drop(kubectl(&["delete", pod]).expect("deleted")));

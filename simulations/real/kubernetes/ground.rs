@@ -94,6 +94,13 @@ fn temporary() -> TempDir {
 }
 
 impl Ground {
+    /// For a test that is not async. The runtime must be kept, because the ground's client runs on it.
+    pub fn with_runtime() -> (tokio::runtime::Runtime, Self) {
+        let runtime = runtime();
+        let ground = runtime.block_on(Self::make());
+        (runtime, ground)
+    }
+
     /// The real cluster that this process runs in, cleared of what earlier scenarios left. The peer's account has the
     /// rights of deploy/kubernetes and no others.
     pub async fn make() -> Self {

@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::json;
 
 use super::cluster::{MANIFESTS, kubectl};
-use super::ground::{GUARD_IMAGE, Ground, SHELL_IMAGE, runtime};
+use super::ground::{GUARD_IMAGE, Ground, SHELL_IMAGE};
 use super::harness::{cli, command_of, get, starling_exe, submit, succeeded, try_submit, until};
 use super::sites::run;
 
@@ -76,8 +76,7 @@ pub fn the_services_suit_each_kind_of_load_balancer() {
 }
 
 pub fn three_commands_lead_from_an_image_to_a_users_first_job() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let state = runtime.block_on(volume(&ground, "first"));
     for (flags, words) in
         [("", "--set image="), (" --set imgae=x", "imgae"), (" --set image=x,joinSecret=y", "config.name")]
@@ -143,8 +142,7 @@ pub fn three_commands_lead_from_an_image_to_a_users_first_job() {
 }
 
 pub fn the_administrator_of_one_namespace_installs_a_peer_that_keeps_to_its_quota() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let state = runtime.block_on(volume(&ground, "lab"));
     run("create namespace lab");
     run("label namespace lab pod-security.kubernetes.io/enforce=restricted");

@@ -10,7 +10,7 @@ use rcgen::{CertificateParams, CertifiedIssuer, KeyPair};
 use serde_json::json;
 
 use super::backend::lines;
-use super::ground::{GATEWAY, GUARD_IMAGE, Ground, JOBS, NAMESPACE, SHELL_IMAGE, authority_file, runtime};
+use super::ground::{GATEWAY, GUARD_IMAGE, Ground, JOBS, NAMESPACE, SHELL_IMAGE, authority_file};
 use super::harness::{cli, command_of, in_state, job, of_attempts, starling_exe, submit, succeeded, until};
 use super::peers::Peer;
 
@@ -96,8 +96,7 @@ fn known(peer: &Peer, name: &str, free: u32) {
 }
 
 pub fn the_account_of_its_pod_is_used_and_follows_what_is_rotated() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let own = fs::read_to_string(authority_file()).expect("the cluster's authority");
     // The first token is valid for as long as this Secret exists.
     let secrets = format!("/api/v1/namespaces/{NAMESPACE}/secrets");

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::files::peer_and_laptop;
-use super::ground::{Ground, PYTHON_IMAGE, SHELL_IMAGE, runtime};
+use super::ground::{Ground, PYTHON_IMAGE, SHELL_IMAGE};
 use super::harness::connected::Connected;
 use super::harness::inside::Entered;
 use super::harness::resuming::said;
@@ -12,8 +12,7 @@ use super::harness::succeeded;
 use super::secret_jobs::set_both;
 
 pub fn exec_and_port_forward_reach_a_rank() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (kube, laptop) = peer_and_laptop(&ground);
     set_both(&kube.state, &[]);
     let job = Entered::check(&kube.state, json!({ "nodes": 2, "secrets": ["TOKEN"] }));
@@ -26,16 +25,14 @@ pub fn exec_and_port_forward_reach_a_rank() {
 }
 
 pub fn a_gang_connects_to_another_job() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (kube, _laptop) = peer_and_laptop(&ground);
     let small = |nodes| json!({ "nodes": nodes, "resources": { "cpus": "100m" } });
     Connected::check(&kube.state, small(1), small(2)).finish();
 }
 
 pub fn roles_with_different_images_reach_their_master() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (kube, laptop) = peer_and_laptop(&ground);
     let role = |replicas, image, command: [&str; 3]| {
         let main = json!({ "name": "pytorch", "image": image, "command": command, "resources": { "requests": { "cpu": "100m" } } });

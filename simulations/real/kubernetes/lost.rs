@@ -12,7 +12,7 @@ use starling::model::staging::PartKind;
 
 use super::backend::{Desk, lines, wait_until_async};
 use super::cluster::{control, kubectl};
-use super::ground::{Ground, PODS, block_on, runtime};
+use super::ground::{Ground, PODS, block_on};
 use super::harness::{cli, ended, get, in_state, job, of_attempts, submit, succeeded, until};
 use super::peers::Peer;
 use super::speed::Other;
@@ -92,8 +92,7 @@ fn reason_says(state: &Path, id: &str, text: &str) -> Value {
 
 /// The node's processes keep running, so this shows that the old attempt has stopped before the new one starts.
 pub fn jobs_on_a_node_that_is_cut_off_restart_end_or_wait_for_an_operator() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let peer = Peer::start(&ground.folder("lost"), "kube", &ground.peer_settings(), None);
     let state = &peer.state;
     let cordon_others = |on| ["node1", "node2"].map(|node| runtime.block_on(ground.set_cordoned(node, on)));

@@ -8,7 +8,7 @@ use starling::model::spec_input::parse_spec;
 use super::backend::Desk;
 use super::cluster::kubectl;
 use super::files::kube_peer;
-use super::ground::{GUARD_IMAGE, Ground, runtime};
+use super::ground::{GUARD_IMAGE, Ground};
 use super::harness::{cli, succeeded};
 
 /// The master reaches the worker by name. The worker never ends by itself, and neither runs as root.
@@ -60,8 +60,7 @@ spec:
 "#;
 
 pub fn pods_get_what_the_operator_allows_and_nothing_else() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     for name in ["ours", "theirs"] {
         let secret = json!({ "metadata": { "name": name }, "stringData": { "token": format!("of-{name}") } });
         runtime

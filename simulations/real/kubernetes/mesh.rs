@@ -4,14 +4,13 @@ use std::fs;
 
 use super::backend::lines;
 use super::cluster::control;
-use super::ground::{Ground, runtime};
+use super::ground::Ground;
 use super::harness::{cli, ended, exited, in_state, job, of_attempts, submit, succeeded, until};
 use super::peers::Peer;
 use super::told::HUNGRY;
 
 pub fn jobs_over_kubernetes_and_a_local_cluster() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let folder = ground.folder("mesh");
     let mut kube = Peer::start(&folder, "kube", &ground.peer_settings(), None);
     let pool = "[[nodes]]\nname = \"pool\"\ngpu = \"A100-80G\"\ngpus = 2\ncpus = 4\nmemory = \"8G\"\n";

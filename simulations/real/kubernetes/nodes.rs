@@ -2,22 +2,20 @@
 
 use super::cluster::kubectl;
 use super::cordoned::{self, SAMPLING};
-use super::ground::{Ground, runtime};
+use super::ground::Ground;
 use super::harness::{cli, in_state, of_attempts, submit, succeeded, until};
 use super::peers::Peer;
 use super::sites::run;
 
 pub fn jobs_leave_cordoned_nodes_and_their_pods_send_samples() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let peer =
         Peer::start(&ground.folder("nodes"), "kube", &format!("{}{SAMPLING}", ground.peer_settings()), None);
     cordoned::a_job_leaves_a_cordoned_node_and_a_gang_avoids_a_degraded_one(&peer.state);
 }
 
 pub fn a_job_waits_for_unavailable_nodes() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     run("label node node3 --overwrite nvidia.com/gpu.product=NVIDIA-L4");
     run("cordon node1 node2 node3");
     let mut peer = Peer::start(&ground.folder("nodes"), "kube", &ground.peer_settings(), None);
@@ -60,8 +58,7 @@ pub fn a_job_waits_for_unavailable_nodes() {
 
 /// The test is Karpenter, whose finalizer keeps a node until its pods have left.
 pub fn a_job_leaves_a_spot_node_that_is_being_removed() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let peer = Peer::start(&ground.folder("nodes"), "kube", &ground.peer_settings(), None);
     let id = submit(&peer.state, "run: 'test $STARLING_EPOCH = 2 || exec sleep 600'");
     in_state(&peer.state, &id, &["running"]);

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::ground::{Ground, NODES, PYTHON_IMAGE, SHELL_IMAGE, runtime};
+use super::ground::{Ground, NODES, PYTHON_IMAGE, SHELL_IMAGE};
 use super::harness::{cli, job, kill_attempts, of_attempts, until};
 use super::interrupted::{Route, ends_as_it_does_by_hand};
 use super::peers::Peer;
@@ -70,8 +70,7 @@ fn three_peers(ground: &Ground, slurm_cluster: &Cluster, local_tables: &str) -> 
 }
 
 pub fn an_unmodified_trainer_keeps_its_work_over_three_backends() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     // A virtual environment names its Python by path, so the copy needs one of its own.
     let environment = ground.shared().join("environment");
     let venv = ["-m", "venv", "--system-site-packages", "--without-pip"];
@@ -94,8 +93,7 @@ pub fn an_unmodified_trainer_keeps_its_work_over_three_backends() {
 }
 
 pub fn a_run_over_three_backends_ends_with_the_weights_of_an_undisturbed_one() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let python = share_python(&ground);
     let (peers, laptop) = (ground.folder("peers"), ground.folder("laptop"));
     let munge = Munge::start(&ground.folder(""));

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::backend::lines;
 use super::cluster::kubectl;
-use super::ground::{Ground, NODES, PODS, runtime};
+use super::ground::{Ground, NODES, PODS};
 use super::harness::{cli, of_attempts, submit, succeeded, until};
 use super::peers::Peer;
 
@@ -19,8 +19,7 @@ fn own(kind: &str, count: usize) -> String {
 }
 
 pub fn pending_pods_preempt_keep_their_places_and_go_with_their_job() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let low = json!({ "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": { "name": "low" }, "value": -5 });
     runtime.block_on(ground.call("POST", CLASSES, Some(&low))).expect("a class");
     for n in 1..=NODES {

@@ -4,13 +4,12 @@ use serde_json::json;
 
 use super::cluster::kubectl;
 use super::files::peer_and_laptop;
-use super::ground::{Ground, PYTHON_IMAGE, runtime};
+use super::ground::{Ground, PYTHON_IMAGE};
 use super::harness::{cli, ended, job, submit, until};
 use super::secret_jobs::{NEEDLE, SCRIPT, has_no_value, is_masked, set_both};
 
 pub fn pods_get_their_secrets_and_kubernetes_never_sees_them() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let (kube, _) = peer_and_laptop(&ground);
     set_both(&kube.state, &[]);
     let spec = json!({ "run": format!("{SCRIPT}; exec sleep 600"), "secrets": ["TOKEN", "PEM"], "nodes": 2 });

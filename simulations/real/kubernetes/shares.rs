@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::cluster::kubectl;
-use super::ground::{Ground, runtime};
+use super::ground::Ground;
 use super::harness::{cli, ended, in_state, submit, try_submit, until};
 use super::peers::Peer;
 
@@ -19,8 +19,7 @@ impl Drop for Sliced {
 }
 
 pub fn a_share_takes_one_time_slice() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let _sliced = Sliced;
     kubectl(&[
         "label",

@@ -13,7 +13,7 @@ use starling::model::Outcome;
 
 use super::backend::{Desk, none_left, wait_until_async};
 use super::cluster::kubectl;
-use super::ground::{Ground, NAMESPACE, SHELL_IMAGE, block_on, runtime};
+use super::ground::{Ground, NAMESPACE, SHELL_IMAGE, block_on};
 use super::harness::{cli, get, submit, succeeded, until};
 use super::peers::Peer;
 
@@ -45,8 +45,7 @@ fn doctor_says(state: &Path, weight: &str, words: &[&str]) {
 
 /// The peer has no setting for any of the policies.
 pub fn jobs_run_under_a_quota_a_limit_range_and_restricted_pod_security() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (runtime, ground) = Ground::with_runtime();
     let create = |path: &str, object: Value| {
         drop(runtime.block_on(ground.call("POST", path, Some(&object))).expect("created"))
     };

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::cluster::kubectl;
-use super::ground::{Ground, runtime};
+use super::ground::Ground;
 use super::harness::{cli, ended, in_state, submit, succeeded, until};
 use super::peers::Peer;
 
@@ -25,8 +25,7 @@ impl Drop for Labelled {
 }
 
 pub fn gangs_keep_to_one_rack_and_groups_find_each_other() {
-    let runtime = runtime();
-    let ground = runtime.block_on(Ground::make());
+    let (_runtime, ground) = Ground::with_runtime();
     let _labelled = Labelled;
     for (key, values) in LABELS {
         for (value, n) in values.iter().zip(1..) {

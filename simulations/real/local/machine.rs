@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use starling::backends::Backend;
-use starling::backends::conformance::{Subject, now, script};
+use starling::backends::conformance::{Ear, Subject, now, script};
 use starling::backends::local::files::AttemptDir;
 use starling::backends::local::{LocalBackend, LocalConfig, processes};
 use starling::base::{ContactId, PeerName, Span};
@@ -26,6 +26,12 @@ pub struct Machine {
 impl Machine {
     pub fn new() -> Self {
         Self::with(|_| {})
+    }
+    /// A new machine whose backend has begun, and what hears its events.
+    pub async fn adopted() -> (Self, Ear) {
+        let machine = Self::new();
+        let (ear, _) = Ear::adopt(&*machine.backend).await;
+        (machine, ear)
     }
     pub fn with(change: impl FnOnce(&mut LocalConfig)) -> Self {
         let dir = tempfile::tempdir().expect("temp folder");

@@ -68,8 +68,7 @@ async fn it_runs_programs() {
 
 #[tokio::test]
 async fn starting_often_is_starting_once() {
-    let mut machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (mut machine, mut ear) = Machine::adopted().await;
     let job = script("echo $STARLING_JOB_ID >> ../../../../starts; while [ ! -f code ]; do sleep 0.02; done");
     for n in 1..=8 {
         let command = start(key(n), job.clone());
@@ -128,8 +127,7 @@ async fn a_folder_whose_guard_never_came_is_not_begun_by_a_late_one() {
 
 #[tokio::test]
 async fn an_attempt_whose_peer_is_gone_stops_before_its_grace_is_over() {
-    let mut machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (mut machine, mut ear) = Machine::adopted().await;
     let mut job = script(&format!("trap '' TERM; {}", machine.heartbeat()));
     job.on_lost_contact.grace = Some(Span::millis(1_500));
     let command = start(key(1), job);
@@ -152,8 +150,7 @@ async fn an_attempt_whose_peer_is_gone_stops_before_its_grace_is_over() {
 
 #[tokio::test]
 async fn only_renewals_of_its_binding_keep_an_attempt() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     let grace = Span::secs(3);
     let contact = |n: u8| ContactId([n; 20]);
     // Attempt, incarnation that is renewed, incarnation that it is bound to in the end, whether it lives.
@@ -200,8 +197,7 @@ async fn expect_survivors(machine: &Machine, ear: &mut Ear, grace: Span, lives: 
 
 #[tokio::test]
 async fn an_attempt_without_grace_lives_without_contact_and_an_expired_one_never_begins() {
-    let mut machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (mut machine, mut ear) = Machine::adopted().await;
     let mut forever = machine.waiting_spec();
     forever.on_lost_contact.grace = None;
     let mut command = start(key(1), forever);
@@ -258,8 +254,7 @@ fn has_cgroup_kill() -> bool {
 
 #[tokio::test]
 async fn a_guard_refuses_a_spec_of_a_later_version() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     assert_eq!(run(&*machine.backend, &mut ear, key(1), script("true")).await, Outcome::Exited(0));
     let file = machine.attempt(key(1)).file("spec.json");
     let text = std::fs::read_to_string(&file).expect("its spec");
@@ -303,8 +298,7 @@ async fn a_killed_guard_takes_its_attempt_along() {
 /// Without a grace period, nothing is due after the output has been flushed. The timer of that flush must not spin the guard.
 #[tokio::test]
 async fn a_guard_with_nothing_to_do_sleeps() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     // The flush comes after a second. The program's parent is its guard.
     let mut job =
         script("echo begun; sleep 2; until grep -q sleeping /proc/$PPID/status; do sleep 0.1; done");
@@ -351,8 +345,7 @@ async fn a_hidden_daemon_does_not_outlive_a_killed_guard_or_reaper() {
 /// While a binding moves, nobody knows yet which of the two the record names.
 #[tokio::test]
 async fn an_attempt_between_two_contacts_needs_both() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     let grace = Span::secs(2);
     let (old, new) = (|n: u8| ContactId([n; 20]), |n: u8| ContactId([n + 100; 20]));
     // Attempt, whether the old and the new contact are renewed, whether it lives.
@@ -378,8 +371,7 @@ async fn an_attempt_between_two_contacts_needs_both() {
 /// Found as a guard that went on for ever, asking for a folder that a test had removed.
 #[tokio::test]
 async fn a_guard_whose_folder_was_taken_away_ends() {
-    let mut machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (mut machine, mut ear) = Machine::adopted().await;
     let dir = machine.attempt(key(1));
     let text = format!("until [ -e '{}' ]; do sleep 0.05; done", machine.path("removed").display());
     machine.go(start(key(1), script(&text))).await;
@@ -394,8 +386,7 @@ async fn a_guard_whose_folder_was_taken_away_ends() {
 
 #[tokio::test]
 async fn after_a_restart_of_the_machine_nothing_is_killed_and_all_has_ended() {
-    let mut machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (mut machine, mut ear) = Machine::adopted().await;
     let job = machine.waiting_spec();
     machine.go(start(key(1), job)).await;
     ear.started(key(1)).await;
@@ -484,8 +475,7 @@ async fn a_job_sees_its_environment_and_not_the_peers() {
 
 #[tokio::test]
 async fn the_first_rank_that_fails_decides_and_the_others_are_stopped() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     let mut job = script(
         "if [ $RANK = 1 ]; then exit 42; fi; trap 'echo told; exit 7' TERM; while :; do sleep 0.02; done",
     );
@@ -501,8 +491,7 @@ async fn the_first_rank_that_fails_decides_and_the_others_are_stopped() {
 /// How a guard is confined on a node whose kernel the peer does not know.
 #[tokio::test]
 async fn a_guard_on_an_unknown_node_confines_its_job_or_says_that_it_cannot() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     assert_eq!(run(&*machine.backend, &mut ear, key(1), script("true")).await, Outcome::Exited(0));
     let (model, shared) = (machine.attempt(key(1)), machine.path("shared"));
     std::fs::create_dir(&shared).expect("a folder");
@@ -524,8 +513,7 @@ async fn a_guard_on_an_unknown_node_confines_its_job_or_says_that_it_cannot() {
 
 #[tokio::test]
 async fn a_hundred_attempts_at_once() {
-    let mut machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (mut machine, mut ear) = Machine::adopted().await;
     // A hundred that look fifty times a second starve the machine, and this test with it, for minutes.
     let job = script("while [ ! -f code ]; do sleep 1; done; exit $(cat code)");
     for n in 0..100 {

@@ -51,8 +51,7 @@ pub async fn outcome(dir: &AttemptDir) -> Outcome {
 
 #[tokio::test]
 async fn a_guard_that_hangs_kills_in_time_and_calls_it_no_success() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     let (text, pid) = noting_its_pid(&machine, &machine.heartbeat());
     let mut job = script(&text);
     job.on_lost_contact.grace = Some(Span::secs(8));
@@ -71,8 +70,7 @@ async fn a_guard_that_hangs_kills_in_time_and_calls_it_no_success() {
 
 #[tokio::test]
 async fn what_succeeded_before_the_guard_heard_of_a_drain_is_not_run_again() {
-    let mut machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (mut machine, mut ear) = Machine::adopted().await;
     let (text, pid) = noting_its_pid(&machine, "while [ ! -f code ]; do sleep 0.02; done");
     machine.go(start(key(1), script(&text))).await;
     ear.started(key(1)).await;
@@ -87,8 +85,7 @@ async fn what_succeeded_before_the_guard_heard_of_a_drain_is_not_run_again() {
 /// Slurm signals every process of a job that it preempts.
 #[tokio::test]
 async fn a_program_that_saves_and_exits_with_0_on_its_schedulers_word_has_not_succeeded() {
-    let mut machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (mut machine, mut ear) = Machine::adopted().await;
     machine.go(start(key(1), machine.waiting_spec())).await;
     ear.started(key(1)).await;
     let model = machine.attempt(key(1));
@@ -122,8 +119,7 @@ async fn a_program_that_saves_and_exits_with_0_on_its_schedulers_word_has_not_su
 
 #[tokio::test]
 async fn an_attempt_that_cannot_be_bound_anew_does_not_live_by_its_old_contact() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     let mut job = machine.waiting_spec();
     job.on_lost_contact.grace = Some(Span::secs(3));
     let command = start(key(1), job);

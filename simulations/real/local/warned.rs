@@ -16,8 +16,7 @@ const USR1: WarnSpec = WarnSpec { signal: Some(WarnSignal::Usr1), command: None,
 
 #[tokio::test]
 async fn it_is_warned_so_long_before_its_limit_and_ends_in_time() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     let mut job = script("trap 'echo saved; exit 0' USR1; while :; do sleep 0.02; done");
     job.max_runtime = Some(Span::secs(300));
     job.warn = Some(WarnSpec { before: Some(Span::secs(297)), ..USR1 });
@@ -40,8 +39,7 @@ async fn after_the_warning_the_limit_is_told_by_sigterm() {
 
 #[tokio::test]
 async fn where_it_is_stopped_its_signal_and_its_command_are_the_notice() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     let mut job = script(
         "trap 'echo heard' USR1; echo ready; while [ ! -f saved ]; do sleep 0.02; done; sleep 0.1; cat saved",
     );
@@ -69,8 +67,7 @@ async fn where_it_is_stopped_its_signal_and_its_command_are_the_notice() {
 /// `--signal` of an sbatch file holds here as there: for what the script started, or for its shell alone.
 #[tokio::test]
 async fn an_sbatch_files_signal_reaches_whom_it_names() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     for (n, line, script, said) in [
         (
             1,
@@ -99,8 +96,7 @@ async fn an_sbatch_files_signal_reaches_whom_it_names() {
 
 #[tokio::test]
 async fn an_exit_after_sigterm_as_an_early_warning_is_no_success() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     let mut job = script("trap 'exit 0' TERM; while :; do sleep 0.02; done");
     job.max_runtime = Some(Span::secs(300));
     job.warn = Some(WarnSpec { before: Some(Span::secs(299)), ..WarnSpec::default() });
@@ -109,8 +105,7 @@ async fn an_exit_after_sigterm_as_an_early_warning_is_no_success() {
 
 #[tokio::test]
 async fn the_notice_reaches_every_rank_through_its_launchers_and_spares_the_loaders() {
-    let machine = Machine::new();
-    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let (machine, mut ear) = Machine::adopted().await;
     let cases = [
         ("python3 tree.py fork | cat", 1, "saved\n"),
         ("timeout 600 sh -c 'python3 tree.py spawn; echo went on'", 1, "saved\n"),
