@@ -29,6 +29,7 @@ pub mod service_calls;
 pub mod speed;
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
@@ -75,6 +76,12 @@ pub fn until_within<T>(limit: Duration, what: &str, mut look: impl FnMut() -> Re
             ),
         }
     }
+}
+
+/// Writes a script that anyone may run.
+pub fn write_program(path: &Path, text: &str) {
+    fs::write(path, text).expect("written");
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("executable");
 }
 
 /// What a command left.

@@ -2,7 +2,6 @@
 //! short or empty them. Starts are counted from what the jobs wrote.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use starling::backends::Backend;
@@ -13,7 +12,7 @@ use starling::model::Outcome;
 
 use super::backend::{Desk, block_on};
 use super::ground::Ground;
-use super::harness::until;
+use super::harness::{until, write_program};
 
 /// Wrappers of all commands. What each does is read from a file of its name: `pass`, `fail`, `cut`, `empty`,
 /// `slow SECONDS`, and for sbatch `lose`: it is made, and the answer is not heard.
@@ -37,8 +36,7 @@ impl Proxy {
                 folder.display()
             );
             let file = folder.join(name);
-            fs::write(&file, text).expect("a wrapper");
-            fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("rights");
+            write_program(&file, &text);
         }
         Self { folder }
     }

@@ -9,7 +9,9 @@ use serde_json::Value;
 
 use super::backend::sleepers;
 use super::ground::{Ground, NODES};
-use super::harness::{cli, ended, exited, in_state, job, of_attempts, submit, succeeded, until};
+use super::harness::{
+    cli, ended, exited, in_state, job, of_attempts, submit, succeeded, until, write_program,
+};
 use super::peers::{Peer, slurm};
 
 /// A job document that appends to a file when it starts.
@@ -268,8 +270,7 @@ pub fn nodes_of_a_hidden_partition_are_not_offered(ground: &mut Ground) {
     ] {
         let file = bin.join(program);
         let real = super::sandbox::bin();
-        fs::write(&file, format!("#!/bin/sh\nexec {by}{real}/{program} \"$@\"\n")).expect("written");
-        fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("mode");
+        write_program(&file, &format!("#!/bin/sh\nexec {by}{real}/{program} \"$@\"\n"));
     }
     let b = &ground.b;
     let all = usize::from(NODES);

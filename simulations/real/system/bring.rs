@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::harness::*;
@@ -51,8 +50,7 @@ fn the_examples_of_other_tools_are_taken_as_they_are() {
     // Two of the three are images: a stand-in for podman makes the cluster one that could run them.
     let tools = tempfile::tempdir().expect("a folder");
     let runtime = tools.path().join("podman");
-    fs::write(&runtime, "#!/bin/sh\nexit 0\n").expect("written");
-    fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755)).expect("executable");
+    write_program(&runtime, "#!/bin/sh\nexit 0\n");
     let nodes =
         "[[nodes]]\nname = \"big\"\ncount = 2\ngpu = \"A100-80G\"\ngpus = 8\ncpus = 64\nmemory = \"1T\"\n";
     let tables = format!("{nodes}[local]\ncontainer_runtime = \"{}\"\n", runtime.display());

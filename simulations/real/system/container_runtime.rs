@@ -1,7 +1,6 @@
 //! A container runtime that is out of reach, or that cannot remove a container. A script stands in for it.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use serde_json::json;
@@ -24,13 +23,8 @@ inspect) cat busy;;
 esac
 "#;
 
-fn program(path: &Path, text: &str) {
-    fs::write(path, text).expect("written");
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("executable");
-}
-
 fn plan(tools: &Path) -> Plan {
-    program(&tools.join("docker"), RUNTIME);
+    write_program(&tools.join("docker"), RUNTIME);
     let tables =
         format!("[registries]\nresolve = false\n[local]\ncontainer_runtime = '{}/docker'\n", tools.display());
     Plan { tables, ..Plan::new("alpha") }
@@ -121,7 +115,7 @@ fn every_pull_and_the_job_get_the_peers_proxy() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let proxy = format!("http://{}", listener.local_addr().expect("an address"));
     let binary = tools.path().join("starling");
-    program(
+    write_program(
         &binary,
         &format!(
             "#!/bin/sh\nexport HTTPS_PROXY={proxy} DOCKER_CONFIG=/login\nexec {} \"$@\"\n",
@@ -143,7 +137,7 @@ fn every_pull_and_the_job_get_the_peers_proxy() {
 fn a_cluster_reports_the_image_that_its_agents_have_pulled() {
     let tools = tempfile::tempdir().expect("a folder");
     let runtime = tools.path().join("docker");
-    program(&runtime, "#!/bin/sh\ncase $1 in image) cat $0.size;; pull) echo 5000 >$0.size;; esac\n");
+    write_program(&runtime, "#!/bin/sh\ncase $1 in image) cat $0.size;; pull) echo 5000 >$0.size;; esac\n");
     let settings = format!("[registries]\nresolve = false\n[local]\ncontainer_runtime = {runtime:?}\n");
     let lab = agents::Servers::start(1, &settings);
     cli(&lab.peer.state, &["image", "prefetch", "127.0.0.1:9/train:1", "lab"]).ok();

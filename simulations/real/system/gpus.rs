@@ -1,8 +1,7 @@
 //! A peer on a machine with GPUs, which are played by a stand-in for NVIDIA's library, and the alert about a failed one
 //! at a real Alertmanager.
 
-use std::fs::{self, File, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -24,8 +23,7 @@ echo "inside=$CUDA_VISIBLE_DEVICES"
 "#;
 
 pub fn program(path: PathBuf, text: &str) -> PathBuf {
-    fs::write(&path, text).expect("written");
-    fs::set_permissions(&path, Permissions::from_mode(0o755)).expect("executable");
+    write_program(&path, text);
     path
 }
 

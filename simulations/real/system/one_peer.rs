@@ -1,7 +1,6 @@
 //! One peer and its jobs, by the commands a user types.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use serde_json::json;
@@ -156,8 +155,7 @@ fn the_two_documents_of_the_seed_articles_work() {
     let folder = tempfile::tempdir().expect("a folder");
     let runtime = folder.path().join("podman");
     let script = "#!/bin/sh\n# Stand-in for podman: runs no container.\ncase \"$1\" in run) echo \"stand-in for podman: $*\";; esac\nexit 0\n";
-    fs::write(&runtime, script).expect("written");
-    fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755)).expect("executable");
+    write_program(&runtime, script);
     let mut plan = Plan::new("alpha");
     plan.gpus = 8;
     plan.tables = format!("[local]\ncontainer_runtime = \"{}\"\n", runtime.display());

@@ -2,7 +2,6 @@
 //! another peer while it lasts, in the trace afterwards, and ended by a cancel.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -30,8 +29,7 @@ fn runtime(folder: &Path) -> String {
          run) [ -e have ] || exit 125; echo ran;;\nesac\nexit 0\n",
         folder.display()
     );
-    fs::write(&path, script).expect("written");
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("executable");
+    write_program(&path, &script);
     path.display().to_string()
 }
 

@@ -92,7 +92,7 @@ fn a_submit_names_what_the_job_will_lack_and_refuses_only_one_that_must_fail() {
     project.write("train.sh", "true");
     project.write("../base.yaml", "");
     project.write("bare.yaml", "run: sh train.sh");
-    project.write("shared.yaml", &format!("run: cd {} && sh train.sh", project.folder.display()));
+    project.write("shared.yaml", format!("run: cd {} && sh train.sh", project.folder.display()));
     std::os::unix::fs::symlink("../base.yaml", project.folder.join("link")).expect("a link");
     project.expect("submit bare.yaml", 2, "workdir: .");
     project.expect("submit --wait shared.yaml", 0, "which is not uploaded");

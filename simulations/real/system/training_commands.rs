@@ -30,7 +30,7 @@ impl Project {
         &self.mesh.peers[0].state
     }
 
-    pub fn write(&self, name: &str, content: &str) {
+    pub fn write(&self, name: &str, content: impl AsRef<[u8]>) {
         let path = self.folder.join(name);
         fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
         fs::write(path, content).expect("a file");
@@ -70,7 +70,7 @@ impl Project {
 #[test]
 fn a_failed_job_is_resumed_with_fixed_code_and_its_id_stays_good() {
     let project = Project::on(["alpha", "beta"].map(Plan::new));
-    project.write("train.sh", &format!("{STEP}; echo $n >log-$n; exit 1"));
+    project.write("train.sh", format!("{STEP}; echo $n >log-$n; exit 1"));
     let id = project.submit("run --checkpoint ./results --checkpoint ./other -- sh train.sh");
     project.expect(&format!("wait {id}"), 1, "starling resume");
     project.expect(&format!("job {id} release"), 0, "starling resume");
@@ -115,7 +115,7 @@ fn single_paths_come_from_a_running_job_and_from_an_older_checkpoint() {
     let start = "mkdir -p results/big; echo x >results/big/model";
     project.write(
         "train.sh",
-        &format!("{start}; {save}; {save}; echo now >curve; echo ready $n; exec sleep 600"),
+        format!("{start}; {save}; {save}; echo now >curve; echo ready $n; exec sleep 600"),
     );
     let id = project.submit("run --cluster beta --checkpoint results -- sh train.sh");
     said(project.state(), &id, "ready 2");
@@ -153,7 +153,7 @@ fn single_paths_come_from_a_running_job_and_from_an_older_checkpoint() {
 #[test]
 fn a_kept_folder_can_be_fetched_although_it_is_no_output() {
     let project = Project::on([Plan::new("alpha")]);
-    project.write("train.sh", &format!("{STEP}; touch -d @77 model results/step"));
+    project.write("train.sh", format!("{STEP}; touch -d @77 model results/step"));
     cli(
         project.state(),
         &["run", "--name", "bare", "--checkpoint", "results", "--wait", "--", "sh", "-c", STEP],
@@ -169,7 +169,7 @@ fn a_kept_folder_can_be_fetched_although_it_is_no_output() {
 #[test]
 fn a_job_reads_the_outputs_of_another() {
     let project = Project::on(["alpha", "beta"].map(Plan::new));
-    project.write("train.sh", &format!("{STEP}; ln -s $PWD/results/step last; touch -d @77 results/step"));
+    project.write("train.sh", format!("{STEP}; ln -s $PWD/results/step last; touch -d @77 results/step"));
     project.write("test.sh", "cd $STARLING_DATA; echo found $(cat last; stat -Lc %Y last; ls -A)");
     project.submit("run --hold --name train --cluster alpha -- sh train.sh");
     let reader = project.submit("run --cluster beta --data job:train --setup true -- sh test.sh");
@@ -188,7 +188,7 @@ fn a_job_reads_the_outputs_of_another() {
 fn a_sweep_is_compared_and_one_of_its_jobs_is_resumed() {
     let project = Project::on([Plan::new("alpha")]);
     let report = "echo starling-metrics: loss=$n.${STARLING_ARRAY_INDEX}5; [ $n -gt $STARLING_ARRAY_INDEX ]";
-    project.write("train.sh", &format!("{STEP}; {report}"));
+    project.write("train.sh", format!("{STEP}; {report}"));
     let id = project.submit("run --array 2 --checkpoint results -- sh train.sh");
     project.expect(&format!("wait {id}"), 1, "failed");
     project.expect(&format!("resume {id}"), 5, "is an array");

@@ -13,6 +13,7 @@ use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan, SmallDisk};
 use super::project;
 use super::round_trip::cli_at;
+use super::training_commands::Project;
 
 /// Whether Python is installed. If not, it says that the test is skipped.
 pub fn has_python() -> bool {
@@ -23,13 +24,8 @@ pub fn has_python() -> bool {
     found
 }
 
-/// A mesh, and a project folder from which commands are run against its first peer.
-struct User {
-    mesh: Mesh,
-    folder: PathBuf,
-}
-
-impl User {
+impl Project {
+    /// With a folder that exists already.
     fn of(mesh: Mesh) -> Self {
         let folder = mesh.folder.path().join("project");
         fs::create_dir(&folder).expect("a folder");
@@ -38,21 +34,6 @@ impl User {
 
     fn alone() -> Self {
         Self::of(Mesh::start([Plan::new("alpha")]))
-    }
-
-    fn state(&self) -> &Path {
-        &self.mesh.peers[0].state
-    }
-
-    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
-        let path = self.folder.join(name);
-        fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
-        fs::write(path, content).expect("a file");
-    }
-
-    /// Runs a command line whose words are separated by spaces.
-    fn run(&self, line: &str) -> Out {
-        cli_at(&self.folder, self.state(), &line.split(' ').collect::<Vec<_>>())
     }
 
     /// Downloads a job's outputs into a folder outside the project.
@@ -107,7 +88,7 @@ fn a_job_file_uploads_its_folder_and_keeps_the_new_files() {
     if !has_python() {
         return;
     }
-    let user = User::alone();
+    let user = Project::alone();
     project::write(&user.folder);
     user.write(
         "job.yaml",
@@ -136,7 +117,7 @@ fn a_job_file_uploads_its_folder_and_keeps_the_new_files() {
 
 #[test]
 fn a_second_submit_sends_only_what_changed() {
-    let user = User::of(Mesh::three());
+    let user = Project::of(Mesh::three());
     user.write("weights.bin", noise(4 << 20));
     let sent = |script: &str| {
         user.write("run.sh", script);
@@ -150,7 +131,7 @@ fn a_second_submit_sends_only_what_changed() {
 
 #[test]
 fn outputs_of_a_failed_job_are_kept_and_a_missing_one_is_named() {
-    let user = User::alone();
+    let user = Project::alone();
     user.write("run.sh", "mkdir out; echo half >out/state; exit 3");
     let done = user.run("--json run --wait --output out --output model.pt -- sh run.sh");
     assert_eq!((done.code, &done.json()["jobs"][0]["state"]), (1, &json!("failed")), "{done:?}");
@@ -164,7 +145,7 @@ fn outputs_of_a_failed_job_are_kept_and_a_missing_one_is_named() {
 
 #[test]
 fn get_says_why_there_is_nothing_to_download() {
-    let user = User::alone();
+    let user = Project::alone();
     for (line, code, part) in [
         ("--hold --output out -- true", 5, "collected when it ends"),
         ("--wait -- true", 3, "keeps no outputs"),
@@ -194,7 +175,7 @@ fn raw_get(state: &Path, path: &str) -> String {
 
 #[test]
 fn odd_names_survive_both_ways_and_stay_text_in_the_page() {
-    let user = User::alone();
+    let user = Project::alone();
     let names: [&[u8]; 5] = [b"a b+c", b"line\r\nbreak", b"\xff\xfe", b"<img src=x>\".html", b"-rf"];
     fs::create_dir(user.folder.join("in")).expect("a folder");
     for (number, name) in names.into_iter().enumerate() {
@@ -227,7 +208,7 @@ fn odd_names_survive_both_ways_and_stay_text_in_the_page() {
 
 #[test]
 fn files_stay_out_of_regions_that_the_job_excludes() {
-    let user = User::of(Mesh::three());
+    let user = Project::of(Mesh::three());
     user.write("run.sh", "# private code\nprintf 'private %s' result >out; printf 'private %s\\n' log");
     let done = user.run("--json run --region us-east --region ap-south --wait -- sh run.sh").ok();
     let (got, results) = user.get(&id_of(&done));
@@ -247,7 +228,7 @@ fn files_stay_out_of_regions_that_the_job_excludes() {
 
 #[test]
 fn a_folder_over_the_limit_is_refused_if_named_and_left_behind_if_not() {
-    let user = User::of(Mesh::start([Plan {
+    let user = Project::of(Mesh::start([Plan {
         tables: "[data]\nupload_bytes = \"1M\"\n".into(),
         ..Plan::new("alpha")
     }]));
@@ -271,7 +252,7 @@ fn a_folder_over_the_limit_is_refused_if_named_and_left_behind_if_not() {
 
 #[test]
 fn an_implicit_upload_is_careful_and_can_be_turned_off() {
-    let user = User::alone();
+    let user = Project::alone();
     user.write("run.sh", "ls -A");
     user.write(".env", "TOKEN=1");
     user.write(".git/HEAD", "");
@@ -298,7 +279,7 @@ fn an_implicit_upload_is_careful_and_can_be_turned_off() {
 
 #[test]
 fn get_names_broken_links_and_refuses_a_file_as_its_folder() {
-    let user = User::alone();
+    let user = Project::alone();
     user.write(
         "run.sh",
         "mkdir out; touch out/a; ln -s a out/good; ln -s ../run.sh out/up; ln -s / out/root",
@@ -316,7 +297,7 @@ fn get_names_broken_links_and_refuses_a_file_as_its_folder() {
 
 #[test]
 fn a_failed_job_says_what_it_may_have_lacked() {
-    let user = User::alone();
+    let user = Project::alone();
     user.write(".env", "TOKEN=1");
     let bare = user.run("run --wait -- false");
     assert!(bare.err.contains("no folder was uploaded") && bare.err.contains("starling logs "), "{bare:?}");
@@ -337,7 +318,7 @@ fn a_failed_job_says_what_it_may_have_lacked() {
 
 #[test]
 fn arrays_groups_and_batches_upload_once_and_get_a_folder_per_job() {
-    let user = User::of(Mesh::three());
+    let user = Project::of(Mesh::three());
     user.write("run.sh", "echo \"$STARLING_ARRAY_INDEX$STARLING_GROUP\" >who");
     user.write("array.yaml", "workdir: .\narray: 3-5\nrun: sh run.sh\n");
     user.write("groups.yaml", "workdir: .\ngroups: [{name: x}, {name: y}]\nrun: sh run.sh\n");
@@ -354,7 +335,7 @@ fn arrays_groups_and_batches_upload_once_and_get_a_folder_per_job() {
 
 #[test]
 fn a_submit_whose_second_copy_fails_is_an_error_and_no_job_runs() {
-    let mut user = User::of(Mesh::start(["alpha", "beta"].map(Plan::new)));
+    let mut user = Project::of(Mesh::start(["alpha", "beta"].map(Plan::new)));
     user.mesh.peer_mut("beta").terminate();
     let Some(_disk) = SmallDisk::mount(&user.mesh.state("beta").join("trees"), 1) else {
         println!("not tried: a small disk needs root");
@@ -378,7 +359,7 @@ fn a_submit_whose_second_copy_fails_is_an_error_and_no_job_runs() {
 
 #[test]
 fn get_passes_over_a_corrupt_copy() {
-    let user = User::of(Mesh::start(["alpha", "beta"].map(Plan::new)));
+    let user = Project::of(Mesh::start(["alpha", "beta"].map(Plan::new)));
     user.write("run.sh", "printf 'precious %s' result >out");
     let id = id_of(&user.run("--json run --wait -- sh run.sh").ok());
     let copies = files_with(&user.state().join("trees"), "precious result");
@@ -408,7 +389,7 @@ fn a_peer_takes_an_upload_as_soon_as_it_answers() {
 #[ignore = "it runs in deploy/test long"]
 fn a_peer_of_the_first_release_runs_scripts_as_before() {
     let release = super::upgrade::first_release();
-    let mut user = User::of(Mesh::start([Plan { binary: release, ..Plan::new("alpha") }]));
+    let mut user = Project::of(Mesh::start([Plan { binary: release, ..Plan::new("alpha") }]));
     user.write("note.txt", "in place");
     user.write("job.sbatch", "#!/bin/sh\ncat note.txt\n");
     for line in ["run --workdir . -- true", "run --output out -- true"] {
