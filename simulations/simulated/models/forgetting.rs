@@ -10,6 +10,7 @@
 use stateright::{Model, Property};
 
 use super::Bug;
+use super::ballots::at;
 use super::invariants::{I8, I8_COPY};
 use super::production::{Ask, Job, JobChange, Said, Slot, accept, apply_job};
 
@@ -47,10 +48,6 @@ pub enum Action {
     Propose(u8, bool),
     Accept(u8, u8),
     Forget(u8),
-}
-
-fn at(ballot: u8) -> usize {
-    usize::from(ballot) - 1
 }
 
 impl Forgetting {

@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods, reason = "the seconds of a run are shown to people")]
 
 mod allocations;
+mod ballots;
 mod check;
 mod command;
 mod copies;

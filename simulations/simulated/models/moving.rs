@@ -12,6 +12,7 @@
 use stateright::{Model, Property};
 
 use super::Bug;
+use super::ballots::at;
 use super::invariants::{I1, I7};
 use super::production::{Ask, Job, JobChange, Said, Slot, accept, apply_job, installed};
 
@@ -91,10 +92,6 @@ enum What {
     /// The value sealed under this ballot is installed.
     Install,
     LoseDisk,
-}
-
-fn at(ballot: u8) -> usize {
-    usize::from(ballot) - 1
 }
 
 impl Moving {

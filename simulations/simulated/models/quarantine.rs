@@ -10,6 +10,7 @@
 use stateright::{Model, Property};
 
 use super::Bug;
+use super::ballots::{at, descends, unprepared};
 use super::invariants::I1;
 use super::production::{Ask, Said, Slot, accept, fast_right};
 
@@ -95,21 +96,9 @@ pub enum Action {
     WitnessRestarts(u8),
 }
 
-fn at(ballot: u8) -> usize {
-    usize::from(ballot) - 1
-}
-
 impl Quarantine {
     fn is(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
-    }
-
-    /// As `register::Register::unprepared`: the create, and fast rights.
-    fn unprepared(ballot: u8) -> Option<u8> {
-        match ballot {
-            1 => Some(0),
-            b => (1..b).find(|before| fast_right(*before) == b),
-        }
     }
 
     fn acceptors(state: &State) -> [&Acceptor; 3] {
@@ -139,13 +128,6 @@ impl Quarantine {
 
     fn promises(state: &State, ballot: u8) -> Vec<u8> {
         Self::acceptors(state).iter().map(|a| a.promises[at(ballot)]).filter(|p| *p != NONE).collect()
-    }
-
-    fn descends(state: &State, mut from: u8, of: u8) -> bool {
-        while from > of {
-            from = state.base[at(from)];
-        }
-        from == of
     }
 
     /// `core/register/rollback_detection.rs`: what was seen is more than this life can have grown out of.
@@ -218,14 +200,14 @@ impl Model for Quarantine {
                     actions.push(Action::Accept(ballot, a as u8));
                 }
                 let open = acceptor.promises[at(ballot)] == NONE && Self::promises(state, ballot).len() < 2;
-                if !proposed && open && Self::unprepared(ballot).is_none() {
+                if !proposed && open && unprepared(ballot).is_none() {
                     actions.push(Action::Prepare(ballot, a as u8));
                 }
             }
             if proposed {
                 continue;
             }
-            match Self::unprepared(ballot) {
+            match unprepared(ballot) {
                 Some(0) => actions.push(Action::Propose(ballot, 0)),
                 Some(before) if Self::chosen(state, before) => actions.push(Action::Propose(ballot, before)),
                 Some(_) => {}
@@ -328,7 +310,7 @@ impl Model for Quarantine {
         let i1 = |model: &Quarantine, state: &State| {
             let proposed = |b: &u8| state.base[at(*b)] != NONE;
             (1..=model.ballots).filter(proposed).filter(|b| Self::chosen(state, *b)).all(|early| {
-                (early + 1..=model.ballots).filter(proposed).all(|late| Self::descends(state, late, early))
+                (early + 1..=model.ballots).filter(proposed).all(|late| descends(&state.base, late, early))
             })
         };
         let mut all = vec![Property::<Self>::always(I1, i1)];

@@ -12,6 +12,7 @@
 use stateright::{Model, Property};
 
 use super::Bug;
+use super::ballots::{at, descends, unprepared};
 use super::invariants::I1;
 use super::production::{Ask, Said, Slot, accept, fast_right};
 
@@ -57,21 +58,9 @@ pub enum Action {
     Forget(u8),
 }
 
-fn at(ballot: u8) -> usize {
-    usize::from(ballot) - 1
-}
-
 impl Register {
     fn is(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
-    }
-
-    /// Needs no prepare: the fresh create, and fast rights. Gives the ballot that it builds on.
-    fn unprepared(ballot: u8) -> Option<u8> {
-        match ballot {
-            1 => Some(0),
-            b => (1..b).find(|before| fast_right(*before) == b),
-        }
     }
 
     /// The minter's second boot may create too, if it finds nothing; the others only change.
@@ -91,13 +80,6 @@ impl Register {
 
     fn promises(state: &State, ballot: u8) -> impl Iterator<Item = u8> + Clone + '_ {
         state.acceptors.iter().map(move |a| a.promises[at(ballot)]).filter(|p| *p != NONE)
-    }
-
-    fn descends(state: &State, mut from: u8, of: u8) -> bool {
-        while from > of {
-            from = state.base[at(from)];
-        }
-        from == of
     }
 
     fn tidy(&self, mut state: State) -> State {
@@ -140,7 +122,7 @@ impl Model for Register {
                     if acceptor.accepted & (1 << ballot) == 0 {
                         actions.push(Action::Accept(ballot, a));
                     }
-                } else if Self::unprepared(ballot).is_none()
+                } else if unprepared(ballot).is_none()
                     && acceptor.promises[at(ballot)] == NONE
                     && Self::promises(state, ballot).count() < 2
                 {
@@ -150,7 +132,7 @@ impl Model for Register {
             if proposed {
                 continue;
             }
-            match Self::unprepared(ballot) {
+            match unprepared(ballot) {
                 Some(0) => actions.push(Action::Propose(ballot, 0)),
                 // The right is used by a proposer that knows its last change chosen.
                 Some(before) if self.answered(state, before) => {
@@ -206,7 +188,7 @@ impl Model for Register {
         let i1 = |model: &Register, state: &State| {
             let proposed = |b: &u8| state.base[at(*b)] != NONE;
             (1..=model.ballots).filter(proposed).filter(|b| model.answered(state, *b)).all(|early| {
-                (early + 1..=model.ballots).filter(proposed).all(|late| Self::descends(state, late, early))
+                (early + 1..=model.ballots).filter(proposed).all(|late| descends(&state.base, late, early))
             })
         };
         let mut all = vec![Property::<Self>::always(I1, i1)];
@@ -215,8 +197,7 @@ impl Model for Register {
         }
         all.extend([
             Property::<Self>::sometimes("reach: a fast right is used and chosen", |m, s| {
-                (1..=m.ballots)
-                    .any(|b| Self::unprepared(b).is_some_and(|on| on > 0) && Self::accepts(s, b) > 1)
+                (1..=m.ballots).any(|b| unprepared(b).is_some_and(|on| on > 0) && Self::accepts(s, b) > 1)
             }),
             Property::<Self>::sometimes("reach: a value that one acceptor held is recovered", |m, s| {
                 (2..=m.ballots).any(|b| {

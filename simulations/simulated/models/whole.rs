@@ -8,6 +8,7 @@
 use stateright::{Model, Property};
 
 use super::Bug;
+use super::ballots::at;
 use super::invariants::{I1, I2, i2};
 use super::production::{
     Ask, Contact, ContactStep, Job, JobChange, Said, Slot, accept, apply_contact, apply_job, reflects_contact,
@@ -102,10 +103,6 @@ pub enum Action {
     Rebind(u8),
     Rebound(u8, u8),
     Tick,
-}
-
-fn at(ballot: u8) -> usize {
-    usize::from(ballot) - 1
 }
 
 fn older(age: u8, most: u8) -> u8 {
