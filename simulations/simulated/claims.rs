@@ -10,16 +10,17 @@ use starling_base::units::{Bytes, MilliCpu};
 use starling_base::{Instant, JobId, PeerName, Rng, Span, StoreId, WallTime};
 use starling_core::Peer;
 use starling_model::report::{
-    BuildReport, CapacityReport, ContactReport, Inventory, Item, LinkSample, Liveness, MemberView,
-    NodeCapacity, QueueReport, Report, Terms, View,
+    CapacityReport, ContactReport, Inventory, Item, LinkSample, Liveness, MemberView, NodeCapacity,
+    QueueReport, Report, View,
 };
 use starling_model::spec_input::parse_spec;
 use starling_model::{JobRecord, JobState, Outcome};
 use starling_protocol::api::{AttemptKey, BackendEvent};
-use starling_protocol::message::SPEAKS;
 use starling_protocol::{
     BackendCommand, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now, Output, Write,
 };
+
+use crate::fixtures;
 
 enum Event {
     Message(PeerName, PeerName, Box<Message>),
@@ -66,16 +67,7 @@ fn name(text: &str) -> PeerName {
 }
 
 fn nodes() -> Vec<NodeCapacity> {
-    vec![NodeCapacity {
-        name: "n".into(),
-        count: 1,
-        gpu_model: Some("H100".into()),
-        gpus: 8,
-        gpu_memory: Bytes::gib(80),
-        cpus: MilliCpu(64_000),
-        memory: Bytes::gib(512),
-        declared: true,
-    }]
+    vec![fixtures::node("H100", 8, 1, 64)]
 }
 
 fn idle() -> QueueReport {
@@ -115,17 +107,9 @@ impl Net {
             let store = StoreId([i as u8 + 1; 16]);
             let cfg = CoreConfig { name: name(peer), store, seed: i as u64 + 1, ..config() };
             let capacity = CapacityReport {
-                backend: "fake".into(),
-                region: format!("r-{peer}"),
-                zone: String::new(),
-                labels: BTreeMap::new(),
                 price_milli: usd * 1_000,
-                pue_milli: 1_200,
-                nodes: nodes(),
                 container_runtime: Some("podman".into()),
-                terms: Terms::default(),
-                nodes_out: Default::default(),
-                slurm: None,
+                ..fixtures::capacity(format!("r-{peer}"), nodes())
             };
             let (core, out) = Peer::recover(cfg, &DiskImage::default(), net.now()).expect("an empty disk");
             let machine = Machine {
@@ -263,28 +247,16 @@ impl Net {
         let member = |(peer, m): (&PeerName, &Machine)| {
             let queue = self.believed.get(peer).cloned().or(m.said.0.clone());
             let report = Report {
-                peer: peer.clone(),
-                store: m.store,
-                capacity: Some(m.capacity.clone()),
                 queue,
                 contact: m.said.1.clone(),
                 health: None,
-                build: Some(BuildReport::speaking(SPEAKS)),
                 links: names.iter().filter(|n| **n != peer).map(link).collect(),
                 data: Some(m.data.clone()),
                 images: Some(Inventory::default()),
-                alerts: None,
-                heard_at: self.t,
+                ..fixtures::report(peer.clone(), m.store, m.capacity.clone(), self.t)
             };
-            let view = MemberView {
-                peer: peer.clone(),
-                store: m.store,
-                witness: false,
-                liveness: if m.core.is_some() { Liveness::Alive } else { Liveness::Lost },
-                draining: false,
-                report: Some(Arc::new(report)),
-            };
-            (peer.clone(), view)
+            let liveness = if m.core.is_some() { Liveness::Alive } else { Liveness::Lost };
+            (peer.clone(), MemberView { liveness, ..fixtures::alive(report) })
         };
         View { members: self.machines.iter().map(member).collect(), isolated: false }
     }
@@ -351,27 +323,11 @@ impl Net {
 /// What later fields of the configuration are left at.
 fn config() -> CoreConfig {
     CoreConfig {
-        name: name("x"),
-        store: StoreId([0; 16]),
-        boot: 1,
-        first_boot: true,
-        replicas: 3,
         renew_every: RENEW,
-        rho_milli: 10,
         margin: MARGIN,
         grant_for: Span::secs(4),
-        claims_max: 3,
-        jobs_max: 10_000,
-        rehome_after: Span::secs(600),
-        retain: Span::secs(86_400),
-        retain_jobs: 10_000,
-        nodes: nodes(),
-        schedule: Default::default(),
         runs_images: true,
-        allowed_tenants: Default::default(),
-        policies: Default::default(),
-        pace: Default::default(),
-        seed: 1,
+        ..fixtures::config(name("x"), StoreId([0; 16]), nodes())
     }
 }
 

@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "wall time of the run is shown to people")]
 
 mod contact;
+mod fixtures;
 mod models;
 mod packing;
 mod placing;

@@ -2,6 +2,7 @@
 
 mod claims;
 mod contact;
+mod fixtures;
 mod linear_tests;
 mod regressions;
 mod scenarios;

@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use starling_base::{Bytes, Instant, MilliCpu, PeerName, Span, StoreId, WallTime};
+use starling_base::{Instant, PeerName, Span, WallTime};
 use starling_core::Peer;
-use starling_model::report::{
-    BuildReport, CapacityReport, ContactReport, HealthReport, Liveness, MemberView, QueueReport, View,
-};
+use starling_model::report::{ContactReport, MemberView, QueueReport, View};
 use starling_model::spec::JobSpec;
 use starling_model::spec_input::parse_spec;
 use starling_model::{NodeCapacity, Report};
-use starling_protocol::message::{AnswerBody, RecordKey, RegisterBody, SPEAKS};
+use starling_protocol::message::{AnswerBody, RecordKey, RegisterBody};
 use starling_protocol::{
     BackendCommand, BackendEvent, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now,
     Output, codec,
 };
 
 use super::{Cost, Load};
+use crate::fixtures;
+use crate::trace::shapes::{name, store};
 use starling_world::agenda::Agenda;
 
 const WAY: Span = Span::millis(20);
@@ -80,27 +80,8 @@ struct Mesh {
     error: Option<String>,
 }
 
-fn name(i: usize) -> PeerName {
-    PeerName::new(&format!("c{i:03}")).expect("a short name")
-}
-
-fn store(i: usize) -> StoreId {
-    let mut bytes = [0; 16];
-    bytes[..8].copy_from_slice(&(i as u64 + 1).to_be_bytes());
-    StoreId(bytes)
-}
-
 fn nodes(gpus: u32) -> Vec<NodeCapacity> {
-    vec![NodeCapacity {
-        name: "n".into(),
-        count: gpus.div_ceil(8),
-        gpu_model: Some("A100-80G".into()),
-        gpus: 8,
-        gpu_memory: Bytes::gib(80),
-        cpus: MilliCpu(64_000),
-        memory: Bytes::gib(512),
-        declared: true,
-    }]
+    vec![fixtures::node("A100-80G", 8, gpus.div_ceil(8), 64)]
 }
 
 fn is_contact(message: &Message) -> bool {
@@ -184,27 +165,11 @@ pub fn run(peers: usize, running: usize, rest: u64, seconds: u64) -> Result<Cost
 
 fn config(i: usize, gpus: u32) -> CoreConfig {
     CoreConfig {
-        name: name(i),
-        store: store(i),
-        boot: 1,
-        first_boot: true,
-        replicas: 3,
-        renew_every: Span::secs(5),
-        rho_milli: 10,
-        margin: Span::secs(3),
-        grant_for: Span::secs(5),
-        claims_max: 3,
         jobs_max: 1_000_000,
         rehome_after: Span::secs(86_400),
-        retain: Span::secs(86_400),
         retain_jobs: 1_000_000,
-        nodes: nodes(gpus),
-        schedule: Default::default(),
-        runs_images: false,
-        allowed_tenants: Default::default(),
-        policies: Default::default(),
-        pace: Default::default(),
         seed: i as u64,
+        ..fixtures::config(name(i), store(i), nodes(gpus))
     }
 }
 
@@ -335,39 +300,7 @@ fn spec(n: usize, cluster: &PeerName) -> JobSpec {
 }
 
 fn member(i: usize, gpus: u32, (queue, contact): &Told, heard_at: Instant) -> MemberView {
-    let capacity = CapacityReport {
-        backend: "fake".into(),
-        region: format!("r{}", i % 7),
-        zone: String::new(),
-        labels: BTreeMap::new(),
-        price_milli: 2_000,
-        pue_milli: 1_200,
-        nodes: nodes(gpus),
-        container_runtime: None,
-        terms: Default::default(),
-        nodes_out: Default::default(),
-        slurm: None,
-    };
-    let report = Report {
-        peer: name(i),
-        store: store(i),
-        capacity: Some(capacity),
-        queue: queue.clone(),
-        contact: contact.clone(),
-        health: Some(HealthReport { boot: 1, ..HealthReport::default() }),
-        build: Some(BuildReport::speaking(SPEAKS)),
-        links: Vec::new(),
-        data: None,
-        alerts: None,
-        images: None,
-        heard_at,
-    };
-    MemberView {
-        peer: name(i),
-        store: store(i),
-        witness: false,
-        liveness: Liveness::Alive,
-        draining: false,
-        report: Some(Arc::new(report)),
-    }
+    let capacity = fixtures::capacity(format!("r{}", i % 7), nodes(gpus));
+    let report = fixtures::report(name(i), store(i), capacity, heard_at);
+    fixtures::alive(Report { queue: queue.clone(), contact: contact.clone(), ..report })
 }

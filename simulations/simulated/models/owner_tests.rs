@@ -8,18 +8,15 @@ use starling_core::register::acceptor::{Acceptor, Room};
 use starling_model::record::{Change, ContactChange, contact_id};
 use starling_model::report::{Liveness, MemberView, View};
 use starling_model::{ContactRecord, JobRecord, Placement};
-use starling_protocol::api::{Output, Pace};
+use starling_protocol::api::Output;
 use starling_protocol::message::{
     Ballot, Message, Origin, RecordKey, RegisterAnswer, RegisterBody, RegisterRequest,
 };
 use starling_protocol::value::Value;
 use starling_protocol::{CoreConfig, DiskImage, Input, Now};
 
-use super::models::production::new_job;
-
-fn name(text: &str) -> PeerName {
-    PeerName::new(text).expect("a name")
-}
+use super::fixtures;
+use super::models::production::{name, new_job};
 
 /// Home h1 as a whole peer; h2 and h3 as acceptors; cluster c1 as the test itself.
 struct Homes {
@@ -33,27 +30,12 @@ impl Homes {
     fn new(rho_milli: u64) -> Self {
         let homes = new_job().birth.homes.to_vec();
         let cfg = CoreConfig {
-            name: homes[0].peer.clone(),
-            store: homes[0].store,
-            boot: 1,
-            first_boot: true,
-            replicas: 3,
-            renew_every: Span::secs(5),
             rho_milli,
-            margin: Span::secs(3),
-            grant_for: Span::secs(5),
-            claims_max: 3,
             jobs_max: 10,
             rehome_after: Span::FOREVER,
             retain: Span::FOREVER,
             retain_jobs: 10,
-            nodes: Vec::new(),
-            schedule: Default::default(),
-            runs_images: false,
-            allowed_tenants: Default::default(),
-            policies: Default::default(),
-            pace: Pace::default(),
-            seed: 1,
+            ..fixtures::config(homes[0].peer.clone(), homes[0].store, Vec::new())
         };
         let now = Now { mono: Instant(0), wall: WallTime(0) };
         let (peer, _) = Peer::recover(cfg, &DiskImage::default(), now).expect("an empty disk");

@@ -89,7 +89,7 @@ pub enum ContactStep {
 /// The nonce that a takeover writes; renewals use lower ones.
 pub const HOME_NONCE: u8 = 200;
 
-fn name(text: &str) -> PeerName {
+pub fn name(text: &str) -> PeerName {
     PeerName::new(text).expect("a name")
 }
 

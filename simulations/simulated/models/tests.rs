@@ -1,6 +1,9 @@
 //! The models hold in small bounds, exhaustively; every bug is found; and the small values mean what
 //! production means.
 
+#[allow(dead_code, reason = "shared with the simulations, which use all of it")]
+#[path = "../fixtures.rs"]
+mod fixtures;
 #[path = "mod.rs"]
 mod models;
 mod owner_tests;

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use starling_base::{Instant, PeerName, Span, StoreId};
-use starling_model::report::{CapacityReport, Liveness, MemberView, QueueReport, Report, Terms, View};
+use starling_model::report::{CapacityReport, MemberView, QueueReport, Report, Terms, View};
 use starling_model::spec_input::parse_spec;
 use starling_model::{JobSpec, NodeCapacity, gpu_share};
 use starling_scheduler::books::Books;
 use starling_scheduler::placement::{Ask, Index};
 
 use super::load::Pod;
+use crate::fixtures;
 
 /// A coordinator takes the first offer that arrives, unless another cluster's score is better by more than this.
 pub const TAKE_SLACK: f64 = 0.05;
@@ -52,38 +53,11 @@ impl Coordinator {
 fn member(peer: &PeerName, nodes: &[NodeCapacity]) -> MemberView {
     let capacity = CapacityReport {
         backend: "local".into(),
-        region: "here".into(),
-        zone: String::new(),
-        labels: Default::default(),
         price_milli: 0,
         pue_milli: 1_000,
-        nodes: nodes.to_vec(),
-        container_runtime: None,
         terms: Terms { gpu_sharing: gpu_share::local(nodes), ..Terms::default() },
-        nodes_out: Default::default(),
-        slurm: None,
+        ..fixtures::capacity("here".into(), nodes.to_vec())
     };
-    let (peer, store) = (peer.clone(), StoreId([0; 16]));
-    let report = Report {
-        peer: peer.clone(),
-        store,
-        capacity: Some(capacity),
-        queue: None,
-        contact: None,
-        health: None,
-        build: None,
-        links: Vec::new(),
-        data: None,
-        images: None,
-        alerts: None,
-        heard_at: Instant(0),
-    };
-    MemberView {
-        peer,
-        store,
-        witness: false,
-        liveness: Liveness::Alive,
-        draining: false,
-        report: Some(Arc::new(report)),
-    }
+    let report = fixtures::report(peer.clone(), StoreId([0; 16]), capacity, Instant(0));
+    fixtures::alive(Report { health: None, build: None, ..report })
 }

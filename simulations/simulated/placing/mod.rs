@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use starling_base::units::{Bytes, MilliCpu};
 use starling_base::{Instant, PeerName, StoreId};
-use starling_model::report::{
-    CapacityReport, Inventory, Liveness, MemberView, NodeCapacity, QueueReport, Report, Terms,
-};
+use starling_model::report::{CapacityReport, Inventory, MemberView, NodeCapacity, QueueReport, Report};
 use starling_model::spec_input::parse_spec;
 use starling_model::{JobSpec, Resources};
+
+use crate::fixtures::{self, node};
 
 pub const USAGE: &str =
     "simulate decide [--clusters N] [--nodes N] [--decisions N] [--classes N] [--seed S] [--json]
@@ -64,19 +64,6 @@ impl Args {
     }
 }
 
-fn node(model: &str, gpus: u32, count: u32, cpus: u64) -> NodeCapacity {
-    NodeCapacity {
-        name: "n".into(),
-        count,
-        gpu_model: Some(model.into()),
-        gpus,
-        gpu_memory: Bytes::gib(80),
-        cpus: MilliCpu(cpus * 1_000),
-        memory: Bytes::gib(512),
-        declared: true,
-    }
-}
-
 fn member(name: &str, nodes: Vec<NodeCapacity>, now: Instant) -> MemberView {
     let peer = PeerName::new(name).expect("a plain name");
     let mut total: BTreeMap<String, u32> = BTreeMap::new();
@@ -86,17 +73,8 @@ fn member(name: &str, nodes: Vec<NodeCapacity>, now: Instant) -> MemberView {
     let cpus = nodes.iter().map(|n| n.cpus.0 * u64::from(n.count)).sum();
     let memory = nodes.iter().map(|n| n.memory.0 * u64::from(n.count)).sum();
     let capacity = CapacityReport {
-        backend: "fake".into(),
-        region: format!("r-{name}"),
-        zone: String::new(),
-        labels: BTreeMap::new(),
-        price_milli: 2_000,
-        pue_milli: 1_200,
-        nodes,
         container_runtime: Some("podman".into()),
-        terms: Terms::default(),
-        nodes_out: Default::default(),
-        slurm: None,
+        ..fixtures::capacity(format!("r-{name}"), nodes)
     };
     let queue = QueueReport {
         gpus_free: total.clone(),
@@ -105,28 +83,14 @@ fn member(name: &str, nodes: Vec<NodeCapacity>, now: Instant) -> MemberView {
         memory_free: Bytes(memory),
         ..QueueReport::default()
     };
-    let report = Report {
-        peer: peer.clone(),
-        store: StoreId([0; 16]),
-        capacity: Some(capacity),
+    fixtures::alive(Report {
         queue: Some(queue),
-        contact: None,
         health: None,
         build: None,
-        links: Vec::new(),
         data: Some(Inventory::default()),
         images: Some(Inventory::default()),
-        alerts: None,
-        heard_at: now,
-    };
-    MemberView {
-        peer,
-        store: StoreId([0; 16]),
-        witness: false,
-        liveness: Liveness::Alive,
-        draining: false,
-        report: Some(Arc::new(report)),
-    }
+        ..fixtures::report(peer, StoreId([0; 16]), capacity, now)
+    })
 }
 
 fn edit(member: &mut MemberView, change: impl FnOnce(&mut Report)) {

@@ -7,18 +7,17 @@ use std::sync::Arc;
 use starling_base::units::{Bytes, MilliCpu};
 use starling_base::{Instant, JobId, PeerName, Span, StoreId, WallTime};
 use starling_core::Peer;
-use starling_model::report::{
-    BuildReport, CapacityReport, ContactReport, HealthReport, Liveness, MemberView, QueueReport, View,
-};
+use starling_model::report::{ContactReport, Liveness, MemberView, QueueReport, View};
 use starling_model::spec::JobSpec;
 use starling_model::spec_input::parse_spec;
 use starling_model::{NodeCapacity, Outcome, Report};
-use starling_protocol::api::{AttemptKey, Pace, StopReason};
-use starling_protocol::message::SPEAKS;
+use starling_protocol::api::{AttemptKey, StopReason};
 use starling_protocol::{
     BackendCommand, BackendEvent, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now,
     Output,
 };
+
+use crate::fixtures;
 
 const SYNC: Span = Span::millis(1);
 const VIEW_EVERY: Span = Span::secs(1);
@@ -104,6 +103,10 @@ pub fn name(i: usize) -> PeerName {
     PeerName::new(&format!("c{i}")).expect("a short name")
 }
 
+fn store(i: usize) -> StoreId {
+    StoreId([i as u8 + 1; 16])
+}
+
 fn index(name: &PeerName) -> usize {
     name.as_str()[1..].parse().expect("c and a number")
 }
@@ -111,14 +114,8 @@ fn index(name: &PeerName) -> usize {
 /// `count` nodes alike.
 pub fn nodes(count: u32, gpus: u32, model: &str, cpus: u64) -> NodeCapacity {
     NodeCapacity {
-        name: "n".into(),
-        count,
         gpu_model: (gpus > 0).then(|| model.to_owned()),
-        gpus,
-        gpu_memory: Bytes::gib(80),
-        cpus: MilliCpu(cpus * 1000),
-        memory: Bytes::gib(512),
-        declared: true,
+        ..fixtures::node(model, gpus, count, cpus)
     }
 }
 
@@ -154,27 +151,10 @@ impl Field {
         let mut first = Vec::new();
         for (i, nodes) in clusters.iter().enumerate() {
             let cfg = CoreConfig {
-                name: name(i),
-                store: StoreId([i as u8 + 1; 16]),
-                boot: 1,
-                first_boot: true,
-                replicas: 3,
                 renew_every: timing.renew_every,
-                rho_milli: 10,
-                margin: Span::secs(3),
-                grant_for: Span::secs(5),
                 claims_max: claims,
-                jobs_max: 10_000,
-                rehome_after: Span::secs(600),
-                retain: Span::secs(86_400),
-                retain_jobs: 10_000,
-                nodes: nodes.clone(),
-                schedule: Default::default(),
-                runs_images: false,
-                allowed_tenants: Default::default(),
-                policies: Default::default(),
-                pace: Pace::default(),
                 seed: i as u64 + 1,
+                ..fixtures::config(name(i), store(i), nodes.clone())
             };
             let now = field.time();
             let (core, out) = Peer::recover(cfg, &DiskImage::default(), now).expect("an empty disk");
@@ -360,43 +340,15 @@ impl Field {
                 _ => Liveness::Alive,
             };
             let queue = if i == me { seat.soft.0.clone() } else { seat.lie.clone().or(seat.soft.0.clone()) };
-            let report = Report {
-                peer: name(i),
-                store: StoreId([i as u8 + 1; 16]),
-                capacity: Some(CapacityReport {
-                    backend: "fake".into(),
-                    region: format!("r{i}"),
-                    zone: String::new(),
-                    labels: BTreeMap::new(),
-                    price_milli: 2_000,
-                    pue_milli: 1_200,
-                    nodes: seat.nodes.clone(),
-                    container_runtime: None,
-                    terms: Default::default(),
-                    nodes_out: Default::default(),
-                    slurm: None,
-                }),
-                queue,
-                contact: seat.told.clone(),
-                health: Some(HealthReport { boot: 1, ..HealthReport::default() }),
-                build: Some(BuildReport::speaking(SPEAKS)),
-                links: Vec::new(),
-                data: None,
-                images: None,
-                alerts: None,
-                heard_at: seat.heard,
+            let capacity = fixtures::capacity(format!("r{i}"), seat.nodes.clone());
+            let report = fixtures::report(name(i), store(i), capacity, seat.heard);
+            let member = MemberView {
+                witness: seat.nodes.is_empty(),
+                liveness,
+                draining: seat.draining,
+                ..fixtures::alive(Report { queue, contact: seat.told.clone(), ..report })
             };
-            view.members.insert(
-                name(i),
-                MemberView {
-                    peer: name(i),
-                    store: StoreId([i as u8 + 1; 16]),
-                    witness: seat.nodes.is_empty(),
-                    liveness,
-                    draining: seat.draining,
-                    report: Some(Arc::new(report)),
-                },
-            );
+            view.members.insert(name(i), member);
         }
         view
     }

@@ -25,6 +25,7 @@ use super::load::Trace;
 use super::result::Times;
 use super::rivals::VIEW_EVERY;
 use super::{Net, shapes};
+use crate::fixtures;
 use starling_world::agenda::Agenda;
 
 /// A batch of writes is on disk after this.
@@ -182,25 +183,13 @@ impl Sim<'_> {
 
     fn boot(&self, i: usize, seed: u64) -> Result<(Peer, Vec<Output>), String> {
         let cfg = CoreConfig {
-            name: shapes::name(i),
-            store: shapes::store(i),
-            boot: 1,
-            first_boot: true,
             replicas: self.setting.replicas,
             renew_every: Span::secs(3_600),
-            rho_milli: 10,
-            margin: Span::secs(3),
-            grant_for: Span::secs(5),
             claims_max: self.setting.claims,
             jobs_max: 1_000_000,
             rehome_after: Span::secs(86_400),
             retain: Span::secs(3_600),
             retain_jobs: 100_000,
-            nodes: shapes::nodes(&self.trace.sites[i]),
-            schedule: Default::default(),
-            runs_images: false,
-            allowed_tenants: Default::default(),
-            policies: Default::default(),
             pace: Pace {
                 claim_every_max: Span::secs(3_600),
                 claim_for: Span::secs(3 * 3_600),
@@ -212,6 +201,7 @@ impl Sim<'_> {
                 idle_every_max: Span::secs(6 * 3_600),
             },
             seed,
+            ..fixtures::config(shapes::name(i), shapes::store(i), shapes::nodes(&self.trace.sites[i]))
         };
         // Queued allocations depend on the periodic work, so it has its real pace.
         let cfg = if self.busy.is_empty() { cfg } else { CoreConfig { pace: Pace::default(), ..cfg } };

@@ -10,7 +10,7 @@ pub mod mesh;
 mod picture;
 pub mod result;
 pub mod rivals;
-mod shapes;
+pub mod shapes;
 #[cfg(test)]
 mod tests;
 mod whole;

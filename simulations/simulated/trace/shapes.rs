@@ -1,20 +1,15 @@
 //! Clusters and jobs of a trace in the product's own words.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use starling_base::units::{Bytes, MilliCpu};
 use starling_base::{Instant, PeerName, Span, StoreId};
-use starling_model::report::{
-    BuildReport, CapacityReport, ContactReport, HealthReport, Liveness, MemberView, QueueReport,
-};
+use starling_model::report::{ContactReport, MemberView, QueueReport};
 use starling_model::spec::JobSpec;
 use starling_model::spec_input::parse_spec;
 use starling_model::{NodeCapacity, Report, Resources};
-use starling_protocol::message::SPEAKS;
 use starling_scheduler::schedule::{Request, Scheduler};
 
 use super::load::{Job, Site};
+use crate::fixtures;
 
 pub const MODEL: &str = "A100-80G";
 /// Nobody is cut off in a trace: the grace is only not to be in the way.
@@ -31,16 +26,7 @@ pub fn store(i: usize) -> StoreId {
 }
 
 pub fn nodes(site: &Site) -> Vec<NodeCapacity> {
-    vec![NodeCapacity {
-        name: "n".into(),
-        count: site.nodes,
-        gpu_model: Some(MODEL.into()),
-        gpus: site.gpus,
-        gpu_memory: Bytes::gib(80),
-        cpus: MilliCpu(u64::from(site.gpus) * 8_000),
-        memory: Bytes::gib(512),
-        declared: true,
-    }]
+    vec![fixtures::node(MODEL, site.gpus, site.nodes, u64::from(site.gpus) * 8)]
 }
 
 pub fn need(job: &Job) -> Resources {
@@ -79,38 +65,6 @@ pub fn member(
     contact: Option<ContactReport>,
     heard_at: Instant,
 ) -> MemberView {
-    let report = Report {
-        peer: name(i),
-        store: store(i),
-        capacity: Some(CapacityReport {
-            backend: "fake".into(),
-            region: format!("r{i}"),
-            zone: String::new(),
-            labels: BTreeMap::new(),
-            price_milli: 2_000,
-            pue_milli: 1_200,
-            nodes: nodes(site),
-            container_runtime: None,
-            terms: Default::default(),
-            nodes_out: Default::default(),
-            slurm: None,
-        }),
-        queue,
-        contact,
-        health: Some(HealthReport { boot: 1, ..HealthReport::default() }),
-        build: Some(BuildReport::speaking(SPEAKS)),
-        links: Vec::new(),
-        data: None,
-        images: None,
-        alerts: None,
-        heard_at,
-    };
-    MemberView {
-        peer: name(i),
-        store: store(i),
-        witness: false,
-        liveness: Liveness::Alive,
-        draining: false,
-        report: Some(Arc::new(report)),
-    }
+    let capacity = fixtures::capacity(format!("r{i}"), nodes(site));
+    fixtures::alive(Report { queue, contact, ..fixtures::report(name(i), store(i), capacity, heard_at) })
 }
