@@ -2,6 +2,7 @@
 
 use starling_model::spec::{JobSpec, Run};
 
+use super::tests::refused;
 use super::*;
 use serde_json::json;
 
@@ -11,13 +12,6 @@ fn made(text: &str) -> (JobSpec, Vec<String>) {
             let spec = job_before_upload(brought.document.to_string().as_bytes()).expect("a job").spec;
             (spec, brought.notes.iter().map(ToString::to_string).collect())
         }
-        other => panic!("{text}\n{other:#?}"),
-    }
-}
-
-fn refused(text: &str) -> Vec<String> {
-    match bring(text.as_bytes(), "/home/u") {
-        Some(Err(refused)) => refused.lines.iter().map(ToString::to_string).collect(),
         other => panic!("{text}\n{other:#?}"),
     }
 }

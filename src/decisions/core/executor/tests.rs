@@ -58,16 +58,7 @@ fn peer() -> (Peer, AttemptKey, Birth) {
 }
 
 fn second_claim(birth: Birth) -> Claim {
-    Claim {
-        birth,
-        epoch: Epoch(2),
-        nodes: 1,
-        resources: Resources::default(),
-        priority: 50,
-        image: false,
-        max_runtime: None,
-        gpu_share: None,
-    }
+    Claim { epoch: Epoch(2), ..crate::tests::mesh::claim(birth, Resources::default()) }
 }
 
 #[test]

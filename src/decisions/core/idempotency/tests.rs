@@ -88,8 +88,7 @@ fn the_peer_that_was_asked_first_may_be_dead() {
     kill(&mut mesh, "a");
     assert_eq!(submit(&mut mesh, "b", "k"), (job, true));
     // And the one that is asked now may have started anew, with its disk.
-    mesh.start("c");
-    mesh.views();
+    mesh.restart(&["c"]);
     mesh.run(Span::secs(7));
     assert_eq!(submit(&mut mesh, "c", "k"), (job, true));
     // With one of three dead a new key is a new job, whether that is known yet or not.
@@ -329,8 +328,7 @@ fn a_new_disk_does_not_speak_for_the_old_one_while_another_home_is_silent() {
         mesh.drop = |_, _, _| false;
         mesh.replace_disk("b", "fresh");
         // What the third home has seen of it is on its disk.
-        mesh.start("c");
-        mesh.views();
+        mesh.restart(&["c"]);
         mesh.run(Span::secs(70));
         let told = mesh.ask(asked, request("k"));
         assert!(matches!(told, ClientResponse::Error(ClientError::KeyUndecided(_))), "at {asked}: {told:?}");

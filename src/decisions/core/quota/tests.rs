@@ -221,8 +221,7 @@ fn a_restart_spends_no_more_than_before() {
     solo.submit(FOUR);
     solo.submit(FOUR);
     solo.pass(2);
-    solo.mesh.start("a");
-    solo.mesh.views();
+    solo.mesh.restart(&["a"]);
     let running = solo.running.clone();
     solo.give(Input::Backend(BackendEvent::Adopted { running }));
     solo.pass(30);

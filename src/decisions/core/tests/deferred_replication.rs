@@ -82,8 +82,7 @@ fn a_job_outlives_the_disk_of_the_peer_that_had_yet_to_tell_of_it() {
 fn a_home_that_was_never_told_gets_its_copy() {
     let mut mesh = Mesh::new(&ALL, 3);
     let jobs: Vec<JobId> = (0..12).map(|_| mesh.submit("a")).collect();
-    mesh.start("a");
-    mesh.views();
+    mesh.restart(&["a"]);
     mesh.run(Span::secs(5));
     assert!(jobs.iter().all(|job| holders(&mesh, *job).len() == 2));
     mesh.run(Span::secs(55));
@@ -125,8 +124,7 @@ fn the_owner_of_a_held_job_hears_of_its_release_at_once() {
 fn an_owner_that_was_never_told_of_a_held_job_gets_its_copy() {
     let mut mesh = Mesh::new(&ALL, 3);
     let jobs = held_past_their_owner(&mut mesh);
-    mesh.start("a");
-    mesh.views();
+    mesh.restart(&["a"]);
     mesh.run(Span::secs(60));
     assert!(jobs.iter().all(|job| holders(&mesh, *job) == ALL));
 }

@@ -20,8 +20,7 @@ fn mesh_that_retains(seconds: u64) -> Mesh {
 }
 
 fn restart(mesh: &mut Mesh) {
-    mesh.start("a");
-    mesh.views();
+    mesh.restart(&["a"]);
     mesh.run(Span::secs(6));
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use starling_base::{Bytes, Instant, JobId, MilliCpu, PeerName, Span, StoreId, WallTime};
+use starling_base::{Bytes, Epoch, Instant, JobId, MilliCpu, PeerName, Span, StoreId, WallTime};
+use starling_model::record::Birth;
 use starling_model::report::{
     BuildReport, HealthReport, LinkSample, Liveness, MemberView, NodeCapacity, Report, View,
 };
-use starling_model::{JobRecord, JobState};
+use starling_model::{JobRecord, JobState, Resources};
 use starling_protocol::api::*;
 use starling_protocol::message::*;
 use starling_protocol::{Input, Message};
@@ -75,6 +76,20 @@ pub(crate) fn node(gpus: u32) -> NodeCapacity {
         cpus: MilliCpu(64_000),
         memory: Bytes::gib(256),
         declared: true,
+    }
+}
+
+/// A first attempt's request for one node, at the usual priority.
+pub(crate) fn claim(birth: Birth, resources: Resources) -> Claim {
+    Claim {
+        birth,
+        epoch: Epoch(1),
+        nodes: 1,
+        resources,
+        priority: 50,
+        image: false,
+        max_runtime: None,
+        gpu_share: None,
     }
 }
 
@@ -151,6 +166,14 @@ impl Mesh {
             Peer::recover(cfg, self.disks.entry(peer.clone()).or_default(), now).expect("its disk");
         self.peers.insert(peer.clone(), core);
         self.take(&peer, out);
+    }
+
+    /// These start anew from their disks, and then all have a view.
+    pub(crate) fn restart(&mut self, peers: &[&str]) {
+        for peer in peers {
+            self.start(peer);
+        }
+        self.views();
     }
 
     pub(crate) fn peer(&mut self, peer: &str) -> &mut Peer {

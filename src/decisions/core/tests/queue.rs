@@ -16,6 +16,7 @@ use starling_protocol::api::*;
 use starling_protocol::message::*;
 use starling_protocol::{Input, Message};
 
+use super::mesh::claim;
 use crate::Peer;
 use crate::testing::{config, name, spec};
 
@@ -603,16 +604,8 @@ fn a_claim_of_a_stale_owner_is_passed_over() {
     let waits = mesh.submit("a", job(2, 50));
     mesh.run(Span::secs(3));
     let record = mesh.get("a", waits);
-    let claim = Claim {
-        birth: record.birth.clone(),
-        epoch: record.epoch.next().next(),
-        nodes: 1,
-        resources: record.spec.resources.clone(),
-        priority: 50,
-        image: false,
-        max_runtime: None,
-        gpu_share: None,
-    };
+    let first = claim(record.birth.clone(), record.spec.resources.clone());
+    let claim = Claim { epoch: record.epoch.next().next(), ..first };
     let newer = Message::Claim(Box::new(claim.clone()));
     mesh.input(&name("b"), Input::Message { from: name("a"), message: newer });
     let stale = Claim { epoch: record.epoch.next(), priority: 99, ..claim };

@@ -12,6 +12,7 @@ use starling_protocol::message::*;
 use starling_protocol::{Input, Message};
 
 use super::mesh::{Mesh, store};
+use super::retention::days;
 use crate::register::proposer::Task;
 use crate::testing::{name, spec};
 
@@ -137,8 +138,7 @@ fn replicas_raised_to_five_bear_the_loss_of_two_homes_of_birth() {
     assert_eq!(born.homes().len(), 3);
     mesh.replicas = 5;
     for peer in FIVE {
-        mesh.start(peer);
-        mesh.views();
+        mesh.restart(&[peer]);
         mesh.run(Span::secs(3));
     }
     let record = mesh.get("a", job).expect("there");
@@ -269,10 +269,7 @@ fn a_stranger_to_a_record_cannot_end_its_generation() {
 fn a_record_kept_long_enough_is_forgotten_by_all_and_stays_forgotten() {
     let mut mesh = Mesh::new(FIVE, 3);
     mesh.retain = Span::secs(100);
-    for n in FIVE {
-        mesh.start(n);
-    }
-    mesh.views();
+    mesh.restart(FIVE);
     let (job, live) = (mesh.submit("a"), mesh.submit("b"));
     let late: Vec<_> = mesh
         .sent
@@ -303,16 +300,25 @@ fn a_record_kept_long_enough_is_forgotten_by_all_and_stays_forgotten() {
     mesh.run(Span::secs(5));
     assert_eq!((holds(&mesh), mesh.get("d", job)), (0, Err(ClientError::NoSuchJob(job))));
     // The same after a restart of everybody: the tombstones are on disk.
-    for n in FIVE {
-        mesh.start(n);
-    }
-    mesh.views();
+    mesh.restart(FIVE);
     for (from, to, message) in late {
         mesh.input(&to, Input::Message { from, message });
     }
     mesh.settle();
     assert_eq!(holds(&mesh), 0);
     assert_eq!(mesh.get("e", live).expect("alive").state, JobState::Pending);
+}
+
+/// The others forget the job while c is away, and b loses its disk. Then c comes back.
+fn forgets_when_it_is_back(mut mesh: Mesh, job: JobId) {
+    mesh.now = mesh.now + mesh.retain;
+    mesh.run(Span::secs(30));
+    assert_eq!(["a", "b", "c", "d"].map(|peer| mesh.held(peer)), [0, 0, 1, 0]);
+    mesh.replace_disk("b", "fresh");
+    mesh.drop = |_, _, _| false;
+    mesh.set("c", |m| m.liveness = Liveness::Alive);
+    mesh.run(Span::secs(60));
+    assert_eq!((mesh.held("c"), mesh.get("d", job)), (0, Err(ClientError::NoSuchJob(job))));
 }
 
 /// Found by the simulation, in two seeds of 60,000: the record was listed at one home, and readable nowhere, for ever.
@@ -331,14 +337,7 @@ fn a_home_that_holds_the_seal_of_a_forgotten_record_forgets_it_too() {
     mesh.set("c", |m| m.liveness = Liveness::Lost);
     mesh.run(Span::secs(70));
     assert!(mesh.peers[&name("c")].acceptor.job(&job).is_some_and(|record| record.sealed.is_some()));
-    mesh.now = mesh.now + mesh.retain;
-    mesh.run(Span::secs(30));
-    assert_eq!(["a", "b", "c", "d"].map(|peer| mesh.held(peer)), [0, 0, 1, 0]);
-    mesh.replace_disk("b", "fresh");
-    mesh.drop = |_, _, _| false;
-    mesh.set("c", |m| m.liveness = Liveness::Alive);
-    mesh.run(Span::secs(60));
-    assert_eq!((mesh.held("c"), mesh.get("d", job)), (0, Err(ClientError::NoSuchJob(job))));
+    forgets_when_it_is_back(mesh, job);
 }
 
 /// Found by the simulation: an old home listed as running, for ever, what had ended and was forgotten elsewhere.
@@ -352,14 +351,7 @@ fn a_home_that_missed_the_end_of_a_forgotten_record_forgets_it_too() {
     mesh.set("c", |m| m.liveness = Liveness::Lost);
     mesh.run(Span::secs(70));
     mesh.end("a", job);
-    mesh.now = mesh.now + mesh.retain;
-    mesh.run(Span::secs(30));
-    assert_eq!(["a", "b", "c", "d"].map(|peer| mesh.held(peer)), [0, 0, 1, 0]);
-    mesh.replace_disk("b", "fresh");
-    mesh.drop = |_, _, _| false;
-    mesh.set("c", |m| m.liveness = Liveness::Alive);
-    mesh.run(Span::secs(60));
-    assert_eq!((mesh.held("c"), mesh.get("d", job)), (0, Err(ClientError::NoSuchJob(job))));
+    forgets_when_it_is_back(mesh, job);
 }
 
 /// Its own read was due only after more than the record's age, so never: it counted on questions that nobody was left to ask.
@@ -411,8 +403,7 @@ fn a_step_of_most_clocks_makes_nobody_forget_also_over_a_restart() {
     for _ in 0..2 {
         mesh.run(Span::secs(120));
         assert_eq!(mesh.get("a", job).expect("kept").state, JobState::Cancelled);
-        all.iter().for_each(|peer| mesh.start(peer));
-        mesh.views();
+        mesh.restart(&all);
     }
     // Two days of the step are believed on each day.
     mesh.now = mesh.now + days(16);
@@ -429,17 +420,12 @@ fn keeping_a_month(names: &[&str]) -> Mesh {
     mesh
 }
 
-fn days(n: u64) -> Span {
-    Span::secs(n * 86_400)
-}
-
 #[test]
 fn a_step_and_a_restart_before_any_job_has_ended_make_nobody_forget() {
     let mut mesh = keeping_a_month(&["a", "b", "c"]);
     for peer in ["b", "c"] {
         mesh.ahead.insert(name(peer), days(40));
-        mesh.start(peer);
-        mesh.views();
+        mesh.restart(&[peer]);
     }
     let job = mesh.submit("a");
     mesh.end("a", job);
@@ -454,8 +440,7 @@ fn a_home_that_was_stopped_for_days_is_not_asked_to_forget_every_second() {
     mesh.end("a", job);
     mesh.peers.remove(&name("b"));
     mesh.now = mesh.now + days(31);
-    mesh.start("b");
-    mesh.views();
+    mesh.restart(&["b"]);
     mesh.sent.clear();
     mesh.run(Span::secs(300));
     let forget = |m: &Message| matches!(m, Message::Register(r) if r.body == RegisterBody::Forget);
@@ -581,8 +566,7 @@ fn a_contact_that_was_never_renewed_is_as_old_as_the_start() {
     let mut mesh = Mesh::new(&["a", "b", "c"], 3);
     mesh.run(Span::secs(10));
     mesh.drop = |_, _, m| matches!(m, Message::Register(_));
-    mesh.start("a");
-    mesh.views();
+    mesh.restart(&["a"]);
     mesh.run(Span::secs(20));
     let ClientResponse::Inspect(report) = mesh.ask("a", ClientRequest::Inspect(Look::default())) else {
         panic!("a report")
@@ -715,8 +699,7 @@ fn a_restored_job_keeps_its_id_and_gets_replicas_and_a_new_retention() {
     let mut new = Mesh::new(&["x", "y", "z"], 3);
     let retain = Span::secs(100);
     new.retain = retain;
-    ["x", "y", "z"].into_iter().for_each(|peer| new.start(peer));
-    new.views();
+    new.restart(&["x", "y", "z"]);
     new.run(retain.scale(2, 1));
     let (view, at) = (new.peer("x").view.clone(), new.time().wall);
     let home = view.members.values().next().expect("a member").home();

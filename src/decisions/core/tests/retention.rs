@@ -21,7 +21,7 @@ use crate::testing::{name, spec};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
-fn days(n: u64) -> Span {
+pub(super) fn days(n: u64) -> Span {
     Span::secs(n * 86_400)
 }
 
@@ -190,8 +190,7 @@ fn a_clock_that_is_far_ahead_is_believed_only_after_a_day_of_running_with_it() {
     let mut mesh = Mesh::retaining(&["a"], days(30));
     let job = mesh.ended("vision", 1, true);
     let run_for_hours = |mesh: &mut Mesh, hours: u64| {
-        mesh.start("a");
-        mesh.views();
+        mesh.restart(&["a"]);
         mesh.run(Span::secs(75));
         mesh.now = mesh.now + Span::secs(hours * 3_600);
         mesh.run(Span::secs(5));

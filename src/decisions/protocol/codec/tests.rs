@@ -21,6 +21,19 @@ fn birth() -> Birth {
     Birth { tenant: "t".into(), minter: peer("a"), sequence: 300, homes: homes.try_into().expect("one") }
 }
 
+fn claim() -> Claim {
+    Claim {
+        birth: birth(),
+        epoch: Epoch(1),
+        nodes: 2,
+        resources: starling_model::Resources::default(),
+        priority: 50,
+        image: false,
+        max_runtime: Some(Span::secs(1)),
+        gpu_share: None,
+    }
+}
+
 fn messages() -> Vec<Message> {
     let ballot = Ballot { round: 7, proposer: "a".into(), boot: 2 };
     let key = RecordKey::Job(JobId([9; 20]));
@@ -48,16 +61,7 @@ fn messages() -> Vec<Message> {
         answer(AnswerBody::Refused { why: "full".into() }),
         Message::Locate { job: JobId([9; 20]) },
         Message::Located { job: JobId([9; 20]), birth: None },
-        Message::Claim(Box::new(Claim {
-            birth: birth(),
-            epoch: Epoch(1),
-            nodes: 2,
-            resources: starling_model::Resources::default(),
-            priority: 50,
-            image: false,
-            max_runtime: Some(Span::secs(1)),
-            gpu_share: None,
-        })),
+        Message::Claim(Box::new(claim())),
         Message::Withdraw { job: JobId([9; 20]), epoch: Epoch(1) },
         Message::Grant {
             job: JobId([9; 20]),
@@ -71,16 +75,7 @@ fn messages() -> Vec<Message> {
         Message::ClaimState { job: JobId([9; 20]), epoch: Epoch(1), ahead: 3, refused: None },
         Message::Look { birth: birth() },
         Message::ClaimWith {
-            claim: Box::new(Claim {
-                birth: birth(),
-                epoch: Epoch(1),
-                nodes: 2,
-                resources: starling_model::Resources::default(),
-                priority: 50,
-                image: false,
-                max_runtime: Some(Span::secs(1)),
-                gpu_share: None,
-            }),
+            claim: Box::new(claim()),
             terms: Terms {
                 preemptible: true,
                 token: false,

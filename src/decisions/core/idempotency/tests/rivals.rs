@@ -87,8 +87,7 @@ fn a_refusal_outlives_the_job_that_caused_it_until_the_refused_one_is_seen_chose
     mesh.drop = |_, to, message| to == "a" && !matches!(message, Message::Answer(_) | Message::Disk(_));
     mesh.run(Span::secs(3));
     assert_eq!(held(&mesh), []);
-    mesh.start("a");
-    mesh.views();
+    mesh.restart(&["a"]);
     mesh.run(Span::secs(7));
     mesh.input(&a, Input::Message { from, message });
     assert_eq!(held(&mesh), []);
@@ -152,10 +151,7 @@ fn a_chosen_job_passes_a_promise_once_a_disk_is_lost_but_not_beside_that_disks_l
 fn promises_outlive_a_restart_keep_a_lower_job_out_and_let_the_next_try_in() {
     let (mut mesh, alone) = a_holds_one_alone();
     promises_for_nothing(&mut mesh, "b");
-    for peer in ["b", "c"] {
-        mesh.start(peer);
-    }
-    mesh.views();
+    mesh.restart(&["b", "c"]);
     mesh.run(Span::secs(60));
     assert_eq!(all_held(&mesh), BTreeSet::new());
     let (job, existed) = submit(&mut mesh, "a", "k");

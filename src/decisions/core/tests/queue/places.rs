@@ -52,16 +52,7 @@ fn who_is_no_longer_found_has_no_old_place() {
     for sequence in 10_000..11_001 {
         let homes = starling_base::BoundedVec::try_from(vec![home.clone()]).expect("one");
         let birth = starling_model::record::Birth { tenant: "t".into(), minter: name("a"), sequence, homes };
-        let claim = Claim {
-            birth,
-            epoch: starling_base::Epoch(1),
-            nodes: 1,
-            resources: job(8, 90).resources,
-            priority: 90,
-            image: false,
-            max_runtime: hour,
-            gpu_share: None,
-        };
+        let claim = Claim { priority: 90, max_runtime: hour, ..claim(birth, job(8, 90).resources) };
         let message = Message::ClaimWith { claim: Box::new(claim), terms: Terms::default() };
         let now = mesh.time();
         let site = mesh.sites.get_mut(&name("a")).expect("a");

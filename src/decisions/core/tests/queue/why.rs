@@ -163,16 +163,7 @@ fn reasons_are_told_of_those_that_wait() {
         let homes = starling_base::BoundedVec::try_from(vec![home.clone()]).expect("one");
         let birth = starling_model::record::Birth { tenant: "t".into(), minter: name("a"), sequence, homes };
         let spec = at_b(u32::from(sequence == 0) * 8);
-        let claim = Claim {
-            birth,
-            epoch: starling_base::Epoch(1),
-            nodes: 1,
-            resources: spec.resources,
-            priority: 50,
-            image: false,
-            max_runtime: None,
-            gpu_share: None,
-        };
+        let claim = claim(birth, spec.resources);
         let message = Message::ClaimWith { claim: Box::new(claim), terms: Terms::default() };
         core.core.step(now, Input::Message { from: name("a"), message });
     }
