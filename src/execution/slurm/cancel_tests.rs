@@ -15,8 +15,7 @@ fn our_own_cancel_is_not_taken_for_somebodys() {
 #[test]
 fn a_cancel_that_failed_is_asked_for_again() {
     let desk = Desk::new();
-    desk.submitted(1);
-    assert!(desk.keeper.dir(key(1)).take_token().expect("takes"), "it runs");
+    desk.running(1);
     desk.keeper.command(BackendCommand::Stop { key: key(1), notice: Span::ZERO, reason: StopReason::Cancel });
     if let Some((_, at)) = lock(&desk.keeper.live).get_mut(&key(1)).and_then(|l| l.hold.stop.as_mut()) {
         *at = Instant(0);

@@ -3,6 +3,7 @@
 use starling_backend::conformance::{key, script, start};
 use starling_base::{PeerName, WallTime};
 use starling_protocol::api::StopReason;
+use starling_supervisor::files::AttemptDir;
 use starling_supervisor::guard::BY_SCHEDULER;
 
 use super::ends::{gang_outcome, why_ended};
@@ -41,6 +42,13 @@ impl Desk {
         self.begin(n, Some(Span::millis(1)));
         self.keeper.submitted(key(n), Ok(100 + u64::from(n)));
         self.age(n);
+    }
+    /// Submits attempt `n`, and takes its token as its guard would.
+    fn running(&self, n: u8) -> AttemptDir {
+        self.submitted(n);
+        let dir = self.keeper.dir(key(n));
+        assert!(dir.take_token().expect("takes"), "it runs");
+        dir
     }
     fn begin(&self, n: u8, grace: Option<Span>) {
         let mut spec = script("true");
@@ -115,8 +123,7 @@ fn job(n: u8, state: NativeState) -> NativeJob {
 #[test]
 fn an_empty_list_ends_nothing() {
     let desk = Desk::new();
-    desk.submitted(1);
-    assert!(desk.keeper.dir(key(1)).take_token().expect("takes"), "it runs");
+    desk.running(1);
     desk.list(&[]);
     assert!(desk.keeper.out.take_acts().is_empty(), "one list says nothing");
     desk.list(&[]);
@@ -193,8 +200,7 @@ fn slurms_ends_are_told_apart() {
         ),
     ] {
         let desk = Desk::new();
-        desk.submitted(n);
-        assert!(desk.keeper.dir(key(n)).take_token().expect("takes"));
+        desk.running(n);
         desk.list(&[job(n, NativeState::Active)]);
         assert_eq!(desk.ended(), None);
         desk.list(&[job(n, state)]);
@@ -206,17 +212,13 @@ fn slurms_ends_are_told_apart() {
 #[test]
 fn the_guards_word_comes_before_slurms_and_slurm_says_why_it_ended_one() {
     let desk = Desk::new();
-    desk.submitted(1);
-    let dir = desk.keeper.dir(key(1));
-    assert!(dir.take_token().expect("takes"));
+    let dir = desk.running(1);
     let ended = |outcome| Ended { outcome, started_at: None, at: WallTime(1), output_lost: 0 };
     dir.write_ended(&ended(Outcome::Exited(3))).expect("writes");
     desk.list(&[job(1, NativeState::Cancelled)]);
     assert_eq!(desk.ended(), Some(Outcome::Exited(3)));
 
-    desk.submitted(2);
-    let dir = desk.keeper.dir(key(2));
-    assert!(dir.take_token().expect("takes"));
+    let dir = desk.running(2);
     dir.write_ended(&ended(Outcome::Stopped(BY_SCHEDULER.into()))).expect("writes");
     desk.list(&[job(2, NativeState::Active)]);
     assert_eq!(desk.ended(), None, "why is not known yet");
@@ -241,9 +243,7 @@ fn a_requeue_that_the_guard_heard_is_told_as_one_at_once() {
         (NativeState::Failed, 0, Some(&word), Vec::new()),
     ] {
         let desk = Desk::new();
-        desk.submitted(1);
-        let dir = desk.keeper.dir(key(1));
-        assert!(dir.take_token().expect("takes"));
+        let dir = desk.running(1);
         desk.list(&[job(1, NativeState::Active)]);
         let ended = Ended { outcome: word.clone(), started_at: None, at: WallTime(1), output_lost: 0 };
         dir.write_ended(&ended).expect("writes");
@@ -373,9 +373,7 @@ fn a_lease_is_as_old_as_the_older_of_two_contacts() {
 fn where_it_ran_is_told_with_an_end_whose_start_was_not_heard() {
     for over_the_line in [true, false] {
         let desk = Desk::new();
-        desk.submitted(1);
-        let dir = desk.keeper.dir(key(1));
-        assert!(dir.take_token().expect("takes"));
+        let dir = desk.running(1);
         dir.write_started(&started("n7")).expect("writes");
         if over_the_line {
             desk.keeper.guard_ended(key(1), "", ended(Outcome::Exited(0)));

@@ -5,9 +5,7 @@ use super::*;
 #[test]
 fn where_it_ran_is_told_with_an_end_that_came_while_the_peer_was_away() {
     let desk = Desk::new();
-    desk.submitted(1);
-    let dir = desk.keeper.dir(key(1));
-    assert!(dir.take_token().expect("takes"));
+    let dir = desk.running(1);
     dir.write_started(&started("n[1-2]")).expect("writes");
     dir.write_ended(&ended(Outcome::Exited(0))).expect("writes");
     let desk = desk.again();

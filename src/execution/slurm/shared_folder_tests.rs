@@ -45,9 +45,7 @@ fn a_lost_node_decides_for_its_gang_and_the_other_results_stay() {
 #[test]
 fn a_guard_that_fails_after_it_took_the_token_is_quoted() {
     let desk = Desk::new();
-    desk.submitted(1);
-    let dir = desk.keeper.dir(key(1));
-    assert!(dir.take_token().expect("takes"));
+    let dir = desk.running(1);
     fs::write(dir.file("slurm.out"), "starling guard: Input/output error\n").expect("writes");
     desk.list(&[job(1, NativeState::Failed)]);
     assert!(matches!(desk.ended(), Some(Outcome::Stopped(why)) if why.ends_with("Input/output error")));
