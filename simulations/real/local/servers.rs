@@ -112,6 +112,30 @@ fn the_result_has_the_shards_that_only_one_node_restored() {
 }
 
 #[test]
+fn a_gang_commits_without_waiting_while_its_peer_is_away() {
+    let mut lab = Servers::start(1, "");
+    let (state, laptop) = (lab.peer.state.clone(), lab.folder.path());
+    let run = format!(
+        "set -e; test -e saves/$RANK && echo $RANK has $(cat saves/$RANK) && exit; mkdir saves; echo $RANK waits
+        until [ -e {0}/go ]; do sleep 0.1; done
+        for step in 1 2 3 4 5 6; do echo $step >saves/$RANK; $STARLING_BIN checkpoint commit; done
+        touch {0}/done$RANK; $STARLING_BIN checkpoint commit --wait; exit 3",
+        laptop.display()
+    );
+    let spec = json!({ "workdir": ".", "nodes": 2, "retries": 1, "checkpoint": "./saves", "run": run });
+    let id = submit_file(&laptop.join("gang"), &state, "job.yaml", &spec.to_string());
+    ["0 waits", "1 waits"].iter().for_each(|line| _ = said(&state, &id, line));
+    lab.peer.kill();
+    fs::write(laptop.join("go"), "").expect("written");
+    for mark in ["done0", "done1"] {
+        until(mark, || fs::metadata(laptop.join(mark)).map_err(|e| e.to_string()));
+    }
+    lab.peer.again();
+    succeeded(&state, &id);
+    ["0 has 6", "1 has 6"].iter().for_each(|line| _ = said(&state, &id, line));
+}
+
+#[test]
 fn a_dataset_is_copied_once_and_only_to_the_machine_that_reads_it() {
     let lab = Servers::start(2, "");
     let (state, data) = (&lab.peer.state, lab.folder.path().join("data"));

@@ -14,6 +14,8 @@ use crate::{CLAIMED, LAST_COMMIT, PROGRESS, Progress, SEQUENCE, SPOOL, Spool};
 
 /// How many committed snapshots wait in the spool. If the job commits faster than they are stored, the oldest go.
 const COMMITS_WAITING_MAX: usize = 2;
+/// Whether the last report to the peer has failed.
+const PEER_IS_ABSENT: &str = "peer-is-absent";
 /// Keeps the progress within the shortest limit that file systems put on a link's target.
 const PROBLEM_BYTES_MAX: usize = 400;
 
@@ -114,10 +116,11 @@ fn list(folder: &Dir) -> io::Result<Vec<(u64, Taken)>> {
     Ok(found)
 }
 
-/// With `lockstep` no commit may be dropped, so the spool is bounded by waiting for room.
+/// With `lockstep`, ranks that drop different commits might never send the same one, so they wait for room instead.
+/// While the peer is absent nothing is sent, and all of them keep the same newest ones.
 pub(crate) fn wait_for_room(spool: &Dir, patience: Span) -> io::Result<()> {
     let until = clock::now() + patience;
-    while list(spool)?.len() >= COMMITS_WAITING_MAX {
+    while list(spool)?.len() >= COMMITS_WAITING_MAX && spool.get(PEER_IS_ABSENT) != Some(true) {
         if clock::now() >= until {
             return Err(io::Error::other(format!("earlier snapshots were not sent within {patience}")));
         }
@@ -223,6 +226,11 @@ impl Spool {
             stuck.why = words(&stuck.why, PROBLEM_BYTES_MAX / 2);
         }
         self.open(SPOOL)?.set(PROGRESS, &progress)
+    }
+
+    /// Tells the job's commits whether it is any use to wait for the peer.
+    pub fn note_absence(&self, is_absent: bool) -> io::Result<()> {
+        self.open(SPOOL)?.set(PEER_IS_ABSENT, &is_absent)
     }
 
     /// What was last published.

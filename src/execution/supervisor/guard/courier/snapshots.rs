@@ -33,6 +33,7 @@ impl Courier {
     /// Reports until the attempt is over. This also tells the peer that the pod is alive during a long scan.
     pub(super) fn report_regularly(&self) {
         let (mut due, mut ballot, mut voted_at) = (clock::now(), None, Instant(0));
+        let mut noted_absence = None;
         while !self.milestones.forgotten.is_cancelled() {
             let last_commit = self.last_commit();
             let awaited = {
@@ -46,7 +47,12 @@ impl Courier {
             // The gang may be paused while it waits for a tally, and one vote is soon followed by the next.
             let soon = clock::now().since(voted_at).scale(1, 10).clamp(VOTE_EVERY, REPORT_EVERY);
             if awaited || clock::now() >= due {
-                if self.report(None).is_err() {
+                let is_absent = self.report(None).is_err();
+                if noted_absence != Some(is_absent) {
+                    let noted = self.spool().and_then(|spool| spool.note_absence(is_absent).ok());
+                    noted_absence = noted.map(|()| is_absent);
+                }
+                if is_absent {
                     thread::sleep(PAUSE.to_std());
                 }
                 let tally = &lock(&self.news).tally;
