@@ -132,3 +132,13 @@ fn a_recovery_waits_for_a_holder_that_has_restarted() {
 fn code_that_a_former_holder_still_pins_is_not_lost() {
     holds(&run(7_400_009_914, &Fixed::only(Mix::draw_up_to(7_400_009_914, Form::Pause).forms())));
 }
+
+#[test]
+fn room_that_outlasts_its_request_is_not_offered_before_the_dataset_is_back() {
+    holds(&run(8_103_001_734, &Fixed::only(Mix::draw_up_to(8_103_001_734, Form::Pause).forms())));
+}
+
+#[test]
+fn a_pause_ends_at_its_limit_although_the_job_can_get_no_offer() {
+    holds(&run(8_103_002_463, &Fixed::only(Mix::draw_up_to(8_103_002_463, Form::Pause).forms())));
+}

@@ -133,3 +133,16 @@ fn a_job_stays_paused_until_the_target_of_its_move_has_room() {
     assert!(is_paused(&mut field, id));
     field.run_until(Span::secs(70), |f| f.running().get("train") == Some(&1)).expect("it moves");
 }
+
+#[test]
+fn a_move_does_not_make_a_paused_job_look_running() {
+    let (mut field, id) = running(WITNESS, None, pausing("train"));
+    fill_c1(&mut field, HOUR);
+    field.run_for(Span::secs(5));
+    field.kill(0);
+    field.run_until(minutes(2), |f| f.now.since(f.renewed(0)) > Span::secs(55)).expect("its lease ends");
+    assert!(is_paused(&mut field, id));
+    field.ask(1, ClientRequest::Move { job: id, to: super::name(1), by: "ada".into() });
+    field.run_for(Span::secs(1));
+    assert!(is_paused(&mut field, id));
+}

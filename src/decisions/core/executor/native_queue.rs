@@ -316,7 +316,7 @@ impl Executor {
         }
     }
 
-    fn release_held_room(&mut self, cx: &mut Context, key: AttemptKey) {
+    pub(super) fn release_held_room(&mut self, cx: &mut Context, key: AttemptKey) {
         if self.offers.get(&key.job).is_some_and(|offer| offer.epoch == key.epoch) {
             self.release_offer(&key.job, cx.now.mono);
             self.released = true;

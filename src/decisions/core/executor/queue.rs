@@ -100,6 +100,10 @@ impl Executor {
         let in_front = self.sched.in_front(&key);
         let primary = !terms.lean;
         self.prefetches.want(cx, job, &claim, &terms);
+        if !self.requests.contains_key(&job) && self.is_blocked(&job, &terms) {
+            // Room that is kept for an allocation outlasts its request, but the datasets do not.
+            self.release_held_room(cx, key);
+        }
         let blocked = !self.offers.contains_key(&job) && self.is_blocked(&job, &terms);
         let differs =
             |w: &QueuedRequest| w.claim != claim || w.terms.token != terms.token || w.blocked != blocked;

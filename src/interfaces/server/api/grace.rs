@@ -46,6 +46,7 @@ pub(super) fn explain(api: &Api, record: &JobRecord) -> Option<String> {
     let is_replaced = |store| {
         placement.contact_homes.iter().any(|home| home.peer == placement.cluster && home.store != store)
     };
+    let cluster = &placement.cluster;
     let peer = match view.members.get(&placement.cluster) {
         Some(member) if is_replaced(member.store) => "has lost its state",
         Some(member) if member.liveness == Liveness::Alive => return None,
@@ -55,7 +56,7 @@ pub(super) fn explain(api: &Api, record: &JobRecord) -> Option<String> {
     let Some(extension) = grace::awaited(record) else {
         let grace = record.spec.on_lost_contact.grace.filter(|_| pauses)?;
         return Some(format!(
-            "that peer {peer}. If its lease is not renewed for {grace}, the job is paused there"
+            "the peer of {cluster} {peer}. If its lease is not renewed for {grace}, the job is paused there"
         ));
     };
     let why = match extension {
@@ -64,8 +65,8 @@ pub(super) fn explain(api: &Api, record: &JobRecord) -> Option<String> {
     };
     let or_pause = if pauses { ", or be paused," } else { "" };
     Some(format!(
-        "that peer {peer}. The job may keep running there{or_pause} {why}; if you are sure that it has stopped, run \
-         `starling job confirm-lost {}`",
+        "the peer of {cluster} {peer}. The job may keep running there{or_pause} {why}; if you are sure that it has \
+         stopped, run `starling job confirm-lost {}`",
         record.id().short()
     ))
 }

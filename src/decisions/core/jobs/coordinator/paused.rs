@@ -112,7 +112,10 @@ impl Coordinator {
         let renews_again = self.lease_age(placement, now) < grace
             && lease.is_some_and(|l| l.contact == placement.contact && l.incarnation > placement.incarnation);
         let lapse = self.jobs.get_mut(&job)?.lapse.as_mut()?;
-        if !pause::is_reason(&record.reason) && lapse.noted_at.is_none_or(|at| now.since(at) >= READ_EVERY) {
+        if pause::is_reason(&record.reason) {
+            // A later change, such as a move, may replace the note. It is then made again at once.
+            lapse.noted_at = None;
+        } else if lapse.noted_at.is_none_or(|at| now.since(at) >= READ_EVERY) {
             lapse.noted_at = Some(now);
             let note = Amendment::NotePause(record.epoch, (placement.contact, placement.incarnation));
             cx.propose_in_order(&record.birth, Task::Amend(note), Purpose::CheckCopy);
@@ -132,10 +135,14 @@ impl Coordinator {
         if now < due {
             return Some(Next::LookAt(due.min(later)));
         }
+        let has_ended = now.since(lapse.since) >= limit;
+        if has_ended && is_back {
+            // Its cluster has nothing to report, perhaps for a new disk. The job may be unable to get an offer.
+            return None;
+        }
         let waiting = record.as_if_given_up(cx.view, cx.now.wall)?;
         if record.group_of.is_some() || waiting.held.is_some() {
             // No offer can be had before the other groups have stopped or the job is released, so reports must do.
-            let has_ended = now.since(lapse.since) >= limit;
             let has_room =
                 self.picks(cx, job, record, 16).iter().any(|p| p.fits_now && p.cluster != placement.cluster);
             let lapse = self.jobs.get_mut(&job)?.lapse.as_mut()?;
