@@ -33,7 +33,8 @@ pub fn a_pod_waits_for_streams_and_follows_datasets() {
     put(&ground, &home, "slow", &[("a", b"first"), ("b", &large)]);
     put(&ground, &home, "small", &[("a", b"streamed")]);
     put(&ground, &home, "fixed", &[("a", b"waited")]);
-    put(&ground, &home, "news", &[("a", b"one"), ("same", b"same")]);
+    // A store looks for an earlier version only of a tree with more than 64 KiB.
+    put(&ground, &home, "news", &[("a", b"one"), ("same", &[0; 64 << 10])]);
     let id = submit(
         &home.state,
         r#"
