@@ -136,7 +136,7 @@ impl World {
             DataCommand::Erase(_) => return,
             DataCommand::EraseAllocation(key) => return self.erase_allocation(i, key),
             DataCommand::ExtendGrace { key, grace } => return self.extend_grace(i, key, grace),
-            DataCommand::DiskUse(_) | DataCommand::Replaceable(_) => return,
+            DataCommand::DiskUse(_) | DataCommand::Replaceable(_) | DataCommand::SendAhead { .. } => return,
             DataCommand::Export(_) => unreachable!("no simulated job exports"),
             DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),
             DataCommand::Verify(tree) => DataWork::Verify(tree),

@@ -74,6 +74,15 @@ pub enum DataCommand {
         /// Why, as the record stands, no commit above this sequence number and up to `listed` becomes durable.
         problem: Option<(u64, String)>,
     },
+    /// Answers [`DataEvent::HashingSnapshot`] with the other peers that would get copies if the snapshot were listed now.
+    SendAhead {
+        /// The attempt.
+        key: AttemptKey,
+        /// Those peers.
+        to: Vec<PeerName>,
+        /// What the transfers are for.
+        flow: Box<Flow>,
+    },
     /// An attempt with checkpoints has ended. Its remaining snapshots are reported, the last one is taken if the attempt
     /// exited after a notice, and once all are `listed`, [`DataEvent::CheckpointsFinished`] answers. The backend is not
     /// told to forget the attempt before that.
@@ -180,6 +189,8 @@ pub enum DataEvent {
     },
     /// Asks for [`DataCommand::CheckpointProgress`], while a committed checkpoint is not known to be durable.
     CheckpointProgress(AttemptKey),
+    /// A large snapshot of this attempt is being hashed. [`DataCommand::SendAhead`] may answer.
+    HashingSnapshot(AttemptKey),
     /// An ended attempt has no more snapshots to report. The text says why its last one was not stored, if it was not.
     CheckpointsFinished(AttemptKey, Option<String>),
     /// Every holder has answered that its copy of the checkpoint which this attempt should restore is corrupt or missing.
@@ -229,6 +240,7 @@ impl DataEvent {
         match self {
             Self::Snapshot { key, .. }
             | Self::CheckpointProgress(key)
+            | Self::HashingSnapshot(key)
             | Self::CheckpointCorrupt { key, .. } => Some(*key),
             _ => None,
         }

@@ -8,7 +8,7 @@ use starling_backend::Backend;
 use starling_backend::job_files::datasets::DatasetOptions;
 use starling_backend::job_files::{CoreLink, DiskMeter, JobFiles, Trees};
 use starling_base::{JobId, PeerName, Span, TreeId};
-use starling_data::{Error, Hold, Limits, Manifest, Progress, Store};
+use starling_data::{Error, HashedFiles, Hold, Limits, Manifest, Progress, Store};
 use starling_event_loop::{BackendWork, CoreHandle};
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
@@ -67,6 +67,9 @@ impl Trees for Service {
     }
     async fn fetch(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<Hold, Error> {
         self.0.fetch(tree, from, flow).await
+    }
+    async fn send_ahead(&self, files: &HashedFiles, to: &PeerName, flow: &Flow) {
+        starling_peering::data::send_ahead(&self.0, files, to, flow).await;
     }
     fn progress(&self, tree: TreeId) -> Option<Progress> {
         self.0.progress(tree)
@@ -265,6 +268,7 @@ impl DataWork {
             DataCommand::CheckpointProgress { key, listed, durable, fenced, problem } => {
                 self.files.checkpoints().answer(key, listed, durable, fenced, problem);
             }
+            DataCommand::SendAhead { key, to, flow } => self.files.checkpoints().send_ahead(key, to, &flow),
             DataCommand::FinishCheckpoints(key) => self.spawn(async move {
                 this.adopted.cancelled().await;
                 this.files.checkpoints().finish(key);

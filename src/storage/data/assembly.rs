@@ -2,6 +2,7 @@
 //!
 //! There is no journal. To resume, the files that an earlier try left are hashed again.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::fs::{AtFlags, FileType, Mode};
+use rustix::fs::{AtFlags, FileType, Mode, Stat};
 
 use crate::chunker::Hash;
 use crate::encryption::EncryptedFile;
@@ -141,8 +142,7 @@ impl Assembly {
             for index in entry.chunks.clone() {
                 self.have[index as usize] = holds(&file, &self.manifest.chunk(index), buffer);
             }
-            // Writing to a file with a second hard link would change another tree.
-            if stat.st_nlink == 1 && stat.st_mode & 0o200 != 0 || !self.have[span(entry)].contains(&false) {
+            if may_write(&stat) || !self.have[span(entry)].contains(&false) {
                 return Ok(());
             }
         }
@@ -289,6 +289,46 @@ impl Assembly {
         }
     }
 
+    /// Pairs the files of another tree with files of this one that begin with their content and have no chunk yet.
+    pub fn continuations(&self, start: &Manifest) -> Vec<(Entry, Entry)> {
+        let (ours, mut taken) = (&*self.manifest, HashSet::new());
+        let firsts =
+            ours.by_content(ours.chunks().filter(|at| !self.has(*at) && ours.chunk(*at).offset == 0));
+        let pair = |theirs: Entry| {
+            let continues = |entry: &Entry| {
+                entry.kind.is_executable() == theirs.kind.is_executable()
+                    && !self.have[span(entry)].contains(&true)
+                    && ours.content(entry).take(theirs.chunks.len()).eq(start.content(&theirs))
+                    && taken.insert(entry.chunks.start)
+            };
+            let alike = equal_chunks(ours, &firsts, start.identity(theirs.chunks.start));
+            let entry = alike.map(|index| ours.file_of(&ours.chunk(index))).find(continues)?;
+            Some((theirs, entry))
+        };
+        start.entries().filter(|entry| !entry.chunks.is_empty()).filter_map(pair).collect()
+    }
+
+    /// Moves in the files that [`Self::continuations`] has paired. What fails is simply left missing.
+    pub fn continue_from(&mut self, mut start: Self, files: &[(Entry, Entry)]) {
+        if start.behind.finish().is_err() {
+            return;
+        }
+        for (theirs, ours) in files {
+            let is_whole =
+                theirs.chunks.len() == ours.chunks.len() && !start.have[span(theirs)].contains(&false);
+            if start
+                .folder
+                .stat(&theirs.path)
+                .is_ok_and(|stat| stat.is_some_and(|stat| is_whole || may_write(&stat)))
+                && let (Ok(old), Ok(new)) =
+                    (start.folder.locate(&theirs.path), self.folder.locate(&ours.path))
+                && rustix::fs::renameat(old.0, old.1, new.0, new.1).is_ok()
+            {
+                self.have[span(ours)][..theirs.chunks.len()].copy_from_slice(&start.have[span(theirs)]);
+            }
+        }
+    }
+
     /// Hard-links the missing files from a folder that holds the tree. What fails is simply left missing.
     pub fn take_from(&mut self, donor: &mut Folder) {
         let (manifest, mut buffer) = (self.manifest.clone(), Vec::new());
@@ -348,6 +388,11 @@ impl Assembly {
             None => Ok(()),
         }
     }
+}
+
+/// Writing to a file with a second hard link would change another tree.
+fn may_write(stat: &Stat) -> bool {
+    stat.st_nlink == 1 && stat.st_mode & 0o200 != 0
 }
 
 /// Makes a file that was just hard-linked into a folder private to that folder's owner. False if it is not fit for that.

@@ -35,8 +35,8 @@ mod write_behind;
 pub use encryption::Key;
 pub use error::{Error, ErrorKind, Result};
 pub use http::{
-    Body, Download, EXTRA_HEADER, FetchError, Proofs, Prover, Remote, Route, blocks, fetch, handle,
-    handle_arriving, handle_manifest, handle_message, serve,
+    Body, Download, EXTRA_HEADER, FetchError, Proofs, Prover, Remote, Route, blocks, fetch, fetch_ahead,
+    handle, handle_ahead, handle_arriving, handle_manifest, handle_message, serve, tree_ahead,
 };
 pub use limits::Limits;
 pub use manifest::{Entries, Entry, Kind, Manifest, path_text};
@@ -49,8 +49,8 @@ pub use scan::{
 };
 pub use store::merge::{Layer, Rewrites, UNCHANGED_LIST};
 pub use store::{
-    CacheReservation, Capture, CaptureHistory, Collected, Garbage, Hold, Stillness, Store, StoreConfig,
-    StoredTree, View,
+    CacheReservation, Capture, CaptureHistory, Collected, Garbage, HashedFiles, Hold, Stillness, Store,
+    StoreConfig, StoredTree, View,
 };
 pub use times::{TIME_LIST_BYTES_MAX, TIME_LIST_PREFIX, listed_times, order_change_times, set_times};
 pub use write_behind::copy_flushing;

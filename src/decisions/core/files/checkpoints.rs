@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{JobId, PeerName, Span, TreeId};
+use starling_base::{Epoch, JobId, PeerName, Span, TreeId};
 use starling_model::JobRecord;
 use starling_model::extension::Amendment;
 use starling_model::files::{
     AssessedSnapshot, Assessment, CheckpointChange, CheckpointId, DropCause, OutputsChange, Snapshot,
     UnsavedOutputs, holders,
 };
+use starling_model::flow::{Class, Flow};
 use starling_model::record::Birth;
 use starling_model::report::{Liveness, View};
 use starling_model::spec::{Group, PlacementSpec};
@@ -35,6 +36,8 @@ pub enum Step {
     Read,
     /// Drops a corrupt checkpoint.
     Drop,
+    /// Reads the record, to say where a snapshot that is still being hashed will go.
+    Plan,
 }
 
 /// What this cluster's rows say about an attempt whose job has checkpoints.
@@ -74,32 +77,51 @@ fn event(cx: &mut Context, kind: &str, record: &JobRecord, text: String, spans: 
     cx.out.push(Output::Event(Event { tenant, trace, spans, ..Event::new(kind, Some(record.id()), text) }));
 }
 
-/// The change that lists a snapshot, unless no cluster is known to be able to store it.
-fn add(
+/// The holders of a new checkpoint, unless no cluster is known to be able to store it.
+fn plan(
     cx: &Context,
-    key: AttemptKey,
+    job: JobId,
     reporter: &Reporter,
-    snapshot: Snapshot,
-    assessment: Option<Assessment>,
-    unsaved: Option<UnsavedOutputs>,
     destination: Option<&PeerName>,
-) -> Option<Task> {
+) -> Option<holders::Plan> {
     let (placement, me) = (&reporter.placement, &cx.cfg.name);
     // Just after a start this peer may not have heard its own report, and would leave itself out.
     holders::may_store(cx.view.members.get(me)?, placement)?;
     let view = cx.crowding.view_for(cx.view, &reporter.birth.tenant, placement, reporter.copies);
-    let mut plan =
-        holders::first_plan_with_target(&view, placement, &rendezvous_key(key.job), me, reporter.copies);
+    let key = rendezvous_key(job);
+    let mut plan = holders::first_plan_with_target(&view, placement, &key, me, reporter.copies);
     // The destination needs the snapshot anyway, so one transfer serves both the move and the second copy.
     if let Some(to) = destination.filter(|to| plan.add.iter().all(|home| home.peer != **to))
         && let [_, .., last] = plan.add.as_mut_slice()
-        && let Some(member) = holders::candidates(&view, placement, &snapshot.tree.id, to).first()
+        && let Some(member) = holders::candidates(&view, placement, &key, to).first()
         && member.peer == *to
     {
         *last = member.home();
     }
-    let epoch = key.epoch;
-    (!plan.add.is_empty()).then(|| match (assessment, unsaved) {
+    (!plan.add.is_empty()).then_some(plan)
+}
+
+/// Has a snapshot sent to its future holders while it is hashed. They get only what a copy would give them, and the
+/// record lists nothing of it, so a wrong forecast merely wastes the transfer.
+fn send_ahead(cx: &mut Context, key: AttemptKey, record: &JobRecord) -> Option<()> {
+    let (birth, placement) = (record.birth.clone(), record.spec.placement.clone());
+    let reporter = Reporter { birth, placement, copies: record.spec.checkpointing()?.copies };
+    let plan = plan(cx, key.job, &reporter, record.moving.as_ref().map(|intent| &intent.to))?;
+    let to = plan.add.into_iter().map(|home| home.peer).filter(|peer| *peer != cx.cfg.name).collect();
+    let flow = Box::new(Flow::of_job(Class::Checkpoint, &record.spec, "next checkpoint"));
+    cx.out.push(Output::Data(DataCommand::SendAhead { key, to, flow }));
+    Some(())
+}
+
+/// The change that lists a snapshot.
+fn add(
+    epoch: Epoch,
+    snapshot: Snapshot,
+    plan: holders::Plan,
+    assessment: Option<Assessment>,
+    unsaved: Option<UnsavedOutputs>,
+) -> Task {
+    match (assessment, unsaved) {
         (Some(assessment), unsaved) => Task::Amend(Amendment::Snapshot(Box::new(AssessedSnapshot {
             epoch,
             snapshot,
@@ -111,7 +133,7 @@ fn add(
             Task::Amend(Amendment::Outputs(OutputsChange::Snapshot { epoch, snapshot, plan, unsaved }))
         }
         (None, None) => Task::Job(CheckpointChange::Add { epoch, snapshot, plan }.into()),
-    })
+    }
 }
 
 impl Checkpoints {
@@ -131,11 +153,10 @@ impl Checkpoints {
         let (step, task) = match event {
             DataEvent::Snapshot { snapshot, assessment, unsaved_outputs, .. } => {
                 let to = self.0.get(&key).and_then(|attempt| attempt.destination.as_ref());
-                let Some(task) = add(cx, key, &reporter, snapshot, assessment, unsaved_outputs, to) else {
-                    return;
-                };
-                (Step::Add(snapshot.sequence), task)
+                let Some(plan) = plan(cx, key.job, &reporter, to) else { return };
+                (Step::Add(snapshot.sequence), add(key.epoch, snapshot, plan, assessment, unsaved_outputs))
             }
+            DataEvent::HashingSnapshot(_) => (Step::Plan, Task::Read),
             DataEvent::CheckpointCorrupt { checkpoint, why, .. } => {
                 let note = format!(
                     "checkpoint {checkpoint} was dropped, because no whole copy of it was found: {why}"
@@ -189,7 +210,8 @@ impl Checkpoints {
                 }
             }
             Step::Drop => dropped(cx, record),
-            Step::Read => {}
+            Step::Plan if record.takes_checkpoints(key.epoch) => _ = send_ahead(cx, key, record),
+            Step::Plan | Step::Read => {}
         }
         let fenced = !record.takes_checkpoints(key.epoch);
         let newest = record.files.checkpointing.newest.filter(|id| id.epoch == key.epoch);

@@ -285,6 +285,7 @@ impl Files {
             }
             DataEvent::Snapshot { key, .. }
             | DataEvent::CheckpointProgress(key)
+            | DataEvent::HashingSnapshot(key)
             | DataEvent::CheckpointCorrupt { key, .. } => {
                 return self.checkpoints.on_event(
                     cx,

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use starling_base::text::words;
 use starling_base::{Bytes, Instant, Span};
-use starling_data::{CaptureHistory, Error, ErrorKind, Stillness};
+use starling_data::{CaptureHistory, Error, ErrorKind, HashedFiles, Stillness};
 use starling_model::files::{Snapshot, Tree};
 use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Problem, Progress, Spool, Spooled};
 use starling_supervisor::workspace::unsaved::OutputBaseline;
 use starling_supervisor::workspace::{Workspace, blocking};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Snapshots, StoredSnapshot};
@@ -31,11 +32,21 @@ enum Step {
     Failed(Spooled, Instant),
 }
 
+/// A snapshot on its way into the store.
+#[derive(Clone, Default)]
+pub(super) struct Hashing {
+    pub files: HashedFiles,
+    /// Cancelled when it is stored or has failed.
+    pub ended: CancellationToken,
+}
+
 pub(super) struct Importer {
     key: AttemptKey,
     workspace: Workspace,
     trees: Arc<dyn Trees>,
     step: Step,
+    /// The latest snapshot, until it is handed out.
+    hashing: Option<Hashing>,
     /// The snapshots up to this number are dealt with.
     done: u64,
     /// What is known of the snapshot that was stored last.
@@ -61,6 +72,7 @@ impl Importer {
             workspace,
             trees,
             step,
+            hashing: None,
             done: 0,
             previous: CaptureHistory::default(),
             problem,
@@ -108,6 +120,12 @@ impl Importer {
             finished,
             problem: self.last_problem(),
         }
+    }
+
+    /// Hands out the snapshot that is being stored, once enough of it is hashed to send that ahead.
+    pub fn take_hashing(&mut self) -> Option<Hashing> {
+        self.hashing.take_if(|hashing| hashing.ended.is_cancelled());
+        self.hashing.take_if(|hashing| hashing.files.is_worth_sending())
     }
 
     /// The newest snapshot that was not stored, and where its files are if they were kept.
@@ -236,12 +254,15 @@ impl Importer {
         true
     }
 
-    fn store(&self, spooled: Spooled) -> Step {
+    fn store(&mut self, spooled: Spooled) -> Step {
         let (trees, snapshot, has_ended) = (self.trees.clone(), spooled.clone(), self.took_last);
         let (spool, Spooled { sequence, taken, assessment, .. }) =
             (self.workspace.spool(self.key), spooled.clone());
         let previous = self.previous.clone();
+        let Hashing { files, ended } = self.hashing.insert(Hashing::default()).clone();
+        let ended = ended.drop_guard();
         let task = task::spawn(async move {
+            let _ended = ended;
             let (unsaved_outputs, is_still) =
                 blocking(move || Ok((OutputBaseline::has_changed(&spool), spool.is_still(sequence)))).await?;
             let stillness = match is_still {
@@ -253,7 +274,7 @@ impl Importer {
             };
             let (limits, store) = (trees.checkpoint_limits(), trees.store().clone());
             let (scan, capture) = blocking(move || {
-                let mut capture = store.capture(previous, stillness);
+                let mut capture = store.capture(previous, stillness).reporting_to(files);
                 Ok((snapshot.scan_with(limits, |path, limits| capture.scan(path, limits))?, capture))
             })
             .await?;

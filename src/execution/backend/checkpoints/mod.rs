@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use starling_base::{Instant, Span, lock};
+use starling_base::{Instant, PeerName, Span, lock};
 use starling_data::Hold;
 use starling_model::files::{Assessment, Snapshot, UnsavedOutputs};
+use starling_model::flow::Flow;
 use starling_os::clock;
 use starling_os::task::SpawnBoxed;
 use starling_protocol::api::AttemptKey;
@@ -22,7 +23,7 @@ use starling_supervisor::workspace::Workspace;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use self::importer::Importer;
+use self::importer::{Hashing, Importer};
 use crate::Backend;
 use crate::job_files::{CoreLink, Trees};
 
@@ -75,6 +76,8 @@ pub struct CheckpointReporter {
 
 struct Attempt {
     answers: Mutex<Answers>,
+    /// The snapshot for which the core has been asked where to send it.
+    hashing: Mutex<Option<Hashing>>,
     finishing: AtomicBool,
     news: Notify,
     cancel: CancellationToken,
@@ -183,6 +186,17 @@ impl CheckpointReporter {
         attempt.news.notify_one();
     }
 
+    /// Takes the core's answer about where the snapshot that is being hashed will go.
+    pub fn send_ahead(&self, key: AttemptKey, to: Vec<PeerName>, flow: &Flow) {
+        let attempt = lock(&self.attempts).get(&key).cloned();
+        let Some(hashing) = attempt.and_then(|attempt| lock(&attempt.hashing).take()) else { return };
+        for peer in to {
+            let (trees, Hashing { files, ended }, flow) = (self.trees.clone(), hashing.clone(), flow.clone());
+            let send = async move { trees.send_ahead(&files, &peer, &flow).await };
+            self.trees.runtime().spawn_boxed(ended.run_until_cancelled_owned(send));
+        }
+    }
+
     /// Reports what an ended attempt has left, and then `CheckpointsFinished`.
     pub fn finish(self: &Arc<Self>, key: AttemptKey) {
         self.follow(key, true);
@@ -203,6 +217,7 @@ impl CheckpointReporter {
         let (this, cancel) = (self.clone(), self.cancel.child_token());
         let attempt = Arc::new(Attempt {
             answers: Mutex::default(),
+            hashing: Mutex::default(),
             finishing: finishing.into(),
             news: Notify::new(),
             cancel: cancel.clone(),
@@ -236,6 +251,10 @@ impl CheckpointReporter {
                 Some(importer) => importer.poll(&progress, finishing).await,
                 None => self.backend.sent_snapshots(key, &progress, finishing).await,
             };
+            if let Some(hashing) = importer.as_mut().and_then(Importer::take_hashing) {
+                *lock(&attempt.hashing) = Some(hashing);
+                self.core.tell(DataEvent::HashingSnapshot(key)).await;
+            }
             // The record refuses a lower number after a higher one, so snapshots are offered one at a time.
             let next = found.ready.iter().find(|stored| stored.snapshot.sequence > progress.listed);
             if progress.fenced {

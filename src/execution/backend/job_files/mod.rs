@@ -76,6 +76,8 @@ pub trait Trees: Send + Sync + 'static {
     fn runtime(&self) -> &tokio::runtime::Handle;
     /// The local copy of a tree, fetched first if necessary.
     async fn fetch(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<Hold, Error>;
+    /// Sends a snapshot's files to another peer while they are hashed, until this is dropped.
+    async fn send_ahead(&self, _files: &starling_data::HashedFiles, _to: &PeerName, _flow: &Flow) {}
     /// On an agent: writes what one rank of a gang needs of a checkpoint into its spool's folder.
     async fn restore_rank(&self, _key: AttemptKey, _tree: TreeId, _spool: &Spool) -> Result<(), Error> {
         Err(Error::new(ErrorKind::Invalid, "only an agent restores a single rank"))

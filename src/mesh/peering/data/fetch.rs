@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use starling_base::{PeerName, TreeId};
 use starling_data::{Error, ErrorKind, FetchError, Hold, Limits, Progress, Result, Store};
-use starling_model::flow::Class;
+use starling_model::flow::{Class, Flow};
 use starling_os::turns::{Turn, Turns};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -66,6 +66,19 @@ impl Fetcher {
             self.metrics.failed_fetches.inc();
             *last = Some(Failure { at: Instant::now(), from, error: error.clone() });
         })
+    }
+
+    /// Fetches a provisional tree from the peer that is still hashing its files.
+    pub async fn fetch_ahead(self: Arc<Self>, tree: TreeId, from: PeerName, flow: Flow) -> Result<()> {
+        let (_waiting, fetch) = (self.routes.join(tree, &flow), self.join(tree));
+        let _place = self.places[flow.class as usize].take(&flow.tenant).await;
+        let fetched = self.metrics.fetched_ahead_bytes.clone();
+        // The bytes are counted as they come, because the final tree usually cuts this transfer short.
+        let report = move |progress: Progress| {
+            let before = lock(&fetch.progress).replace(progress).unwrap_or(progress);
+            fetched.inc_by(progress.done.saturating_sub(before.done));
+        };
+        starling_data::fetch_ahead(tree, &self.routes.source(tree, &from), &self.store, report).await
     }
 
     pub fn progress(&self, tree: TreeId) -> Option<Progress> {

@@ -28,6 +28,7 @@ pub(super) struct Metrics {
     pub fetches: Counter,
     pub failed_fetches: Counter,
     pub fetched_bytes: Counter,
+    pub fetched_ahead_bytes: Counter,
     pub tcp_connections: Counter,
     pub udp_connections: Counter,
     pub collected: Counter,
@@ -72,6 +73,11 @@ impl Metrics {
         for (name, help, counter) in [
             ("fetches", "Trees fetched from other peers", &self.fetches),
             ("failed_fetches", "Fetches that no holder could serve", &self.failed_fetches),
+            (
+                "fetched_ahead_bytes",
+                "Checkpoint content received while its sender was still hashing",
+                &self.fetched_ahead_bytes,
+            ),
             ("fetched_bytes", "File content received in completed fetches", &self.fetched_bytes),
             ("tcp_connections", "Connections made to other peers' stores over TCP", &self.tcp_connections),
             ("udp_connections", "Connections made to other peers' stores over QUIC", &self.udp_connections),

@@ -19,7 +19,9 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use starling_base::lock;
 use starling_base::{Bytes, PeerName, TreeId};
-use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Remote, Result, Store, StoreConfig};
+use starling_data::{
+    Error, ErrorKind, HashedFiles, Hold, Limits, Progress, Remote, Result, Store, StoreConfig,
+};
 use starling_model::config::{BandwidthConfig, DataConfig};
 use starling_model::files::disk_share::DiskUse;
 use starling_model::flow::{Class, Flow};
@@ -87,7 +89,7 @@ struct Shared {
     runtime: Handle,
     routes: Arc<Routes>,
     server: Arc<Server>,
-    fetcher: Fetcher,
+    fetcher: Arc<Fetcher>,
     metrics: Metrics,
     disk_use: std::sync::Mutex<Arc<DiskUse>>,
 }
@@ -107,6 +109,13 @@ impl Drop for DataThreads {
 /// The endpoint that a data service uses. As a method, this would become part of the public API.
 pub fn net_of(service: &DataService) -> &Net {
     &service.0.routes.net
+}
+
+/// Sends files to a member while they are hashed, until this is dropped. It is no method for the same reason.
+pub async fn send_ahead(service: &DataService, files: &HashedFiles, to: &PeerName, flow: &Flow) {
+    let message = serde_json::to_vec(flow).unwrap_or_default();
+    let error = service.remote_for(to, flow).send_ahead(service.store(), files, message).await;
+    tracing::debug!(%to, "files are no longer sent while they are hashed: {error}");
 }
 
 impl DataService {
@@ -136,8 +145,8 @@ impl DataService {
             bytes: config.upload_bytes.max(config.output_bytes).0,
             files: config.upload_files.max(config.output_files),
         };
-        let server = Arc::new(Server::new(store.clone(), limits, routes.clone()));
-        let fetcher = Fetcher::new(store.clone(), routes.clone(), metrics.clone());
+        let fetcher = Arc::new(Fetcher::new(store.clone(), routes.clone(), metrics.clone()));
+        let server = Arc::new(Server::new(store.clone(), limits, routes.clone(), fetcher.clone()));
         runtime.spawn_boxed(essential("garbage collection", collect(store.clone(), metrics.clone())));
         runtime.spawn_boxed(essential("scrubbing", store.clone().scrub_regularly()));
         let shared = Shared {

@@ -14,6 +14,7 @@ use tokio::sync::Semaphore;
 use tracing::{debug, warn};
 
 use super::bandwidth::Path;
+use super::fetch::Fetcher;
 use super::routes::Routes;
 use super::{ServicesHandler, lock};
 
@@ -30,18 +31,20 @@ pub(super) struct Server {
     store: Store,
     limits: Limits,
     routes: Arc<Routes>,
+    fetcher: Arc<Fetcher>,
     connections: Semaphore,
     listen_failure: Mutex<Option<String>>,
     pub services: OnceLock<ServicesHandler>,
 }
 
 impl Server {
-    pub fn new(store: Store, limits: Limits, routes: Arc<Routes>) -> Self {
+    pub fn new(store: Store, limits: Limits, routes: Arc<Routes>, fetcher: Arc<Fetcher>) -> Self {
         let connections = Semaphore::new(CONNECTIONS_MAX);
         Self {
             store,
             limits,
             routes,
+            fetcher,
             connections,
             listen_failure: Mutex::default(),
             services: OnceLock::new(),
@@ -139,6 +142,15 @@ impl Server {
             {
                 return Error::new(ErrorKind::Busy, "the remaining connections are kept for other transfers")
                     .response();
+            }
+            if let Some(tree) = starling_data::tree_ahead(&request) {
+                let fetch = |flow: &[u8]| match serde_json::from_slice(flow) {
+                    Ok(flow) => Ok(self.fetcher.clone().fetch_ahead(tree, peer.clone(), flow)),
+                    Err(error) => {
+                        Err(Error::new(ErrorKind::Invalid, format!("the flow is not valid: {error}")))
+                    }
+                };
+                return starling_data::handle_ahead(request.into_body(), fetch).await;
             }
             match Route::parse(request.method(), request.uri().path()) {
                 Ok(route) => {

@@ -168,6 +168,25 @@ async fn until(holds: impl Fn() -> bool) {
     met.await.expect("the condition comes true");
 }
 
+#[tokio::test]
+async fn a_capture_reaches_another_member_before_it_is_a_tree() {
+    let ([a, b], folder, files) =
+        (listening(["a", "b"]), tempfile::tempdir().unwrap(), HashedFiles::default());
+    let content: Vec<u8> = (0..8_u64 << 20).flat_map(|n| (n * n).to_le_bytes()).collect();
+    std::fs::write(folder.path().join("weights"), content).unwrap();
+    let capture = a.data.store().capture(Default::default(), starling_data::Stillness::Unknown);
+    let mut capture = capture.reporting_to(files.clone());
+    let scan = capture.scan(folder.path(), Limits::NONE).unwrap();
+    let (flow, metrics) = (Flow::new(Class::Checkpoint, "default", "a test"), &b.data.0.metrics);
+    tokio::select! {
+        () = send_ahead(&a.data, &files, &b.name, &flow) => panic!("the member has refused"),
+        () = until(|| metrics.fetched_ahead_bytes.get() == 64 << 20) => {}
+    }
+    capture.import(&scan).await.unwrap();
+    b.fetch(&scan, &[&a]).await.unwrap().verify().await.unwrap();
+    assert_eq!(metrics.fetched_bytes.get(), 0);
+}
+
 async fn linked(a: &Peer, b: &Peer) {
     until(|| a.net.connected().contains(&b.name) && b.net.connected().contains(&a.name)).await;
 }

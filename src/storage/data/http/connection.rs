@@ -132,7 +132,17 @@ impl Connection {
 
     /// Returns the frames of a successful answer.
     pub async fn call(&self, route: Route, body: Body) -> Result<BoxStream<'static, Result<Frame>>> {
-        let (response, sender) = self.send(route, body).await?;
+        self.call_action(route.tree, route.action.name(), body).await
+    }
+
+    /// The same for an action that is no [`Route`], so that nothing forwards it.
+    pub async fn call_action(
+        &self,
+        tree: TreeId,
+        action: &str,
+        body: Body,
+    ) -> Result<BoxStream<'static, Result<Frame>>> {
+        let (response, sender) = self.post(tree, action, body).await?;
         let (head, body) = response.into_parts();
         if !head.status.is_success() {
             let text = short_text(body).await;

@@ -109,6 +109,22 @@ pub async fn fetch(
     Err(FetchError::Holders(holders.into_iter().map(|holder| holder.failure.unwrap_or_else(stuck)).collect()))
 }
 
+/// Tries once to get these chunks from one holder.
+pub(super) async fn fetch_chunks(
+    manifest: Arc<Manifest>,
+    chunks: Vec<u32>,
+    receiver: &Receiver,
+    meter: &Meter,
+    holder: &Remote,
+) -> Result<(), Error> {
+    if chunks.is_empty() {
+        return Ok(());
+    }
+    let mut holders = [Holder::new(holder)];
+    Round::run(manifest, chunks, receiver, meter, &mut holders).await?;
+    holders[0].failure.take().map_or(Ok(()), Err)
+}
+
 /// Pages from the nearest holder that answers.
 async fn first_pages(holders: &mut [Holder], tree: TreeId, hashes: &[Hash]) -> Option<Vec<Bytes>> {
     for holder in holders {

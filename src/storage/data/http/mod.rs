@@ -10,7 +10,9 @@
 //! | `upload` | batches of chunks | nothing |
 //!
 //! A writer repeats `offer`, and sends what it is asked for, until the store says that it is done.
+//! Between members, `ahead` also asks a store to fetch a provisional tree from the sender.
 
+mod ahead;
 pub mod blocks;
 mod connection;
 mod download;
@@ -22,6 +24,7 @@ mod route;
 mod server;
 pub(crate) mod wire;
 
+pub use self::ahead::{fetch_ahead, handle_ahead, tree_ahead};
 pub use self::connection::EXTRA_HEADER;
 pub use self::download::Download;
 pub use self::fetch::{FetchError, fetch};

@@ -138,12 +138,18 @@ async fn answer(store: &Store, route: Route, limits: Limits, request: Frames) ->
             if let Some(damage) = store.problem(route.tree).filter(|_| hashes.is_empty()) {
                 return Err(damage);
             }
-            let manifest = store.hold_for_reading(route.tree)?.manifest().await?;
+            let manifest = match store.offered(route.tree) {
+                Some(offer) => offer.manifest.clone(),
+                None => store.hold_for_reading(route.tree)?.manifest().await?,
+            };
             blocking(move || Ok(wire::whole(page_frames(&manifest, &hashes)))).await
         }
         Action::Chunks => {
             let Frame::WantChunks(chunks) = only_frame(request).await? else { return Err(unexpected()) };
-            let reader = store.hold_for_reading(route.tree)?.reader().await?;
+            let reader = match store.offered(route.tree) {
+                Some(offer) => blocking(move || offer.reader()).await?,
+                None => store.hold_for_reading(route.tree)?.reader().await?,
+            };
             if chunks.last().is_some_and(|last| !reader.manifest.chunks().contains(last)) {
                 return Err(unexpected());
             }

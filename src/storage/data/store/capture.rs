@@ -16,6 +16,7 @@ use rustix::fs::AtFlags;
 use starling_base::TreeId;
 
 use super::install::Scratch;
+use super::provisional::{HashedFiles, file_name};
 use super::{Hold, Store};
 use crate::assembly::{REFLINK_BYTES_MIN, reflink, take_over};
 use crate::chunker::{Chunker, Hash};
@@ -66,6 +67,7 @@ pub struct Capture {
     /// Each captured file, and its path in the tree.
     files: Vec<(PathBuf, PathBuf)>,
     history: CaptureHistory,
+    hashed: HashedFiles,
 }
 
 impl Store {
@@ -82,11 +84,17 @@ impl Store {
             chunker: None,
             files: Vec::new(),
             history: CaptureHistory::default(),
+            hashed: HashedFiles::default(),
         }
     }
 }
 
 impl Capture {
+    /// Lets the caller follow the scan through its clone of `hashed`.
+    pub fn reporting_to(self, hashed: HashedFiles) -> Self {
+        Self { hashed, ..self }
+    }
+
     /// Gives the same result as [`scan_folder`](crate::scan_folder). Blocks.
     pub fn scan(&mut self, folder: &Path, limits: Limits) -> Result<Scan> {
         (self.history, self.scratch, self.files) = Default::default();
@@ -148,7 +156,8 @@ impl Capture {
         let mut scratch = Folder::open(&self.scratch.insert(scratch).path).ok()?;
         let needed = total.saturating_add(self.store.0.config.keep_free);
         self.has_room.get_or_insert_with(|| scratch.shortfall(needed) == 0);
-        let name = PathBuf::from(self.files.len().to_string());
+        let name = file_name(self.files.len());
+        self.hashed.begin(scratch.path(), self.files.len(), kind);
         let linked = match self.stillness {
             Stillness::Certain => link(root, path, &mut scratch, &name)
                 .filter(|file| take_over(file, &scratch, kind.is_executable()).unwrap_or(false)),
@@ -200,19 +209,19 @@ impl Capture {
         };
         thread::scope(|scope| {
             let copying = thread::Builder::new().spawn_scoped(scope, copy).ok()?;
-            let (growing, mut chunks) = (Growing { file: file.take(0), steps }, Vec::new());
+            let growing = Growing { file: file.take(0), steps };
             let hashed = self
                 .chunker
                 .get_or_insert_with(Chunker::new)
-                .cut(growing, size, |len, hash| chunks.push((len, hash)));
-            copying.join().ok()?.and(hashed).ok().map(|()| chunks)
+                .cut(growing, size, |len, hash| self.hashed.add(len, hash));
+            copying.join().ok()?.and(hashed).ok().and_then(|()| self.hashed.last())
         })
     }
 
     fn hash(&mut self, file: &File, kind: &Kind) -> Option<Chunks> {
-        let (chunker, mut chunks) = (self.chunker.get_or_insert_with(Chunker::new), Vec::new());
-        chunker.cut_file(file, kind.size().bytes, |len, hash| chunks.push((len, hash))).ok()?;
-        Some(chunks)
+        let chunker = self.chunker.get_or_insert_with(Chunker::new);
+        chunker.cut_file(file, kind.size().bytes, |len, hash| self.hashed.add(len, hash)).ok()?;
+        self.hashed.last()
     }
 }
 

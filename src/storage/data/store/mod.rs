@@ -28,6 +28,7 @@ mod install;
 mod manifests;
 pub(crate) mod merge;
 mod mirror;
+mod provisional;
 mod receive;
 mod scrub;
 mod shares;
@@ -52,6 +53,8 @@ pub use self::hold::Hold;
 use self::in_place::Source;
 use self::index::Sample;
 use self::manifests::Manifests;
+pub use self::provisional::HashedFiles;
+use self::provisional::Provisional;
 use self::receive::Session;
 pub(crate) use self::receive::{Need, Receiver};
 pub use self::space::{CacheReservation, Garbage};
@@ -137,6 +140,7 @@ struct Shared {
     /// Never held across I/O, so that any thread may take a hold.
     state: Mutex<State>,
     manifests: Mutex<Manifests>,
+    provisional: Mutex<Provisional>,
     corruptions: AtomicU64,
     garbage: OnceLock<Arc<dyn Garbage>>,
 }
@@ -237,6 +241,7 @@ impl Store {
             sessions: Mutex::default(),
             renames: Mutex::default(),
             manifests: Mutex::default(),
+            provisional: Mutex::default(),
             corruptions: AtomicU64::new(0),
             garbage: OnceLock::new(),
         }));

@@ -115,15 +115,7 @@ impl Store {
             let idle = || Session { stage: Arc::new(Mutex::new(Stage::Idle)), used: now() };
             let session = sessions.entry(tree).or_insert_with(idle);
             session.used = now();
-            Ok(Receiver {
-                store: store.clone(),
-                tree,
-                limits,
-                stage: session.stage.clone(),
-                donor: None,
-                local: None,
-                captured: Arc::default(),
-            })
+            Ok(Receiver { limits, ..Receiver::new(store.clone(), tree, session.stage.clone()) })
         })
         .await
     }
@@ -149,6 +141,10 @@ impl Store {
 }
 
 impl Receiver {
+    pub(super) fn new(store: Store, tree: TreeId, stage: Arc<Mutex<Stage>>) -> Self {
+        Self { store, tree, limits: Limits::NONE, stage, donor: None, local: None, captured: Arc::default() }
+    }
+
     /// Takes manifest pages, does all that can be done locally, and says what is still needed.
     pub async fn advance(&self, pages: Vec<Bytes>) -> Result<Need> {
         let receiver = self.clone();
@@ -186,7 +182,7 @@ impl Receiver {
         blocking(move || {
             receiver.with_stage(|stage| {
                 if !matches!(stage, Stage::Chunks(..)) && receiver.store.hold_own(receiver.tree).is_none() {
-                    *stage = receiver.begin(manifest, sources)?;
+                    *stage = receiver.fill(receiver.resume(&manifest)?, sources)?;
                 }
                 Ok(())
             })
@@ -250,7 +246,7 @@ impl Receiver {
                     lock(&self.store.0.manifests).release_large();
                     let manifest =
                         std::mem::replace(collector, Collector::new(self.tree)).finish(self.limits)?;
-                    *stage = self.begin(Arc::new(manifest), Vec::new())?;
+                    *stage = self.fill(self.resume(&Arc::new(manifest))?, Vec::new())?;
                 }
                 Stage::Chunks(assembly, _) => {
                     self.limits.check(assembly.manifest.size())?;
@@ -283,9 +279,9 @@ impl Receiver {
         Ok(collector.wanted().take(WANTED_MAX).collect())
     }
 
-    /// Stages what an earlier try and the stored trees provide.
-    fn begin(&self, manifest: Arc<Manifest>, given: Vec<Hold>) -> Result<Stage> {
-        let mut assembly = self.resume(&manifest)?;
+    /// Stages what the stored trees and head starts provide.
+    pub(super) fn fill(&self, mut assembly: Assembly, given: Vec<Hold>) -> Result<Stage> {
+        let manifest = assembly.manifest.clone();
         let mut local =
             self.local.as_ref().filter(|_| self.donor.is_none()).and_then(|scan| scan.reader().ok());
         let mut take_local = |assembly: &mut Assembly| {
@@ -293,6 +289,7 @@ impl Receiver {
                 self.captured.iter().for_each(|(file, path)| assembly.move_in(file, path));
                 assembly.reflink_from(&mut local);
             }
+            self.store.use_head_starts(assembly);
         };
         let mut tried = Vec::new();
         // A damaged copy of the same tree, or its folder in place, is the best source.

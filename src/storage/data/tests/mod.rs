@@ -1,5 +1,6 @@
 //! Tests of the whole crate on real folders, and the helpers that they share.
 
+mod ahead;
 mod capture;
 mod encryption;
 mod holders;

@@ -46,6 +46,16 @@ impl Training {
         self.mesh.end_fetches(None).into_iter().find(|peer| *peer != self.here).unwrap()
     }
 
+    /// Where a snapshot that is being hashed is sent, unless the core does not answer.
+    fn sent_ahead(&mut self) -> Option<Vec<PeerName>> {
+        self.mesh.input(&self.here, Input::Data(DataEvent::HashingSnapshot(self.key)));
+        self.mesh.settle();
+        self.mesh.data.iter().find_map(|(_, command)| match command {
+            DataCommand::SendAhead { to, .. } => Some(to.clone()),
+            _ => None,
+        })
+    }
+
     /// Which cluster is fetching or keeping which tree.
     fn staged(&self) -> Vec<(PeerName, TreeId)> {
         let mut open = BTreeMap::new();
@@ -117,7 +127,14 @@ fn the_destination_of_a_move_fetches_ahead_and_holds_the_last_snapshot() {
     job.mesh.run(Span::millis(500));
     assert_eq!(job.staged(), both_at(&to));
     job.mesh.run(Span::secs(2));
+    assert_eq!(job.sent_ahead(), Some(vec![to.clone()]));
     assert_eq!(job.save(2), to);
+}
+
+#[test]
+fn a_snapshot_is_sent_ahead_to_the_cluster_that_then_gets_its_copy() {
+    let mut job = Training::start();
+    assert_eq!(job.sent_ahead(), Some(vec![job.save(2)]));
 }
 
 #[test]
