@@ -143,8 +143,10 @@ pub fn code_of(job: &JobDetails) -> u8 {
 /// Whether a job ran without leaving anything in its kept folders, which may then be the wrong ones.
 fn has_saved_nothing(job: &JobDetails) -> bool {
     let checkpoints = job.files.as_ref().and_then(|files| files.checkpoints.as_ref());
+    let last_run = job.attempts.iter().rfind(|attempt| attempt.started_at_ms.is_some());
+    // Nobody has seen the folders of a lost attempt.
     !job.kept_folders().is_empty()
-        && job.attempts.iter().any(|attempt| attempt.started_at_ms.is_some())
+        && last_run.is_some_and(|attempt| attempt.outcome != Some(Outcome::Lost))
         && checkpoints.is_some_and(|all| all.kept.is_empty() && all.note.is_none())
 }
 
@@ -231,4 +233,25 @@ fn copying_text(job: &JobDocument) -> Option<String> {
     let problem =
         files.outputs_problem.iter().map(|problem| format!(": {}", plain(problem))).collect::<String>();
     Some(format!("{} {} and is copying its outputs{problem}", job.id.short(), job.state.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_server::fake::Fake;
+
+    use super::*;
+
+    #[test]
+    fn a_lost_attempt_is_not_said_to_save_into_the_wrong_folder() {
+        for (outcome, is_warned) in [(Outcome::Cancelled, true), (Outcome::Lost, false)] {
+            let fake = Fake::new("a");
+            let id = fake.put(Fake::spec("{run: x, checkpoint: auto}"));
+            fake.place(id, "a");
+            fake.end(id, outcome);
+            let record = fake.state.lock().expect("state").records[&id].clone();
+            let mut job = JobDetails::new(JobDocument::new(&record, false), &record);
+            job.options.get_or_insert_default().checkpoint_paths.push("saves".into());
+            assert_eq!(has_saved_nothing(&job), is_warned);
+        }
+    }
 }

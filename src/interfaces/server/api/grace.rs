@@ -2,15 +2,18 @@
 
 use starling_base::Span;
 use starling_model::feature::Feature;
-use starling_model::report::Liveness;
+use starling_model::report::{Liveness, View};
 use starling_model::spec::Then;
 use starling_model::spec_input::SpecDefaults;
-use starling_model::{JobRecord, JobSpec, grace, pause};
+use starling_model::{JobRecord, JobSpec, Outcome, grace, pause};
 
 use super::Api;
 
 /// No job file can state this grace period, so it shows that the file states none.
 pub(super) const UNSET: SpecDefaults = SpecDefaults { grace: Some(Span::ZERO) };
+
+/// What a record says of an attempt that was cancelled while its peer was absent.
+const MAY_STILL_RUN: &str = "it may still be running until its peer is back";
 
 /// Completes a spec that was read with [`UNSET`].
 pub(super) fn fill_in(api: &Api, spec: &mut JobSpec) {
@@ -69,4 +72,61 @@ pub(super) fn explain(api: &Api, record: &JobRecord) -> Option<String> {
          stopped, run `starling job confirm-lost {}`",
         record.id().short()
     ))
+}
+
+/// Puts [`MAY_STILL_RUN`] into the past once that peer is back, because an ended job's record keeps its reason.
+pub(super) fn update_remark(view: &View, record: &JobRecord, text: &mut String) {
+    let Some(attempt) = record.attempts.last().filter(|_| text.contains(MAY_STILL_RUN)) else { return };
+    // Only an attempt with files to hand over reports its end.
+    let has_reported = attempt.outcome == Some(Outcome::Cancelled);
+    let is_back = view.members.get(&attempt.cluster).is_some_and(|member| {
+        // A peer with a new disk does not know what it has to stop.
+        member.liveness == Liveness::Alive
+            && record.homes().iter().all(|home| home.peer != member.peer || home.store == member.store)
+    });
+    if has_reported || is_back {
+        *text = text.replace(MAY_STILL_RUN, "it may have run on until its peer came back");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::{ContactId, Epoch, WallTime};
+    use starling_model::CancelIntent;
+    use starling_model::extension::Amendment;
+    use starling_model::record::Change;
+
+    use super::*;
+    use crate::api::Watched;
+    use crate::fake::{Fake, name};
+
+    #[tokio::test]
+    async fn a_cancelled_job_may_still_be_running_only_until_its_peer_is_back() {
+        let (fake, epoch, at) = (Fake::new("a"), Epoch(1), WallTime(3_000));
+        fake.knows("b", None);
+        let id = fake.put(Fake::spec("run: x"));
+        fake.place(id, "b");
+        let running = fake.state.lock().expect("state").records[&id].clone();
+        let mut record = running
+            .amend(&Amendment::ExtendGrace { epoch, grace: Span::FOREVER })
+            .and_then(|record| {
+                record.apply(&Change::Cancel { intent: CancelIntent { by: "ann".into(), at } })
+            })
+            .and_then(|record| {
+                record.apply(&Change::Free { epoch, contact: ContactId([3; 20]), incarnation: 1, at })
+            })
+            .expect("cancelled");
+        let api = Api::new(fake.clone(), Watched::default());
+        let shown = |record: &JobRecord, liveness: Liveness| {
+            fake.state.lock().expect("state").away.insert(name("b"), liveness);
+            let job = api.job_document(record, false);
+            (job.reason.clone(), job.attempts[0].note.clone())
+        };
+        let says = |remark: &str| (format!("cancelled by ann ({remark})"), Some(remark.to_owned()));
+        let past = says("it may have run on until its peer came back");
+        assert_eq!(shown(&record, Liveness::Lost), says(MAY_STILL_RUN));
+        assert_eq!(shown(&record, Liveness::Alive), past);
+        record.attempts.as_mut_slice()[0].outcome = Some(Outcome::Cancelled);
+        assert_eq!(shown(&record, Liveness::Lost), past, "it had reported the end before it left again");
+    }
 }

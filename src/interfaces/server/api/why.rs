@@ -65,6 +65,7 @@ async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
         document.summary += &format!("; {advice}");
     }
     if document.state == Some(record.state) {
+        super::grace::update_remark(&api.handle.view(), record, &mut document.summary);
         let silent_node = super::unreachable::explain(api, record).await;
         document.summary.extend(
             silent_cluster(record, &api.handle.view())

@@ -41,12 +41,17 @@ impl Api {
     /// The document of a record, with what this peer sees of the clusters that hold its outputs.
     pub fn job_document(&self, record: &JobRecord, with_spec: bool) -> JobDetails {
         let mut job = JobDocument::new(record, with_spec);
-        job.no_majority = !self.handle.view().has_majority(record.homes());
+        let view = self.handle.view();
+        job.no_majority = !view.has_majority(record.homes());
+        super::grace::update_remark(&view, record, &mut job.reason);
+        if let Some(note) = job.attempts.last_mut().and_then(|attempt| attempt.note.as_mut()) {
+            super::grace::update_remark(&view, record, note);
+        }
         if let Some(files) = job.files.as_mut().filter(|_| record.spec.files.is_some()) {
-            files.observe(record, &self.handle.view(), wall_now());
+            files.observe(record, &view, wall_now());
         }
         let mut job = JobDetails::new(job, record);
-        job.observe_last_checkpoint(record, &self.handle.view());
+        job.observe_last_checkpoint(record, &view);
         let retain = self.handle.retains_for().filter(|_| record.parent().is_none());
         job.expires_at_ms = retain.and_then(|retain| record.expiry(None, retain)).map(|at| at.0);
         job
