@@ -178,7 +178,8 @@ async fn a_guard_that_wakes_up_late_pauses_and_a_failure_after_that_is_an_interr
     wait_until("the deadline", || now() > until).await;
     processes::signal(job.guard(), Signal::CONT);
     job.paused().await;
-    let why = "lost contact and exited with code 3 around a pause";
+    let why = "lost contact earlier and was paused; it exited with code 3 during or soon after the pause, \
+               which may be the cause";
     assert_eq!(job.finish("3").await, Outcome::Stopped(why.into()));
 }
 

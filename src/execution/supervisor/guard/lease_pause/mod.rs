@@ -223,16 +223,19 @@ impl Guard {
             _ => return outcome,
         };
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| clock::now() < at + AFTERMATH);
-        let when = if self.lease_pause.read(|state| state.since.is_some() || is_recent(state.resumed_at))
+        let detail = if self.lease_pause.read(|state| state.since.is_some() || is_recent(state.resumed_at))
             == Some(true)
         {
-            "around a pause"
+            format!("earlier and was paused; it {how} during or soon after the pause, which may be the cause")
         } else if is_recent(self.lease_pause.nearly_at) {
-            "when another node may have been paused"
+            format!(
+                "earlier but ran on; a rank then {how}, which counts as an interruption because another node may have been paused"
+            )
         } else {
             return outcome;
         };
-        Outcome::Stopped(StopCause::LeaseExpired.sentence(format_args!("and {how} {when}")))
+        // Peers read the cause from the opening words, so those stay.
+        Outcome::Stopped(StopCause::LeaseExpired.sentence(detail))
     }
 
     /// Whether an attempt that has ended like this is unlikely to reach its peer.
