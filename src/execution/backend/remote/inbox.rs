@@ -28,6 +28,9 @@ pub(super) struct Rank {
     pub done: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_part: Option<LastPart>,
+    /// It has said itself that it has nothing to send after its last commit, as after a crash.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ends_with_commit: bool,
 }
 
 /// The parts of one attempt that its record does not list yet.
@@ -68,6 +71,12 @@ impl Inbox {
         let Some(own) = self.ranks.get_mut(rank).filter(|own| !own.done) else { return Verdict::Skip };
         (own.last_commit, own.done) = (own.last_commit.max(report.last_commit), report.done);
         own.last_part = own.last_part.or(report.last_part);
+        // The report that the peer makes for a vanished rank names no commit.
+        own.ends_with_commit = gang
+            && report.done
+            && report.last_commit > 0
+            && own.last_part.is_none()
+            && report.problem.is_none();
         if let Some(Problem { sequence, why }) = &report.problem {
             self.fail(*sequence, if gang { format!("rank {rank}: {why}") } else { why.clone() });
         }
@@ -203,11 +212,16 @@ impl Inbox {
 
     /// Why the record lacks the newest snapshot, if it does and nothing more arrives.
     pub fn unlisted(&self) -> Option<Problem> {
+        // A gang that commits gets no snapshot after a crash, although the ranks that were stopped send their parts.
+        let is_waived = |part: &SnapshotPart| {
+            !part.taken.committed
+                && self.ranks.iter().any(|rank| rank.ends_with_commit && rank.part(part.sequence).is_none())
+        };
         // Rounds are often incomplete, and the last snapshot has their saves too.
         let newest = |rank: &Rank| {
             rank.parts
                 .last()
-                .filter(|part| part.round_saves.is_none())
+                .filter(|part| part.round_saves.is_none() && !is_waived(part))
                 .map_or(0, |part| part.sequence)
                 .max(rank.last_commit)
         };
@@ -297,6 +311,24 @@ mod tests {
                 inbox.report(rank, &TransferReport { last_part: Some(last), ..TransferReport::default() });
             }
             assert_eq!(inbox.is_last_needless(), !has_advanced);
+        }
+    }
+
+    #[test]
+    fn a_gang_that_commits_misses_its_last_snapshot_if_a_rank_vanishes_but_not_if_one_crashes() {
+        let vanished = TransferReport { done: true, ..Default::default() };
+        let crashed = TransferReport { last_commit: 2, ..vanished.clone() };
+        let last_part = Some(LastPart { needs_progress: true, has_advanced: true });
+        let stopped = TransferReport { last_part, ..crashed.clone() };
+        for (report, missed) in [(vanished, Some(3)), (crashed, None)] {
+            let mut inbox = gang(2);
+            for (rank, sequence, committed) in [(0, 2, true), (1, 2, true), (1, 3, false)] {
+                send(&mut inbox, rank, sequence, committed);
+            }
+            inbox.report(0, &report);
+            inbox.report(1, &stopped);
+            inbox.advance(&Progress { listed: 2, ..Progress::default() }, Instant(0));
+            assert_eq!(inbox.unlisted().map(|problem| problem.sequence), missed);
         }
     }
 
