@@ -134,7 +134,7 @@ impl<'a> Container<'a> {
     /// In order of their paths, so that no mount hides one below it.
     fn mounts(&self, workdir: &Path, checkpoints: Option<&Path>) -> Vec<String> {
         let (spec, data) = (&self.command.spec, &self.command.data);
-        let binary = self.config.guard_path();
+        let binary = self.config.binary_path();
         let declared = spec.data.iter().filter(|name| !data.paths.contains_key(*name));
         let declared = declared.filter_map(|name| self.config.datasets.get(name));
         let read_only = declared.chain(&data.mounts).chain([&binary]).map(|path| (path.as_path(), ",ro"));

@@ -136,9 +136,13 @@ impl SlurmConfig {
     pub(super) fn bin_folder(&self) -> PathBuf {
         self.shared.join("bin")
     }
-    /// The guard's binary as the nodes see it.
-    pub(super) fn guard_path(&self) -> PathBuf {
+    /// The whole `starling` as the nodes see it.
+    pub(super) fn binary_path(&self) -> PathBuf {
         crate::guard_binary::current(&self.bin_folder())
+    }
+    /// What the nodes run as guards: the small supervisor if there is one.
+    pub(super) fn guard_path(&self) -> PathBuf {
+        crate::guard_binary::supervisor(&self.bin_folder())
     }
     pub(super) fn line_file(&self) -> PathBuf {
         self.shared.join("line.json")

@@ -80,7 +80,9 @@ pub(super) fn confinement(
     let hidden: Vec<PathBuf> = peers_files(config).chain(has_users.then(|| config.shared.clone())).collect();
     let declared = start.spec.data.iter().filter_map(|name| config.datasets.get(name));
     let declared = declared.filter(|path| hidden.iter().any(|hidden| path.starts_with(hidden)));
-    let read_only = start.data.mounts.iter().chain(declared).cloned().chain([config.guard_path()]).collect();
+    let mut programs = vec![config.binary_path(), config.guard_path()];
+    programs.dedup();
+    let read_only = start.data.mounts.iter().chain(declared).cloned().chain(programs).collect();
     let confinement =
         Confinement::hiding(hidden, read_only, own).with_linked_home(&config.shared, &start.spec);
     Some(match config.isolation.method {

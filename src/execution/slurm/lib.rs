@@ -181,6 +181,7 @@ impl Backend for SlurmBackend {
         let config = &self.keeper.config;
         guard_binary::place(&config.self_exe, &config.bin_folder())
             .map_err(|e| anyhow::anyhow!("the guard's copy in {}: {e}", config.bin_folder().display()))?;
+        self.open_to_users(&config.binary_path(), 0o755)?;
         self.open_to_users(&config.guard_path(), 0o755)?;
         let mut notes = vec![format!("Slurm is reached by {}", self.driver.describe())];
         // Running attempts wait for their lease meanwhile, so a slow controller's delays must not add up.

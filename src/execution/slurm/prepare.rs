@@ -193,7 +193,7 @@ pub fn prepare(
         datasets: user.map(|_| users::dataset_folders(spec, config)).unwrap_or_default(),
     };
     let spool = config.spools_folder().join(command.key.to_string()).join("job");
-    let helper = if container.is_some() { config.guard_path() } else { view::OWN_BINARY.into() };
+    let helper = if container.is_some() { config.binary_path() } else { view::OWN_BINARY.into() };
     let is_script = batch.is_some() || sbatch::Script::of(&spec.run).is_some();
     // The others have the caches of their own home or their site's profile, as under plain Slurm.
     let has_cache = user.is_none() && container.is_none() && !is_script;
@@ -279,7 +279,7 @@ impl Whole<'_> {
     fn guard(&self, argv: Vec<String>, attempt: &Path, part: &str) -> GuardSpec {
         let (command, spec) = (self.command, &self.command.spec);
         let cookie = HEXLOWER.encode(&rand::random::<[u8; 16]>());
-        let binary = [("STARLING_BIN", self.config.guard_path().display().to_string())];
+        let binary = [("STARLING_BIN", self.config.binary_path().display().to_string())];
         let first = starling_supervisor::site_variables::after(&binary, &self.variables);
         let mut env = common_env(command, &self.config.peer, &self.config.datasets, &cookie, &first);
         for variable in ["STARLING_RANK", "RANK", "NODE_RANK"] {
@@ -366,10 +366,12 @@ fn script(key: AttemptKey, config: &SlurmConfig, dir: &Path, user: Option<&UnixU
          export MASTER_ADDR MASTER_PORT STARLING_NATIVE_JOB_ID=\"$SLURM_JOB_ID\"\n\
          # The job does not inherit the peer's umask, or the locale in which the peer runs sbatch.\n\
          umask 022; unset LC_ALL\n\
+         : {binary} is kept for the job while this script names it\n\
          {requeued}\n\
          exec {guard} guard {dir}\n",
         requeued = after_requeue(config),
         peer = config.peer,
+        binary = quoted(&config.binary_path()),
         guard = quoted(&config.guard_path()),
         dir = quoted(dir)
     )

@@ -69,3 +69,34 @@ fn an_upgrade_keeps_only_the_binaries_that_attempts_need() {
     let left = [needed, unused, new].map(|copy| fs::read_to_string(copy).ok());
     assert_eq!(left, [Some("needed".into()), None, Some("new".into())]);
 }
+
+#[test]
+fn guards_run_the_small_supervisor_of_the_same_build_and_jobs_keep_the_whole_binary() {
+    let desk = Desk::new();
+    let config = desk.keeper.config.clone();
+    // A file that this process has had open for writing may be busy in another test's child.
+    let install = |name: &str, version: &str| {
+        let script =
+            format!("printf '#!/bin/sh\\necho {version} # {name}' >new && chmod 755 new && mv new {name}");
+        let status =
+            std::process::Command::new("sh").args(["-c", &script]).current_dir(&config.shared).status();
+        assert!(status.expect("runs").success());
+        guard_binary::place(&config.shared.join("starling"), &config.bin_folder()).expect("places");
+        (config.binary_path(), config.guard_path())
+    };
+    let (binary, guard) = install("starling", "1");
+    assert_eq!(guard, binary, "a lone binary is its own supervisor");
+    let (_, small) = install("starling-supervisor", "1");
+    assert!(fs::read_to_string(&small).expect("a copy").ends_with("starling-supervisor"));
+    desk.submitted(1);
+    let script = desk.keeper.kept(key(1)).expect("it is kept").script;
+    assert!(script.contains(&format!("\nexec '{}' guard ", small.display())), "{script}");
+    let env = desk.keeper.dir(key(1)).spec().expect("its spec").ranks.remove(0).env;
+    assert!(env.contains(&("STARLING_BIN".into(), binary.display().to_string())));
+
+    let (upgraded, guard) = install("starling", "1.1");
+    assert_eq!(guard, upgraded, "the supervisor of another build is passed over");
+    let (_, newest) = install("starling-supervisor", "1.1");
+    let _restarted = desk.again();
+    assert!(newest != upgraded && [binary, small, upgraded, newest].iter().all(|copy| copy.exists()));
+}

@@ -9,7 +9,7 @@ const NAME: &str = "starling-supervisor";
 
 /// What attempts are started with.
 #[derive(Debug)]
-pub(crate) struct Executable {
+pub struct Executable {
     binary: PathBuf,
     /// The small one, and its inode and change time when it was checked.
     small: Option<(PathBuf, (u64, i64, i64))>,

@@ -19,7 +19,7 @@ pub mod connections;
 pub mod container;
 pub mod dataset_stream;
 pub mod environment;
-mod executable;
+pub mod executable;
 pub mod extension;
 pub mod files;
 pub mod gang_restore;
