@@ -352,6 +352,17 @@ impl AttemptDir {
         binding: Binding,
         more: &dyn Fn(&Path) -> io::Result<()>,
     ) -> io::Result<bool> {
+        self.prepare_as(spec, binding, more, true)
+    }
+
+    /// The same. Unless it `is_synced`, a power failure may leave the folder torn.
+    pub(crate) fn prepare_as(
+        &self,
+        spec: &GuardSpec,
+        binding: Binding,
+        more: &dyn Fn(&Path) -> io::Result<()>,
+        is_synced: bool,
+    ) -> io::Result<bool> {
         let aside = Self(self.0.with_extension(format!("new-{:08x}", rand::random::<u32>())));
         let mut private = fs::DirBuilder::new();
         private.mode(0o700);
@@ -363,16 +374,17 @@ impl AttemptDir {
                 // An image may run as any user. The folder above keeps the host's users out.
                 fs::set_permissions(aside.run(), fs::Permissions::from_mode(0o777))?;
             }
-            write_json(&aside.file("spec.json"), &spec.versioned()?)?;
+            let write = if is_synced { write_json } else { write_json_unsynced };
+            write(&aside.file("spec.json"), &spec.versioned()?)?;
             // A local attempt ends with its machine's boot, and nothing needs its binding then.
-            let write = if spec.is_scheduled() { write_json } else { write_json_unsynced };
+            let write = if is_synced && spec.is_scheduled() { write_json } else { write_json_unsynced };
             write(&aside.file("binding"), &binding)?;
             private_file(&aside.file("ended.tmp"))?.write_all(&[b' '; ENDED_BYTES])?;
             private_file(&aside.file("lock"))?;
             private_file(&aside.file("run-token"))?;
             mkfifoat(rustix::fs::CWD, aside.file("wake"), Mode::RUSR | Mode::WUSR)?;
             more(&aside.0)?;
-            sync(&aside.0)
+            if is_synced { sync(&aside.0) } else { Ok(()) }
         };
         let result = fill().and_then(|()| match fs::rename(&aside.0, &self.0) {
             Ok(()) => Ok(true),
@@ -387,7 +399,7 @@ impl AttemptDir {
             return result;
         }
         // Nothing happens under a local attempt's name before its token is consumed, which syncs the name too.
-        if spec.remote.is_some() || self.token_folder()? != self.0 {
+        if is_synced && (spec.remote.is_some() || self.token_folder()? != self.0) {
             self.sync_parent()?;
         }
         Ok(true)

@@ -13,7 +13,7 @@ use starling_protocol::api::AttemptKey;
 use super::super::environment::set;
 use super::super::files::{
     AttemptDir, Binding, GuardSpec, VERSION_OF_REPLICA, VERSION_WITH_OPTIONS, VERSION_WITH_SECRETS,
-    read_json, write_json,
+    read_json, write_json_unsynced,
 };
 use super::courier::TRANSFERS;
 use crate::channel::Transfers;
@@ -113,9 +113,11 @@ pub fn folder(secret: &Path, work: &Path) -> io::Result<AttemptDir> {
         // The image's own.
         spec.workdir = std::env::current_dir()?;
     }
-    // False where this container was started again: then the right to run is taken.
-    let more = |aside: &Path| transfers.iter().try_for_each(|all| write_json(&aside.join(TRANSFERS), all));
-    dir.prepare_with(&spec, binding, &more)?;
+    let more =
+        |aside: &Path| transfers.iter().try_for_each(|all| write_json_unsynced(&aside.join(TRANSFERS), all));
+    // False where this container was started again: then the right to run is taken. Only that must outlast a power
+    // failure, and taking it syncs the folder.
+    dir.prepare_as(&spec, binding, &more, false)?;
     Ok(dir)
 }
 
@@ -159,7 +161,7 @@ pub fn address(dir: &AttemptDir, spec: &mut GuardSpec, master: Option<&str>) -> 
             }
         }
     }
-    write_json(&dir.file("spec.json"), spec)
+    write_json_unsynced(&dir.file("spec.json"), spec)
 }
 
 #[cfg(test)]
