@@ -11,10 +11,17 @@ demo_outside() {
     expect "$jobs_hold and moved >= 1" env --chdir "$folder" HOME="$folder" "$1" demo --json
 }
 
+# has_supervisor BINARY: the small supervisor lies beside it, and a peer would use it.
+has_supervisor() {
+    [[ $("$1-supervisor" --version) == "$("$1" --version)" && $(stat -c %u:%g:%a "$1-supervisor") == "$(stat -c %u:%g:%a "$1")" ]] ||
+        fail "$1 lacks a starling-supervisor of the same version, owner and mode"
+}
+
 # Installs the last commit, not the working tree. The shared target folder saves compiling the dependencies again.
 stage_install() {
     cargo install --locked --git "file://$PWD" --rev "$(git rev-parse HEAD)" starling \
         --profile "$STARLING_PROFILE" --root "$logs/installed" --target-dir "$target"
+    has_supervisor "$logs/installed/bin/starling"
     demo_outside "$logs/installed/bin/starling"
 }
 
@@ -34,6 +41,7 @@ stage_deb() {
             fail "$file.service does not start the packaged binary"
     done
     "$root/usr/bin/starling" config check "$root/usr/share/starling/starling.toml"
+    [[ -n $binary && ! -e $binary-supervisor ]] || has_supervisor "$root/usr/bin/starling"
     demo_outside "$root/usr/bin/starling"
 }
 
@@ -56,6 +64,7 @@ in_guest() {
 add_slurm_peer() {
     cp deploy/starling-slurm.service "$1"
     install --strip "$2" "$1/starling"
+    [[ ! -e $2-supervisor ]] || install --strip "$2-supervisor" "$1/starling-supervisor"
 }
 
 # package_release COMMIT FOLDER: a release is packaged by its own scripts.

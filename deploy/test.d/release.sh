@@ -40,8 +40,9 @@ stage_wheel() {
     tar -x -f "$files"/starling-*-"$platform".tar.gz -C "$home" --strip-components 1
     cmp deploy/starling-agent.service "$home/starling-agent.service"
     dpkg-deb --extract "$files"/starling_*_"$(dpkg --print-architecture)".deb "$home/debian"
-    for program in starling debian/usr/bin/starling; do
+    for program in venv/bin/starling starling debian/usr/bin/starling; do
         [[ $("$home/$program" --version) == "$version" ]] || fail "$program is not the wheel's version"
+        [[ -n ${STARLING_BINARY:-} && ! -e $STARLING_BINARY-supervisor ]] || has_supervisor "$home/$program"
     done
 }
 
