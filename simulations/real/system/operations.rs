@@ -70,8 +70,13 @@ fn a_lost_majority_shows_in_jobs_incidents_and_the_doctor_until_it_is_back() {
     until("the incident opens", || open_incident(&alpha, "records-stranded"));
     assert_eq!(cli(&alpha, &["--json", "jobs"]).json()["jobs"][0]["no_majority"], true);
     assert!(cli(&alpha, &["jobs"]).out.contains("running?"));
-    let shown = cli(&alpha, &["job", &id]);
-    assert!(shown.code != 0 && shown.err.contains("last known state is running"), "{shown:?}");
+    let shown = cli(&alpha, &["job", &id]).ok();
+    assert!(
+        shown.out.contains("last known: runs at alpha") && shown.err.contains("out of date"),
+        "{shown:?}"
+    );
+    let strict = cli(&alpha, &["--json", "job", &id]);
+    assert!(strict.code == 6 && format!("{strict:?}").contains("last known state is running"), "{strict:?}");
     let doctor = cli(&alpha, &["doctor"]);
     assert!(doctor.code == 5 && doctor.out.contains("1 record(s) have no majority"), "{doctor:?}");
     assert!(!doctor.out.contains("firewall"), "{doctor:?}");

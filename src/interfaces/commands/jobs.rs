@@ -9,6 +9,7 @@ use starling_model::spec_input::split_setup;
 use starling_model::staging::Staging;
 use starling_model::stop_cause::StopCause;
 use starling_model::{JobSpec, Outcome};
+use starling_os::say;
 
 use super::args::JobsArgs;
 use super::dry_run::shell_word;
@@ -148,7 +149,18 @@ fn last_cluster(job: &JobDocument) -> String {
 
 /// `starling job show ID`
 pub async fn show(asking: &Asking, id: &str) -> CommandResult {
-    let job: JobDetails = asking.client.get(&format!("/v1/jobs/{}", escape(id))).await?;
+    // Scripts act on the JSON, and rely on a majority having agreed to it.
+    let path = if asking.json { format!("/v1/jobs/{}", escape(id)) } else { super::logs::last_known(id) };
+    let job: JobDetails = asking.client.get(&path).await?;
+    if job.no_majority && !asking.json {
+        say!(
+            "starling: warning: job {} has no majority of live replicas, so this is its last known state, which may be \
+             out of date; `starling doctor` names the missing peers",
+            job.id.short()
+        );
+        // Its samples and its `why` would each wait for a majority.
+        return Ok(Reply::new(&job, job_text(asking, &job, None)));
+    }
     let (usage, usage_error) = match super::samples::fetch(asking, &job).await {
         Ok(usage) => (usage, None),
         Err(error) => (None, Some(error)),

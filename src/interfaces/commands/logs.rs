@@ -79,7 +79,7 @@ pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
 }
 
 /// The path of a job's document that needs no majority. An older peer ignores the parameter.
-fn last_known(id: &str) -> String {
+pub(super) fn last_known(id: &str) -> String {
     format!("/v1/jobs/{}?last_known=true", escape(id))
 }
 

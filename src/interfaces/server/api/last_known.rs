@@ -1,4 +1,4 @@
-//! Reads a job for the sake of its logs, which need no majority. No change may depend on such a read.
+//! Reads a job to show it or its logs, which needs no majority. No change may depend on such a read.
 
 use std::pin::pin;
 use std::time::Duration;
