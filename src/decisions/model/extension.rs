@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use starling_base::{Epoch, JobId, Span, WallTime};
 
 use crate::array::ArrayChange;
-use crate::files::{AssessedSnapshot, OutputsChange, Salvage};
+use crate::files::{AssessedSnapshot, OutputsChange, Salvage, SmallLogs};
 use crate::record::{Change, Refused};
 use crate::retention::Retention;
 use crate::{AttemptSummary, JobRecord};
@@ -26,6 +26,9 @@ pub trait RecordPart: Default + PartialEq + Serialize + DeserializeOwned {
 pub enum Amendment {
     /// What is known of the job's outputs changes.
     Outputs(OutputsChange),
+    /// The record takes an attempt's logs, in the same write as its outputs if it has some.
+    #[doc(hidden)]
+    SmallLogs(Box<SmallLogs>, Option<OutputsChange>),
     /// An automatic snapshot is listed.
     Snapshot(Box<AssessedSnapshot>),
     /// A recovered record gets checkpoints or outputs back.
@@ -109,6 +112,12 @@ impl JobRecord {
         let mut next = self.clone();
         match amendment {
             Amendment::Outputs(change) => next.outputs_apply(change)?,
+            Amendment::SmallLogs(logs, None) => next.add_small_logs(logs)?,
+            Amendment::SmallLogs(logs, Some(change)) => {
+                next.outputs_apply(change)?;
+                // Outputs count even if they come too late for their logs.
+                let _ = next.add_small_logs(logs);
+            }
             Amendment::Snapshot(added) => next.add_assessed(added)?,
             Amendment::Salvage(salvage) => next.salvage(salvage)?,
             Amendment::Survivor(attempt) => next.take_survivor(attempt)?,
@@ -133,7 +142,10 @@ impl JobRecord {
     /// As [`Self::reflects`], for an amendment.
     pub fn is_amended(&self, amendment: &Amendment) -> bool {
         match amendment {
-            Amendment::Outputs(change) => self.outputs_reflects(change),
+            Amendment::Outputs(change) | Amendment::SmallLogs(_, Some(change)) => {
+                self.outputs_reflects(change)
+            }
+            Amendment::SmallLogs(logs, None) => self.attempts_with_logs().contains(&logs.epoch),
             Amendment::Snapshot(added) => self.files.checkpointing.newest == Some(added.id()),
             Amendment::Salvage(salvage) => salvage.trees(self).is_empty(),
             Amendment::Survivor(attempt) => !self.takes_survivor(attempt.epoch),

@@ -119,6 +119,8 @@ features! {
     SlurmOptions = "slurm-options", None;
     /// Divides shards by the GPUs of a job's groups.
     ShardWeights = "shard-weights", None;
+    /// Serves the logs that a job's record holds itself.
+    SmallLogs = "small-logs", None;
 }
 
 impl Feature {

@@ -1,11 +1,11 @@
-//! What the core asks of the peer's data service, and what it hears back. The core names trees; it never sees bytes.
+//! What the core asks of the peer's data service, and what it hears back. The only bytes that it sees are small logs.
 
 use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName, TreeId};
 use starling_model::JobSpec;
 use starling_model::files::disk_share::DiskUse;
 use starling_model::files::{
-    Assessment, AttemptOutputs, CheckpointId, Role, S3Address, Snapshot, Tree, UnsavedOutputs,
+    Assessment, AttemptOutputs, CheckpointId, Role, S3Address, SmallLogs, Snapshot, Tree, UnsavedOutputs,
 };
 use starling_model::flow::Flow;
 use starling_model::record::Birth;
@@ -98,6 +98,8 @@ pub enum DataCommand {
         earlier: Vec<EarlierOutputs>,
         /// Whether the logs are wanted.
         logs: bool,
+        /// Whether the record may hold them, so that small ones need no tree.
+        small_logs: bool,
     },
     /// Answers [`DataEvent::DiskRoom`], and follows changes: how this disk is divided among the tenants.
     DiskUse(DiskUse),
@@ -228,10 +230,29 @@ pub enum DataEvent {
         /// Its outputs.
         outputs: Box<AttemptOutputs>,
         /// Its logs, unless they are empty.
-        logs: Option<Tree>,
+        logs: Option<CollectedLogs>,
         /// The disk had no room for its logs, so they should be collected again.
         logs_left: bool,
     },
+}
+
+/// The logs of an ended attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CollectedLogs {
+    /// They are in the store.
+    Tree(Tree),
+    /// They are for the record to hold.
+    Small(Box<SmallLogs>),
+}
+
+impl CollectedLogs {
+    /// The tree in the store, if there is one.
+    pub fn stored(&self) -> Option<Tree> {
+        match self {
+            Self::Tree(tree) => Some(*tree),
+            Self::Small(_) => None,
+        }
+    }
 }
 
 impl DataEvent {

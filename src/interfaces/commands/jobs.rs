@@ -319,8 +319,13 @@ fn file_rows(files: &FilesDocument) -> Vec<(&'static str, String)> {
     }
     rows.extend(files.outputs_problem.iter().chain(&files.outputs_note).map(|remark| ("", plain(remark))));
     rows.extend(files.notable_exports().iter().map(|export| ("export", plain(&export.words()))));
-    let log =
-        |log: &StoredDocument| format!("attempt {}: {}", log.epoch.unwrap_or_default(), plain(&log.words()));
+    let log = |log: &StoredDocument| {
+        let words = match log.durable && log.copies.is_empty() {
+            true => format!("{}; in the job's record", size_words(log.files, log.bytes)),
+            false => plain(&log.words()),
+        };
+        format!("attempt {}: {words}", log.epoch.unwrap_or_default())
+    };
     rows.extend(files.logs.iter().map(|stored| ("logs", log(stored))));
     rows
 }

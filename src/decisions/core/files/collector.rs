@@ -1,5 +1,5 @@
-//! Turns the outputs and logs of an ended attempt into trees, and lists them in the job's record. Before that, it
-//! waits for the attempt's last snapshots and tells the record that no more will come.
+//! Turns the outputs and logs of an ended attempt into trees, and lists them in the job's record, which holds small
+//! logs itself. Before that, it waits for the attempt's last snapshots and tells the record that no more will come.
 //!
 //! This begins only after the record has the attempt's exit, so copying holds no GPUs and can never make a job run
 //! again. A row on disk remembers the work until the record lists the trees, so it survives a restart. While the
@@ -10,15 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, Home, Instant, JobId, Span};
 use starling_model::extension::Amendment;
+use starling_model::feature::Feature;
 use starling_model::files::{
-    AttemptOutputs, COPIES, CheckpointChange, FilesChange, OutputsChange, Tree, holders,
+    AttemptOutputs, COPIES, CheckpointChange, FilesChange, OutputsChange, RECORD_ROOM_BYTES, Restriction,
+    SmallLogs, holders,
 };
-use starling_model::record::{Birth, Change};
+use starling_model::record::{Birth, Change, RECORD_BYTES_MAX};
 use starling_model::report::MemberView;
 use starling_model::spec::PlacementSpec;
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::api::{AttemptKey, BackendCommand, Output};
-use starling_protocol::data::{DataCommand, EarlierOutputs};
+use starling_protocol::data::{CollectedLogs, DataCommand, EarlierOutputs};
 use starling_protocol::value::{Value, ValueError};
 
 use super::checkpoints::{Reporter, rendezvous_key};
@@ -60,6 +62,9 @@ struct Row {
     /// The last try found no room for the logs.
     #[serde(skip)]
     logs_left: bool,
+    /// The record may hold the logs itself. After a restart they become a tree, which is always right.
+    #[serde(skip)]
+    small_logs: bool,
 }
 
 impl Row {
@@ -77,12 +82,18 @@ impl Row {
             outputs: self.outputs.clone(),
             earlier,
             logs: self.logs,
+            small_logs: self.small_logs,
         }));
         Phase::Storing
     }
 
-    /// The change that lists the outputs, unless no cluster is known to be able to store them.
-    fn hand_over(&self, cx: &Context, outputs: &AttemptOutputs) -> Option<Task> {
+    /// The change that lists the outputs and adds small logs, unless no cluster is known to be able to store the outputs.
+    fn hand_over(
+        &self,
+        cx: &Context,
+        outputs: &AttemptOutputs,
+        logs: Option<&CollectedLogs>,
+    ) -> Option<Task> {
         // At the holders of the checkpoints, a folder that is in both trees is neither sent nor stored again.
         let shares_files = self.outputs.as_ref().is_some_and(|spec| spec.checkpointing().is_some());
         let own = outputs.tree.filter(|_| !shares_files);
@@ -95,7 +106,10 @@ impl Row {
         let from = Home { peer: cx.cfg.name.clone(), store: cx.cfg.store };
         let change =
             OutputsChange::HandOver { epoch: self.epoch, outputs: Box::new(outputs.clone()), from, plan };
-        Some(Task::Amend(Amendment::Outputs(change)))
+        Some(Task::Amend(match logs {
+            Some(CollectedLogs::Small(logs)) => Amendment::SmallLogs(logs.clone(), Some(change)),
+            _ => Amendment::Outputs(change),
+        }))
     }
 }
 
@@ -114,7 +128,7 @@ enum Phase {
     /// The data service is storing the trees.
     Storing,
     /// These are pinned, and the record does not list them yet. `retry` is none while a change is under way.
-    Listing { outputs: Option<Box<AttemptOutputs>>, logs: Option<Tree>, retry: Option<Instant> },
+    Listing { outputs: Option<Box<AttemptOutputs>>, logs: Option<CollectedLogs>, retry: Option<Instant> },
 }
 
 /// The ended attempts whose results the records do not list yet.
@@ -132,6 +146,14 @@ fn copies_logs(cx: &Context, record: &JobRecord) -> bool {
     cx.view.members.get(&cx.cfg.name).is_some_and(MemberView::serves_files)
         && cx.view.members.values().any(other)
         && (record.spec.files.is_some() || !record.homes().iter().any(|home| predates(cx.view, &home.peer)))
+}
+
+/// Whether the record may hold small logs. Its replicas can be anywhere, every peer must be able to serve them, and
+/// they must not take the room that later changes need.
+fn may_hold_logs(cx: &Context, record: &JobRecord) -> bool {
+    Restriction::of(&record.spec.placement).is_none()
+        && cx.view.members.values().all(|member| member.supports(Feature::SmallLogs).is_yes())
+        && serde_json::to_vec(record).is_ok_and(|json| json.len() + RECORD_ROOM_BYTES <= RECORD_BYTES_MAX)
 }
 
 impl Collector {
@@ -202,6 +224,7 @@ impl Collector {
                 follows_others: outputs && (key.epoch > Epoch(1) || record.files.outputs().is_some()),
                 left_pause: None,
                 logs_left: false,
+                small_logs: logs && may_hold_logs(cx, record),
             };
             row.save(cx, &key);
             self.0.insert(key, (row, Phase::New));
@@ -230,13 +253,14 @@ impl Collector {
         pins: &mut Pins,
         key: AttemptKey,
         outputs: Box<AttemptOutputs>,
-        logs: Option<Tree>,
+        logs: Option<CollectedLogs>,
         logs_left: bool,
     ) {
         let Some((row, phase @ Phase::Storing)) = self.0.get_mut(&key) else { return };
         row.logs_left = logs_left;
         let (outputs, logs) = (row.outputs.is_some().then_some(outputs), logs.filter(|_| row.logs));
-        for tree in outputs.iter().filter_map(|outputs| outputs.tree).chain(logs) {
+        let stored_logs = logs.as_ref().and_then(CollectedLogs::stored);
+        for tree in outputs.iter().filter_map(|outputs| outputs.tree).chain(stored_logs) {
             pins.acquire(cx, tree.id, key.job);
         }
         *phase = Phase::Listing { outputs, logs, retry: Some(cx.now.mono) };
@@ -283,8 +307,16 @@ impl Collector {
             OpResult::Timeout { .. } => false,
         };
         *retry = Some(if over { cx.now.mono } else { cx.now.mono + RETRY_AFTER });
-        if over && let Some(tree) = outputs.take().map_or_else(|| logs.take(), |outputs| outputs.tree) {
+        if over
+            && let Some(tree) = outputs.take().map_or_else(|| logs.take()?.stored(), |outputs| outputs.tree)
+        {
             pins.release(cx, tree.id, key.job);
+        }
+        if matches!(logs, Some(CollectedLogs::Small(_)))
+            && record.is_some_and(|record| SmallLogs::of(record, key.epoch).is_some())
+        {
+            // They went with the outputs.
+            *logs = None;
         }
         self.advance(cx, key);
     }
@@ -320,9 +352,12 @@ impl Collector {
             }
             _ => return,
         };
-        let task = match (&*outputs, *logs, row.left_pause) {
-            (Some(outputs), ..) => row.hand_over(cx, outputs),
-            (None, Some(tree), _) => {
+        let task = match (&*outputs, logs.as_ref(), row.left_pause) {
+            (Some(outputs), logs, _) => row.hand_over(cx, outputs, logs),
+            (None, Some(CollectedLogs::Small(logs)), _) => {
+                Some(Task::Amend(Amendment::SmallLogs(logs.clone(), None)))
+            }
+            (None, Some(&CollectedLogs::Tree(tree)), _) => {
                 let view = cx.crowding.view_for(cx.view, &row.birth.tenant, &row.placement, COPIES);
                 let plan = holders::first_plan(&view, &row.placement, &tree.id, &cx.cfg.name);
                 let change =

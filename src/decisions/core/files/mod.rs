@@ -38,7 +38,7 @@ use pins::Pins;
 pub(crate) use sources::code_sources;
 use sources::sources;
 use starling_base::{Home, JobId, PeerName, Span, TreeId};
-use starling_model::files::{Checkpointing, FilesChange, RECORD_ROOM_BYTES, Role, holders};
+use starling_model::files::{Checkpointing, FilesChange, RECORD_ROOM_BYTES, Role, SmallLogs, holders};
 use starling_model::flow::{Class, Flow};
 use starling_model::object::ObjectOrigin;
 use starling_model::record::Change;
@@ -339,7 +339,10 @@ impl Files {
                 // The durable pin is written before the collector lets go of its own.
                 if let OpResult::Value { value: Value::Job(record), .. } = result {
                     hint_holders(cx, record, false);
-                    self.holder.adopt(cx, &mut self.pins, record);
+                    // A record that has nothing but small logs is not worth another read.
+                    if !record.files.is_empty() || SmallLogs::of(record, key.epoch).is_none() {
+                        self.holder.adopt(cx, &mut self.pins, record);
+                    }
                     self.checkpoints.hint_dropped(cx, key, record);
                     self.checkpoints.forget(&key);
                 }

@@ -7,8 +7,8 @@ use starling_base::{Epoch, Home, WallTime};
 use super::export::{EXPORT_PROBLEM_BYTES_MAX, Export};
 use super::holders::Plan;
 use super::{
-    COPIES, COPIES_MAX, CheckpointChange, Files, LOGS_KEPT, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX, Role,
-    StoredTree, Tree, TreeCopy,
+    COPIES, COPIES_MAX, CheckpointChange, Files, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX, Role, StoredTree, Tree,
+    TreeCopy,
 };
 use crate::record::Refused;
 use crate::{JobRecord, JobState};
@@ -149,13 +149,6 @@ impl Files {
         let unfinished = self.trees.iter_mut().filter(|stored| stored.role == Role::Code && !stored.durable);
         unfinished.for_each(|stored| stored.copies.clear());
     }
-
-    fn logs(&self) -> impl Iterator<Item = Epoch> {
-        self.trees.iter().filter_map(|stored| match stored.role {
-            Role::Logs(epoch) => Some(epoch),
-            _ => None,
-        })
-    }
 }
 
 impl JobRecord {
@@ -174,13 +167,8 @@ impl JobRecord {
                 }
             }
             FilesChange::AddLogs { epoch, tree, plan } => {
-                if *epoch > self.epoch || files.logs().filter(|kept| kept > epoch).count() >= LOGS_KEPT {
-                    return Err(Refused::Stale(*epoch));
-                }
-                files.add(Role::Logs(*epoch), *tree, plan);
-                if let Some(oldest) = files.logs().min().filter(|_| files.logs().count() > LOGS_KEPT) {
-                    files.trees.retain(|stored| stored.role != Role::Logs(oldest));
-                }
+                self.make_room_for_logs(*epoch)?;
+                self.files.add(Role::Logs(*epoch), *tree, plan);
             }
             FilesChange::Replan { role: Role::Code, .. } if self.state.is_final() && files.awaits_code() => {
                 return Err(Refused::NoCopy);
@@ -219,7 +207,7 @@ impl JobRecord {
         let files = &self.files;
         match change {
             FilesChange::AddOutputs { epoch, .. } => files.collecting != Some(*epoch),
-            FilesChange::AddLogs { epoch, .. } => files.tree(Role::Logs(*epoch)).is_some(),
+            FilesChange::AddLogs { epoch, .. } => self.attempts_with_logs().contains(epoch),
             FilesChange::Replan { .. } | FilesChange::Report { .. } => files.reflects_holder(change),
             FilesChange::Exported { role, export } => {
                 files.tree(*role).is_some_and(|stored| !export.replaces(stored.export.as_ref()))

@@ -1,6 +1,6 @@
 //! The files that belong to a job (its code, outputs and logs), and which disks keep copies of them.
 //!
-//! Files are stored as immutable, content-addressed trees outside the record; the record only names them. Every copy
+//! Files are stored as immutable, content-addressed trees outside the record, unless they are [`SmallLogs`]. Every copy
 //! is first entered in the record under a number that is never reused, then pinned and stored by its holder, and then
 //! confirmed by a change that requires the entry. A holder unpins only after it has seen its number dropped, so a late
 //! confirmation can never name deleted bytes. docs/development/files.md explains the protocol.
@@ -17,6 +17,7 @@ mod export;
 mod health;
 pub mod holders;
 mod locality;
+mod logs;
 mod outputs;
 #[cfg(test)]
 mod outputs_tests;
@@ -41,6 +42,7 @@ pub use dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageM
 pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
 pub use health::{CopyFault, Custody, loss};
 pub use locality::dataset_sources;
+pub use logs::SmallLogs;
 pub use outputs::{AttemptOutputs, OutputsChange, Shortfall};
 pub use restricted::Restricted;
 pub use restriction::Restriction;

@@ -5,6 +5,7 @@ use std::path::Path;
 use starling_base::{CompactSort, Epoch};
 
 use super::assessment::{Assessment, Assessments};
+use super::logs::LogsInRecord;
 use super::outputs::{Gap, OutputsHistory, Shortfall, not_handed_over};
 use super::{Role, StoredTree, TreeCopy};
 use crate::extension::RecordPart;
@@ -190,6 +191,7 @@ impl JobRecord {
         same.losses_in_a_row = new.losses_in_a_row;
         same.set_part(&new.part::<OutputsHistory>());
         same.set_part(&new.part::<Assessments>());
+        same.set_part(&new.part::<LogsInRecord>());
         let (before, after) = (&self.files.checkpointing, &new.files.checkpointing);
         (reported || noted || before.note != after.note && before.newest < after.newest) && same == *new
     }

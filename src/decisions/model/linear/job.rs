@@ -8,7 +8,7 @@
 use crate::array::{ArrayChange, End};
 use crate::extension::Amendment;
 use crate::files::holders::Plan;
-use crate::files::{CheckpointChange, CheckpointId, DropCause, FilesChange, Role, Snapshot};
+use crate::files::{CheckpointChange, CheckpointId, DropCause, FilesChange, Role, SmallLogs, Snapshot};
 use starling_base::Epoch;
 
 use super::{Interval, Sequential, Verdict, check};
@@ -350,6 +350,9 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
         || (crate::origin::is_tied(&new.spec)
             && old.amend(&Amendment::TieToFolder(new.epoch)).as_ref() == Ok(new))
         || old.differs_in_outputs_only(new)
+        || SmallLogs::all(new)
+            .into_iter()
+            .any(|logs| old.amend(&Amendment::SmallLogs(Box::new(logs), None)).as_ref() == Ok(new))
         || old.placement.as_ref().is_some_and(|p| {
             old.amend(&Amendment::NotePause(old.epoch, (p.contact, p.incarnation))).as_ref() == Ok(new)
         })

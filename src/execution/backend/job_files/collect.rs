@@ -1,5 +1,6 @@
 //! Stores the outputs and logs of an ended attempt as trees. Outputs that cannot be stored are served from where they are.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -8,11 +9,12 @@ use starling_data::{
     Error, ErrorKind, Hold, Kind, Layer, Limits, Scan, SkipReason, Store, path_text, scan_files,
 };
 use starling_model::JobSpec;
-use starling_model::files::{AttemptOutputs, Shortfall, Tree};
+use starling_model::files::{AttemptOutputs, Shortfall, SmallLogs, Tree};
 use starling_model::sbatch::OutputFiles;
 use starling_model::shards::Shards;
+use starling_os::shared_folder;
 use starling_protocol::api::AttemptKey;
-use starling_protocol::data::{DataEvent, EarlierOutputs};
+use starling_protocol::data::{CollectedLogs, DataEvent, EarlierOutputs};
 use starling_supervisor::guard::logs;
 use starling_supervisor::workspace::selection::{
     OutputSelection, SelectedOutputs, declared, kept, note_of, select,
@@ -65,19 +67,20 @@ impl CollectedOutputs {
 
 impl JobFiles {
     /// Stores an attempt's logs, and its outputs if `outputs` has its spec. It always answers, and may be repeated.
-    /// Run it on the runtime for bulk work.
+    /// With `small_logs`, those that fit in a record are returned instead. Run it on the runtime for bulk work.
     pub async fn collect(
         &self,
         key: AttemptKey,
         outputs: Option<&JobSpec>,
         earlier: &[EarlierOutputs],
         logs: bool,
+        small_logs: bool,
     ) -> DataEvent {
         let outputs = match (outputs, &self.workspace) {
             (Some(spec), Some(workspace)) => self.store_outputs(workspace, key, spec, earlier).await,
             _ => AttemptOutputs::default(),
         };
-        let logs = if logs { self.store_logs(key).await } else { Ok(None) };
+        let logs = if logs { self.store_logs(key, small_logs).await } else { Ok(None) };
         let logs_left = logs.as_ref().is_err_and(|error| error.kind == ErrorKind::DiskFull);
         let logs = logs.unwrap_or_else(|error| {
             tracing::warn!(%key, "an attempt's logs stay at this cluster only: {error}");
@@ -302,7 +305,7 @@ impl JobFiles {
         store.unite(base, trees, is_shard).await.map(|(tree, renamed)| (Some(tree), renamed))
     }
 
-    async fn store_logs(&self, key: AttemptKey) -> Result<Option<Tree>, Error> {
+    async fn store_logs(&self, key: AttemptKey, may_be_small: bool) -> Result<Option<CollectedLogs>, Error> {
         let _permit = self.logs.acquire().await;
         let backend = self.backend.clone();
         let scan = blocking(move || {
@@ -311,14 +314,38 @@ impl JobFiles {
             let positions = logs::position_files(&logs);
             let files: Vec<_> = logs.into_iter().chain(positions).filter_map(named).collect();
             // The backend has bounded them already.
-            scan_files(&files, Limits::NONE)
+            let scan = scan_files(&files, Limits::NONE)?;
+            let small = if may_be_small { read_small_logs(key, &scan, &files) } else { None };
+            Ok((scan, small))
         });
-        let scan = scan.await?;
+        let (scan, small) = scan.await?;
         if scan.manifest().bytes() == 0 {
             return Ok(None);
         }
-        Ok(import(self.trees.store(), &scan, false).await?.as_ref().and_then(describe))
+        if let Some(small) = small {
+            return Ok(Some(CollectedLogs::Small(Box::new(small))));
+        }
+        Ok(import(self.trees.store(), &scan, false)
+            .await?
+            .as_ref()
+            .and_then(describe)
+            .map(CollectedLogs::Tree))
     }
+}
+
+/// Returns none if the scanned files are too large for a record, or cannot be read as they were scanned. Blocks.
+fn read_small_logs(key: AttemptKey, scan: &Scan, files: &[(PathBuf, PathBuf)]) -> Option<SmallLogs> {
+    let tree = Tree { id: scan.id(), files: scan.manifest().files(), bytes: Bytes(scan.manifest().bytes()) };
+    if tree.bytes.0 > SmallLogs::BYTES_MAX {
+        return None;
+    }
+    let mut contents = Vec::new();
+    for (name, path) in files {
+        let mut content = Vec::new();
+        shared_folder::open_file(path).ok()?.take(SmallLogs::BYTES_MAX + 1).read_to_end(&mut content).ok()?;
+        contents.push((name.to_str()?, content));
+    }
+    SmallLogs::new(key.epoch, tree, &contents)
 }
 
 /// Copies these paths of a running attempt's working folder into the store's cache, skipping those that do not exist.

@@ -8,7 +8,7 @@ use starling_data::{ErrorKind, StoreConfig, UploadOptions, scan_upload};
 use starling_model::files::{AttemptOutputs, CheckpointId, FilesSpec, Shortfall, Tree};
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{StartCommand, StopReason};
-use starling_protocol::data::{DataEvent, EarlierOutputs, Restore};
+use starling_protocol::data::{CollectedLogs, DataEvent, EarlierOutputs, Restore};
 use tokio::sync::mpsc;
 
 use super::*;
@@ -197,7 +197,7 @@ impl Desk {
 
     async fn collect(&self, n: u8, spec: &JobSpec, earlier: &[EarlierOutputs]) -> AttemptOutputs {
         let DataEvent::Collected { outputs, .. } =
-            self.files.collect(key(n), Some(spec), earlier, false).await
+            self.files.collect(key(n), Some(spec), earlier, false, false).await
         else {
             panic!("another event");
         };
@@ -423,17 +423,31 @@ async fn the_outputs_of_ranks_are_merged_and_none_is_lost() {
 }
 
 #[tokio::test]
-async fn logs_become_a_flat_tree_unless_they_are_empty() {
+async fn logs_become_a_flat_tree_unless_they_are_empty_or_fit_in_the_record() {
     let desk = Desk::new(true);
     let files =
         ["node-0/logs/rank-0.out", "node-1/logs/rank-1.err"].map(|name| desk.folder.path().join(name));
     desk.backend.fake.set_logs(key(1), files.to_vec());
     for (text, wanted) in [("", vec![]), ("x", vec!["rank-0.out=x", "rank-1.err=x"])] {
         files.iter().for_each(|file| write(file, text));
-        let DataEvent::Collected { logs, .. } = desk.files.collect(key(1), None, &[], true).await else {
+        let DataEvent::Collected { logs, .. } = desk.files.collect(key(1), None, &[], true, false).await
+        else {
             panic!("another event");
         };
-        assert_eq!(desk.content(logs).await, wanted);
+        assert_eq!(desk.content(logs.and_then(|logs| logs.stored())).await, wanted);
+    }
+    for (bytes, is_small) in [(512, true), (513, false)] {
+        files.iter().for_each(|file| write(file, &"y".repeat(bytes)));
+        match desk.files.collect(key(1), None, &[], true, true).await {
+            DataEvent::Collected { logs: Some(CollectedLogs::Small(small)), .. } if is_small => {
+                let wanted =
+                    ["rank-0.out", "rank-1.err"].map(|name| (PathBuf::from(name), vec![b'y'; bytes]));
+                assert_eq!(small.files().expect("decoded"), wanted);
+                assert!(desk.service.store.hold(small.tree.id).is_none());
+            }
+            DataEvent::Collected { logs: Some(CollectedLogs::Tree(_)), .. } if !is_small => {}
+            other => panic!("{other:?}"),
+        }
     }
 }
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::{Bytes, CompactCollect, PeerName, TreeId, WallTime};
+use starling_base::{Bytes, CompactCollect, CompactSort, PeerName, TreeId, WallTime};
 use starling_model::JobRecord;
-use starling_model::files::{Role, StoredTree, TreeCopy, loss};
+use starling_model::files::{Role, SmallLogs, StoredTree, TreeCopy, loss};
 use starling_model::report::{Liveness, View};
 
 use super::exports::{ExportDocument, export_delay};
@@ -144,6 +144,18 @@ impl StoredDocument {
         }
     }
 
+    fn in_record(logs: &SmallLogs) -> Self {
+        let (tree, epoch) = (logs.tree, Some(logs.epoch.0));
+        Self {
+            tree: tree.id,
+            epoch,
+            files: tree.files,
+            bytes: tree.bytes.0,
+            durable: true,
+            copies: Vec::new(),
+        }
+    }
+
     /// Its size and copies in words: `3 files, 2 KiB; on berlin, oslo (copying)`.
     pub fn words(&self) -> String {
         let copies = self.copies.iter().map(|copy| match (&copy.problem, copy.confirmed) {
@@ -175,11 +187,11 @@ pub fn size_words(files: u64, bytes: u64) -> String {
 impl FilesDocument {
     /// What a record says about its files; none if it has none.
     pub fn of(record: &JobRecord) -> Option<Self> {
-        let files = &record.files;
+        let (files, small) = (&record.files, SmallLogs::all(record));
         let exporting =
             record.next_export().is_some_and(|(stored, _)| matches!(stored.role, Role::Outputs(_)));
         let outputs_state = match &record.spec.files {
-            None if files.trees.is_empty() => return None,
+            None if files.trees.is_empty() && small.is_empty() => return None,
             None => OutputsState::NotKept,
             Some(wanted) if !wanted.has_outputs() => OutputsState::NotKept,
             _ if record.array.is_some() || record.groups.is_some() => OutputsState::InParts,
@@ -191,6 +203,9 @@ impl FilesDocument {
             _ => OutputsState::Pending,
         };
         let logs = files.trees.iter().filter(|stored| matches!(stored.role, Role::Logs(_)));
+        let mut logs: Vec<_> =
+            logs.map(StoredDocument::new).chain(small.iter().map(StoredDocument::in_record)).collect();
+        logs.compact_sort_by_key(|stored| stored.epoch);
         Some(Self {
             code: files.tree(Role::Code).map(StoredDocument::new),
             datasets: record.spec.files.as_ref().map(super::DatasetUseDocument::all).unwrap_or_default(),
@@ -201,7 +216,7 @@ impl FilesDocument {
                     .map_or_else(|| note.clone(), |remedy| format!("{note}; {remedy}"))
             }),
             outputs_problem: None,
-            logs: logs.map(StoredDocument::new).collect(),
+            logs,
             checkpoints: super::CheckpointsDocument::of(record),
             exports: ExportDocument::all(record),
         })

@@ -12,6 +12,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_base::{CompactCollect, Epoch, JobId, Span, WallTime};
 use starling_client::documents::*;
+use starling_model::files::SmallLogs;
 use starling_model::staging::Staging;
 use starling_model::{JobRecord, JobSpec, JobState};
 use starling_protocol::api::{AttemptView, JobFilter, Look};
@@ -372,7 +373,9 @@ async fn attempt_staging(api: &Api, record: &JobRecord) -> Option<Staging> {
 /// `GET /v1/jobs/{id}/record`
 pub async fn record(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobRecord>> {
     let job = resolve::resolve(&api, &id.0).await?;
-    Ok(Json(resolve::get(&api, job).await?))
+    let mut record = resolve::get(&api, job).await?;
+    SmallLogs::withhold(&mut record);
+    Ok(Json(record))
 }
 
 /// `GET /v1/jobs/{id}/why`

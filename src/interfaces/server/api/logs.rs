@@ -20,12 +20,13 @@ use starling_base::{Epoch, JobId, PeerName};
 use starling_client::documents::JobDocument;
 use starling_client::logs::{Frame, IDLE_FRAMES, Renderer, Source, StreamId};
 use starling_model::JobRecord;
-use starling_model::files::Role;
+use starling_model::files::{Role, SmallLogs};
 use starling_model::flow::Flow;
 use starling_model::report::Liveness;
 use starling_os::task;
 use starling_peering::data::DataService;
 use starling_protocol::api::{AttemptKey, Look};
+use stored::StoredLogs;
 
 use super::files::{Bulk, OpenTree};
 use super::input::{Q, Segment};
@@ -193,7 +194,8 @@ async fn logs_of(
         }
         passed_on(&api, &attempt.cluster, query.uri(job, epoch), &flow, permit).await
     };
-    let Some(copy) = record.files.tree(Role::Logs(epoch)).cloned() else {
+    let (copy, small) = (record.files.tree(Role::Logs(epoch)).cloned(), SmallLogs::of(&record, epoch));
+    if copy.is_none() && small.is_none() {
         if api.handle.members().iter().any(|member| member.name == attempt.cluster && !member.removed) {
             return from_cluster.await;
         }
@@ -202,7 +204,7 @@ async fn logs_of(
             job.short(),
             attempt.cluster
         )));
-    };
+    }
     if api
         .handle
         .view()
@@ -214,10 +216,14 @@ async fn logs_of(
     {
         return Ok(response);
     }
+    let Some(copy) = copy else {
+        let files = small.and_then(|small| small.files()).ok_or(ApiError::Internal("logs"))?;
+        return Ok((TEXT, stored::body(StoredLogs::Small(files), &query).await?).into_response());
+    };
     let (own, query, flow) = (api.clone(), query.clone(), flow.clone());
     let work = move |data: DataService| async move {
         let tree = OpenTree::open(&own, &data, &copy, &flow).await?;
-        Ok((TEXT, stored::body(tree, &query).await?).into_response())
+        Ok((TEXT, stored::body(StoredLogs::Tree(Box::new(tree)), &query).await?).into_response())
     };
     bulk.answer(&api, api.stream_permit()?, work).await
 }

@@ -118,6 +118,11 @@ pub async fn send_ahead(service: &DataService, files: &HashedFiles, to: &PeerNam
     tracing::debug!(%to, "files are no longer sent while they are hashed: {error}");
 }
 
+/// Whether a data service encrypts what it stores. As a method, this would become part of the public API.
+pub fn encrypts(service: &DataService) -> bool {
+    service.0.config.key_file.is_some()
+}
+
 impl DataService {
     /// Opens the store and starts the threads. It does not [`listen`](Self::listen) yet. Blocks.
     pub fn start(parts: DataParts) -> Result<(Self, DataThreads)> {

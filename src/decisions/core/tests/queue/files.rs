@@ -2,9 +2,9 @@
 
 use starling_base::TreeId;
 use starling_model::JobState;
-use starling_model::files::{FilesSpec, Role, Tree, WIRE_FILES};
+use starling_model::files::{FilesSpec, Role, SmallLogs, Tree, WIRE_FILES};
 use starling_protocol::api::ClientError;
-use starling_protocol::data::{DataCommand, DataEvent};
+use starling_protocol::data::{CollectedLogs, DataCommand, DataEvent};
 
 use super::*;
 
@@ -26,6 +26,21 @@ impl Mesh {
         }
         self.run(Span::secs(3));
         asked
+    }
+
+    /// Runs a job to its end. Returns its cluster, its attempt, and whether the record may hold its logs.
+    fn run_until_collected(&mut self, spec: JobSpec) -> (PeerName, AttemptKey, bool) {
+        self.submit("a", spec);
+        self.run(Span::secs(3));
+        for (_, end) in self.sites.values_mut().flat_map(|site| site.runs.values_mut()) {
+            *end = Some((self.now, Outcome::Exited(0)));
+        }
+        self.run(Span::secs(2));
+        let asked = std::mem::take(&mut self.data).into_iter().find_map(|(peer, command)| match command {
+            DataCommand::Collect { key, logs: true, small_logs, .. } => Some((peer, key, small_logs)),
+            _ => None,
+        });
+        asked.expect("its logs are wanted")
     }
 
     fn holders(&mut self, job: JobId) -> Vec<PeerName> {
@@ -197,4 +212,36 @@ fn a_peer_that_was_suspected_only_between_two_ticks_still_gets_the_second_copy()
     mesh.run(Span::secs(3));
     mesh.end_fetches(None);
     assert_eq!(mesh.holders(job).len(), 2);
+}
+
+#[test]
+fn small_logs_cost_one_write_with_or_without_outputs() {
+    let with_outputs = FilesSpec { outputs: vec!["out".into()], ..FilesSpec::default() };
+    for files in [None, Some(with_outputs)] {
+        let mut mesh = Mesh::new(&[("a", 1), ("b", 1), ("c", 1)]);
+        let (peer, key, may_be_small) = mesh.run_until_collected(JobSpec { files, ..job(1, 50) });
+        assert!(may_be_small);
+        let before = mesh.get("a", key.job).version;
+        let small = SmallLogs::new(key.epoch, CODE, &[("rank-0.out", vec![0xff])]).unwrap();
+        let logs = Some(CollectedLogs::Small(Box::new(small.clone())));
+        let event = DataEvent::Collected { key, outputs: Box::default(), logs, logs_left: false };
+        mesh.input(&peer, Input::Data(event));
+        mesh.run(Span::secs(3));
+        let record = mesh.get("b", key.job);
+        assert_eq!((record.version, SmallLogs::all(&record)), (before + 1, vec![small]));
+        assert!(record.files.is_empty() && mesh.sites[&peer].core.pinned_trees().is_empty());
+    }
+}
+
+#[test]
+fn small_logs_stay_out_of_records_that_are_confined_large_or_beside_older_peers() {
+    let mut confined = job(1, 50);
+    confined.placement.regions = vec!["r".into()];
+    let large = JobSpec { run: starling_model::spec::Run::Script("x".repeat(55_000)), ..job(1, 50) };
+    for (spec, wire) in [(confined, SPEAKS), (large, SPEAKS), (job(1, 50), 0x530e)] {
+        let mut mesh = Mesh::new(&[("a", 1), ("b", 1)]);
+        mesh.wire = wire;
+        mesh.tell_views();
+        assert!(!mesh.run_until_collected(spec).2);
+    }
 }

@@ -3,7 +3,7 @@
 use starling_base::TreeId;
 use starling_model::array::ArraySpec;
 use starling_model::files::{AttemptOutputs, FilesSpec, Tree};
-use starling_protocol::data::{DataCommand, DataEvent};
+use starling_protocol::data::{CollectedLogs, DataCommand, DataEvent};
 use starling_protocol::disks::{FolderSizes, HomeSize};
 
 use super::*;
@@ -297,7 +297,7 @@ fn logs_that_found_no_room_are_stored_later() {
         let event = DataEvent::Collected {
             key: asked.unwrap(),
             outputs: Box::default(),
-            logs,
+            logs: logs.map(CollectedLogs::Tree),
             logs_left: logs.is_none(),
         };
         mesh.input(&name("a"), Input::Data(event));

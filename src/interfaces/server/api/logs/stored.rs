@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use futures::{StreamExt, stream};
 use starling_base::CompactSort;
 use starling_client::logs::{DATA_BYTES_MAX, Frame, StreamId};
@@ -20,16 +20,52 @@ use crate::api::files::{OpenTree, unreadable};
 /// One file, and the offsets in its stream that it holds.
 type Part = (PathBuf, Range<u64>);
 
+/// The log files of one attempt.
+pub(super) enum StoredLogs {
+    Tree(Box<OpenTree>),
+    /// From the job's record.
+    Small(Vec<(PathBuf, Vec<u8>)>),
+}
+
+impl StoredLogs {
+    fn sizes(&self) -> Vec<(PathBuf, u64)> {
+        match self {
+            Self::Tree(tree) => {
+                let files = tree.manifest.entries().filter_map(|entry| match entry.kind {
+                    Kind::File { size, .. } => Some((entry.path.clone(), size)),
+                    _ => None,
+                });
+                files.collect()
+            }
+            Self::Small(files) => {
+                files.iter().map(|(name, bytes)| (name.clone(), bytes.len() as u64)).collect()
+            }
+        }
+    }
+
+    async fn read(&self, path: &Path, offset: u64) -> ApiResult<FileStream> {
+        match self {
+            Self::Tree(tree) => tree.read(path, offset).await,
+            Self::Small(files) => {
+                let file = files.iter().find(|(name, _)| name.as_path() == path);
+                let rest = file.and_then(|(_, bytes)| bytes.get(offset as usize..)).unwrap_or_default();
+                let block: Result<Bytes, starling_data::Error> = Ok(Bytes::copy_from_slice(rest));
+                Ok(stream::iter([block]).boxed())
+            }
+        }
+    }
+}
+
 /// The lines that the query asks for, in the same form as from the attempt's own cluster.
-pub(super) async fn body(tree: OpenTree, query: &LogQuery) -> ApiResult<Body> {
+pub(super) async fn body(logs: StoredLogs, query: &LogQuery) -> ApiResult<Body> {
     let mut reader =
-        Reader { tree, pieces: VecDeque::new(), open: None, first: Vec::new(), last: Vec::new() };
-    for (stream, (position, parts)) in streams(&reader.tree) {
+        Reader { logs, pieces: VecDeque::new(), open: None, first: Vec::new(), last: Vec::new() };
+    for (stream, (position, parts)) in streams(&reader.logs) {
         if !query.wants(stream) {
             continue;
         }
         let (offset, cut) = match query.tail {
-            Some(lines) => tail_start(&reader.tree, &parts, lines).await?,
+            Some(lines) => tail_start(&reader.logs, &parts, lines).await?,
             None => (0, false),
         };
         reader.first.push((Frame::Start { stream, offset, cut }, Vec::new()));
@@ -48,14 +84,13 @@ pub(super) async fn body(tree: OpenTree, query: &LogQuery) -> ApiResult<Body> {
 }
 
 /// The files of each stream, oldest first.
-fn streams(tree: &OpenTree) -> BTreeMap<StreamId, (Position, Vec<Part>)> {
+fn streams(logs: &StoredLogs) -> BTreeMap<StreamId, (Position, Vec<Part>)> {
     let mut streams: BTreeMap<StreamId, (Position, Vec<Part>)> = BTreeMap::new();
-    for entry in tree.manifest.entries() {
-        let Kind::File { size, .. } = entry.kind else { continue };
-        let (position, parts) = streams.entry(stream_of(&entry.path)).or_default();
-        match Position::from_stored_name(&entry.path) {
+    for (path, size) in logs.sizes() {
+        let (position, parts) = streams.entry(stream_of(&path)).or_default();
+        match Position::from_stored_name(&path) {
             Some(found) => *position = found,
-            None => parts.push((entry.path.clone(), 0..size)),
+            None => parts.push((path, 0..size)),
         }
     }
     for (position, parts) in streams.values_mut() {
@@ -81,7 +116,7 @@ struct Piece {
 }
 
 struct Reader {
-    tree: OpenTree,
+    logs: StoredLogs,
     pieces: VecDeque<Piece>,
     /// The rest of the first piece.
     open: Option<FileStream>,
@@ -98,7 +133,7 @@ impl Reader {
             let Some(piece) = self.pieces.front_mut() else { return Ok(std::mem::take(&mut self.last)) };
             let mut file = match self.open.take() {
                 Some(file) => file,
-                None => self.tree.read(&piece.path, piece.at - piece.start).await?,
+                None => self.logs.read(&piece.path, piece.at - piece.start).await?,
             };
             let Some(block) = file.next().await.transpose().map_err(unreadable)? else {
                 self.pieces.pop_front();
@@ -115,13 +150,13 @@ impl Reader {
     }
 }
 
-async fn tail_start(tree: &OpenTree, parts: &[Part], lines: u64) -> ApiResult<(u64, bool)> {
+async fn tail_start(logs: &StoredLogs, parts: &[Part], lines: u64) -> ApiResult<(u64, bool)> {
     let kept = parts.first().map_or(0, |part| part.1.start)..parts.last().map_or(0, |part| part.1.end);
     let mut search = TailSearch::new(lines, kept);
     for (path, range) in parts.iter().rev() {
         while let Some(wanted) = search.wanted(range) {
             let length = (wanted.end - wanted.start) as usize;
-            let (mut file, mut bytes) = (tree.read(path, wanted.start - range.start).await?, Vec::new());
+            let (mut file, mut bytes) = (logs.read(path, wanted.start - range.start).await?, Vec::new());
             while bytes.len() < length
                 && let Some(block) = file.next().await.transpose().map_err(unreadable)?
             {
@@ -146,7 +181,7 @@ mod tests {
     async fn rotated_parts_ranks_and_tails_are_shown_as_at_the_cluster() {
         let (logs, state) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
         let long = "line\n".repeat(300_000);
-        for (name, text) in [
+        let files = [
             ("rank-0.out.2", "1\n2"),
             ("rank-0.out.1", "2\n3\n"),
             ("rank-0.out", "4\n"),
@@ -155,7 +190,8 @@ mod tests {
             ("rank-3.out.1", "a\n"),
             ("rank-3.out", "b\n"),
             ("rank-3.out.position-12-7", ""),
-        ] {
+        ];
+        for (name, text) in files {
             std::fs::write(logs.path().join(name), text).expect("written");
         }
         let scan = scan_upload(logs.path(), &UploadOptions::default(), |_| {}).expect("scanned");
@@ -177,10 +213,14 @@ mod tests {
             (Some(3), None, None, &format!("{rotated}a\nb\n{lost}")),
         ] {
             let tree = OpenTree::at(Location::Here(hold.clone()), scan.id()).await.expect("opens");
-            let body =
-                body(tree, &LogQuery { rank, stream, tail, ..LogQuery::default() }).await.expect("a body");
-            let shown = axum::body::to_bytes(body, usize::MAX).await.expect("read");
-            assert!(shown == wanted.as_bytes(), "rank {rank:?}, tail {tail:?}: {} bytes", shown.len());
+            let small = files.map(|(name, text)| (PathBuf::from(name), text.as_bytes().to_vec()));
+            for logs in [StoredLogs::Tree(Box::new(tree)), StoredLogs::Small(small.into())] {
+                let body = body(logs, &LogQuery { rank, stream, tail, ..LogQuery::default() })
+                    .await
+                    .expect("a body");
+                let shown = axum::body::to_bytes(body, usize::MAX).await.expect("read");
+                assert!(shown == wanted.as_bytes(), "rank {rank:?}, tail {tail:?}: {} bytes", shown.len());
+            }
         }
     }
 }
