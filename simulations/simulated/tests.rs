@@ -6,6 +6,7 @@ mod fixtures;
 mod linear_tests;
 mod regressions;
 mod scenarios;
+mod small_logs;
 mod trace;
 
 use starling_base::{Rng, Span};

@@ -50,7 +50,7 @@ pub fn fetch(laptop: &Path, state: &Path, id: &str) -> PathBuf {
     laptop.join(id)
 }
 
-/// Waits until a job's logs are on two clusters.
+/// Waits until a job's logs are on two clusters, or in its record.
 pub fn logs_are_copied(state: &Path, id: &str) {
     until("the logs are on two clusters", || {
         let job = job(state, id)?;

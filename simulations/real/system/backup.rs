@@ -116,7 +116,7 @@ fn a_backup_taken_while_jobs_run_restores_after_all_peers_are_erased() {
     }
     until("a checkpoint and the log are stored", || {
         let record = get(alpha, &format!("/v1/jobs/{done}/record"))?;
-        let has_logs = record["files"]["trees"].to_string().contains("logs");
+        let has_logs = record["small_logs"].is_array();
         (has_logs && !stored(alpha, &train)?.is_empty()).then_some(()).ok_or_else(|| record.to_string())
     });
 

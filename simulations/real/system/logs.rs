@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use serde_json::json;
 
 use super::harness::pipe::ChildPipe;
-use super::harness::{cli, command, ended, submit, until};
+use super::harness::{cli, command, ended, get, submit, until};
 use super::mesh::{Mesh, Plan};
 
 fn peer(limits: &str) -> Mesh {
@@ -71,6 +71,25 @@ fn what_rotation_deleted_is_counted_also_in_the_stored_copy() {
         fs::remove_dir_all(attempt.expect("an entry").path().join("logs")).expect("removes");
     }
     assert!(cli(state, &["logs", &id]).ok().out == text);
+}
+
+#[test]
+fn a_small_log_outlives_its_cluster_in_the_record() {
+    let mut mesh = Mesh::three();
+    let spec =
+        json!({"run": "printf 'one\\n\\377 two\\n'; echo oops >&2", "placement": {"clusters": ["gamma"]}});
+    let id = submit(mesh.state("alpha"), &spec.to_string());
+    super::round_trip::logs_are_copied(mesh.state("alpha"), &id);
+    let record = get(mesh.state("alpha"), &format!("/v1/jobs/{id}/record")).expect("a record");
+    assert!(record["files"].is_null() && record["small_logs"][0]["files"] == json!({}), "{record:#}");
+    let read = |state: &Path| {
+        let lines = |args: &[&str]| cli(state, args).ok().json()["lines"].take();
+        [lines(&["--json", "logs", &id]), lines(&["--json", "logs", &id, "--tail", "1"])]
+    };
+    let before = read(mesh.state("gamma"));
+    assert_eq!(before, [json!(["one", "\\xff two", "oops"]), json!(["\\xff two", "oops"])]);
+    mesh.peer_mut("gamma").kill();
+    assert_eq!(read(mesh.state("beta")), before);
 }
 
 #[test]

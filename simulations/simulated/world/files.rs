@@ -10,7 +10,7 @@ use starling_model::files::{FilesSpec, Role, StoredTree, Tree, holders};
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::Input;
 use starling_protocol::api::{AttemptKey, StartCommand};
-use starling_protocol::data::{DataCommand, DataEvent, EarlierOutputs};
+use starling_protocol::data::{CollectedLogs, DataCommand, DataEvent, EarlierOutputs};
 
 use super::checkpoints::Spool;
 use super::scenario::Bug;
@@ -39,7 +39,7 @@ pub struct Trees {
 pub enum DataWork {
     Fetch(TreeId, Vec<PeerName>),
     Verify(TreeId),
-    Collect(AttemptKey, Option<Vec<EarlierOutputs>>, bool),
+    Collect { key: AttemptKey, earlier: Option<Vec<EarlierOutputs>>, logs: bool, small_logs: bool },
     Tell(DataEvent),
     Prefetch(u64),
 }
@@ -55,6 +55,8 @@ pub struct FilesSeen {
     pub(super) contents: BTreeMap<TreeId, BTreeSet<AttemptKey>>,
     /// The jobs of which some outputs could not be stored at first.
     pub(super) lacking: BTreeSet<JobId>,
+    /// The attempts whose logs were in their records, each with the first version that was seen to have them.
+    pub(super) small_logs: BTreeMap<AttemptKey, u64>,
     pub fetched: usize,
     pub deleted: usize,
 }
@@ -106,7 +108,13 @@ impl World {
     }
 
     pub(super) fn data_command(&mut self, i: usize, command: DataCommand) {
-        self.note(|w| format!("{} {command:?}", w.machines[i].name).chars().take(200).collect());
+        self.note(|w| {
+            let mut text = format!("{} {command:?}", w.machines[i].name);
+            if !w.has(Form::Logs) {
+                text = text.replace(", small_logs: true", "").replace(", small_logs: false", "");
+            }
+            text.chars().take(200).collect()
+        });
         let work = match command {
             DataCommand::Prefetch { ticket, what } => return self.prefetch(i, ticket, *what),
             DataCommand::Release { ticket } => return self.release_prefetch(i, ticket),
@@ -140,8 +148,8 @@ impl World {
             DataCommand::Export(_) => unreachable!("no simulated job exports"),
             DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),
             DataCommand::Verify(tree) => DataWork::Verify(tree),
-            DataCommand::Collect { key, outputs, earlier, logs } => {
-                DataWork::Collect(key, outputs.map(|_| earlier), logs)
+            DataCommand::Collect { key, outputs, earlier, logs, small_logs } => {
+                DataWork::Collect { key, earlier: outputs.map(|_| earlier), logs, small_logs }
             }
         };
         let slow = !self.healed && self.rng.chance(0.1);
@@ -168,12 +176,15 @@ impl World {
                 DataEvent::Fetched { tree, problem: (!confirms).then(|| "no source, or no room".into()) }
             }
             DataWork::Tell(event) => event,
-            DataWork::Collect(key, earlier, logs) => {
+            DataWork::Collect { key, earlier, logs, small_logs } => {
                 let outputs =
                     earlier.map(|earlier| self.collect_outputs(i, key, &earlier)).unwrap_or_default();
+                let small = if logs && small_logs { self.small_logs(key) } else { None };
+                let logs = logs && small.is_none();
                 let logs_left = logs && self.machines[i].full;
                 let logs = (logs && !logs_left).then(|| tree(3, &key.job.0, key.epoch.0));
                 self.machines[i].trees.made.extend(outputs.tree.iter().chain(&logs).map(|tree| tree.id));
+                let logs = small.map(Box::new).map(CollectedLogs::Small).or(logs.map(CollectedLogs::Tree));
                 DataEvent::Collected { key, outputs: Box::new(outputs), logs, logs_left }
             }
         };

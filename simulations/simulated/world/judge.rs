@@ -116,6 +116,7 @@ impl World {
             let listed: Vec<_> = record.files.checkpoints().map(|(id, _)| id).collect();
             self.note_use(Form::Pause, starling_model::pause::is_reason(&record.reason));
             listed.into_iter().for_each(|id| self.note_late_replacement(job, id));
+            self.note_small_logs(job);
         }
     }
 
@@ -342,6 +343,7 @@ impl World {
         self.note_uses(&seen);
         seen.used = self.used;
         self.judge_files();
+        self.judge_small_logs();
         self.judge_membership();
         self.judge_preemptions();
         self.unsettled_service().into_iter().for_each(|wrong| self.violation(wrong.into()));

@@ -36,6 +36,7 @@ mod retention;
 mod scenario;
 mod services;
 mod shapes;
+mod small_logs;
 mod upgrade;
 mod users;
 

@@ -26,10 +26,11 @@ pub enum Form {
     Grace,
     Gangs,
     Pause,
+    Logs,
 }
 
 /// The part of the seeds that draws each. The costly ones are rarer.
-const CHANCES: [(Form, f64); 21] = [
+const CHANCES: [(Form, f64); 22] = [
     (Form::Files, 0.2),
     (Form::Checkpoints, 0.2),
     (Form::Datasets, 0.15),
@@ -51,6 +52,7 @@ const CHANCES: [(Form, f64); 21] = [
     (Form::Grace, 0.2),
     (Form::Gangs, 0.15),
     (Form::Pause, 0.5),
+    (Form::Logs, 0.5),
 ];
 
 impl Form {
