@@ -108,13 +108,7 @@ impl World {
     }
 
     pub(super) fn data_command(&mut self, i: usize, command: DataCommand) {
-        self.note(|w| {
-            let mut text = format!("{} {command:?}", w.machines[i].name);
-            if !w.has(Form::Logs) {
-                text = text.replace(", small_logs: true", "").replace(", small_logs: false", "");
-            }
-            text.chars().take(200).collect()
-        });
+        self.note(|w| format!("{} {command:?}", w.machines[i].name).chars().take(200).collect());
         let work = match command {
             DataCommand::Prefetch { ticket, what } => return self.prefetch(i, ticket, *what),
             DataCommand::Release { ticket } => return self.release_prefetch(i, ticket),
