@@ -142,3 +142,8 @@ fn room_that_outlasts_its_request_is_not_offered_before_the_dataset_is_back() {
 fn a_pause_ends_at_its_limit_although_the_job_can_get_no_offer() {
     holds(&run(8_103_002_463, &Fixed::only(Mix::draw_up_to(8_103_002_463, Form::Pause).forms())));
 }
+
+#[test]
+fn a_copy_that_missed_a_move_to_lost_replicas_is_recovered() {
+    holds(&run(8_104_012_051, &Fixed::only(Mix::draw_up_to(8_104_012_051, Form::Pause).forms())));
+}

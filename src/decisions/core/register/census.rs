@@ -6,10 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Home, JobId, PeerName};
 use starling_model::files::Custody;
-use starling_model::object::{Content, Keeping, Kind, ObjectName, ObjectRecord};
+use starling_model::object::{Keeping, ObjectRecord};
 use starling_model::record::Change;
 use starling_model::report::{MemberView, View};
-use starling_model::secret::Secret;
 use starling_model::spec::PlacementSpec;
 use starling_model::tenant::{LedgerChange, LedgerRecord};
 use starling_model::{JobRecord, Placement, files};
@@ -23,6 +22,7 @@ use starling_protocol::value::Value;
 use super::Register;
 use super::acceptor::index::{ReplicaSet, Ties};
 use super::acceptor::{Acceptor, Slot};
+use super::census_entries::{describe_job, describe_object, describe_quota, kind_of};
 use super::leaving::without;
 use super::proposer::{Proposer, Task};
 use super::recovery::Candidate;
@@ -111,6 +111,9 @@ impl<P> Register<P> {
                 Some(Value::Object(record)) if request.quota.is_none() => counter.object(*key, slot, record),
                 _ => {}
             }
+        }
+        for (key, (generation, homes)) in &self.proposer.moved {
+            counter.outdated_copy(*key, *generation, homes);
         }
         known
             .objects
@@ -208,6 +211,26 @@ impl<P> Counter<'_, P> {
         stranded
     }
 
+    /// A copy whose own replicas have a majority may have missed a move to replicas that were lost afterwards.
+    fn outdated_copy(&mut self, key: RecordKey, generation: u32, homes: &[Home]) {
+        let slot = stranded(self.members.view, homes).then(|| self.acceptor.slot(&key)).flatten();
+        let is_uncounted = |slot: &&Slot| slot.generation < generation && !stranded(&self.rest, slot.homes());
+        let Some(slot) = slot.filter(is_uncounted) else { return };
+        match (&slot.value, &self.request.quota) {
+            (Some(Value::Job(record)), None) => self.list(|| describe_job(kind_of(record), record)),
+            (Some(Value::Object(record)), None) => {
+                self.list(|| describe_object(&record.origin.object(), record.content.as_ref()));
+            }
+            (Some(Value::Ledger(ledger)), only)
+                if only.as_ref().is_none_or(|only| *only == ledger.tenant) =>
+            {
+                self.list(|| describe_quota(&ledger.tenant));
+            }
+            _ => return,
+        }
+        self.candidate(|| Some(Candidate::held(key, slot)));
+    }
+
     fn jobs(&mut self, set: &ReplicaSet, ties: &Ties, jobs: &BTreeSet<JobId>) {
         let (count, acceptor) = (jobs.len() as u64, self.acceptor);
         let records = || jobs.iter().filter_map(|job| acceptor.job(job));
@@ -216,10 +239,7 @@ impl<P> Counter<'_, P> {
             (census.stranded, census.rebuilding) = (census.stranded + count, census.rebuilding + count);
             stranded_jobs.extend(jobs.iter().take(CANDIDATES_MAX - stranded_jobs.len()));
             let room = self.request.list.min(LISTED_MAX).saturating_sub(census.listed.len());
-            census.listed.extend(records().take(room).map(|record| {
-                let kind = if record.array.is_some() { "array" } else { "job" };
-                describe_job(if record.is_reservation() { "reservation" } else { kind }, record)
-            }));
+            census.listed.extend(records().take(room).map(|record| describe_job(kind_of(record), record)));
         } else if ties
             .lease
             .as_ref()
@@ -458,34 +478,4 @@ pub(crate) fn diagnose_jobs(members: Members, acceptor: &Acceptor, found: &mut D
             found.add_failing(&members.cfg.name, members.view, example, group.jobs.len() as u64);
         }
     }
-}
-
-fn describe_job(kind: &str, record: &JobRecord) -> StrandedRecord {
-    StrandedRecord {
-        kind: kind.into(),
-        id: record.id().to_string(),
-        name: record.spec.name.clone(),
-        tenant: record.spec.tenant.clone(),
-        state: Some(record.state),
-    }
-}
-
-fn describe_object(name: &ObjectName, content: Option<&Content>) -> StrandedRecord {
-    let ObjectName { kind, name: id } = name.clone();
-    // A secret's object is named by a hash.
-    let secret =
-        content.filter(|_| kind == Secret::KIND).and_then(|c| serde_json::from_str::<Secret>(&c.body).ok());
-    let name = secret.map_or_else(|| id.clone(), |secret| secret.name);
-    StrandedRecord {
-        kind,
-        id,
-        name,
-        tenant: content.map(|c| c.tenant.clone()).unwrap_or_default(),
-        state: None,
-    }
-}
-
-fn describe_quota(tenant: &str) -> StrandedRecord {
-    let tenant = tenant.to_owned();
-    StrandedRecord { kind: "quota".into(), id: tenant.clone(), name: tenant.clone(), tenant, state: None }
 }

@@ -8,6 +8,7 @@ pub(crate) mod absences;
 pub mod acceptor;
 mod anti_entropy;
 pub(crate) mod census;
+mod census_entries;
 pub(crate) mod deferred_replication;
 mod in_flight;
 pub(crate) mod incremental_decode;

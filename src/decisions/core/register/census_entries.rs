@@ -1,0 +1,44 @@
+//! Describes stranded records for the list that an operator sees.
+
+use starling_model::JobRecord;
+use starling_model::object::{Content, Kind, ObjectName};
+use starling_model::secret::Secret;
+use starling_protocol::census::StrandedRecord;
+
+pub(super) fn kind_of(record: &JobRecord) -> &'static str {
+    match record.array {
+        _ if record.is_reservation() => "reservation",
+        Some(_) => "array",
+        None => "job",
+    }
+}
+
+pub(super) fn describe_job(kind: &str, record: &JobRecord) -> StrandedRecord {
+    StrandedRecord {
+        kind: kind.into(),
+        id: record.id().to_string(),
+        name: record.spec.name.clone(),
+        tenant: record.spec.tenant.clone(),
+        state: Some(record.state),
+    }
+}
+
+pub(super) fn describe_object(name: &ObjectName, content: Option<&Content>) -> StrandedRecord {
+    let ObjectName { kind, name: id } = name.clone();
+    // A secret's object is named by a hash.
+    let secret =
+        content.filter(|_| kind == Secret::KIND).and_then(|c| serde_json::from_str::<Secret>(&c.body).ok());
+    let name = secret.map_or_else(|| id.clone(), |secret| secret.name);
+    StrandedRecord {
+        kind,
+        id,
+        name,
+        tenant: content.map(|c| c.tenant.clone()).unwrap_or_default(),
+        state: None,
+    }
+}
+
+pub(super) fn describe_quota(tenant: &str) -> StrandedRecord {
+    let tenant = tenant.to_owned();
+    StrandedRecord { kind: "quota".into(), id: tenant.clone(), name: tenant.clone(), tenant, state: None }
+}
