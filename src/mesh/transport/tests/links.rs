@@ -16,19 +16,19 @@ async fn two_that_call_at_once_keep_one_connection() {
         peer.linked(3).await;
     }
     let links = |peer: &Peer| peer.net.shared.pool.all_links();
-    eventually("the losers are gone", || peers.iter().all(|peer| links(peer).len() == 3)).await;
+    // For a moment, each end may have only the link that it dialled.
+    let keeps_one = |peer: &Peer, other: &Peer| {
+        let between =
+            |a: &Peer, b: &Peer| Vec::from_iter(links(a).into_iter().filter(|link| link.peer == *b.name()));
+        matches!((&between(peer, other)[..], &between(other, peer)[..]), ([link], [back])
+            if link.dialled != back.dialled && link.connection.remote_address() == other.net.local_addr())
+    };
+    let agrees =
+        |peer: &Peer| peers.iter().all(|other| other.name() == peer.name() || keeps_one(peer, other));
+    eventually("both ends hold the same link, and the losers are gone", || peers.iter().all(agrees)).await;
     // A link is counted a moment after it is there.
     let counted = || peers.iter().map(|peer| peer.count("links_up")).sum::<u64>();
     eventually("both ends count each link", || counted() >= 12).await;
-    for peer in &peers {
-        for link in links(peer) {
-            let other = peers.iter().find(|other| *other.name() == link.peer).expect("a peer");
-            let back = links(other).into_iter().find(|back| back.peer == *peer.name()).expect("both ways");
-            assert_ne!(back.dialled, link.dialled, "both ends hold the same one");
-            let address = other.net.local_addr();
-            assert_eq!(link.connection.remote_address(), address);
-        }
-    }
     let to = peers[1].name().clone();
     assert!(peers[0].net.send_core(&to, vec![message(1)]));
     assert!(matches!(peers[1].next().await, Incoming::Core { .. }));
