@@ -147,3 +147,8 @@ fn a_pause_ends_at_its_limit_although_the_job_can_get_no_offer() {
 fn a_copy_that_missed_a_move_to_lost_replicas_is_recovered() {
     holds(&run(8_104_012_051, &Fixed::only(Mix::draw_up_to(8_104_012_051, Form::Pause).forms())));
 }
+
+#[test]
+fn an_isolated_peer_does_not_spin_on_a_line_that_it_coordinates_in_part() {
+    holds(&run(8_104_004_291, &Fixed::only(Mix::draw_up_to(8_104_004_291, Form::Pause).forms())));
+}

@@ -308,11 +308,15 @@ impl World {
         self.employ_reservers();
         self.unleash();
         self.at(self.scenario.chaos_for, Event::HealAll);
-        let mut budget = EVENTS_PER_SECOND * (self.machines.len() as u64 + self.scenario.jobs as u64);
-        budget *= (self.scenario.chaos_for + self.scenario.settle_bound()).0 / 1_000_000 + 60;
+        let per_second = EVENTS_PER_SECOND * (self.machines.len() as u64 + self.scenario.jobs as u64);
+        let mut budget =
+            per_second * ((self.scenario.chaos_for + self.scenario.settle_bound()).0 / 1_000_000 + 60);
+        // A spin that lets no time pass would take hours to use up the whole budget.
+        let mut at_this_instant = 0;
         while let Some((at, event)) = self.events.pop() {
             budget -= 1;
-            if budget == 0 {
+            at_this_instant = if at == self.t { at_this_instant + 1 } else { 0 };
+            if budget == 0 || at_this_instant > per_second {
                 self.violation(format!("S4: the peers spin: too many events by {at:?}"));
                 break;
             }

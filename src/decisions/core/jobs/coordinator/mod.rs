@@ -173,7 +173,8 @@ impl Coordinator {
             class::line_of(&record, coordinator.as_ref(), stranded, lacks_code.as_deref(), deferral.as_ref());
         self.note_cohort(cx, &job, line);
         let line = self.choose_line(job, line.filter(|_| !self.was_queued(&job)), cx.now.mono);
-        if !self.line_up(job, &record, line, acts, cx.now) {
+        let is_coordinator = coordinator.as_ref() == Some(&cx.cfg.name);
+        if !self.line_up(job, &record, line, (is_coordinator, acts), cx.now) {
             return self.forget_job(cx, gatherings, job);
         }
         self.jobs.entry(job).and_modify(|awake| awake.progress.note(record.saved_until(), cx.now.mono));

@@ -180,7 +180,7 @@ impl Coordinator {
         job: JobId,
         record: &JobRecord,
         id: Option<u64>,
-        acts: bool,
+        (is_coordinator, acts): (bool, bool),
         now: Now,
     ) -> bool {
         let before = self.lines.of(&job);
@@ -193,7 +193,8 @@ impl Coordinator {
         };
         let awake = self.jobs.get(&job);
         let starts = before == Some(id) && awake.is_some_and(|job| job.is_starting());
-        let head = if acts && self.beside_older { HEAD_BESIDE_OLDER } else { HEAD };
+        // All jobs of a line must agree on its head, or they wake each other for ever. They may differ in `acts`.
+        let head = if is_coordinator && self.beside_older { HEAD_BESIDE_OLDER } else { HEAD };
         if !starts {
             self.lines.enter(id, (record.submitted_at, job), head, now.mono);
         }
@@ -289,7 +290,7 @@ mod tests {
             let birth = Birth { tenant: "t".into(), minter: name("a"), sequence, homes };
             let record = JobRecord::new(birth, spec(), TraceId::default(), WallTime(sequence));
             coordinator.beside_older = beside_older;
-            coordinator.line_up(record.id(), &record, Some(1), true, Now::default())
+            coordinator.line_up(record.id(), &record, Some(1), (true, true), Now::default())
         };
         assert_eq!((0..10).filter(|n| line_up(*n, false)).count(), HEAD);
         assert!(line_up(10, true));
