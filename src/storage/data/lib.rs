@@ -36,7 +36,8 @@ pub use encryption::Key;
 pub use error::{Error, ErrorKind, Result};
 pub use http::{
     Body, Download, EXTRA_HEADER, FetchError, Proofs, Prover, Remote, Route, blocks, fetch, fetch_ahead,
-    handle, handle_ahead, handle_arriving, handle_manifest, handle_message, serve, tree_ahead,
+    handle, handle_ahead, handle_arriving, handle_manifest, handle_message, handle_small_files, serve,
+    tree_ahead,
 };
 pub use limits::Limits;
 pub use manifest::{Entries, Entry, Kind, Manifest, path_text};

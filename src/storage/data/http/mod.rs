@@ -31,5 +31,5 @@ pub use self::fetch::{FetchError, fetch};
 pub use self::proof::{Proofs, Prover};
 pub use self::remote::Remote;
 pub use self::route::Route;
-pub use self::server::{handle, handle_arriving, handle_manifest, handle_message, serve};
+pub use self::server::{handle, handle_arriving, handle_manifest, handle_message, handle_small_files, serve};
 pub use self::wire::Body;

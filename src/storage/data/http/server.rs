@@ -1,6 +1,7 @@
 //! Answers requests for the trees of a store.
 
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,11 +18,11 @@ use super::connection::short_text;
 use super::idle::{IDLE, Watched};
 use super::route::{Action, Route};
 use super::wire::{self, Body, CHUNKS_WANTED_MAX, Frame, MEDIA_TYPE, UPLOAD_BYTES, unexpected};
-use crate::chunker::Hash;
+use crate::chunker::{Hash, hash};
 use crate::error::{Error, ErrorKind, Result, blocking};
 use crate::limits::Limits;
-use crate::manifest::Manifest;
 use crate::manifest::pages::WANTED_MAX;
+use crate::manifest::{Kind, Manifest, write_entry};
 use crate::progress::Meter;
 use crate::reader::BATCH_BYTES_MAX;
 use crate::store::{Need, Receiver, Store};
@@ -82,6 +83,43 @@ where
 {
     respond(only_frame(wire::frames(wire::boxed(body), IDLE)).await.and_then(|frame| match frame {
         Frame::WantPages(hashes) => Ok(wire::whole(page_frames(manifest, &hashes))),
+        _ => Err(unexpected()),
+    }))
+}
+
+/// Answers a read of a tree whose files are in memory. They must be too small to be cut, and in no folder.
+pub async fn handle_small_files<B>(
+    mut files: Vec<(PathBuf, Vec<u8>)>,
+    route: Route,
+    body: B,
+) -> Response<Body>
+where
+    B: hyper::body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    files.sort_unstable();
+    let mut records = Vec::new();
+    for (path, bytes) in &files {
+        let chunk = (!bytes.is_empty()).then(|| (bytes.len() as u32, hash(bytes)));
+        write_entry(
+            &mut records,
+            path,
+            &Kind::File { size: bytes.len() as u64, executable: false },
+            chunk.as_slice(),
+        );
+    }
+    let manifest = Manifest::from_records(records.into()).ok().filter(|manifest| manifest.id() == route.tree);
+    let Some(manifest) = manifest else { return Error::no_tree(route.tree).response() };
+    let batch = |index: u32| {
+        let entry =
+            manifest.chunks().contains(&index).then(|| manifest.chunk(index).entry).ok_or_else(unexpected)?;
+        Ok(Frame::Batch([&index.to_be_bytes()[..], &files[entry as usize].1].concat().into()))
+    };
+    respond(only_frame(wire::frames(wire::boxed(body), IDLE)).await.and_then(|frame| match frame {
+        Frame::WantPages(hashes) => Ok(wire::whole(page_frames(&manifest, &hashes))),
+        Frame::WantChunks(chunks) => {
+            chunks.into_iter().map(batch).collect::<Result<Vec<_>>>().map(wire::whole)
+        }
         _ => Err(unexpected()),
     }))
 }

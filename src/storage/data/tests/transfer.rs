@@ -346,3 +346,19 @@ fn a_small_file_does_not_wait_for_a_large_chunk_behind_it() {
     let counts = [&[0, 1, 2][..], &[2]].map(|chunks| reader.batch(chunks).expect("read").1);
     assert_eq!(counts, [2, 1]);
 }
+
+#[tokio::test]
+async fn small_files_in_memory_are_served_as_the_tree_that_they_would_be() {
+    let (folder, target, (near, far)) = (temporary(), temporary(), duplex(64 << 10));
+    let files = [("out", &b"a\xff\n"[..]), ("empty", b""), ("err", b"oops")];
+    files.iter().for_each(|(name, bytes)| write(folder.path(), name, bytes));
+    tokio::spawn(serve(far, move |request| {
+        let route = Route::parse(request.method(), request.uri().path()).unwrap();
+        let files = files.map(|(name, bytes)| (name.into(), bytes.to_vec()));
+        handle_small_files(files.into(), route, request.into_body())
+    }));
+    let remote = Remote::over(near);
+    remote.download(scan(folder.path()).id(), target.path(), |_| {}).await.unwrap();
+    assert_eq!(snapshot(target.path()), snapshot(folder.path()));
+    assert!(!remote.has(scan(folder_with(&["other"]).path()).id()).await.unwrap());
+}

@@ -17,7 +17,7 @@ use starling_client::documents::{
 };
 use starling_controllers::datasets::inside::require_inside_for;
 use starling_data::{Entry, Kind, Route, path_text};
-use starling_model::files::{ResultLayer, Role};
+use starling_model::files::{ResultLayer, Role, SmallLogs};
 use starling_model::{JobRecord, JobState};
 use starling_os::task::SpawnBoxed;
 use starling_peering::data::DataService;
@@ -258,6 +258,13 @@ pub async fn read(
         .cloned()
         .or_else(|| api.live_trees.find(record.id(), route.tree));
     let Some(stored) = stored else {
+        if let Some(logs) = SmallLogs::all(&record).into_iter().find(|logs| logs.tree.id == route.tree) {
+            audit::action("logs.read");
+            let files = logs.files().ok_or(ApiError::Internal("logs"))?;
+            return Ok(starling_data::handle_small_files(files, route, request.into_body())
+                .await
+                .map(Body::new));
+        }
         audit::action("outputs.read");
         let work = |data| untimed::read(api.clone(), data, record, route, request.into_body());
         return bulk.answer(&api, permit, work).await;
