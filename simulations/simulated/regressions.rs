@@ -152,3 +152,8 @@ fn a_copy_that_missed_a_move_to_lost_replicas_is_recovered() {
 fn an_isolated_peer_does_not_spin_on_a_line_that_it_coordinates_in_part() {
     holds(&run(8_104_004_291, &Fixed::only(Mix::draw_up_to(8_104_004_291, Form::Pause).forms())));
 }
+
+#[test]
+fn an_attempt_that_is_pending_behind_a_replica_keeps_no_gpus_from_others() {
+    holds(&run(8_104_017_616, &Fixed::only(Mix::draw_up_to(8_104_017_616, Form::Logs).forms())));
+}

@@ -36,6 +36,11 @@ impl Executor {
         let placed: BTreeMap<AttemptKey, Vec<u32>> = state.placed.iter().cloned().collect();
         self.sched.describe(state.gpu_sharing.clone(), &state.repeats);
         self.sched.renew(&state.nodes, &state.others, &placed);
+        for key in self.pending_attempts(Span::ZERO, cx.now.wall) {
+            if !placed.contains_key(&key) {
+                self.sched.free_behind_endless(&key);
+            }
+        }
         if !state.degraded.is_empty() {
             self.restrict_nodes(cx, &[], &state.degraded);
         }

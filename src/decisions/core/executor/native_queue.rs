@@ -408,7 +408,7 @@ impl Executor {
     }
 
     /// The admitted attempts that have waited so long in the cluster's own queue.
-    fn pending_attempts(&self, least: Span, now: WallTime) -> Vec<AttemptKey> {
+    pub(super) fn pending_attempts(&self, least: Span, now: WallTime) -> Vec<AttemptKey> {
         if !self.allocations.is_enabled() {
             return Vec::new();
         }

@@ -222,6 +222,29 @@ impl<K: Copy + Ord> Scheduler<K> {
         self.promises_on(nodes);
     }
 
+    /// Frees the GPUs of an attempt that has not started, if it lacks some on a node where another never ends by itself.
+    /// No node is drained to wait for such an end.
+    #[doc(hidden)]
+    pub fn free_behind_endless(&mut self, key: &K) {
+        let Some(Running { shares, request, .. }) = self.running.get(key) else { return };
+        let endless = || self.running.iter().filter(|(other, r)| r.endless && *other != key);
+        let is_stuck = |share: &NodeShare| {
+            share.gpus.len() < request.need.gpus as usize
+                && endless().flat_map(|(_, r)| &r.shares).any(|theirs| theirs.node == share.node)
+        };
+        if !shares.iter().any(is_stuck) {
+            return;
+        }
+        let (held, need) = (shares.clone(), request.need.clone());
+        let mut without = held.clone();
+        without.iter_mut().for_each(|share| share.gpus.clear());
+        self.change_books(|books| {
+            books.give(&held, &need);
+            books.take(&without, &need);
+        });
+        self.running.entry(*key).and_modify(|r| r.shares = without);
+    }
+
     /// Keeps exactly these GPUs from new requests. Those that hold one of them keep it.
     pub fn withhold_gpus(&mut self, gpus: &[NodeShare]) {
         self.change_books(|books| books.withhold(gpus));
