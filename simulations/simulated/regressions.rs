@@ -157,3 +157,8 @@ fn an_isolated_peer_does_not_spin_on_a_line_that_it_coordinates_in_part() {
 fn an_attempt_that_is_pending_behind_a_replica_keeps_no_gpus_from_others() {
     holds(&run(8_104_017_616, &Fixed::only(Mix::draw_up_to(8_104_017_616, Form::Logs).forms())));
 }
+
+#[test]
+fn a_reservation_does_not_count_the_gpus_of_an_attempt_that_is_paused_beyond_its_time_limit() {
+    holds(&run(8_104_002_757, &Fixed::only(Mix::draw_up_to(8_104_002_757, Form::Logs).forms())));
+}

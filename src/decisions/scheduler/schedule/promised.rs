@@ -86,6 +86,11 @@ fn count(shares: &[NodeShare]) -> u32 {
     shares.iter().map(|s| s.gpus.len() as u32).sum()
 }
 
+/// Whether an attempt will be gone by `at`. One that has outlasted its time limit, as after a pause, has no known end.
+fn ends_by(attempt: &Running, at: Instant, now: Instant) -> bool {
+    attempt.ends.is_some_and(|end| end <= at.max(now) && now <= end + SLACK)
+}
+
 fn bit(at: usize) -> u64 {
     1u64.checked_shl(at as u32).unwrap_or(0)
 }
@@ -329,7 +334,7 @@ impl<K: Copy + Ord> Scheduler<K> {
                 r.request.tenant != p.tenant
                     && !r.stopping
                     && self.sendable(&r.request)
-                    && r.ends.is_none_or(|end| end > p.from.max(now))
+                    && !ends_by(r, p.from, now)
                     && r.shares.iter().any(|s| p.has(s) > 0)
             };
             let victims = self.running.iter().filter(|(_, r)| stays(r)).map(|(key, _)| *key).collect();
@@ -353,6 +358,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         &self,
         asked: &Promise,
         (from, until): (Instant, Instant),
+        now: Instant,
         sends: bool,
         ignore: &dyn Fn(&JobId) -> bool,
     ) -> (BTreeMap<u32, Vec<u32>>, u32, u32) {
@@ -370,7 +376,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             // A replica that is stopping may take much longer than the notice to finish its requests.
             let goes = (r.stopping && r.ends.is_some_and(|end| end <= from + self.config.notice.max(SLACK)))
                 || r.request.tenant == asked.tenant
-                || r.ends.is_some_and(|end| end <= from)
+                || ends_by(r, from, now)
                 || (sends && !r.stopping && self.sendable(&r.request));
             if !goes {
                 taken.extend(held);
@@ -405,17 +411,17 @@ impl<K: Copy + Ord> Scheduler<K> {
         let length = asked.until.since(asked.from);
         let sum = |room: &BTreeMap<u32, Vec<u32>>| room.values().map(|g| g.len() as u32).sum::<u32>();
         for sends in [false, true] {
-            let (room, ..) = self.room(asked, (from, asked.until), sends, ignore);
+            let (room, ..) = self.room(asked, (from, asked.until), now, sends, ignore);
             if sum(&room) >= asked.gpus {
                 return Ok(choose(room, asked.gpus));
             }
         }
-        let (room, promised, held) = self.room(asked, (from, asked.until), true, ignore);
+        let (room, promised, held) = self.room(asked, (from, asked.until), now, true, ignore);
         let ends = self.running.values().filter_map(|r| r.ends);
         let moments = ends.chain(self.promised.list.iter().map(|p| p.until)).filter(|at| *at > from);
         let moments: BTreeSet<Instant> = moments.collect();
         let fits = |at: &Instant| {
-            let (room, ..) = self.room(asked, (*at, *at + length), true, ignore);
+            let (room, ..) = self.room(asked, (*at, *at + length), now, true, ignore);
             sum(&room) >= asked.gpus
         };
         let next = moments.into_iter().take(MOMENTS_MAX).find(fits);
@@ -431,7 +437,7 @@ impl<K: Copy + Ord> Scheduler<K> {
                 continue;
             }
             let window = (p.from.max(now), p.until);
-            let (mut room, ..) = self.room(p, window, true, &|_| false);
+            let (mut room, ..) = self.room(p, window, now, true, &|_| false);
             let (mut shares, mut free): (Vec<NodeShare>, _) = (Vec::new(), p.gpus);
             for s in &p.shares {
                 let here = room.get_mut(&s.node);
@@ -483,7 +489,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             r.request.tenant != p.tenant
                 && !r.stopping
                 && !self.sendable(&r.request)
-                && r.ends.is_none_or(|end| end > p.from.max(now))
+                && !ends_by(r, p.from, now)
                 && r.shares.iter().any(|s| p.has(s) > 0)
         };
         !due || !self.running.values().any(stuck)

@@ -262,3 +262,22 @@ fn only_usable_gpus_are_promised_and_a_promise_leaves_those_that_become_unusable
     s.restrict(&[], &[]);
     assert_eq!(pinned(&mut s), [(0, 7), (1, 1)]);
 }
+
+#[test]
+fn an_attempt_that_outlasts_its_time_limit_is_not_taken_for_gone() {
+    for preemptible in [false, true] {
+        let mut s = S::new(&nodes(1, 8), Config::default());
+        s.join(1, Request { preemptible, ..other(&s, 4, Some(990)) }, at(0));
+        assert_eq!(granted(&s.decide(at(0), &all)), [1]);
+        let t = promise(&s, 1, "t", 8, (1_000, 2_000));
+        assert_eq!(pin(&mut s, 0, vec![t]), [Ok(8)]);
+        assert!(s.repin(at(1_010)).is_empty() && s.clear_promised(at(1_010)).is_empty());
+
+        s.repin(at(1_011));
+        let seen = (s.promises()[0].pinned(), s.clear_promised(at(1_011)));
+        assert_eq!(seen, if preemptible { (8, vec![(id(1), vec![1])]) } else { (4, vec![]) });
+        s.end(&1, at(1_020));
+        s.repin(at(1_020));
+        assert_eq!(s.promises()[0].pinned(), 8);
+    }
+}
