@@ -82,6 +82,9 @@ fn a_small_log_outlives_its_cluster_in_the_record() {
     super::round_trip::logs_are_copied(mesh.state("alpha"), &id);
     let record = get(mesh.state("alpha"), &format!("/v1/jobs/{id}/record")).expect("a record");
     assert!(record["files"].is_null() && record["small_logs"][0]["files"] == json!({}), "{record:#}");
+    let job = get(mesh.state("alpha"), &format!("/v1/jobs/{id}")).expect("a job");
+    let copies = job["files"]["logs"][0]["copies"].as_array().expect("copies");
+    assert_eq!(copies.iter().filter(|copy| copy["confirmed"] == true).count(), 3, "{job:#}");
     let read = |state: &Path| {
         let lines = |args: &[&str]| cli(state, args).ok().json()["lines"].take();
         [lines(&["--json", "logs", &id]), lines(&["--json", "logs", &id, "--tail", "1"])]

@@ -70,9 +70,11 @@ fn a_lost_majority_shows_in_jobs_incidents_and_the_doctor_until_it_is_back() {
     until("the incident opens", || open_incident(&alpha, "records-stranded"));
     assert_eq!(cli(&alpha, &["--json", "jobs"]).json()["jobs"][0]["no_majority"], true);
     assert!(cli(&alpha, &["jobs"]).out.contains("running?"));
-    let shown = cli(&alpha, &["job", &id]).ok();
+    let shown = cli(&alpha, &["job", &id]);
     assert!(
-        shown.out.contains("last known: runs at alpha") && shown.err.contains("out of date"),
+        shown.code == 6
+            && shown.out.contains("last known: runs at alpha")
+            && shown.err.contains("out of date"),
         "{shown:?}"
     );
     let strict = cli(&alpha, &["--json", "job", &id]);

@@ -1,5 +1,7 @@
 //! The commands that list and inspect jobs: `jobs` and `job`.
 
+use std::io::Write;
+
 use starling_base::{CompactSort, PeerName};
 use starling_client::client::escape;
 use starling_client::documents::*;
@@ -9,13 +11,12 @@ use starling_model::spec_input::split_setup;
 use starling_model::staging::Staging;
 use starling_model::stop_cause::StopCause;
 use starling_model::{JobSpec, Outcome};
-use starling_os::say;
 
 use super::args::JobsArgs;
 use super::dry_run::shell_word;
 use super::output::{Table, brief, count, fit, incomplete, plain, shorten};
 use super::times::moment;
-use super::{Asking, CommandResult, Reply, exit, resume, sweep};
+use super::{Asking, CommandResult, Failure, Reply, exit, resume, sweep};
 
 /// How much of a command or script is shown. `--json` has all of it.
 const COMMAND_WIDTH: usize = 300;
@@ -149,18 +150,15 @@ fn last_cluster(job: &JobDocument) -> String {
 
 /// `starling job show ID`
 pub async fn show(asking: &Asking, id: &str) -> CommandResult {
-    // Scripts act on the JSON, and rely on a majority having agreed to it.
-    let path = if asking.json { format!("/v1/jobs/{}", escape(id)) } else { super::logs::last_known(id) };
-    let job: JobDetails = asking.client.get(&path).await?;
-    if job.no_majority && !asking.json {
-        say!(
-            "starling: warning: job {} has no majority of live replicas, so this is its last known state, which may be \
-             out of date; `starling doctor` names the missing peers",
-            job.id.short()
-        );
-        // Its samples and its `why` would each wait for a majority.
-        return Ok(Reply::new(&job, job_text(asking, &job, None)));
+    let agreed = asking.client.get(&format!("/v1/jobs/{}", escape(id))).await.map_err(Failure::from);
+    // The failure stands, because it names the cause and scripts rely on its exit code.
+    if !asking.json
+        && agreed.as_ref().is_err_and(|failure| failure.code() == exit::UNKNOWN)
+        && let Ok(job) = asking.client.get::<JobDetails>(&super::logs::last_known(id)).await
+    {
+        let _ = writeln!(std::io::stdout(), "{}", job_text(asking, &job, None).trim_end());
     }
+    let job: JobDetails = agreed?;
     let (usage, usage_error) = match super::samples::fetch(asking, &job).await {
         Ok(usage) => (usage, None),
         Err(error) => (None, Some(error)),
@@ -319,13 +317,8 @@ fn file_rows(files: &FilesDocument) -> Vec<(&'static str, String)> {
     }
     rows.extend(files.outputs_problem.iter().chain(&files.outputs_note).map(|remark| ("", plain(remark))));
     rows.extend(files.notable_exports().iter().map(|export| ("export", plain(&export.words()))));
-    let log = |log: &StoredDocument| {
-        let words = match log.durable && log.copies.is_empty() {
-            true => format!("{}; in the job's record", size_words(log.files, log.bytes)),
-            false => plain(&log.words()),
-        };
-        format!("attempt {}: {words}", log.epoch.unwrap_or_default())
-    };
+    let log =
+        |log: &StoredDocument| format!("attempt {}: {}", log.epoch.unwrap_or_default(), plain(&log.words()));
     rows.extend(files.logs.iter().map(|stored| ("logs", log(stored))));
     rows
 }

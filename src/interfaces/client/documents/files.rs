@@ -144,7 +144,13 @@ impl StoredDocument {
         }
     }
 
-    fn in_record(logs: &SmallLogs) -> Self {
+    /// The copies of logs in a record are its replicas.
+    fn in_record(logs: &SmallLogs, record: &JobRecord) -> Self {
+        let copies = record.homes().iter().map(|home| CopyDocument {
+            cluster: home.peer.clone(),
+            confirmed: true,
+            problem: None,
+        });
         let (tree, epoch) = (logs.tree, Some(logs.epoch.0));
         Self {
             tree: tree.id,
@@ -152,7 +158,7 @@ impl StoredDocument {
             files: tree.files,
             bytes: tree.bytes.0,
             durable: true,
-            copies: Vec::new(),
+            copies: copies.collect(),
         }
     }
 
@@ -203,8 +209,10 @@ impl FilesDocument {
             _ => OutputsState::Pending,
         };
         let logs = files.trees.iter().filter(|stored| matches!(stored.role, Role::Logs(_)));
-        let mut logs: Vec<_> =
-            logs.map(StoredDocument::new).chain(small.iter().map(StoredDocument::in_record)).collect();
+        let mut logs: Vec<_> = logs
+            .map(StoredDocument::new)
+            .chain(small.iter().map(|logs| StoredDocument::in_record(logs, record)))
+            .collect();
         logs.compact_sort_by_key(|stored| stored.epoch);
         Some(Self {
             code: files.tree(Role::Code).map(StoredDocument::new),
