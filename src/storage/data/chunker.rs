@@ -52,7 +52,7 @@ pub(crate) struct Chunker {
 impl Chunker {
     pub fn new() -> Self {
         let (gear, _) = get_gear_with_seed(0);
-        Self { buffer: vec![0; CHUNK_MAX], gear: std::array::from_fn(|byte| gear[byte]) }
+        Self { buffer: Vec::new(), gear: std::array::from_fn(|byte| gear[byte]) }
     }
 
     /// Reads exactly `size` bytes, and calls `each` with every chunk's length and hash.
@@ -131,6 +131,8 @@ impl Chunker {
         // A cut is less likely before the average length than after it.
         let (strict, loose) = select_masks(CHUNK_AVERAGE, Normalization::Level1);
         let (mut left, mut filled) = (size, 0);
+        // Clearing a buffer of full size would cost a small file more than hashing it.
+        self.buffer.resize(self.buffer.len().max(size.min(CHUNK_MAX as u64) as usize), 0);
         while left > size.saturating_sub(enough) {
             let most = left.min(CHUNK_MAX as u64) as usize;
             let mut from = 0;
