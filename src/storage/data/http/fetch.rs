@@ -48,7 +48,9 @@ const CONNECTIONS_MAX: usize = 16;
 const RISE: f64 = 1.3;
 /// Below so many bytes per second, the link is the limit and not a buffer. No test depends on a rate.
 const RATE_MIN: f64 = if cfg!(test) { 1.0 } else { 2e6 };
-const RATE_INTERVAL: Duration = Duration::from_millis(750);
+/// From this rate for each connection, they quadruple, because every step costs a slow start.
+const RATE_FAST: f64 = 4e6;
+const RATE_INTERVAL: Duration = Duration::from_millis(500);
 /// No connection is added for so long after an extra one has failed.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
 
@@ -291,7 +293,8 @@ impl<'a> Round<'a> {
             if rate >= needed {
                 needed = rate * RISE;
                 let open = extras.len() + 1;
-                for connection in (open..CONNECTIONS_MAX.min(2 * open)).filter_map(|_| remote.0.another()) {
+                let wanted = open * if rate >= RATE_FAST * open as f64 { 4 } else { 2 };
+                for connection in (open..CONNECTIONS_MAX.min(wanted)).filter_map(|_| remote.0.another()) {
                     extras.push(self.use_extra(Holder::new(&Remote(connection))));
                 }
             }

@@ -47,6 +47,8 @@ pub struct Sample {
     pub delivered: u64,
     /// The connections with bytes that wait at the sender although the receiver is ready for them.
     pub backlogged: u32,
+    /// Those of them that are in TCP's slow start, which has a backlog on any link.
+    pub starting: u32,
     /// A quota, a tunnel or this controller held some connection back.
     pub throttled: bool,
     /// This controller did.
@@ -74,6 +76,7 @@ struct Window {
     delivered: u64,
     samples: u32,
     backlogged_samples: u32,
+    /// Only connections that are past their slow start count.
     backlogged_max: u32,
 }
 
@@ -88,7 +91,7 @@ impl Window {
         self.delivered += sample.delivered;
         self.samples += 1;
         self.backlogged_samples += u32::from(sample.backlogged > 0);
-        self.backlogged_max = self.backlogged_max.max(sample.backlogged);
+        self.backlogged_max = self.backlogged_max.max(sample.backlogged - sample.starting);
     }
 
     fn rate(&self) -> f64 {

@@ -75,6 +75,7 @@ impl Link {
                 sent: sent as u64,
                 delivered: delivered as u64,
                 backlogged: (self.pending > self.capacity * (self.queue_max + 0.02)).into(),
+                starting: 0,
                 throttled: self.throttled || limit <= self.demand,
                 paced: limit <= self.demand,
             };
@@ -196,4 +197,19 @@ fn throttled_and_tiny_transfers_are_not_reported() {
     let mut tiny = Link { demand: 10.0 * MB, ..Link::new(100.0 * MB, 0.001, 0.4) };
     tiny.run(0.3);
     assert_eq!((quota.findings, tiny.findings), (vec![], vec![]));
+}
+
+#[test]
+fn connections_in_slow_start_do_not_make_a_long_link_look_full() {
+    let (step, rtt) = (Duration::from_secs_f64(STEP), Duration::from_millis(150));
+    let bytes = (20.0 * MB * STEP) as u64;
+    let steady =
+        Sample { took: step, sending: step, rtt, sent: bytes, delivered: bytes, ..Sample::default() };
+    for (starting, is_limited) in [(3, false), (0, true)] {
+        let mut controller = Controller::new(Some(rtt));
+        for _ in 0..80 {
+            controller.observe(Sample { backlogged: 4, starting, ..steady });
+        }
+        assert_eq!(controller.rate().is_some(), is_limited, "{starting} of 4 are starting");
+    }
 }

@@ -36,10 +36,13 @@ const HELD_FOR: Duration = Duration::from_millis(250);
 /// Fewer bytes than this may just be in transit between the two ends' buffers.
 const BACKLOG_MIN: u64 = 32 << 10;
 const CONNECTIONS_MAX: usize = 256;
+/// The round trips in which a new connection gets its first request and reaches the kernel's default window.
+const SLOW_START_ROUNDS: u32 = 16;
 
 /// A connection as of the previous query.
 struct Seen {
     connection: Arc<Connection>,
+    since: Instant,
     sent: u64,
     /// The part of `sent` that samples have counted.
     counted: u64,
@@ -85,7 +88,16 @@ impl Session {
             let status = lock(&connection.status);
             let seen = self.seen.entry(connection.id).or_insert_with(|| {
                 let (connection, sent_at) = (connection.clone(), Instant::now());
-                Seen { connection, sent: 0, counted: 0, sent_at, received: 0, waited_us: 0, stalled: false }
+                Seen {
+                    connection,
+                    since: sent_at,
+                    sent: 0,
+                    counted: 0,
+                    sent_at,
+                    received: 0,
+                    waited_us: 0,
+                    stalled: false,
+                }
             });
             if std::mem::replace(&mut seen.sent, status.sent) != status.sent {
                 seen.sent_at = Instant::now();
@@ -182,7 +194,10 @@ impl Session {
             sample.sent += written;
             sample.paced |= held == Some(Bottleneck::LinkShare);
             sample.delivered += delivered;
-            sample.backlogged += u32::from(tcp && piled_up && starved);
+            if tcp && piled_up && starved {
+                sample.backlogged += 1;
+                sample.starting += u32::from(seen.since.elapsed() < SLOW_START_ROUNDS * rtt);
+            }
             sample.throttled |= !tcp || held.is_some() || received.held.is_some();
             // The receiver shares a quota among several senders. Full buffers would look like a dead connection.
             let crowded = received.held.is_some()
