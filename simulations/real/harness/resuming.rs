@@ -17,15 +17,16 @@ pub const GANG: &str = r#"cd "$CHECKPOINT_PATH"
     echo $RANK >$RANK; "$STARLING_BIN" checkpoint commit --wait && exit 3"#;
 
 /// Runs a gang of three on nodes that share no disk. Each restores only the common file and its own shards. The second
-/// attempt's commit leaves out what is unchanged, and the third attempt still finds all of it.
+/// attempt's commit leaves out what is unchanged, and the third attempt still finds all of it. A rank that renames or
+/// deletes a folder loses no other rank's shard.
 pub fn a_sharded_gang_resumes(state: &Path, mut spec: Value) {
     spec["run"] = r#"set -e; cd "$CHECKPOINT_PATH"
         case $STARLING_EPOCH in
         1)  mkdir old; echo frozen >frozen-$RANK; echo old >old/shard-$RANK
             if [ $RANK = 0 ]; then head -c 16777216 /dev/urandom >common; md5sum common >sum; fi;;
         2)  echo new >shard-$RANK
-            if [ $RANK = 0 ]; then rm -r old; fi;;
-        3)  md5sum -c sum; echo "rank $RANK found" * $(cat frozen-* shard-*); exit
+            case $RANK in 0) mv old best;; 1) rm -r old; esac;;
+        3)  md5sum -c sum; echo "rank $RANK found" $(find * -type f | sort) $(cat frozen-* shard-*); exit
         esac
         "$STARLING_BIN" checkpoint commit --wait; exit 3"#
         .into();
@@ -33,8 +34,9 @@ pub fn a_sharded_gang_resumes(state: &Path, mut spec: Value) {
     (spec["nodes"], spec["retries"]) = (3.into(), 2.into());
     let id = crate::submit(state, &spec.to_string());
     crate::succeeded(state, &id);
-    for rank in 0..3 {
-        said(state, &id, &format!("rank {rank} found common frozen-{rank} shard-{rank} sum frozen new"));
+    let found = ["best/shard-0 common frozen-0", "common frozen-1", "common frozen-2 old/shard-2"];
+    for (rank, files) in found.iter().enumerate() {
+        said(state, &id, &format!("rank {rank} found {files} shard-{rank} sum frozen new"));
     }
 }
 

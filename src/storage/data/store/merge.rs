@@ -25,20 +25,9 @@ pub struct Rewrites {
     pub possible: BTreeSet<PathBuf>,
     /// The tree that the parts' [`UNCHANGED_LIST`]s refer to.
     pub restored: Option<Hold>,
-    /// The paths that only one part began with, and its index.
+    /// The paths that only one part began with, and its index. No other part can delete them, because a folder that it
+    /// lacks may only have been renamed.
     pub owners: BTreeMap<PathBuf, usize>,
-}
-
-impl Rewrites {
-    /// Whether a part lacks a path only because it never had it. Deleting a folder deletes every part's files in it.
-    fn was_withheld(&self, path: &Path, index: usize, part: &Manifest) -> bool {
-        let is_foreign = |path: &Path| self.owners.get(path).is_some_and(|owner| *owner != index);
-        is_foreign(path)
-            && path.ancestors().find(|above| !is_foreign(above)).is_none_or(|folder| {
-                folder.as_os_str().is_empty()
-                    || part.entry(folder).is_some_and(|entry| entry.kind == Kind::Folder)
-            })
-    }
 }
 
 /// Reads a part's [`UNCHANGED_LIST`]. Blocks.
@@ -187,7 +176,7 @@ fn changes(base: Option<&Hold>, parts: &[Hold], rewrites: &Rewrites) -> Result<B
         deleted.extend(old.map(|entry| entry.path).filter(|path| {
             part.entry(path).is_none()
                 && !left_out.contains_key(path)
-                && !rewrites.was_withheld(path, index, &part)
+                && rewrites.owners.get(path).is_none_or(|owner| *owner == index)
         }));
     }
     deleted.retain(|path| !rewrites.possible.contains(path));
@@ -307,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_a_part_left_out_or_never_had_stays_unless_it_was_deleted() {
+    async fn only_a_part_that_had_a_file_can_delete_it() {
         let folder = tempfile::tempdir().unwrap();
         let store =
             Store::open(folder.path(), StoreConfig { keep_free: 0, ..StoreConfig::default() }).unwrap();
@@ -330,9 +319,12 @@ mod tests {
         merged.verify().await.unwrap();
         assert_eq!(
             merged.id(),
-            tree(&store, &[("frozen", "f"), ("new", "n"), ("rank-1/kept", "k"), ("rank-1/new", "m")])
-                .await
-                .id()
+            tree(
+                &store,
+                &[("frozen", "f"), ("new", "n"), ("old/1", "o"), ("rank-1/kept", "k"), ("rank-1/new", "m")]
+            )
+            .await
+            .id()
         );
         assert!(store.clashes(Some(base.clone()), &parts).await.unwrap().is_empty());
         assert_eq!(store.merge(None, &parts, known(), Limits::NONE).await.unwrap().files(), 6);
