@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
+use std::thread::available_parallelism;
 use std::time::Duration;
 
 use starling_base::{PeerName, TreeId};
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::bandwidth::{Bandwidth, Paced, Path};
+use super::bandwidth::{Bandwidth, LOCAL_RTT, Paced, Path};
 use super::fetch::CLASSES;
 use super::metrics::Metrics;
 use super::transfers::{self, Kind, Transfer, Transfers};
@@ -117,9 +118,18 @@ impl Routes {
         let transfer = self.transfers.fetch(tree, &Flow::new(Class::Prefetch, "default", "files"));
         let first = self.remote_of(transfer.clone(), peer, Some(*lock(&self.first_stall)));
         let (routes, peer) = (self.clone(), peer.clone());
+        let own_places = Arc::new(Semaphore::new(self.useful_extras(&peer)));
         first.with_extra_connections(Remote::new(move || {
-            routes.clone().connect_extra(transfer.clone(), peer.clone())
+            routes.clone().connect_extra(transfer.clone(), peer.clone(), own_places.clone())
         }))
+    }
+
+    /// No window limits a local link, so more connections than cores would only take memory there.
+    fn useful_extras(&self, peer: &PeerName) -> usize {
+        static CORES: LazyLock<usize> = LazyLock::new(|| available_parallelism().map_or(1, usize::from));
+        let link = self.net.links().into_iter().find(|link| link.to == *peer && link.direct);
+        let is_local = link.is_some_and(|link| Duration::from_micros(link.rtt_us) < LOCAL_RTT);
+        if is_local { *CORES - 1 } else { EXTRA_CONNECTIONS_MAX }
     }
 
     /// It never takes a tunnel, because all tunnels share one rate.
@@ -127,7 +137,9 @@ impl Routes {
         self: Arc<Self>,
         transfer: Arc<Transfer>,
         peer: PeerName,
+        own_places: Arc<Semaphore>,
     ) -> io::Result<Paced<Stream>> {
+        let own_place = own_places.try_acquire_owned().map_err(io::Error::other)?;
         let class = {
             let state = lock(&transfer.state);
             let latest = state.connections.iter().rfind(|connection| connection.peer == peer);
@@ -139,7 +151,7 @@ impl Routes {
         let stream = Either::Left(self.net.connect_tcp(&peer).await.map_err(io::Error::other)?);
         self.metrics.tcp_connections.inc();
         let mut paced = self.pace(&transfer, &peer, stream, Path::Tcp).await?;
-        paced.owner = Some(Arc::new((transfer, place)));
+        paced.owner = Some(Arc::new((transfer, place, own_place)));
         Ok(paced)
     }
 

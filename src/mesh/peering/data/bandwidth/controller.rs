@@ -16,7 +16,7 @@ const RISE_MIN: Duration = Duration::from_millis(15);
 /// The round trip is smoothed by taking the least over this time. A busy CPU delays some samples, a queue delays all.
 const SMOOTH_OVER: Duration = Duration::from_millis(200);
 /// Links with a shorter idle round trip are local.
-const LOCAL_RTT: Duration = Duration::from_millis(2);
+pub const LOCAL_RTT: Duration = Duration::from_millis(2);
 /// A local link of at least this many bytes per second is a LAN, which is limited only if its round trip rises.
 const LAN_RATE: f64 = 100e6;
 /// A connection with this much in flight may be limited by the kernel's default buffers and not by the link.

@@ -33,6 +33,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::controller::Controller;
+pub use self::controller::LOCAL_RTT;
 pub use self::feedback::FEEDBACK_HEAD;
 pub use self::paced::{Connection, Paced, Path};
 use self::shaper::{Bucket, Direction, LaneId, Scope, Shaper};
