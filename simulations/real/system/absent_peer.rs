@@ -115,3 +115,32 @@ fn an_attempt_is_given_up_only_for_a_successor_and_a_last_save_counts() {
     assert!(shown["epoch"] == 1 && !shown["reason"].to_string().contains("paused or lost"), "{shown:#}");
     assert!(beats(&file("leaves")).is_sorted());
 }
+
+#[test]
+fn a_paused_job_names_the_checkpoint_that_keeps_it_from_restarting() {
+    let plan = |name| Plan { tables: "grace = \"15s\"\n".into(), witness: name == "beta", ..Plan::new(name) };
+    let mut mesh = Mesh::start(["alpha", "beta", "gamma"].map(plan));
+    let [alpha, gamma] = ["alpha", "gamma"].map(|name| mesh.state(name).to_owned());
+    cli(&alpha, &["cluster", "drain", "alpha"]).ok();
+    let says = |state, args: &[&str], text| {
+        until(text, || {
+            let out = cli(state, args).out;
+            if out.contains(text) { Ok(out) } else { Err(out) }
+        })
+    };
+    says(&gamma, &["cluster", "list"], "draining");
+    let run = "test $STARLING_EPOCH = 2 && exit; echo x >$CHECKPOINT_PATH/f; \
+               $STARLING_BIN checkpoint commit --wait; sleep 600";
+    let id = submit(&gamma, &format!("checkpoint: auto\nrun: {run}"));
+    starling_harness::resuming::durable(&alpha, &id, "1.1");
+
+    mesh.peer_mut("gamma").kill();
+    cli(&alpha, &["cluster", "undrain", "alpha"]).ok();
+    for command in ["why", "job"] {
+        let out =
+            says(&alpha, &[command, &id], "because no cluster that has its checkpoint 1.1 can be reached");
+        assert!(!out.contains("  now  "), "{out}");
+    }
+    cli(&alpha, &["checkpoint", "rm", &id, "1.1"]).ok();
+    assert_eq!(succeeded(&alpha, &id)["epoch"], 2);
+}

@@ -5,7 +5,7 @@ use std::time::Duration;
 use starling_base::{JobId, PeerName, Span};
 use starling_client::documents::{
     AheadDocument, AmountDocument, CandidateDocument, CauseDocument, WhyDocument, lost_outputs_remedy,
-    unstored_outputs_remedy,
+    unstored_outputs_remedy, wall_now,
 };
 use starling_controllers::objects;
 use starling_model::dataset::Dataset;
@@ -66,6 +66,11 @@ async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
     }
     if document.state == Some(record.state) {
         super::grace::update_remark(&api.handle.view(), record, &mut document.summary);
+        if let Some(why) = successor_wait(record, &api.handle.view()) {
+            document.summary += &format!("; it cannot restart now, because {why}");
+            let text = "cannot get its checkpoint".into();
+            bar(&mut document, &CauseDocument { code: "refused".into(), text, passing: true });
+        }
         let silent_node = super::unreachable::explain(api, record).await;
         document.summary.extend(
             silent_cluster(record, &api.handle.view())
@@ -98,6 +103,12 @@ async fn how_to_reopen(api: &Api, why: &WhyDocument) -> Option<String> {
     Some(format!(
         "its node {name} is cordoned ({reason}); once that is settled, run `starling node uncordon {cluster}/{name}`"
     ))
+}
+
+/// Why the successor of a paused attempt could not get its checkpoint.
+fn successor_wait(record: &JobRecord, view: &View) -> Option<String> {
+    starling_model::pause::is_reason(&record.reason).then_some(())?;
+    record.as_if_given_up(view, wall_now())?.checkpoint_wait(view)
 }
 
 /// The record calls an attempt running until its lease has expired, whatever has become of its cluster.
