@@ -436,8 +436,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             if p.until <= now || self.pins_hold(at, now) {
                 continue;
             }
-            let window = (p.from.max(now), p.until);
-            let (mut room, ..) = self.room(p, window, now, true, &|_| false);
+            let (mut room, ..) = self.room(p, (p.from.max(now), p.until), now, true, &|_| false);
             let (mut shares, mut free): (Vec<NodeShare>, _) = (Vec::new(), p.gpus);
             for s in &p.shares {
                 let here = room.get_mut(&s.node);
