@@ -121,6 +121,10 @@ features! {
     ShardWeights = "shard-weights", None;
     /// Serves the logs that a job's record holds itself.
     SmallLogs = "small-logs", None;
+    /// Jobs that end when their leading rank or group does.
+    EndsWith = "ends-with", None;
+    /// Gangs that must stay within one rack, wholly or in blocks of ranks.
+    Racks = "racks", None;
 }
 
 impl Feature {

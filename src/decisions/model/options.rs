@@ -63,6 +63,18 @@ pub struct JobOptions {
     /// The `account`, `qos` and `partition` that a Slurm cluster is asked for.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub slurm: BTreeMap<String, String>,
+    /// The rank whose success ends the job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leader_rank: Option<u32>,
+    /// The group whose success ends the job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leader_group: Option<String>,
+    /// All nodes must be in one rack, or under one switch.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub within_rack: bool,
+    /// Each block of this many consecutive ranks must be in one rack.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub block: Option<u32>,
 }
 
 impl JobOptions {
@@ -88,6 +100,10 @@ impl JobOptions {
             connect,
             groups,
             slurm,
+            leader_rank,
+            leader_group,
+            within_rack,
+            block,
         } = self;
         let needs = [
             (Feature::JobOptions, true),
@@ -95,6 +111,8 @@ impl JobOptions {
             (Feature::Connect, !connect.is_empty()),
             (Feature::GroupPrograms, !groups.is_empty()),
             (Feature::SlurmOptions, !slurm.is_empty()),
+            (Feature::EndsWith, leader_rank.is_some() || leader_group.is_some()),
+            (Feature::Racks, *within_rack || block.is_some()),
         ];
         needs.into_iter().filter_map(|(feature, needed)| needed.then_some(feature)).collect()
     }
