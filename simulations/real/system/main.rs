@@ -22,6 +22,7 @@ mod datasets;
 mod disk;
 mod doctor_run;
 mod documented;
+mod dscp;
 mod enter;
 mod faults;
 mod first_job;

@@ -50,7 +50,7 @@ pub use kubernetes::{KubernetesBackendConfig, KubernetesTenant};
 pub use kubernetes_volumes::{KubernetesVolume, VolumeSource};
 pub use machines::{MachinesConfig, without_defaults};
 pub use native_queue::NativeQueueConfig;
-pub use network::NetworkConfig;
+pub use network::{DscpClasses, NetworkConfig};
 pub use node_cache::NodeCacheConfig;
 pub use node_pools::NodePool;
 pub use registries::RegistriesConfig;

@@ -7,6 +7,8 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod clock;
+#[cfg(target_os = "linux")]
+pub mod dscp;
 mod file_lock;
 pub mod jumps;
 pub mod lobby;

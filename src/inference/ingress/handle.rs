@@ -84,7 +84,7 @@ impl Ingress {
         let _there = self.runtime.enter();
         let certificate = certificate.map(Arc::new);
         let tls = certificate.clone().map(Certificate::acceptor).transpose()?;
-        let socket = listener::bind(address)?;
+        let socket = listener::bind(address, self.shared.config.dscp)?;
         let address = socket.local_addr()?;
         let accept = listener::accept(self.shared.clone(), socket, tls);
         tokio::spawn(essential(

@@ -121,6 +121,8 @@ pub struct Config {
     pub client_timeout: Duration,
     /// The host names of services, and whether they may be public.
     pub services: starling_model::config::ServicesConfig,
+    /// The DSCP class of what it sends to callers.
+    pub dscp: Option<u8>,
 }
 
 impl From<&starling_model::config::IngressConfig> for Config {
@@ -131,6 +133,7 @@ impl From<&starling_model::config::IngressConfig> for Config {
             buffer_bytes: config.buffer_bytes.0,
             client_timeout,
             services: Default::default(),
+            dscp: None,
         }
     }
 }

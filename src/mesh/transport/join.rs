@@ -182,7 +182,7 @@ pub async fn join_call_over(
     let addresses = addresses.to_vec();
     let call = async move {
         let (socket, endpoint) =
-            Socket::bind(outbound, &NetConfig::new(listen, StoreId::default(), 0), None)?;
+            Socket::bind(outbound, Default::default(), &NetConfig::new(listen, StoreId::default(), 0), None)?;
         let (address, connection) = connect(&socket, &endpoint, &addresses, expected).await?;
         let asked = timeout(CALL_DEADLINE.to_std(), ask(address, &connection, &request)).await;
         endpoint.close(VarInt::from_u32(close::DONE), b"");

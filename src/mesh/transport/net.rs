@@ -50,11 +50,12 @@ impl Net {
         admission: Arc<dyn Admission>,
         directory: Arc<dyn Directory>,
     ) -> Result<(Self, Arrivals), NetError> {
-        Self::bind_with(Outbound::Udp, config, identity, admission, directory)
+        Self::bind_with(Outbound::Udp, Default::default(), config, identity, admission, directory)
     }
 
     pub(super) fn bind_with(
         outbound: Outbound,
+        dscp: starling_model::config::DscpClasses,
         config: NetConfig,
         identity: Arc<Identity>,
         admission: Arc<dyn Admission>,
@@ -62,7 +63,7 @@ impl Net {
     ) -> Result<(Self, Arrivals), NetError> {
         let server = tls::server_config(&identity, &config)?;
         let client = tls::client_config(&identity, &config)?;
-        let (socket, endpoint) = Socket::bind(outbound, &config, Some(server))?;
+        let (socket, endpoint) = Socket::bind(outbound, dscp, &config, Some(server))?;
         let address = socket.address;
         let mut seed = [0; 8];
         let random = ring::rand::SystemRandom::new().fill(&mut seed);

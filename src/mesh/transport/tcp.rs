@@ -9,11 +9,13 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use rustls::{CommonState, ConnectionCommon};
 use rustls_pki_types::{CertificateDer, ServerName};
 use starling_base::{PeerName, StoreId};
+use starling_os::dscp;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -102,7 +104,22 @@ impl Net {
         let mut config = tls::server_for_members(self.identity()).map_err(refused)?;
         config.alpn_protocols = DATA.into_iter().chain(SERVICES).chain(also).map(Vec::from).collect();
         stream.set_nodelay(true)?;
-        TlsAcceptor::from(Arc::new(config)).accept(BufReader::with_capacity(READ_BUFFER_BYTES, stream)).await
+        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+        let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
+        // All kinds of traffic share the port, so only the handshake tells them apart.
+        let (socket, session) = stream.get_ref();
+        dscp::mark(socket.get_ref().as_fd(), session.alpn_protocol().and_then(|name| self.class_of(name)));
+        Ok(stream)
+    }
+
+    /// The DSCP class of the connections that speak this protocol.
+    fn class_of(&self, protocol: &[u8]) -> Option<u8> {
+        let classes = self.shared.socket.dscp;
+        match protocol {
+            carrier::ALPN => classes.control,
+            _ if SERVICES.contains(&protocol) => classes.services,
+            _ => classes.transfers,
+        }
     }
 
     async fn accept_member(&self, mut stream: Accepted) -> io::Result<(PeerName, MemberStream)> {
@@ -173,7 +190,7 @@ impl Net {
     ) -> io::Result<MemberStream> {
         let mut config = tls::client_for_members(self.identity()).map_err(refused)?;
         config.alpn_protocols = protocol.map(Vec::from).into();
-        let stream = self.shared.socket.connect_tcp(address).await?;
+        let stream = self.shared.socket.connect_tcp(address, self.class_of(protocol[0])).await?;
         stream.set_nodelay(true)?;
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let host = ServerName::try_from(certs::DNS_NAME).map_err(refused)?;

@@ -140,7 +140,12 @@ pub(super) fn start(
         poll_wanted,
         polls,
     });
-    let config = Config { services: settings.extra().services, ..Config::from(&settings.ingress) };
+    let extra = settings.extra();
+    let config = Config {
+        services: extra.services,
+        dscp: extra.network.dscp.services,
+        ..Config::from(&settings.ingress)
+    };
     let (ingress, threads) =
         Ingress::start(net.identity().name().clone(), config, links.clone()).map_err(UpError::Threads)?;
     for (name, known) in read_cache(&settings.state.join(CACHE_FILE)) {

@@ -85,6 +85,7 @@ async fn a_stop_waits_for_open_requests_as_long_as_its_notice_allows() {
         buffer_bytes: 1 << 20,
         client_timeout: Duration::from_secs(60),
         services: Default::default(),
+        dscp: None,
     };
     let (ingress, _threads) = Ingress::start(PeerName::new("a").unwrap(), config, alone.clone()).unwrap();
     let file = b"name: chat\nrun: serve\nservice: {ready: /health, drain: 1h}";

@@ -99,6 +99,7 @@ impl Startup<'_> {
             let _there = reactor.handle().enter();
             carrier::bind(
                 settings.outbound(),
+                settings.extra().network.dscp,
                 config,
                 identity.clone(),
                 opened.roster.clone(),

@@ -191,6 +191,9 @@ settings! {
     }
     NETWORK "network" for c: NetworkConfig {
         udp: "true or false | | `true` | with `false`, this peer [carries its links over outbound TCP](../how-to/join-and-remove-peers.md#join-without-udp), through the proxy in `HTTPS_PROXY` if there is one",
+        dscp_control(c.dscp.control): "DSCP class | a name such as `CS6`, `EF` or `AF41`, or 0 to 63 | none | the [mark](network.md#mark-traffic-with-dscp-classes) on the packets of this peer's links",
+        dscp_services(c.dscp.services): "DSCP class | as `dscp_control` | none | the mark on its TCP connections for services",
+        dscp_transfers(c.dscp.transfers): "DSCP class | as `dscp_control` | none | the mark on its TCP connections for files",
     }
     NODE_POOLS "node_pools.NAME" for c: NodePool {
         label(format!("{}={}", c.label.0, c.label.1)): "text | `key=value` | required | the node label that selects the pool",

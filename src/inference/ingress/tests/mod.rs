@@ -308,6 +308,7 @@ fn config() -> Config {
         buffer_bytes: BUFFER_BYTES,
         client_timeout: 2 * PATIENCE,
         services: Default::default(),
+        dscp: None,
     }
 }
 

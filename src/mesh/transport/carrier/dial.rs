@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,9 +12,10 @@ use starling_base::address::Address;
 use starling_base::{Span, lock};
 use starling_http::{Proxies, Tcp};
 use starling_model::config::LISTEN_PORT;
+use starling_os::dscp;
 use starling_os::task::SpawnBoxed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
@@ -38,6 +40,7 @@ struct Call {
     to: Address,
     proxies: Proxies,
     secret: [u8; 16],
+    class: Option<u8>,
 }
 
 struct Opened {
@@ -46,15 +49,18 @@ struct Opened {
     instance: [u8; 8],
 }
 
-async fn connect(to: &Address, proxies: &Proxies) -> io::Result<(Tcp, Option<String>)> {
+async fn connect(to: &Address, proxies: &Proxies, class: Option<u8>) -> io::Result<(Tcp, Option<String>)> {
     let connected = starling_http::connect_tcp(to.host(), to.port().unwrap_or(LISTEN_PORT), proxies).await;
+    if let Ok((Tcp::Left(stream), _)) = &connected {
+        dscp::mark(stream.as_fd(), class);
+    }
     let hint = if proxies.has_https() { "" } else { ". If this site has a proxy, set HTTPS_PROXY" };
     connected.map_err(|error| io::Error::other(format!("{error}{hint}")))
 }
 
 impl Call {
     async fn open(&self) -> io::Result<Opened> {
-        let (stream, proxy) = connect(&self.to, &self.proxies).await?;
+        let (stream, proxy) = connect(&self.to, &self.proxies, self.class).await?;
         let config = Arc::new(tls::carrier_config().map_err(io::Error::other)?);
         // Some proxies compare this name with the one that they were asked for.
         let host = ServerName::try_from(self.to.host().to_owned()).or_else(|_| certs::DNS_NAME.try_into());
@@ -123,7 +129,8 @@ impl Socket {
         proxies: &Proxies,
         limit: Span,
     ) -> io::Result<SocketAddr> {
-        let call = Call { to: named(to), proxies: proxies.clone(), secret: random()? };
+        let call =
+            Call { to: named(to), proxies: proxies.clone(), secret: random()?, class: self.dscp.control };
         let late = |_| {
             io::Error::other(format!(
                 "no answer over TCP within {limit}. Check that the peer is running, and that HTTPS_PROXY names this site's proxy if it has one"
@@ -142,9 +149,13 @@ impl Socket {
     }
 
     /// Opens a connection for files or services. It takes the same way as a carrier would.
-    pub async fn connect_tcp(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        let Some(proxies) = self.proxies() else { return TcpStream::connect(to).await };
-        match connect(&named(to), proxies).await?.0 {
+    pub async fn connect_tcp(&self, to: SocketAddr, class: Option<u8>) -> io::Result<TcpStream> {
+        let Some(proxies) = self.proxies() else {
+            let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            dscp::mark(socket.as_fd(), class);
+            return socket.connect(to).await;
+        };
+        match connect(&named(to), proxies, class).await?.0 {
             Tcp::Left(stream) => Ok(stream),
             // The released `MemberStream` has no room for a second layer of TLS.
             Tcp::Right(_) => Err(io::Error::other("an https:// proxy carries only the links")),

@@ -10,6 +10,7 @@
 mod accept;
 mod addresses;
 mod dial;
+mod marked;
 mod socket;
 mod window;
 
@@ -26,6 +27,7 @@ pub(crate) use socket::Socket;
 use starling_base::PeerName;
 use starling_base::address::Address;
 pub use starling_http::Proxies;
+use starling_model::config::DscpClasses;
 use tokio::net::TcpStream;
 
 pub use crate::join::join_call_over;
@@ -74,15 +76,16 @@ impl std::fmt::Display for FarEnd {
     }
 }
 
-/// Like [`Net::bind`], with a choice of how packets are sent.
+/// Like [`Net::bind`], with a choice of how packets are sent and marked.
 pub fn bind(
     outbound: Outbound,
+    dscp: DscpClasses,
     config: NetConfig,
     identity: Arc<Identity>,
     admission: Arc<dyn Admission>,
     directory: Arc<dyn Directory>,
 ) -> Result<(Net, Arrivals), NetError> {
-    Net::bind_with(outbound, config, identity, admission, directory)
+    Net::bind_with(outbound, dscp, config, identity, admission, directory)
 }
 
 /// Like [`Net::accept_tcp`], but also accepts a carrier, which it hands to the endpoint. It then returns none.

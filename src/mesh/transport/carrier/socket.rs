@@ -12,11 +12,13 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Endpoint, Runtime, ServerConfig, TokioRuntime, TransportConfig, UdpPoller};
 use starling_base::lock;
 use starling_http::{Proxies, Stream};
+use starling_model::config::DscpClasses;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::marked::MarkedSender;
 use super::window::DelayWindow;
 use super::{FarEnd, Outbound, is_synthetic, random};
 use crate::{NetConfig, NetError, tls};
@@ -40,6 +42,9 @@ pub(super) struct Carrier {
 
 pub(crate) struct Socket {
     udp: Arc<dyn AsyncUdpSocket>,
+    /// It sends in place of `udp`, if control traffic has a class.
+    marked: Option<MarkedSender>,
+    pub dscp: DscpClasses,
     outbound: Outbound,
     pub(super) carriers: Mutex<HashMap<SocketAddr, Carrier>>,
     arrive: mpsc::Sender<(SocketAddr, Vec<u8>)>,
@@ -57,6 +62,7 @@ impl Socket {
     /// A peer without UDP binds the port too, which keeps a second peer from taking the same address.
     pub fn bind(
         outbound: Outbound,
+        dscp: DscpClasses,
         config: &NetConfig,
         server: Option<ServerConfig>,
     ) -> Result<(Arc<Self>, Endpoint), NetError> {
@@ -65,11 +71,15 @@ impl Socket {
             .keep_alive_interval(Some(KEEP_ALIVE.min(config.keep_alive.to_std())))
             .congestion_controller_factory(Arc::new(DelayWindow::default()));
         let bind = || -> io::Result<_> {
-            let udp = TokioRuntime.wrap_udp_socket(UdpSocket::bind(config.listen)?)?;
+            let udp = UdpSocket::bind(config.listen)?;
+            let marked = dscp.control.map(|class| MarkedSender::new(&udp, class)).transpose()?;
+            let udp = TokioRuntime.wrap_udp_socket(udp)?;
             let (arrive, arrived) = mpsc::channel(QUEUED_MAX);
             let socket = Arc::new(Self {
                 address: udp.local_addr()?,
                 udp,
+                marked,
+                dscp,
                 outbound,
                 carriers: Mutex::default(),
                 arrive,
@@ -165,12 +175,15 @@ impl std::fmt::Debug for Socket {
 
 impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.udp.clone().create_io_poller()
+        self.marked.as_ref().map_or_else(|| self.udp.clone().create_io_poller(), MarkedSender::poller)
     }
 
     fn try_send(&self, transmit: &Transmit) -> io::Result<()> {
         if !is_synthetic(transmit.destination) {
-            return self.udp.try_send(transmit);
+            return match &self.marked {
+                Some(marked) => marked.try_send(transmit),
+                None => self.udp.try_send(transmit),
+            };
         }
         if let Some(carrier) = lock(&self.carriers).get_mut(&transmit.destination) {
             for packet in transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX)) {
@@ -217,7 +230,7 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.udp.max_transmit_segments()
+        if self.marked.is_some() { 1 } else { self.udp.max_transmit_segments() }
     }
 
     fn max_receive_segments(&self) -> usize {

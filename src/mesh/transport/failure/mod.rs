@@ -10,6 +10,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -152,7 +153,10 @@ fn carry_out(shared: &Arc<Shared>, output: Output) {
                 return;
             }
             shared.tracker.spawn_boxed(shared.stop.clone().run_until_cancelled_owned(async move {
-                if matches!(timeout(REFUSAL_WITHIN, refuses(address)).await, Ok(Ok(true))) {
+                if matches!(
+                    timeout(REFUSAL_WITHIN, refuses(address, owner.socket.dscp.control)).await,
+                    Ok(Ok(true))
+                ) {
                     owner.detection.input(Input::PortClosed(peer, link));
                 }
             }));
@@ -172,7 +176,7 @@ fn carry_out(shared: &Arc<Shared>, output: Output) {
 /// Sends one byte to a UDP port, and waits for an ICMP error. Returns whether that says that the port is closed.
 ///
 /// Only a connected socket is told of such errors, so the endpoint's own cannot be used. QUIC ignores the byte.
-async fn refuses(address: SocketAddr) -> io::Result<bool> {
+async fn refuses(address: SocketAddr, class: Option<u8>) -> io::Result<bool> {
     let address = match address.ip().to_canonical() {
         ip @ IpAddr::V4(_) => SocketAddr::new(ip, address.port()),
         IpAddr::V6(_) => address,
@@ -180,6 +184,7 @@ async fn refuses(address: SocketAddr) -> io::Result<bool> {
     let any: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
+    starling_os::dscp::mark(socket.as_fd(), class);
     socket.connect(address).await?;
     socket.send(&[0]).await?;
     socket.ready(Interest::ERROR).await?;

@@ -164,9 +164,15 @@ impl Mesh {
         config.backoff_min = Span::millis(50);
         (self.tune)(&mut config);
         let book = self.book.clone();
-        let (net, incoming) =
-            carrier::bind(self.outbound.clone(), config, Arc::new(identity), book.clone(), book)
-                .expect("binds");
+        let (net, incoming) = carrier::bind(
+            self.outbound.clone(),
+            Default::default(),
+            config,
+            Arc::new(identity),
+            book.clone(),
+            book,
+        )
+        .expect("binds");
         Peer { net, incoming, folder }
     }
 
