@@ -42,6 +42,7 @@ mod laptop;
 mod login;
 mod logs;
 mod long_queue;
+mod node_metrics;
 mod nodes;
 mod object_storage;
 mod one_peer;

@@ -79,7 +79,11 @@ fn metric_row(family: &str) -> Option<String> {
     let mut lines = family.lines();
     let (name, help) = lines.next()?.split_once(' ')?;
     // Only a transfer that fills a real link sets that limit, so the page describes it in its text.
-    if help.starts_with("Internal ") || name == "data_link_limit_bytes_per_second" {
+    // The `node_` families depend on the machine's hardware, and have a table of their own.
+    if help.starts_with("Internal ")
+        || name == "data_link_limit_bytes_per_second"
+        || name.starts_with("node_")
+    {
         return None;
     }
     let kind = lines.next()?.rsplit(' ').next()?;

@@ -16,6 +16,7 @@ pub mod fake;
 pub mod hold;
 pub mod job_files;
 pub mod line;
+pub mod machine_counters;
 pub mod provisions;
 pub mod pull;
 pub mod remote;
@@ -56,7 +57,7 @@ pub struct Discovery {
     pub warnings: Vec<String>,
 }
 
-/// The disks of a cluster's agents.
+/// The disks of a cluster's agents, and the counters of their devices.
 #[async_trait]
 pub trait AgentDisks: Sync {
     /// Follows what the core must know. A change is there before the events that offer a new machine.
@@ -65,6 +66,8 @@ pub trait AgentDisks: Sync {
     fn datasets(&self, own: &[Item]) -> Vec<Item>;
     /// Asks every machine, or the one with this name.
     async fn ask(&self, request: &DiskRequest, node: Option<&str>) -> Vec<MachineStorage>;
+    /// The counters that machines have sent lately, with their names.
+    fn counters(&self) -> Vec<(String, Arc<machine_counters::MachineCounters>)>;
 }
 
 /// Drives one cluster's own scheduler. Every call may be repeated; doing twice is doing once.

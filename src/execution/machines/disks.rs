@@ -1,9 +1,11 @@
-//! What the peer knows of its agents' disks, declared datasets and images, and what it asks of those disks.
+//! What the peer knows of its agents' disks, declared datasets, images and counters, and what it asks of those disks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling_backend::AgentDisks;
+use starling_backend::machine_counters::{MachineCounters, STALE_AFTER};
 use starling_base::share::WHOLE_SHARE;
 use starling_base::text::{WORDS_MAX, words};
 use starling_base::{Bytes, CompactCollect, CompactSort, Instant, Span, lock};
@@ -73,6 +75,13 @@ impl Nodes {
         self.links.get(id)?.report.disk.as_ref()
     }
 
+    /// They are kept apart from the report, a change of which has the whole cluster described anew.
+    pub fn take_counters(&mut self, id: &MachineId, report: &mut Report) {
+        if let Some((counters, link)) = report.counters.take().zip(self.links.get_mut(id)) {
+            link.counters = Some((clock::now(), Arc::new(counters.bounded())));
+        }
+    }
+
     pub fn publish_disks(&self) {
         let describe = |(id, machine): (&MachineId, &Machine)| NodeDisk {
             group: machine.position as u16,
@@ -120,6 +129,15 @@ impl AgentDisks for Keeper {
         let all = lists.chain(machines.is_empty().then_some(own)).flatten();
         let by_name: BTreeMap<_, _> = all.map(|item| (&item.name, item)).compact_collect();
         by_name.into_values().cloned().collect()
+    }
+
+    fn counters(&self) -> Vec<(String, Arc<MachineCounters>)> {
+        let (nodes, now) = (&lock(&self.state).nodes, clock::now());
+        let fresh = nodes.links.iter().filter_map(|(id, link)| {
+            let (_, counters) = link.counters.as_ref().filter(|(at, _)| now.since(*at) < STALE_AFTER)?;
+            Some((nodes.member(id)?.name.clone(), counters.clone()))
+        });
+        fresh.collect()
     }
 
     async fn ask(&self, request: &DiskRequest, node: Option<&str>) -> Vec<MachineStorage> {

@@ -37,6 +37,8 @@ pub struct Link {
     /// Why the hardware in its report was not accepted.
     pub problem: Option<String>,
     pub repairs: u64,
+    /// With the time of their arrival.
+    pub counters: Option<(Instant, Arc<starling_backend::machine_counters::MachineCounters>)>,
 }
 
 pub struct Nodes {

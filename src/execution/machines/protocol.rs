@@ -11,6 +11,7 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use starling_backend::machine_counters::MachineCounters;
 use starling_base::{PeerName, TraceId, WallTime};
 use starling_model::drivers::Versions;
 use starling_model::files::{CheckpointId, DatasetUse, Tree};
@@ -198,6 +199,9 @@ pub struct Report {
     pub is_leaving: bool,
     pub ranks: Vec<(RankId, RankReport)>,
     pub prefetches: BTreeMap<u64, Part>,
+    /// They always change, so only one report in several seconds has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counters: Option<MachineCounters>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -99,6 +99,7 @@ impl Session {
             report: Report::default(),
             problem: None,
             repairs: 0,
+            counters: None,
         };
         nodes.links.insert(self.id.clone(), link);
         nodes.heard.insert(self.id.clone(), clock::now());
@@ -201,6 +202,7 @@ impl Session {
                 for (id, rank) in std::mem::take(&mut report.ranks) {
                     self.rank_reported(state, id, rank);
                 }
+                state.nodes.take_counters(&self.id, &mut report);
                 super::disks::bound(state, &self.id, &mut report);
                 self.machine_reported(state, *report);
                 None

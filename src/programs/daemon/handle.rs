@@ -57,6 +57,7 @@ pub(super) struct DaemonParts {
     pub trust: Arc<Trust>,
     pub directory: Arc<Directory>,
     pub backend: Arc<dyn Backend>,
+    pub counters: starling_backend::machine_counters::CounterSampler,
     pub images: Arc<crate::images::Images>,
     pub keyring: Arc<starling_peering::keyring::Keyring>,
     pub store: Store,

@@ -32,6 +32,7 @@ mod ingress_tests;
 mod inventory;
 mod joining;
 mod metrics;
+mod node_metrics;
 mod open;
 mod outlet;
 mod proxy_head;

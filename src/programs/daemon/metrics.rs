@@ -8,6 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
 use crate::handle::DaemonParts;
+use crate::node_metrics::NodeMetrics;
 
 pub(crate) fn text(parts: &DaemonParts) -> String {
     let mut registry = Registry::default();
@@ -16,6 +17,8 @@ pub(crate) fn text(parts: &DaemonParts) -> String {
     parts.mesh.register(&mut registry);
     parts.data.register(&mut registry);
     parts.ingress.register(&mut registry);
+    let agents = parts.backend.agent_disks().map(|agents| agents.counters()).unwrap_or_default();
+    registry.register_collector(Box::new(NodeMetrics::new(parts.counters.newest(), agents)));
     let counters = parts.net.counters().into_iter().map(|(n, v)| (format!("net_{n}"), v));
     let mesh = parts.mesh.counters().into_iter().map(|(n, v)| (n.to_owned(), v));
     for (name, value) in counters.chain(mesh) {

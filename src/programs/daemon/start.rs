@@ -381,6 +381,7 @@ impl Startup<'_> {
             trust: trust.clone(),
             directory: directory.clone(),
             backend: backend.clone(),
+            counters: starling_backend::machine_counters::CounterSampler::start(),
             images: pulls,
             keyring: keyring.clone(),
             store: store.clone(),

@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
+use starling_backend::machine_counters::{CounterSampler, SAMPLE_EVERY};
 use starling_base::{JobId, PeerName, Span};
 use starling_model::NodeCapacity;
 use starling_model::staging::Part;
@@ -160,6 +161,7 @@ async fn serve(options: &AgentOptions) -> Result<(), AgentError> {
     say!("starling {VERSION}: agent {name} of cluster {} is up at {address}, with {gpus}", first.cluster);
     ranks.report.warnings.iter().for_each(|warning| say!("starling: warning: {warning}"));
     let power = PowerSetter::start();
+    let (sampler, mut counters_due) = (CounterSampler::start(), clock::now());
     let (mut end, mut described_at) = (None, clock::now());
     loop {
         let pause = if ranks.is_empty() { MACHINE_EVERY.to_std() } else { LOGS_EVERY };
@@ -212,6 +214,9 @@ async fn serve(options: &AgentOptions) -> Result<(), AgentError> {
             let new = ranks.report.warnings.iter().filter(|warning| !known.contains(warning));
             new.for_each(|warning| say!("starling: warning: {warning}"));
             described_at = clock::now();
+            if described_at >= counters_due {
+                (ranks.report.counters, counters_due) = (Some(sampler.newest()), described_at + SAMPLE_EVERY);
+            }
         }
         ranks.report.power = Some(power.report());
         ranks.reconcile().await;

@@ -226,6 +226,7 @@ impl Ranks {
             self.peer.as_mut().filter(|(_, sent)| sent.as_ref() != Some(&self.report))
         {
             let queued = outbox.try_send(ToPeer::Report(Box::new(self.report.clone())));
+            self.report.counters = None;
             *sent = queued.is_ok().then(|| self.report.clone());
         }
     }

@@ -22,6 +22,7 @@ pub(super) enum Subject {
     Amd,
     NewProgram,
     Fabric,
+    NvLinkTraffic,
 }
 
 /// The calls that have not returned, with their deadlines.

@@ -6,6 +6,7 @@ mod ascend;
 mod deadline;
 pub mod meter;
 pub mod nvidia;
+pub mod nvlink;
 pub mod power;
 pub mod readiness;
 pub mod xid;

@@ -52,6 +52,11 @@ pub(super) fn nvml() -> Result<Arc<Nvml>, String> {
     Ok(kept)
 }
 
+/// Whether this process works with the machine's GPUs, and has not let go of them.
+pub(super) fn is_in_use() -> bool {
+    !IS_RELEASED.load(Ordering::Relaxed) && (lock(&LIBRARY).is_some() || STATIC && Path::new(DRIVER).exists())
+}
+
 fn close() {
     xid::stop_watching();
     if lock(&LIBRARY).is_some() {
