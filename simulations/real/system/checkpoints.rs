@@ -115,6 +115,27 @@ fn the_file_of_a_crashed_rank_gets_no_periodic_snapshot_while_another_rank_linge
 }
 
 #[test]
+fn a_commit_warns_of_a_single_copy_while_the_other_cluster_drains() {
+    let mesh = two();
+    let state = mesh.state("alpha");
+    let log_of_commit = || {
+        let script = r#"echo 1 >$CHECKPOINT_PATH/step; "$STARLING_BIN" checkpoint commit --wait 2>&1"#;
+        let id = submit(state, &spec("", script));
+        succeeded(state, &id);
+        said(state, &id, "checkpoint 1.1 is durable");
+        cli(state, &["logs", &id]).out
+    };
+    assert!(!log_of_commit().contains("warning"));
+    cli(state, &["drain", "beta"]).ok();
+    until("alpha knows of the drain", || {
+        let listing = cli(state, &["cluster", "list"]).out;
+        if listing.contains("drain") { Ok(()) } else { Err(listing) }
+    });
+    let log = log_of_commit();
+    assert!(log.contains("has only one copy, and would be lost with the cluster alpha"), "{log}");
+}
+
+#[test]
 fn a_gang_commits_together() {
     let mesh = two();
     let state = mesh.state("alpha");

@@ -73,6 +73,8 @@ pub enum DataCommand {
         fenced: bool,
         /// Why, as the record stands, no commit above this sequence number and up to `listed` becomes durable.
         problem: Option<(u64, String)>,
+        /// The holder of checkpoint `durable`, if that is its only one although other clusters are meant to have copies.
+        sole_holder: Option<PeerName>,
     },
     /// Answers [`DataEvent::HashingSnapshot`] with the other peers that would get copies if the snapshot were listed now.
     SendAhead {

@@ -265,8 +265,8 @@ impl DataWork {
                 self.spawn(async move { this.backend.extend_grace(key, grace).await })
             }
             DataCommand::Erase(key) => self.files.erase(key),
-            DataCommand::CheckpointProgress { key, listed, durable, fenced, problem } => {
-                self.files.checkpoints().answer(key, listed, durable, fenced, problem);
+            DataCommand::CheckpointProgress { key, listed, durable, fenced, problem, sole_holder } => {
+                self.files.checkpoints().answer(key, listed, durable, fenced, problem, sole_holder);
             }
             DataCommand::SendAhead { key, to, flow } => self.files.checkpoints().send_ahead(key, to, &flow),
             DataCommand::FinishCheckpoints(key) => self.spawn(async move {

@@ -185,7 +185,8 @@ impl Spool {
             // On a full disk this may work only later.
             asked = asked || self.open(SPOOL).and_then(|spool| spool.set(AWAITED, &sequence)).is_ok();
             let unreadable = |error| Error::new(ErrorKind::Io, format!("cannot read the spool: {error}"));
-            let Progress { listed, durable, fenced, problem, stuck } = self.progress().map_err(unreadable)?;
+            let Progress { listed, durable, fenced, problem, stuck, .. } =
+                self.progress().map_err(unreadable)?;
             if durable >= sequence {
                 return Ok(true);
             } else if fenced {

@@ -55,6 +55,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use starling_base::PeerName;
 use starling_data::{Error, ErrorKind, Limits};
 
 pub use self::automatic::{Schedule, Watcher};
@@ -122,6 +123,9 @@ pub struct Progress {
     /// Why no commit above this problem's number and up to `listed` is becoming durable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stuck: Option<Problem>,
+    /// The cluster that has the only copy of snapshot `durable`, although others are meant to have copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sole_holder: Option<PeerName>,
 }
 
 /// Why a snapshot could not be stored.

@@ -278,6 +278,15 @@ fn waiting_ends_with_durability_a_problem_or_fencing() {
 }
 
 #[test]
+fn progress_is_read_with_and_without_a_sole_holder() {
+    let holder = |more: &str| {
+        let text = format!(r#"{{"listed":2,"durable":2,"fenced":false,"problem":null{more}}}"#);
+        serde_json::from_str::<Progress>(&text).expect("progress").sole_holder.map(|name| name.to_string())
+    };
+    assert_eq!([holder(""), holder(r#","sole_holder":"alpha""#)], [None, Some("alpha".into())]);
+}
+
+#[test]
 fn links_that_the_job_makes_are_not_followed() {
     let (spool, folder) = spool(false);
     let outside = folder.path().join("outside");

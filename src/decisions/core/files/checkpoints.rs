@@ -10,7 +10,7 @@ use starling_model::JobRecord;
 use starling_model::extension::Amendment;
 use starling_model::files::{
     AssessedSnapshot, Assessment, CheckpointChange, CheckpointId, DropCause, OutputsChange, Snapshot,
-    UnsavedOutputs, holders,
+    StoredTree, UnsavedOutputs, holders,
 };
 use starling_model::flow::{Class, Flow};
 use starling_model::record::Birth;
@@ -216,10 +216,15 @@ impl Checkpoints {
         let fenced = !record.takes_checkpoints(key.epoch);
         let newest = record.files.checkpointing.newest.filter(|id| id.epoch == key.epoch);
         let listed = if fenced { u64::MAX } else { newest.map_or(0, |id| id.sequence) };
-        let durable =
-            own.find(|(_, stored)| stored.durable && stored.committed()).map_or(0, |(id, _)| id.sequence);
-        let problem = record.files.stuck_commits(key.epoch);
-        cx.out.push(Output::Data(DataCommand::CheckpointProgress { key, listed, durable, fenced, problem }));
+        let durable = own.find(|(_, stored)| stored.durable && stored.committed());
+        cx.out.push(Output::Data(DataCommand::CheckpointProgress {
+            key,
+            listed,
+            durable: durable.map_or(0, |(id, _)| id.sequence),
+            fenced,
+            problem: record.files.stuck_commits(key.epoch),
+            sole_holder: durable.and_then(|(_, stored)| sole_holder(cx.view, &record.spec.placement, stored)),
+        }));
     }
 
     /// Tells the holders of copies that the record has dropped, so that they free the space now and not at their next check.
@@ -234,6 +239,14 @@ impl Checkpoints {
     }
 }
 
+/// The only holder of a tree, unless the job or the mesh allows no second one anyway.
+fn sole_holder(view: &View, placement: &PlacementSpec, stored: &StoredTree) -> Option<PeerName> {
+    let mut homes = stored.holders();
+    let only = &homes.next().filter(|_| stored.target > 1 && homes.next().is_none())?.peer;
+    let mut others = view.members.values().filter(|member| member.peer != *only);
+    others.any(|member| holders::may_store(member, placement) != Some(false)).then(|| only.clone())
+}
+
 /// Tells the data service that no snapshot of this attempt is wanted any more.
 pub(super) fn fence(cx: &mut Context, key: AttemptKey) {
     cx.out.push(Output::Data(DataCommand::CheckpointProgress {
@@ -242,6 +255,7 @@ pub(super) fn fence(cx: &mut Context, key: AttemptKey) {
         durable: 0,
         fenced: true,
         problem: None,
+        sole_holder: None,
     }));
 }
 

@@ -102,7 +102,9 @@ impl Answers {
             let lasting = self.stuck.as_ref().filter(|(_, since)| now.since(*since) >= STUCK_AFTER);
             (progress.listed, progress.stuck) = (news.listed, lasting.map(|(problem, _)| problem.clone()));
         }
-        progress.durable = progress.durable.max(news.durable);
+        if news.durable >= progress.durable {
+            (progress.durable, progress.sole_holder) = (news.durable, news.sole_holder);
+        }
         progress.fenced |= news.fenced;
     }
 }
@@ -179,10 +181,12 @@ impl CheckpointReporter {
         durable: u64,
         fenced: bool,
         problem: Option<(u64, String)>,
+        sole_holder: Option<PeerName>,
     ) {
         let Some(attempt) = lock(&self.attempts).get(&key).cloned() else { return };
         let stuck = problem.map(|(sequence, why)| Problem { sequence, why });
-        lock(&attempt.answers).take(Progress { listed, durable, fenced, problem: None, stuck }, clock::now());
+        let news = Progress { listed, durable, fenced, problem: None, stuck, sole_holder };
+        lock(&attempt.answers).take(news, clock::now());
         attempt.news.notify_one();
     }
 

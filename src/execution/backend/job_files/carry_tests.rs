@@ -177,7 +177,7 @@ async fn finish_checkpoints(desk: &Desk) -> Option<String> {
     loop {
         match events.recv().await.expect("an event") {
             DataEvent::CheckpointsFinished(_, problem) => return problem,
-            DataEvent::CheckpointProgress(attempt) => reporter.answer(attempt, 0, 0, false, None),
+            DataEvent::CheckpointProgress(attempt) => reporter.answer(attempt, 0, 0, false, None, None),
             other => panic!("unexpected: {other:?}"),
         }
     }

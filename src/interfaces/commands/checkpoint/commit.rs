@@ -53,6 +53,14 @@ pub(crate) fn commit(args: &CommitArgs) -> CommandResult {
         };
         return Err(ClientFailure::Api(504, body).into());
     }
+    if args.wait
+        && let Some(holder) = spool.progress().ok().and_then(|progress| progress.sole_holder)
+    {
+        say!(
+            "starling: warning: checkpoint {id} has only one copy, and would be lost with the cluster {holder}. \
+             The other clusters may be draining, lost or full; a second copy is made once one of them can take it"
+        );
+    }
     let document = json!({
         "checkpoint": id, "epoch": epoch, "sequence": sequence, "files": files, "bytes": bytes, "durable": args.wait,
     });
