@@ -65,6 +65,7 @@ mod retention;
 mod roles;
 mod sbatch_scripts;
 mod scraped;
+mod sealed_snapshots;
 mod secrets;
 mod seeing;
 mod services;

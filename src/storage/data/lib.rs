@@ -26,6 +26,7 @@ mod manifest;
 mod progress;
 mod reader;
 mod scan;
+mod seal;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -48,6 +49,7 @@ pub use scan::{
     git_head, holds_tree, is_environment, scan_files, scan_folder, scan_outputs, scan_parts,
     scan_permitted_outputs, scan_upload,
 };
+pub use seal::{SEALED_BYTES_MIN, seal};
 pub use store::merge::{Layer, Rewrites, UNCHANGED_LIST};
 pub use store::{
     CacheReservation, Capture, CaptureHistory, Collected, Garbage, HashedFiles, Hold, Stillness, Store,

@@ -235,6 +235,8 @@ impl Capturer {
             return Err(busy("the job is committing"));
         }
         copy::assemble(source, survey, values)?;
+        // It only saves time.
+        let _ = copy::seal(survey, values);
         let saved = survey.saved(source, values, sequence);
         values.set(&queue::assessment(sequence), &Assessment::whole(saved.saved_in))?;
         if self.voter.lockstep {

@@ -8,6 +8,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use starling_data::SEALED_BYTES_MIN;
 use starling_os::nfs;
 use starling_os::shared_folder::Pinned;
 
@@ -175,6 +176,19 @@ pub(crate) fn assemble(source: &Source, survey: &Survey, spool: &Dir) -> io::Res
         sync(&levels[0], survey)
     };
     build().inspect_err(|error| discard(spool, error))
+}
+
+/// Seals the large copies in [`PARTIAL`], so that the store need not copy them again.
+pub(crate) fn seal(survey: &Survey, spool: &Dir) -> io::Result<()> {
+    let snapshot = spool.sub(PARTIAL)?;
+    for (path, _) in
+        survey.0.iter().filter(|(_, item)| item.meta.is_file() && item.meta.len() >= SEALED_BYTES_MIN)
+    {
+        let (parent, name) = snapshot.parent_of(path)?;
+        // A gang's part leaves out unchanged files.
+        parent.read(name).iter().try_for_each(starling_data::seal)?;
+    }
+    Ok(())
 }
 
 /// The copy that [`stage`] has made of an open file.

@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW};
@@ -74,16 +74,17 @@ impl Dir {
         Ok(rustix::fs::open(self.at(name), SAFELY | OFlags::RDONLY, Mode::empty())?.into())
     }
 
-    /// Opens a file of this user for writing, unless it has a second name.
+    /// Opens a file of this user for writing, unless it has a second name or is sealed.
     pub fn own_file(&self, name: &str) -> Option<File> {
         let file = File::from(rustix::fs::open(self.at(name), SAFELY | OFlags::RDWR, Mode::empty()).ok()?);
         let meta = file.metadata().ok()?;
-        (meta.is_file() && meta.nlink() == 1 && meta.uid() == rustix::process::geteuid().as_raw())
-            .then_some(file)
+        let is_own = meta.uid() == rustix::process::geteuid().as_raw() && meta.mode() & 0o200 != 0;
+        (meta.is_file() && meta.nlink() == 1 && is_own).then_some(file)
     }
 
     pub fn create(&self, name: impl AsRef<Path>, mode: u32) -> io::Result<File> {
-        let file = File::create_new(self.at(name))?;
+        // A default ACL replaces the umask, so a wider mode would let the job open the file for a moment.
+        let file = File::options().read(true).write(true).create_new(true).mode(mode).open(self.at(name))?;
         file.set_permissions(Permissions::from_mode(mode))?;
         Ok(file)
     }

@@ -115,6 +115,21 @@ fn an_unchanged_file_is_not_copied_again_and_a_rewritten_one_is() {
 }
 
 #[test]
+fn a_periodic_snapshot_is_sealed_and_never_written_to_again() {
+    let (spool, _folder) = spool(false);
+    spool.create(&Settings { limits: Limits::NONE, lockstep: false }).expect("created");
+    let (weights, size) = (spool.folder().join("weights"), starling_data::SEALED_BYTES_MIN as usize);
+    write(weights.clone(), &"x".repeat(size));
+    assert!(looks(&mut watcher_of(&spool)));
+    let copy = spool.next(0).expect("read").expect("a snapshot").path.join("weights");
+    let mode = |path: &Path| path.metadata().expect("a file").mode();
+    assert_eq!([mode(&copy) & 0o777, mode(&weights) & 0o200], [0o444, 0o200]);
+    // Root could open it all the same.
+    spool.drop_cache().expect("dropped");
+    assert!(Dir::open(copy.parent().expect("a folder")).expect("opened").own_file("weights").is_none());
+}
+
+#[test]
 fn links_into_the_folder_and_modification_times_survive() {
     let ((old, _first), (new, _second)) = (spool(false), spool(false));
     let time = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);

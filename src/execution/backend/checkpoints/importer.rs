@@ -10,6 +10,7 @@ use starling_model::files::{Snapshot, Tree};
 use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Problem, Progress, Spool, Spooled};
+use starling_supervisor::isolation::has_separate_user;
 use starling_supervisor::workspace::unsaved::OutputBaseline;
 use starling_supervisor::workspace::{Workspace, blocking};
 use tokio_util::sync::CancellationToken;
@@ -258,17 +259,21 @@ impl Importer {
         let (trees, snapshot, has_ended) = (self.trees.clone(), spooled.clone(), self.took_last);
         let (spool, Spooled { sequence, taken, assessment, .. }) =
             (self.workspace.spool(self.key), spooled.clone());
-        let previous = self.previous.clone();
+        let (previous, attempt) = (self.previous.clone(), self.workspace.attempt(self.key));
         let Hashing { files, ended } = self.hashing.insert(Hashing::default()).clone();
         let ended = ended.drop_guard();
         let task = task::spawn(async move {
             let _ended = ended;
-            let (unsaved_outputs, is_still) =
-                blocking(move || Ok((OutputBaseline::has_changed(&spool), spool.is_still(sequence)))).await?;
+            let (unsaved_outputs, is_still, is_separate) = blocking(move || {
+                let is_separate = has_separate_user(attempt.path());
+                Ok((OutputBaseline::has_changed(&spool), spool.is_still(sequence), is_separate))
+            })
+            .await?;
             let stillness = match is_still {
                 _ if has_ended => Stillness::Certain,
                 false => Stillness::Unknown,
                 // The store shares equal files among tenants, so none may keep a way to write to one.
+                true if is_separate => Stillness::Unprivileged,
                 true if trees.may_have_users() => Stillness::Claimed,
                 true => Stillness::Trusted,
             };

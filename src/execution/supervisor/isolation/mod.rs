@@ -110,6 +110,13 @@ pub struct User {
     pub groups: Vec<u32>,
 }
 
+/// Whether the attempt with this folder runs as an ordinary user under a root peer. Blocks.
+pub fn has_separate_user(folder: &Path) -> bool {
+    let user = |confinement: Confinement| confinement.user().map(|user| user.uid);
+    rustix::process::geteuid().is_root()
+        && Confinement::read(folder).ok().flatten().and_then(user).is_some_and(|uid| uid != 0)
+}
+
 impl Confinement {
     /// Hides these paths with namespaces, except for the entries of the other lists. Those must exist. Blocks.
     pub fn hiding(hidden: Vec<PathBuf>, read_only: Vec<PathBuf>, writable: Vec<PathBuf>) -> Self {

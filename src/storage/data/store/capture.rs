@@ -26,6 +26,7 @@ use crate::limits::Limits;
 use crate::manifest::{Kind, Manifest};
 use crate::reader::holds;
 use crate::scan::{Scan, scan_folder_with};
+use crate::seal::is_sealed;
 use crate::write_behind::copy_flushing;
 
 /// A copy stays at most this many steps ahead of the hashing, which therefore reads from memory.
@@ -40,7 +41,9 @@ pub enum Stillness {
     Unknown,
     /// Their owner says that they never change.
     Claimed,
-    /// The same, from an owner who may share them with the store by hard links.
+    /// The same, from an owner who cannot act as the store's user. Files with a [`seal`](crate::seal()) are hard-linked.
+    Unprivileged,
+    /// The same, from an owner who may share all files with the store by hard links.
     Trusted,
     /// No process is left that could write to them, as for [`Store::import_by_links`].
     Certain,
@@ -164,6 +167,10 @@ impl Capture {
             Stillness::Trusted if identity.is_some() => {
                 link(root, path, &mut scratch, &name).filter(|file| has_same_owner(file, &scratch))
             }
+            // The job may have swapped the file since it was opened.
+            Stillness::Unprivileged if identity.is_some() && is_sealed(&source, kind.is_executable()) => {
+                link(root, path, &mut scratch, &name).filter(|file| is_same_file(file, &source))
+            }
             _ => None,
         };
         let chunks = match linked {
@@ -234,6 +241,10 @@ fn link(root: &mut Folder, path: &Path, scratch: &mut Folder, name: &Path) -> Op
 /// The store could not change the mode or time of another user's file.
 fn has_same_owner(file: &File, folder: &Folder) -> bool {
     matches!((file.metadata(), rustix::fs::fstat(folder)), (Ok(file), Ok(folder)) if file.uid() == folder.st_uid)
+}
+
+fn is_same_file(one: &File, other: &File) -> bool {
+    matches!((one.metadata(), other.metadata()), (Ok(a), Ok(b)) if (a.dev(), a.ino()) == (b.dev(), b.ino()))
 }
 
 /// Frees the memory that caches a part of a file, so that its copy does not push the job's data out of the cache.

@@ -42,6 +42,7 @@ async fn a_file_is_linked_only_if_nothing_else_can_write_to_it() {
         (Certain, false, true),
         (Certain, true, false),
         (Trusted, true, true),
+        (Unprivileged, false, false),
         (Claimed, false, false),
         (Unknown, false, false),
     ] {
@@ -53,6 +54,27 @@ async fn a_file_is_linked_only_if_nothing_else_can_write_to_it() {
             .stored(&captured(&disk, folder.path(), &mut Default::default(), stillness).await)
             .join("files");
         assert_eq!(inode(&stored) == inode(folder.path()), is_linked);
+    }
+}
+
+#[tokio::test]
+async fn a_sealed_file_is_linked_unless_others_had_access_or_the_job_can_unseal_it() {
+    for (stillness, mode, has_acl, is_linked) in [
+        (Unprivileged, 0o644, false, true),
+        (Unprivileged, 0o755, false, true),
+        (Unprivileged, 0o666, false, false),
+        (Unprivileged, 0o644, true, false),
+        (Claimed, 0o644, false, false),
+    ] {
+        let (disk, folder) = (Disk::new(), checkpoint(2 * MIB));
+        let path = folder.path().join("a/weights");
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+        if has_acl {
+            starling_os::shared_folder::allow(&path, 12_345, starling_os::shared_folder::READ).unwrap();
+        }
+        crate::seal(&fs::File::open(&path).unwrap()).unwrap();
+        let scan = captured(&disk, folder.path(), &mut Default::default(), stillness).await;
+        assert_eq!(inode(&disk.stored(&scan).join("files")) == inode(folder.path()), is_linked, "{mode:o}");
     }
 }
 
