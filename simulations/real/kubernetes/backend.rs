@@ -120,6 +120,14 @@ pub fn it_runs_programs() {
     });
 }
 
+pub fn a_gang_ends_with_its_leader() {
+    block_on(async {
+        let ground = Ground::make().await;
+        let mut desk = Desk::new(&ground, &ground.url, "leaders", |_| {}).await;
+        starling_backend::conformance::leaders(&mut desk).await;
+    });
+}
+
 pub fn a_replica_is_reachable() {
     block_on(async {
         let ground = Ground::make().await;

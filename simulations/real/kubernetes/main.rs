@@ -85,6 +85,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     queues::pending_pods_preempt_keep_their_places_and_go_with_their_job,
     backend::it_keeps_the_contract,
     backend::it_runs_programs,
+    backend::a_gang_ends_with_its_leader,
     backend::a_replica_is_reachable,
     images::nodes_pull_ahead_of_jobs_and_the_origin_is_not_asked_again,
     backend::a_gang_begins_together_and_its_first_failure_counts,

@@ -99,3 +99,8 @@ async fn it_runs_programs() {
 async fn it_connects_to_a_replica_on_two_machines() {
     conformance::replicas(&mut Cluster::new().await, JobSpec { nodes: 2, ..script("") }, true).await;
 }
+
+#[tokio::test]
+async fn a_gang_ends_with_its_leader() {
+    conformance::leaders(&mut Cluster::new().await).await;
+}

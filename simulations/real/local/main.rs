@@ -67,6 +67,11 @@ async fn it_runs_programs() {
 }
 
 #[tokio::test]
+async fn a_gang_ends_with_its_leader() {
+    starling_backend::conformance::leaders(&mut Machine::new()).await;
+}
+
+#[tokio::test]
 async fn starting_often_is_starting_once() {
     let (mut machine, mut ear) = Machine::adopted().await;
     let job = script("echo $STARLING_JOB_ID >> ../../../../starts; while [ ! -f code ]; do sleep 0.02; done");

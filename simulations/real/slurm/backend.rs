@@ -82,6 +82,13 @@ pub fn it_runs_programs(ground: &mut Ground) {
     });
 }
 
+pub fn a_gang_ends_with_its_leader(ground: &mut Ground) {
+    let (conf, folder) = (ground.a.conf(), ground.folder("leaders"));
+    block_on(async {
+        starling_backend::conformance::leaders(&mut Desk::new(folder, &conf, |_| {}).await).await;
+    });
+}
+
 pub fn the_first_rank_of_a_replica_is_reachable(ground: &mut Ground) {
     let (conf, folder) = (ground.a.conf(), ground.folder("replica"));
     block_on(async {

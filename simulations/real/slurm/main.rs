@@ -59,6 +59,7 @@ macro_rules! function {
 const SCENARIOS: &[Scenario] = &scenarios![function;
     backend::it_keeps_the_contract,
     backend::it_runs_programs,
+    backend::a_gang_ends_with_its_leader,
     backend::the_first_rank_of_a_replica_is_reachable,
     backend::through_slurmrestd_too,
     backend::a_gang_has_its_ranks_and_its_first_failure,

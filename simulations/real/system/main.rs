@@ -39,6 +39,7 @@ mod isolation;
 mod join_tokens;
 mod keys;
 mod laptop;
+mod leaders;
 mod login;
 mod logs;
 mod long_queue;

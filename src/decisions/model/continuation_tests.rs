@@ -213,12 +213,26 @@ fn the_options_of_a_job_file_are_checked_and_written_back() {
     );
     assert_eq!(all.options().checkpoint_paths, ["results", "auto"]);
     assert_eq!(parse_spec(render_spec(&all).as_bytes()).unwrap().spec, all);
+    for (keys, stored) in [
+        ("nodes: 2, ends_with: 1", r#"{"leader_rank":1}"#),
+        ("groups: [{name: a}, {name: '0'}], ends_with: 0", r#"{"leader_group":"0"}"#),
+    ] {
+        let led = spec(keys);
+        assert_eq!(led.env["STARLING_OPTIONS"], stored);
+        assert!(led.features().any(|feature| feature == crate::feature::Feature::EndsWith));
+        assert_eq!(parse_spec(render_spec(&led).as_bytes()).unwrap().spec, led);
+    }
     for (keys, cause) in [
         ("checkpoint: .", "whole working folder"),
         ("checkpoint: ../x", "must stay inside"),
         ("checkpoint: [a, a/b]", "overlaps"),
         ("checkpoint: [a, /b]", "in the working folder"),
         ("on_time_limit: continue", "checkpoint"),
+        ("ends_with: 1", "must be 0, because the job has one node"),
+        ("nodes: 3, ends_with: 3", "a rank from 0 to 2"),
+        ("nodes: 3, ends_with: head", "no groups"),
+        ("nodes: 3, ends_with: [0]", "a rank from 0 to 2"),
+        ("groups: [{name: a}, {name: b}], ends_with: 0", "one of the groups: a, b"),
         ("env: {STARLING_OPTIONS: x}", "set by the peer"),
     ] {
         let said = parse_spec(format!("{{run: x, {keys}}}").as_bytes()).unwrap_err().to_string();

@@ -7,7 +7,7 @@
 //!
 //! - A group never ends the job by itself. Its record waits until the job's says how it ended (`Finish`).
 //! - One that ends other than with 0, or is lost, ends the epoch: the others are told to stop (`Halt`), or, where they had
-//!   not begun, may not begin any more.
+//!   not begun, may not begin any more. So does the success of the group that `ends_with` names, which alone counts then.
 //! - The next epoch is placed only when the record of every group has shown this one as closed (`Seen`).
 
 mod ending;
@@ -217,9 +217,11 @@ impl JobRecord {
         self.group_of.as_ref().is_some_and(|of| of.halt == Some(self.epoch))
     }
 
-    /// The groups must stop: one has ended otherwise than it should, or somebody cancelled the job.
+    /// The groups must stop: the leader has succeeded, one has ended otherwise than it should, or somebody cancelled the job.
     pub fn groups_halt(&self) -> bool {
-        self.groups.as_ref().is_some_and(|g| g.under_way() && (g.first.is_some() || self.cancel.is_some()))
+        let is_settled =
+            |g: &GroupsState| g.first.is_some() || self.cancel.is_some() || self.finished_leader().is_some();
+        self.groups.as_ref().is_some_and(|g| g.under_way() && is_settled(g))
     }
 
     fn group_name(&self, index: usize) -> &str {

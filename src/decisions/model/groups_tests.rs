@@ -382,3 +382,26 @@ fn late_results_count_only_if_they_complete_the_job() {
     let done = after(lost(Outcome::Lost), &[both]);
     assert_eq!((done.groups.expect("groups").ending, done.losses), (Some(JobState::Succeeded), 0));
 }
+
+#[test]
+fn only_the_leaders_success_ends_a_job_whose_other_groups_have_not_succeeded() {
+    let spec = parse_spec(format!("{SPEC}ends_with: right").as_bytes()).expect("a spec").spec;
+    let led = after(JobRecord::new(parent().birth, spec, TraceId([1; 16]), WallTime(1)), &[place(1)]);
+    let ending = |job: &JobRecord| (job.groups.as_ref().and_then(|groups| groups.ending), job.failures);
+    let (halted, won) = (Outcome::Stopped("drain".into()), (Some(JobState::Succeeded), 0));
+    assert!(!after(led.clone(), &[seen(1, &[(0, OK)])]).groups_halt());
+
+    let stopping = after(led.clone(), &[seen(1, &[(1, OK)])]);
+    assert!(stopping.groups_halt() && stopping.reason.starts_with("group right has ended"));
+    assert_eq!(ending(&stopping), (None, 0), "the others have yet to stop");
+    assert_eq!(ending(&after(stopping, &[seen(1, &[(0, halted.clone()), (2, Outcome::Lost)])])), won);
+
+    // A failure that is seen first counts only if the leader had to be stopped for it.
+    let failed = after(led.clone(), &[seen(1, &[(0, Outcome::Exited(3)), (2, halted.clone())])]);
+    assert_eq!(ending(&after(failed.clone(), &[seen(1, &[(1, OK)])])), won);
+    assert_eq!(ending(&after(failed, &[seen(1, &[(1, halted.clone())])])), (None, 1));
+
+    let lost = after(led, &[seen(1, &[(0, halted), (1, Outcome::Lost), (2, Outcome::Lost)])]);
+    assert_eq!((ending(&lost), lost.lost_groups()), ((None, 0), Some(vec![1])));
+    assert_eq!(ending(&after(lost, &[seen(1, &[(1, OK)])])), won);
+}

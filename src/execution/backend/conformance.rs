@@ -1,7 +1,8 @@
 //! The conformance suite: tests that every backend must pass.
 //!
-//! `lifecycle` and `adoption` work with any backend; `programs` and `replicas` need one that runs real programs.
+//! `lifecycle` and `adoption` work with any backend; `programs`, `leaders` and `replicas` need one that runs real programs.
 
+mod leaders;
 mod replicas;
 
 use std::collections::VecDeque;
@@ -16,6 +17,7 @@ use starling_protocol::api::{AttemptKey, NodeShare, StartCommand, StopReason};
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::mpsc;
 
+pub use self::leaders::leaders;
 pub use self::replicas::{as_replica, ask, replicas};
 use super::Backend;
 

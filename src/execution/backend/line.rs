@@ -58,6 +58,10 @@ pub trait GuardListener: Send + Sync + 'static {
     fn extension(&self, _key: AttemptKey) -> Option<starling_base::Span> {
         None
     }
+    /// Whether the attempt's leading rank has exited with 0, for a guard that cannot see that itself. Blocks.
+    fn has_leader_succeeded(&self, _key: AttemptKey) -> bool {
+        false
+    }
     /// A guard would have to stop its attempt when the lease runs out.
     fn cannot_pause(&self, _key: AttemptKey, _why: &str) {}
     /// What guards get besides their leases.
@@ -178,13 +182,14 @@ async fn converse(
                         What::Tunnel => Answer { nonce: question.nonce, ..Answer::default() },
                         _ => hears.heard(question),
                     };
-                    Some((key, secret, what, answer, hears.extension(key), is_visited, for_visit.then_some(rank)))
+                    let (extended_grace, has_leader_succeeded) = (hears.extension(key), hears.has_leader_succeeded(key));
+                    let full = FullAnswer { answer, extended_grace, is_visited, has_leader_succeeded };
+                    Some((key, secret, what, full, for_visit.then_some(rank)))
                 });
-                let Some((key, secret, what, mut answer, extended_grace, is_visited, rank)) =
-                    heard.await.map_err(io::Error::other)?
-                else {
+                let Some((key, secret, what, mut full, rank)) = heard.await.map_err(io::Error::other)? else {
                     return Ok(());
                 };
+                let answer = &mut full.answer;
                 let tunnels = (what == What::Tunnel).then_some(&offers.tunnels);
                 answer.certificate = tunnels.map(Tunnels::certificate).transpose()?;
                 match (what, groups) {
@@ -193,8 +198,7 @@ async fn converse(
                     (What::Addresses(node), Some(groups)) => answer.addresses = groups.addresses(key, node).await,
                     _ => {}
                 }
-                let answer = FullAnswer { answer, extended_grace, is_visited };
-                let Some(answer) = seal(&secret, From::Peer, &answer) else { return Ok(()) };
+                let Some(answer) = seal(&secret, From::Peer, &full) else { return Ok(()) };
                 about = Some(key);
                 writer.write_all(&answer).await?;
                 if let Some(tunnels) = tunnels {

@@ -370,7 +370,11 @@ impl Keeper {
             return RemoteLease::unknown(nonce);
         };
         let mut stop = live.hold.stop.map(|(stop, _)| stop);
-        if stop.is_none() && (live.first_failure.is_some() || live.has_succeeded()) {
+        // Guards that hear of their leader's success stop their ranks themselves.
+        if stop.is_none()
+            && !live.has_leader_succeeded()
+            && (live.first_failure.is_some() || live.has_succeeded())
+        {
             // The gang's result is settled: whoever is left is told.
             stop = Some(Stop { reason: StopReason::Superseded, notice: self.config.notice });
         }
@@ -766,6 +770,9 @@ impl GuardListener for Keeper {
     fn extension(&self, key: AttemptKey) -> Option<starling_base::Span> {
         self.offer_extension(key)
     }
+    fn has_leader_succeeded(&self, key: AttemptKey) -> bool {
+        lock(&self.live).get(&key).is_some_and(Live::has_leader_succeeded)
+    }
     fn secret(&self, key: AttemptKey) -> Option<Vec<u8>> {
         if let Some(copy) = lock(&self.server.prefills.running).get(&key) {
             return Some(copy.secret.into());
@@ -844,7 +851,12 @@ impl Live {
     pub fn has_succeeded(&self) -> bool {
         let succeeded =
             |rank: &u32| self.parts.get(rank).is_some_and(|end| end.outcome == Outcome::Exited(0));
-        self.kept.success.iter().any(|set| set.iter().all(succeeded))
+        self.has_leader_succeeded() || self.kept.success.iter().any(|set| set.iter().all(succeeded))
+    }
+
+    fn has_leader_succeeded(&self) -> bool {
+        let end = self.kept.leader.and_then(|rank| self.parts.get(&rank));
+        end.is_some_and(|end| end.outcome == Outcome::Exited(0))
     }
 
     fn address(&self, rank: u32) -> Option<String> {

@@ -99,6 +99,9 @@ pub struct Kept {
     /// Sets of ranks whose success is that of the attempt.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub success: Vec<Vec<u32>>,
+    /// The rank that `ends_with` names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<u32>,
 }
 
 /// Makes the attempt's folder. `Ok(None)`: its name was taken before. The error says why this cluster cannot run it.
@@ -162,6 +165,10 @@ pub fn prepare(
     if !guarded && !spec.options().connect.is_empty() {
         return Err("its pod would have no supervisor (kubernetes.guard_image), which connect needs".into());
     }
+    let (leader, leader_group) = (spec.options().leader_rank, spec.options().leader_group);
+    if !guarded && (leader.is_some() || leader_group.is_some()) {
+        return Err("its pod would have no supervisor (kubernetes.guard_image), which ends_with needs".into());
+    }
     if spec.files.is_some() && transfers.is_none() {
         return Err("this peer serves no files to its pods".into());
     }
@@ -224,6 +231,7 @@ pub fn prepare(
         claim: whole.needs.claim.clone(),
         named: !request.hosts.is_empty(),
         success: request.success,
+        leader,
     };
     let disk = pod_files::requested(&kept.job["spec"]["template"]["spec"]);
     if map.lacks_disk(&kept.models, (kept.gpus, kept.cpus, kept.memory), kept.parts, disk) {

@@ -155,9 +155,11 @@ impl Attempt {
         self.reports[rank as usize].ended.is_some()
     }
 
-    /// Whether it could still succeed if its silent machines came back.
+    /// Whether its success still depends on its silent machines coming back.
     pub fn may_go_on(&self) -> bool {
-        self.stop(Span::ZERO).is_none() && !self.running().any(|rank| self.is_gone(rank))
+        self.stop(Span::ZERO).is_none()
+            && !self.has_leader_succeeded()
+            && !self.running().any(|rank| self.is_gone(rank))
     }
 
     pub fn why_lost(&self, rank: u32) -> String {
@@ -177,9 +179,17 @@ impl Attempt {
         })
     }
 
-    /// What its running guards are told. One rank's failure settles the result of all.
+    /// Whether the rank that `ends_with` names has exited with 0. The other guards then stop their ranks themselves.
+    pub fn has_leader_succeeded(&self) -> bool {
+        let mut succeeded = self.kept.ends.iter().filter(|end| end.ended.outcome == Outcome::Exited(0));
+        let leader = succeeded.clone().next().and_then(|_| self.kept.work.spec.options().leader_rank);
+        succeeded.any(|end| Some(end.rank) == leader)
+    }
+
+    /// What its running guards are told. One rank's failure settles the result of all, unless the leader has succeeded.
     pub fn stop(&self, notice: Span) -> Option<Stop> {
-        let has_failed = self.kept.ends.iter().any(|end| end.ended.outcome != Outcome::Exited(0));
+        let has_failed = self.kept.ends.iter().any(|end| end.ended.outcome != Outcome::Exited(0))
+            && !self.has_leader_succeeded();
         self.hold
             .stop
             .map(|(stop, _)| stop)
@@ -214,6 +224,7 @@ impl Attempt {
         };
         let first = ends.clone().map(|end| &end.outcome).min_by_key(precedence)?;
         let outcome = match (first, self.hold.stop) {
+            _ if self.has_leader_succeeded() => Outcome::Exited(0),
             (Outcome::Stopped(_) | Outcome::NotStarted(_), Some((stop, _))) => stopped_by(stop.reason),
             _ => first.clone(),
         };

@@ -151,6 +151,10 @@ impl GuardListener for Keeper {
         extension::read(&self.dir(key)).ok()?
     }
 
+    fn has_leader_succeeded(&self, key: AttemptKey) -> bool {
+        lock(&self.state).attempts.get(&key).is_some_and(Attempt::has_leader_succeeded)
+    }
+
     fn offers(&self) -> &Offers {
         &self.offers
     }

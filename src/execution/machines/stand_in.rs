@@ -136,7 +136,12 @@ impl StandIn<'_> {
         let may_go_on = what == What::Ask && attempt.has_right(rank, &guard) && attempt.end(rank).is_none();
         (may_go_on && self.is_peer_absent()).then_some(())?;
         let answer = Answer { nonce, stop: attempt.hold.stop.map(|(stop, _)| stop), ..Answer::default() };
-        let answer = FullAnswer { answer, extended_grace: Some(*extended), is_visited: false };
+        let answer = FullAnswer {
+            answer,
+            extended_grace: Some(*extended),
+            is_visited: false,
+            has_leader_succeeded: attempt.has_leader_succeeded(),
+        };
         stream.write_all(&seal(&attempt.secret(rank), From::Peer, &answer)?).await.ok()
     }
 }

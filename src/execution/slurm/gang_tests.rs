@@ -141,3 +141,28 @@ fn a_gang_whose_guard_was_killed_has_ended_for_the_next_run_too() {
         assert_eq!((desk.keeper.live_count(), desk.ended()), (0, Some(Outcome::Exited(4))), "run {run}");
     }
 }
+
+#[test]
+fn a_leaders_success_stands_when_another_node_crashes_or_is_lost() {
+    for is_lost in [false, true] {
+        let desk = Desk::new();
+        let nodes = desk.gang(1, Some(Span::secs(3_600)));
+        let mut kept = desk.keeper.kept(key(1)).expect("it is stored");
+        kept.leader = Some(0);
+        let file = desk.keeper.dir(key(1)).file("slurm.json");
+        starling_supervisor::files::write_json(&file, &kept).expect("writes");
+        desk.keeper.dir(key(1)).write_ended(&ended(Outcome::Exited(9))).expect("writes");
+        nodes[0].write_ended(&ended(Outcome::Exited(0))).expect("writes");
+        if is_lost {
+            desk.list(&[job(1, NativeState::NodeFail)]);
+            assert_eq!(desk.ended(), None, "the other rank may still run");
+            desk.lapse(1);
+            desk.list(&[job(1, NativeState::NodeFail)]);
+        } else {
+            nodes[1].write_ended(&ended(Outcome::Exited(9))).expect("writes");
+            desk.list(&[job(1, NativeState::Completed)]);
+        }
+        assert_eq!(desk.ended(), Some(Outcome::Exited(0)), "{is_lost}");
+        assert_eq!(desk.again().ended(), Some(Outcome::Exited(0)), "{is_lost}: after a restart");
+    }
+}

@@ -65,6 +65,9 @@ pub struct Kept {
     /// The fixed port of a replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    /// The rank of a gang that `ends_with` names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<u32>,
 }
 
 /// The name of an attempt's batch job.
@@ -190,6 +193,7 @@ pub fn prepare(
         script: script(command.key, config, path, user),
         user: user.cloned(),
         port: starling_model::replica::fixed_port(spec),
+        leader: spec.options().leader_rank.filter(|rank| *rank < parts),
         datasets: user.map(|_| users::dataset_folders(spec, config)).unwrap_or_default(),
     };
     let spool = config.spools_folder().join(command.key.to_string()).join("job");

@@ -38,6 +38,8 @@ pub(crate) const VERSION_WITH_SECRETS: u32 = 3;
 pub(crate) const VERSION_OF_REPLICA: u32 = 4;
 /// The version of a spec with [`JobOptions`]. An older guard refuses it, rather than ignore them.
 pub(crate) const VERSION_WITH_OPTIONS: u32 = 5;
+/// The version of a spec with `ends_with`. An older guard refuses it, rather than outlive the job's leader.
+pub(crate) const VERSION_WITH_LEADER: u32 = 6;
 
 /// Of a guard's spec. A guard in an image, or on a scheduler's node, may be older than the peer: it passes over fields that it does
 /// not know, so one that must not be passed over raises this.
@@ -55,7 +57,9 @@ impl TryFrom<u32> for SpecVersion {
     type Error = String;
     fn try_from(version: u32) -> Result<Self, String> {
         match version {
-            1 | VERSION_WITH_SECRETS | VERSION_OF_REPLICA | VERSION_WITH_OPTIONS => Ok(Self),
+            1 | VERSION_WITH_SECRETS | VERSION_OF_REPLICA | VERSION_WITH_OPTIONS | VERSION_WITH_LEADER => {
+                Ok(Self)
+            }
             _ => Err(format!(
                 "this guard does not know version {version} of a spec: upgrade it to the peer's build"
             )),
@@ -172,7 +176,10 @@ impl GuardSpec {
     /// The spec as a peer writes it, with the version that its content needs.
     pub(crate) fn versioned(&self) -> serde_json::Result<serde_json::Value> {
         let mut spec = serde_json::to_value(self)?;
-        if reserved::OPTIONS.is_set(self) {
+        let options = self.options();
+        if options.leader_rank.is_some() || options.leader_group.is_some() {
+            spec["version"] = VERSION_WITH_LEADER.into();
+        } else if reserved::OPTIONS.is_set(self) {
             spec["version"] = VERSION_WITH_OPTIONS.into();
         } else if self.replica {
             spec["version"] = VERSION_OF_REPLICA.into();

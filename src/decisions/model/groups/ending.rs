@@ -2,16 +2,35 @@
 
 use starling_base::{CompactSort, WallTime};
 
-use super::weight;
+use super::{PlacedGroup, weight};
 use crate::record::{JobRecord, JobState, Outcome};
 use crate::recovery::RECOVERED;
 
+fn is_lost(group: &PlacedGroup) -> bool {
+    group.outcome == Some(Outcome::Lost)
+}
+
 impl JobRecord {
+    /// The group that `ends_with` names.
+    fn leader(&self) -> Option<usize> {
+        let name = self.spec.options().leader_group?;
+        self.spec.groups.list.iter().position(|group| group.name == name)
+    }
+
+    /// That group, if it has succeeded in the newest epoch.
+    pub(super) fn finished_leader(&self) -> Option<usize> {
+        let (leader, state) = (self.leader()?, self.groups.as_ref()?);
+        (state.placed.get(leader)?.outcome == Some(Outcome::Exited(0))).then_some(leader)
+    }
+
     /// The groups that were given up, if the waiting job lacks only their results.
     #[doc(hidden)]
     pub fn lost_groups(&self) -> Option<Vec<u32>> {
         let state =
             self.groups.as_ref().filter(|state| state.ending.is_none() && !self.held_by_recovery())?;
+        if let Some(leader) = self.leader().filter(|i| state.placed.get(*i).is_some_and(is_lost)) {
+            return (!state.under_way()).then(|| vec![leader as u32]);
+        }
         let unfinished = (0..).zip(&state.placed).filter(|(_, p)| p.outcome != Some(Outcome::Exited(0)));
         let lost = unfinished.map(|(group, p)| (p.outcome == Some(Outcome::Lost)).then_some(group));
         lost.collect::<Option<Vec<u32>>>().filter(|lost| !lost.is_empty())
@@ -24,12 +43,10 @@ impl JobRecord {
 
     /// Takes back the loss of groups that had finished, unless the job must run again anyway.
     pub(super) fn reopen_for_results(&mut self, ended: &[(u32, Outcome)]) -> bool {
-        let is_completed = self.is_completed_by(ended);
+        let (is_completed, lost) = (self.is_completed_by(ended), self.lost_groups().unwrap_or_default());
         if let Some(state) = self.groups.as_mut().filter(|_| is_completed) {
-            state
-                .placed
-                .iter_mut()
-                .for_each(|placed| _ = placed.outcome.take_if(|end| *end == Outcome::Lost));
+            let reopened = (0..).zip(&mut state.placed).filter(|(group, _)| lost.contains(group));
+            reopened.for_each(|(_, placed)| placed.outcome = None);
             (state.first, self.held, self.losses) = (None, None, self.losses.saturating_sub(1));
         }
         is_completed
@@ -61,11 +78,11 @@ impl JobRecord {
             }
         }
         if under_way {
-            let first = self.groups.as_ref().and_then(|g| g.first);
-            self.reason = match (&self.cancel, first) {
+            let first = self.groups.as_ref().and_then(|g| g.first).map(|group| group as usize);
+            self.reason = match (&self.cancel, self.finished_leader().or(first)) {
                 (Some(cancel), _) => format!("cancel asked by {}; waits for its groups to stop", cancel.by),
                 (None, Some(group)) => {
-                    let name = self.group_name(group as usize);
+                    let name = self.group_name(group);
                     format!("group {name} has ended and the others are stopped: {}", self.groups_at())
                 }
                 (None, None) => format!("runs: {}", self.groups_at()),
@@ -79,8 +96,8 @@ impl JobRecord {
     fn groups_closed(&mut self, at: WallTime) {
         let Some(state) = &self.groups else { return };
         // Whoever lost its peers to a cluster that is gone did not fail by itself.
-        let lost = state.placed.iter().position(|p| p.outcome == Some(Outcome::Lost));
-        let which = lost.or(state.first.map(|g| g as usize));
+        let lost = state.placed.iter().position(is_lost);
+        let which = self.finished_leader().or(lost).or(state.first.map(|g| g as usize));
         let decides = which.and_then(|i| Some((i, state.placed.get(i)?)));
         let (outcome, place) = match decides {
             Some((i, placed)) => (

@@ -63,6 +63,9 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let (checkpoint, auto) = super::checkpoint::read(&mut fields, &mut files, &mut options, m).unzip();
     let stores_checkpoints = files.as_ref().is_some_and(|files| files.checkpoints.is_some());
     super::options::read(&mut fields, stores_checkpoints && groups.list.is_empty(), &mut options, m);
+    if let Some(field) = fields.take("ends_with", m) {
+        super::options::leader(field, nodes.unwrap_or(1), &groups, run.as_ref(), &mut options, m);
+    }
     let communication = either(&mut fields, "communication", "communication_mode", m).and_then(|f| {
         let modes =
             [("sync", Communication::Sync), ("async", Communication::Async), ("none", Communication::None)];

@@ -5,8 +5,9 @@ use starling_base::Span;
 
 use super::job::SPAN_MAX;
 use crate::input::fill::span;
-use crate::input::{Fields, Mistakes, words};
+use crate::input::{Field, Fields, Mistakes, words};
 use crate::options::JobOptions;
+use crate::spec::{Groups, Run};
 
 /// `can_continue` says whether the job has stored checkpoints and no groups.
 pub(super) fn read(fields: &mut Fields, can_continue: bool, options: &mut JobOptions, m: &mut Mistakes) {
@@ -26,10 +27,39 @@ pub(super) fn read(fields: &mut Fields, can_continue: bool, options: &mut JobOpt
         fields.take("on_time_limit", m).and_then(|f| f.read(m, want, choice)) == Some(true);
 }
 
+/// Reads `ends_with`, which names a group if the job has any, and otherwise a rank.
+pub(super) fn leader(
+    field: Field,
+    nodes: u32,
+    groups: &Groups,
+    run: Option<&Run>,
+    options: &mut JobOptions,
+    m: &mut Mistakes,
+) {
+    let names: Vec<&str> = groups.list.iter().map(|group| group.name.as_str()).collect();
+    let is_batch_script = run.and_then(crate::sbatch::batch_script).is_some();
+    let ranks = if is_batch_script { 1 } else { nodes };
+    let want = match ranks {
+        _ if !names.is_empty() => format!("must be the name of one of the groups: {}", names.join(", ")),
+        _ if is_batch_script => "must be 0, because a script with #SBATCH lines runs only as rank 0".into(),
+        1 => "must be 0, because the job has one node and no groups".into(),
+        _ => {
+            format!("must be a rank from 0 to {}, because the job has {nodes} nodes and no groups", nodes - 1)
+        }
+    };
+    let Some(text) = field.clone().spelled(m, &want) else { return };
+    options.leader_rank = text.parse().ok().filter(|rank| names.is_empty() && *rank < ranks);
+    options.leader_group = names.contains(&text.as_str()).then_some(text);
+    if options.leader_rank.is_none() && options.leader_group.is_none() {
+        field.wrong(m, want);
+    }
+}
+
 pub(super) fn render(options: &JobOptions) -> impl Iterator<Item = (String, Value)> {
     let connect = options.connect.iter().map(|(name, to)| (name.clone(), to.to_string()));
     let keys = [
         ("connect", (!options.connect.is_empty()).then(|| connect.collect())),
+        ("ends_with", options.leader_rank.map(Value::from).or(options.leader_group.clone().map(Value::from))),
         ("on_time_limit", options.continue_at_limit.then(|| json!("continue"))),
         ("slurm", (!options.slurm.is_empty()).then(|| json!(options.slurm))),
         ("stall_timeout", options.stall_timeout.map(|limit| json!(words::span_text(limit)))),

@@ -187,6 +187,9 @@ impl Keeper {
             }
         }
         let ended = gang_outcome(whole, &nodes);
+        if self.leader_succeeded(key) {
+            return self.write_end(key, Ended { outcome: Outcome::Exited(0), ..ended });
+        }
         self.settle(key, ended);
     }
 }

@@ -68,7 +68,20 @@ impl Keeper {
     pub(super) fn of_all(&self, key: AttemptKey, whole: Ended, parts: u32) -> Ended {
         let nodes: Vec<Ended> =
             self.node_dirs(key, parts).iter().filter_map(|n| n.ended().ok().flatten()).collect();
-        gang_outcome(whole, &nodes)
+        let ended = gang_outcome(whole, &nodes);
+        if parts > 0 && self.leader_succeeded(key) {
+            Ended { outcome: Outcome::Exited(0), ..ended }
+        } else {
+            ended
+        }
+    }
+
+    /// Whether the leader of a gang has exited with 0. Nothing that happens to the other nodes changes that result.
+    pub(super) fn leader_succeeded(&self, key: AttemptKey) -> bool {
+        self.kept(key).and_then(|kept| kept.leader).is_some_and(|rank| {
+            let node = AttemptDir::new(self.dir(key).file(&format!("node-{rank}")));
+            matches!(node.ended(), Ok(Some(end)) if end.outcome == Outcome::Exited(0))
+        })
     }
 
     pub(super) fn forget(&self, key: AttemptKey) {

@@ -20,7 +20,8 @@ impl Keeper {
         let (dir, nodes) = (self.dir(key), self.node_dirs(key, parts));
         let succeeded =
             |node: &AttemptDir| matches!(node.ended(), Ok(Some(end)) if end.outcome == Outcome::Exited(0));
-        if parts > 0 && nodes.iter().all(succeeded) {
+        let is_led = parts > 0 && self.leader_succeeded(key);
+        if is_led || parts > 0 && nodes.iter().all(succeeded) {
             guess.outcome = Outcome::Exited(0);
         }
         let stands = write_unless_ended(&dir, &guess).and_then(|is_written| {
@@ -30,7 +31,7 @@ impl Keeper {
             write_json(&dir.file(LOST_NODE), &guess).and_then(|()| sync(dir.path())).map(|()| true)
         });
         match stands {
-            Ok(true) if guess.outcome != Outcome::Exited(0) => self.close(key, guess),
+            Ok(true) if is_led || guess.outcome != Outcome::Exited(0) => self.close(key, guess),
             Ok(_) => self.check(key),
             // It is tried again at the next look.
             Err(error) => {

@@ -132,7 +132,7 @@ impl Guard {
         let is_orderly = |outcome: Option<Outcome>| {
             outcome.is_some_and(|outcome| self.is_orderly(&outcome) || Some(outcome) == by_guard)
         };
-        if self.running_since.is_none()
+        let ending = if self.running_since.is_none()
             || !outcomes.clone().all(is_orderly)
             || self.is_saving()
             || self.is_out_of_memory
@@ -145,7 +145,9 @@ impl Guard {
             Ending::Succeeded
         } else {
             Ending::Failed
-        }
+        };
+        // A crash could cost the leader its last snapshot. What the rank was writing is still checked.
+        if self.leader.has_succeeded { ending.min(Ending::Interrupted) } else { ending }
     }
 
     /// Notes in the spool how the ranks ended. That tells whether the last save may be torn.

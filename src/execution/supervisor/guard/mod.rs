@@ -15,6 +15,7 @@ mod deadline;
 mod forwarder;
 mod group_addresses;
 pub mod init;
+mod leader;
 pub(crate) mod lease_pause;
 pub mod logs;
 mod mask;
@@ -254,6 +255,7 @@ struct Guard {
     heartbeat: Option<Heartbeat>,
     stopping: Option<Stopping>,
     notice: Notice,
+    leader: leader::Leader,
     monitor: Option<Monitor>,
     /// The scheduler was asked for the same warning that the guard gave by its own clock, and is still to give it.
     echo_due: bool,
@@ -294,6 +296,7 @@ impl Guard {
         let cgroup = Limits::cgroup(&spec).or_else(|| spec.cgroup.then(|| Cgroup::create(&name)).flatten());
         let transfers = optional(read_json(&dir.file(courier::TRANSFERS)))?;
         let guard = Self {
+            leader: leader::Leader::of(&spec, &dir),
             dir,
             spec,
             wake,
@@ -340,8 +343,16 @@ impl Guard {
         let short_tmp = short_tmp::create(self.dir.path(), &self.spec);
         let begun = self.begin();
         if begun.is_ok() {
-            while self.ranks.iter().any(|r| r.status.is_none()) || self.is_saving() {
+            while self.ranks.iter().any(|r| r.status.is_none())
+                || self.is_saving()
+                || self.leader.holds_failure()
+            {
+                let was_holding = self.leader.holds_failure();
                 self.look();
+                if was_holding && !self.leader.holds_failure() {
+                    // Nothing may be left that would end the wait below.
+                    continue;
+                }
                 if self.kill_at().is_some_and(|at| clock::now() >= at) {
                     // The look may have taken until now: what is killed here has not ended by itself.
                     self.reap();
@@ -359,6 +370,7 @@ impl Guard {
                 self.kill_for_memory_if(MemoryAlarm::has_rung);
                 self.reap();
             }
+            self.blame_follower();
             // Ranks that still run must be killed without delay.
             if self.ranks.iter().all(Rank::has_ended) {
                 self.kill_for_memory_if(MemoryAlarm::has_rung_at_last);
@@ -577,6 +589,7 @@ impl Guard {
                 now,
             );
         }
+        self.look_for_leader(now);
         self.look_for_site_stops(now);
         self.give_up_late_start(now);
         if self.warn_at().is_some_and(|at| now >= at) {
@@ -713,6 +726,7 @@ impl Guard {
         [self.kill_at(), limit, notice, renewal, saving, flush, self.warn_at(), self.limit_stop_at()]
             .into_iter()
             .flatten()
+            .chain(self.leader.next_look())
             .min()
     }
 
@@ -779,8 +793,11 @@ impl Guard {
                 self.hear_scheduler(&outcome);
                 self.hear_runtime();
             }
-            let Some(rank) = self.ranks.iter_mut().find(|r| r.pid == pid) else { continue };
-            rank.status = Some(status);
+            let Some(index) = self.ranks.iter().position(|r| r.pid == pid) else { continue };
+            self.ranks[index].status = Some(status);
+            if self.weigh_against_leader(index, &outcome) {
+                continue;
+            }
             // After SIGTERM as an early warning, the programs that are still saving keep their time.
             let is_expected = self.notice.told_to_end && self.is_orderly(&outcome);
             if outcome != Outcome::Exited(0)

@@ -102,6 +102,8 @@ impl Guard {
         // If nobody is there yet who could hear it, the clock says it again.
         if !self.ranks.iter().all(Rank::has_ended) && !self.notice.is_pending() {
             self.hold(NoticeAllowance::within(self.spec.warn_before.unwrap_or(Span::ZERO)).save, None, now);
+        } else if self.ranks.iter().all(Rank::has_ended) {
+            self.leader.stop_waiting();
         }
     }
 
@@ -109,6 +111,8 @@ impl Guard {
     pub(super) fn interrupt(&mut self, outcome: Outcome, time: NoticeAllowance, now: Instant) {
         if self.ranks.is_empty() || !self.ranks.iter().all(Rank::has_ended) || self.notice.told_to_end {
             self.stop(outcome, time, now);
+        } else {
+            self.leader.stop_waiting();
         }
     }
 
@@ -213,8 +217,8 @@ impl Guard {
             matches!(outcome, Outcome::Stopped(_) | Outcome::TimedOut | Outcome::Cancelled)
         };
         let was_sent = self.notice.told_to_end || self.terminated;
-        self.notice.warned
-            || was_sent && self.stopping.as_ref().is_some_and(|stopping| asked(&stopping.outcome))
+        let is_asked = self.stopping.as_ref().is_some_and(|stopping| asked(&stopping.outcome));
+        self.notice.warned || was_sent && (is_asked || self.leader.has_succeeded)
     }
 
     pub(super) fn signal_ranks(&self, signal: Signal, to: NoticeTo) {

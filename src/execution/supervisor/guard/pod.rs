@@ -12,8 +12,8 @@ use starling_protocol::api::AttemptKey;
 
 use super::super::environment::set;
 use super::super::files::{
-    AttemptDir, Binding, GuardSpec, VERSION_OF_REPLICA, VERSION_WITH_OPTIONS, VERSION_WITH_SECRETS,
-    read_json, write_json_unsynced,
+    AttemptDir, Binding, GuardSpec, VERSION_OF_REPLICA, VERSION_WITH_LEADER, VERSION_WITH_OPTIONS,
+    VERSION_WITH_SECRETS, read_json, write_json_unsynced,
 };
 use super::courier::TRANSFERS;
 use crate::channel::Transfers;
@@ -36,7 +36,7 @@ pub fn spec_text(spec: &GuardSpec, transfers: Option<&Transfers>) -> serde_json:
             spec["version"] = VERSION_WITH_FILES.into();
         }
         // An older guard would not restore them, and its outputs would then seem to have deleted them.
-        if transfers.earlier_outputs.is_some() {
+        if transfers.earlier_outputs.is_some() && spec["version"] != VERSION_WITH_LEADER {
             spec["version"] = VERSION_WITH_OPTIONS.into();
         }
         spec["files"] = serde_json::to_value(transfers)?;
@@ -46,9 +46,10 @@ pub fn spec_text(spec: &GuardSpec, transfers: Option<&Transfers>) -> serde_json:
 
 pub(super) fn parse_spec(mut spec: Value) -> serde_json::Result<(GuardSpec, Option<Transfers>)> {
     let mut transfers = None;
-    let may_have_files = [VERSION_WITH_SECRETS, VERSION_OF_REPLICA, VERSION_WITH_OPTIONS]
-        .iter()
-        .any(|version| spec["version"] == *version);
+    let may_have_files =
+        [VERSION_WITH_SECRETS, VERSION_OF_REPLICA, VERSION_WITH_OPTIONS, VERSION_WITH_LEADER]
+            .iter()
+            .any(|version| spec["version"] == *version);
     if spec["version"] == VERSION_WITH_FILES || (may_have_files && spec.get("files").is_some()) {
         transfers = Some(serde_json::from_value(spec["files"].take())?);
         spec["version"] = 1.into();
@@ -206,6 +207,18 @@ mod tests {
         assert!(spec.replica && transfers.is_some());
         let written = spec_text(&spec, transfers.as_ref()).expect("text");
         assert_eq!(serde_json::from_str::<Value>(&written).expect("JSON"), stored);
+    }
+
+    #[test]
+    fn a_spec_with_a_leader_has_version_6_also_with_earlier_outputs() {
+        let mut stored: Value = serde_json::from_str(include_str!("fixtures/spec-3.json")).expect("JSON");
+        stored["version"] = 6.into();
+        stored["ranks"][0]["env"] = serde_json::json!([["STARLING_OPTIONS", r#"{"leader_rank":0}"#]]);
+        let (spec, transfers) = parse_spec(stored).expect("version 6 is read");
+        let mut transfers = transfers.expect("it has files");
+        transfers.earlier_outputs = Some("1".repeat(64).parse().expect("an id"));
+        let written = spec_text(&spec, Some(&transfers)).expect("text");
+        assert_eq!(serde_json::from_str::<Value>(&written).expect("JSON")["version"], 6);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! The exchange uses a TCP connection ("line") if there is one, and otherwise two files in the attempt's folder.
 //! Messages on the connection carry a MAC keyed with the attempt's secret, which only this user can read. A message
 //! without a valid MAC does not count as an answer.
+// tidy: long because the messages and the one party that sends them are read together
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -122,6 +123,9 @@ pub struct FullAnswer {
     /// Somebody wants to enter this guard's rank.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_visited: bool,
+    /// The rank that `ends_with` names has exited with 0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_leader_succeeded: bool,
 }
 
 /// A question as it is sent. Older peers ignore the rest.
@@ -244,6 +248,7 @@ pub struct Asker {
     pub(super) extension: Option<(Span, Instant)>,
     /// The peer has asked for tunnels into the rank.
     pub(super) is_visited: bool,
+    pub(super) has_leader_succeeded: bool,
     pub(super) pause_obstacle: Option<String>,
 }
 
@@ -265,6 +270,7 @@ impl Asker {
             trouble: String::new(),
             extension: None,
             is_visited: false,
+            has_leader_succeeded: false,
             pause_obstacle: None,
         }
     }
@@ -427,12 +433,13 @@ impl Asker {
                 return Err(other("closed by the peer"));
             }
             // Anything else is a wish to be asked, or the answer to an older question.
-            if let Some(FullAnswer { answer, extended_grace, is_visited }) =
+            if let Some(FullAnswer { answer, extended_grace, is_visited, has_leader_succeeded }) =
                 open(&self.secret, From::Peer, &text)
                 && answer.nonce == question.nonce
             {
                 self.extension = extended_grace.map(|grace| (grace, asked_at));
                 self.is_visited |= is_visited;
+                self.has_leader_succeeded |= has_leader_succeeded;
                 return Ok(answer);
             }
         }

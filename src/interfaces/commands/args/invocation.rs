@@ -159,6 +159,9 @@ pub struct RunFlags {
     /// Cancel the job when all of its GPUs have been idle for this long
     #[arg(long, value_name = "TIME")]
     pub stop_when_idle: Option<String>,
+    /// Stop the other ranks and succeed when this rank exits with 0
+    #[arg(long, value_name = "RANK")]
+    pub ends_with: Option<u32>,
     /// Start when this job has succeeded; any:ID waits for any end, and fail:ID for a failure (repeatable)
     #[arg(long, value_name = "ID")]
     pub after: Vec<String>,

@@ -1,0 +1,66 @@
+//! Jobs that end with their leader have complete results, whatever becomes of their other ranks and groups.
+
+use std::path::Path;
+
+use super::harness::agents::Servers;
+use super::harness::peers::Peer;
+use super::harness::round_trip::{cli_at, settled, submit_file, text};
+use super::harness::{cli, exited, of_attempts};
+
+/// Rank 1 saves on its notice and fails. Rank 2 crashes before the leader exits, and has saved nothing.
+fn a_gang_keeps_the_files_of_all(folder: &Path, state: &Path) {
+    let spec = format!(
+        "workdir: .\nnodes: 3\nresources: {{cpus: 0.1}}\nends_with: 0\ncheckpoint: ./results\nrun: |
+  mkdir -p results
+  case $RANK in
+  0) until [ -e {0}/ready -a -e {0}/locked ]; do sleep 0.05; done; flock {0}/lock echo 0 >results/leader;;
+  1) trap 'echo 1 >results/worker; exit 5' TERM; touch {0}/ready; while :; do sleep 0.05; done;;
+  2) exec 9>{0}/lock; flock 9; touch {0}/locked; kill -SEGV $$;;
+  esac\n",
+        folder.display()
+    );
+    let id = submit_file(&folder.join("project"), state, "job.yaml", &spec);
+    let job = settled(state, &id);
+    assert!(job["state"] == "succeeded" && job["result"] == "complete", "{job:#}");
+    assert_eq!(of_attempts(&job, "outcome"), [exited(0)]);
+    cli_at(folder, state, &["get", &id, "got"]).ok();
+    assert_eq!(["leader", "worker"].map(|name| text(&folder.join("got/results").join(name))), ["0", "1"]);
+}
+
+#[test]
+fn a_gang_on_agents_has_a_complete_result() {
+    let servers = Servers::start(2, "");
+    a_gang_keeps_the_files_of_all(servers.folder.path(), &servers.peer.state);
+}
+
+#[test]
+fn a_local_gang_and_a_job_with_groups_have_complete_results() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let peer = Peer::start(folder.path(), "lab", "", None);
+    let (root, state) = (folder.path(), &peer.state);
+    a_gang_keeps_the_files_of_all(root, state);
+
+    let refused = cli(state, &["run", "--no-upload", "--nodes", "2", "--ends-with", "2", "--", "true"]);
+    assert!(refused.code != 0 && refused.err.contains("a rank from 0 to 1"), "{refused:?}");
+
+    let spec = format!(
+        "workdir: .\nends_with: learner\ngroups:
+- name: actors
+  resources: {{cpus: 0.1}}
+  run: trap 'echo 1 >episodes; exit 5' TERM; touch {0}/acting; while :; do sleep 0.05; done
+- name: fragile
+  resources: {{cpus: 0.1}}
+  run: touch {0}/failing; exit 3
+- name: learner
+  resources: {{cpus: 0.1}}
+  run: until [ -e {0}/acting -a -e {0}/failing ]; do sleep 0.05; done; sleep 1\n",
+        root.display()
+    );
+    let id = submit_file(&root.join("project"), state, "job.yaml", &spec);
+    let job = settled(state, &id);
+    assert!(job["state"] == "succeeded" && job["failures"] == 0, "{job:#}");
+    let actors = format!("{id}.actors");
+    assert_eq!(settled(state, &actors)["result"], "complete");
+    cli_at(root, state, &["get", &actors, "acted"]).ok();
+    assert_eq!(text(&root.join("acted/episodes")), "1");
+}
