@@ -231,6 +231,13 @@ stage_flower() {
     PATH=$tools/bin:$PATH suite system --ignored flower::
 }
 
+# The manual's Ray job. Jobs inherit their agents' PATH.
+stage_ray() {
+    local tools
+    tools=$(python_tools ray)
+    PATH=$tools/bin:$PATH suite system --ignored ray::
+}
+
 stage_smoke() { suite system one_peer:: three_peers::; }
 stage_faults() { suite chaos; }
 stage_faults_long() {
