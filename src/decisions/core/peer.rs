@@ -176,6 +176,9 @@ impl Peer {
             Input::Data(DataEvent::FolderSizes(sizes)) => self.on_folder_sizes(&sizes),
             Input::Data(DataEvent::NodeDisks(disks)) => self.on_node_disks(disks),
             Input::Data(DataEvent::NativeQueue(queue)) => self.parts.executor.on_native_queue(queue),
+            Input::Data(DataEvent::WritesVolume(key)) => {
+                self.with(|parts, cx| parts.executor.on_writes_volume(cx, key))
+            }
             Input::Data(DataEvent::RunsInPlace(key)) => {
                 self.with(|parts, cx| parts.executor.on_in_place(cx, key))
             }

@@ -30,6 +30,7 @@ mod services;
 mod slurm_access;
 #[cfg(test)]
 mod tests;
+mod volumes;
 mod write;
 
 use std::collections::BTreeMap;
@@ -59,6 +60,7 @@ pub use schedule::{GpuSets, ScheduleConfig};
 pub use services::ServicesConfig;
 pub use slurm_access::{SlurmAccess, SlurmTenant, SubmitAs};
 use starling_base::{Bytes, PeerName, Span};
+pub use volumes::{Volume, Volumes};
 
 use super::input::Mistake;
 use super::policy::Policies;

@@ -48,6 +48,8 @@ pub enum Amendment {
     },
     /// This attempt of a script runs in the user's own folder, so the job stays at its cluster.
     TieToFolder(Epoch),
+    /// This attempt can write to a volume that only its cluster has, so the job stays there.
+    TieToVolume(Epoch),
     /// A coordinator has waited out an extended grace period.
     FreeAfter {
         /// That period.
@@ -126,7 +128,8 @@ impl JobRecord {
             Amendment::ExtendGrace { epoch, grace } => next.extend_grace(*epoch, *grace)?,
             Amendment::NotePause(epoch, term) => next.note_pause(*epoch, *term)?,
             Amendment::QueueSuccessor(epoch, to) => next.queue_successor(*epoch, to.clone())?,
-            Amendment::TieToFolder(epoch) => next.tie_to_folder(*epoch)?,
+            Amendment::TieToFolder(epoch) => next.tie(*epoch, false)?,
+            Amendment::TieToVolume(epoch) => next.tie(*epoch, true)?,
             Amendment::FreeAfter { waited, free } => return self.free_after(*waited, free),
             Amendment::Supersede { waited, free, then } => return self.supersede(*waited, free, then),
             Amendment::Inherit { which, from } => next.inherit(*which, from)?,
@@ -158,7 +161,8 @@ impl JobRecord {
             Amendment::QueueSuccessor(_, to) => {
                 self.queued_successor().map(|intent| &intent.to) == to.as_ref().map(|to| &to.0)
             }
-            Amendment::TieToFolder(_) => crate::origin::is_tied(&self.spec),
+            Amendment::TieToFolder(_) => crate::origin::is_tied_to_folder(&self.spec),
+            Amendment::TieToVolume(_) => crate::origin::is_tied(&self.spec),
             Amendment::FreeAfter { free, .. } => self.reflects(free),
             Amendment::Supersede { free, then, .. } => self.reflects(then.last().unwrap_or(free)),
             Amendment::Inherit { which, .. } => self.waits_for().all(|(waiting, _)| waiting != *which),

@@ -1,6 +1,6 @@
-//! Where a job's code came from, and the folder with which a script stays.
+//! Where a job's code came from, and the folder or volume with which a job stays.
 //!
-//! All of these facts are entries of the spec's `env`, which peers of every version keep. A script is tied to a cluster
+//! All of these facts are entries of the spec's `env`, which peers of every version keep. A job is tied to a cluster
 //! by narrowing its `placement.clusters`, so that every coordinator obeys.
 
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ pub fn is_script_with_folder(spec: &JobSpec) -> bool {
 
 /// Whether running in its own folder would tie the job to that cluster. With `checkpoint`, it has said where its state is.
 pub fn needs_tie(spec: &JobSpec) -> bool {
-    spec.checkpoint.is_none() && !is_tied(spec) && is_script_with_folder(spec)
+    spec.checkpoint.is_none() && !is_tied_to_folder(spec) && is_script_with_folder(spec)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -64,11 +64,19 @@ pub(crate) struct FolderTie {
     asked: Vec<PeerName>,
     /// The first attempt in the folder.
     epoch: Epoch,
+    /// Only a volume keeps the job there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    by_volume: bool,
 }
 
-/// Whether the job has run in its own folder at the one cluster that it may now use.
+/// Whether the job may have left files at the one cluster that it may now use.
 pub fn is_tied(spec: &JobSpec) -> bool {
     reserved::FOLDER_TIE.is_set(&spec.env)
+}
+
+/// Whether it has run in its own folder there.
+pub fn is_tied_to_folder(spec: &JobSpec) -> bool {
+    reserved::FOLDER_TIE.get(&spec.env).is_some_and(|tie| !tie.by_volume)
 }
 
 /// The spec with the clusters that its submitter allowed.
@@ -84,20 +92,26 @@ pub fn untied(mut spec: JobSpec) -> JobSpec {
 pub fn explain_tie(record: &JobRecord) -> Option<String> {
     let cluster = record.spec.placement.clusters.first().filter(|_| is_tied(&record.spec))?;
     let id = record.id().short();
-    Some(format!(
-        "it stays with its folder at {cluster}, in which it has run (`starling move {id} CLUSTER` lets it leave)"
-    ))
+    let why = match is_tied_to_folder(&record.spec) {
+        true => format!("with its folder at {cluster}, in which it has run"),
+        false => {
+            format!("at {cluster}, where it has run with a writable volume that other clusters do not share")
+        }
+    };
+    Some(format!("it stays {why} (`starling move {id} CLUSTER` lets it leave)"))
 }
 
 impl JobRecord {
-    pub(crate) fn tie_to_folder(&mut self, epoch: Epoch) -> Result<(), Refused> {
+    pub(crate) fn tie(&mut self, epoch: Epoch, by_volume: bool) -> Result<(), Refused> {
         let may_stay = self.epoch == epoch && self.moving.is_none() && self.group_of.is_none();
         let placement = self.placement.as_ref().filter(|_| may_stay).ok_or(Refused::Stale(epoch))?;
-        if !is_tied(&self.spec) {
-            let spec = Arc::make_mut(&mut self.spec);
+        let spec = Arc::make_mut(&mut self.spec);
+        let mut tie = reserved::FOLDER_TIE.get(&spec.env).unwrap_or_else(|| {
             let asked = std::mem::replace(&mut spec.placement.clusters, vec![placement.cluster.clone()]);
-            reserved::FOLDER_TIE.set(&mut spec.env, &FolderTie { epoch, asked });
-        }
+            FolderTie { epoch, asked, by_volume }
+        });
+        tie.by_volume &= by_volume;
+        reserved::FOLDER_TIE.set(&mut spec.env, &tie);
         Ok(())
     }
 
@@ -137,7 +151,11 @@ mod tests {
         for (started_at, clusters) in [(None, 2), (Some(at), 1), (None, 1)] {
             let (epoch, outcome) = (record.epoch.next(), Outcome::Stopped("preempted".into()));
             record = record.apply(&Change::Place { placement: placement.clone(), epoch }).unwrap();
+            let was_tied = is_tied(&record.spec);
+            record = record.amend(&Amendment::TieToVolume(epoch)).unwrap();
+            assert_eq!((is_tied(&record.spec), is_tied_to_folder(&record.spec)), (true, was_tied));
             record = record.amend(&Amendment::TieToFolder(epoch)).unwrap();
+            assert!(is_tied_to_folder(&record.spec));
             record = record
                 .apply(&Change::Close { epoch, outcome, started_at, at, note: None, nodes: None })
                 .unwrap();

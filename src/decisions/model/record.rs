@@ -1064,8 +1064,10 @@ impl JobRecord {
             && self.attempts.last().is_some_and(|last| last.outcome == Some(Outcome::Lost));
         if self.checkpoint.is_some() || self.files.checkpoints().next().is_some() {
             "its checkpoint"
-        } else if crate::origin::is_tied(&self.spec) {
+        } else if crate::origin::is_tied_to_folder(&self.spec) {
             "what it has left in its folder there"
+        } else if crate::origin::is_tied(&self.spec) {
+            "what it has left in its volumes there"
         } else if !self.saves() || knows_all {
             "the beginning, since it has no checkpoint"
         } else {

@@ -155,6 +155,8 @@ pub enum DataEvent {
     AllocationErased(AttemptKey),
     /// An attempt of a script is about to start in the user's own folder.
     RunsInPlace(AttemptKey),
+    /// An attempt is about to start with a writable volume that other clusters do not share.
+    WritesVolume(AttemptKey),
     /// A verification has ended.
     Verified {
         /// The tree.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use starling_model::check::{Check, Verdict};
-use starling_model::config::{IsolationConfig, IsolationMethod, IsolationMode, JobsConfig};
+use starling_model::config::{IsolationConfig, IsolationMethod, IsolationMode, JobsConfig, Volumes};
 use starling_supervisor::environment::Env;
 use starling_supervisor::isolation::stable_paths;
 use starling_supervisor::isolation::stable_paths::{CONSEQUENCE, WORKDIR};
@@ -17,6 +17,8 @@ pub struct Provider {
     /// The variables that the cluster gives its jobs.
     pub variables: BTreeMap<String, String>,
     cache: Result<Option<JobCache>, String>,
+    /// The cluster's volumes, unless its isolation plans them.
+    pub volumes: Volumes,
 }
 
 /// What one attempt gets. Keep it until the attempt's spec is written.
@@ -34,6 +36,8 @@ pub struct Provisions<'a> {
     pub container_options: Vec<String>,
     /// The one rank that runs on this machine, if not all do.
     pub only_rank: Option<usize>,
+    /// See [`Provider::volumes`].
+    pub volumes: Volumes,
 }
 
 impl Provisions<'_> {
@@ -48,7 +52,17 @@ impl Provider {
     /// `attempts` is the backend's folder of attempts. Blocks.
     pub fn new(config: &JobsConfig, attempts: &Path) -> Self {
         let cache = JobCache::open(config, attempts).map_err(|error| error.to_string());
-        Self { stable_paths: config.stable_paths, variables: config.env.clone(), cache }
+        Self {
+            stable_paths: config.stable_paths,
+            variables: config.env.clone(),
+            cache,
+            volumes: Volumes::new(),
+        }
+    }
+
+    /// Offers these volumes to jobs.
+    pub fn with_volumes(self, volumes: &Volumes) -> Self {
+        Self { volumes: volumes.clone(), ..self }
     }
 
     /// The tenants' download caches, unless they are turned off.
@@ -78,6 +92,7 @@ impl Provider {
             has_users,
             configured: self.variables.clone(),
             only_rank: None,
+            volumes: self.volumes.clone(),
             container_options: Vec::new(),
             no_stable_paths: self.obstacle(isolation, spec.image.is_some()),
             cache: self.cache().map(|cache| cache.share(&spec.tenant)).unwrap_or_default(),

@@ -203,6 +203,9 @@ pub(super) async fn checks(api: &Api, config: &KubernetesConfig, map: &NodeMap) 
         full.resources.gpus = u32::from(!map.models.is_empty());
         let usable = config.volumes.keys().filter(|name| config.volume_for(name, tenant).is_ok());
         full.requirements.volumes = usable.cloned().collect();
+        // They are all host paths, so one stands for the others.
+        let folder = config.pod_template.volumes.iter().find(|(_, volume)| volume.tenants.allows(tenant));
+        full.requirements.volumes.extend(folder.map(|(name, _)| name.clone()));
         trials.push(async move {
             let first = trial(api, config, map, namespace, &plain, "a plain job").await;
             if first.verdict != Verdict::Passed || full == plain {

@@ -95,6 +95,8 @@ pub(super) struct Live {
     pub over_since: Option<Instant>,
     /// Why pods cannot be made, and since when.
     pub event: Option<(String, Instant)>,
+    /// Why a kubelet cannot mount one of its volumes.
+    pub missing_volume: Option<String>,
     /// Since when its image is being pulled.
     pub pulling_since: Option<Instant>,
     /// The pull as it was told,
@@ -820,6 +822,7 @@ impl Live {
             absent: (0, now),
             over_since: None,
             event: None,
+            missing_volume: None,
             pulling_since: None,
             image: None,
             room: None,

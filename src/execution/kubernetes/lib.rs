@@ -60,6 +60,7 @@ pub mod stream;
 mod template;
 mod tenants;
 mod transfers;
+mod volumes;
 mod waits;
 
 use std::path::PathBuf;

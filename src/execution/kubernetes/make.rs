@@ -172,9 +172,12 @@ pub fn prepare(
     if spec.files.is_some() && transfers.is_none() {
         return Err("this peer serves no files to its pods".into());
     }
-    for name in &spec.requirements.volumes {
+    for name in
+        spec.requirements.volumes.iter().filter(|name| !config.pod_template.volumes.contains_key(*name))
+    {
         config.volume_for(name, &spec.tenant)?;
     }
+    config.folders(spec)?;
     config.permitted(spec)?;
     let request = spec.requirements.kubernetes.clone().unwrap_or_default();
     if !guarded && (request.ssh || !request.success.is_empty()) {
@@ -316,6 +319,7 @@ impl Whole<'_> {
     fn env(&self, cookie: &str) -> Vec<(String, String)> {
         let mut env = pod_files::env(self.command, self.config, self.transfers, cookie, self.guarded);
         batch_script::add_slurm_variables(&mut env, self.command, &self.config.peer, Path::new(FOLDER));
+        self.config.name_volumes(self.spec(), self.guarded, &mut env);
         // With LOCAL_RANK, Accelerate sets up a process group, which needs these. A single pod may start before its
         // address is known, or have no guard to fill them in.
         let alone = [("RANK", "0"), ("MASTER_ADDR", "127.0.0.1"), ("MASTER_PORT", "29500")];

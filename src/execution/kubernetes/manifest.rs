@@ -179,6 +179,7 @@ impl Manifest<'_> {
         pod["containers"] = json!([main]);
         self.devices(&mut pod);
         self.volumes(&mut pod);
+        super::volumes::mount(&config.folders(spec).unwrap_or_default(), &mut pod);
         self.download_cache(&mut pod);
         self.placing(&mut pod);
         pod

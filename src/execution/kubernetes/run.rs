@@ -129,6 +129,10 @@ impl Watch {
         self.tasks.spawn_boxed(essential("pod watch", self.clone().watch_pods(pods)));
         self.tasks.spawn_boxed(essential("policy watch", self.clone().watch_host_paths()));
         self.tasks.spawn_boxed(essential("image volume trials", self.clone().watch_image_volumes()));
+        if !self.keeper.config.pod_template.volumes.is_empty() {
+            let failures = super::volumes::failures(self.keeper.clone(), events_folder.clone());
+            self.tasks.spawn_boxed(essential("mount watch", failures.run(api.clone(), stop.clone())));
+        }
         let (keeper, watch) = (self.keeper.clone(), self.clone());
         let events = Feed::<Event, (AttemptKey, String)> {
             folder: events_folder,

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use serde_json::{Map, Value};
-use starling_model::config::{ExtraConfig, JobsConfig};
+use starling_model::config::{ExtraConfig, JobsConfig, Volumes};
 use starling_model::input::{self, Node};
 
 use super::gpus::is_gpu;
@@ -41,6 +41,8 @@ pub struct PodTemplate {
     pub(super) jobs: JobsConfig,
     /// The declared nodes that pods may select.
     pub(super) pools: super::nodes::Pools,
+    /// The folders of the nodes that pods may mount.
+    pub(super) volumes: Volumes,
 }
 
 impl PodTemplate {
@@ -61,7 +63,12 @@ impl PodTemplate {
 
     /// Makes a cluster's `pod_template` also add what these settings give every pod.
     pub fn with_extra(self, extra: &ExtraConfig) -> Self {
-        Self { jobs: extra.jobs.clone(), pools: extra.node_pools.clone(), ..self }
+        Self {
+            jobs: extra.jobs.clone(),
+            pools: extra.node_pools.clone(),
+            volumes: extra.volumes.clone(),
+            ..self
+        }
     }
 
     /// Adds this template to a pod's `metadata` and `spec`.

@@ -34,6 +34,9 @@ pub(super) fn overdue(live: &Live, limits: &Limits, now: Instant) -> Option<Outc
     if !live.wanted && now.since(live.since) > WANTED_WITHIN {
         return Some(Outcome::Refused("it was not requested again after the peer restarted".into()));
     }
+    if let Some(why) = &live.missing_volume {
+        return Some(Outcome::NotStarted(why.clone()));
+    }
     // A queued allocation waits for a full ResourceQuota as any Job does.
     if live.event.as_ref().is_some_and(|(_, at)| now.since(*at) > EVENT_PATIENCE)
         && !(live.is_gated && created(live) == 0)

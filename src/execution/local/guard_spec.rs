@@ -20,6 +20,7 @@ use starling_supervisor::gpus::Device;
 use starling_supervisor::gpus::access::GpuAssignment;
 use starling_supervisor::guard::init;
 use starling_supervisor::isolation::stable_paths::StablePaths;
+use starling_supervisor::isolation::volumes::{Delivery, VolumePlan};
 use starling_supervisor::isolation::{ContainerMounts, Isolation, view};
 use starling_supervisor::sampling::Sampling;
 use starling_supervisor::workspace::Workspace;
@@ -192,20 +193,26 @@ fn rank_spec(
         ));
     }
     let name = format!("starling-{}-{rank}", command.key);
-    let checkpoint = checkpoints_to_share(command, isolation)?;
+    let mut volumes = isolation.map(|isolation| isolation.volumes_of(spec)).transpose()?.unwrap_or_default();
+    let checkpoint = checkpoints_to_share(command, isolation, &volumes)?;
     let declared = spec.data.iter().filter(|name| !command.data.paths.contains_key(*name));
     let declared = declared.filter_map(|name| host.config.datasets.get(name));
     // A runtime refuses to mount twice at one path, and two entries may name the same files.
     let stored: std::collections::BTreeSet<&PathBuf> = command.data.mounts.iter().compact_collect();
     let mut mounts = ContainerMounts {
-        writable: std::iter::once(workdir.to_owned()).chain(checkpoint).collect(),
+        writable: std::iter::once(workdir.to_owned())
+            .filter(|at| !volumes.shows(at))
+            .chain(checkpoint)
+            .collect(),
         read_only: declared.chain(stored).cloned().collect(),
         options: Vec::new(),
     };
     if let Some(isolation) = isolation {
         let local = StartCommand { key: host.folder_key(command), ..command.clone() };
         mounts = isolation.container_mounts(&local, mounts, container::is_podman(runtime))?;
+        isolation.mount_volumes(&mut volumes, &mut mounts, container::is_podman(runtime));
     }
+    volumes.give(Delivery::Container, &mut env);
     let binary = match binary::mounts(&host.config.self_exe, &host.config.state_dir) {
         Ok(mounts) => mounts,
         Err(error) if spec.files.is_some() || !spec.requirements.mounts.is_empty() => {
@@ -303,12 +310,14 @@ fn call_loader(argv: &mut Vec<String>, binary: &[binary::Mount]) {
 fn checkpoints_to_share(
     command: &StartCommand,
     isolation: Option<&Isolation>,
+    volumes: &VolumePlan,
 ) -> Result<Option<PathBuf>, String> {
     if let Some(spool) = spool_of(command) {
         return Ok(Some(spool.shared()));
     }
-    let own = command.spec.checkpoint.as_ref().map(|c| Path::new(&c.path)).filter(|path| path.is_absolute());
-    let outside = |path: &&Path| path.is_absolute() && own.is_none_or(|own| !path.starts_with(own));
+    let is_of_host = |path: &&Path| path.is_absolute() && !volumes.shows(path);
+    let own = command.spec.checkpoint.as_ref().map(|c| Path::new(&c.path)).filter(is_of_host);
+    let outside = |path: &&Path| is_of_host(path) && own.is_none_or(|own| !path.starts_with(own));
     let published = command.checkpoint.as_deref().map(Path::new).filter(outside).filter(|path| path.exists());
     let may_create = |own: &Path| isolation.is_none_or(|isolation| isolation.may_create(&command.spec, own));
     if let Some(own) = own.filter(|own| published.is_none() && !own.exists() && may_create(own)) {

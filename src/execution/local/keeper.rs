@@ -10,7 +10,7 @@ use rustix::fs::{Mode, mkfifoat};
 use starling_backend::provisions::Provider;
 use starling_base::{CompactSort, ContactId, Instant, lock};
 use starling_model::Outcome;
-use starling_model::config::JobsConfig;
+use starling_model::config::ExtraConfig;
 use starling_model::staging::Staging;
 use starling_model::topology::Topology;
 use starling_os::{clock, private, shared_folder};
@@ -74,28 +74,27 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    pub(super) fn new(mut config: LocalConfig, jobs: &JobsConfig) -> io::Result<Self> {
+    pub(super) fn new(mut config: LocalConfig, extra: &ExtraConfig) -> io::Result<Self> {
         private::make(&config.state_dir)?;
         // Guards start elsewhere: every path they get is absolute.
         config.state_dir = fs::canonicalize(&config.state_dir)?;
         private::folder(&config.attempts())?;
         private::folder(&config.contacts())?;
         match mkfifoat(rustix::fs::CWD, config.news(), Mode::RUSR | Mode::WUSR) {
-            Ok(()) => {}
-            Err(rustix::io::Errno::EXIST) => {
-                private::tighten(&config.news())?;
-            }
-            Err(e) => return Err(e.into()),
+            Err(rustix::io::Errno::EXIST) => private::tighten(&config.news()).map(drop)?,
+            made => made?,
         }
-        if jobs.enforce_requests {
+        if extra.jobs.enforce_requests {
             // The peer may have to divide its cgroup, before podman leaves a process there.
             limits::check(config.cgroups);
         }
+        let options = extra.jobs.container_options.clone();
+        let isolation = Isolation::new(&config.isolation, &config.state_dir, &config.self_exe);
         Ok(Self {
-            isolation: Arc::new(Isolation::new(&config.isolation, &config.state_dir, &config.self_exe)),
-            provider: Provider::new(jobs, &config.attempts()),
-            enforces_requests: jobs.enforce_requests,
-            runtime: ContainerRuntime::new(config.container_runtime.clone(), jobs.container_options.clone()),
+            isolation: Arc::new(isolation.with_volumes(&extra.volumes)),
+            provider: Provider::new(&extra.jobs, &config.attempts()),
+            enforces_requests: extra.jobs.enforce_requests,
+            runtime: ContainerRuntime::new(config.container_runtime.clone(), options),
             config,
             changed: Notify::new(),
             unpausable: Default::default(),

@@ -146,7 +146,7 @@ impl LocalBackend {
 
     /// The same with further settings.
     pub fn with_extra(config: LocalConfig, extra: &ExtraConfig) -> std::io::Result<Self> {
-        let keeper = Arc::new(Keeper::new(config, &extra.jobs)?);
+        let keeper = Arc::new(Keeper::new(config, extra)?);
         Ok(Self {
             images: images::PulledImages::open(keeper.config.state_dir.join("pulled-images")),
             keeper,

@@ -364,6 +364,10 @@ impl Backend for MachinesBackend {
         let config = starling_model::config::Config::check(&self.keeper.config.settings).ok()?;
         let datasets = config.datasets.iter().filter_map(|dataset| dataset.path.as_ref());
         exposure::by_settings(&config.isolation, datasets, folder)
+            .or_else(|| {
+                let extra = starling_model::config::ExtraConfig::check(&self.keeper.config.settings).ok()?;
+                exposure::by_volumes(&extra.volumes, folder)
+            })
             .or_else(|| exposure::by_place(folder))
             .or_else(|| {
                 let nodes = &lock(&self.keeper.state).nodes;

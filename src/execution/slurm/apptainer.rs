@@ -13,6 +13,7 @@ use starling_supervisor::environment::set;
 use starling_supervisor::files::GuardSpec;
 use starling_supervisor::inside::APPTAINER_VARIABLE;
 use starling_supervisor::isolation::stable_paths::StablePaths;
+use starling_supervisor::isolation::volumes::VolumePlan;
 use starling_supervisor::node_cache;
 use starling_supervisor::replica::PORT_VARIABLE;
 
@@ -57,11 +58,16 @@ pub(super) struct Container<'a> {
     config: &'a SlurmConfig,
     program: &'a Path,
     image: ImageName,
+    volumes: &'a VolumePlan,
 }
 
 impl<'a> Container<'a> {
     /// None if the job has no image. The error says why this cluster cannot run it.
-    pub(super) fn of(command: &'a StartCommand, config: &'a SlurmConfig) -> Result<Option<Self>, String> {
+    pub(super) fn of(
+        command: &'a StartCommand,
+        config: &'a SlurmConfig,
+        volumes: &'a VolumePlan,
+    ) -> Result<Option<Self>, String> {
         let Some(text) = &command.spec.image else { return Ok(None) };
         let program = config.apptainer.as_deref().ok_or(
             "its image needs Apptainer, which this cluster's peer has not found. Ask its operator to set slurm.apptainer",
@@ -69,7 +75,7 @@ impl<'a> Container<'a> {
         let image = ImageName::parse(text).filter(|image| !image.is_local()).ok_or_else(|| {
             format!("Apptainer pulls images from registries, and {text} is in none. Push it to a registry")
         })?;
-        Ok(Some(Self { command, config, program, image }))
+        Ok(Some(Self { command, config, program, image, volumes }))
     }
 
     /// Makes a guard's program run inside. `spool` is the folder of the checkpoints that the mesh keeps.
@@ -78,12 +84,16 @@ impl<'a> Container<'a> {
         let checkpoints = match spec.checkpointing() {
             Some(_) => Some(spool),
             None => {
-                spec.checkpoint.as_ref().map(|own| Path::new(&own.path)).filter(|path| path.is_absolute())
+                let own = spec.checkpoint.as_ref().map(|own| Path::new(&own.path));
+                own.filter(|path| path.is_absolute() && !self.volumes.shows(path))
             }
         };
         let start = paths.translate(&guard.workdir).unwrap_or_else(|| guard.workdir.clone());
         let mut options = vec!["--no-eval".to_owned(), format!("--pwd={}", start.display())];
         options.extend(self.mounts(&guard.workdir, checkpoints));
+        for mount in &self.volumes.mounts {
+            options.push(bind(&mount.folder, &mount.path, if mount.read_only { ",ro" } else { "" }));
+        }
         options.extend(paths.mounts().iter().map(|(folder, seen)| bind(folder, seen, "")));
         if self.config.plain_http.contains(&self.image.registry) {
             options.push("--no-https".into());
@@ -138,13 +148,14 @@ impl<'a> Container<'a> {
         let declared = spec.data.iter().filter(|name| !data.paths.contains_key(*name));
         let declared = declared.filter_map(|name| self.config.datasets.get(name));
         let read_only = declared.chain(&data.mounts).chain([&binary]).map(|path| (path.as_path(), ",ro"));
-        let published = self.command.checkpoint.as_deref().map(Path::new);
+        let published =
+            self.command.checkpoint.as_deref().map(Path::new).filter(|at| !self.volumes.shows(at));
         let published =
             published.filter(|path| checkpoints.is_none_or(|own| !path.starts_with(own)) && path.exists());
         let writable = [workdir].into_iter().chain(checkpoints).chain(published).map(|path| (path, ""));
         let all: BTreeMap<&Path, &str> = read_only.chain(writable).compact_collect();
         all.into_iter()
-            .filter(|(path, _)| path.is_absolute() && path.parent().is_some())
+            .filter(|(path, _)| path.is_absolute() && path.parent().is_some() && !self.volumes.shows(path))
             .map(|(path, mode)| bind(path, path, mode))
             .collect()
     }

@@ -5,7 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_model::config::{IsolationMethod, IsolationMode, SubmitAs};
+use starling_model::check::{Check, Verdict};
+use starling_model::config::{IsolationMethod, IsolationMode, SubmitAs, Volumes};
 use starling_model::isolation::Status;
 use starling_protocol::api::StartCommand;
 use starling_supervisor::isolation::{Confinement, Method, exposure};
@@ -120,6 +121,23 @@ pub(super) fn status(config: &SlurmConfig) -> Status {
         status.gaps.push("take over that user, who owns the state folder".into());
     }
     status
+}
+
+/// Says what keeps jobs out of the volumes that are not open to all, if there are any.
+pub(super) fn check_volumes(config: &SlurmConfig, volumes: &Volumes) -> Option<Check> {
+    let guarded =
+        volumes.iter().filter(|(_, v)| v.read_only || v.tenants.0.is_some() || v.root() != v.host_path);
+    let names = Vec::from_iter(guarded.map(|(name, _)| name.as_str())).join(", ");
+    let (verdict, text, advice) = match config.has_real_users() {
+        true => (Verdict::Passed, "only the files' own permissions decide who can read and write", ""),
+        false => (
+            Verdict::Warning,
+            "through Slurm, any job can do all that the peer's user can in",
+            USE_REAL_USERS,
+        ),
+    };
+    let text = format!("{text} these volumes: {names}");
+    (!names.is_empty()).then(|| Check { verdict, about: "volumes", text, advice: advice.into() })
 }
 
 /// Why jobs can read a folder of the login node, if they can.

@@ -129,7 +129,8 @@ impl SlurmBackend {
     /// The same with further settings.
     pub fn with_extra(config: SlurmConfig, extra: &ExtraConfig) -> anyhow::Result<Self> {
         let backend = Self::new(config)?;
-        backend.keeper.provider.get_or_init(|| Provider::new(&extra.jobs, &backend.keeper.config.attempts()));
+        let provider = Provider::new(&extra.jobs, &backend.keeper.config.attempts());
+        backend.keeper.provider.get_or_init(|| provider.with_volumes(&extra.volumes));
         Ok(backend)
     }
 
@@ -333,6 +334,7 @@ impl Backend for SlurmBackend {
             let mut checks =
                 keeper.provider().checks(&config.isolation, &config.self_exe, &config.attempts(), caveat);
             checks.extend(keeper.out.unpausable.check());
+            checks.extend(isolation::check_volumes(config, &keeper.provider().volumes));
             checks
         };
         task::spawn_blocking(check).await.unwrap_or_default()

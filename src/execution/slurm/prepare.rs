@@ -21,6 +21,7 @@ use starling_supervisor::environment::{Warning, common_env, set, set_checkpoint_
 use starling_supervisor::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, write_json};
 use starling_supervisor::isolation::stable_paths::StablePaths;
 use starling_supervisor::isolation::view;
+use starling_supervisor::isolation::volumes::{Delivery, VolumePlan};
 use starling_supervisor::sampling::Sampling;
 use starling_supervisor::{job_cache, node_cache, other_user, revision};
 
@@ -126,7 +127,12 @@ pub fn prepare(
                     Remove `outputs`, or remove `workdir`, or upload the folder"
             .into());
     }
-    let container = Container::of(command, config)?;
+    let hides_volumes = provisions.has_users && isolation::confines(config);
+    let volumes = VolumePlan::of(&provisions.volumes, spec, hides_volumes)?;
+    let container = Container::of(command, config, &volumes)?;
+    // Steps that the job starts with srun would not have its mounts, so it gets no other paths than the node's.
+    let on_host = if hides_volumes { Delivery::Confined } else { Delivery::Unconfined };
+    let delivery = if container.is_some() { Delivery::Container } else { on_host };
     let batch = sbatch::batch_script(&spec.run);
     if batch.is_some() && spec.nodes > 1 && spec.on_lost_contact.grace.is_some() {
         return Err(format!(
@@ -208,6 +214,7 @@ pub fn prepare(
             view::wrap(spec, &helper.display().to_string(), false, argv, env);
             paths = StablePaths::plan(command, &guard.workdir, &files, provisions.no_stable_paths, true, env);
             job_cache::offer(env, cache);
+            volumes.give(delivery, env);
             if has_cache && !provisions.has_users {
                 job_cache::inherit_locations(env);
             }
@@ -235,6 +242,7 @@ pub fn prepare(
             isolation::confinement(command, config, provisions.has_users, own).filter(|_| !is_launcher);
         if let Some(confinement) = confinement.as_mut().filter(|_| provisions.has_users) {
             confinement.hidden.extend(provisions.cache.root.clone());
+            volumes.clone().confine(confinement);
         }
         confinement.map_or(Ok(()), |confinement| confinement.write(aside))
     };

@@ -15,7 +15,7 @@ use starling_machines::{MachinesBackend, MachinesConfig};
 use starling_model::config::{self, BackendKind, Config, ExtraConfig, S3Credentials};
 use starling_model::gpu;
 use starling_model::gpu_share::{self, SharingByModel};
-use starling_model::report::{Item, Liveness, View};
+use starling_model::report::{Item, Liveness, Terms, View};
 use starling_slurm::{self as slurm, SlurmBackend, SlurmConfig};
 use starling_supervisor::isolation::Policy;
 use starling_transport::Identity;
@@ -134,7 +134,7 @@ fn agent_settings(settings: &Settings) -> String {
         (settings.data.checkpoint_bytes, settings.data.checkpoint_files);
     data.cache_time = settings.data.cache_time;
     let mut extra = ExtraConfig::default();
-    extra.jobs = settings.extra().jobs;
+    (extra.jobs, extra.volumes) = (settings.extra().jobs, settings.extra().volumes);
     // It travels with each job, and an older agent would refuse the key.
     extra.jobs.pause_limit = starling_model::pause::LIMIT_DEFAULT;
     // Without the defaults, an older agent meets no key that it does not know unless the operator has set it.
@@ -177,6 +177,16 @@ fn machines(
         logs: settings.logs,
         attempts_kept: settings.attempts_kept,
     })?))
+}
+
+/// The operator's terms, with the volumes that the cluster offers.
+pub(crate) fn terms(settings: &Settings, backend: &dyn Backend) -> Terms {
+    let mut terms = Terms { volumes: backend.volumes(), ..settings.terms.clone() };
+    for (name, volume) in settings.extra().volumes {
+        terms.volume_tenants.extend(volume.tenants.0.is_some().then(|| (name.clone(), volume.tenants)));
+        terms.volumes.push(name);
+    }
+    terms
 }
 
 /// A backend's nodes as the cluster's report has them.

@@ -137,11 +137,12 @@ impl DataWork {
         images: Arc<Images>,
         core: CoreHandle,
         pinned: BTreeSet<TreeId>,
-        (options, lookup, secrets, addresses): (
+        (options, lookup, secrets, addresses, volumes): (
             DatasetOptions,
             Arc<DatasetLookup>,
             Arc<Secrets>,
             Arc<GroupAddresses>,
+            starling_model::config::Volumes,
         ),
         replicas: Arc<Replicas>,
         cancel: CancellationToken,
@@ -152,7 +153,8 @@ impl DataWork {
         let files = Arc::new(
             JobFiles::new(backend.clone(), trees, to_core, cancel.clone())
                 .with_secrets(secrets)
-                .with_addresses(addresses),
+                .with_addresses(addresses)
+                .with_volumes(volumes),
         );
         let fetches = Arc::new(Class::ALL.map(|_| Turns::new(FETCHES_AT_ONCE)));
         let this = Self {

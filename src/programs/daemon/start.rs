@@ -272,11 +272,10 @@ impl Startup<'_> {
             container_runtime: found.container_runtime.clone(),
             terms: Terms {
                 stores: settings.s3.iter().map(|store| store.scope.clone()).collect(),
-                volumes: backend.volumes(),
                 drivers,
                 gpu_sharing,
                 energy: energy.borrow().clone(),
-                ..settings.terms.clone()
+                ..backends::terms(settings, &**backend)
             },
             nodes_out: NodesOut::default(),
             slurm: None,
@@ -347,6 +346,7 @@ impl Startup<'_> {
             lookup.clone(),
             secrets.clone(),
             addresses.clone(),
+            settings.extra().volumes,
         );
         if store.boot() == 1 || opened.disk_note.is_some() {
             DataWork::keep_inherited_trees(data);

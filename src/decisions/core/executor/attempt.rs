@@ -91,10 +91,12 @@ pub(super) struct Attempt {
     pub(super) started_at: Option<WallTime>,
     /// The record says that it runs.
     pub(super) recorded: bool,
-    /// It runs in its own folder, and the record may not say so yet.
+    /// It ties its job to this cluster, and the record may not say so yet.
     pub(super) owes_tie: bool,
     /// It runs in the user's own folder.
     pub is_in_place: bool,
+    /// It can write to a volume that other clusters do not share.
+    pub(super) writes_volume: bool,
     pub(super) rebinding: bool,
     pub(super) busy: bool,
     pub(super) survivor: super::survivors::Survivor,
@@ -129,6 +131,7 @@ impl Attempt {
             recorded: false,
             owes_tie: false,
             is_in_place: false,
+            writes_volume: false,
             rebinding: false,
             busy: false,
             survivor: Default::default(),

@@ -1,4 +1,4 @@
-//! Records that a script runs in the user's own folder, so that its later attempts find what it leaves there.
+//! Records that a job runs in the user's own folder or with a volume, so that its later attempts find what it leaves there.
 
 use starling_model::extension::Amendment;
 use starling_protocol::api::AttemptKey;
@@ -7,9 +7,18 @@ use super::{Attempt, Context, Executor, OpResult, Purpose, Task};
 
 impl Executor {
     pub fn on_in_place(&mut self, cx: &mut Context, key: AttemptKey) {
-        if let Some(attempt) = self.attempts.get_mut(&key).filter(|attempt| !attempt.owes_tie) {
+        if let Some(attempt) = self.attempts.get_mut(&key).filter(|a| !a.owes_tie || !a.is_in_place) {
             (attempt.owes_tie, attempt.is_in_place) = (true, true);
             attempt.propose_tie(cx, key);
+        }
+    }
+
+    pub fn on_writes_volume(&mut self, cx: &mut Context, key: AttemptKey) {
+        if let Some(attempt) = self.attempts.get_mut(&key) {
+            attempt.writes_volume = true;
+            if !std::mem::replace(&mut attempt.owes_tie, true) {
+                attempt.propose_tie(cx, key);
+            }
         }
     }
 
@@ -24,11 +33,8 @@ impl Attempt {
     /// Until it succeeds, this precedes each write of the attempt's start or end.
     pub(super) fn propose_tie(&self, cx: &mut Context, key: AttemptKey) {
         if self.owes_tie {
-            cx.propose_in_order(
-                &self.row.birth,
-                Task::Amend(Amendment::TieToFolder(key.epoch)),
-                Purpose::Tie(key),
-            );
+            let tie = if self.is_in_place { Amendment::TieToFolder } else { Amendment::TieToVolume };
+            cx.propose_in_order(&self.row.birth, Task::Amend(tie(key.epoch)), Purpose::Tie(key));
         }
     }
 }

@@ -55,11 +55,16 @@ impl Executor {
         if record.moving.as_ref().is_none_or(|intent| intent.to == cx.cfg.name)
             || record.queued_successor().is_some()
         {
-            // A move that was called off has untied a script from its folder.
+            // A move that was called off has untied the job from its folder or its volumes.
             if self.attempts.get(&key).is_some_and(|a| a.is_in_place)
                 && starling_model::origin::needs_tie(&record.spec)
             {
                 self.on_in_place(cx, key);
+            } else if self.attempts.get(&key).is_some_and(|a| a.writes_volume)
+                && !starling_model::origin::is_tied(&record.spec)
+                && record.group_of.is_none()
+            {
+                self.on_writes_volume(cx, key);
             }
             return false;
         }

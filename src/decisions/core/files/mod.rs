@@ -264,6 +264,7 @@ impl Files {
             | DataEvent::NodeDisks(_)
             | DataEvent::NativeQueue(_)
             | DataEvent::RunsInPlace(_)
+            | DataEvent::WritesVolume(_)
             | DataEvent::AllocationErased(_) => return,
             DataEvent::Damaged(tree) => self.pins.damaged(tree),
             DataEvent::Repaired(tree) => self.pins.records(&tree),

@@ -113,7 +113,7 @@ impl Files {
                 );
             } else {
                 let what = format!(
-                    "the task runs only at a Kubernetes cluster that offers this volume, and fails unless that mounts it at {at}"
+                    "the task runs only at a cluster that offers this volume, and fails unless that mounts it at {at}"
                 );
                 said.tell(&shown, what);
                 self.volume_names.push(name);

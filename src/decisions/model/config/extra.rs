@@ -31,6 +31,8 @@ pub struct ExtraConfig {
     pub network: super::NetworkConfig,
     /// The `[services]` section.
     pub services: super::ServicesConfig,
+    /// The `[volumes.NAME]` sections.
+    pub volumes: super::Volumes,
 }
 
 /// What the cluster gives every job, whatever its backend.
@@ -88,6 +90,7 @@ impl ExtraConfig {
                 ("services", self.services.written()),
                 ("machines", self.machines.written()),
                 ("node_pools", super::write::some(&self.node_pools)),
+                ("volumes", super::write::some(&self.volumes)),
                 ("network", self.network.written()),
                 ("native_queue", self.native_queue.written())
             ])
@@ -100,6 +103,7 @@ impl ExtraConfig {
         self.native_queue.read(fields, m);
         self.network.read(fields, m);
         self.services.read(fields, m);
+        set(&mut self.volumes, fields.take("volumes", m).map(|f| super::volumes::read(f, m)));
         if let Some(mut t) = fields.take("jobs", m).and_then(|field| Fields::of(field, m)) {
             set(&mut self.jobs.stable_paths, t.take("stable_paths", m).and_then(|f| f.flag(m)));
             self.jobs.cache_path = t.take("cache_path", m).and_then(|f| path(f, m));

@@ -86,7 +86,7 @@ impl Default for IsolationConfig {
     }
 }
 
-fn allowed(field: Field, m: &mut Mistakes) -> Option<PathBuf> {
+pub(super) fn allowed(field: Field, m: &mut Mistakes) -> Option<PathBuf> {
     let want =
         "must be an absolute path other than /, without .., : or a comma; {tenant} may be its last component";
     field.read(m, want, |text| {

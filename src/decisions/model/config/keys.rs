@@ -69,6 +69,7 @@ settings! {
         native_queue(None::<NativeQueueConfig>): "table | | | how many jobs wait in Slurm's or Kubernetes' own queue",
         network(None::<NetworkConfig>): "table | | | how the links to other peers are carried",
         node_pools(None::<NodePool>): "tables | at most 32 pools, 4096 nodes | none | Kubernetes nodes that an autoscaler can add",
+        volumes(None::<Volume>): "[tables](#volumesname) | at most 32 | none | the folders of the site that jobs may ask for",
         node_cache: "table | | | where nodes keep datasets on their own disks",
         data: "table | | | how the files of jobs are stored and moved",
         bandwidth: "table | | | quotas on the files that travel between peers",
@@ -204,6 +205,14 @@ settings! {
         cpus(format!("{}m", c.cpus.0)): "cores | 0.001 to 10000 | required | the CPU of each node that is left for jobs",
         memory: "size | up to 1 PiB | required | the memory of each node that is left for jobs",
         disk: "size | up to 1 PiB | unknown | the allocatable ephemeral storage of each node",
+    }
+    VOLUMES "volumes.NAME" for c: Volume {
+        host_path: "absolute path | no link, `:` or comma; not inside another volume | required | the folder on every node; a last component `{tenant}` gives each tenant its own",
+        path: "absolute path | not `/` or `/starling*` | `host_path` | where jobs see the folder, if the cluster can mount it for them",
+        read_only: "true or false | | `false` | jobs may only read it",
+        tenants(c.tenants.0.clone().map(Vec::from_iter)): "name or list | 1 to 64 | all | the tenants that may use it",
+        shared: "true or false | | `false` | other clusters have the same file system under this name, so jobs that write to it may move",
+        marker: "file name | | none | a file directly in the folder, or beside the tenants' folders, without which the volume counts as not mounted",
     }
     NODE_CACHE "node_cache" for c: NodeCacheConfig {
         path: "absolute path | | none | a folder on every node's own disk that the peer's user may write; use it for nothing else",

@@ -31,7 +31,9 @@ pub(super) fn read(text: &str) -> Result<Config, Vec<ConfigMistake>> {
         economy(config, &mut fields, m);
         tables(config, &mut fields, m);
         // Only for their mistakes.
-        super::ExtraConfig::default().read(&mut fields, m);
+        let mut extra = super::ExtraConfig::default();
+        extra.read(&mut fields, m);
+        super::volumes::check_names(&extra.volumes, config, &fields, m);
         fields.finish(m, TOP, FAMILIAR);
     })
 }

@@ -348,7 +348,9 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
                 .as_ref()
                 == Ok(new))
         || (crate::origin::is_tied(&new.spec)
-            && old.amend(&Amendment::TieToFolder(new.epoch)).as_ref() == Ok(new))
+            && [Amendment::TieToFolder, Amendment::TieToVolume]
+                .iter()
+                .any(|tie| old.amend(&tie(new.epoch)).as_ref() == Ok(new)))
         || old.differs_in_outputs_only(new)
         || SmallLogs::all(new)
             .into_iter()

@@ -1,9 +1,11 @@
-//! Decides whether an sbatch script runs in its own folder, as it would under Slurm, or in a copy of its upload.
+//! Decides whether an sbatch script runs in its own folder, as it would under Slurm, or in a copy of its upload. It
+//! also tells the core of the attempts that leave files which only this cluster has.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use starling_data::Error;
+use starling_model::config::{Volume, Volumes};
 use starling_model::{JobSpec, origin, reserved};
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::DataEvent;
@@ -34,7 +36,7 @@ impl JobFiles {
                 && probe.is_dir()
                 && here.allows(&spec, &probe)
                 && (kept(&spec).is_empty() || here.user_folder(&spec).is_ok());
-            Ok((is_usable, origin::is_tied(&spec) || is_original(&probe, &spec)))
+            Ok((is_usable, origin::is_tied_to_folder(&spec) || is_original(&probe, &spec)))
         };
         let (is_usable, is_own) = blocking(look).await?;
         if !is_usable || is_own {
@@ -43,6 +45,18 @@ impl JobFiles {
         let manifest = self.trees.manifest(code.id, &start.code_from).await?;
         let _turn = self.checkouts.take(&start.spec.tenant).await;
         blocking(move || Ok(starling_data::holds_tree(&workdir, &manifest))).await
+    }
+
+    /// Names the cluster's volumes.
+    pub fn with_volumes(self, volumes: Volumes) -> Self {
+        Self { volumes, ..self }
+    }
+
+    /// Tells the core of an attempt whose volumes tie its job to this cluster.
+    pub(super) async fn report_volumes(&self, start: &StartCommand) {
+        if Volume::any_ties(&self.volumes, &start.spec) && !starling_protocol::allocation::is_queued(start) {
+            self.core.tell(DataEvent::WritesVolume(start.key)).await;
+        }
     }
 
     /// Tells the core of an attempt that gets no copy of a folder, if that ties its job to this cluster.

@@ -157,6 +157,7 @@ pub struct JobFiles {
     datasets: Arc<Datasets>,
     secrets: Option<Arc<dyn SecretSource>>,
     addresses: Option<Arc<dyn AddressSource>>,
+    volumes: starling_model::config::Volumes,
     /// It stages single ranks, whose guards and courier get everything else from the peer.
     is_agent: bool,
     checkouts: Turns,
@@ -204,6 +205,7 @@ impl JobFiles {
             left: Mutex::default(),
             secrets: None,
             addresses: None,
+            volumes: Default::default(),
             is_agent: false,
             checkouts: Turns::new(COPIES_AT_ONCE),
             outputs: Turns::new(COPIES_AT_ONCE),
@@ -220,10 +222,11 @@ impl JobFiles {
     /// Carries out one command. Commands must come one at a time; none of them waits for bulk work.
     pub async fn command(self: &Arc<Self>, command: BackendCommand) {
         lock(&self.tenants).hear(&command);
-        if let BackendCommand::Start(start) = &command
-            && start.spec.code().is_none()
-        {
-            self.report_in_place(start).await;
+        if let BackendCommand::Start(start) = &command {
+            if start.spec.code().is_none() {
+                self.report_in_place(start).await;
+            }
+            self.report_volumes(start).await;
         }
         match command {
             BackendCommand::Start(start)

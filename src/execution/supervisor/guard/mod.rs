@@ -36,6 +36,7 @@ pub(crate) mod signals;
 mod site_stops;
 mod transfer;
 pub(crate) mod visits;
+mod volumes;
 mod warnings;
 mod watchdog;
 
@@ -440,6 +441,7 @@ impl Guard {
         visits::write_guarded(&self.dir, Guarded { guard: own, cgroup })
             .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"))?;
         self.bring()?;
+        self.check_volumes()?;
         self.watch_containers()?;
         self.pick_ports()?;
         self.memory_alarm = Limits::set_up(&self.spec)?;

@@ -25,6 +25,7 @@ use super::super::cgroup::Cgroup;
 use super::super::files::{AttemptDir, GuardSpec};
 use super::{output_files, visits};
 use crate::isolation::stable_paths::StablePaths;
+use crate::isolation::volumes::VolumePlan;
 use crate::isolation::{Confinement, short_tmp, view};
 use crate::limits::Limits;
 use crate::{environment, node_cache};
@@ -211,7 +212,7 @@ fn try_become(
     let env = &mut spec.ranks.get_mut(index).ok_or("there is no such rank")?.env;
     let _cache = (!creates_files && !is_warning)
         .then(|| crate::job_cache::node::hold_in_pod(env, || count_as_started(tell).unwrap_or_default()));
-    let mut paths = StablePaths::take(env);
+    let (mut paths, volumes) = (StablePaths::take(env), VolumePlan::take(env)?);
     // The guard opens the output files by their paths, and Apptainer's warning command runs outside the container.
     if creates_files || is_warning && paths.is_in_container() {
         paths = StablePaths::default();
@@ -222,7 +223,8 @@ fn try_become(
         let may_mount = spec.ranks.get(index).is_some_and(view::needs_namespace);
         let env = &mut spec.ranks.get_mut(index).ok_or("there is no such rank")?.env;
         short_tmp::apply(dir.path(), env);
-        confinement.enter_holding(datasets.as_deref_mut().unwrap_or_default(), may_mount, &mut paths, env)?;
+        let locks = datasets.as_deref_mut().unwrap_or_default();
+        confinement.enter_holding(locks, may_mount, &mut paths, &volumes, env)?;
     }
     if let Some(rank) = spec.ranks.get_mut(index) {
         environment::resolve_kept_folder(&mut rank.env, &spec.workdir);

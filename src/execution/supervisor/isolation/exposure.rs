@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
-use starling_model::config::IsolationConfig;
+use starling_model::config::{IsolationConfig, Volumes};
 
 use super::host_paths::per_tenant;
 use super::{real, system_files};
@@ -27,6 +27,12 @@ pub fn by_settings<'a>(
         .find(|(_, path)| folder.starts_with(real(per_tenant(path).unwrap_or(path))))?;
     let is_hidden = config.hide.iter().any(|hidden| folder.starts_with(real(hidden)));
     (!is_hidden).then(|| format!("{key} opens {} to them", path.display()))
+}
+
+/// The same for the cluster's volumes.
+pub fn by_volumes(volumes: &Volumes, folder: &Path) -> Option<String> {
+    let (name, _) = volumes.iter().find(|(_, volume)| folder.starts_with(volume.root()))?;
+    Some(format!("it lies in the volume {name}"))
 }
 
 /// Why jobs that share the account may see a real path without any setting, if they may.

@@ -233,9 +233,16 @@ impl View {
         if mounts.writable.contains(&target) || mounts.read_only.contains(&target) {
             return Ok(());
         }
+        self.mask(mounts, &source, &target, is_podman);
+        if write { &mut mounts.writable } else { &mut mounts.read_only }.push(target);
+        Ok(())
+    }
+
+    /// Covers the hidden paths in a folder of the host that a container sees at `target`.
+    pub fn mask(&self, mounts: &mut ContainerMounts, source: &Path, target: &Path, is_podman: bool) {
         let is_outermost = |hidden: &&PathBuf| hidden.parent().is_none_or(|parent| !self.hides(parent));
-        for hidden in self.hidden.iter().filter(is_outermost).filter(|hidden| hidden.exists()) {
-            let Ok(below) = hidden.strip_prefix(&source) else { continue };
+        for hidden in self.hidden.iter().filter(is_outermost) {
+            let Some(below) = hidden.strip_prefix(source).ok().filter(|_| hidden.exists()) else { continue };
             let at = target.join(below).display().to_string();
             let option = match (hidden.is_dir(), is_podman) {
                 // Podman would fill the tmpfs with a copy of the folder.
@@ -247,8 +254,6 @@ impl View {
                 mounts.options.push(option);
             }
         }
-        if write { &mut mounts.writable } else { &mut mounts.read_only }.push(target);
-        Ok(())
     }
 }
 

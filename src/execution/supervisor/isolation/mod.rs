@@ -24,6 +24,7 @@ mod system_files;
 pub mod users;
 pub mod view;
 mod visibility;
+pub mod volumes;
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -41,6 +42,7 @@ use self::layers::Layers;
 pub use self::policy::{Isolation, OutputPermit, Policy};
 use self::stable_paths::StablePaths;
 use self::system_files::SystemView;
+use self::volumes::VolumePlan;
 use crate::environment::Env;
 use crate::files::{optional, read_json, write_json};
 
@@ -79,6 +81,9 @@ pub struct Confinement {
     /// The job's home if Landlock lets it create nothing in its user's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub linked_home: Option<PathBuf>,
+    /// Mount points that the job's root lacks, because covering a dead mount would hang. It needs namespaces.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<PathBuf>,
 }
 
 /// What keeps tenants apart: private temporary folders, private process and IPC namespaces, and either a user of the
@@ -130,6 +135,7 @@ impl Confinement {
             tenancy: None,
             best_effort: false,
             linked_home: None,
+            left_out: Vec::new(),
         }
     }
 
@@ -177,8 +183,10 @@ impl Confinement {
         locks: &mut [File],
         may_mount: bool,
         paths: &mut StablePaths,
+        volumes: &VolumePlan,
         env: &mut Env,
     ) -> Result<(), String> {
+        volumes.resolve(&mut self);
         if self.best_effort && !self.hidden.iter().any(|path| path.exists()) {
             return Ok(());
         }
@@ -190,7 +198,7 @@ impl Confinement {
         };
         let folders = locks.iter().map(open).collect::<io::Result<Vec<_>>>().map_err(failed)?;
         self.read_only.extend(folders.iter().cloned());
-        self.enter(may_mount, paths, env)?;
+        self.enter(may_mount, paths, volumes, env)?;
         let again = |(lock, folder): (&mut File, PathBuf)| -> io::Result<()> {
             let inside = File::open(folder)?;
             flock(&inside, FlockOperation::LockShared)?;
@@ -202,7 +210,13 @@ impl Confinement {
     }
 
     /// Confines this process for good. It must have one thread, and no open folder outside what the job may reach.
-    fn enter(mut self, may_mount: bool, paths: &mut StablePaths, env: &mut Env) -> Result<(), String> {
+    fn enter(
+        mut self,
+        may_mount: bool,
+        paths: &mut StablePaths,
+        volumes: &VolumePlan,
+        env: &mut Env,
+    ) -> Result<(), String> {
         if self.best_effort {
             let works = |method: &Method| {
                 let candidate = Self { method: *method, best_effort: false, ..self.clone() };
@@ -217,18 +231,24 @@ impl Confinement {
             self.method = method;
         }
         let home = self.open_linked_home(env);
-        self.try_enter(may_mount, paths)
+        self.try_enter(may_mount, paths, volumes)
             .map_err(|error| format!("the job could not be isolated: {error:#}"))?;
         home.iter().for_each(|home| home.refresh(Path::new("")));
         Ok(())
     }
 
-    fn try_enter(&self, may_mount: bool, paths: &mut StablePaths) -> anyhow::Result<()> {
+    fn try_enter(
+        &self,
+        may_mount: bool,
+        paths: &mut StablePaths,
+        volumes: &VolumePlan,
+    ) -> anyhow::Result<()> {
         let layers = Layers::of(self)?;
         processes::mark_confined()?;
         let in_domain = match self.method {
             Method::Namespaces => {
                 mounts::enter(self, layers, paths)?;
+                volumes.bind()?;
                 // No process in a Landlock domain can mount.
                 self.stays_root() && self.tenancy.is_none() && !may_mount && ruleset::forbid_tracing()
             }

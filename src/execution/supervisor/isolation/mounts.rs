@@ -70,6 +70,10 @@ pub fn enter(confinement: &Confinement, mut layers: Layers, paths: &mut StablePa
     }
     // A later mount of the host would arrive writable.
     enter_mount_namespace(layers.default == Access::Writable)?;
+    if !confinement.left_out.is_empty() {
+        let paths: Vec<&Path> = confinement.left_out.iter().map(PathBuf::as_path).collect();
+        private_root::enter_without(&paths, &|| Ok(()))?;
+    }
     if let (Some(system), Some(tenancy)) = (confinement.system(), &confinement.tenancy) {
         hide_the_rest(&mut layers, &system.links, &tenancy.tmp())?;
     }

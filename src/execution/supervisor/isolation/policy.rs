@@ -1,6 +1,7 @@
 //! The peer's side of isolation: finds what the machine offers, and decides each attempt's confinement.
 
 mod status;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -11,12 +12,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use starling_base::lock;
 use starling_model::JobSpec;
-use starling_model::config::{IsolationConfig, IsolationMethod, IsolationMode};
+use starling_model::config::{IsolationConfig, IsolationMethod, IsolationMode, Volumes};
 use starling_model::reserved::Environment;
 use starling_protocol::api::StartCommand;
 
 use super::host_paths::{ContainerMounts, HostPaths};
 use super::system_files::SystemFiles;
+use super::volumes::VolumePlan;
 use super::{Confinement, Method, Tenancy, User, probe, real, short_tmp, users};
 use crate::environment;
 use crate::executable::Executable;
@@ -64,6 +66,7 @@ pub struct Isolation {
     supervisor: Executable,
     paths: HostPaths,
     system: SystemFiles,
+    volumes: Volumes,
     has_users: AtomicBool,
     /// Without users, and with them.
     support: [Mutex<Option<Support>>; 2],
@@ -80,6 +83,7 @@ impl Isolation {
             supervisor: Executable::beside(binary),
             system: SystemFiles::new(paths.named()),
             paths,
+            volumes: Volumes::new(),
             has_users: AtomicBool::new(false),
             support: Default::default(),
         }
@@ -184,15 +188,16 @@ impl Isolation {
         users::account(&self.config, &self.state.join(users::HOMES), tenant, support.has_separate_users)
     }
 
-    /// Confines a job without an image, and adjusts its environment.
-    pub fn confine(
+    /// The part of [`Self::confine`] that does not depend on volumes.
+    fn confine_to_host(
         &self,
         start: &StartCommand,
         declared: &BTreeMap<String, PathBuf>,
         guard: &mut GuardSpec,
         folder: &Path,
+        volumes: &VolumePlan,
     ) -> Result<Option<Confinement>, String> {
-        if self.is_off() || start.spec.image.is_some() {
+        if self.is_off() {
             return Ok(None);
         }
         self.check_required()?;
@@ -201,7 +206,10 @@ impl Isolation {
         let Some(method) = support.method else { return Ok(None) };
         let tenant = tenant.filter(|_| support.keeps_tenants_apart);
         let (view, owned, binary) = (self.paths.view(tenant), self.own_folders(start), real(&self.binary));
-        if !owned.contains(&guard.workdir) && view.hides(&real(&guard.workdir)) {
+        if !owned.contains(&guard.workdir)
+            && !volumes.holds(&guard.workdir)
+            && view.hides(&real(&guard.workdir))
+        {
             return Err(format!(
                 "this cluster hides the working directory {} from jobs. Use another folder",
                 guard.workdir.display()
@@ -237,6 +245,7 @@ impl Isolation {
             tenancy: None,
             best_effort: false,
             linked_home: None,
+            left_out: Vec::new(),
         };
         let Some(tenant) = tenant else {
             self.replace_hidden_home(start, guard, &mut confinement)?;
@@ -277,7 +286,6 @@ impl Isolation {
             }
         }
         confinement.tenancy = Some(tenancy);
-        status::explain_hidden_paths(&confinement, &start.spec, guard)?;
         Ok(Some(confinement))
     }
 
@@ -310,8 +318,11 @@ impl Isolation {
             return Ok(wanted);
         }
         let tenant = self.checked_tenant(&start.spec)?;
-        let (view, owned) = (self.paths.view(tenant), self.own_folders(start));
-        start.spec.image.iter().try_for_each(|image| view.check_image(image))?;
+        let (view, owned) = (self.view_of(&start.spec), self.own_folders(start));
+        // A volume is no place for images, because other tenants may write to what this one reads.
+        for view in [&self.paths.view(tenant), &view] {
+            start.spec.image.iter().try_for_each(|image| view.check_image(image))?;
+        }
         let mut mounts = ContainerMounts::default();
         if let Some(tenant) = tenant {
             self.paths.create_folders(tenant, self.account(tenant, &self.support(true)?)?.user.as_ref());
@@ -345,7 +356,7 @@ impl Isolation {
 
     /// Whether a job can write to a folder of the host that it names.
     pub fn allows(&self, spec: &JobSpec, folder: &Path) -> bool {
-        self.is_off() || self.paths.view(self.tenant(spec)).allows(&real(folder), true)
+        self.is_off() || self.view_of(spec).allows(&real(folder), true)
     }
 
     /// Whether the peer may create a folder that a job names. With users, a link could redirect it at any time.
@@ -361,7 +372,7 @@ impl Isolation {
         let tenant = self.checked_tenant(spec)?;
         let account =
             tenant.filter(|_| spec.image.is_none()).map(|tenant| self.account(tenant, &self.support(true)?));
-        let (view, user) = (self.paths.view(tenant), account.transpose()?.and_then(|account| account.user));
+        let (view, user) = (self.view_of(spec), account.transpose()?.and_then(|account| account.user));
         Ok(Some(Box::new(move |real, meta| match &user {
             Some(user) => meta.uid() == user.uid && !view.hides(real),
             None => view.allows(real, false),

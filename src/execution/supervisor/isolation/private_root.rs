@@ -9,8 +9,10 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use rustix::fs::Mode;
+use rustix::process::umask;
 
-use super::mounts::{INERT, enter_any_mount_namespace, mount_new};
+use super::mounts::{INERT, enter_any_mount_namespace, mount_new, remount_read_only};
 
 const NONE: Option<&str> = None;
 /// The most entries of one folder above a destination. Each costs a mount.
@@ -39,6 +41,17 @@ pub(super) fn enter_in_memory(spare: &Path, destinations: &[&Path]) -> anyhow::R
     pivot(spare, || mirror(Path::new("/"), spare, destinations)).inspect_err(|_| {
         let _ = umount2(spare, MntFlags::MNT_DETACH);
     })
+}
+
+/// Enters a read-only root in memory that lacks these paths, and never touches them. `fill` may create them.
+pub(super) fn enter_without(paths: &[&Path], fill: &dyn Fn() -> std::io::Result<()>) -> anyhow::Result<()> {
+    let mask = umask(Mode::from_raw_mode(0o022));
+    // This folder always exists, and is not beside the way to any of the paths.
+    enter_in_memory(Path::new("/proc/sys"), paths)?;
+    fill()?;
+    umask(mask);
+    // Files that the job wrote there would fill the memory and then be lost.
+    Ok(remount_read_only(Path::new("/"), INERT)?)
 }
 
 fn pivot(root: &Path, fill: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {

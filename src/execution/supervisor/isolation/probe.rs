@@ -48,8 +48,9 @@ pub fn main(role: &str) -> ExitCode {
             spawn(Path::new("/proc/self/exe"), AS_RANK, &confinement).map_err(|error| error.to_string())?
         }),
         None if role.starts_with(PATHS) => StablePaths::trial(&role[PATHS.len()..]),
-        None => parse(role.trim_start_matches(AS_RANK))
-            .and_then(|confinement| confinement.enter(false, &mut StablePaths::default(), &mut Vec::new())),
+        None => parse(role.trim_start_matches(AS_RANK)).and_then(|confinement| {
+            confinement.enter(false, &mut StablePaths::default(), &Default::default(), &mut Vec::new())
+        }),
     };
     let said = io::stdout().write_all(outcome.err().as_deref().unwrap_or(CONFINED).as_bytes());
     if said.and_then(|()| io::stdout().flush()).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

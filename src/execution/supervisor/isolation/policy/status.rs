@@ -15,6 +15,7 @@ use super::{Isolation, Support};
 use crate::environment;
 use crate::files::{AttemptDir, GuardSpec};
 use crate::isolation::system_files::{self, SystemView};
+use crate::isolation::volumes::VolumePlan;
 use crate::isolation::{Confinement, Method, exposure, real, ruleset, stable_paths};
 use crate::scripts::Scripts;
 
@@ -179,7 +180,9 @@ impl Isolation {
             let jobs = jobs_of_the_account(running, sees).filter(|_| is_own)?;
             Some(format!("these jobs keep the access with which they started: {jobs}"))
         };
-        let by_rule = exposure::by_settings(&self.config, declared.values(), folder).or_else(by_place);
+        let by_rule = exposure::by_settings(&self.config, declared.values(), folder)
+            .or_else(|| exposure::by_volumes(&self.volumes, folder))
+            .or_else(by_place);
         by_rule.filter(|_| !is_secret).or_else(by_attempts)
     }
 
@@ -217,12 +220,13 @@ impl Isolation {
 pub fn explain_hidden_paths(
     confinement: &Confinement,
     spec: &JobSpec,
+    volumes: &VolumePlan,
     guard: &mut GuardSpec,
 ) -> Result<(), String> {
     if confinement.system().is_none() {
         return Ok(());
     }
-    if confinement.obstacle(&guard.workdir).is_some() {
+    if !volumes.holds(&guard.workdir) && confinement.obstacle(&guard.workdir).is_some() {
         return Err(format!(
             "this cluster hides the working directory {} from jobs. Upload the folder, or ask the operator to add it \
              to isolation.paths",
@@ -238,7 +242,9 @@ pub fn explain_hidden_paths(
         spec.env.iter().filter(|(name, _)| !name.starts_with("STARLING_") && !name.starts_with("SLURM_"));
     let texts: Vec<String> = command.iter().chain(variables.map(|(_, value)| value)).cloned().collect();
     let scripts = Scripts::of(&texts, &guard.workdir);
-    let is_own = |path: &&Path| spec.requirements.mounts.iter().any(|mount| path.starts_with(&mount.at));
+    let is_own = |path: &&Path| {
+        volumes.holds(path) || spec.requirements.mounts.iter().any(|mount| path.starts_with(&mount.at))
+    };
     let mut folders: Vec<PathBuf> = Vec::new();
     for path in scripts.absolute_paths().filter(|path| !is_own(path) && !path.starts_with(stable_paths::TOP))
     {
