@@ -52,9 +52,14 @@ impl Servers {
 
     /// Adds a machine, and waits until jobs can have it.
     pub fn add(&mut self) {
+        self.add_with(&[]);
+    }
+
+    /// The same with further flags for its agent.
+    pub fn add_with(&mut self, flags: &[&str]) {
         let (name, peer) = (format!("m{}", self.agents.len()), &self.peer.state);
         let mut agent = Process::at(self.folder.path().join(&name));
-        launch(&mut agent, &["--name", &name, "--join", &token(peer, &[])]);
+        launch(&mut agent, &[&["--name", &name, "--join", &token(peer, &[])], flags].concat());
         self.agents.push(agent);
         node_is(peer, &name, "ready");
         until("the cluster's report has it", || {

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::cluster::kubectl;
 use super::ground::Ground;
-use super::harness::{cli, ended, in_state, submit, succeeded, until};
+use super::harness::{cli, ended, in_state, submit, succeeded, try_submit, until};
 use super::peers::Peer;
 
 /// The first two nodes share a rack.
@@ -56,6 +56,25 @@ pub fn gangs_keep_to_one_rack_and_groups_find_each_other() {
     assert!(["node1 node2", "node2 node1"].contains(&nodes.trim()), "{nodes}");
     let preferred = of_pods("spec.affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution");
     assert!(preferred.contains("\"r1\"") && !preferred.contains("\"r2\""), "{preferred}");
+    cli(loc, &["cancel", &id]).ok();
+    ended(loc, &id);
+
+    let gang = |nodes: u32, placement: &str| {
+        format!(
+            "run: exec sleep 600\nnodes: {nodes}\nresources: {{gpus: 4, gpu: H100}}\nplacement: {{{placement}}}\n"
+        )
+    };
+    let (_, error) = try_submit(loc, &gang(3, "within: rack"), None).expect_err("no rack has three nodes");
+    assert!(format!("{error:?}").contains("its largest rack holds 2 of them"), "{error:?}");
+    until("the first gang's pods are gone", || {
+        Some(of_pods("spec.nodeName")).filter(|nodes| !nodes.trim().is_empty()).map_or(Ok(()), Err)
+    });
+    let id = submit(loc, &gang(2, "block: 2"));
+    in_state(loc, &id, &["running"]);
+    let nodes = of_pods("spec.nodeName");
+    assert!(["node1 node2", "node2 node1"].contains(&nodes.trim()), "{nodes}");
+    let required = of_pods("spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution");
+    assert!(required.contains("\"r1\""), "{required}");
     cli(loc, &["cancel", &id]).ok();
     ended(loc, &id);
 

@@ -104,6 +104,8 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     services::a_service_is_updated_under_load_and_outlives_its_peer,
     nodes::jobs_leave_cordoned_nodes_and_a_failing_node_is_cordoned,
     topology::gangs_keep_to_one_switch_and_groups_find_each_other,
+    topology::required_racks_hold_and_ranks_follow_them,
+    topology::a_queued_gang_changes_to_the_rack_that_comes_free: Long,
     checkpoints::progress_follows_a_job_to_and_from_slurm,
     checkpoints::the_nodes_of_a_gang_save_together,
     mesh::partitions_and_features_are_told_and_decide_where,

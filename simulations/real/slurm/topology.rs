@@ -69,3 +69,92 @@ pub fn gangs_keep_to_one_switch_and_groups_find_each_other(ground: &mut Ground) 
     assert_eq!(logs("learner").matches(&format!("{addresses} tree-n1\n")).count(), 2, "{}", logs("learner"));
     assert_eq!(logs("actor").trim(), format!("{addresses} 127.0.0.1"));
 }
+
+pub fn required_racks_hold_and_ranks_follow_them(ground: &mut Ground) {
+    required_racks(ground, false);
+}
+
+pub fn a_queued_gang_changes_to_the_rack_that_comes_free(ground: &mut Ground) {
+    required_racks(ground, true);
+}
+
+/// The racks alternate, so that Slurm's own order of nodes would part every block. Unless the waiting gang `is_queued`,
+/// it is submitted before the peer has seen the other user's jobs, and so is usually placed at once.
+fn required_racks(ground: &mut Ground, is_queued: bool) {
+    let folder = ground.folder(if is_queued { "racks-queued" } else { "racks" });
+    std::fs::create_dir(folder.join("racks")).expect("a folder");
+    let version = std::process::Command::new("slurmctld").arg("-V").output().expect("slurmctld runs").stdout;
+    let has_segments = String::from_utf8_lossy(&version).split_whitespace().nth(1) >= Some("24.11");
+    let (plugin, topology) = match has_segments {
+        true => ("block", "BlockName=a Nodes=racks-n[1,3]\nBlockName=b Nodes=racks-n[2,4]\nBlockSizes=2\n"),
+        false => (
+            "tree",
+            "SwitchName=a Nodes=racks-n[1,3]\nSwitchName=b Nodes=racks-n[2,4]\nSwitchName=top Switches=a,b\n",
+        ),
+    };
+    std::fs::write(folder.join("racks/topology.conf"), topology).expect("written");
+    let cluster =
+        Cluster::start(&folder, &ground.munge, "racks", 4, &format!("TopologyPlugin=topology/{plugin}"));
+    let peer = Peer::start(&folder, "racks", &slurm(&cluster.conf(), ""), None);
+    let state = &peer.state;
+    let gang = |nodes: u32, placement: &str| {
+        let run = "echo $RANK $SLURM_PROCID $SLURMD_NODENAME $MASTER_ADDR";
+        format!("run: {run}\nnodes: {nodes}\nresources: {{gpus: 1}}\nplacement: {{{placement}}}\n")
+    };
+    let (_, error) = try_submit(state, &gang(3, "within: rack"), None).expect_err("no rack has three nodes");
+    assert!(format!("{error:?}").contains("its largest rack holds 2 of them"), "{error:?}");
+
+    let id = submit(state, &gang(4, "block: 2"));
+    succeeded(state, &id);
+    for (rank, node) in [1, 3, 2, 4].into_iter().enumerate() {
+        let log = cli(state, &["logs", &id, "--rank", &rank.to_string()]).ok().out;
+        assert!(log.contains(&format!("{rank} {rank} racks-n{node} racks-n1")), "{log}");
+    }
+
+    // Somebody else has one node of each rack. The gang waits in Slurm's queue, and takes whichever rack comes free.
+    let hold = |node: u32| {
+        let nodes = format!("--nodelist=racks-n{node}");
+        let options = ["--parsable", &nodes, "--gres=gpu:4", "--output=/dev/null", "--wrap=sleep 600"];
+        let id = cluster.text("sbatch", &options);
+        until("somebody else holds the node", || {
+            let shown = cluster.text("scontrol", &["show", "job", &id]);
+            if shown.contains("JobState=RUNNING") { Ok(()) } else { Err(shown) }
+        });
+        id
+    };
+    let others = [1, 2].map(hold);
+    until("the peer knows of them", || {
+        let report = peer.cluster("racks")?;
+        if !is_queued || report["gpus"]["H100"]["free"] == 8 { Ok(()) } else { Err(report.to_string()) }
+    });
+    let queued = |id: &str| {
+        let native = until("Slurm has the gang", || cluster.native(id).ok_or_else(|| "not yet".to_owned()));
+        (cluster.text("scontrol", &["show", "job", &native]), native)
+    };
+    let id = submit(state, &gang(2, "within: rack"));
+    let (shown, _) = queued(&id);
+    assert!(shown.contains("JobState=PENDING"), "{shown}");
+    let is_in_first = shown.contains("ExcNodeList=racks-n[2,4]");
+    assert!(has_segments || is_in_first || shown.contains("ExcNodeList=racks-n[1,3]"), "{shown}");
+    let (mine, other) = if is_in_first { (0, 1) } else { (1, 0) };
+    cluster.run("scancel", &[&others[other]]);
+    let nodes = ["racks-n[1,3]", "racks-n[2,4]"][other];
+    let attempts = of_attempts(&succeeded(state, &id), "nodes");
+    assert!(attempts.last() == Some(&json!(nodes)) && (!is_queued || attempts.len() == 1), "{attempts:?}");
+
+    // An administrator lifts the exclusion, and Slurm starts the gang in two racks.
+    if !has_segments {
+        let again = hold(other as u32 + 1);
+        let id = submit(state, &gang(2, "within: rack"));
+        let (_, native) = queued(&id);
+        cluster.text("scontrol", &["update", &format!("JobId={native}"), "ExcNodeList="]);
+        until("it is not run there", || {
+            let shown = cluster.text("scontrol", &["show", "job", &native]);
+            if shown.contains("JobState=FAILED") { Ok(()) } else { Err(shown) }
+        });
+        assert!(!cli(state, &["logs", &id]).out.contains("0 0 racks-n"));
+        cli(state, &["cancel", &id]);
+        cluster.run("scancel", &[&again]);
+    }
+    cluster.run("scancel", &[&others[mine]]);
+}

@@ -54,6 +54,7 @@ mod planning;
 mod podman;
 mod preempt;
 mod proxied;
+mod racks;
 mod ray;
 mod reference;
 mod reflinks;

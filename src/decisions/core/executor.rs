@@ -26,6 +26,7 @@ mod prestaging;
 mod queries;
 mod queue;
 mod quota;
+mod racks;
 mod rebind;
 mod relocation;
 mod requests;

@@ -175,6 +175,9 @@ impl Peer {
             }
             Input::Data(DataEvent::FolderSizes(sizes)) => self.on_folder_sizes(&sizes),
             Input::Data(DataEvent::NodeDisks(disks)) => self.on_node_disks(disks),
+            Input::Data(DataEvent::Racks(racks)) => {
+                self.with_executor(|exec, cx, gates| exec.on_racks(cx, gates, &racks))
+            }
             Input::Data(DataEvent::NativeQueue(queue)) => self.parts.executor.on_native_queue(queue),
             Input::Data(DataEvent::WritesVolume(key)) => {
                 self.with(|parts, cx| parts.executor.on_writes_volume(cx, key))

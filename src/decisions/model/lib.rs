@@ -56,6 +56,7 @@ pub mod partitions;
 pub mod pause;
 pub mod pod;
 pub mod policy;
+pub mod racks;
 pub mod record;
 pub mod recovery;
 pub mod regions;

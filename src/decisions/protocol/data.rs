@@ -177,6 +177,8 @@ pub enum DataEvent {
     FolderSizes(Box<crate::disks::FolderSizes>),
     /// What the nodes with disks of their own have and lack. It replaces what was said before.
     NodeDisks(Vec<crate::disks::NodeDisk>),
+    /// Which rack each node is in. It replaces what was said before.
+    Racks(Box<starling_model::racks::Racks>),
     /// A pinned tree that was here is missing or corrupt.
     Damaged(TreeId),
     /// A damaged tree is whole again, perhaps because a user has uploaded it.

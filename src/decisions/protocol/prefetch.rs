@@ -33,6 +33,9 @@ pub struct Needs {
     /// The declared datasets that its nodes must have.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub declared: Vec<String>,
+    /// How many consecutive ranks must share a rack. Only clusters that have the feature are asked for such a job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub block: Option<u32>,
 }
 
 impl Needs {
@@ -53,7 +56,7 @@ impl Needs {
         (needs != Self::default()).then(|| Box::new(needs))
     }
 
-    /// Adds the data that nobody waits for, but that limits the choice of nodes.
+    /// Adds what nobody waits for, but what limits the choice of nodes.
     pub fn with_unawaited(mut needs: Option<Box<Self>>, spec: &JobSpec) -> Option<Box<Self>> {
         let stored = spec.datasets();
         for dataset in stored.iter().filter(|dataset| spec.stage_of(dataset) == StageMode::Stream) {
@@ -63,6 +66,9 @@ impl Needs {
             if stored.iter().all(|dataset| dataset.entry != *name) {
                 needs.get_or_insert_default().declared.push(name.clone());
             }
+        }
+        if let Some(block) = starling_model::racks::block_of(spec) {
+            needs.get_or_insert_default().block = Some(block);
         }
         needs
     }

@@ -17,8 +17,8 @@ use starling_model::gpu_share::{self, GpuShare, SharingByModel};
 use starling_model::report::NodeCapacity;
 use starling_model::{Resources, gpu};
 
-pub use self::exclusions::excluding;
-pub(crate) use self::exclusions::{is_excluded, models_of};
+pub(crate) use self::exclusions::is_excluded;
+pub use self::exclusions::{block_of, excluding, in_blocks, models_of};
 pub use self::restrictions::Admits;
 use super::schedule::nodes::{Choice, fit};
 
@@ -156,6 +156,7 @@ pub struct Books {
     degraded: BTreeSet<u32>,
     /// The idle GPUs of each node that the cluster's own scheduler does not use.
     unavailable: Vec<(u32, u32)>,
+    pub(crate) racks: std::sync::Arc<super::schedule::racks::RackTable>,
 }
 
 /// The GPUs of one model, in thousandths.
@@ -198,6 +199,7 @@ impl Books {
     pub fn renewed(&self, groups: &[NodeCapacity]) -> Self {
         let (sharing, repeats) = (self.sharing.clone(), self.repeats.clone());
         let mut books = Self { sharing, repeats, ..Self::with_pools(groups, self.pools.clone()) };
+        books.racks = self.racks.clone();
         for node in books.repeats.iter().filter_map(|at| books.nodes.get(*at as usize)) {
             books.totals.cpus = books.totals.cpus.saturating_sub(node.cpus);
             books.totals.memory = books.totals.memory.saturating_sub(node.memory);

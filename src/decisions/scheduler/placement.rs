@@ -12,6 +12,7 @@ pub mod estimate;
 mod filter;
 pub mod groups;
 mod index;
+pub(crate) mod racks;
 mod reason;
 mod reason_text;
 mod requirements;

@@ -256,6 +256,12 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
+    /// Which rack each node is in, if its nodes can have racks. Asked after `discover`, and after each `Nodes` event.
+    #[doc(hidden)]
+    fn racks(&self) -> Option<starling_model::racks::Racks> {
+        None
+    }
+
     /// With a remote workspace: a version of a dataset that the attempt reads is whole in the peer's store.
     async fn dataset_arrived(&self, _key: AttemptKey, _dataset: &DatasetUse, _tree: Hold) {}
 

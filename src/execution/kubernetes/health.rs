@@ -104,6 +104,7 @@ impl Keeper {
         map.left_out
             .extend(without_gpus.into_iter().map(|name| (name.clone(), "its GPUs are not on offer".into())));
         map.set_degraded(&restrictions.degraded);
+        self.config.topology_label.iter().for_each(|label| map.set_racks(&nodes, label));
         lock(&self.health).statuses = nodes.iter().map(|node| status(node, rules, &restrictions)).collect();
         let reclaimed = nodes.iter().map(|node| &node.metadata).filter(|node| {
             node.deletion_timestamp.is_some()

@@ -761,7 +761,11 @@ impl Keeper {
 
     /// Whether a gang would find room now.
     pub(super) fn fits<'a>(&self, kept: &Kept, loads: impl Iterator<Item = &'a Load>) -> bool {
-        lock(&self.map).fits_on(&kept.models, loads, kept.parts, (kept.gpus, kept.cpus, kept.memory))
+        let (map, needs) = (lock(&self.map), (kept.gpus, kept.cpus, kept.memory));
+        match &kept.rack {
+            Some(rack) => map.fits_in(rack, &kept.models, loads, kept.parts, needs),
+            None => map.fits_on(&kept.models, loads, kept.parts, needs),
+        }
     }
 }
 

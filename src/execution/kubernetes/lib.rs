@@ -294,6 +294,10 @@ impl Backend for KubernetesBackend {
         }
     }
 
+    fn racks(&self) -> Option<starling_model::racks::Racks> {
+        Some(starling_base::lock(&self.keeper.map).racks())
+    }
+
     fn pod_terms(&self) -> Option<PodTerms> {
         Some(self.keeper.pod_terms())
     }

@@ -90,6 +90,9 @@ pub struct Kept {
     /// Whether its pods work in step, and so should share a rack.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub together: bool,
+    /// The rack that its pods must be in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rack: Option<String>,
     /// The request of each pod's ResourceClaim, if its GPUs come through DRA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<Value>,
@@ -212,6 +215,8 @@ pub fn prepare(
     if request.ssh {
         files.extend(super::ssh::files()?);
     }
+    let mut job = whole.job(argv.as_deref());
+    let rack = super::racks::require(&mut job, command, config, map, &whole.needs.models)?;
     let kept = Kept {
         parts: spec.nodes,
         grace: starling_model::pause::grace_of_nodes(spec),
@@ -223,7 +228,8 @@ pub fn prepare(
         gpus: spec.resources.gpus,
         cpus: spec.resources.cpus,
         memory: spec.resources.memory,
-        job: whole.job(argv.as_deref()),
+        job,
+        rack,
         files,
         group: whole.group(),
         transfers: transfers.clone(),

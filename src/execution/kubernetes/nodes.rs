@@ -8,6 +8,7 @@ mod architectures;
 mod availability;
 mod limits;
 mod pools;
+mod racks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,6 +63,8 @@ pub struct NodeMap {
     unavailable: BTreeSet<String>,
     /// The slots that take no `sync` gangs.
     degraded: Vec<u32>,
+    /// The rack of each node that has the topology label.
+    racks: BTreeMap<String, String>,
 }
 
 /// A node as the core sees it.

@@ -2,11 +2,16 @@
 //!
 //! Pods that prefer each other follow the first one, but the scheduler places that without regard to the rest. So they also
 //! prefer a rack that has room for all of them. Neither is required, so a gang that fits in no rack still runs.
+//!
+//! A gang that must stay together is instead tied to one rack by a required node affinity, which every scheduler obeys.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use starling_protocol::api::StartCommand;
 
+use super::KubernetesConfig;
+use super::nodes::NodeMap;
 use super::objects::Node;
 
 pub(super) const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
@@ -30,6 +35,29 @@ pub(super) fn tightest<'a>(
     }
     let fitting = racks.into_iter().filter(|(_, room)| *room >= u64::from(count));
     fitting.min_by_key(|(_, room)| *room).map(|(rack, _)| rack.clone())
+}
+
+/// Ties the pods of a Job to one rack if they must share it, and returns that rack. They may get GPUs of these `models`.
+pub(super) fn require(
+    job: &mut Value,
+    command: &StartCommand,
+    config: &KubernetesConfig,
+    map: &NodeMap,
+    models: &[String],
+) -> Result<Option<String>, String> {
+    let (spec, wish) = (&command.spec, &command.spec.resources);
+    if starling_model::racks::block_of(spec).is_none() {
+        return Ok(None);
+    }
+    let granted: Vec<u32> = command.shares.iter().map(|share| share.node).collect();
+    let needs = (wish.gpus, wish.cpus, wish.memory);
+    let rack = map.rack_for(models, needs, spec.nodes, &granted, command.key.job.number());
+    let (label, rack) = config.topology_label.as_ref().zip(rack).ok_or_else(|| {
+        format!("no rack here holds its {} pods; kubernetes.topology_label names the racks", spec.nodes)
+    })?;
+    let terms = json!([{ "matchExpressions": [{ "key": label, "operator": "In", "values": [rack] }] }]);
+    super::job_pod::require_nodes(&mut job["spec"]["template"]["spec"], &terms);
+    Ok(Some(rack.clone()))
 }
 
 /// Adds both preferences to a pod template, beside the operator's own.

@@ -231,7 +231,9 @@ impl Watch {
         let restrictions = starling_base::lock(&self.keeper.health).restrictions.clone();
         super::health::avoid(&mut wanted, &restrictions.avoided(kept.together));
         let template = &mut wanted["spec"]["template"];
-        if let Some(label) = self.keeper.config.topology_label.as_ref().filter(|_| kept.together) {
+        if let Some(label) =
+            self.keeper.config.topology_label.as_ref().filter(|_| kept.together && kept.rack.is_none())
+        {
             let (map, needs) = (self.keeper.map(), (kept.gpus, kept.cpus, kept.memory));
             let room =
                 map.room(&kept.models, self.pods.read().values().map(|(load, _)| load), kept.parts, needs);
@@ -347,7 +349,8 @@ impl Watch {
                     if self.fresh() {
                         answered = clock::now();
                         let (state, news) = self.state();
-                        if nodes.replace((news.clone(), self.keeper.pod_terms())) != nodes {
+                        let racks = starling_base::lock(&self.keeper.map).racks();
+                        if nodes.replace((news.clone(), self.keeper.pod_terms(), racks)) != nodes {
                             self.keeper.out.say(BackendEvent::Nodes(Box::new(news)));
                         }
                         Some(state)

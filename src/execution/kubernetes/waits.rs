@@ -190,7 +190,8 @@ pub(super) fn no_room(live: &Live) -> Option<String> {
         return Some("waiting for its queue to admit it".into());
     }
     if !live.kept.queued && !live.released && live.kept.parts > 1 && live.uid.is_some() {
-        return Some("suspended until the gang fits".into());
+        let rack = live.kept.rack.as_ref().map(|rack| format!(" in rack {rack}"));
+        return Some(format!("suspended until the gang fits{}", rack.unwrap_or_default()));
     }
     // Kubernetes calls Starling's own cordons a node affinity.
     let cordons = live.avoided().map(|nodes| format!("kept off {nodes:.80} by a cordon; "));

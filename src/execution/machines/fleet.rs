@@ -210,6 +210,7 @@ impl Fleet {
     pub fn set_hardware(&mut self, id: &MachineId, hardware: &Hardware) -> Result<(), String> {
         let node = &hardware.capacity;
         let is_plausible = node.count == 1
+            && hardware.rack.as_deref().is_none_or(starling_model::input::words::place)
             && node.gpus <= GPUS_PER_NODE_MAX
             && node.cpus.0 <= 10_000_000
             && node.memory.max(node.gpu_memory) <= Bytes(1 << 50)

@@ -215,6 +215,7 @@ impl Keeper {
     fn describe(&self, state: &KeeperState, start: &StartCommand) -> Result<StoredAttempt, String> {
         let places: Vec<Place> =
             start.shares.iter().map(|share| state.nodes.place(share)).collect::<Result<_, _>>()?;
+        super::racks::check(&state.nodes.fleet, &places, &start.spec)?;
         let first =
             super::addresses::of_first(&state.nodes.fleet, &places, &start.spec, self.config.listen.ip())
                 .ok_or("it was given no node")?;

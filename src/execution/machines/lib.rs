@@ -18,6 +18,7 @@ mod nodes;
 pub(crate) mod power;
 mod prefetch;
 pub(crate) mod protocol;
+mod racks;
 pub(crate) mod registry_login;
 mod session;
 pub(crate) mod stand_in;
@@ -265,6 +266,10 @@ impl Backend for MachinesBackend {
 
     fn container_runtime(&self) -> Option<watch::Receiver<Option<String>>> {
         Some(lock(&self.keeper.state).nodes.container_runtime.subscribe())
+    }
+
+    fn racks(&self) -> Option<starling_model::racks::Racks> {
+        Some(racks::of(&lock(&self.keeper.state).nodes.fleet))
     }
 
     fn agent_disks(&self) -> Option<&dyn AgentDisks> {

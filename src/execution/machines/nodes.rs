@@ -57,6 +57,7 @@ pub struct Nodes {
     pub container_runtime: watch::Sender<Option<String>>,
     /// What the core knows.
     told: (Vec<NodeCapacity>, Vec<BackendEvent>),
+    told_racks: starling_model::racks::Racks,
 }
 
 impl Nodes {
@@ -74,6 +75,7 @@ impl Nodes {
             disks: Default::default(),
             container_runtime: watch::Sender::new(common_runtime(&fleet)),
             told: (fleet.nodes(), Vec::new()),
+            told_racks: super::racks::of(&fleet),
             fleet,
         })
     }
@@ -314,6 +316,10 @@ impl Nodes {
                 ClusterState { gpu_sharing: gpu_share::local(&nodes), nodes: nodes.clone(), closed, ..state };
             out.say(BackendEvent::Cluster(Box::new(state)));
             self.told.1.clear();
+        }
+        if std::mem::replace(&mut self.told_racks, super::racks::of(&self.fleet)) != self.told_racks {
+            // The peer asks for the racks after this event.
+            self.told.1.retain(|event| !matches!(event, BackendEvent::Nodes(_)));
         }
         events.iter().filter(|event| !self.told.1.contains(event)).for_each(|event| out.say(event.clone()));
         self.told = (nodes, events);

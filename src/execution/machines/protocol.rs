@@ -171,6 +171,8 @@ pub enum Fetch {
 pub struct Hardware {
     pub capacity: NodeCapacity,
     pub topology: Topology,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rack: Option<String>,
     /// The declared datasets that it has. None if its agent has not said so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datasets: Option<Vec<Item>>,

@@ -253,6 +253,7 @@ impl Driver for Commands {
         if let Some(cluster) = &site.limited_as {
             site.limits = super::limits::read(self, cluster, site.accounts.user.as_deref()).await;
         }
+        site.topology = super::racks::read(self, &config).await;
         if let Some(names) = reservation {
             let all = self.text("scontrol", &["--oneliner", "show", "reservation"]).await?;
             site.reservation = Some(Reservation::of_scontrol(&all, names));

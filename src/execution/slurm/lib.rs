@@ -37,6 +37,7 @@ pub mod parse;
 mod partition_limits;
 mod poll;
 mod prepare;
+mod racks;
 mod refusals;
 mod request;
 pub mod rest;
@@ -311,6 +312,10 @@ impl Backend for SlurmBackend {
 
     fn partition_labels(&self) -> std::collections::BTreeMap<String, String> {
         self.keeper.map().labels
+    }
+
+    fn racks(&self) -> Option<starling_model::racks::Racks> {
+        Some(racks::of(&self.keeper.map()))
     }
 
     fn job_user(&self, spec: &starling_model::JobSpec) -> Option<u32> {

@@ -91,7 +91,7 @@ impl Watch {
         let (mut failures, mut round) = (0_u32, 0_u32);
         let (mut answered, mut long_list_pause) = (clock::now(), Span::ZERO);
         let mut said: Option<ClusterState> = None;
-        let mut news: Option<(NodesNews, _)> = None;
+        let mut news: Option<(NodesNews, _, _)> = None;
         let mut queue = Waiting::default();
         let (mut no_jobs, mut no_nodes) = (Doubt::default(), Doubt::default());
         let mut quiet_lists = 0_u32;
@@ -118,7 +118,7 @@ impl Watch {
                     // After an outage, the next round looks at everything.
                     round = if failures > 0 { 0 } else { round.wrapping_add(1) };
                     (failures, answered) = (0, clock::now() + long_list_pause);
-                    let now = (map.news(), map.labels.clone());
+                    let now = (map.news(), map.labels.clone(), racks::of(&map));
                     if news.as_ref() != Some(&now) {
                         news = Some(now.clone());
                         self.keeper.out.say(BackendEvent::Nodes(Box::new(now.0)));

@@ -30,7 +30,7 @@ use super::driver::Submission;
 use super::nodes::NodeMap;
 use super::request::Extent;
 use super::users::{self, UnixUser};
-use super::{SlurmConfig, access, batch_script, isolation, request};
+use super::{SlurmConfig, access, batch_script, isolation, racks, request};
 
 /// How long a guard waits for its peer's first answer.
 const FIRST_ANSWER: Span = Span::secs(60);
@@ -164,7 +164,7 @@ pub fn prepare(
     let variables = provisions.variables(spec, false);
     let whole = Whole { command, config, variables, secret: &secret, kill_wait, as_user: user.is_some() };
 
-    let argv = if parts == 0 { program.clone() } else { launcher(config, path, parts) };
+    let argv = if parts == 0 { program.clone() } else { launcher(config, path, parts, &racks::layout(spec)) };
     let mut first = whole.guard(argv, path, "");
     // A batch script is one program, on however many nodes. A gang's first guard only runs srun.
     first.ranks.iter_mut().for_each(|rank| set_checkpoint_ranks(&mut rank.env, u32::from(parts == 0)));
@@ -196,7 +196,7 @@ pub fn prepare(
         mark: HEXLOWER.encode(&rand::random::<[u8; 4]>()),
         options: requests.remove(0),
         fallbacks: requests,
-        script: script(command.key, config, path, user),
+        script: script(command.key, config, path, user, &racks::check(spec, map, config)),
         user: user.cloned(),
         port: starling_model::replica::fixed_port(spec),
         leader: spec.options().leader_rank.filter(|rank| *rank < parts),
@@ -346,10 +346,10 @@ fn quoted(path: &Path) -> String {
 }
 
 /// Runs one guard on every node. `$0` and `$1` are the guard and the attempt's folder.
-fn launcher(config: &SlurmConfig, dir: &Path, parts: u32) -> Vec<String> {
+fn launcher(config: &SlurmConfig, dir: &Path, parts: u32, layout: &str) -> Vec<String> {
     let node = "exec \"$0\" guard \"$1/node-$SLURM_PROCID\"";
     let text = format!(
-        "exec srun --nodes={parts} --ntasks={parts} --ntasks-per-node=1 \
+        "exec srun {layout} --ntasks={parts} --ntasks-per-node=1 \
          --cpus-per-task=\"${{SLURM_CPUS_PER_TASK:-1}}\" --kill-on-bad-exit=1 --input=none \
          /bin/sh -c '{node}' {} {}",
         quoted(&config.guard_path()),
@@ -364,7 +364,7 @@ pub(super) fn after_requeue(config: &SlurmConfig) -> String {
     format!("[ -z \"$SLURM_RESTART_COUNT\" ] || exec {guard} guard {attempts}/\"${{PWD##*/}}\"")
 }
 
-fn script(key: AttemptKey, config: &SlurmConfig, dir: &Path, user: Option<&UnixUser>) -> String {
+fn script(key: AttemptKey, config: &SlurmConfig, dir: &Path, user: Option<&UnixUser>, racks: &str) -> String {
     // Some ways of authenticating to slurmrestd ignore the user that a request names.
     let check = user.map_or_else(String::new, |UnixUser { name, uid, .. }| {
         format!(
@@ -373,7 +373,7 @@ fn script(key: AttemptKey, config: &SlurmConfig, dir: &Path, user: Option<&UnixU
     });
     format!(
         "#!/bin/sh\n# Attempt {key} of Starling's peer {peer}. Its guard starts the job itself, and only once.\n\
-         {check}MASTER_ADDR=${{SLURMD_NODENAME:-$(hostname)}}\n\
+         {check}{racks}MASTER_ADDR=${{SLURMD_NODENAME:-$(hostname)}}\n\
          MASTER_PORT=$((20000 + SLURM_JOB_ID % 20000))\n\
          export MASTER_ADDR MASTER_PORT STARLING_NATIVE_JOB_ID=\"$SLURM_JOB_ID\"\n\
          # The job does not inherit the peer's umask, or the locale in which the peer runs sbatch.\n\

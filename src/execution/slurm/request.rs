@@ -5,6 +5,7 @@
 //! partitions, so if the granted nodes cannot serve the job, other nodes with an acceptable model are asked for.
 
 mod partitions;
+mod racks;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -119,6 +120,8 @@ struct Grant<'a> {
     nodes: BTreeSet<(&'a str, &'a str)>,
     /// The seconds that the job needs.
     time: Option<u64>,
+    /// Spreads waiting gangs over equal racks.
+    turn: u64,
 }
 
 /// Completes the options of a submission. The error says why the job can never run on this cluster.
@@ -190,8 +193,10 @@ fn narrow(
         options.set("exclude", nodes);
     }
     let in_script = |names: &[&str]| directives.iter().any(|d| names.contains(&d.name.as_str()));
-    let (gpu_share, mut grant) =
-        (spec.requirements.gpu_share, Grant { spec, map, nodes: BTreeSet::new(), time: None });
+    let (gpu_share, mut grant) = (
+        spec.requirements.gpu_share,
+        Grant { spec, map, nodes: BTreeSet::new(), time: None, turn: command.key.job.number() },
+    );
     if let Some(share) = gpu_share {
         let models = grant.accepted_models();
         let granted = command.shares.iter().filter_map(|share| map.offered(share.node));
@@ -208,7 +213,7 @@ fn narrow(
         options.set("time", sbatch::time_text(limit));
     }
     if in_script(&["nodelist", "nodefile", "reservation"]) || types.len() > 1 {
-        return Ok(options);
+        return racks::without_choice(spec).map(|()| options);
     }
     let time = own_limit.or_else(|| sbatch::seconds(options.get("time")?));
     grant.time = time;
@@ -233,7 +238,10 @@ fn narrow(
     {
         pools.retain(is_default);
     }
-    let Some(best) = pools.iter().max_by_key(|pool| grant.rank(pool, &options)) else { return Ok(options) };
+    let Some(best) = pools.iter().max_by_key(|pool| grant.rank(pool, &options)) else {
+        return racks::without_pool(spec).map(|()| options);
+    };
+    let has_racks = starling_model::racks::block_of(spec).is_some();
     if grant.admits_account(best, &options) == Some(false) {
         return Err(format!(
             "the Slurm partition {} does not admit its account. Name another partition or account",
@@ -254,10 +262,12 @@ fn narrow(
             Span::secs(limit)
         ));
     }
-    let wide = (extent == Extent::Wide).then(|| grant.widen(&options, &pools, best, command)).flatten();
+    let wide = (extent == Extent::Wide && !has_racks)
+        .then(|| grant.widen(&options, &pools, best, command))
+        .flatten();
     let used = match &wide {
         Some(wide) => wide.iter().collect(),
-        None if extent == Extent::Bare && options.get("partition").is_none() => vec![best],
+        None if has_racks || extent == Extent::Bare && options.get("partition").is_none() => vec![best],
         None => grant.nearest_pools(&options, &pools, best),
     };
     if options.get("partition").is_none() && !used.iter().all(|pool| is_default(pool)) {
@@ -270,9 +280,11 @@ fn narrow(
         }
         match wide {
             Some(_) => grant.exclude_other_nodes(&mut options, first),
+            None if has_racks => {}
             None => grant.exclude_other_models(&mut options, best),
         }
     }
+    racks::require(&mut options, best, &grant);
     if let Some(megabytes) = grant.memory_share(&options, &used) {
         options.set("mem", format!("{megabytes}M"));
     }
@@ -390,7 +402,7 @@ impl<'a> Grant<'a> {
                 slots,
             })
         };
-        all.into_iter().filter_map(pool).collect()
+        all.into_iter().filter_map(pool).filter_map(|pool| racks::confine(pool, self)).collect()
     }
 
     /// How well a pool serves the grant, whatever its partition is like.

@@ -71,6 +71,9 @@ impl Seldom {
             match driver.site(config.option("reservation")).await {
                 Ok(mut site) => {
                     let said = &mut lock(&self.site).said;
+                    if site.topology.is_none() {
+                        site.topology = said.as_mut().and_then(|old| old.topology.take());
+                    }
                     if site.limited_as.is_some() && site.limits.is_none() {
                         site.limits = said.take().and_then(|old| old.limits);
                     }

@@ -33,6 +33,8 @@ pub struct Site {
     pub(crate) federated_as: Option<String>,
     /// The reservation that the operator has named for all jobs.
     pub(crate) reservation: Option<Reservation>,
+    /// None if it could not be read.
+    pub(crate) topology: Option<super::racks::Topology>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -170,6 +172,7 @@ impl Site {
             limits: None,
             federated_as: config.0.get("ClusterName").filter(|_| is_federated).map(|name| name.to_string()),
             reservation: None,
+            topology: None,
         }
     }
 

@@ -54,8 +54,8 @@ pub use job_names::ResolvedDetails;
 pub use join_tokens::*;
 pub use mesh::*;
 pub use nodes::{
-    CordonBody, NodeDocument, NodeList, NodeRemoval, NodeRemovalBody, NodeToken, NodeTokenBody,
-    SamplesDocument, SamplesWithNotices, UncordonBody,
+    CordonBody, NodeDocument, NodeList, NodeListWithRacks, NodeRemoval, NodeRemovalBody, NodeToken,
+    NodeTokenBody, SamplesDocument, SamplesWithNotices, UncordonBody,
 };
 pub use pool::*;
 pub use queue::*;

@@ -5,13 +5,15 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use starling_base::{PeerName, Span};
 use starling_client::client::json_body;
-use starling_client::documents::{NodeDocument, NodeList, NodeRemoval, NodeToken, wall_now};
+use starling_client::documents::{NodeDocument, NodeListWithRacks, NodeRemoval, NodeToken, wall_now};
 use starling_model::node_health::{NodeHealth, NodeReport};
 
 use super::output::{Style, Table, brief, count, incomplete, plain};
 use super::{Asking, CommandResult, Reply};
 
 const REMOVE: &str = "nodes/remove";
+/// Where the list shows racks, if any node has one.
+const RACK_COLUMN: usize = 6;
 
 /// `starling node`.
 #[derive(Debug, Clone, Subcommand)]
@@ -94,7 +96,8 @@ pub(crate) fn query(cluster: Option<&PeerName>) -> String {
 pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
     let (verb, body, target) = match command {
         NodeCommand::List { cluster } => {
-            let list: NodeList = asking.client.get(&format!("/v1/nodes{}", query(cluster.as_ref()))).await?;
+            let list: NodeListWithRacks =
+                asking.client.get(&format!("/v1/nodes{}", query(cluster.as_ref()))).await?;
             return Ok(Reply::new(&list, table(asking.style, &list)));
         }
         NodeCommand::Cordon { target, reason, network } => {
@@ -155,8 +158,12 @@ pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
     Ok(Reply::new(&done, format!("{}/{} {effect}\n", done.cluster, plain(&done.node.name))))
 }
 
-fn table(style: Style, list: &NodeList) -> String {
-    let mut table = Table::new(style, &["CLUSTER", "NODE", "STATE", "GPUS", "JOBS", "SINCE", "WHY"]);
+fn table(style: Style, NodeListWithRacks { list, racks }: &NodeListWithRacks) -> String {
+    let mut columns = vec!["CLUSTER", "NODE", "STATE", "GPUS", "JOBS", "SINCE", "WHY"];
+    if !racks.is_empty() {
+        columns.insert(RACK_COLUMN, "RACK");
+    }
+    let mut table = Table::new(style, &columns);
     for NodeDocument { cluster, node } in &list.nodes {
         let NodeReport { reason, failed_gpus, check_problem, .. } = node;
         let why: Vec<String> =
@@ -166,7 +173,7 @@ fn table(style: Style, list: &NodeList) -> String {
             NodeHealth::Cordoned | NodeHealth::Down => "lost",
             _ => "suspect",
         };
-        table.row([
+        let mut row = vec![
             cluster.to_string(),
             plain(&node.name),
             style.state_as(like, node.state.as_str()),
@@ -177,7 +184,12 @@ fn table(style: Style, list: &NodeList) -> String {
             node.attempts.to_string(),
             node.since_ms.map_or_else(|| "-".into(), |since| brief(wall_now().0.saturating_sub(since))),
             if why.is_empty() { "-".into() } else { why.join("; ") },
-        ]);
+        ];
+        if !racks.is_empty() {
+            let rack = racks.get(cluster).and_then(|racks| racks.get(&node.name));
+            row.insert(RACK_COLUMN, rack.map_or_else(|| "-".into(), |rack| plain(rack)));
+        }
+        table.row(row);
     }
     let mut text = if list.nodes.is_empty() { "no nodes\n".into() } else { table.render() };
     if list.more > 0 {

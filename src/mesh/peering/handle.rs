@@ -226,6 +226,11 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn nodes(&self) -> Vec<NodeReport> {
         Vec::new()
     }
+    /// The racks of those nodes that are in a known one, by the nodes' names.
+    #[doc(hidden)]
+    fn racks(&self) -> std::collections::BTreeMap<String, String> {
+        Default::default()
+    }
     /// Saves and applies an operator's decision about a node of this cluster.
     async fn change_node(&self, _node: &str, _change: NodeChange) -> Result<NodeReport, NodeRefusal> {
         Err(NodeRefusal::Unknown)

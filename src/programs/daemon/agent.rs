@@ -25,6 +25,7 @@ pub fn main(args: AgentArgs) -> ExitCode {
         join: args.join,
         name: args.name,
         address: args.address,
+        rack: args.rack,
         declared,
         leave: args.leave,
     };

@@ -197,6 +197,17 @@ pub(crate) fn reported_nodes(
     if kind == starling_machines::KIND { starling_machines::kinds(nodes) } else { nodes.to_vec() }
 }
 
+/// Adds to the first report what the backend knows of its pods and racks, and returns the racks.
+pub(crate) fn label_report(
+    backend: &dyn Backend,
+    capacity: &mut starling_model::report::CapacityReport,
+) -> Option<starling_model::racks::Racks> {
+    if let Some(terms) = backend.pod_terms() {
+        terms.write(capacity);
+    }
+    backend.racks().inspect(|racks| racks.write(capacity))
+}
+
 /// The nodes that take no jobs at the start. The backend itself names them only after its adoption.
 pub(crate) fn nodes_out(backend: &dyn Backend) -> Option<starling_protocol::Input> {
     let out = backend.nodes().into_iter().filter(|node| {

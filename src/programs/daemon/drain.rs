@@ -7,3 +7,17 @@ use serde::{Deserialize, Serialize};
 pub(super) struct Drain {
     pub draining: bool,
 }
+
+#[cfg(test)]
+mod tests {
+    use starling_controllers::decisions::DecisionFile;
+
+    use super::*;
+
+    #[test]
+    fn an_operators_drain_keeps_its_format() {
+        let state = tempfile::tempdir().expect("a folder");
+        std::fs::write(state.path().join("drain.json"), r#"{"draining":true}"#).expect("a file");
+        assert!(DecisionFile::<Drain>::new(state.path(), "drain").load().expect("readable").draining);
+    }
+}

@@ -324,6 +324,11 @@ impl PeerHandle for DaemonHandle {
         self.parts.monitor.nodes()
     }
 
+    fn racks(&self) -> std::collections::BTreeMap<String, String> {
+        let nodes = self.parts.backend.racks().unwrap_or_default().nodes;
+        nodes.into_iter().map(|node| (node.name, node.rack)).collect()
+    }
+
     async fn change_node(&self, node: &str, change: NodeChange) -> Result<NodeReport, NodeRefusal> {
         self.parts.monitor.change(&self.parts.core, node, change).await
     }
@@ -482,17 +487,5 @@ impl PeerHandle for DaemonHandle {
     }
     fn metrics(&self) -> String {
         crate::metrics::text(&self.parts)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_operators_drain_keeps_its_format() {
-        let state = tempfile::tempdir().expect("a folder");
-        std::fs::write(state.path().join("drain.json"), r#"{"draining":true}"#).expect("a file");
-        assert!(DecisionFile::<Drain>::new(state.path(), "drain").load().expect("readable").draining);
     }
 }

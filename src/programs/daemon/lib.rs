@@ -31,6 +31,7 @@ mod ingress;
 mod ingress_tests;
 mod inventory;
 mod joining;
+mod journal;
 mod metrics;
 mod node_metrics;
 mod open;

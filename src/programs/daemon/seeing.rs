@@ -55,7 +55,7 @@ impl Seeing {
         ));
         self.tracker.spawn_boxed(essential(
             "event journal",
-            tasks::journal(node.core().journal(), self.log.clone(), stop.clone()),
+            super::journal::journal(node.core().journal(), self.log.clone(), stop.clone()),
         ));
         self.tracker.spawn_boxed(essential(
             "web UI history",

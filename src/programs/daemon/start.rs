@@ -280,9 +280,7 @@ impl Startup<'_> {
             nodes_out: NodesOut::default(),
             slurm: None,
         };
-        if let Some(terms) = backend.pod_terms() {
-            terms.write(&mut capacity);
-        }
+        let racks = backends::label_report(&**backend, &mut capacity);
         let build = BuildReport::speaking(SPEAKS);
         let inventory = (backend.clone(), datasets.clone());
         let images = Inventory::of(settings.images.iter().chain(&found.images).cloned());
@@ -306,6 +304,7 @@ impl Startup<'_> {
             mesh: mesh.clone(),
             capacity: capacity.clone(),
             images: held,
+            racks,
             versions,
             replicas: replicas.clone(),
             monitor: monitor.clone(),

@@ -13,7 +13,6 @@ use starling_model::energy::EnergyReport;
 use starling_model::pause;
 use starling_model::report::{CapacityReport, HealthReport, Inventory, Item, NodeTotals, View};
 use starling_peering::data::DataService;
-use starling_peering::eventlog::EventLog;
 use starling_peering::gossip::Facet;
 use starling_peering::handle::ProxyRequest;
 use starling_peering::keyring::{self, Keyring};
@@ -25,8 +24,7 @@ use starling_server::api::serve_proxy_from;
 use starling_store::Store;
 use starling_transport::{Arrivals, Incoming, Net, SERVICES_HEAD, SendStream};
 use tokio::io::AsyncWriteExt;
-use tokio::sync::broadcast::error::{RecvError, TryRecvError};
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -69,6 +67,7 @@ pub struct BackendEvents {
     pub core: CoreHandle,
     pub mesh: Mesh,
     pub capacity: CapacityReport,
+    pub racks: Option<starling_model::racks::Racks>,
     /// Images that the configuration names, and all as they were reported last.
     pub images: (Vec<Item>, Inventory),
     /// The driver versions that the backend has found, and those that the configuration names.
@@ -94,6 +93,7 @@ impl BackendEvents {
             images.mark_changed();
         }
         let (mut view, mut queued, mut foreign) = (self.mesh.view(), 0, 0);
+        self.tell_racks().await;
         loop {
             let offered = runtime.borrow_and_update().clone();
             if offered != self.capacity.container_runtime {
@@ -141,6 +141,12 @@ impl BackendEvents {
             self.replicas.hear(&event);
             self.monitor.hear(&mut event).await;
             if let BackendEvent::Nodes(news) = event {
+                let racks = self.backend.racks();
+                if racks != self.racks {
+                    self.racks = racks;
+                    self.tell_racks().await;
+                    self.report_capacity();
+                }
                 self.nodes(*news);
                 continue;
             }
@@ -164,6 +170,12 @@ impl BackendEvents {
             if !self.core.input(Input::Backend(event)).await {
                 return;
             }
+        }
+    }
+
+    async fn tell_racks(&self) {
+        if let Some(racks) = self.racks.clone() {
+            self.core.input(Input::Data(DataEvent::Racks(Box::new(racks)))).await;
         }
     }
 
@@ -199,6 +211,9 @@ impl BackendEvents {
     fn report_capacity(&mut self) {
         let (found, configured) = &self.versions;
         self.capacity.terms.drivers = drivers::reported(&self.capacity.nodes, found, configured);
+        if let Some(racks) = &self.racks {
+            racks.write(&mut self.capacity);
+        }
         self.report(Facet::Capacity(self.capacity.clone()));
     }
 
@@ -224,55 +239,6 @@ pub async fn await_own_report(mesh: &Mesh, name: &starling_base::PeerName) {
     // A report that cannot be published has been logged, and must not keep the API down.
     let _ = tokio::time::timeout(std::time::Duration::from_secs(5), mesh.view().wait_for(has_report)).await;
 }
-
-/// Writes the core's events down. A commit shall not have to wake this task: those of a moment are taken together, unless
-/// somebody reads them.
-pub async fn journal(mut events: broadcast::Receiver<Arc<Event>>, log: EventLog, cancel: CancellationToken) {
-    let mut asked = log.feed();
-    let mut readers = Vec::new();
-    loop {
-        let mut event = None;
-        if readers.is_empty() {
-            tokio::select! { biased;
-                () = cancel.cancelled() => {}
-                Some(reader) = asked.recv() => readers.push(reader),
-                next = events.recv() => event = Some(next),
-            }
-        }
-        let at = super::now().wall;
-        let gap =
-            |n| Event::new("log.gap", None, format!("{n} events were dropped because they arrived too fast"));
-        match event {
-            Some(Ok(event)) => log.event(event, at),
-            Some(Err(RecvError::Lagged(missed))) => log.event(gap(missed), at),
-            Some(Err(RecvError::Closed)) => return,
-            None => {}
-        }
-        loop {
-            match events.try_recv() {
-                Ok(event) => log.event(event, at),
-                Err(TryRecvError::Lagged(missed)) => log.event(gap(missed), at),
-                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
-            }
-        }
-        for reader in readers.drain(..) {
-            // Who does not wait any more needs no answer.
-            let _ = reader.send(());
-        }
-        if cancel.is_cancelled() {
-            return;
-        }
-        tokio::select! { biased;
-            () = cancel.cancelled() => {}
-            Some(reader) = asked.recv() => readers.push(reader),
-            () = tokio::time::sleep(GATHER) => {}
-        }
-    }
-}
-
-/// How long events may wait to be written down. Each waking of this task wakes the log's thread, and both take time from
-/// commits where these have all cores busy.
-const GATHER: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// Tells when another peer is no longer heard, or heard again, or drains: as seen from here.
 pub async fn peers(core: CoreHandle, mut view: watch::Receiver<Arc<View>>, cancel: CancellationToken) {

@@ -87,5 +87,8 @@ impl Contention {
 }
 
 fn resources(need: &Need) -> impl Iterator<Item = Resource> {
-    need.pools.iter().map(|pool| Some(*pool)).chain((need.gpus == 0).then_some(None))
+    starling_scheduler::books::models_of(need)
+        .iter()
+        .map(|pool| Some(*pool))
+        .chain((need.gpus == 0).then_some(None))
 }

@@ -347,6 +347,7 @@ impl Executor {
         for key in self.allocations.open().map(|(key, _)| *key).collect::<Vec<_>>() {
             self.tend_allocation(cx, key);
         }
+        self.leave_taken_racks(cx);
         let mut stalled = self.pending_attempts(PROMPT_START, cx.now.wall);
         stalled.extend(self.allocations.open().filter(|(_, a)| a.is_stalled(now)).map(|(key, _)| *key));
         for key in stalled {
@@ -376,6 +377,7 @@ impl Executor {
         let is_requested =
             self.requests.get(&key.job).is_some_and(|waiting| waiting.claim.epoch == key.epoch)
                 || self.dependents.follows(&key.job);
+        let is_misplaced = self.waits_for_wrong_rack(&key, now);
         let Some(allocation) = self.allocations.all.get_mut(&key) else { return };
         if is_requested {
             allocation.requested_at = now;
@@ -389,7 +391,7 @@ impl Executor {
             Stage::Started => age >= STARTED_WAIT,
             _ => age >= PERMIT_WAIT || !is_requested,
         };
-        if is_off || is_over {
+        if is_off || is_over || is_misplaced {
             return self.withdraw_allocation(cx, key);
         }
         // Without a request, the job has most likely just been placed or cancelled.

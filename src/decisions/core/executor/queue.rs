@@ -81,7 +81,8 @@ impl Executor {
         let refused = unsaid
             .or_else(|| self.refuses(cx, gates.quota, &claim))
             .or_else(|| self.too_few_nodes_suit(cx, &claim, &terms))
-            .or_else(|| self.too_few_nodes(cx, &claim, &terms));
+            .or_else(|| self.too_few_nodes(cx, &claim, &terms))
+            .or_else(|| self.racks_too_small(cx, &claim, &terms));
         if let Some(why) = refused {
             self.drop_request(&job);
             let state = Message::ClaimState { job, epoch: claim.epoch, ahead: 0, refused: Some(why) };
@@ -255,6 +256,7 @@ impl Executor {
         let known = self.sched.request(&AttemptKey { job: claim.birth.id(), epoch: claim.epoch });
         let since = known.map(|r| r.since).filter(|known| known.abs_diff(since) < JITTER.0).unwrap_or(since);
         let need = self.need_of(&claim.resources, claim.gpu_share, claim.nodes > 1 && !terms.loose);
+        let need = starling_scheduler::books::in_blocks(need, racks::block_in(terms));
         Request {
             // The job's id certifies this tenant.
             tenant: claim.birth.tenant.clone(),
@@ -318,8 +320,11 @@ impl Executor {
         prospects.drain_cost = self.sched.drain_cost(&key, cx.now.mono);
         prospects.reserved = keeping.reserved_against(cx.now.mono, &self.sched, &key);
         if prospects.reserved.is_empty() {
-            prospects.reserved =
-                self.limit_text(cx, &key).or_else(|| self.unsuitable_text(cx, &job)).unwrap_or_default();
+            prospects.reserved = self
+                .limit_text(cx, &key)
+                .or_else(|| self.unsuitable_text(cx, &job))
+                .or_else(|| self.racks_text(&key))
+                .unwrap_or_default();
         }
         let message = match cx.members().has(&to, Feature::Terms) {
             true => Message::ClaimStateWith { job, epoch, ahead, refused: None, prospects },

@@ -162,7 +162,10 @@ impl Executor {
             tenant: birth.tenant.clone(),
             priority: spec.priority,
             ranks: spec.nodes,
-            need: self.need_of(&spec.resources, spec.requirements.gpu_share, spec.is_sync_gang()),
+            need: starling_scheduler::books::in_blocks(
+                self.need_of(&spec.resources, spec.requirements.gpu_share, spec.is_sync_gang()),
+                starling_model::racks::block_of(spec),
+            ),
             max_runtime: spec.max_runtime,
             preemptible: spec.may_be_preempted(),
             token: false,

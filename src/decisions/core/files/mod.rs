@@ -262,6 +262,7 @@ impl Files {
             | DataEvent::Retain { .. }
             | DataEvent::FolderSizes(_)
             | DataEvent::NodeDisks(_)
+            | DataEvent::Racks(_)
             | DataEvent::NativeQueue(_)
             | DataEvent::RunsInPlace(_)
             | DataEvent::WritesVolume(_)

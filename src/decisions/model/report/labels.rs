@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{CapacityReport, pod_terms, unusable};
-use crate::{architecture, partition_limits, reserved};
+use crate::{architecture, partition_limits, racks, reserved};
 
 const NO_UDP: &str = "starling/no-udp";
 
@@ -27,7 +27,7 @@ pub fn uses_udp(report: &CapacityReport) -> bool {
 
 /// Whether the API passes a label on.
 pub fn is_published(key: &str) -> bool {
-    !key.starts_with(pod_terms::PREFIX)
+    !key.starts_with(pod_terms::PREFIX) && key != racks::LABEL
 }
 
 /// Whether people see a published label as it stands.
@@ -44,6 +44,8 @@ pub enum UnmetLabel<'a> {
     PodDisk,
     /// CPUs for the job's image.
     Architecture,
+    /// A rack that holds the gang, or enough racks for its blocks.
+    Racks,
     /// A high enough limit in this Slurm partition.
     Partition(&'a str),
     /// The label with this key, which the job has asked for.
@@ -56,6 +58,7 @@ impl<'a> UnmetLabel<'a> {
         match key {
             pod_terms::NEEDS_IMAGE => Self::DefaultImage,
             pod_terms::DISK => Self::PodDisk,
+            racks::LABEL => Self::Racks,
             _ if key == reserved::IMAGE_ARCHITECTURES.name => Self::Architecture,
             _ => {
                 key.strip_prefix(partition_limits::LABEL_PREFIX).map_or(Self::Requested(key), Self::Partition)
@@ -68,6 +71,7 @@ impl<'a> UnmetLabel<'a> {
         match self {
             Self::DefaultImage => pod_terms::NEEDS_IMAGE.into(),
             Self::PodDisk => pod_terms::DISK.into(),
+            Self::Racks => racks::LABEL.into(),
             Self::Architecture => reserved::IMAGE_ARCHITECTURES.name.into(),
             Self::Partition(name) => format!("{}{name}", partition_limits::LABEL_PREFIX),
             Self::Requested(key) => key.into(),

@@ -75,7 +75,10 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let retries = fields.take("retries", m).and_then(|f| f.whole32(m, 0..=limits::RETRIES_MAX));
     let contact = OnLostContact { grace: defaults.grace, then: Then::default() };
     let on_lost_contact = fields.take("on_lost_contact", m).and_then(|f| parts::lost_contact(f, contact, m));
-    let placement = fields.take("placement", m).and_then(|f| parts::placement(f, m));
+    let mut gangs: Vec<u32> = groups.list.iter().map(|group| group.nodes).collect();
+    gangs.extend(gangs.is_empty().then_some(nodes.unwrap_or(1)));
+    let placement =
+        fields.take("placement", m).and_then(|f| parts::placement(f, &gangs, run.as_ref(), &mut options, m));
     let array = fields.take("array", m).and_then(|f| match groups.list.is_empty() {
         true => super::array::array(f, m),
         false => {

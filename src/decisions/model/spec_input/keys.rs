@@ -146,6 +146,8 @@ job_keys! {
         zones(list(LIST_MAX)): "text or list | at most 64 | any | allowed zones",
         price_max(of(&["number"])): "number, USD per GPU hour | 0 to 1000 | no cap | excludes clusters with a higher price",
         compliance(list(LIST_MAX)): "text or list | at most 64 | none | compliance domains, all of which the cluster must belong to",
+        within(words(&["rack", "switch"])): "word | `rack`, `switch` | anywhere in the cluster | all nodes [must be in one rack](scheduling.md#require-one-rack), or under one switch, which means the same",
+        block(count(1, NODES_MAX)): "number | 1 to 4096, and a divisor of `nodes` | 1 | each block of this many consecutive nodes [must be in one rack](scheduling.md#require-one-rack)",
     }
     GROUPS "groups" {
         name(text()): "text | as the job's `name` | required | the group's name, unique in the job",
@@ -265,6 +267,8 @@ pub(super) const FAMILIAR_PLACEMENT: &[Familiar] = &[
     ("node_selector", "write labels"),
     ("max_price", "write price_max"),
     ("affinity", "write labels"),
+    ("rack", "write within: rack"),
+    ("segment", "write block"),
 ];
 pub(super) const FAMILIAR_CHECKPOINT: &[Familiar] = &[
     ("uri", "write path"),

@@ -14,7 +14,7 @@ use crate::input::fill::{cpus, labels, memory, span, span_or};
 use crate::input::{Field, Fields, Mistakes, Value, words};
 use crate::options::JobOptions;
 use crate::reserved::{GIT_COMMIT, GIT_DIRTY, SUBMIT_INODE};
-use crate::spec::{OnLostContact, PlacementSpec, Resources, Then, WarnSignal, WarnSpec, limits};
+use crate::spec::{OnLostContact, PlacementSpec, Resources, Run, Then, WarnSignal, WarnSpec, limits};
 
 /// Variables that the peer sets itself.
 const RESERVED: &[&str] = &[
@@ -245,8 +245,14 @@ pub fn lost_contact(field: Field, mut out: OnLostContact, m: &mut Mistakes) -> O
 
 pub use crate::policy::POLICIES;
 
-/// `placement`.
-pub fn placement(field: Field, m: &mut Mistakes) -> Option<PlacementSpec> {
+/// `placement`. `gangs` has the nodes of each group, or else those of the job.
+pub fn placement(
+    field: Field,
+    gangs: &[u32],
+    run: Option<&Run>,
+    options: &mut JobOptions,
+    m: &mut Mistakes,
+) -> Option<PlacementSpec> {
     let mut out = PlacementSpec::default();
     let mut fields = Fields::of(field, m)?;
     later::refuse_all(&mut fields, PLACEMENT, m);
@@ -274,6 +280,28 @@ pub fn placement(field: Field, m: &mut Mistakes) -> Option<PlacementSpec> {
     if let Some(field) = fields.take("labels", m) {
         out.labels = labels(field, m);
     }
+    options.within_rack =
+        fields.take("within", m).and_then(|f| f.word(m, &[("rack", ()), ("switch", ())])).is_some();
+    let is_batch = !options.within_rack && run.and_then(crate::sbatch::batch_script).is_some();
+    options.block = fields.take("block", m).and_then(|f| block(f, gangs, is_batch, m));
     fields.finish(m, PLACEMENT, FAMILIAR_PLACEMENT);
     Some(out)
+}
+
+/// `placement.block`. A group that is smaller than a block is one block.
+fn block(field: Field, gangs: &[u32], is_batch: bool, m: &mut Mistakes) -> Option<u32> {
+    let block = field.clone().whole32(m, 1..=limits::NODES_MAX).filter(|block| *block > 1)?;
+    let largest = gangs.iter().copied().max()?;
+    let uneven = gangs.iter().find(|nodes| **nodes % block != 0 && (**nodes > block || **nodes == largest));
+    if let Some(nodes) = uneven {
+        field.wrong(
+            m,
+            format!("must divide the number of nodes, which is {nodes}; it counts nodes, not GPUs"),
+        );
+    } else if is_batch && block < largest {
+        let want =
+            "a script with #SBATCH lines numbers its own tasks: write within: rack, or #SBATCH --segment";
+        field.wrong(m, want);
+    }
+    Some(block)
 }

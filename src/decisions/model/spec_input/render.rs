@@ -106,8 +106,8 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
         true => put("on_lost_contact", json!({"then": then})),
         false => put("on_lost_contact", json!({"grace": grace, "then": then})),
     }
-    if spec.placement != PlacementSpec::default() {
-        put("placement", placement(&spec.placement));
+    if spec.placement != PlacementSpec::default() || options.within_rack || options.block.is_some() {
+        put("placement", placement(&spec.placement, &options));
     }
     if let Some(array) = &spec.array {
         put("array", json!(array.to_string()));
@@ -173,7 +173,7 @@ fn resources(r: &Resources) -> Value {
     Value::Object(map)
 }
 
-fn placement(p: &PlacementSpec) -> Value {
+fn placement(p: &PlacementSpec, options: &crate::options::JobOptions) -> Value {
     let mut map = Map::new();
     let policy =
         POLICIES.iter().find(|(_, policy)| *policy == p.policy).map_or("balanced", |(name, _)| *name);
@@ -196,6 +196,8 @@ fn placement(p: &PlacementSpec) -> Value {
     if !p.labels.is_empty() {
         map.insert("labels".into(), json!(p.labels));
     }
+    map.extend(options.within_rack.then(|| ("within".to_owned(), json!("rack"))));
+    map.extend(options.block.map(|block| ("block".to_owned(), json!(block))));
     Value::Object(map)
 }
 

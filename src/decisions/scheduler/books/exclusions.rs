@@ -1,18 +1,33 @@
-//! Keeps one request off node groups that it cannot use.
+//! Keeps one request off node groups that it cannot use, and notes that its ranks must share racks.
 //!
-//! [`Need`] is a released type, so the groups follow its pools in the same list, marked by the highest bit. Whatever the
-//! scheduler remembers by need thus keeps such requests apart from others.
+//! [`Need`] is a released type, so both follow its pools in the same sorted list, marked by the two highest bits.
+//! Whatever the scheduler remembers by need thus keeps such requests apart from others.
 
 use std::collections::BTreeSet;
 
 use super::{Need, NodeState};
 
 const MARK: u16 = 1 << 15;
+const BLOCK: u16 = 1 << 14;
 
 /// The same need, which no node of these groups meets.
 pub fn excluding(mut need: Need, groups: &BTreeSet<u16>) -> Need {
     need.pools.extend(groups.range(..MARK).map(|group| group | MARK));
     need
+}
+
+/// The same need for a gang of which each `block` of consecutive ranks must be in one rack.
+pub fn in_blocks(mut need: Need, block: Option<u32>) -> Need {
+    if let Some(block) = block {
+        let at = models_of(&need).len();
+        need.pools.insert(at, block.clamp(1, u32::from(BLOCK - 1)) as u16 | BLOCK);
+    }
+    need
+}
+
+/// What [`in_blocks`] has noted.
+pub fn block_of(need: &Need) -> Option<u32> {
+    need.pools.get(models_of(need).len()).filter(|entry| **entry < MARK).map(|entry| u32::from(entry - BLOCK))
 }
 
 /// `pools` are those of a need.
@@ -21,6 +36,6 @@ pub(crate) fn is_excluded(pools: &[u16], node: &NodeState) -> bool {
 }
 
 /// The pools that a need accepts.
-pub(crate) fn models_of(need: &Need) -> &[u16] {
-    &need.pools[..need.pools.partition_point(|pool| *pool < MARK)]
+pub fn models_of(need: &Need) -> &[u16] {
+    &need.pools[..need.pools.partition_point(|pool| *pool < BLOCK)]
 }

@@ -16,7 +16,7 @@ pub enum Admits {
 }
 
 impl Admits {
-    pub(super) fn allows(self, need: &Need) -> bool {
+    pub(crate) fn allows(self, need: &Need) -> bool {
         self == Self::All || (self == Self::NoSyncGangs && !need.avoids_degraded)
     }
 }

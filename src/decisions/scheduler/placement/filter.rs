@@ -118,7 +118,8 @@ pub(super) fn needs_capacity(spec: &JobSpec) -> bool {
     let wish = &spec.placement;
     let any = !(wish.regions.is_empty() && wish.zones.is_empty() && wish.labels.is_empty());
     let needs_version = spec.files.is_some() || !spec.secrets.is_empty() || !spec.requirements.is_empty();
-    let any = any || architecture::of_image(spec).is_some();
+    let any =
+        any || architecture::of_image(spec).is_some() || starling_model::racks::block_of(spec).is_some();
     any || !wish.compliance.is_empty() || wish.price_max_milli.is_some() || needs_version
 }
 
@@ -196,8 +197,10 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
     if let Some(most) = wish.price_max_milli.filter(|most| capacity.price_milli > *most) {
         no(Reason::Price { most, have: capacity.price_milli })?;
     }
-    if let Some(reason) =
-        room(spec, site, does, names).or_else(|| disk(spec, site, does, names)).filter(|_| !lacks_share)
+    if let Some(reason) = room(spec, site, does, names)
+        .or_else(|| disk(spec, site, does, names))
+        .or_else(|| super::racks::unmet(spec, capacity))
+        .filter(|_| !lacks_share)
     {
         no(reason)?;
     }
@@ -205,7 +208,7 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
 }
 
 /// Ranks that fit on one node of this shape when it is empty.
-fn ranks(spec: &JobSpec, shape: &Shape) -> u64 {
+pub(super) fn ranks(spec: &JobSpec, shape: &Shape) -> u64 {
     let need = &spec.resources;
     let per = |have: u64, want: u64| have.checked_div(want).unwrap_or(u64::MAX);
     per(shape.gpus.into(), need.gpus.into())

@@ -270,6 +270,7 @@ impl Reason {
                 UnmetLabel::DefaultImage => "needs-image",
                 UnmetLabel::PodDisk => "ephemeral-storage",
                 UnmetLabel::Architecture => "architecture",
+                UnmetLabel::Racks => "rack",
                 UnmetLabel::Requested(_) => "label",
             },
             Self::Partition { .. } => "partition",

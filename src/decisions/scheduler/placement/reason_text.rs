@@ -70,6 +70,7 @@ impl fmt::Display for Reason {
                 (UnmetLabel::Partition(name), Some(have)) => {
                     write!(f, "wants {wanted}, but the Slurm partition {name} allows {have}")
                 }
+                (UnmetLabel::Racks, Some(have)) => write!(f, "wants {wanted}, but {have}"),
                 (UnmetLabel::Requested(_), Some(have)) => write!(f, "wants label {key}={wanted}, has {have}"),
             },
             Self::Partition { wanted, have } => {

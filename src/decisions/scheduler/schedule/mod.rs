@@ -13,6 +13,7 @@
 //! | `order` | priority, then the turn of tenants, then age |
 //! | `fair` | what tenants used, decaying, by weight |
 //! | `nodes` | which nodes and GPUs: least fragmentation, tightest set |
+//! | `racks` | the same for gangs that must stay within racks |
 //! | `backfill` | the reservation of what does not fit, and what may run before it |
 //! | `drain` | which nodes are emptied when no end is known, and what that costs |
 //! | `obstacles` | which attempts are worth moving out of a gang's way |
@@ -46,6 +47,7 @@ pub mod outlook;
 mod pass;
 pub mod preempt;
 pub mod promised;
+pub mod racks;
 mod request;
 mod retries;
 pub mod stand;

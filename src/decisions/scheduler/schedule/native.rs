@@ -3,6 +3,7 @@
 use starling_base::Instant;
 
 use super::{Request, Scheduler};
+use crate::books::models_of;
 
 impl<K: Copy + Ord> Scheduler<K> {
     /// A request that waits or holds capacity.
@@ -33,6 +34,6 @@ impl Request {
     #[doc(hidden)]
     pub fn competes_with(&self, other: &Request) -> bool {
         let (mine, theirs) = (&self.need, &other.need);
-        mine.gpus.max(theirs.gpus) == 0 || mine.pools.iter().any(|pool| theirs.pools.contains(pool))
+        mine.gpus.max(theirs.gpus) == 0 || models_of(mine).iter().any(|pool| theirs.pools.contains(pool))
     }
 }

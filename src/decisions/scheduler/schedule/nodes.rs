@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use starling_base::CompactSort;
 use starling_model::topology::Topology;
 
-use crate::books::{Books, Need, NodeShare, NodeState, WHOLE};
+use crate::books::{Books, Need, NodeShare, NodeState, WHOLE, block_of};
 
 /// Kinds of requests that are remembered.
 const KINDS_MAX: usize = 64;
@@ -176,6 +176,9 @@ pub struct Fit {
 
 /// A share for every rank, or none where not all fit at once. Several ranks may share a node.
 pub fn fit(books: &Books, ranks: u32, need: &Need, choice: &Choice) -> Option<Fit> {
+    if let Some(block) = block_of(need) {
+        return super::racks::fit(books, ranks, block, need, choice);
+    }
     let mut changed: BTreeMap<u32, NodeState> = BTreeMap::new();
     let mut found = Fit { shares: Vec::new(), fragments: 0, spread: 0 };
     let compare = ranks <= RANKS_COMPARED_MAX;
@@ -204,14 +207,14 @@ pub fn fit(books: &Books, ranks: u32, need: &Need, choice: &Choice) -> Option<Fi
     Some(found)
 }
 
-struct Rank {
-    share: NodeShare,
+pub(super) struct Rank {
+    pub(super) share: NodeShare,
     fragments: i64,
-    spread: u64,
+    pub(super) spread: u64,
 }
 
 /// The node as it is now, less what earlier ranks took, and less what other books do not have free.
-fn state_of(
+pub(super) fn state_of(
     books: &Books,
     changed: &BTreeMap<u32, NodeState>,
     node: u32,
@@ -351,7 +354,7 @@ fn picks(state: &NodeState, need: &Need) -> Vec<Vec<u32>> {
 }
 
 /// Which GPUs of the node.
-fn share(state: &NodeState, need: &Need, choice: &Choice, node: u32) -> Option<Rank> {
+pub(super) fn share(state: &NodeState, need: &Need, choice: &Choice, node: u32) -> Option<Rank> {
     if need.gpus == 0 {
         let share = NodeShare { node, gpus: Vec::new() };
         return Some(Rank { share, fragments: 0, spread: 0 });

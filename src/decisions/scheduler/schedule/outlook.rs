@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use starling_base::{Instant, Span};
 
 use super::{Running, Scheduler};
-use crate::books::{Need, NodeShare, WHOLE, is_excluded, models_of};
+use crate::books::{Need, NodeShare, WHOLE, block_of, is_excluded, models_of};
 
 /// Requests whose start is estimated; the rest only know their place.
 const ESTIMATED_MAX: usize = 256;
@@ -99,7 +99,8 @@ impl<K: Copy + Ord> Scheduler<K> {
                 };
                 let line = lines.entry(pools).or_insert_with_key(|pools| self.line(pools, now));
                 let want = amount(&waiting.request.need, waiting.request.ranks as usize);
-                let counted = line.first(want);
+                // Counts say nothing of racks.
+                let counted = line.first(want).filter(|_| block_of(&waiting.request.need).is_none());
                 // The reservation knows the nodes.
                 let start = reserved.unwrap_or(counted);
                 if let Some(start) = start {

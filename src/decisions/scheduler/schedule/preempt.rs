@@ -13,14 +13,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{CompactSort, Instant};
 
-use super::nodes::{Choice, fit};
+use super::nodes::{Choice, Fit, fit};
+use super::racks::Rack;
 use super::{Running, Standings};
-use crate::books::{Books, Need, NodeState, WHOLE};
+use crate::books::{Books, Need, NodeState, WHOLE, block_of};
 
 /// Attempts that are looked at; the lowest and youngest come first.
 const LOOKED_AT_MAX: usize = 4_096;
 /// Victims that are tried to be let off again.
 const SPARED_MAX: usize = 128;
+/// Racks that are tried by themselves; those with the fewest candidates come first.
+const RACKS_TRIED_MAX: usize = 16;
 
 /// How bad it is: how many, their priorities together, what they have done so far (seconds).
 type Cost = (usize, u64, u64);
@@ -80,18 +83,20 @@ pub fn victims<'r, K: Copy + Ord + 'r>(
         left.insert(tenant, all.saturating_mul(1_000).saturating_sub(rounding).saturating_sub(goes));
     }
     let choice = Choice::default();
-    let suffice = |some: &[(&K, &Running)]| {
+    let place = |some: &[(&K, &Running)]| {
         let mut then = base.clone();
         for (_, r) in some {
             then.give(&r.shares, &r.request.need);
         }
-        fit(&then, ranks, need, &choice).is_some()
+        fit(&then, ranks, need, &choice)
     };
+    let suffice = |some: &[(&K, &Running)]| place(some).is_some();
     let among = |reclaimed: BTreeSet<K>| {
         let allowed = may.iter().filter(|(key, r)| lower(r) || reclaimed.contains(*key));
         let may: Vec<_> = allowed.copied().take(LOOKED_AT_MAX).collect();
         match ranks {
             1 => one_node(&base, &may, need, now),
+            _ if block_of(need).is_some() => in_racks(&base, &may, &place, now),
             _ => gang(&may, &suffice, now),
         }
     };
@@ -229,6 +234,33 @@ fn one_node<'r, K: Copy + Ord>(
         }
     }
     best
+}
+
+/// Where the request would start without these.
+type Place<'a, K> = dyn Fn(&[(&K, &Running)]) -> Option<Fit> + 'a;
+
+/// The orders of `gang` run across all racks, so each of the most promising racks is also tried by itself.
+fn in_racks<'r, K: Copy + Ord>(
+    base: &Books,
+    may: &[(&'r K, &'r Running)],
+    place: &Place<K>,
+    now: Instant,
+) -> Option<Found<'r, K>> {
+    let suffice = |some: &[(&K, &Running)]| place(some).is_some();
+    let (_, mut anywhere) = gang(may, &suffice, now)?;
+    // Too many may be in other racks for `gang` to spare them all.
+    let used: BTreeSet<u32> = place(&anywhere)?.shares.iter().map(|share| share.node).collect();
+    anywhere.retain(|(_, r)| r.shares.iter().any(|share| used.contains(&share.node)));
+    let mut by_rack: BTreeMap<Rack, Vec<(&'r K, &'r Running)>> = BTreeMap::new();
+    for one in may {
+        let racks: BTreeSet<Rack> = one.1.shares.iter().map(|share| base.racks.of(share.node)).collect();
+        racks.into_iter().for_each(|rack| by_rack.entry(rack).or_default().push(*one));
+    }
+    let mut racks: Vec<_> = by_rack.into_values().collect();
+    racks.compact_sort_by_key(Vec::len);
+    racks.truncate(RACKS_TRIED_MAX);
+    let tries = std::iter::once(anywhere).chain(racks).filter_map(|some| gang(&some, &suffice, now));
+    tries.min_by_key(|(cost, _)| *cost)
 }
 
 fn gang<'r, K: Copy + Ord>(

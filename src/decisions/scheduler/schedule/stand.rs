@@ -213,7 +213,11 @@ impl<K: Copy + Ord> Scheduler<K> {
             let gpus = n.gpus.iter().filter(|g| **g >= need.milli).count() as u64;
             times(gpus, u64::from(need.gpus)).min(times(n.cpus, need.cpus)).min(times(n.memory, need.memory))
         };
-        Some(Lack::Shape { ranks, room: room(&whole) })
+        let racks = super::racks::shortage(&self.books, ranks, need).filter(|_| room(&whole) >= wide);
+        Some(match racks {
+            Some(shortage) => Lack::Other(crate::placement::racks::reason(&shortage, true)),
+            None => Lack::Shape { ranks, room: room(&whole) },
+        })
     }
 }
 

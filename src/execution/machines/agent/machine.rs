@@ -39,6 +39,7 @@ pub struct Machine {
     pub cache: Arc<Cache>,
     pub disk: Arc<Disk>,
     pub capacity: NodeCapacity,
+    rack: Option<String>,
     warnings: Vec<String>,
     disk_reserve: Bytes,
 }
@@ -137,7 +138,19 @@ impl Machine {
         });
         let disk = Disk::start(files.clone(), cache.clone(), config.datasets.clone(), place, events).await;
         let (warnings, disk_reserve) = (found.warnings, config.limits.disk_reserve);
-        Ok(Self { state, backend, files, login, workspace, cache, disk, capacity, warnings, disk_reserve })
+        Ok(Self {
+            state,
+            backend,
+            files,
+            login,
+            workspace,
+            cache,
+            disk,
+            capacity,
+            rack: options.rack.clone(),
+            warnings,
+            disk_reserve,
+        })
     }
 
     /// A cordoned machine lets go of its GPUs, so that they can be reset.
@@ -155,6 +168,7 @@ impl Machine {
         report.hardware = Some(Hardware {
             capacity: NodeCapacity { memory, ..self.capacity.clone() },
             datasets: None,
+            rack: self.rack.clone(),
             topology: self.backend.topologies().into_values().next().unwrap_or_default(),
             versions: known.unwrap_or_else(|| self.backend.versions()),
             container_runtime: self.backend.container_runtime().and_then(|offered| offered.borrow().clone()),

@@ -51,6 +51,8 @@ pub struct AgentOptions {
     pub name: Option<PeerName>,
     /// Where other machines reach this one. None means the address from which it reaches the peer.
     pub address: Option<IpAddr>,
+    /// The machine's rack, if it is known.
+    pub rack: Option<String>,
     /// What it offers in place of its real hardware.
     pub declared: Option<NodeCapacity>,
     /// Drain the machine, and leave the cluster.

@@ -1,5 +1,7 @@
 //! The documents about the health of nodes, and about what attempts really use.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::PeerName;
@@ -25,6 +27,17 @@ pub struct NodeList {
     pub more: u64,
     /// The clusters that did not answer.
     pub unanswered: Vec<PeerName>,
+}
+
+/// The same with the nodes' racks.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct NodeListWithRacks {
+    /// The nodes.
+    #[serde(flatten)]
+    pub list: NodeList,
+    /// The rack of each node that is in a known one, by cluster and node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub racks: BTreeMap<PeerName, BTreeMap<String, String>>,
 }
 
 /// What to cordon.

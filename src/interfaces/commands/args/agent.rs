@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use starling_base::PeerName;
+use starling_model::input::words;
 
 /// Run this machine as a node of a cluster of plain servers
 #[derive(Debug, Clone, Args)]
@@ -18,6 +19,9 @@ pub struct AgentArgs {
     /// Address at which the other machines of a job reach this one (default: the one from which it reaches the peer)
     #[arg(long, value_name = "IP")]
     pub address: Option<IpAddr>,
+    /// Rack, NVLink domain or switch of this machine, for jobs with placement.within or placement.block
+    #[arg(long, value_name = "NAME", env = "STARLING_AGENT_RACK", value_parser = rack)]
+    pub rack: Option<String>,
     /// Offer GPUs that do not exist, such as H100:8, to try GPU jobs on a machine without any
     #[arg(long, value_name = "MODEL:COUNT")]
     pub virtual_gpus: Option<String>,
@@ -30,4 +34,8 @@ pub struct AgentArgs {
     /// The global `--json`.
     #[arg(skip)]
     pub json: bool,
+}
+
+fn rack(text: &str) -> Result<String, &'static str> {
+    words::place(text).then(|| text.to_owned()).ok_or(words::PLACE)
 }

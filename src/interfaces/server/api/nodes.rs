@@ -8,8 +8,8 @@ use futures::StreamExt;
 use serde::Deserialize;
 use starling_base::{CompactSort, PeerName, Span};
 use starling_client::documents::{
-    CordonBody, NodeDocument, NodeList, NodeRemoval, NodeRemovalBody, NodeToken, NodeTokenBody,
-    NodeTokenList, NodeTokenRemovalBody, UncordonBody,
+    CordonBody, NodeDocument, NodeList, NodeListWithRacks, NodeRemoval, NodeRemovalBody, NodeToken,
+    NodeTokenBody, NodeTokenList, NodeTokenRemovalBody, UncordonBody,
 };
 use starling_model::node_health::{AgentToken, MachineRequest, NodeChange, NodeRefusal, REASON_MAX};
 use starling_model::report::Liveness;
@@ -37,13 +37,15 @@ impl ClusterQuery {
 }
 
 /// `GET /v1/local/nodes`
-pub async fn local(State(api): State<Api>) -> Json<NodeList> {
+pub async fn local(State(api): State<Api>) -> Json<NodeListWithRacks> {
     let nodes = api.handle.nodes().into_iter().map(|node| NodeDocument { cluster: api.name.clone(), node });
-    Json(ordered(NodeList { nodes: nodes.collect(), ..NodeList::default() }))
+    let list = ordered(NodeList { nodes: nodes.collect(), ..NodeList::default() });
+    let racks = Some((api.name.clone(), api.handle.racks())).filter(|(_, racks)| !racks.is_empty());
+    Json(NodeListWithRacks { list, racks: racks.into_iter().collect() })
 }
 
 /// `GET /v1/nodes`
-pub async fn list(State(api): State<Api>, Q(query): Q<ClusterQuery>) -> ApiResult<Json<NodeList>> {
+pub async fn list(State(api): State<Api>, Q(query): Q<ClusterQuery>) -> ApiResult<Json<NodeListWithRacks>> {
     let members = api.handle.members().into_iter().filter(|member| !member.removed);
     let mut clusters: Vec<PeerName> = members.map(|member| member.name).collect();
     if let Some(named) = query.cluster()? {
@@ -59,21 +61,22 @@ pub async fn list(State(api): State<Api>, Q(query): Q<ClusterQuery>) -> ApiResul
             async move { (timeout_at(deadline, ask(api, &cluster)).await.ok().flatten(), cluster) }
         })
         .buffer_unordered(ASKED_AT_ONCE);
-    let mut list = NodeList::default();
+    let NodeListWithRacks { mut list, mut racks } = Default::default();
     while let Some((answer, cluster)) = answers.next().await {
         match answer {
             Some(theirs) => {
-                list.nodes.extend(theirs.nodes);
-                list.more = list.more.saturating_add(theirs.more);
+                list.nodes.extend(theirs.list.nodes);
+                list.more = list.more.saturating_add(theirs.list.more);
+                racks.extend(theirs.racks);
             }
             None => list.unanswered.push(cluster),
         }
     }
     list.unanswered.compact_sort();
-    Ok(Json(ordered(list)))
+    Ok(Json(NodeListWithRacks { list: ordered(list), racks }))
 }
 
-pub(super) async fn ask(api: Api, cluster: &PeerName) -> Option<NodeList> {
+pub(super) async fn ask(api: Api, cluster: &PeerName) -> Option<NodeListWithRacks> {
     if *cluster == api.name {
         return Some(local(State(api)).await.0);
     }

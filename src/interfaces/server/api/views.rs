@@ -33,7 +33,7 @@ fn query<T: DeserializeOwned>(parameters: &[(&str, &str)]) -> ApiResult<Q<T>> {
 
 /// The nodes of one cluster, or of all if the name is empty.
 pub async fn nodes(api: &Api, cluster: &str) -> ApiResult<NodeList> {
-    Ok(super::nodes::list(enter(api, "/v1/nodes")?, query(&[("cluster", cluster)])?).await?.0)
+    Ok(super::nodes::list(enter(api, "/v1/nodes")?, query(&[("cluster", cluster)])?).await?.0.list)
 }
 
 /// The users.

@@ -98,7 +98,7 @@ async fn how_to_reopen(api: &Api, why: &WhyDocument) -> Option<String> {
     let list = tokio::time::timeout(QUEUE_ANSWERS_WITHIN.to_std(), nodes::ask(api.clone(), cluster))
         .await
         .ok()??;
-    let node = list.nodes.into_iter().find(|listed| listed.node.state == NodeHealth::Cordoned)?.node;
+    let node = list.list.nodes.into_iter().find(|listed| listed.node.state == NodeHealth::Cordoned)?.node;
     let (name, reason) = (node.name, node.reason?);
     Some(format!(
         "its node {name} is cordoned ({reason}); once that is settled, run `starling node uncordon {cluster}/{name}`"

@@ -1,5 +1,6 @@
 //! Summarises what a waiting job asks for, so that it can be queued beside similar jobs without decoding its record.
 
+use std::borrow::Cow;
 use std::num::NonZeroU64;
 
 use ring::digest;
@@ -9,7 +10,7 @@ use starling_model::feature::Feature;
 use starling_model::files::Role;
 use starling_model::partition_limits::placement_script;
 use starling_model::spec::{JobSpec, Resources, Run};
-use starling_model::{JobRecord, JobState, architecture};
+use starling_model::{JobRecord, JobState, architecture, racks};
 
 /// What may differ between similar jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,7 +93,7 @@ pub(crate) fn request(spec: &JobSpec) -> impl Serialize + '_ {
         groups,
         files,
         requirements,
-        // These two count only through `features`, `placement_script` and the image's architectures.
+        // These two count only through `features`, `placement_script`, the image's architectures and the racks.
         secrets: _,
         env: _,
         // These two count only through `may_be_preempted`.
@@ -114,8 +115,9 @@ pub(crate) fn request(spec: &JobSpec) -> impl Serialize + '_ {
     let resources = Resources { memory: Bytes(resources.memory.0.min(1)), ..resources.clone() };
     let max_runtime = max_runtime.is_some();
     let size = (resources, nodes, groups, communication, max_runtime, spec.outlasts_site_limits());
-    let mut features: Vec<&str> = spec.features().map(Feature::name).collect();
-    features.extend(architecture::of_image(spec));
+    let mut features: Vec<Cow<str>> = spec.features().map(Feature::name).map(Cow::from).collect();
+    features.extend(architecture::of_image(spec).map(Cow::from));
+    features.extend(racks::block_of(spec).map(|block| Cow::from(block.to_string())));
     let inputs = (data, data_sizes, files, features, requirements);
     (tenant, priority, spec.may_be_preempted(), on_lost_contact.grace, placement, size, program, inputs)
 }

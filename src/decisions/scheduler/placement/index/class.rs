@@ -6,7 +6,7 @@ use starling_model::files::FilesSpec;
 use starling_model::partition_limits::placement_script;
 use starling_model::policy::Weights;
 use starling_model::spec::{JobSpec, Run};
-use starling_model::{architecture, reserved};
+use starling_model::{architecture, racks, reserved};
 
 use super::Index;
 use super::row::{Row, make_row};
@@ -138,6 +138,7 @@ fn alike(key: &JobSpec, spec: &JobSpec) -> bool {
         && key.checkpointing().is_some() == spec.checkpointing().is_some()
         && key.preemptible == Some(spec.may_be_preempted())
         && key.placement == spec.placement
+        && racks::block_of(key) == racks::block_of(spec)
         && key.groups == spec.groups
         && key.features().eq(spec.features())
         && key.requirements == spec.requirements
@@ -173,6 +174,9 @@ fn hash(spec: &JobSpec) -> u64 {
     }
     for feature in spec.features() {
         eat(feature.name().as_bytes());
+    }
+    if let Some(block) = racks::block_of(spec) {
+        eat(&block.to_le_bytes());
     }
     for dataset in spec.datasets() {
         eat(dataset.tree.id.as_bytes());
