@@ -248,6 +248,15 @@ fn queued_allocations_hold_under_every_fault() {
     assert!(outcomes.iter().filter(|outcome| outcome.used.has(Busy)).count() > 10);
 }
 
+/// Pools: every job runs once although machines come and go, and no machine is left.
+#[test]
+fn machines_on_demand_hold_under_every_fault() {
+    let others = [Keys, Limited, Checkpoints, Groups, Datasets, Arrays];
+    let outcomes: Vec<_> = (1..=18).map(|seed| run(seed, &in_turn(seed, Rented, &others))).collect();
+    outcomes.iter().for_each(holds);
+    assert!(outcomes.iter().filter(|outcome| outcome.used.has(Rented)).count() > 9);
+}
+
 /// Five homes: from the beginning, and raised from three while things go wrong.
 #[test]
 fn five_homes_hold_under_every_fault() {

@@ -34,6 +34,9 @@ fn backend(folder: &Path) -> Arc<MachinesBackend> {
         leeway: Leeway::DEFAULT,
         logs: Default::default(),
         attempts_kept: 100,
+        pools: Default::default(),
+        gpu_hour_milli: 0,
+        opt_in: None,
         root: Arc::new(Default::default),
     };
     Arc::new(MachinesBackend::new(config).expect("a backend"))

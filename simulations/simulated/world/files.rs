@@ -138,6 +138,7 @@ impl World {
             DataCommand::Erase(_) => return,
             DataCommand::EraseAllocation(key) => return self.erase_allocation(i, key),
             DataCommand::ExtendGrace { key, grace } => return self.extend_grace(i, key, grace),
+            DataCommand::Rent(demand) => return self.rent(i, demand),
             DataCommand::DiskUse(_) | DataCommand::Replaceable(_) | DataCommand::SendAhead { .. } => return,
             DataCommand::Export(_) => unreachable!("no simulated job exports"),
             DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),

@@ -296,7 +296,12 @@ impl World {
                     self.user(Act::LastRead(n));
                 }
             }
-            Some(_) if files_settled && self.sites_settled() && self.unsettled_objects().is_none() => {
+            Some(_)
+                if files_settled
+                    && self.sites_settled()
+                    && self.pools_settled()
+                    && self.unsettled_objects().is_none() =>
+            {
                 self.settled = Some(since);
                 return false;
             }

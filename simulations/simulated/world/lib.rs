@@ -31,6 +31,7 @@ mod objects;
 mod outputs;
 mod pauses;
 mod preemption;
+mod rented;
 mod reserved;
 mod retention;
 mod scenario;
@@ -178,6 +179,7 @@ pub struct World {
     greedy: greedy::GreedyTenant,
     services: services::Services,
     sites: BTreeMap<usize, busy::Site>,
+    pools: BTreeMap<usize, rented::Pool>,
     preemptions: Vec<preemption::Preemption>,
     /// Every job that a disk has held, whether or not a user was told of it.
     births: BTreeMap<JobId, Birth>,
@@ -257,6 +259,7 @@ impl World {
             greedy: Default::default(),
             services: services::Services::default(),
             sites: BTreeMap::new(),
+            pools: BTreeMap::new(),
             preemptions: Vec::new(),
             births: BTreeMap::new(),
             used: Mix::default(),
@@ -406,6 +409,7 @@ impl World {
                 }
             }
             Event::Upgrade(i) => self.upgrade(i),
+            Event::Site(i) if self.pools.contains_key(&i) => self.tend_pool(i),
             Event::Site(i) => self.tend_site(i),
             Event::RollBack(i) => self.roll_back(i),
             Event::Quarantine(i, life) => {

@@ -223,6 +223,7 @@ impl World {
                 self.boot_trees(i);
                 self.outputs(i, out);
                 self.boot_site(i);
+                self.boot_pool(i);
                 self.adopt(i);
             }
             Err(why) => self.violation(format!("peer {i} cannot read its disk: {why}")),

@@ -27,10 +27,11 @@ pub enum Form {
     Gangs,
     Pause,
     Logs,
+    Rented,
 }
 
 /// The part of the seeds that draws each. The costly ones are rarer.
-const CHANCES: [(Form, f64); 22] = [
+const CHANCES: [(Form, f64); 23] = [
     (Form::Files, 0.2),
     (Form::Checkpoints, 0.2),
     (Form::Datasets, 0.15),
@@ -53,11 +54,18 @@ const CHANCES: [(Form, f64); 22] = [
     (Form::Gangs, 0.15),
     (Form::Pause, 0.5),
     (Form::Logs, 0.5),
+    // The checks of reservations and services assume that nodes stay.
+    (Form::Rented, 0.0),
 ];
 
 impl Form {
     pub fn all() -> impl Iterator<Item = Form> {
         CHANCES.into_iter().map(|(form, _)| form)
+    }
+
+    /// Those that a seed may draw.
+    pub fn drawn() -> impl Iterator<Item = Form> {
+        CHANCES.into_iter().filter(|(_, chance)| *chance > 0.0).map(|(form, _)| form)
     }
 
     /// Its name in options and reports.

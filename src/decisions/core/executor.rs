@@ -29,6 +29,7 @@ mod quota;
 mod racks;
 mod rebind;
 mod relocation;
+mod rentals;
 mod requests;
 mod restrictions;
 mod silent_nodes;
@@ -56,6 +57,7 @@ use starling_protocol::message::Message;
 
 use self::attempt::{Attempt, Closed, Phase, Row, Trail, row_key};
 pub(crate) use self::node_disks::TOO_FEW_NODES_SUIT;
+pub(super) use self::rentals::Rentals;
 pub(super) use self::state::Executor;
 use crate::completion::Purpose;
 use crate::context::{Context, Effect, Timer};

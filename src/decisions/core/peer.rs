@@ -59,7 +59,7 @@ impl Peer {
 
     /// Like `recover`, with the records loaded already. The image's acceptor table is not read.
     pub fn recover_with(
-        cfg: CoreConfig,
+        mut cfg: CoreConfig,
         disk: &DiskImage,
         acceptor: Acceptor,
         now: Now,
@@ -67,7 +67,8 @@ impl Peer {
         let none = BTreeMap::new();
         let rows = |table| disk.tables.get(&table).unwrap_or(&none);
         let mut rng = Rng::new(cfg.seed);
-        let nonce = rng.u64();
+        let (nonce, mut rentals) = (rng.u64(), crate::executor::Rentals::default());
+        rentals.take_pools(&mut cfg.nodes);
         let mut peer = Peer {
             rng,
             now,
@@ -92,6 +93,7 @@ impl Peer {
             announced_ends: AnnouncedEnds::default(),
             cfg,
         };
+        peer.parts.executor.rentals = rentals;
         peer.begin_life();
         // A quota's first replicas may all have left the mesh, so only its summary says where it is.
         for card in peer.parts.quota.cards().clone().into_values() {
@@ -181,6 +183,9 @@ impl Peer {
             Input::Data(DataEvent::NativeQueue(queue)) => self.parts.executor.on_native_queue(queue),
             Input::Data(DataEvent::WritesVolume(key)) => {
                 self.with(|parts, cx| parts.executor.on_writes_volume(cx, key))
+            }
+            Input::Data(DataEvent::PoolTroubles(troubles)) => {
+                self.with(|parts, cx| parts.executor.on_pool_troubles(cx, troubles))
             }
             Input::Data(DataEvent::RunsInPlace(key)) => {
                 self.with(|parts, cx| parts.executor.on_in_place(cx, key))

@@ -53,7 +53,7 @@ pub use machines::{MachinesConfig, without_defaults};
 pub use native_queue::NativeQueueConfig;
 pub use network::{DscpClasses, NetworkConfig};
 pub use node_cache::NodeCacheConfig;
-pub use node_pools::NodePool;
+pub use node_pools::{MachineCommands, NodePool};
 pub use registries::RegistriesConfig;
 pub use s3::{S3Config, S3Credentials};
 pub use schedule::{GpuSets, ScheduleConfig};

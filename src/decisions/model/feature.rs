@@ -125,6 +125,8 @@ features! {
     EndsWith = "ends-with", None;
     /// Gangs that must stay within one rack, wholly or in blocks of ranks.
     Racks = "racks", None;
+    /// Chooses the one cluster that may start machines for a job, and keeps jobs from clusters to which they must opt in.
+    OnDemand = "on-demand", None;
 }
 
 impl Feature {

@@ -47,6 +47,7 @@ pub mod mounts;
 mod moves;
 pub mod node_health;
 pub mod object;
+pub mod on_demand;
 pub mod options;
 pub mod origin;
 #[cfg(test)]

@@ -35,6 +35,8 @@ pub enum DataCommand {
     },
     /// For the backend: this unreachable attempt has been waited for, and there is room for another.
     Replaceable(AttemptKey),
+    /// Tells a backend with pools which machines are needed.
+    Rent(crate::on_demand::Demand),
     /// Removes all traces of a queued allocation that has ended, so that its key can be used again. It is sent once in each
     /// run of the peer, and [`DataEvent::AllocationErased`] answers.
     EraseAllocation(AttemptKey),
@@ -151,6 +153,8 @@ pub enum DataEvent {
     },
     /// The backend can hold queued allocations.
     NativeQueue(crate::allocation::NativeQueue),
+    /// The pools that start no machines for now, by name.
+    PoolTroubles(std::collections::BTreeMap<String, crate::on_demand::PoolTrouble>),
     /// Nothing is left of a queued allocation.
     AllocationErased(AttemptKey),
     /// An attempt of a script is about to start in the user's own folder.

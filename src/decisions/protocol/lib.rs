@@ -20,6 +20,7 @@ pub mod history;
 mod job_filter;
 pub mod message;
 pub mod objects;
+pub mod on_demand;
 pub mod overrun;
 pub mod prefetch;
 pub mod reservations;

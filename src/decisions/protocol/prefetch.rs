@@ -36,6 +36,12 @@ pub struct Needs {
     /// How many consecutive ranks must share a rack. Only clusters that have the feature are asked for such a job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block: Option<u32>,
+    /// This cluster, and no other, may start machines for the job.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_rent: bool,
+    /// The coordinator knows that jobs must opt in to this cluster, and this job has.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub opts_in: bool,
 }
 
 impl Needs {

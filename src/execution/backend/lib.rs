@@ -14,6 +14,7 @@ pub mod conformance;
 pub mod declared;
 pub mod fake;
 pub mod hold;
+pub mod hook;
 pub mod job_files;
 pub mod line;
 pub mod machine_counters;
@@ -35,6 +36,7 @@ use starling_model::samples::Samples;
 use starling_model::topology::Topology;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::disks::{DiskRequest, MachineStorage, NodeDisk};
+use starling_protocol::on_demand::{Demand, PoolTrouble};
 use starling_protocol::{BackendCommand, BackendEvent};
 use starling_supervisor::workspace::Workspace;
 use starling_supervisor::{connections, group_addresses, inside, job_cache, replica, secrets};
@@ -68,6 +70,18 @@ pub trait AgentDisks: Sync {
     async fn ask(&self, request: &DiskRequest, node: Option<&str>) -> Vec<MachineStorage>;
     /// The counters that machines have sent lately, with their names.
     fn counters(&self) -> Vec<(String, Arc<machine_counters::MachineCounters>)>;
+}
+
+/// The pools from which a cluster starts machines on demand.
+pub trait MachinePools: Sync {
+    /// Takes what the waiting jobs need.
+    fn want(&self, demand: Demand);
+    /// Follows the pools that start no machines for now.
+    fn troubles(&self) -> watch::Receiver<BTreeMap<String, PoolTrouble>>;
+    /// What an operator should look at, by the name of the machine or pool. Blocks briefly.
+    fn problems(&self) -> Vec<(String, String)>;
+    /// What each pool has cost since the last call, in USD, beyond what its jobs are charged. Blocks.
+    fn take_rent(&self) -> BTreeMap<String, f64>;
 }
 
 /// Drives one cluster's own scheduler. Every call may be repeated; doing twice is doing once.
@@ -104,6 +118,12 @@ pub trait Backend: Send + Sync + 'static {
     /// The disks of its agents, if it has agents.
     #[doc(hidden)]
     fn agent_disks(&self) -> Option<&dyn AgentDisks> {
+        None
+    }
+
+    /// Its pools, if it starts machines on demand.
+    #[doc(hidden)]
+    fn machine_pools(&self) -> Option<&dyn MachinePools> {
         None
     }
 

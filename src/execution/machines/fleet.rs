@@ -7,11 +7,12 @@ use starling_base::address::Address;
 use starling_base::{Bytes, MilliCpu, PeerName, Span, WallTime};
 use starling_model::node_health::AgentToken;
 use starling_model::spec::limits::GPUS_PER_NODE_MAX;
-use starling_model::{NodeCapacity, architecture, gpu};
+use starling_model::{NodeCapacity, architecture, gpu, on_demand};
 
 use super::protocol::{Hardware, Hello, hash};
+use super::rentals::Rental;
 
-const MACHINES_MAX: usize = 1_000;
+pub const MACHINES_MAX: usize = 1_000;
 /// The cluster's report has a bounded size.
 const KINDS_MAX: usize = 48;
 const TOKENS_MAX: usize = 1_000;
@@ -48,7 +49,7 @@ pub struct KnownRoot {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Token {
+pub struct Token {
     expires: WallTime,
     uses: u32,
     /// The number of the only trust root under which it works. A token of an earlier release counts for the first root.
@@ -79,6 +80,12 @@ pub struct Fleet {
     pub machines: BTreeMap<MachineId, Machine>,
     /// By their hashes.
     tokens: BTreeMap<String, Token>,
+    /// The machines of pools that may exist, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rentals: BTreeMap<String, Rental>,
+    /// Up to when their cost is in the usage log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rent_booked_until: Option<WallTime>,
 }
 
 impl Fleet {
@@ -132,7 +139,7 @@ impl Fleet {
         self.revoke(|hash, token| own.as_ref().map_or(token.root.is_none(), |own| own == hash));
     }
 
-    fn revoke(&mut self, is_meant: impl Fn(&str, &Token) -> bool) {
+    pub fn revoke(&mut self, is_meant: impl Fn(&str, &Token) -> bool) {
         for (_, token) in self.tokens.iter_mut().filter(|(hash, token)| is_meant(hash, token)) {
             // After a downgrade, only the uses are read.
             (token.is_revoked, token.uses) = (true, 0);
@@ -174,6 +181,9 @@ impl Fleet {
         if let Some(why) = token.refusal(root, now) {
             return Err(format!("{why}. {AGAIN}"));
         }
+        // Machines from one image may all have the same host name.
+        let name =
+            self.rentals.iter().find(|(_, rental)| rental.token == hashed).map_or(name, |(own, _)| own);
         PeerName::new(name).map_err(|error| format!("the machine's name is not valid: {error}"))?;
         if hello.architecture != architecture::own() {
             return Err(format!(
@@ -256,8 +266,10 @@ impl Fleet {
 pub fn kinds(nodes: &[NodeCapacity]) -> Vec<NodeCapacity> {
     let mut kinds: Vec<NodeCapacity> = Vec::new();
     let shape = |n: &NodeCapacity| (n.gpus, n.gpu_memory, n.cpus, n.memory, n.declared);
-    for node in nodes.iter().filter(|node| node.cpus.0 > 0) {
-        match kinds.iter_mut().find(|kind| shape(kind) == shape(node) && kind.gpu_model == node.gpu_model) {
+    for node in nodes.iter().filter(|node| node.cpus.0 > 0 && node.count > 0) {
+        let alike =
+            kinds.iter_mut().find(|kind| shape(kind) == shape(node) && kind.gpu_model == node.gpu_model);
+        match alike.filter(|_| on_demand::pool_of(node).is_none()) {
             Some(kind) => {
                 (kind.name, kind.count) = (format!("like-{:.58}", node.name), kind.count + node.count)
             }

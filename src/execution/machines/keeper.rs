@@ -12,6 +12,7 @@ use starling_backend::line::Offers;
 use starling_backend::remote;
 use starling_backend::remote::{FileServer, RemoteAttempts};
 use starling_base::{CompactCollect, Instant, Span, WallTime, lock};
+use starling_model::report::labels;
 use starling_model::{Outcome, pause};
 use starling_os::{clock, private};
 use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
@@ -29,6 +30,8 @@ use super::MachinesConfig;
 use super::attempt::{Attempt, Place, RankEnd, StoredAttempt};
 use super::nodes::Nodes;
 use super::protocol::{Work, random_secret};
+use super::provider::Provider;
+use super::rentals::Stage;
 
 pub const ATTEMPTS: &str = "attempts";
 pub const FLEET: &str = "fleet.json";
@@ -54,7 +57,7 @@ pub struct KeeperState {
 
 impl KeeperState {
     /// A peer that was suspended has heard nobody. As after a restart, it gives agents time to say how their ranks ended.
-    fn allow_for_pause(&mut self) {
+    pub fn allow_for_pause(&mut self) {
         let now = clock::now();
         if now.since(std::mem::replace(&mut self.looked_at, now)) > PAUSE_MIN {
             self.attempts.values_mut().for_each(|attempt| attempt.answered.fill(now));
@@ -70,6 +73,7 @@ pub struct Keeper {
     pub renewals: Renewals,
     pub files: FileServer,
     pub offers: Offers,
+    pub provider: Provider,
     pub shutdown: tokio_util::sync::CancellationToken,
 }
 
@@ -90,7 +94,7 @@ pub fn log_failure(key: AttemptKey, what: &str, result: io::Result<()>) -> bool 
 impl Keeper {
     pub fn new(config: MachinesConfig) -> io::Result<Self> {
         private::make(&config.folder.join(ATTEMPTS))?;
-        let nodes = Nodes::open(config.folder.join(FLEET))?;
+        let nodes = Nodes::open(config.folder.join(FLEET), config.pools.clone())?;
         Ok(Self {
             files: FileServer::open(&config.folder.join("transfer-key.json"), "rank")?,
             state: Mutex::new(KeeperState {
@@ -102,6 +106,7 @@ impl Keeper {
             out: Outbox::default(),
             renewals: Renewals::default(),
             offers: Offers::default(),
+            provider: Provider::default(),
             shutdown: Default::default(),
             config,
         })
@@ -213,6 +218,14 @@ impl Keeper {
     }
 
     fn describe(&self, state: &KeeperState, start: &StartCommand) -> Result<StoredAttempt, String> {
+        if self
+            .config
+            .opt_in
+            .as_ref()
+            .is_some_and(|how| !labels::opts_in(&start.spec, &self.config.peer, how))
+        {
+            return Err("this cluster takes only jobs that opt in".into());
+        }
         let places: Vec<Place> =
             start.shares.iter().map(|share| state.nodes.place(share)).collect::<Result<_, _>>()?;
         super::racks::check(&state.nodes.fleet, &places, &start.spec)?;
@@ -442,6 +455,14 @@ impl Keeper {
                     self.out.say(BackendEvent::Evict {
                         key: *key,
                         why: match machine.is_revoked {
+                            _ if nodes
+                                .fleet
+                                .rentals
+                                .get(&machine.name)
+                                .is_some_and(|own| own.stage == Stage::Vanished) =>
+                            {
+                                format!("its node {} no longer exists", machine.name)
+                            }
                             true => format!("its node {} was removed by force", machine.name),
                             false => format!("drain of node {}, which is leaving", machine.name),
                         },

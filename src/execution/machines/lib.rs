@@ -3,6 +3,7 @@
 //! The core assigns machines and GPUs, and the agents start a guard for each rank. As in a pod, the guard asks the peer
 //! itself for the right to run and for its lease, so an agent's restart stops nothing.
 //! - At the peer, `attempt.rs` has the rules, `fleet.rs` admits machines, and `disks.rs` follows their disks.
+//! - `rentals.rs` decides when the machines of `pools.rs` start and stop, and `provider.rs` runs their commands.
 //! - `agent/` drives a local backend on each machine, and `protocol.rs` is what the two ends say.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
@@ -15,15 +16,19 @@ mod fleet;
 mod guards;
 mod keeper;
 mod nodes;
+mod pools;
 pub(crate) mod power;
 mod prefetch;
 pub(crate) mod protocol;
+mod provider;
 mod racks;
 pub(crate) mod registry_login;
+mod rentals;
 mod session;
 pub(crate) mod stand_in;
 #[cfg(test)]
 mod tests;
+mod tokens;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,13 +39,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use async_trait::async_trait;
-use serde_json::json;
 use starling_backend::checkpoints::{Progress, Snapshots};
 use starling_backend::common_spec::LogLimits;
 use starling_backend::job_files::{SentOutputs, Trees};
 use starling_backend::pull::PullProgress;
 use starling_backend::remote::{IsOver, RemoteAttempts, samples};
-use starling_backend::{AgentDisks, Backend, Discovery, hold, line};
+use starling_backend::{AgentDisks, Backend, Discovery, MachinePools, hold, line};
 use starling_base::{Bytes, CompactCollect, ContactId, Instant, Leeway, PeerName, Span, lock};
 use starling_data::Hold;
 use starling_model::check::Check;
@@ -50,9 +54,9 @@ use starling_model::report::pod_terms::{DatasetPlaces, PodTerms};
 use starling_model::samples::Samples;
 use starling_model::staging::{Part, PartState};
 use starling_model::topology::Topology;
+use starling_os::clock;
 use starling_os::supervisor::essential;
 use starling_os::task::{self, SpawnBoxed};
-use starling_os::{clock, network};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::prefetch::NodeCopies;
 use starling_protocol::{BackendCommand, BackendEvent};
@@ -68,12 +72,14 @@ use starling_supervisor::{extension, inside};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::task::TaskTracker;
 
-use self::fleet::Fleet;
+use self::fleet::MACHINES_MAX;
 pub use self::fleet::{KnownRoot, kinds};
 use self::keeper::Keeper;
 pub use self::nodes::EXPECTED;
+pub use self::pools::{Pool, configure as configure_pools};
 use self::prefetch::{Prefetch, SPARE_MACHINES};
-use self::protocol::{Fetch, PIN_LENGTH, TOKEN_PREFIX, hash, random_secret};
+use self::protocol::Fetch;
+use self::rentals::Rental;
 pub use self::stand_in::guard_main;
 
 /// The backend's name.
@@ -107,6 +113,12 @@ pub struct MachinesConfig {
     pub logs: LogLimits,
     /// How many ended attempts keep their logs.
     pub attempts_kept: usize,
+    /// The pools from which it starts machines, by name.
+    pub pools: BTreeMap<String, Pool>,
+    /// What jobs are charged for a GPU, in thousandths of a USD an hour.
+    pub gpu_hour_milli: u64,
+    /// How jobs opt in to the cluster, if they must.
+    pub opt_in: Option<String>,
     /// Gives the trust root of the moment, whose rotation ends the tokens.
     pub root: Arc<dyn Fn() -> KnownRoot + Send + Sync>,
 }
@@ -123,11 +135,21 @@ impl MachinesBackend {
     /// Makes its folder, and reads which machines have joined. Blocks.
     pub fn new(config: MachinesConfig) -> anyhow::Result<Self> {
         let folder = config.folder.display().to_string();
-        Ok(Self {
-            keeper: Arc::new(Keeper::new(config).context(folder)?),
-            listening: OnceLock::new(),
-            tasks: TaskTracker::new(),
-        })
+        let most: u32 = config.pools.values().map(|pool| pool.declared.count).sum();
+        anyhow::ensure!(
+            most as usize <= MACHINES_MAX,
+            "a cluster has at most {MACHINES_MAX} machines, so lower the count of its node_pools"
+        );
+        let keeper = Keeper::new(config).context(folder)?;
+        let rentals = lock(&keeper.state).nodes.fleet.rentals.clone();
+        if let Some((name, Rental { pool, .. })) =
+            rentals.iter().find(|(_, own)| !keeper.config.pools.contains_key(&own.pool))
+        {
+            anyhow::bail!(
+                "the machine {name} may still be running, and only the commands of [node_pools.{pool}] can stop it. Keep that section, with count = 0, until `starling node list` shows none of its machines"
+            );
+        }
+        Ok(Self { keeper: Arc::new(keeper), listening: OnceLock::new(), tasks: TaskTracker::new() })
     }
 
     async fn blocking<T: Send + 'static>(
@@ -154,67 +176,6 @@ impl MachinesBackend {
 impl Drop for MachinesBackend {
     fn drop(&mut self) {
         self.keeper.shutdown.cancel();
-    }
-}
-
-/// Blocks.
-fn change_machines(
-    keeper: &Keeper,
-    listening: SocketAddr,
-    request: MachineRequest,
-) -> Result<String, NodeRefusal> {
-    let not_saved =
-        |error: io::Error| NodeRefusal::NotSaved(format!("the peer cannot write to its disk: {error}"));
-    let (root, now) = ((keeper.config.root)(), clock::wall());
-    let revoke = |revoke: &dyn Fn(&mut Fleet)| {
-        let nodes = &mut lock(&keeper.state).nodes;
-        let mut ended = nodes.fleet.tokens(root, now);
-        let saved = nodes.change(|fleet| {
-            revoke(fleet);
-            Ok(())
-        });
-        saved.map_err(not_saved)?.map_err(NodeRefusal::NotSaved)?;
-        let left = nodes.fleet.tokens(root, now);
-        ended.retain(|token| !left.contains(token));
-        Ok(json!(ended).to_string())
-    };
-    match request {
-        MachineRequest::ListTokens => {
-            Ok(json!(lock(&keeper.state).nodes.fleet.tokens(root, now)).to_string())
-        }
-        MachineRequest::RevokeToken(id) => revoke(&|fleet| fleet.revoke_token(&id)),
-        MachineRequest::RevokeTokenOf(node) => revoke(&|fleet| fleet.revoke_token_of(&node)),
-        MachineRequest::Token { ttl, uses } => {
-            let token = format!(
-                "{TOKEN_PREFIX}{}{}",
-                &hash(&keeper.files.certificate)[..PIN_LENGTH],
-                random_secret()
-            );
-            let added =
-                lock(&keeper.state).nodes.change(|fleet| fleet.add_token(&token, ttl, uses, root, now));
-            added.map_err(not_saved)?.map_err(NodeRefusal::NotSaved)?;
-            let named = keeper
-                .config
-                .host
-                .as_ref()
-                .and_then(|host| host.parse::<starling_base::address::Address>().ok());
-            let own = std::iter::once(listening.ip())
-                .chain(network::own_addresses())
-                .find(|ip| !ip.is_unspecified());
-            let own = SocketAddr::new(own.unwrap_or(std::net::Ipv4Addr::LOCALHOST.into()), listening.port());
-            Ok(format!("{token}@{}", named.map_or(own.into(), |host| host.or_port(own.port()))))
-        }
-        MachineRequest::Remove { node, force } => {
-            let id = lock(&keeper.state).nodes.named(&node).ok_or(NodeRefusal::Unknown)?;
-            lock(&keeper.state).nodes.dismiss(&id, force).map_err(not_saved)?;
-            keeper.look();
-            let state = match lock(&keeper.state).nodes.fleet.machines.get(&id) {
-                None => "removed",
-                Some(machine) if machine.is_revoked => "revoked",
-                Some(_) => "leaving",
-            };
-            Ok(state.into())
-        }
     }
 }
 
@@ -254,7 +215,7 @@ impl Backend for MachinesBackend {
     async fn discover(&self) -> anyhow::Result<Discovery> {
         let nodes = &lock(&self.keeper.state).nodes;
         let container_runtime = nodes.container_runtime.borrow().clone();
-        Ok(Discovery { nodes: nodes.fleet.nodes(), container_runtime, ..Discovery::default() })
+        Ok(Discovery { nodes: nodes.with_pools(), container_runtime, ..Discovery::default() })
     }
 
     fn topologies(&self) -> BTreeMap<String, Topology> {
@@ -276,6 +237,10 @@ impl Backend for MachinesBackend {
         Some(&*self.keeper)
     }
 
+    fn machine_pools(&self) -> Option<&dyn MachinePools> {
+        (!self.keeper.config.pools.is_empty()).then_some(&*self.keeper)
+    }
+
     async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {
         let (keeper, stop) = (&self.keeper, &self.keeper.shutdown);
         let (wanted, file) = (keeper.config.listen, keeper.config.folder.join("line.json"));
@@ -295,11 +260,12 @@ impl Backend for MachinesBackend {
             "guard connections",
             line::serve(listener, keeper.clone(), wake.clone(), stop.clone()),
         ));
-        let both = futures::future::join(
+        let all = futures::future::join3(
             pass_on(keeper.clone(), events, wake),
             look_regularly(keeper.clone(), present),
+            provider::run(keeper.clone(), local),
         );
-        self.tasks.spawn_boxed(essential("attempts on agents", stop.clone().run_until_cancelled_owned(both)));
+        self.tasks.spawn_boxed(essential("attempts on agents", stop.clone().run_until_cancelled_owned(all)));
         Ok(())
     }
 
@@ -356,7 +322,9 @@ impl Backend for MachinesBackend {
     async fn change_machines(&self, request: MachineRequest) -> Result<String, NodeRefusal> {
         let not_now = || NodeRefusal::NotSaved("the peer is starting or stopping. Try again".into());
         let listening = *self.listening.get().ok_or_else(not_now)?;
-        self.blocking(move |keeper| change_machines(keeper, listening, request)).await.ok_or_else(not_now)?
+        self.blocking(move |keeper| tokens::change_machines(keeper, listening, request))
+            .await
+            .ok_or_else(not_now)?
     }
 
     fn set_multi_user(&self, has_users: bool) {

@@ -20,7 +20,9 @@ use tokio::sync::{Notify, watch};
 
 use super::attempt::{Attempt, Place};
 use super::fleet::{Fleet, Machine, MachineId};
+use super::pools::Pool;
 use super::protocol::{Fetch, Hello, PING_EVERY, Report, VERSION};
+use super::rentals::{Stage, Tracked};
 
 /// A machine is down when its agent has not been heard for this long. That leaves time for a restart.
 const DOWN_AFTER: Span = Span::secs(20);
@@ -54,6 +56,9 @@ pub struct Nodes {
     /// What machines bring for queued jobs, by ticket.
     pub prefetches: BTreeMap<u64, (Fetch, BTreeSet<MachineId>)>,
     pub disks: super::disks::Disks,
+    pub pools: BTreeMap<String, Pool>,
+    /// By the names of `fleet.rentals`.
+    pub tracked: BTreeMap<String, Tracked>,
     pub container_runtime: watch::Sender<Option<String>>,
     /// What the core knows.
     told: (Vec<NodeCapacity>, Vec<BackendEvent>),
@@ -61,7 +66,7 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    pub fn open(file: PathBuf) -> io::Result<Self> {
+    pub fn open(file: PathBuf, pools: BTreeMap<String, Pool>) -> io::Result<Self> {
         let fleet: Fleet = optional(read_json(&file))?.unwrap_or_default();
         Ok(Self {
             file,
@@ -73,7 +78,9 @@ impl Nodes {
             has_users: false,
             prefetches: BTreeMap::new(),
             disks: Default::default(),
-            container_runtime: watch::Sender::new(common_runtime(&fleet)),
+            container_runtime: watch::Sender::new(common_runtime(&fleet, &pools)),
+            pools,
+            tracked: BTreeMap::new(),
             told: (fleet.nodes(), Vec::new()),
             told_racks: super::racks::of(&fleet),
             fleet,
@@ -200,6 +207,9 @@ impl Nodes {
         // Just after the peer's start, its agents have yet to find it.
         let is_expected = !self.heard.contains_key(id) && !self.is_down(id) && !machine.was_down;
         Some(match link {
+            _ if self.fleet.rentals.get(&machine.name).is_some_and(|own| own.stage == Stage::Vanished) => {
+                "it no longer exists, and the leases of its jobs are running out".into()
+            }
             _ if machine.is_revoked => "it was removed, and the leases of its jobs are running out".into(),
             _ if machine.is_leaving => "it is leaving, once its jobs have handed over their files".into(),
             _ if !is_expected && !self.is_answering(id) => "its agent does not answer".into(),
@@ -252,7 +262,8 @@ impl Nodes {
             failed_gpus: self.links.get(id).map(|link| link.report.failed_gpus.clone()).unwrap_or_default(),
             ..NodeStatus::default()
         };
-        let mut all: Vec<NodeStatus> = self.fleet.machines.iter().map(status).collect();
+        let mut all: Vec<NodeStatus> =
+            self.fleet.machines.iter().map(status).chain(self.rental_statuses()).collect();
         all.compact_sort_by_key(|node| node.position);
         all
     }
@@ -262,13 +273,21 @@ impl Nodes {
         !self.told.1.is_empty()
     }
 
+    /// One node for each position, and then one group for each pool.
+    pub fn with_pools(&self) -> Vec<NodeCapacity> {
+        let pools = self.pools.iter().map(|(name, pool)| pool.group(self.spare(name, pool)));
+        self.fleet.nodes().into_iter().chain(pools).collect()
+    }
+
     /// Tells the core and the cluster's report what has changed.
     pub fn publish(&mut self, out: &Outbox<()>) {
+        self.note_arrivals();
         self.publish_disks();
-        let runtime = common_runtime(&self.fleet);
+        let runtime = common_runtime(&self.fleet, &self.pools);
         self.container_runtime.send_if_modified(|old| std::mem::replace(old, runtime) != *old);
-        let (nodes, machines) = (self.fleet.nodes(), &self.fleet.machines);
-        let mut closed: BTreeSet<u32> = (0..nodes.len() as u32).compact_collect();
+        let (nodes, machines) = (self.with_pools(), &self.fleet.machines);
+        let positions = nodes.len() - self.pools.len();
+        let mut closed: BTreeSet<u32> = (0..positions as u32).compact_collect();
         let (mut degraded, mut withheld, mut reasons) = (Vec::new(), Vec::new(), BTreeMap::new());
         for (id, machine @ Machine { name, position, .. }) in machines {
             if let Some(why) = self.obstacle(id, machine) {
@@ -296,7 +315,7 @@ impl Nodes {
             false => "none of its machines takes jobs; see `starling node list`",
         };
         let state = ClusterState {
-            closed: (closed.len() == nodes.len()).then(|| why.into()),
+            closed: (closed.len() == positions && self.pools.is_empty()).then(|| why.into()),
             ..ClusterState::default()
         };
         let events = vec![
@@ -307,7 +326,7 @@ impl Nodes {
         ];
         if nodes != self.told.0 {
             // The core's new table knows no restrictions, so it must offer nothing until they have followed.
-            let is_restricted = nodes.len() > machines.len()
+            let is_restricted = positions > machines.len()
                 || !reasons.is_empty()
                 || events[1] != BackendEvent::GpusWithheld(Vec::new());
             let closed =
@@ -332,14 +351,18 @@ impl Nodes {
             text,
             advice: advice.into(),
         };
-        if self.fleet.machines.is_empty() {
+        if self.fleet.machines.is_empty() && self.pools.is_empty() {
             return vec![warning("no machine has joined this cluster".into(), "Run `starling node token`.")];
         }
         let has_runtime =
             |machine: &Machine| machine.hardware.as_ref().map(|h| h.container_runtime.is_some());
         let others_run_images =
             self.fleet.machines.values().any(|machine| has_runtime(machine) == Some(true));
-        let mut checks = Vec::new();
+        let of_pools = self
+            .rental_problems()
+            .into_iter()
+            .map(|(_, text)| warning(text, "See docs/reference/on-demand.md."));
+        let mut checks: Vec<Check> = of_pools.collect();
         for (id, machine @ Machine { name, .. }) in &self.fleet.machines {
             if others_run_images && has_runtime(machine) == Some(false) {
                 let text =
@@ -362,12 +385,16 @@ impl Nodes {
     }
 }
 
-/// A job may get any machine, so the cluster runs images only if all of them do.
-fn common_runtime(fleet: &Fleet) -> Option<String> {
+/// A job may get any machine, so the cluster runs images only if all of them do. A pool's are expected to, until one of
+/// them has joined.
+fn common_runtime(fleet: &Fleet, pools: &BTreeMap<String, Pool>) -> Option<String> {
     let hardware = fleet
         .machines
         .values()
         .filter(|machine| !machine.is_leaving)
         .filter_map(|machine| machine.hardware.as_ref());
-    hardware.map(|hardware| &hardware.container_runtime).min()?.clone()
+    let expected =
+        |pool: &Pool| pool.seen.as_ref().map_or(Some("expected".into()), |own| own.container_runtime.clone());
+    let of_machines = hardware.map(|hardware| hardware.container_runtime.clone()).min();
+    of_machines.or_else(|| pools.values().map(expected).min())?
 }

@@ -199,6 +199,11 @@ pub struct Report {
     #[serde(default)]
     pub images: Vec<Item>,
     pub is_leaving: bool,
+    /// It has ranks that are not cleaned up yet, and files of earlier ones that the peer did not get.
+    #[serde(default)]
+    pub has_ranks: bool,
+    #[serde(default)]
+    pub has_results: bool,
     pub ranks: Vec<(RankId, RankReport)>,
     pub prefetches: BTreeMap<u64, Part>,
     /// They always change, so only one report in several seconds has them.

@@ -79,7 +79,8 @@ fn main(folder: &Path, address: &str) -> ExitCode {
                 );
             }
         }
-        let stand_in = StandIn { folder, inode, nodes: Nodes::open(folder.join(FLEET))?, attempts };
+        let stand_in =
+            StandIn { folder, inode, nodes: Nodes::open(folder.join(FLEET), BTreeMap::new())?, attempts };
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(stand_in.serve(address));
         Ok(())
     };

@@ -34,6 +34,9 @@ async fn peer(folder: &std::path::Path) -> (MachinesBackend, Ear) {
         leeway: Leeway::DEFAULT,
         logs: LogLimits::default(),
         attempts_kept: 1,
+        pools: BTreeMap::new(),
+        gpu_hour_milli: 0,
+        opt_in: None,
         root: Arc::new(KnownRoot::default),
     };
     let backend = MachinesBackend::new(config).expect("a backend");

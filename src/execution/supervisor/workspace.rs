@@ -12,6 +12,7 @@
 //! An attempt that runs in its own `workdir` has no working folder.
 
 pub mod folder;
+mod kept;
 pub mod selection;
 pub mod unsaved;
 
@@ -264,16 +265,6 @@ impl Workspace {
         blocking(found).await.unwrap_or_default()
     }
 
-    /// Keeps the folder for as long as the attempt's logs. It is a rename, so it works on a full disk. Blocks.
-    pub fn keep(&self, key: AttemptKey) -> bool {
-        keep(&self.home(key))
-    }
-
-    /// The same for the spool. Blocks.
-    pub fn keep_spool(&self, key: AttemptKey) -> bool {
-        keep(self.spool(key).root())
-    }
-
     /// Makes what a container wrote as another user accessible to the peer. Only a container can do that.
     pub async fn reclaim(&self, key: AttemptKey) {
         self.reclaim_in(key, self.home(key), self.files(key)).await;
@@ -414,10 +405,6 @@ fn lies_in(folders: &[PathBuf], real: &Path) -> bool {
 /// The attempts that have a folder in `root`. Blocks.
 fn keys_in(root: &Path) -> impl Iterator<Item = AttemptKey> + use<> {
     fs::read_dir(root).into_iter().flatten().flatten().filter_map(|entry| parse_key_of(&entry.path()))
-}
-
-fn keep(home: &Path) -> bool {
-    fs::rename(home.join(DISPOSABLE), home.join(KEEP)).is_ok() || home.join(KEEP).exists()
 }
 
 async fn is_disposable(home: PathBuf) -> bool {

@@ -6,6 +6,7 @@ use ring::digest;
 use starling_base::{CompactCollect, JobId, PeerName};
 use starling_model::recovery::JUMP;
 use starling_model::replica::PORT_IN_USE;
+use starling_model::report::labels;
 use starling_model::report::{Liveness, View};
 use starling_model::spec::PlacementSpec;
 use starling_model::spec::limits::LIST_MAX;
@@ -109,7 +110,10 @@ fn name_clusters(view: &View, region: &str, revision: &JobSpec, job: &mut JobSpe
     let allowed = &revision.placement.clusters;
     let inside = view.members.values().filter(|member| {
         let capacity = member.report.as_ref().and_then(|report| report.capacity.as_ref());
-        capacity.is_some_and(|c| c.region == region) && (allowed.is_empty() || allowed.contains(&member.peer))
+        // Naming a cluster would opt in to it.
+        let is_open = |c| labels::opt_in(c).is_none_or(|how| labels::opts_in(revision, &member.peer, how));
+        capacity.is_some_and(|c| c.region == region && is_open(c))
+            && (allowed.is_empty() || allowed.contains(&member.peer))
     });
     let clusters: Vec<PeerName> = inside.map(|member| member.peer.clone()).take(LIST_MAX).collect();
     if !clusters.is_empty() {

@@ -8,6 +8,7 @@ use starling_base::{Bytes, CompactCollect, PeerName};
 use starling_client::client::json_body;
 use starling_client::documents::*;
 use starling_model::drivers;
+use starling_model::on_demand;
 use starling_model::partition_limits::{self, memory_words};
 use starling_model::report::{labels, unusable};
 use starling_os::say;
@@ -47,7 +48,7 @@ pub async fn clusters(asking: &Asking, args: ClustersArgs) -> CommandResult {
             c.name.to_string(),
             style.state(state_of(c)),
             plain(&c.region),
-            gpus_text(&c.gpus, &c.labels, c.declared),
+            cluster_gpus(c),
             c.running.to_string(),
             c.queued.to_string(),
             format!("{:.2}", c.price_usd),
@@ -72,6 +73,20 @@ pub async fn clusters(asking: &Asking, args: ClustersArgs) -> CommandResult {
 
 fn state_of(c: &ClusterDocument) -> &str {
     if c.liveness == "alive" && c.draining { "draining" } else { &c.liveness }
+}
+
+/// What a cluster has, and what it could start on demand.
+fn cluster_gpus(c: &ClusterDocument) -> String {
+    let pools = c.nodes.iter().filter(|group| on_demand::pool_of(group).is_some());
+    let spare = pools.filter_map(|group| {
+        Some(format!(
+            ", {} {} on demand",
+            u64::from(group.count) * u64::from(group.gpus),
+            plain(group.gpu_model.as_deref()?)
+        ))
+    });
+    let text = gpus_text(&c.gpus, &c.labels, c.declared) + &String::from_iter(spare);
+    text.strip_prefix("none, ").map_or_else(|| text.clone(), str::to_owned)
 }
 
 fn gpus_text(gpus: &BTreeMap<String, GpuCount>, labels: &BTreeMap<String, String>, declared: bool) -> String {
@@ -102,7 +117,7 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
         ("location", plain(&format!("{} {}", c.region, c.zone))),
         ("labels", labels.join(" ")),
         ("tenants", tenants),
-        ("GPUs", gpus_text(&c.gpus, &c.labels, c.declared)),
+        ("GPUs", cluster_gpus(c)),
         (
             "free",
             format!(

@@ -248,7 +248,7 @@ fn nodes(c: &ClusterDocument) -> Markup {
                 td.n { @if n.gpus > 0 { (n.gpu_memory) } }
                 td.n { (format!("{:.0}", n.cpus.0 as f64 / 1e3)) }
                 td.n { (memory_words(n.memory, [n])) }
-                td.soft.opt { @if n.declared { "declared (virtual)" } @else { "detected" } }
+                td.soft.opt { @if starling_model::on_demand::pool_of(n).is_some() { "started on demand" } @else if n.declared { "declared (virtual)" } @else { "detected" } }
             }
         }
     };

@@ -10,7 +10,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::command;
 
-/// SIGTERM and SIGINT leave the machine's jobs running, for an agent that comes back.
+/// By default, SIGTERM and SIGINT leave the machine's jobs running, for an agent that comes back.
 pub fn main(args: AgentArgs) -> ExitCode {
     let state = args.state.unwrap_or_else(|| state_folder(None).with_file_name("starling-agent"));
     let declared = match args.virtual_gpus.as_deref().map(command::virtual_node).transpose() {
@@ -27,6 +27,8 @@ pub fn main(args: AgentArgs) -> ExitCode {
         address: args.address,
         rack: args.rack,
         declared,
+        cpus: args.cpus,
+        memory: args.memory,
         leave: args.leave,
     };
     command::log();
@@ -34,7 +36,7 @@ pub fn main(args: AgentArgs) -> ExitCode {
         // A job of the same user could otherwise read the agent's credential from a core file.
         let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     }
-    let (code, text) = match run(&options) {
+    let (code, text) = match run(&options, args.leave_on_signal) {
         Ok(true) => (
             exit::OK,
             format!(
@@ -63,13 +65,21 @@ pub fn main(args: AgentArgs) -> ExitCode {
 }
 
 /// Returns whether the machine has left.
-fn run(options: &AgentOptions) -> Result<bool, AgentError> {
+fn run(options: &AgentOptions, leaves_on_signal: bool) -> Result<bool, AgentError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let ended = runtime.block_on(async {
         let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let terminated = async {
+            term.recv().await;
+            if leaves_on_signal && agent::begin_to_leave(options)? {
+                say!("starling: leaving, once this machine's jobs have saved their work and handed it over");
+                std::future::pending::<()>().await;
+            }
+            Ok(false)
+        };
         tokio::select! {
             biased;
-            _ = term.recv() => Ok(false),
+            ended = terminated => ended,
             _ = int.recv() => Ok(false),
             left = agent::run(options) => left.map(|()| true),
         }

@@ -15,7 +15,7 @@ use starling_machines::{MachinesBackend, MachinesConfig};
 use starling_model::config::{self, BackendKind, Config, ExtraConfig, S3Credentials};
 use starling_model::gpu;
 use starling_model::gpu_share::{self, SharingByModel};
-use starling_model::report::{Item, Liveness, Terms, View};
+use starling_model::report::{Item, Liveness, Terms, View, labels};
 use starling_slurm::{self as slurm, SlurmBackend, SlurmConfig};
 use starling_supervisor::isolation::Policy;
 use starling_transport::Identity;
@@ -34,6 +34,12 @@ pub(super) fn make(
         Some(exe) => exe.clone(),
         None => std::env::current_exe()?,
     };
+    if let Some((pool, _)) = settings.extra().node_pools.iter().find(|(_, pool)| pool.commands.is_some()) {
+        anyhow::ensure!(
+            settings.machines().is_some(),
+            "[node_pools.{pool}] has commands, which need backend = \"machines\""
+        );
+    }
     match settings.backend {
         BackendKind::Local => match settings.machines() {
             Some(section) => machines(settings, identity.clone(), view, exe, section),
@@ -163,7 +169,18 @@ fn machines(
         settings.nodes.is_empty(),
         "agents report their own hardware. Remove [[nodes]], and give --virtual-gpus to an agent"
     );
+    if let Some(key) = section.opt_in.as_ref().filter(|key| *key != labels::BY_NAME) {
+        anyhow::ensure!(
+            settings.labels.contains_key(key),
+            "machines.opt_in names the label {key}. Add it to [labels]"
+        );
+    }
+    let owner = (&*identity.mesh().to_string(), identity.name());
+    let pools = starling_machines::configure_pools(&settings.extra().node_pools, owner, settings.price_milli);
     Ok(Arc::new(MachinesBackend::new(MachinesConfig {
+        pools,
+        gpu_hour_milli: settings.price_milli,
+        opt_in: section.opt_in,
         folder: settings.state.join(starling_machines::KIND),
         peer: identity.name().clone(),
         root: Arc::new(move || known_root(&identity, &view)),
@@ -187,6 +204,16 @@ pub(crate) fn terms(settings: &Settings, backend: &dyn Backend) -> Terms {
         terms.volumes.push(name);
     }
     terms
+}
+
+/// The operator's labels, with those that describe the peer.
+pub(crate) fn reported_labels(settings: &Settings, kind: &str) -> std::collections::BTreeMap<String, String> {
+    let mut all = settings.labels.clone();
+    labels::describe_peer(&mut all, kind, settings.extra().network.udp);
+    if let Some(how) = settings.machines().and_then(|section| section.opt_in) {
+        labels::require_opt_in(&mut all, &how);
+    }
+    all
 }
 
 /// A backend's nodes as the cluster's report has them.

@@ -59,7 +59,8 @@ impl History {
         cancel: CancellationToken,
     ) -> Result<impl Future<Output = ()> + use<>, UpError> {
         let Self { events, usage, starter, attempts, config, folder } = self;
-        let meter: Meter = Box::new(move |key| backend.samples(key)?.energy_joules);
+        let sampled = backend.clone();
+        let meter: Meter = Box::new(move |key| sampled.samples(key)?.energy_joules);
         starter.start(site, attempts, meter, super::now).map_err(|e| UpError::Log(folder, e))?;
         if let Some(s3) = node.s3() {
             events.archive().connect(Bucket { s3, runtime: Handle::current() });
@@ -73,12 +74,12 @@ impl History {
             let booking = async {
                 loop {
                     tokio::time::sleep(TICK.to_std()).await;
-                    book(&usage, &node).await;
+                    book(&usage, &node, backend.clone()).await;
                 }
             };
             let ageing = age(&events, &usage, &config, &node);
             cancel.run_until_cancelled(futures::future::join(booking, ageing)).await;
-            book(&usage, &node).await;
+            book(&usage, &node, backend.clone()).await;
         })
     }
 }
@@ -87,8 +88,8 @@ fn capacity<'v>(view: &'v View, peer: &starling_base::PeerName) -> Option<&'v Ca
     view.members.get(peer)?.report.as_ref()?.capacity.as_ref()
 }
 
-/// Gives the ledger the cluster's present nodes, prices and egress, and has it synced.
-async fn book(usage: &UsageLog, node: &DaemonHandle) {
+/// Gives the ledger the cluster's present nodes, prices, egress and rent, and has it synced.
+async fn book(usage: &UsageLog, node: &DaemonHandle, backend: Arc<dyn Backend>) {
     let (view, me) = (node.view(), node.about().name);
     let sent = node.data().as_ref().map(DataService::take_sent).unwrap_or_default();
     // Queries report a log that cannot be opened or written.
@@ -99,6 +100,7 @@ async fn book(usage: &UsageLog, node: &DaemonHandle) {
             }
             let region = |to| capacity(&view, to).map(|site| site.region.as_str());
             ledger.egress(sent.iter().map(|((tenant, to), bytes)| (tenant.as_str(), region(to), *bytes)));
+            ledger.rent(backend.machine_pools().map(|pools| pools.take_rent()).unwrap_or_default());
             ledger.sync()
         })
         .await;

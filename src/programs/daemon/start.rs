@@ -249,12 +249,7 @@ impl Startup<'_> {
             (self.settings, self.cancel, backends::reported_nodes(backend.kind(), &found.nodes));
         let (events, backend_events) = mpsc::channel(4_096);
         self.spawn_until_shutdown("mesh view", core.follow_view(mesh.view()));
-        let mut labels = settings.labels.clone();
-        starling_model::report::labels::describe_peer(
-            &mut labels,
-            backend.kind(),
-            settings.extra().network.udp,
-        );
+        let labels = backends::reported_labels(settings, backend.kind());
         // The machine's own driver says nothing of declared nodes.
         let own = nodes.iter().filter(|node| !node.declared).filter_map(|node| node.gpu_model.as_deref());
         let versions =

@@ -89,6 +89,9 @@ impl BackendEvents {
         let mut images = self.backend.images().unwrap_or_else(|| watch::channel(Vec::new()).1);
         let mut disks =
             self.backend.agent_disks().map_or_else(|| watch::channel(Vec::new()).1, |all| all.watch());
+        let pools = self.backend.machine_pools().map(|pools| pools.troubles());
+        let mut troubles = pools.unwrap_or_else(|| watch::channel(Default::default()).1);
+        troubles.mark_changed();
         if !images.borrow_and_update().is_empty() {
             images.mark_changed();
         }
@@ -115,6 +118,11 @@ impl BackendEvents {
                 // The core must know a machine's disk before it hears that the machine takes jobs.
                 Ok(()) = disks.changed() => {
                     let event = DataEvent::NodeDisks(disks.borrow_and_update().clone());
+                    self.core.input(Input::Data(event)).await;
+                    continue;
+                }
+                Ok(()) = troubles.changed() => {
+                    let event = DataEvent::PoolTroubles(troubles.borrow_and_update().clone());
                     self.core.input(Input::Data(event)).await;
                     continue;
                 }

@@ -27,6 +27,7 @@ impl Executor {
         }
         if !state.nodes.is_empty() {
             self.rebuild_books(cx, gates.keeping, state);
+            self.plan_rentals_soon(cx);
         }
         self.queue_changed(cx, gates);
     }

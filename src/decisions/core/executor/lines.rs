@@ -88,6 +88,11 @@ impl Lines {
         self.requests.get(key).filter(|_| self.rests.contains_key(key))
     }
 
+    /// The dormant jobs that directly follow the `nth` request of a line, counted from 1.
+    pub fn dormant_behind(&self, key: &LineKey, nth: usize) -> u64 {
+        self.head(key).filter(|head| head.len() == nth).and(self.rests.get(key)).map_or(0, |rest| rest.jobs)
+    }
+
     /// Begins to wait for a line's next requests, and returns when the wait ends at the latest.
     pub fn pause(&mut self, key: LineKey, now: Instant) -> Instant {
         self.pause.insert((key, now + PAUSE_MAX)).1

@@ -105,7 +105,7 @@ impl Executor {
             return (out, Vec::new());
         }
         let usable = self.sched.books().usable(&cx.cfg.nodes, claim.nodes > 1 && !terms.loose);
-        let usable = usable.unwrap_or_else(|| cx.cfg.nodes.clone());
+        let usable = self.rentals.with_spare(usable.unwrap_or_else(|| cx.cfg.nodes.clone()));
         let fits = |node| fits_empty(std::slice::from_ref(node), 1, &claim.resources);
         out.retain(|(disk, _)| usable.get(usize::from(disk.group)).is_some_and(fits));
         (out, usable)

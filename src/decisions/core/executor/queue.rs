@@ -78,7 +78,9 @@ impl Executor {
             .of_job(&job)
             .any(|(_, a)| a.phase == Phase::Closed || a.precedes_offers(gates.leases))
             .then(|| STILL_RECORDING.to_owned());
+        self.plan_rentals_soon(cx);
         let refused = unsaid
+            .or_else(|| rentals::lacks_opt_in(cx, &terms))
             .or_else(|| self.refuses(cx, gates.quota, &claim))
             .or_else(|| self.too_few_nodes_suit(cx, &claim, &terms))
             .or_else(|| self.too_few_nodes(cx, &claim, &terms))
@@ -315,6 +317,9 @@ impl Executor {
         {
             prospects.staging.push(news);
         }
+        if !waiting.terms.gathers && cx.members().has(&to, Feature::OnDemand) {
+            prospects.staging.extend(self.rentals.part(&job).cloned());
+        }
         prospects.yields = self.sched.yields(&key);
         prospects.earmarked = self.sched.is_earmarked(&key, cx.now.mono);
         prospects.drain_cost = self.sched.drain_cost(&key, cx.now.mono);
@@ -399,10 +404,13 @@ impl Executor {
             resources.to_mut().gpu =
                 pools.iter().filter_map(|at| books.pools().get(*at as usize)?.clone()).collect();
         }
-        if !starling_scheduler::books::fits_empty(&cx.cfg.nodes, claim.nodes, &resources) {
+        let fits = |nodes: &[_]| starling_scheduler::books::fits_empty(nodes, claim.nodes, &resources);
+        if !fits(&cx.cfg.nodes) && !fits(&self.rentals.with_spare(cx.cfg.nodes.clone())) {
             return Some("does not fit this cluster even when it is empty".into());
         }
-        if self.sched.beyond_buffer(&self.queue_entry(cx, claim, &Terms::default()), claim.epoch.0 > 1) {
+        if !self.rentals.has_pools()
+            && self.sched.beyond_buffer(&self.queue_entry(cx, claim, &Terms::default()), claim.epoch.0 > 1)
+        {
             let (kept, priority) = self.sched.buffer();
             return Some(format!(
                 "keeps {kept} GPUs free for restarted jobs and priority {priority} or higher, and the \
@@ -425,7 +433,9 @@ impl Executor {
             // Other peers learn of a drain from this text, so no other reason may hide it.
             (true, ..) => Some(ClosureCause::Draining.sentence()),
             _ if self.closed_below.is_some() => self.closed_below.clone(),
-            _ if self.sched.books().is_all_cordoned() => Some("all of its nodes are cordoned".into()),
+            _ if self.sched.books().is_all_cordoned() && !self.rentals.has_pools() => {
+                Some("all of its nodes are cordoned".into())
+            }
             (_, true, _) => Some("disk nearly full".into()),
             (.., false) => Some("is stopping attempts that were started before its disk was replaced".into()),
             _ => quota.unloaded(),
@@ -471,6 +481,7 @@ impl Executor {
         self.tell_first(cx, gates.keeping);
         self.tend_dependents(cx);
         self.tend_allocations(cx, gates);
+        self.plan_rentals_soon(cx);
     }
 
     /// Tells a request's coordinator that it has become first in line. No nodes are kept free for it until the coordinator
@@ -495,6 +506,7 @@ impl Executor {
         if self.drop_expired(cx) || released {
             self.queue_changed(cx, gates);
         }
+        self.plan_rentals(cx, gates);
     }
 
     /// Drops requests that are no longer repeated and offers that were not taken. Returns whether there were any.

@@ -39,7 +39,11 @@ impl Executor {
     pub(super) fn too_few_nodes(&self, cx: &Context, claim: &Claim, terms: &Terms) -> Option<String> {
         let (books, groups, is_sync_gang) =
             (self.sched.books(), &cx.cfg.nodes, claim.nodes > 1 && !terms.loose);
-        if fits_empty(&books.usable(groups, is_sync_gang)?, claim.nodes, &claim.resources) {
+        if fits_empty(
+            &self.rentals.with_spare(books.usable(groups, is_sync_gang)?),
+            claim.nodes,
+            &claim.resources,
+        ) {
             return None;
         }
         let own = cx.view.members.get(&cx.cfg.name).and_then(|me| me.report.as_ref()?.capacity.as_ref());

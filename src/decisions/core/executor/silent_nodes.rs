@@ -48,7 +48,9 @@ impl Executor {
         let had_claim = attempt.silence.is_some_and(|s| s.has_claim);
         let is_held = queued.is_some() && self.has_room_at_target(cx, key, record);
         let here = |claimed, overtaken_from, may_queue| {
-            self.has_room_here(key, claimed, overtaken_from, may_queue).then(|| cx.cfg.name.clone())
+            let could_rent = || self.sched.request(&key).is_some_and(|own| self.could_rent_for(cx, own));
+            (self.has_room_here(key, claimed, overtaken_from, may_queue) || could_rent())
+                .then(|| cx.cfg.name.clone())
         };
         let with_room = |claimed| {
             here(claimed, now, false).into_iter().chain(elsewhere(cx, &record.spec, claimed, false))

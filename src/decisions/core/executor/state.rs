@@ -48,6 +48,7 @@ pub(crate) struct Executor {
     pub(super) fetched: VecDeque<(JobId, Option<Arc<str>>)>,
     pub(super) offers: BTreeMap<JobId, HeldOffer>,
     pub(super) allocations: Allocations,
+    pub rentals: super::rentals::Rentals,
     pub(super) moves: super::moves::Moves,
     pub(super) dependents: super::dependents::Dependents,
     pub(super) prefetches: prefetch::Prefetches,

@@ -113,6 +113,9 @@ impl Executor {
             return first
                 .unwrap_or_else(|| "it waits until the other groups of its job have their data".into());
         }
+        if let Some(part) = self.rentals.part(job).filter(|part| !part.note.is_empty()) {
+            return part.note.clone();
+        }
         if !w.prospects.waits.is_empty() {
             return w.prospects.waits.clone();
         }

@@ -264,6 +264,7 @@ impl Files {
             | DataEvent::NodeDisks(_)
             | DataEvent::Racks(_)
             | DataEvent::NativeQueue(_)
+            | DataEvent::PoolTroubles(_)
             | DataEvent::RunsInPlace(_)
             | DataEvent::WritesVolume(_)
             | DataEvent::AllocationErased(_) => return,

@@ -118,10 +118,11 @@ impl Peer {
         }
     }
 
-    pub(crate) fn on_backend(&mut self, event: BackendEvent) {
-        if let BackendEvent::Cluster(state) = &event
+    pub(crate) fn on_backend(&mut self, mut event: BackendEvent) {
+        if let BackendEvent::Cluster(state) = &mut event
             && !state.nodes.is_empty()
         {
+            self.parts.executor.rentals.take_pools(&mut state.nodes);
             self.cfg.nodes.clone_from(&state.nodes);
         }
         self.with_executor(|exec, cx, gates| exec.on_backend(cx, gates, event));

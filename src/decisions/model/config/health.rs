@@ -11,6 +11,19 @@ const DAY: Span = Span::secs(86_400);
 const COMMAND_BYTES_MAX: usize = 4_096;
 const CONDITIONS_MAX: usize = 64;
 
+/// A mistake does not repeat the text, which may hold a password.
+pub(super) fn shell_line(field: Field, m: &mut Mistakes) -> Option<String> {
+    let is_line =
+        |text: &str| !text.trim().is_empty() && text.len() <= COMMAND_BYTES_MAX && !text.contains('\0');
+    match &field.node.value {
+        crate::input::Value::Text(text) if is_line(text) => return Some(text.clone()),
+        _ => {
+            field.wrong_secret(m, format!("must be a line for /bin/sh of at most {COMMAND_BYTES_MAX} bytes"))
+        }
+    }
+    None
+}
+
 /// How bad nodes are found and how many are taken out. docs/reference/config.md has the ranges.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthConfig {
@@ -70,15 +83,7 @@ impl Default for SamplingConfig {
 }
 
 pub(super) fn read_health(config: &mut HealthConfig, mut t: Fields, m: &mut Mistakes) {
-    let is_line =
-        |text: &str| !text.trim().is_empty() && text.len() <= COMMAND_BYTES_MAX && !text.contains('\0');
-    if let Some(field) = t.take("command", m) {
-        match &field.node.value {
-            crate::input::Value::Text(text) if is_line(text) => config.command = Some(text.clone()),
-            _ => field
-                .wrong_secret(m, format!("must be a line for /bin/sh of at most {COMMAND_BYTES_MAX} bytes")),
-        }
-    }
+    config.command = t.take("command", m).and_then(|f| shell_line(f, m));
     for (key, low, high, place) in [
         ("every", Span::millis(100), DAY, &mut config.every),
         ("timeout", Span::millis(100), Span::secs(3_600), &mut config.timeout),

@@ -68,8 +68,8 @@ settings! {
         machines(None::<MachinesConfig>): "table | | | where agents reach this peer",
         native_queue(None::<NativeQueueConfig>): "table | | | how many jobs wait in Slurm's or Kubernetes' own queue",
         network(None::<NetworkConfig>): "table | | | how the links to other peers are carried",
-        node_pools(None::<NodePool>): "tables | at most 32 pools, 4096 nodes | none | Kubernetes nodes that an autoscaler can add",
         volumes(None::<Volume>): "[tables](#volumesname) | at most 32 | none | the folders of the site that jobs may ask for",
+        node_pools(None::<NodePool>): "tables | at most 32 pools, 4096 nodes | none | machines that are started on demand, or Kubernetes nodes that an autoscaler can add",
         node_cache: "table | | | where nodes keep datasets on their own disks",
         data: "table | | | how the files of jobs are stored and moved",
         bandwidth: "table | | | quotas on the files that travel between peers",
@@ -185,6 +185,7 @@ settings! {
     MACHINES "machines" for c: MachinesConfig {
         listen: "IP address:port, TCP | | `0.0.0.0:7422` | where agents and their supervisors connect; port 0 picks a free port and reuses it after a restart",
         host: "[address](#addresses) | | this machine's IP address | the name or address that `starling node token` prints",
+        opt_in: "true, false, or a label's key | | `false` | takes only jobs that name this cluster in `placement.clusters`, or that ask for this label; for [borrowed GPUs](lending.md)",
     }
     NATIVE_QUEUE "native_queue" for c: NativeQueueConfig {
         allocations: "number | 0 to 10000 | 10000 | the most queued allocations of this peer; 0 turns them off",
@@ -197,8 +198,14 @@ settings! {
         dscp_transfers(c.dscp.transfers): "DSCP class | as `dscp_control` | none | the mark on its TCP connections for files",
     }
     NODE_POOLS "node_pools.NAME" for c: NodePool {
-        label(format!("{}={}", c.label.0, c.label.1)): "text | `key=value` | required | the node label that selects the pool",
-        count: "number | 1 to 4096 | required | the most nodes that the pool can have, including those that exist",
+        label((!c.label.0.is_empty()).then(|| format!("{}={}", c.label.0, c.label.1))): "text | `key=value` | required on Kubernetes | the node label that selects the pool",
+        start(c.commands.as_ref().map(|c| c.start.clone())): "line for `/bin/sh` | at most 4096 bytes | required on plain servers | [starts](on-demand.md#the-three-commands) the machine `$STARLING_NODE` with an agent",
+        stop(c.commands.as_ref().map(|c| c.stop.clone())): "as `start` | | required with `start` | stops that machine",
+        list(c.commands.as_ref().map(|c| c.list.clone())): "as `start` | | required with `start` | prints the names of the machines that exist",
+        idle_after(c.commands.as_ref().map(|c| c.idle_after)): "duration | 1 s to 7 d | 5 min | a machine that no job has needed for this long is stopped",
+        join_within(c.commands.as_ref().map(|c| c.join_within)): "duration | 1 s to 7 d | 15 min | a machine that takes no jobs this long after its start is stopped",
+        price_per_hour(c.commands.as_ref().and_then(|c| c.price_milli).map(milli)): "number, USD | 0 to 100000 | `price_per_gpu_hour` for each GPU | what one machine [costs](on-demand.md#see-what-they-cost)",
+        count: "number | 1 to 4096, or 0 with `start` | required | the most nodes that the pool can have, including those that exist",
         gpu: "model | | none | the GPU model, including its memory if it is sold in several sizes (`A100-80G`)",
         gpus(c.gpu.as_ref().map(|_| c.gpus)): "number | 1 to 1024 | none | GPUs per node; required with `gpu`",
         gpu_resource: "extended resource | | `nvidia.com/gpu` | the resource by which pods ask for these GPUs",

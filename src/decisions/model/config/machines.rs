@@ -6,7 +6,8 @@ use starling_base::address::Address;
 
 use super::keys::MACHINES;
 use super::read::{host_port, set, table};
-use crate::input::{Fields, Mistakes};
+use crate::input::{Fields, Mistakes, Value, words};
+use crate::report::labels::BY_NAME;
 
 /// The settings of the `machines` backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,11 +17,13 @@ pub struct MachinesConfig {
     pub listen: SocketAddr,
     /// The address that `starling node token` prints. None means this machine's IP address.
     pub host: Option<String>,
+    /// If set, only jobs that name the cluster come here. Unless it is `true`, so do those that ask for this label.
+    pub opt_in: Option<String>,
 }
 
 impl Default for MachinesConfig {
     fn default() -> Self {
-        Self { listen: (Ipv4Addr::UNSPECIFIED, Self::PORT).into(), host: None }
+        Self { listen: (Ipv4Addr::UNSPECIFIED, Self::PORT).into(), host: None, opt_in: None }
     }
 }
 
@@ -41,6 +44,12 @@ impl MachinesConfig {
         let want = "must be an IP address and port such as 0.0.0.0:7422; the port may be left out";
         set(&mut config.listen, t.take("listen", m).and_then(|f| f.read(m, want, socket)));
         config.host = t.take("host", m).and_then(|f| host_port(f, m));
+        config.opt_in = t.take("opt_in", m).and_then(|f| match f.node.value {
+            Value::Bool(is_on) => is_on.then(|| BY_NAME.into()),
+            _ => f.read(m, "must be true, false, or the key of one of this cluster's labels", |key| {
+                words::label_key(key).then(|| key.to_owned())
+            }),
+        });
         t.finish(m, MACHINES, &[]);
         is_named.unwrap_or(true).then_some(config)
     }

@@ -10,7 +10,7 @@ use starling_model::gpu_share::{self, Sharing, WHOLE};
 use starling_model::partition_limits::{self, PartitionRefusal};
 use starling_model::partitions::{Needs, NodeSet};
 use starling_model::report::Liveness;
-use starling_model::report::labels::UnmetLabel;
+use starling_model::report::labels::{self, UnmetLabel};
 use starling_model::report::pod_terms::{self, DatasetPlaces};
 use starling_model::spec::{JobSpec, Run};
 
@@ -140,6 +140,11 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
     let Some(capacity) = member.report.as_ref().and_then(|r| r.capacity.as_ref()) else { return Some(()) };
     if !capacity.terms.tenants.allows(&spec.tenant) {
         no(Reason::TenantNotAllowed { tenant: spec.tenant.clone() })?;
+    }
+    if let Some(how) = labels::opt_in(capacity).filter(|how| !labels::opts_in(spec, &member.peer, how)) {
+        let label = capacity.labels.get(how).map(|value| format!(", or ask for the label {how}={value}"));
+        let wanted = format!("name it in placement.clusters{}", label.unwrap_or_default());
+        no(Reason::Label { key: UnmetLabel::OptIn.key(), wanted, have: None })?;
     }
     if !wish.regions.is_empty() && !wish.regions.contains(&capacity.region) {
         no(Reason::Region { have: capacity.region.clone(), wanted: wish.regions.clone() })?;

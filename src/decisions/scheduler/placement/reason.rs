@@ -271,6 +271,7 @@ impl Reason {
                 UnmetLabel::PodDisk => "ephemeral-storage",
                 UnmetLabel::Architecture => "architecture",
                 UnmetLabel::Racks => "rack",
+                UnmetLabel::OptIn => "opt-in",
                 UnmetLabel::Requested(_) => "label",
             },
             Self::Partition { .. } => "partition",

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use starling_backend::Backend;
 use starling_backend::common_spec::LogLimits;
 use starling_backend::job_files::{CoreLink, JobFiles};
-use starling_base::{Bytes, CompactCollect, JobId, PeerName};
+use starling_base::{Bytes, CompactCollect, JobId, MilliCpu, PeerName};
 use starling_local::{LocalBackend, LocalConfig};
 use starling_model::config::{Config, ExtraConfig};
 use starling_model::node_health::Restrictions;
@@ -40,6 +40,8 @@ pub struct Machine {
     pub disk: Arc<Disk>,
     pub capacity: NodeCapacity,
     rack: Option<String>,
+    /// The CPUs and the memory that it offers in place of its own.
+    offered: (Option<MilliCpu>, Option<Bytes>),
     warnings: Vec<String>,
     disk_reserve: Bytes,
 }
@@ -138,6 +140,7 @@ impl Machine {
         });
         let disk = Disk::start(files.clone(), cache.clone(), config.datasets.clone(), place, events).await;
         let (warnings, disk_reserve) = (found.warnings, config.limits.disk_reserve);
+        let offered = (options.cpus, options.memory);
         Ok(Self {
             state,
             backend,
@@ -148,6 +151,7 @@ impl Machine {
             disk,
             capacity,
             rack: options.rack.clone(),
+            offered,
             warnings,
             disk_reserve,
         })
@@ -163,10 +167,11 @@ impl Machine {
     /// Fills in what can change without an event. Blocks.
     pub fn describe(&self, report: &mut Report) {
         // Equal machines differ by a few pages, and would not count as one kind.
-        let memory = Bytes(self.capacity.memory.0 >> 26 << 26);
+        let memory = self.offered.1.unwrap_or(Bytes(self.capacity.memory.0 >> 26 << 26));
+        let cpus = self.offered.0.unwrap_or(self.capacity.cpus);
         let known = report.hardware.take().map(|old| old.versions).filter(|versions| !versions.is_unknown());
         report.hardware = Some(Hardware {
-            capacity: NodeCapacity { memory, ..self.capacity.clone() },
+            capacity: NodeCapacity { cpus, memory, ..self.capacity.clone() },
             datasets: None,
             rack: self.rack.clone(),
             topology: self.backend.topologies().into_values().next().unwrap_or_default(),
@@ -183,6 +188,7 @@ impl Machine {
         report.is_disk_full = free < self.disk_reserve.0;
         report.images = self.backend.images().map(|images| images.borrow().clone()).unwrap_or_default();
         self.disk.describe(report);
+        report.has_results = self.workspace.has_kept_folders();
         report.is_leaving = self.state.join(LEAVE).exists();
         report.warnings.splice(..0, self.backend.gpu_warnings());
     }

@@ -19,7 +19,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use starling_backend::machine_counters::{CounterSampler, SAMPLE_EVERY};
-use starling_base::{JobId, PeerName, Span};
+use starling_base::{Bytes, JobId, MilliCpu, PeerName, Span};
 use starling_model::NodeCapacity;
 use starling_model::staging::Part;
 use starling_os::{FileLock, clock, private, say, task};
@@ -55,6 +55,10 @@ pub struct AgentOptions {
     pub rack: Option<String>,
     /// What it offers in place of its real hardware.
     pub declared: Option<NodeCapacity>,
+    /// The CPUs that it offers. None means all.
+    pub cpus: Option<MilliCpu>,
+    /// The same for memory.
+    pub memory: Option<Bytes>,
     /// Drain the machine, and leave the cluster.
     pub leave: bool,
 }
@@ -133,6 +137,16 @@ pub async fn run(options: &AgentOptions) -> Result<(), AgentError> {
     }
 }
 
+/// Has the agent that runs in this folder drain its machine and leave. False if it has never joined, and so has no jobs.
+pub fn begin_to_leave(options: &AgentOptions) -> io::Result<bool> {
+    let membership: Option<link::Membership> = optional(read_json(&options.state.join(link::FILE)))?;
+    let has_joined = membership.is_some_and(|own| !own.peer.is_empty());
+    if has_joined {
+        fs::write(options.state.join(LEAVE), "")?;
+    }
+    Ok(has_joined)
+}
+
 async fn serve(options: &AgentOptions) -> Result<(), AgentError> {
     let (mut link, binary) = (Link::open(options)?, std::env::current_exe()?);
     let connection = link.connect().await?;
@@ -209,6 +223,8 @@ async fn serve(options: &AgentOptions) -> Result<(), AgentError> {
                 Event::Prefetched(ticket, part) => ranks.report.prefetches.extend([(ticket, *part)]),
             }
         }
+        // A notice leaves little time.
+        ranks.report.is_leaving = options.state.join(LEAVE).exists();
         if clock::now().since(described_at) >= MACHINE_EVERY {
             let known = std::mem::take(&mut ranks.report.warnings);
             ranks.machine.describe(&mut ranks.report);

@@ -222,6 +222,10 @@ impl Ranks {
             }
             self.all.insert(key, rank);
         }
+        let had_ranks = std::mem::replace(&mut self.report.has_ranks, !self.all.is_empty());
+        if had_ranks && !self.report.has_ranks {
+            self.report.has_results = self.machine.workspace.has_kept_folders();
+        }
         if let Some((outbox, sent)) =
             self.peer.as_mut().filter(|(_, sent)| sent.as_ref() != Some(&self.report))
         {

@@ -1,12 +1,7 @@
 //! Runs the operator's health command for one node.
 
-use std::process::Stdio;
-
-use starling_base::text::words;
+use starling_backend::hook;
 use starling_base::{PeerName, Span};
-use starling_os::processes::OwnGroup;
-use tokio::io::AsyncReadExt;
-use tokio::process::{ChildStdout, Command};
 
 use super::tracker::Verdict;
 
@@ -14,43 +9,16 @@ use super::tracker::Verdict;
 const DEGRADED: i32 = 10;
 /// The shell's codes for a program that it cannot run, and that of `ssh` for a host that it cannot reach.
 const NO_RESULT: [i32; 3] = [126, 127, 255];
-/// Only the end of the output is kept.
-const OUTPUT_MAX: usize = 4_096;
-const EVIDENCE_MAX: usize = 200;
 
 /// A command that exceeds `timeout` is killed with its child processes.
 pub async fn run(line: &str, cluster: &PeerName, node: &str, timeout: Span) -> Verdict {
-    let mut command = Command::new("/bin/sh");
-    command.arg("-c").arg(format!("exec 2>&1\n{line}"));
-    command.env("STARLING_NODE", node).env("STARLING_CLUSTER", cluster.as_str());
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
-    let mut child = match command.spawn() {
-        Ok(child) => child,
-        Err(error) => return Verdict::Unknown(format!("the health command cannot be started: {error}")),
+    let variables = [("STARLING_NODE", node.to_owned()), ("STARLING_CLUSTER", cluster.to_string())];
+    let ended = match hook::run(&format!("exec 2>&1\n{line}"), &variables, &[], timeout).await {
+        Ok(ended) => ended,
+        Err(why) => return Verdict::Unknown(format!("the health command {why}")),
     };
-    let (group, pipe, mut output) = (OwnGroup::of(&child), child.stdout.take(), Vec::new());
-    let ended = async {
-        let mut reading = std::pin::pin!(read_end(pipe, &mut output));
-        tokio::select! {
-            () = &mut reading => child.wait().await,
-            status = child.wait() => {
-                // A process that it left behind, such as the master of `ssh`, may keep the pipe open.
-                let _ = tokio::time::timeout(Span::millis(100).to_std(), reading).await;
-                status
-            }
-        }
-    };
-    let Ok(status) = tokio::time::timeout(timeout.to_std(), ended).await else {
-        return Verdict::Unknown(format!("the health command did not end within {timeout} and was killed"));
-    };
-    group.over();
-    let output = String::from_utf8_lossy(&output);
-    let last_line =
-        output.lines().rfind(|line| !line.trim().is_empty()).map(|line| words(line, EVIDENCE_MAX));
-    let said = |what: String| {
-        format!("the health command {what}{}", last_line.map(|line| format!(": {line}")).unwrap_or_default())
-    };
-    match status.ok().and_then(|status| status.code()) {
+    let said = |what: String| format!("the health command {what}{}", ended.evidence());
+    match ended.code {
         Some(0) => Verdict::Healthy,
         Some(DEGRADED) => Verdict::Degraded(said("reports a degraded network".into())),
         Some(code) if NO_RESULT.contains(&code) => {
@@ -58,14 +26,6 @@ pub async fn run(line: &str, cluster: &PeerName, node: &str, timeout: Span) -> V
         }
         Some(code) => Verdict::Bad(said(format!("exited with {code}"))),
         None => Verdict::Unknown(said("was ended by a signal".into())),
-    }
-}
-
-async fn read_end(pipe: Option<ChildStdout>, output: &mut Vec<u8>) {
-    let (Some(mut pipe), mut piece) = (pipe, vec![0; OUTPUT_MAX]) else { return };
-    while let Ok(length @ 1..) = pipe.read(&mut piece).await {
-        output.extend_from_slice(&piece[..length]);
-        output.drain(..output.len().saturating_sub(OUTPUT_MAX));
     }
 }
 

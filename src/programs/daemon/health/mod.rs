@@ -241,6 +241,8 @@ impl Monitor {
             self.woken.notify_one();
         }
         state.node_alerts = tickets::of_nodes(&self.cluster, &state.tracker.reports(), clock::wall());
+        let problems = self.backend.machine_pools().map(|pools| pools.problems()).unwrap_or_default();
+        state.node_alerts.extend(tickets::of_rentals(&self.cluster, &problems));
     }
 
     fn repaired(&self, node: String) {

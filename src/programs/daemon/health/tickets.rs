@@ -11,6 +11,7 @@ const DOWN_AFTER: Span = Span::secs(300);
 /// A peer gossips only a few alerts. Further nodes share one ticket, and further idle jobs have only their events.
 const TICKETS_MAX: usize = 5;
 const IDLE_MAX: usize = 3;
+const RENTALS_MAX: usize = 3;
 
 fn alert(kind: AlertKind, subject: &str, severity: Severity, text: &str) -> Alert {
     Alert {
@@ -19,6 +20,19 @@ fn alert(kind: AlertKind, subject: &str, severity: Severity, text: &str) -> Aler
         severity,
         text: words(text, AlertsReport::TEXT_MAX),
     }
+}
+
+/// `problems` are those of rented machines and their pools, by name.
+pub fn of_rentals(cluster: &PeerName, problems: &[(String, String)]) -> Vec<Alert> {
+    let ticket = |(name, text): &(String, String)| {
+        alert(
+            AlertKind::NodeFailed,
+            &format!("{cluster}/{name}"),
+            Severity::Warning,
+            &format!("at {cluster}, {text}"),
+        )
+    };
+    problems.iter().take(RENTALS_MAX).map(ticket).collect()
 }
 
 pub fn of_nodes(cluster: &PeerName, nodes: &[NodeReport], now: WallTime) -> Vec<Alert> {

@@ -27,7 +27,18 @@ pub(super) struct Account {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Entry {
     Run(Run),
-    Egress { at_ms: u64, tenant: String, bytes: u64, usd_micro: u64 },
+    Egress {
+        at_ms: u64,
+        tenant: String,
+        bytes: u64,
+        usd_micro: u64,
+    },
+    /// What the machines of a pool have cost beyond what their jobs are charged.
+    Rent {
+        at_ms: u64,
+        pool: String,
+        usd_micro: u64,
+    },
     Capacity(Capacity),
     Gap(Gap),
 }
@@ -119,7 +130,7 @@ impl Entry {
             Self::Run(Run { from_ms, at_ms, .. })
             | Self::Capacity(Capacity { from_ms, at_ms, .. })
             | Self::Gap(Gap { from_ms, at_ms, .. }) => (*from_ms, *at_ms),
-            Self::Egress { at_ms, .. } => (*at_ms, *at_ms),
+            Self::Egress { at_ms, .. } | Self::Rent { at_ms, .. } => (*at_ms, *at_ms),
         }
     }
 }

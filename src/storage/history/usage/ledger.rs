@@ -8,9 +8,9 @@ use std::io;
 use std::path::Path;
 
 use starling_base::{CompactCollect, Now, Span, WallTime};
-use starling_model::gpu;
 use starling_model::report::CapacityReport;
 use starling_model::timestamp::to_rfc3339;
+use starling_model::{gpu, on_demand};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::usage::AttemptUsage;
 
@@ -64,7 +64,8 @@ pub struct Ledger {
 fn gpus_of(site: &CapacityReport) -> BTreeMap<String, u64> {
     let mut gpus = BTreeMap::new();
     // On Kubernetes, declared nodes are those that an autoscaler has not added.
-    for node in site.nodes.iter().filter(|node| !node.declared || site.backend != "kubernetes") {
+    let existing = site.nodes.iter().filter(|node| on_demand::pool_of(node).is_none());
+    for node in existing.filter(|node| !node.declared || site.backend != "kubernetes") {
         if let Some(model) = &node.gpu_model {
             *gpus.entry(model.clone()).or_default() += u64::from(node.count) * u64::from(node.gpus);
         }
@@ -348,6 +349,13 @@ impl Ledger {
         for (tenant, (bytes, usd_micro)) in sums {
             let (at_ms, usd_micro) = (self.now.wall.0, usd_micro.round() as u64);
             self.write(&Entry::Egress { at_ms, tenant: tenant.into(), bytes, usd_micro });
+        }
+    }
+
+    /// Books what rented machines have cost beyond what their jobs are charged, in USD by pool.
+    pub fn rent(&mut self, usd: BTreeMap<String, f64>) {
+        for (pool, usd) in usd {
+            self.write(&Entry::Rent { at_ms: self.now.wall.0, pool, usd_micro: (usd * 1e6).round() as u64 });
         }
     }
 

@@ -192,7 +192,12 @@ impl Summary {
                     ];
                     drafts.entry(Account { tenant, ..Account::default() }).or_default().add(at_ms, &figures);
                 }
-                Entry::Egress { .. } => {}
+                Entry::Rent { at_ms, pool, usd_micro } if period.contains(&at_ms) => {
+                    // No tenant can have such a name.
+                    let account = Account { tenant: format!("(pool {pool})"), ..Account::default() };
+                    drafts.entry(account).or_default().add(at_ms, &[(Figure::UsdMicro, usd_micro)]);
+                }
+                Entry::Egress { .. } | Entry::Rent { .. } => {}
                 Entry::Capacity(capacity) => summary.capacity.push(capacity),
                 Entry::Gap(gap) => summary.gaps.push(gap),
             }

@@ -21,6 +21,7 @@ mod permits;
 mod prestaging;
 mod primary_request;
 mod relocation;
+mod renter;
 mod requests;
 mod similar;
 mod state;

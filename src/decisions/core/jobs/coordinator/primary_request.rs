@@ -79,7 +79,12 @@ pub(super) fn choose_by_score(awake: &mut AwakeJob, wanted: &[PeerName], picks: 
             || best.is_none_or(|best| mine.score <= best.score + slack(best))
     };
     let token = awake.token.as_ref().map(|(cluster, _)| cluster).filter(|c| wanted.contains(c));
-    let chosen = token.or(mine.filter(stays).or(best).map(|pick| &pick.cluster)).or(wanted.first());
+    // No machine is started before the data is at its cluster.
+    let is_fetching =
+        mine.is_some_and(|mine| awake.requests.get(&mine.cluster).is_some_and(SentRequest::is_staging));
+    let renter = awake.renter.as_ref().filter(|_| !is_fetching);
+    let chosen =
+        token.or(renter).or(mine.filter(stays).or(best).map(|pick| &pick.cluster)).or(wanted.first());
     announce(awake, chosen.cloned())
 }
 
@@ -143,6 +148,7 @@ mod tests {
             prospects: Default::default(),
             allocation: None,
             was_queued: false,
+            rental: None,
         }
     }
 

@@ -9,6 +9,7 @@ use starling_model::spec::{JobSpec, Run};
 use starling_model::staging::{Part, PartKind, PartState};
 use starling_model::{Outcome, gpu};
 use starling_protocol::message::{Claim, Prospects, Terms};
+use starling_protocol::on_demand::is_rental;
 use starling_protocol::prefetch::Needs;
 use starling_scheduler::placement::{Ask, Pick};
 
@@ -69,6 +70,8 @@ pub(super) struct SentRequest {
     pub allocation: Option<Part>,
     /// The job was submitted to that queue, where its place may outlast a refusal of the request.
     pub was_queued: bool,
+    /// What it said last of the machines that it could start for the job.
+    pub rental: Option<Box<Part>>,
 }
 
 impl SentRequest {
@@ -290,6 +293,7 @@ impl Coordinator {
         let sizes = if wanted.len() > 1 { sizes(cx, &record.spec, wanted) } else { BTreeMap::new() };
         let fetches = Needs::of(&record.spec).is_some_and(|needs| !needs.datasets.is_empty());
         let picks = if fetches { self.picks(cx, job, record, 256) } else { Vec::new() };
+        self.choose_renter(cx, job, record, wanted);
         let line = self.line(&job, cx.now.wall);
         let dormant = line.map_or(0, |line| line.dormant as usize);
         let tail = line.is_some_and(|line| self.lines.tail(line.id) == Some(job));
@@ -304,7 +308,7 @@ impl Coordinator {
             false => primary_request::choose(awake, wanted, &sizes, cx.now.wall),
         };
         let token = awake.token.as_ref().map(|(cluster, _)| cluster.clone());
-        let (mut due, mut silent) = (Vec::new(), Vec::new());
+        let (renter, mut due, mut silent) = (awake.renter.clone(), Vec::new(), Vec::new());
         for cluster in wanted {
             let sent = awake.requests.get(cluster);
             let news = |l: &SentRequest| tail && l.tries == 0 && l.dormant != dormant;
@@ -335,6 +339,7 @@ impl Coordinator {
                 prospects,
                 allocation: answered.and_then(|l| l.allocation.clone()),
                 was_queued: sent.is_some_and(|l| l.was_queued),
+                rental: answered.and_then(|l| l.rental.clone()),
             };
             awake.requests.insert(cluster.clone(), sent);
             due.push(cluster.clone());
@@ -364,6 +369,10 @@ impl Coordinator {
                 // It could not be told of the tenant's limits, or of the share.
                 continue;
             }
+            let mut terms = renter::with_opt_in(cx, &cluster, spec, terms_for(spec, quota));
+            if renter.as_ref() == Some(&cluster) {
+                terms.needs.get_or_insert_default().may_rent = true;
+            }
             let message = match speaks {
                 true => Message::ClaimWith {
                     claim: Box::new(claim),
@@ -373,7 +382,7 @@ impl Coordinator {
                         waited: Span::millis(cx.now.wall.0.saturating_sub(record.submitted_at.0)),
                         lean: primary.as_ref() != Some(&cluster),
                         line: line.filter(|_| cx.view.supports(&cluster, Feature::DormantJobs).is_yes()),
-                        ..terms_for(spec, quota)
+                        ..terms
                     },
                 },
                 false => Message::Claim(Box::new(claim)),
@@ -411,13 +420,15 @@ impl Coordinator {
         // It could preempt there. The token is assigned once all clusters have answered.
         let victims = prospects.victims.is_some_and(|n| n > 0);
         let before = (sent.was_queued, sent.has_failed(), sent.starts_promptly());
+        let rental = prospects.staging.pop_if(|part| is_rental(part)).map(Box::new);
+        let has_rental_news = std::mem::replace(&mut sent.rental, rental) != sent.rental;
         sent.allocation = prospects.staging.pop_if(|part| part.kind == PartKind::Room);
         sent.was_queued |= sent.has_failed() || sent.is_queued();
         let asks =
             sent.wants_permit() || before != (sent.was_queued, sent.has_failed(), sent.starts_promptly());
         let queued = prospects.staging.is_empty();
         sent.prospects = prospects;
-        let waits = !awake.offers.is_empty() || victims || first || asks;
+        let waits = !awake.offers.is_empty() || victims || first || asks || has_rental_news;
         match refused {
             Some(why) => {
                 sent.refused = Some((now, why.clone()));

@@ -33,6 +33,8 @@ pub(crate) struct AwakeJob {
     pub(super) offers: BTreeMap<PeerName, Offer>,
     /// The only cluster that may preempt for this job, and since when.
     pub(super) token: Option<(PeerName, Instant)>,
+    /// The only cluster that may start machines for it.
+    pub(super) renter: Option<PeerName>,
     /// The offer that is being taken.
     pub(super) placing: Option<(PeerName, Epoch)>,
     /// Taking it gives up a paused attempt.

@@ -200,6 +200,8 @@ impl Coordinator {
             binding.extend(
                 sent.allocation_text().filter(|_| behind.is_none()).map(|text| Reason::Staging { text }),
             );
+            let rental = sent.rental.iter().filter(|part| !part.note.is_empty());
+            binding.extend(rental.map(|part| Reason::Staging { text: part.note.clone() }));
             if sent.is_queued() {
                 // Only the cluster's own scheduler knows its queue.
                 (row.fits_now, row.estimate) = (false, None);

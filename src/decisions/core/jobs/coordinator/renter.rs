@@ -1,0 +1,75 @@
+//! Chooses the one cluster that may start machines for a job, and says where a job has opted in.
+//!
+//! Both travel in each repetition of the placement request, so a lost message or a new coordinator needs no repair.
+
+use starling_model::JobSpec;
+use starling_model::report::labels;
+use starling_model::staging::PartState;
+use starling_protocol::message::Terms;
+
+use super::requests::SentRequest;
+use super::*;
+
+/// A cluster that reports room may answer with a place in its queue first, while its share of a quota is on the way.
+const OFFER_WITHIN: Span = Span::secs(1);
+
+impl SentRequest {
+    fn could_rent(&self) -> bool {
+        self.refused.is_none() && self.rental.as_ref().is_some_and(|part| part.state != PartState::Fails)
+    }
+}
+
+/// Adds that the job has opted in to the cluster, if it must.
+pub(super) fn with_opt_in(cx: &Context, cluster: &PeerName, spec: &JobSpec, mut terms: Terms) -> Terms {
+    let capacity = cx.view.members.get(cluster).and_then(|member| member.report.as_ref()?.capacity.as_ref());
+    if capacity.and_then(labels::opt_in).is_some_and(|how| labels::opts_in(spec, cluster, how)) {
+        terms.needs.get_or_insert_default().opts_in = true;
+    }
+    terms
+}
+
+impl Coordinator {
+    /// The permit goes to the best cluster that could use it, once those with room have declined. It stays for as long as
+    /// that cluster can still use it, because its machines may be starting.
+    pub(super) fn choose_renter(
+        &mut self,
+        cx: &Context,
+        job: JobId,
+        record: &JobRecord,
+        wanted: &[PeerName],
+    ) {
+        let Some(awake) = self.jobs.get(&job) else { return };
+        let could_rent = |awake: &AwakeJob, cluster: &PeerName| {
+            wanted.contains(cluster) && awake.requests.get(cluster).is_some_and(SentRequest::could_rent)
+        };
+        if awake.renter.as_ref().is_some_and(|renter| could_rent(awake, renter)) {
+            return;
+        }
+        let has_candidate = wanted.iter().any(|cluster| could_rent(awake, cluster));
+        let picks = if has_candidate { self.picks(cx, job, record, 256) } else { Vec::new() };
+        let Some(awake) = self.jobs.get_mut(&job) else { return };
+        let (mut may_start, mut is_early) = (awake.token.is_some() || !awake.offers.is_empty(), false);
+        for pick in picks.iter().filter(|pick| wanted.contains(&pick.cluster)) {
+            match awake.requests.get(&pick.cluster) {
+                None => may_start |= pick.fits_now,
+                Some(sent) if sent.refused.is_some() || sent.could_rent() => {}
+                Some(sent) => {
+                    is_early |=
+                        pick.fits_now && cx.now.wall.0.abs_diff(sent.since.0) < OFFER_WITHIN.as_millis();
+                    may_start |= sent.starts_promptly()
+                        || pick.fits_now && (sent.ahead.is_none() || sent.is_staging());
+                }
+            }
+        }
+        let best = picks.iter().map(|pick| &pick.cluster).find(|cluster| could_rent(awake, cluster));
+        // The target of a move need not be among the picks.
+        let best = best.or_else(|| wanted.iter().find(|cluster| could_rent(awake, cluster)));
+        let next = best.filter(|_| !may_start && !is_early).cloned();
+        for cluster in std::mem::replace(&mut awake.renter, next.clone()).iter().chain(&next) {
+            awake.requests.entry(cluster.clone()).and_modify(|sent| sent.every = Span::ZERO);
+        }
+        if is_early {
+            self.drive_at(job, cx.now.mono + OFFER_WITHIN.scale(1, 4));
+        }
+    }
+}

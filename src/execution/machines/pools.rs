@@ -1,0 +1,131 @@
+//! The pools from which the cluster starts machines, and what each of them offers to placement.
+
+use std::collections::BTreeMap;
+
+use starling_base::{Instant, PeerName, Span};
+use starling_model::config::{MachineCommands, NodePool};
+use starling_model::{NodeCapacity, gpu, on_demand};
+
+use super::protocol::{Hardware, hash, random_secret};
+
+/// The pause after a failure. It grows fourfold with each further one, until a new machine has run a job.
+const REST: Span = Span::secs(15);
+const REST_MAX: Span = Span::secs(900);
+const DIGITS: usize = 6;
+
+/// A pool as it is configured, with what this run of the peer has seen of it.
+#[derive(Clone)]
+pub struct Pool {
+    pub(crate) commands: MachineCommands,
+    /// Its `count` is the most machines that the pool may have.
+    pub(crate) declared: NodeCapacity,
+    /// How its machines' names begin. No other pool, cluster or mesh has the same.
+    pub(crate) prefix: String,
+    pub(crate) usd_per_hour: f64,
+    /// What the last of its machines said of itself.
+    pub(crate) seen: Option<Hardware>,
+    failures: u32,
+    failed_at: Instant,
+    rest: Option<(Instant, String)>,
+    /// When `list` last ended. None makes it due.
+    pub(crate) listed_at: Option<Instant>,
+    pub(crate) is_listing: bool,
+    pub(crate) list_problem: Option<String>,
+}
+
+/// The pools that have commands, by name. `gpu_hour_milli` is the cluster's price.
+pub fn configure(
+    pools: &BTreeMap<String, NodePool>,
+    (mesh, cluster): (&str, &PeerName),
+    gpu_hour_milli: u64,
+) -> BTreeMap<String, Pool> {
+    let mut all = BTreeMap::new();
+    for (name, pool) in pools {
+        let Some(commands) = pool.commands.clone() else { continue };
+        let plain = name.to_ascii_lowercase().replace(['.', '_'], "-");
+        let prefix = format!("starling-{plain:.32}-{:.DIGITS$}-", hash(&format!("{mesh} {cluster} {name}")));
+        let declared = NodeCapacity {
+            name: on_demand::group_name(name),
+            count: pool.count,
+            gpu_memory: pool.gpu.as_deref().and_then(gpu::memory).unwrap_or_default(),
+            gpu_model: pool.gpu.clone(),
+            gpus: pool.gpus,
+            cpus: pool.cpus,
+            memory: pool.memory,
+            declared: false,
+        };
+        let pool = Pool {
+            usd_per_hour: commands.price_milli.unwrap_or(gpu_hour_milli * u64::from(pool.gpus)) as f64 / 1e3,
+            commands,
+            declared,
+            prefix,
+            seen: None,
+            failures: 0,
+            failed_at: Instant(0),
+            rest: None,
+            listed_at: None,
+            is_listing: false,
+            list_problem: None,
+        };
+        all.insert(name.clone(), pool);
+    }
+    all
+}
+
+impl Pool {
+    /// Names are never used again, so a late command cannot hit another machine.
+    pub(crate) fn new_name(&self) -> String {
+        format!("{}{:.DIGITS$}", self.prefix, random_secret())
+    }
+
+    /// The names of its machines in a text of any form.
+    pub(crate) fn names_in<'a>(&'a self, text: &'a str) -> impl Iterator<Item = &'a str> {
+        let is_own = |word: &&str| {
+            let digits = word.strip_prefix(&self.prefix);
+            digits
+                .is_some_and(|digits| digits.len() == DIGITS && digits.bytes().all(|b| b.is_ascii_hexdigit()))
+        };
+        text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').filter(is_own)
+    }
+
+    /// So many of its machines. They get no more than the last one had, or else each would be started in vain.
+    pub(crate) fn group(&self, count: u32) -> NodeCapacity {
+        let (declared, real) =
+            (&self.declared, self.seen.as_ref().map_or(&self.declared, |seen| &seen.capacity));
+        NodeCapacity {
+            count,
+            cpus: declared.cpus.min(real.cpus),
+            memory: declared.memory.min(real.memory),
+            ..declared.clone()
+        }
+    }
+
+    /// Why a machine is not what jobs were promised. Its driver may yet be loaded.
+    pub(crate) fn mismatch(&self, real: &NodeCapacity) -> Option<String> {
+        let (model, gpus) = (self.declared.gpu_model.as_deref()?, self.declared.gpus);
+        let own = real.gpu_model.as_deref().unwrap_or("GPUs");
+        (real.gpus < gpus || own != model && !gpu::matches(model, own))
+            .then(|| format!("it has {} {own}, but its pool declares {gpus} {model}", real.gpus))
+    }
+
+    /// Notes that a machine which was requested at `began` was of no use. Machines that were requested together count
+    /// once. The first ones that were merely not needed are forgiven.
+    pub(crate) fn fail(&mut self, began: Instant, why: String, was_unneeded: bool, now: Instant) {
+        if began >= self.failed_at {
+            (self.failures, self.failed_at) = (self.failures + 1, now);
+        }
+        if let Some(power) = self.failures.checked_sub(1 + u32::from(was_unneeded)) {
+            tracing::warn!("{why}");
+            self.rest = Some((now + REST.scale(4_u64.pow(power.min(8)), 1).min(REST_MAX), why));
+        }
+    }
+
+    pub(crate) fn succeed(&mut self) {
+        self.failures = 0;
+    }
+
+    /// Why it starts no machine now.
+    pub(crate) fn rests(&self, now: Instant) -> Option<&str> {
+        self.rest.as_ref().filter(|(until, _)| now < *until).map(|(_, why)| why.as_str())
+    }
+}

@@ -1,0 +1,244 @@
+//! Runs the commands of the pools, books what their machines cost, and says how they are doing.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use starling_backend::{MachinePools, hook};
+use starling_base::{CompactCollect, Instant, Span, WallTime, lock};
+use starling_model::node_health::NodeStatus;
+use starling_os::{clock, task};
+use starling_protocol::on_demand::{Demand, PoolTrouble};
+use tokio::sync::{Notify, watch};
+
+use super::keeper::{Keeper, KeeperState};
+use super::nodes::Nodes;
+use super::pools::Pool;
+use super::rentals::{Call, Stage};
+use super::tokens;
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How long `stop` and `list` may take.
+const STOP_WITHIN: Span = Span::secs(600);
+const LIST_WITHIN: Span = Span::secs(120);
+/// A longer time without a booking is taken for a wrong clock.
+const STRETCH_MAX_MS: u64 = 90 * 86_400_000;
+
+/// The part of the [`Keeper`] that concerns pools.
+#[derive(Default)]
+pub struct Provider {
+    demand: Mutex<Demand>,
+    demand_changed: Notify,
+    troubles: watch::Sender<BTreeMap<String, PoolTrouble>>,
+    /// What is not booked yet, in USD by pool, and up to when it is counted.
+    owed: Mutex<(BTreeMap<String, f64>, Option<WallTime>)>,
+}
+
+/// Runs until it is dropped, which kills the commands that are under way.
+pub async fn run(keeper: Arc<Keeper>, listening: SocketAddr) {
+    let mut running = FuturesUnordered::new();
+    while !keeper.config.pools.is_empty() {
+        let this = keeper.clone();
+        let calls = task::spawn_blocking(move || this.tend_pools()).await.unwrap_or_default();
+        running.extend(calls.into_iter().map(|call| carry_out(keeper.clone(), listening, call)));
+        tokio::select! {
+            biased;
+            Some(()) = running.next() => {}
+            () = keeper.provider.demand_changed.notified() => {}
+            () = tokio::time::sleep(LOOK_EVERY) => {}
+        }
+    }
+}
+
+async fn carry_out(keeper: Arc<Keeper>, listening: SocketAddr, call: Call) {
+    let (Call::Start { pool: name, .. } | Call::Stop { pool: name, .. } | Call::List { pool: name }) = &call;
+    let Some(Pool { commands, declared, prefix, .. }) = keeper.config.pools.get(name) else { return };
+    let mut variables = vec![
+        ("STARLING_CLUSTER", keeper.config.peer.to_string()),
+        ("STARLING_POOL", name.clone()),
+        ("STARLING_POOL_PREFIX", prefix.clone()),
+        ("STARLING_POOL_GPU", declared.gpu_model.clone().unwrap_or_default()),
+        ("STARLING_POOL_GPUS", declared.gpus.to_string()),
+        ("STARLING_POOL_CPUS", (declared.cpus.0 as f64 / 1e3).to_string()),
+        ("STARLING_POOL_MEMORY", format!("{}MiB", declared.memory.0.div_ceil(1 << 20))),
+    ];
+    let began = clock::now();
+    let result = match &call {
+        Call::Start { name, token, cancel, .. } => {
+            tracing::info!("starting the machine {name}");
+            let join = tokens::join_line(&keeper, listening, token);
+            variables.extend([("STARLING_NODE", name.clone()), ("STARLING_AGENT_JOIN", join)]);
+            // It is ended once its machine is given up.
+            let start =
+                output_of("start", &commands.start, &variables, std::slice::from_ref(token), Span::FOREVER);
+            cancel.run_until_cancelled(start).await.unwrap_or(Ok(None))
+        }
+        Call::Stop { name, .. } => {
+            tracing::info!("stopping the machine {name}");
+            variables.push(("STARLING_NODE", name.clone()));
+            output_of("stop", &commands.stop, &variables, &[], STOP_WITHIN).await
+        }
+        Call::List { .. } => output_of("list", &commands.list, &variables, &[], LIST_WITHIN).await,
+    };
+    let note = move || {
+        let (nodes, now) = (&mut lock(&keeper.state).nodes, clock::now());
+        match call {
+            Call::Start { name, .. } => nodes.start_ended(&name, result.map(drop), now),
+            Call::Stop { pool, name } => nodes.stop_ended(&pool, &name, result.map(drop), now),
+            Call::List { pool } => {
+                let text =
+                    result.and_then(|text| text.ok_or("the list command printed more than 1 MiB".into()));
+                nodes.list_ended(&pool, text, began, (now, clock::wall()));
+            }
+        }
+    };
+    if let Err(error) = task::spawn_blocking(note).await {
+        tracing::error!(%error, "the end of a pool's command could not be noted");
+    }
+}
+
+async fn output_of(
+    what: &str,
+    line: &str,
+    variables: &[(&str, String)],
+    secrets: &[String],
+    timeout: Span,
+) -> Result<Option<String>, String> {
+    let ended = hook::run(line, variables, secrets, timeout)
+        .await
+        .map_err(|why| format!("the {what} command {why}"))?;
+    match ended.code {
+        Some(0) => Ok(ended.output),
+        Some(code) => Err(format!("the {what} command exited with {code}{}", ended.evidence())),
+        None => Err(format!("the {what} command was ended by a signal{}", ended.evidence())),
+    }
+}
+
+impl Keeper {
+    /// Blocks.
+    fn tend_pools(&self) -> Vec<Call> {
+        let (demand, root) = (lock(&self.provider.demand).clone(), (self.config.root)());
+        let (state, now, wall) = (&mut *lock(&self.state), clock::now(), clock::wall());
+        state.allow_for_pause();
+        self.count_rent(state, wall);
+        let calls =
+            state.nodes.tend_rentals(&state.attempts, &demand, &|| tokens::new(self), (root, now, wall));
+        let troubles = state.nodes.troubles(now);
+        self.provider.troubles.send_if_modified(|old| std::mem::replace(old, troubles) != *old);
+        calls
+    }
+
+    /// Jobs are charged for their GPUs at the cluster's price. The rest of what a machine costs is its pool's.
+    fn count_rent(&self, KeeperState { nodes, attempts, .. }: &KeeperState, now: WallTime) {
+        let mut charged = BTreeMap::<&str, f64>::new();
+        for attempt in attempts.values().filter(|attempt| !attempt.is_closed) {
+            let spec = &attempt.kept.work.spec;
+            let usd =
+                spec.gpus_milli() as f64 / f64::from(spec.nodes) * self.config.gpu_hour_milli as f64 / 1e6;
+            attempt.places().for_each(|(_, place)| *charged.entry(&place.node).or_default() += usd);
+        }
+        let (owed, counted) = &mut *lock(&self.provider.owed);
+        let from = counted.replace(now).or(nodes.fleet.rent_booked_until).unwrap_or_default();
+        let costly =
+            nodes.fleet.rentals.iter().filter(|(_, r)| !matches!(r.stage, Stage::Vanished | Stage::Stopped));
+        for (name, rental) in costly {
+            let price = nodes.pools.get(&rental.pool).map_or(0.0, |pool| pool.usd_per_hour);
+            let hours = now.0.saturating_sub(from.max(rental.since).0).min(STRETCH_MAX_MS) as f64 / 3.6e6;
+            let usd = hours * (price - charged.get(name.as_str()).copied().unwrap_or(0.0));
+            if usd > 0.0 {
+                *owed.entry(rental.pool.clone()).or_default() += usd;
+            }
+        }
+    }
+}
+
+impl Nodes {
+    fn troubles(&self, now: Instant) -> BTreeMap<String, PoolTrouble> {
+        let trouble = |(name, pool): (&String, &Pool)| {
+            let own = || self.rentals_of(name);
+            let is_stuck = |machine: &String| {
+                pool.list_problem.is_some()
+                    || self.tracked.get(machine).is_some_and(|own| own.problem.is_some())
+            };
+            let is_full = own().count() >= pool.declared.count as usize
+                && own().any(|(machine, rental)| {
+                    matches!(rental.stage, Stage::Stopping | Stage::Stopped) && is_stuck(machine)
+                });
+            let full = || {
+                is_full.then(|| {
+                    format!(
+                        "pool {name} is full of machines that may not have stopped; see `starling doctor`"
+                    )
+                })
+            };
+            let starting = own().filter(|(_, rental)| rental.stage == Stage::Starting).count() as u32;
+            Some((
+                name.clone(),
+                PoolTrouble { why: pool.rests(now).map(str::to_owned).or_else(full)?, starting },
+            ))
+        };
+        self.pools.iter().filter_map(trouble).compact_collect()
+    }
+
+    /// By the name of the machine or pool, with what costs money first.
+    pub fn rental_problems(&self) -> Vec<(String, String)> {
+        let of_machines = self
+            .tracked
+            .iter()
+            .filter_map(|(name, own)| Some((name.clone(), format!("{name}: {}", own.problem.as_ref()?))));
+        let of_pools = self.pools.iter().filter_map(|(name, pool)| {
+            let unlisted = pool
+                .list_problem
+                .as_ref()
+                .map(|why| format!("the machines of pool {name} cannot be checked, because {why}"));
+            Some((name.clone(), unlisted.or_else(|| pool.rests(clock::now()).map(str::to_owned))?))
+        });
+        of_machines.chain(of_pools).collect()
+    }
+
+    /// The machines that have not joined yet, or have left and may still exist.
+    pub fn rental_statuses(&self) -> impl Iterator<Item = NodeStatus> {
+        self.fleet.rentals.iter().filter(|(name, _)| self.named(name).is_none()).map(|(name, rental)| {
+            let problem = self.tracked.get(name).and_then(|own| own.problem.clone());
+            let doing =
+                if rental.stage == Stage::Starting { "it is being started" } else { "it is being stopped" };
+            NodeStatus {
+                name: name.clone(),
+                gpus: self.pools.get(&rental.pool).map_or(0, |pool| pool.declared.gpus),
+                unavailable: Some(problem.unwrap_or_else(|| doing.into())),
+                ..NodeStatus::default()
+            }
+        })
+    }
+}
+
+impl MachinePools for Keeper {
+    fn want(&self, demand: Demand) {
+        *lock(&self.provider.demand) = demand;
+        self.provider.demand_changed.notify_one();
+    }
+
+    fn troubles(&self) -> watch::Receiver<BTreeMap<String, PoolTrouble>> {
+        self.provider.troubles.subscribe()
+    }
+
+    fn problems(&self) -> Vec<(String, String)> {
+        lock(&self.state).nodes.rental_problems()
+    }
+
+    fn take_rent(&self) -> BTreeMap<String, f64> {
+        let nodes = &mut lock(&self.state).nodes;
+        let (owed, counted) = &mut *lock(&self.provider.owed);
+        let mut mark = || {
+            nodes.change(|fleet| {
+                fleet.rent_booked_until = *counted;
+                Ok(())
+            })
+        };
+        // Unless the mark is on disk, a restart would count the same time again.
+        if !owed.is_empty() && mark().is_ok() { std::mem::take(owed) } else { BTreeMap::new() }
+    }
+}

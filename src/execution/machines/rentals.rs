@@ -1,0 +1,420 @@
+//! Decides when a machine of a pool is started and stopped. `provider` runs the commands.
+//!
+//! A machine is on disk before its start, and stays there until `list` no longer shows it. It is stopped only after it
+//! has left the fleet, which waits for its jobs and their files. See docs/decisions/30-machines-on-demand.md.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use starling_base::{CompactCollect, CompactSort, Instant, Span, WallTime};
+use starling_protocol::api::AttemptKey;
+use starling_protocol::on_demand::Demand;
+use tokio_util::sync::CancellationToken;
+
+use super::attempt::Attempt;
+use super::fleet::{Fleet, KnownRoot, MACHINES_MAX};
+use super::nodes::Nodes;
+use super::pools::Pool;
+use super::protocol::hash;
+
+/// A provider may take this long to list a new machine.
+const LISTED_WITHIN: Span = Span::secs(120);
+const LIST_EVERY: Span = Span::secs(60);
+/// The same while a machine is silent or is being stopped.
+const LIST_OFTEN: Span = Span::secs(5);
+/// `stop` is repeated after this long if it has failed, and then after twice as long each time.
+const STOP_AGAIN: Span = Span::secs(5);
+const STOP_AGAIN_MAX: Span = Span::secs(300);
+/// The most commands of one kind that run at once.
+const COMMANDS_MAX: usize = 32;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    Starting,
+    /// It has taken jobs.
+    Ready,
+    /// It does not answer and is not listed. The leases of its jobs are running out.
+    Vanished,
+    Stopping,
+    /// `stop` has succeeded, and `list` has yet to confirm that.
+    Stopped,
+}
+
+/// What `fleet.json` has of a machine of a pool.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Rental {
+    pub pool: String,
+    /// The hash of its token.
+    pub token: String,
+    pub stage: Stage,
+    pub since: WallTime,
+    /// Its agent has files of jobs that the peer did not get.
+    pub has_results: bool,
+}
+
+/// What this run of the peer knows of it.
+#[derive(Debug, Clone, Default)]
+pub struct Tracked {
+    requested_at: Instant,
+    /// When it last had a job, and when a waiting job was last meant to get it.
+    used_at: Instant,
+    wanted_at: Instant,
+    is_unused: bool,
+    /// It is gone if a `list` that begins after this lacks it.
+    listed_from: Option<Instant>,
+    /// Ends its start command, while that runs.
+    start: Option<CancellationToken>,
+    is_stop_running: bool,
+    stop_due: Instant,
+    stops: u32,
+    /// What is wrong with it, for an operator.
+    pub problem: Option<String>,
+}
+
+/// A command to run, with the name of its pool.
+#[derive(Debug, Clone)]
+pub enum Call {
+    Start { pool: String, name: String, token: String, cancel: CancellationToken },
+    Stop { pool: String, name: String },
+    List { pool: String },
+}
+
+impl Fleet {
+    fn set_stage(&mut self, name: &str, stage: Stage) {
+        self.rentals.get_mut(name).into_iter().for_each(|rental| rental.stage = stage);
+    }
+}
+
+impl Nodes {
+    /// After a failure nothing has changed, and the next look tries again.
+    fn store(&mut self, change: impl FnOnce(&mut Fleet)) -> bool {
+        let stored = self.change(|fleet| {
+            change(fleet);
+            Ok(())
+        });
+        stored
+            .inspect_err(|error| tracing::warn!(%error, "cannot record a change of rented machines"))
+            .is_ok()
+    }
+
+    fn track(&mut self, name: &str, now: Instant) -> &mut Tracked {
+        let is_starting = self.fleet.rentals.get(name).is_some_and(|rental| rental.stage == Stage::Starting);
+        // An earlier run of the peer may have requested it just now.
+        self.tracked.entry(name.into()).or_insert_with(|| Tracked {
+            requested_at: now,
+            used_at: now,
+            wanted_at: now,
+            listed_from: is_starting.then_some(now + LISTED_WITHIN),
+            ..Tracked::default()
+        })
+    }
+
+    pub fn rentals_of<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = (&'a String, &'a Rental)> {
+        self.fleet.rentals.iter().filter(move |(_, rental)| rental.pool == pool)
+    }
+
+    /// How many machines a pool could add to those that placement knows.
+    pub fn spare(&self, name: &str, pool: &Pool) -> u32 {
+        let is_known = |(name, rental): &(&String, &Rental)| {
+            rental.stage != Stage::Starting && self.named(name).is_some()
+        };
+        pool.declared.count.saturating_sub(self.rentals_of(name).filter(is_known).count() as u32)
+    }
+
+    /// Why a machine that is starting has not become ready, if it has joined.
+    pub fn hindrance(&self, name: &str, pool: &Pool) -> Option<String> {
+        let id = self.named(name)?;
+        let machine = self.fleet.machines.get(&id)?;
+        self.obstacle(&id, machine).or_else(|| pool.mismatch(&machine.hardware.as_ref()?.capacity))
+    }
+
+    /// Notes which machines have become ready, and what they are like. The core hears of both at once.
+    pub fn note_arrivals(&mut self) {
+        for (name, rental) in self.fleet.rentals.clone() {
+            let Some((id, pool)) = self.named(&name).zip(self.pools.get(&rental.pool)) else { continue };
+            if !self.links.contains_key(&id) || self.hindrance(&name, pool).is_some() {
+                continue;
+            }
+            let hardware = self.fleet.machines.get(&id).and_then(|machine| machine.hardware.clone());
+            self.pools.entry(rental.pool).and_modify(|pool| pool.seen = hardware);
+            if rental.stage == Stage::Starting {
+                self.store(|fleet| fleet.set_stage(&name, Stage::Ready));
+            }
+        }
+    }
+
+    /// Has a machine drained and stopped. Its token admits nobody any more.
+    pub fn give_up(&mut self, name: &str, stage: Stage) -> bool {
+        let id = self.named(name);
+        let is_stored = self.store(|fleet| {
+            let token = fleet.rentals.get(name).map(|rental| rental.token.clone());
+            fleet.revoke(|hash, _| Some(hash) == token.as_deref());
+            fleet.set_stage(name, stage);
+            if let Some(machine) = id.and_then(|id| fleet.machines.get_mut(&id)) {
+                (machine.is_leaving, machine.is_revoked) =
+                    (true, machine.is_revoked || stage == Stage::Vanished);
+            }
+        });
+        self.tracked.get_mut(name).into_iter().filter(|_| is_stored).for_each(|own| own.listed_from = None);
+        self.notify_all();
+        is_stored
+    }
+
+    fn fail(&mut self, name: &str, why: &str, was_unneeded: bool, now: Instant) {
+        let began = self.track(name, now).requested_at;
+        let Some(pool) = self.fleet.rentals.get(name).map(|rental| rental.pool.clone()) else { return };
+        if self.give_up(name, Stage::Stopping) {
+            let why = format!("the last machine of pool {pool} {why}");
+            self.pools.entry(pool).and_modify(|pool| pool.fail(began, why, was_unneeded, now));
+        }
+    }
+
+    /// Takes the next step for every machine and pool. `token` makes a new one.
+    pub fn tend_rentals(
+        &mut self,
+        attempts: &BTreeMap<AttemptKey, Attempt>,
+        demand: &Demand,
+        token: &dyn Fn() -> String,
+        (root, now, wall): (KnownRoot, Instant, WallTime),
+    ) -> Vec<Call> {
+        let mut calls = Vec::new();
+        let busy: BTreeSet<&str> = attempts
+            .values()
+            .flat_map(|attempt| &attempt.kept.places)
+            .map(|place| place.node.as_str())
+            .compact_collect();
+        for (name, pool) in self.pools.clone() {
+            let mut starting = Vec::new();
+            for (machine, rental) in
+                self.rentals_of(&name).map(|(n, r)| (n.clone(), r.clone())).collect::<Vec<_>>()
+            {
+                starting.extend((rental.stage == Stage::Starting).then(|| (rental.since, machine.clone())));
+                calls.extend(self.tend(
+                    &machine,
+                    &rental,
+                    &pool,
+                    busy.contains(machine.as_str()),
+                    demand,
+                    now,
+                ));
+            }
+            // A machine that has joined since the core made its plan is still counted in it.
+            let wanted = demand.pools.get(&name).filter(|own| own.spare == self.spare(&name, &pool));
+            let wanted = wanted.map_or(starting.len(), |own| own.wanted as usize);
+            starting.compact_sort();
+            starting.iter().take(wanted).for_each(|(_, machine)| self.track(machine, now).wanted_at = now);
+            let running = starting
+                .iter()
+                .filter(|(_, own)| self.tracked.get(own).is_some_and(|own| own.start.is_some()));
+            let more = (wanted.saturating_sub(starting.len()))
+                .min((pool.declared.count as usize).saturating_sub(self.rentals_of(&name).count()))
+                .min(COMMANDS_MAX.saturating_sub(running.count()));
+            if self.pools.get(&name).is_some_and(|pool| pool.rests(now).is_none()) {
+                calls.extend((0..more).map_while(|_| self.request(&name, &pool, token(), (root, now, wall))));
+            }
+            let is_watched = |(machine, rental): (&String, &Rental)| match self.named(machine) {
+                Some(id) => !self.is_answering(&id),
+                None => rental.stage != Stage::Starting,
+            };
+            let every = if self.rentals_of(&name).any(is_watched) { LIST_OFTEN } else { LIST_EVERY };
+            if !pool.is_listing
+                && pool.listed_at.is_none_or(|at| now >= at + every.min(pool.commands.idle_after))
+            {
+                self.pools.entry(name.clone()).and_modify(|pool| pool.is_listing = true);
+                calls.push(Call::List { pool: name });
+            }
+        }
+        calls
+    }
+
+    fn request(
+        &mut self,
+        name: &str,
+        pool: &Pool,
+        token: String,
+        (root, now, wall): (KnownRoot, Instant, WallTime),
+    ) -> Option<Call> {
+        let (machine, cancel) = (pool.new_name(), CancellationToken::new());
+        let rental = Rental {
+            pool: name.into(),
+            token: hash(&token),
+            stage: Stage::Starting,
+            since: wall,
+            has_results: false,
+        };
+        let stored = self.change(|fleet| {
+            fleet.add_token(&token, pool.commands.join_within, 1, root, wall)?;
+            fleet
+                .rentals
+                .insert(machine.clone(), rental)
+                .map_or(Ok(()), |_| Err("a name came up twice".into()))
+        });
+        if let Err(why) =
+            stored.unwrap_or_else(|error| Err(format!("the peer cannot write to its disk: {error}")))
+        {
+            self.pools.entry(name.into()).and_modify(|pool| pool.fail(now, why, false, now));
+            return None;
+        }
+        let own = self.track(&machine, now);
+        (own.is_unused, own.listed_from, own.start) = (true, None, Some(cancel.clone()));
+        Some(Call::Start { pool: name.into(), name: machine, token, cancel })
+    }
+
+    fn tend(
+        &mut self,
+        name: &str,
+        rental: &Rental,
+        pool: &Pool,
+        has_job: bool,
+        demand: &Demand,
+        now: Instant,
+    ) -> Option<Call> {
+        let (id, idle_after) = (self.named(name), pool.commands.idle_after);
+        let machine = id.as_ref().and_then(|id| self.fleet.machines.get(id));
+        let is_kept = machine.is_some_and(|machine| demand.kept.contains(&machine.position));
+        let report = id.as_ref().and_then(|id| self.links.get(id)).map(|link| &link.report);
+        // A new connection has no report yet.
+        let report = report.filter(|report| report.hardware.is_some());
+        let has_ranks = report.is_some_and(|report| report.has_ranks);
+        let has_results = report.map_or(rental.has_results, |report| report.has_results);
+        let stops = self.tracked.values().filter(|own| own.is_stop_running).count();
+        let own = self.track(name, now);
+        if has_job || has_ranks || rental.stage == Stage::Starting {
+            own.used_at = now;
+        }
+        own.wanted_at = if is_kept { now } else { own.wanted_at };
+        let is_first_use = has_job && std::mem::take(&mut own.is_unused);
+        let own = own.clone();
+        if is_first_use {
+            self.pools.entry(rental.pool.clone()).and_modify(Pool::succeed);
+        }
+        if has_results != rental.has_results {
+            self.store(|fleet| {
+                fleet.rentals.get_mut(name).into_iter().for_each(|own| own.has_results = has_results)
+            });
+        }
+        let is_unwanted = now.since(own.wanted_at) >= idle_after;
+        match rental.stage {
+            Stage::Starting if has_job => _ = self.store(|fleet| fleet.set_stage(name, Stage::Ready)),
+            Stage::Starting if now.since(own.requested_at) >= pool.commands.join_within => {
+                let cause = self.hindrance(name, pool).unwrap_or_else(|| match own.start {
+                    Some(_) => "its start command has not ended".into(),
+                    None => "its agent has not joined".into(),
+                });
+                self.fail(
+                    name,
+                    &format!("was not ready within {}: {cause}", pool.commands.join_within),
+                    false,
+                    now,
+                );
+            }
+            Stage::Starting if is_unwanted => _ = self.give_up(name, Stage::Stopping),
+            Stage::Starting => {}
+            Stage::Ready | Stage::Vanished if id.is_none() => _ = self.give_up(name, Stage::Stopping),
+            Stage::Ready => {
+                // A part of a gang is not kept while the rest cannot be had.
+                let is_idle =
+                    now.since(own.used_at) >= idle_after && (is_unwanted || pool.rests(now).is_some());
+                self.track(name, now).problem = (is_idle && has_results).then(|| {
+                    format!("it is idle but keeps running, because it has files of jobs that the peer did not get. Copy them from its agent's folder, and run `starling node rm {name}`")
+                });
+                match (is_idle && !has_results, own.is_unused) {
+                    (true, true) if is_unwanted => {
+                        self.fail(name, "was stopped without having run a job", true, now)
+                    }
+                    (true, _) => _ = self.give_up(name, Stage::Stopping),
+                    (false, _) => {}
+                }
+            }
+            Stage::Vanished => {}
+            Stage::Stopping | Stage::Stopped if id.is_some() || own.is_stop_running => {}
+            Stage::Stopping | Stage::Stopped => match own.start {
+                Some(start) => start.cancel(),
+                None if now >= own.stop_due && stops < COMMANDS_MAX => {
+                    self.track(name, now).is_stop_running = true;
+                    return Some(Call::Stop { pool: rental.pool.clone(), name: name.into() });
+                }
+                None => {}
+            },
+        }
+        None
+    }
+
+    /// A command that has failed may have made a machine all the same, so `stop` follows.
+    pub fn start_ended(&mut self, name: &str, result: Result<(), String>, now: Instant) {
+        let Some(own) = self.tracked.get_mut(name) else { return };
+        own.start = None;
+        if self.fleet.rentals.get(name).is_some_and(|rental| rental.stage == Stage::Starting) {
+            own.listed_from.get_or_insert(now + LISTED_WITHIN);
+            if let (Err(why), None) = (result, self.named(name)) {
+                self.fail(name, &format!("did not start: {why}"), false, now);
+            }
+        }
+    }
+
+    pub fn stop_ended(&mut self, pool: &str, name: &str, result: Result<(), String>, now: Instant) {
+        if result.is_ok() {
+            self.store(|fleet| fleet.set_stage(name, Stage::Stopped));
+        }
+        self.pools.entry(pool.into()).and_modify(|pool| pool.listed_at = None);
+        let Some(own) = self.tracked.get_mut(name) else { return };
+        let pause = if result.is_ok() { STOP_AGAIN_MAX } else { STOP_AGAIN.scale(1 << own.stops.min(8), 1) };
+        let is_in_vain = result.is_ok() && own.stops > 0 && own.problem.is_none();
+        own.problem = match result {
+            Err(why) => Some(format!("it may still cost money, because {why}. That is tried again")),
+            Ok(()) if is_in_vain => {
+                Some("it may still cost money, because it is still listed long after its stop".into())
+            }
+            Ok(()) => own.problem.take().filter(|_| own.stops > 0),
+        };
+        (own.is_stop_running, own.stops) = (false, own.stops + 1);
+        (own.stop_due, own.listed_from) = (now + pause.min(STOP_AGAIN_MAX), Some(now));
+    }
+
+    /// Compares the machines with the output of a `list` that has run since `began`.
+    pub fn list_ended(
+        &mut self,
+        name: &str,
+        result: Result<String, String>,
+        began: Instant,
+        (now, wall): (Instant, WallTime),
+    ) {
+        let Some(pool) = self.pools.get_mut(name) else { return };
+        (pool.is_listing, pool.listed_at, pool.list_problem) = (false, Some(now), result.clone().err());
+        let Ok(text) = result else { return };
+        let mut listed: BTreeSet<String> =
+            pool.names_in(&text).take(4 * MACHINES_MAX).map(str::to_owned).compact_collect();
+        for (machine, stage) in
+            self.rentals_of(name).map(|(own, rental)| (own.clone(), rental.stage)).collect::<Vec<_>>()
+        {
+            let (is_listed, id) = (listed.remove(&machine), self.named(&machine));
+            // An agent that answers outweighs any list.
+            let is_silent = id.as_ref().is_none_or(|id| self.is_down(id));
+            let own = self.track(&machine, now);
+            let is_gone = !is_listed
+                && is_silent
+                && (stage == Stage::Ready || own.listed_from.is_some_and(|at| at <= began));
+            match stage {
+                Stage::Starting if is_listed => own.listed_from = Some(now),
+                Stage::Starting if is_gone => self.fail(&machine, "vanished before it was ready", false, now),
+                Stage::Ready if is_gone => _ = self.give_up(&machine, Stage::Vanished),
+                Stage::Stopping | Stage::Stopped if is_gone && !own.is_stop_running => {
+                    if self.store(|fleet| drop(fleet.rentals.remove(&machine))) {
+                        tracing::info!("the machine {machine} is gone");
+                        self.tracked.remove(&machine);
+                    }
+                }
+                _ => {}
+            }
+        }
+        // Their starts have succeeded too late, or the peer has lost its record of them.
+        for machine in listed {
+            let stage = if self.named(&machine).is_some() { Stage::Ready } else { Stage::Stopping };
+            tracing::warn!("the machine {machine} exists, although the peer had no record of it");
+            let rental =
+                Rental { pool: name.into(), token: String::new(), stage, since: wall, has_results: false };
+            self.store(|fleet| drop(fleet.rentals.insert(machine, rental)));
+        }
+    }
+}
