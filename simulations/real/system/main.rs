@@ -61,6 +61,7 @@ mod reflinks;
 mod relay;
 mod remote;
 mod removal;
+mod renting;
 mod replica_container;
 mod requests;
 mod reserve;

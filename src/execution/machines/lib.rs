@@ -24,6 +24,8 @@ mod provider;
 mod racks;
 pub(crate) mod registry_login;
 mod rentals;
+#[cfg(test)]
+mod rentals_tests;
 mod session;
 pub(crate) mod stand_in;
 #[cfg(test)]

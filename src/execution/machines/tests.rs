@@ -210,7 +210,7 @@ fn a_restarted_peer_does_not_count_on_a_machine_that_was_down() {
     let folder = tempfile::tempdir().expect("a folder");
     let (file, id) = (folder.path().join("fleet.json"), hash(&credential_of_a()));
     fs::write(&file, include_str!("fixtures/fleet.json")).expect("written");
-    let start = || nodes::Nodes::open(file.clone()).expect("it opens");
+    let start = || nodes::Nodes::open(file.clone(), BTreeMap::new()).expect("it opens");
     for (heard, is_out) in [(Some(Instant(0)), true), (None, true), (Some(clock::now()), false)] {
         let mut before = start();
         before.heard.extend(heard.map(|at| (id.clone(), at)));

@@ -38,6 +38,7 @@ mod places;
 mod prestaging;
 mod quota_turns;
 mod relocation;
+mod rentals;
 mod reserve;
 mod round_trips;
 mod shares;

@@ -1,0 +1,32 @@
+#!/bin/sh
+# Borrows GPUs from another mesh: each machine is an agent that runs there as a preemptible job. See docs/how-to/lending.md.
+#
+#     borrow.sh start|stop|list FLAG...
+#
+# The flags lead `starling` to the lender, as `--context partner` does. These variables are optional:
+#     STARLING      the program here, if it is not in PATH
+#     AGENT         the program at the lender, if the lender's own has another version than this peer
+#     AGENT_FLAGS   further flags for the agent
+set -eu
+action=$1
+shift
+[ $# -gt 0 ] || { echo "give the flags that lead to the lender, such as --context partner" >&2 && exit 2; }
+starling=${STARLING:-starling}
+
+case $action in
+start)
+    # A job's own variables cannot begin with STARLING_.
+    export JOIN="$STARLING_AGENT_JOIN"
+    # shellcheck disable=SC2016
+    agent='STARLING_AGENT_JOIN=$JOIN exec "${AGENT:-$STARLING_BIN}" agent --state-dir "$PWD/agent" --leave-on-signal'
+    exec "$starling" "$@" run --name "$STARLING_NODE" --key "$STARLING_NODE" --priority low \
+        --cpus "$STARLING_POOL_CPUS" --memory "$STARLING_POOL_MEMORY" \
+        ${STARLING_POOL_GPU:+--gpu "$STARLING_POOL_GPU" --gpus "$STARLING_POOL_GPUS"} \
+        --env JOIN ${AGENT:+--env AGENT} -- sh -c \
+        "$agent --name $STARLING_NODE --cpus $STARLING_POOL_CPUS --memory $STARLING_POOL_MEMORY ${AGENT_FLAGS:-}"
+    ;;
+stop) exec "$starling" "$@" cancel "$STARLING_NODE" ;;
+# Without --complete, a job whose peers do not answer would seem to be gone.
+list) exec "$starling" "$@" job list --mine --state pending,placed,running --limit 1000 --complete --json ;;
+*) echo "usage: $0 start|stop|list FLAG..." >&2 && exit 2 ;;
+esac
