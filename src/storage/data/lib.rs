@@ -14,6 +14,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod assembly;
+mod buffers;
 mod checkout;
 mod chunker;
 mod encryption;

@@ -8,16 +8,17 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use rustix::io::Errno;
 
+use crate::buffers::Buffers;
 use crate::chunker::{CHUNK_MAX, hash};
 use crate::encryption::EncryptedFile;
-use crate::error::{Error, ErrorKind, Result, lock};
+use crate::error::{Error, ErrorKind, Result};
 use crate::folder::Folder;
 use crate::freshness::Stamp;
 use crate::manifest::{Chunk, Entry, Kind, Manifest};
@@ -27,7 +28,6 @@ pub(crate) const BATCH_BYTES: usize = 1 << 20;
 pub(crate) const BATCH_CHUNKS: usize = 512;
 /// How often a reader that has caught up with a transfer looks for new chunks.
 pub(crate) const POLL: Duration = Duration::from_millis(25);
-const SPARE_MAX: usize = 2;
 /// Older peers and backups end a batch only with the chunk that takes it past its size.
 pub(crate) const BATCH_BYTES_MAX: usize = BATCH_BYTES + 4 + CHUNK_MAX;
 
@@ -57,37 +57,20 @@ pub(crate) struct Reader {
     pub linkable: Option<Stamp>,
     pub mismatch: OnMismatch,
     open: Option<(u32, File)>,
-    spare: Spare,
-}
-
-/// The buffers of batches that have been sent. A new buffer would first have to be filled with zeros.
-type Spare = Arc<Mutex<Vec<Vec<u8>>>>;
-
-/// The start of a buffer, which becomes spare again when this is dropped.
-struct Lent {
-    buffer: Vec<u8>,
-    len: usize,
-    spare: Spare,
-}
-
-impl AsRef<[u8]> for Lent {
-    fn as_ref(&self) -> &[u8] {
-        &self.buffer[..self.len]
-    }
-}
-
-impl Drop for Lent {
-    fn drop(&mut self) {
-        let mut spare = lock(&self.spare);
-        if spare.len() < SPARE_MAX {
-            spare.push(std::mem::take(&mut self.buffer));
-        }
-    }
+    buffers: Buffers,
 }
 
 impl Reader {
     pub fn new(manifest: Arc<Manifest>, files: Files, mismatch: OnMismatch) -> Self {
-        Self { manifest, files, verify: true, linkable: None, mismatch, open: None, spare: Spare::default() }
+        Self {
+            manifest,
+            files,
+            verify: true,
+            linkable: None,
+            mismatch,
+            open: None,
+            buffers: Buffers::default(),
+        }
     }
 
     /// Fills `buffer`, which has the chunk's length, and verifies it.
@@ -132,8 +115,7 @@ impl Reader {
             }
             (count, size) = (count + 1, longer);
         }
-        let spare = lock(&self.spare).pop().filter(|buffer| buffer.len() >= size);
-        let (mut bytes, mut at, mut read) = (spare.unwrap_or_else(|| vec![0; size]), 0, 0);
+        let (mut bytes, mut at, mut read) = (self.buffers.take(size), 0, 0);
         for index in &chunks[..count] {
             let chunk = self.manifest.chunk(*index);
             let end = at + 4 + chunk.len as usize;
@@ -144,8 +126,7 @@ impl Reader {
                 Err(_) => break,
             }
         }
-        let bytes = Bytes::from_owner(Lent { buffer: bytes, len: at, spare: self.spare.clone() });
-        Ok((Batch { bytes, content: (at - 4 * read) as u64 }, read))
+        Ok((Batch { bytes: bytes.freeze(at), content: (at - 4 * read) as u64 }, read))
     }
 
     /// Streams these chunks. One batch is read ahead, and no thread waits for a slow consumer.

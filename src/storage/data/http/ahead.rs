@@ -14,6 +14,7 @@ use super::fetch::fetch_chunks;
 use super::remote::Remote;
 use super::server::{respond, with_heartbeats};
 use super::wire::{self, Body, Frame, unexpected};
+use crate::buffers::Buffers;
 use crate::error::{Error, Result, blocking};
 use crate::progress::{Meter, Progress};
 use crate::reader::POLL;
@@ -22,13 +23,15 @@ use crate::store::{HashedFiles, Store};
 const ACTION: &str = "ahead";
 /// How long a head start waits for the tree that continues it.
 const KEPT_FOR: Duration = Duration::from_secs(120);
+/// That tree usually comes within this time, and then finds the buffers of this one.
+const BUFFERS_KEPT_FOR: Duration = Duration::from_secs(10);
 
 impl Remote {
     /// Has this store fetch the files of a capture in `from` as they are hashed. `message` is for [`handle_ahead`].
     ///
     /// It ends only with an error, which is harmless: an older store refuses, for example. Drop it when the capture ends.
     pub async fn send_ahead(&self, from: &Store, files: &HashedFiles, message: Vec<u8>) -> Error {
-        let mut sent = 0;
+        let (mut sent, _buffers) = (0, Buffers::joined());
         loop {
             let Some(bytes) = files.grown_since(sent) else {
                 tokio::time::sleep(POLL).await;
@@ -85,8 +88,11 @@ pub async fn fetch_ahead(
     let (receiver, missing) = blocking(move || {
         let (head_start, receiver, missing) = store.head_start(staged)?;
         tokio::spawn(async move {
+            let buffers = Buffers::joined();
             let _ = ended.await;
-            tokio::time::sleep(KEPT_FOR).await;
+            tokio::time::sleep(BUFFERS_KEPT_FOR).await;
+            drop(buffers);
+            tokio::time::sleep(KEPT_FOR - BUFFERS_KEPT_FOR).await;
             tokio::task::spawn_blocking(move || drop(head_start));
         });
         Ok((receiver, missing))

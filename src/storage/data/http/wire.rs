@@ -14,6 +14,7 @@ use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
 use starling_base::text::words;
 
+use crate::buffers::Buffers;
 use crate::chunker::Hash;
 use crate::error::{Error, ErrorKind, Result};
 use crate::reader::BATCH_BYTES_MAX;
@@ -28,6 +29,7 @@ pub(super) const CHUNKS_WANTED_MAX: usize = 262_144;
 /// An upload request ends with the chunk that takes it to this size.
 pub(super) const UPLOAD_BYTES: u64 = 256 << 20;
 const MESSAGE_BYTES_MAX: usize = 2048;
+const BATCH_TAG: u8 = 2;
 
 /// One unit of a body.
 #[derive(Debug, Clone, PartialEq)]
@@ -50,7 +52,7 @@ impl Frame {
     fn encode(self) -> [Bytes; 2] {
         let (tag, payload): (u8, Bytes) = match self {
             Self::Page(page) => (1, page),
-            Self::Batch(batch) => (2, batch),
+            Self::Batch(batch) => (BATCH_TAG, batch),
             Self::WantPages(hashes) => (3, hashes.concat().into()),
             Self::WantChunks(chunks) => {
                 let runs = chunks.chunk_by(|a, b| a + 1 == *b).flat_map(|run| [run[0], run.len() as u32]);
@@ -68,7 +70,7 @@ impl Frame {
     fn decode(tag: u8, mut payload: Bytes) -> Result<Self> {
         Ok(match tag {
             1 => Self::Page(payload),
-            2 => Self::Batch(payload),
+            BATCH_TAG => Self::Batch(payload),
             3 if payload.len().is_multiple_of(32) => Self::WantPages(payload.as_chunks().0.to_vec()),
             4 if payload.len().is_multiple_of(8) => {
                 let mut chunks = Vec::new();
@@ -135,17 +137,19 @@ where
 
 /// Reads the frames of a body. It fails if nothing arrives for `idle`.
 pub(crate) fn frames(body: Body, idle: Duration) -> BoxStream<'static, Result<Frame>> {
-    let source = Source { body, idle, buffered: Bytes::new() };
+    let source = Source { body, idle, buffered: Bytes::new(), buffers: Buffers::default() };
     let all = stream::try_unfold(source, |mut source| async move {
         if !source.fill().await? {
             return Ok(None);
         }
-        let mut header = source.take(5).await?;
-        let (tag, len) = (header.get_u8(), header.get_u32() as usize);
+        let mut header = [0; 5];
+        source.read(&mut header).await?;
+        let [tag, len @ ..] = header;
+        let len = u32::from_be_bytes(len) as usize;
         if len > BATCH_BYTES_MAX {
             return Err(unexpected());
         }
-        match Frame::decode(tag, source.take(len).await?)? {
+        match Frame::decode(tag, source.payload(tag, len).await?)? {
             Frame::Failed(error) => Err(error),
             frame => Ok(Some((frame, source))),
         }
@@ -157,6 +161,7 @@ struct Source {
     body: Body,
     idle: Duration,
     buffered: Bytes,
+    buffers: Buffers,
 }
 
 impl Source {
@@ -170,16 +175,26 @@ impl Source {
         Ok(true)
     }
 
-    async fn take(&mut self, len: usize) -> Result<Bytes> {
-        let mut bytes = Vec::with_capacity(len);
-        while bytes.len() < len {
+    async fn read(&mut self, mut into: &mut [u8]) -> Result<()> {
+        while !into.is_empty() {
             if !self.fill().await? {
                 return Err(Error::new(ErrorKind::Network, "the transfer ended in the middle of a frame"));
             }
-            let part = self.buffered.split_to(self.buffered.len().min(len - bytes.len()));
-            bytes.extend_from_slice(&part);
+            let part = self.buffered.split_to(self.buffered.len().min(into.len()));
+            into.put_slice(&part);
         }
-        Ok(bytes.into())
+        Ok(())
+    }
+
+    /// Only batches come from the pool, because a manifest's pages may be kept for long.
+    async fn payload(&mut self, tag: u8, len: usize) -> Result<Bytes> {
+        if tag == BATCH_TAG {
+            let mut buffer = self.buffers.take(len);
+            self.read(&mut buffer).await.map(|()| buffer.freeze(len))
+        } else {
+            let mut bytes = vec![0; len];
+            self.read(&mut bytes).await.map(|()| bytes.into())
+        }
     }
 }
 
