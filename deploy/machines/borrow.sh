@@ -1,9 +1,9 @@
 #!/bin/sh
-# Borrows GPUs from another mesh: each machine is an agent that runs there as a preemptible job. See docs/how-to/lending.md.
+# Borrows GPUs from another mesh: each machine is an agent that runs there as a preemptible job. See docs/reference/lending.md.
 #
 #     borrow.sh start|stop|list FLAG...
 #
-# The flags lead `starling` to the lender, as `--context partner` does. These variables are optional:
+# It needs jq. The flags lead `starling` to the lender, as `--context partner` does. These variables are optional:
 #     STARLING      the program here, if it is not in PATH
 #     AGENT         the program at the lender, if the lender's own has another version than this peer
 #     AGENT_FLAGS   further flags for the agent
@@ -26,7 +26,11 @@ start)
         "$agent --name $STARLING_NODE --cpus $STARLING_POOL_CPUS --memory $STARLING_POOL_MEMORY ${AGENT_FLAGS:-}"
     ;;
 stop) exec "$starling" "$@" cancel "$STARLING_NODE" ;;
-# Without --complete, a job whose peers do not answer would seem to be gone.
-list) exec "$starling" "$@" job list --mine --state pending,placed,running --limit 1000 --complete --json ;;
+list)
+    # Without --complete, a job whose peers do not answer would seem to be gone.
+    jobs=$("$starling" "$@" job list --mine --state pending,placed,running --limit 1000 --complete --json)
+    # A preempted agent has lost its disk, although its job waits again.
+    printf '%s' "$jobs" | jq -r '.jobs[] | select(.state == "running" or all(.attempts[]; .started_at_ms == null)) | .name'
+    ;;
 *) echo "usage: $0 start|stop|list FLAG..." >&2 && exit 2 ;;
 esac

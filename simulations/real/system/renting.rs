@@ -157,8 +157,9 @@ fn commands_that_fail_or_hang_are_explained_and_no_machine_is_forgotten() {
     let state = &peer.state.clone();
     let [first, second] =
         ["H100", "L4"].map(|model| submit(state, &format!("{{run: 'true', resources: {{gpu: {model}}}}}")));
-    says(state, &["why", &first], "the start command exited with 3: no capacity for REDACTED@");
-    says(state, &["why", &second], "was not ready within 1s: its start command has not ended");
+    says(state, &["why", &first], "no machine is started for it now");
+    assert!(peer.words().contains("the start command exited with 3: no capacity for REDACTED@"));
+    says(state, &["why", &second], "was not ready within 1.0s: its start command has not ended");
     cli(state, &["cancel", &first, &second]).ok();
     says(
         state,

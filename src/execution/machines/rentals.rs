@@ -185,25 +185,20 @@ impl Nodes {
             .map(|place| place.node.as_str())
             .compact_collect();
         for (name, pool) in self.pools.clone() {
-            let mut starting = Vec::new();
-            for (machine, rental) in
-                self.rentals_of(&name).map(|(n, r)| (n.clone(), r.clone())).collect::<Vec<_>>()
-            {
-                starting.extend((rental.stage == Stage::Starting).then(|| (rental.since, machine.clone())));
-                calls.extend(self.tend(
-                    &machine,
-                    &rental,
-                    &pool,
-                    busy.contains(machine.as_str()),
-                    demand,
-                    now,
-                ));
-            }
+            let own: Vec<_> =
+                self.rentals_of(&name).map(|(machine, own)| (machine.clone(), own.clone())).collect();
+            let starting = own.iter().filter(|(_, rental)| rental.stage == Stage::Starting);
+            let mut starting: Vec<_> =
+                starting.map(|(machine, rental)| (rental.since, machine.clone())).collect();
             // A machine that has joined since the core made its plan is still counted in it.
             let wanted = demand.pools.get(&name).filter(|own| own.spare == self.spare(&name, &pool));
             let wanted = wanted.map_or(starting.len(), |own| own.wanted as usize);
             starting.compact_sort();
             starting.iter().take(wanted).for_each(|(_, machine)| self.track(machine, now).wanted_at = now);
+            for (machine, rental) in &own {
+                let has_job = busy.contains(machine.as_str());
+                calls.extend(self.tend(machine, rental, &pool, has_job, demand, now));
+            }
             let running = starting
                 .iter()
                 .filter(|(_, own)| self.tracked.get(own).is_some_and(|own| own.start.is_some()));
@@ -400,10 +395,9 @@ impl Nodes {
                 Stage::Starting if is_gone => self.fail(&machine, "vanished before it was ready", false, now),
                 Stage::Ready if is_gone => _ = self.give_up(&machine, Stage::Vanished),
                 Stage::Stopping | Stage::Stopped if is_gone && !own.is_stop_running => {
-                    if self.store(|fleet| drop(fleet.rentals.remove(&machine))) {
-                        tracing::info!("the machine {machine} is gone");
-                        self.tracked.remove(&machine);
-                    }
+                    tracing::info!("the machine {machine} is gone");
+                    self.store(|fleet| drop(fleet.rentals.remove(&machine)));
+                    self.tracked.remove(&machine);
                 }
                 _ => {}
             }

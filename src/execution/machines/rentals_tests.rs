@@ -85,9 +85,17 @@ impl Lab {
         self.nodes.fleet.admit(&hello, KnownRoot::default(), clock::wall())?;
         self.nodes.fleet.set_hardware(&hash(""), &hardware)?;
         let report = Report { hardware: Some(hardware), ..Report::default() };
-        self.nodes
-            .links
-            .insert(hash(""), Link { hello, changed: Arc::default(), report, problem: None, repairs: 0 });
+        self.nodes.links.insert(
+            hash(""),
+            Link {
+                hello,
+                changed: Arc::default(),
+                report,
+                problem: None,
+                repairs: 0,
+                counters: Default::default(),
+            },
+        );
         self.nodes.heard.insert(hash(""), clock::now());
         self.nodes.note_arrivals();
         Ok(name)

@@ -10,7 +10,8 @@ use starling_supervisor::files::ended_now;
 use starling_supervisor::guard::remote::{Question, What};
 
 use super::attempt::{Attempt, RankEnd};
-use super::protocol::{Hello, MESSAGE_BYTES_MAX, ToAgent, receive, send};
+use super::fleet::Fleet;
+use super::protocol::{Hello, MESSAGE_BYTES_MAX, ToAgent, hash, receive, send};
 use super::*;
 use crate::agent::link::Membership;
 

@@ -202,8 +202,8 @@ impl Coordinator {
             );
             let rental = sent.rental.iter().filter(|part| !part.note.is_empty());
             binding.extend(rental.map(|part| Reason::Staging { text: part.note.clone() }));
-            if sent.is_queued() {
-                // Only the cluster's own scheduler knows its queue.
+            if sent.is_queued() || sent.rental.is_some() {
+                // Only the cluster's own scheduler knows its queue, and nobody knows how long a machine takes.
                 (row.fits_now, row.estimate) = (false, None);
             }
             if binding.is_empty() && row.fits_now && is_queued && sent.ahead != Some(0) {
