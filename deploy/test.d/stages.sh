@@ -243,6 +243,7 @@ stage_faults() { suite chaos; }
 stage_faults_long() {
     suite chaos --ignored
     suite local_backend --ignored servers::
+    suite system --ignored volumes::
 }
 stage_proxy() { suite system --ignored proxied::; }
 stage_reflinks() {

@@ -27,6 +27,7 @@ pub mod script;
 pub mod secret_jobs;
 pub mod service_calls;
 pub mod speed;
+pub mod volumes;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -40,6 +40,7 @@ mod sites;
 mod tenants;
 mod told;
 mod topology;
+mod volumes;
 
 use std::process::{Command, ExitCode};
 use std::sync::Mutex;
@@ -104,6 +105,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     doctor::its_checks_run_here: Long,
     services::a_service_is_updated_under_load_and_outlives_its_peer,
     manifests::pods_get_what_the_operator_allows_and_nothing_else,
+    volumes::pods_get_the_nodes_folders_and_none_starts_without_them: Long,
     shares::a_share_takes_one_time_slice,
     nodes::a_job_waits_for_unavailable_nodes: Long,
     nodes::a_job_leaves_a_spot_node_that_is_being_removed: Long,

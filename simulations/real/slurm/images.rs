@@ -5,6 +5,7 @@ use std::os::unix::fs::chown;
 use std::process::Command;
 
 use serde_json::json;
+use starling_harness::volumes::Folders;
 
 use super::checkpoints::STABLE;
 use super::ground::Ground;
@@ -50,7 +51,8 @@ pub fn images_run_through_apptainer(ground: &mut Ground) {
         folder.display(),
         exe = starling_exe()
     );
-    let more = format!("[registries]\nplain_http = ['{}']\n", registry.address);
+    let volumes = Folders::create(ground.folder("apptainer-volumes"));
+    let more = format!("[registries]\nplain_http = ['{}']\n{}", registry.address, volumes.settings());
     let program = ["unshare", "--mount", "sh", "-c", &launch, "-"];
     let peer = Peer::start_by(wrapper(&program), &folder, "gamma", &slurm(&ground.a.conf(), &more), None);
     let state = &peer.state;
@@ -75,6 +77,10 @@ pub fn images_run_through_apptainer(ground: &mut Ground) {
     let id = submit(state, &json!({ "image": image }).to_string());
     succeeded(state, &id);
     said(state, &id, "entry point of image");
+
+    let run = "cat /site-volumes/sets/text >/site-team/copy && ! touch /site-volumes/sets/new";
+    succeeded(state, &volumes.submit(state, run, &["sets", "our-team"], &json!({ "image": image })));
+    assert_eq!(text(&volumes.0.join("teams/a/copy")), "stored");
 
     let entered = Entered::check(state, json!({ "image": image, "checkpoint": "auto" }));
     assert_eq!(entered.exec("cat /version").ok().out, "image\n");

@@ -36,6 +36,7 @@ mod shims;
 mod site;
 mod site_rules;
 mod topology;
+mod volumes;
 
 use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
@@ -99,6 +100,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     inside::a_gang_under_landlock_has_a_home_the_sites_variables_and_its_own_exit_code,
     inside::exec_and_port_forward_reach_a_rank,
     secrets::a_gang_gets_its_secrets_and_slurm_never_sees_them,
+    volumes::each_node_checks_them_and_other_tenants_are_hidden,
     shares::shares_run_as_shards_beside_those_of_other_users,
     doctor::its_checks_run_here: Long,
     services::a_service_is_updated_under_load_and_outlives_its_peer,

@@ -97,6 +97,7 @@ mod upgrade;
 mod usage;
 mod user_files;
 mod users;
+mod volumes;
 mod whole_snapshots;
 
 use starling_harness::{
