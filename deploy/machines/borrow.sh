@@ -11,7 +11,14 @@ set -eu
 action=$1
 shift
 [ $# -gt 0 ] || { echo "give the flags that lead to the lender, such as --context partner" >&2 && exit 2; }
-starling=${STARLING:-starling}
+
+# Prints the lender's answer. After a failure, its reason is the last line, which Starling shows to users.
+ask() {
+    answer=$("${STARLING:-starling}" --json "$@") && printf '%s\n' "$answer" && return
+    code=$?
+    printf '%s' "$answer" | jq -r '"at the lender, " + (.error.message // "some peers do not answer" | gsub("\n"; " "))' >&2
+    return "$code"
+}
 
 case $action in
 start)
@@ -19,16 +26,17 @@ start)
     export JOIN="$STARLING_AGENT_JOIN"
     # shellcheck disable=SC2016
     agent='STARLING_AGENT_JOIN=$JOIN exec "${AGENT:-$STARLING_BIN}" agent --state-dir "$PWD/agent" --leave-on-signal'
-    exec "$starling" "$@" run --name "$STARLING_NODE" --key "$STARLING_NODE" --priority low \
+    ask "$@" run --name "$STARLING_NODE" --key "$STARLING_NODE" --priority low \
         --cpus "$STARLING_POOL_CPUS" --memory "$STARLING_POOL_MEMORY" \
         ${STARLING_POOL_GPU:+--gpu "$STARLING_POOL_GPU" --gpus "$STARLING_POOL_GPUS"} \
         --env JOIN ${AGENT:+--env AGENT} -- sh -c \
         "$agent --name $STARLING_NODE --cpus $STARLING_POOL_CPUS --memory $STARLING_POOL_MEMORY ${AGENT_FLAGS:-}"
     ;;
-stop) exec "$starling" "$@" cancel "$STARLING_NODE" ;;
+# The exit code 3 means that there is no such job.
+stop) ask "$@" cancel "$STARLING_NODE" || [ $? = 3 ] ;;
 list)
     # Without --complete, a job whose peers do not answer would seem to be gone.
-    jobs=$("$starling" "$@" job list --mine --state pending,placed,running --limit 1000 --complete --json)
+    jobs=$(ask "$@" job list --mine --state pending,placed,running --limit 1000 --complete)
     # A preempted agent has lost its disk, although its job waits again.
     printf '%s' "$jobs" | jq -r '.jobs[] | select(.state == "running" or all(.attempts[]; .started_at_ms == null)) | .name'
     ;;

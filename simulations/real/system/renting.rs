@@ -12,6 +12,7 @@ use starling_harness::peers::{Peer, wrapper};
 use starling_harness::process::Process;
 use starling_harness::resuming::said;
 use starling_harness::round_trip::{fetch, settled, submit_file, text};
+use starling_harness::script::files_in;
 use starling_harness::{
     cli, exited, get, in_state, job, of_attempts, secret_jobs, starling_exe, submit, succeeded, try_submit,
     until,
@@ -76,21 +77,26 @@ impl Drop for Provider {
     }
 }
 
+/// A peer in a network of its own, with a pool of that provider. Its folder is beside the provider's.
+fn cloud(network: &Network, provider: &Provider, of_pool: &str, more: &str) -> Peer {
+    let pool = pool(&script("namespaces.sh"), &provider.0.to_string_lossy(), of_pool);
+    let settings = format!("backend = 'machines'\n[machines]\nhost = '198.18.0.1'\n{pool}{more}");
+    let inside =
+        wrapper(&["nsenter", &format!("--net={}", network.hosts[0].netns.display()), starling_exe()]);
+    Peer::start_by(inside, provider.0.parent().expect("a folder"), "cloud", &settings, None)
+}
+
 #[test]
 fn namespaces_grow_from_zero_for_a_sweep_and_shrink_to_zero_through_a_killed_peer() {
     let folder = tempfile::tempdir().expect("a folder");
     let Ok(network) = Network::new(1).inspect_err(|why| println!("not tried: {why}")) else { return };
     let (root, provider) = (folder.path(), Provider(folder.path().join("provider")));
-    let pool = pool(
-        &script("namespaces.sh"),
-        &provider.0.to_string_lossy(),
+    let mut peer = cloud(
+        &network,
+        &provider,
         "count = 3\nidle_after = '4s'\nprice_per_hour = 3600",
+        "[timing]\ngrace = '10s'\n",
     );
-    let settings =
-        format!("backend = 'machines'\n[machines]\nhost = '198.18.0.1'\n{pool}[timing]\ngrace = '10s'\n");
-    let inside =
-        wrapper(&["nsenter", &format!("--net={}", network.hosts[0].netns.display()), starling_exe()]);
-    let mut peer = Peer::start_by(inside, root, "cloud", &settings, None);
     let (state, go) = (&peer.state.clone(), root.join("go"));
     says(state, &["cluster", "list"], "6 H100 on demand");
     assert!(
@@ -177,6 +183,37 @@ fn commands_that_fail_or_hang_are_explained_and_no_machine_is_forgotten() {
         left => Err(format!("{left:?}")),
     });
     shrinks_to_zero(state);
+}
+
+#[test]
+fn namespaces_with_the_only_copy_of_a_result_are_stopped_only_by_force() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let Ok(network) = Network::new(1).inspect_err(|why| println!("not tried: {why}")) else { return };
+    let (root, provider) = (folder.path(), Provider(folder.path().join("provider")));
+    let peer = cloud(
+        &network,
+        &provider,
+        "count = 1\nidle_after = '1s'",
+        "[data]\noutput_bytes = '1MiB'\ncheckpoint_bytes = '4MiB'\n",
+    );
+    let state = &peer.state;
+    let write = |megabytes: u32| {
+        let spec = json!({ "workdir": ".", "run": format!("head -c {megabytes}000000 /dev/urandom >big") });
+        settled(state, &submit_file(&root.join("project"), state, "job.yaml", &spec.to_string()))
+    };
+    // These outputs are over the limit too, but the peer has them.
+    write(3);
+    shrinks_to_zero(state);
+
+    write(5);
+    says(state, &["incident", "list", "--json"], "copy the files that the peer did not get");
+    let name = machines_in(&provider.0).remove(0);
+    cli(state, &["node", "rm", &name]).ok();
+    says(state, &["node", "list", "--json"], "it keeps running, because it has files");
+    assert!(files_in(&provider.0.join(&name)).iter().any(|file| file.ends_with("/big")));
+    cli(state, &["node", "rm", &name, "--force"]).ok();
+    shrinks_to_zero(state);
+    says(state, &["events", "--past"], &format!("the machine {name} no longer exists"));
 }
 
 fn found(folder: &Path, name: &str) -> Value {

@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use estimate::Estimate;
-pub use filter::REPORT_AGE_MAX;
+pub use filter::{ON_DEMAND, REPORT_AGE_MAX};
 pub use index::deferral::{Deferrable, Deferral, Deferrals, START_MARGIN};
 pub use index::{Ask, Explained, Index, Pick};
 pub use reason::Reason;
@@ -100,6 +100,9 @@ pub fn explained(
             Some((estimate, terms, score)) => (Some(estimate), terms, Some(score)),
             None => (None, [0.0; 6], None),
         };
+        // Nobody knows how long a new machine takes.
+        let is_on_demand = |reason: &Reason| matches!(reason, Reason::Staging { text } if text == ON_DEMAND);
+        let estimate = estimate.filter(|_| !e.reasons.iter().any(is_on_demand));
         let terms = Term::ALL.iter().zip(terms).filter(|_| score.is_some());
         Candidate {
             report_age: heard.get(&e.cluster).map(|at| now.since(*at)),

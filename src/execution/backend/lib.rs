@@ -80,6 +80,8 @@ pub trait MachinePools: Sync {
     fn troubles(&self) -> watch::Receiver<BTreeMap<String, PoolTrouble>>;
     /// What an operator should look at, by the name of the machine or pool. Blocks briefly.
     fn problems(&self) -> Vec<(String, String)>;
+    /// What has happened to its machines since the last call. Blocks briefly.
+    fn take_events(&self) -> Vec<starling_protocol::api::Event>;
     /// What each pool has cost since the last call, in USD, beyond what its jobs are charged. Blocks.
     fn take_rent(&self) -> BTreeMap<String, f64>;
 }

@@ -4,7 +4,7 @@
 //! when somebody has seen that, or when that lease is over and the peer has given the rank up, so that it is never renewed.
 //! Nothing else counts, because a machine may be a clone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_backend::hold::RemoteLease;
@@ -71,6 +71,8 @@ pub struct Attempt {
     pub unreachable_at: Option<Instant>,
     /// Until when the core knows of room for a successor.
     pub replaceable_until: Instant,
+    /// Its rented machines that no longer exist.
+    pub vanished: BTreeSet<MachineId>,
 }
 
 impl Attempt {
@@ -88,6 +90,7 @@ impl Attempt {
             is_closed: false,
             unreachable_at: None,
             replaceable_until: Instant(0),
+            vanished: BTreeSet::new(),
             kept,
         }
     }
@@ -150,9 +153,10 @@ impl Attempt {
         }
     }
 
-    /// Whether the rank's machine, or a clone of it, says so.
+    /// Whether the rank's machine, a clone of it or its provider says so.
     pub fn is_gone(&self, rank: u32) -> bool {
         self.reports[rank as usize].ended.is_some()
+            || self.vanished.contains(&self.kept.places[rank as usize].machine)
     }
 
     /// Whether its success still depends on its silent machines coming back.
@@ -166,6 +170,7 @@ impl Attempt {
         let node = &self.kept.places[rank as usize].node;
         match self.reports[rank as usize].ended.as_ref().map(|ended| &ended.outcome) {
             Some(Outcome::Stopped(why)) => format!("its node {node}{}{why}", super::REPORTS_GONE),
+            None if self.is_gone(rank) => format!("its node {node} no longer exists"),
             _ => format!("its node {node} does not answer"),
         }
     }

@@ -266,7 +266,7 @@ impl Fleet {
 pub fn kinds(nodes: &[NodeCapacity]) -> Vec<NodeCapacity> {
     let mut kinds: Vec<NodeCapacity> = Vec::new();
     let shape = |n: &NodeCapacity| (n.gpus, n.gpu_memory, n.cpus, n.memory, n.declared);
-    for node in nodes.iter().filter(|node| node.cpus.0 > 0 && node.count > 0) {
+    for node in nodes.iter().filter(|node| node.cpus.0 > 0) {
         let alike =
             kinds.iter_mut().find(|kind| shape(kind) == shape(node) && kind.gpu_model == node.gpu_model);
         match alike.filter(|_| on_demand::pool_of(node).is_none()) {

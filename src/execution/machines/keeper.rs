@@ -214,6 +214,7 @@ impl Keeper {
         }
         self.renewals.first(start.binding, start.renewed_at);
         state.nodes.notify(&kept.places);
+        kept.places.iter().for_each(|place| state.nodes.note_use(&place.node, clock::now()));
         state.attempts.insert(key, Attempt::new(kept, clock::now()));
     }
 
@@ -445,9 +446,16 @@ impl Keeper {
     fn drain(&self, KeeperState { nodes, attempts, .. }: &mut KeeperState) {
         let mut empty = Vec::new();
         for (id, machine) in nodes.fleet.machines.iter().filter(|(_, machine)| machine.is_leaving) {
-            let mut is_needed = false;
-            for (key, attempt) in attempts.iter().filter(|(_, attempt)| attempt.ranks_on(id).next().is_some())
+            // Its stop would delete its disk.
+            let mut is_needed = nodes.files_on(id) != (false, false);
+            let has_vanished =
+                nodes.fleet.rentals.get(&machine.name).is_some_and(|own| own.stage == Stage::Vanished);
+            for (key, attempt) in
+                attempts.iter_mut().filter(|(_, attempt)| attempt.ranks_on(id).next().is_some())
             {
+                if has_vanished {
+                    attempt.vanished.insert(id.clone());
+                }
                 if !attempt.is_closed
                     && attempt.hold.stop.is_none()
                     && attempt.ranks_on(id).any(|rank| attempt.end(rank).is_none())
@@ -455,14 +463,7 @@ impl Keeper {
                     self.out.say(BackendEvent::Evict {
                         key: *key,
                         why: match machine.is_revoked {
-                            _ if nodes
-                                .fleet
-                                .rentals
-                                .get(&machine.name)
-                                .is_some_and(|own| own.stage == Stage::Vanished) =>
-                            {
-                                format!("its node {} no longer exists", machine.name)
-                            }
+                            _ if has_vanished => format!("its node {} no longer exists", machine.name),
                             true => format!("its node {} was removed by force", machine.name),
                             false => format!("drain of node {}, which is leaving", machine.name),
                         },

@@ -78,10 +78,9 @@ use self::fleet::MACHINES_MAX;
 pub use self::fleet::{KnownRoot, kinds};
 use self::keeper::Keeper;
 pub use self::nodes::EXPECTED;
-pub use self::pools::{Pool, configure as configure_pools};
+pub use self::pools::{Pool, configure as configure_pools, refuse_orphans};
 use self::prefetch::{Prefetch, SPARE_MACHINES};
 use self::protocol::Fetch;
-use self::rentals::Rental;
 pub use self::stand_in::guard_main;
 
 /// The backend's name.
@@ -143,14 +142,6 @@ impl MachinesBackend {
             "a cluster has at most {MACHINES_MAX} machines, so lower the count of its node_pools"
         );
         let keeper = Keeper::new(config).context(folder)?;
-        let rentals = lock(&keeper.state).nodes.fleet.rentals.clone();
-        if let Some((name, Rental { pool, .. })) =
-            rentals.iter().find(|(_, own)| !keeper.config.pools.contains_key(&own.pool))
-        {
-            anyhow::bail!(
-                "the machine {name} may still be running, and only the commands of [node_pools.{pool}] can stop it. Keep that section, with count = 0, until `starling node list` shows none of its machines"
-            );
-        }
         Ok(Self { keeper: Arc::new(keeper), listening: OnceLock::new(), tasks: TaskTracker::new() })
     }
 

@@ -13,7 +13,8 @@ use starling_model::report::NodesOut;
 use starling_model::{NodeCapacity, drivers, gpu_share, pause};
 use starling_os::clock;
 use starling_protocol::BackendEvent;
-use starling_protocol::api::{ClusterState, NodeShare, NodesNews};
+use starling_protocol::api::{ClusterState, Event, NodeShare, NodesNews};
+use starling_protocol::on_demand::MACHINES_CHANGED;
 use starling_supervisor::files::{optional, read_json, sync, write_json};
 use starling_supervisor::isolation::exposure;
 use tokio::sync::{Notify, watch};
@@ -59,6 +60,8 @@ pub struct Nodes {
     pub pools: BTreeMap<String, Pool>,
     /// By the names of `fleet.rentals`.
     pub tracked: BTreeMap<String, Tracked>,
+    /// What has happened to those, and is not in the event log yet.
+    pub events: Vec<Event>,
     pub container_runtime: watch::Sender<Option<String>>,
     /// What the core knows.
     told: (Vec<NodeCapacity>, Vec<BackendEvent>),
@@ -81,6 +84,7 @@ impl Nodes {
             container_runtime: watch::Sender::new(common_runtime(&fleet, &pools)),
             pools,
             tracked: BTreeMap::new(),
+            events: Vec::new(),
             told: (fleet.nodes(), Vec::new()),
             told_racks: super::racks::of(&fleet),
             fleet,
@@ -211,6 +215,9 @@ impl Nodes {
                 "it no longer exists, and the leases of its jobs are running out".into()
             }
             _ if machine.is_revoked => "it was removed, and the leases of its jobs are running out".into(),
+            _ if machine.is_leaving && self.files_on(id).1 => {
+                "it keeps running, because it has files of jobs that the peer did not get".into()
+            }
             _ if machine.is_leaving => "it is leaving, once its jobs have handed over their files".into(),
             _ if !is_expected && !self.is_answering(id) => "its agent does not answer".into(),
             Some(link) if link.hello.version != VERSION => {
@@ -329,8 +336,7 @@ impl Nodes {
             let is_restricted = positions > machines.len()
                 || !reasons.is_empty()
                 || events[1] != BackendEvent::GpusWithheld(Vec::new());
-            let closed =
-                state.closed.clone().or_else(|| is_restricted.then(|| "its machines have changed".into()));
+            let closed = state.closed.clone().or_else(|| is_restricted.then(|| MACHINES_CHANGED.into()));
             let state =
                 ClusterState { gpu_sharing: gpu_share::local(&nodes), nodes: nodes.clone(), closed, ..state };
             out.say(BackendEvent::Cluster(Box::new(state)));
@@ -358,11 +364,9 @@ impl Nodes {
             |machine: &Machine| machine.hardware.as_ref().map(|h| h.container_runtime.is_some());
         let others_run_images =
             self.fleet.machines.values().any(|machine| has_runtime(machine) == Some(true));
-        let of_pools = self
-            .rental_problems()
-            .into_iter()
-            .map(|(_, text)| warning(text, "See docs/reference/on-demand.md."));
-        let mut checks: Vec<Check> = of_pools.collect();
+        let remarks = self.pools.iter().flat_map(|(name, pool)| pool.remarks(name));
+        let mut checks: Vec<Check> =
+            remarks.map(|text| warning(text, "See docs/reference/on-demand.md.")).collect();
         for (id, machine @ Machine { name, .. }) in &self.fleet.machines {
             if others_run_images && has_runtime(machine) == Some(false) {
                 let text =

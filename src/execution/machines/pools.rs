@@ -1,11 +1,16 @@
 //! The pools from which the cluster starts machines, and what each of them offers to placement.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use starling_base::{Instant, PeerName, Span};
 use starling_model::config::{MachineCommands, NodePool};
+use starling_model::input::words::span_text;
 use starling_model::{NodeCapacity, gpu, on_demand};
+use starling_supervisor::files::read_json;
 
+use super::fleet::Fleet;
+use super::keeper::FLEET;
 use super::protocol::{Hardware, hash, random_secret};
 
 /// The pause after a failure. It grows fourfold with each further one, until a new machine has run a job.
@@ -31,6 +36,8 @@ pub struct Pool {
     pub(crate) listed_at: Option<Instant>,
     pub(crate) is_listing: bool,
     pub(crate) list_problem: Option<String>,
+    /// A listed machine that another peer has started for a pool of the same name.
+    pub(crate) foreign: Option<String>,
 }
 
 /// The pools that have commands, by name. `gpu_hour_milli` is the cluster's price.
@@ -66,10 +73,29 @@ pub fn configure(
             listed_at: None,
             is_listing: false,
             list_problem: None,
+            foreign: None,
         };
         all.insert(name.clone(), pool);
     }
     all
+}
+
+/// Fails if the backend's folder lists a machine whose pool has no commands any more. Blocks.
+pub fn refuse_orphans(folder: &Path, pools: &BTreeMap<String, NodePool>) -> anyhow::Result<()> {
+    // The backend reports a file that cannot be read.
+    let fleet: Fleet = read_json(&folder.join(FLEET)).unwrap_or_default();
+    let has_commands = |pool: &String| pools.get(pool).is_some_and(|pool| pool.commands.is_some());
+    match fleet.rentals.iter().find(|(_, rental)| !has_commands(&rental.pool)) {
+        Some((name, rental)) => anyhow::bail!(
+            "the machine {name} may still be running, and only the commands of [node_pools.{}] can stop it. Keep that section, with count = 0, until `starling node list` shows none of its machines",
+            rental.pool
+        ),
+        None => Ok(()),
+    }
+}
+
+fn names(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
 }
 
 impl Pool {
@@ -85,7 +111,30 @@ impl Pool {
             digits
                 .is_some_and(|digits| digits.len() == DIGITS && digits.bytes().all(|b| b.is_ascii_hexdigit()))
         };
-        text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').filter(is_own)
+        names(text).filter(is_own)
+    }
+
+    /// A name that differs from those of its machines only in the part that stands for the mesh and the cluster.
+    pub(crate) fn foreign_name_in<'a>(&self, text: &'a str) -> Option<&'a str> {
+        let common = &self.prefix[..self.prefix.len() - DIGITS - 1];
+        let is_alike = |name: &str| name.starts_with(common) && name.len() == self.prefix.len() + DIGITS;
+        names(text).find(|name| is_alike(name) && !name.starts_with(&self.prefix))
+    }
+
+    /// What `starling doctor` says, although nothing has failed.
+    pub(crate) fn remarks(&self, name: &str) -> impl Iterator<Item = String> + use<> {
+        let (declared, real) = (&self.declared, self.group(0));
+        let smaller = ((real.cpus, real.memory) != (declared.cpus, declared.memory)).then(|| {
+            format!(
+                "pool {name} offers only {} CPUs and {} on a machine, because its last one had no more",
+                real.cpus.0 as f64 / 1e3,
+                real.memory
+            )
+        });
+        let foreign = self.foreign.as_ref().map(|machine| {
+            format!("pool {name} lists {machine}, which another mesh or cluster has started. If that peer is gone, stop the machine yourself")
+        });
+        foreign.into_iter().chain(smaller)
     }
 
     /// So many of its machines. They get no more than the last one had, or else each would be started in vain.
@@ -115,8 +164,9 @@ impl Pool {
             (self.failures, self.failed_at) = (self.failures + 1, now);
         }
         if let Some(power) = self.failures.checked_sub(1 + u32::from(was_unneeded)) {
+            let rest = REST.scale(4_u64.pow(power.min(8)), 1).min(REST_MAX);
             tracing::warn!("{why}");
-            self.rest = Some((now + REST.scale(4_u64.pow(power.min(8)), 1).min(REST_MAX), why));
+            self.rest = Some((now + rest, format!("{why} (the pool pauses for {})", span_text(rest))));
         }
     }
 

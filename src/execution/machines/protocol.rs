@@ -199,9 +199,10 @@ pub struct Report {
     #[serde(default)]
     pub images: Vec<Item>,
     pub is_leaving: bool,
-    /// It has ranks that are not cleaned up yet, and files of earlier ones that the peer did not get.
+    /// Some rank has yet to send its files. Until then, `has_results` may be outdated.
     #[serde(default)]
-    pub has_ranks: bool,
+    pub is_sending: bool,
+    /// It keeps files of jobs that the peer did not get.
     #[serde(default)]
     pub has_results: bool,
     pub ranks: Vec<(RankId, RankReport)>,

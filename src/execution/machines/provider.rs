@@ -11,6 +11,7 @@ use starling_backend::{MachinePools, hook};
 use starling_base::{CompactCollect, Instant, Span, WallTime, lock};
 use starling_model::node_health::NodeStatus;
 use starling_os::{clock, task};
+use starling_protocol::api::Event;
 use starling_protocol::on_demand::{Demand, PoolTrouble};
 use tokio::sync::{Notify, watch};
 
@@ -68,7 +69,6 @@ async fn carry_out(keeper: Arc<Keeper>, listening: SocketAddr, call: Call) {
     let began = clock::now();
     let result = match &call {
         Call::Start { name, token, cancel, .. } => {
-            tracing::info!("starting the machine {name}");
             let join = tokens::join_line(&keeper, listening, token);
             variables.extend([("STARLING_NODE", name.clone()), ("STARLING_AGENT_JOIN", join)]);
             // It is ended once its machine is given up.
@@ -77,7 +77,6 @@ async fn carry_out(keeper: Arc<Keeper>, listening: SocketAddr, call: Call) {
             cancel.run_until_cancelled(start).await.unwrap_or(Ok(None))
         }
         Call::Stop { name, .. } => {
-            tracing::info!("stopping the machine {name}");
             variables.push(("STARLING_NODE", name.clone()));
             output_of("stop", &commands.stop, &variables, &[], STOP_WITHIN).await
         }
@@ -185,10 +184,9 @@ impl Nodes {
 
     /// By the name of the machine or pool, with what costs money first.
     pub fn rental_problems(&self) -> Vec<(String, String)> {
-        let of_machines = self
-            .tracked
-            .iter()
-            .filter_map(|(name, own)| Some((name.clone(), format!("{name}: {}", own.problem.as_ref()?))));
+        let of_machines = self.tracked.iter().filter_map(|(name, own)| {
+            Some((name.clone(), format!("machine {name}: {}", own.problem.as_ref()?)))
+        });
         let of_pools = self.pools.iter().filter_map(|(name, pool)| {
             let unlisted = pool
                 .list_problem
@@ -227,6 +225,10 @@ impl MachinePools for Keeper {
 
     fn problems(&self) -> Vec<(String, String)> {
         lock(&self.state).nodes.rental_problems()
+    }
+
+    fn take_events(&self) -> Vec<Event> {
+        std::mem::take(&mut lock(&self.state).nodes.events)
     }
 
     fn take_rent(&self) -> BTreeMap<String, f64> {

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{CompactCollect, CompactSort, Instant, Span, WallTime};
-use starling_protocol::api::AttemptKey;
+use starling_protocol::api::{AttemptKey, Event};
 use starling_protocol::on_demand::Demand;
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::Attempt;
-use super::fleet::{Fleet, KnownRoot, MACHINES_MAX};
+use super::fleet::{Fleet, KnownRoot, MACHINES_MAX, MachineId};
 use super::nodes::Nodes;
 use super::pools::Pool;
 use super::protocol::hash;
@@ -25,6 +25,8 @@ const LIST_OFTEN: Span = Span::secs(5);
 /// `stop` is repeated after this long if it has failed, and then after twice as long each time.
 const STOP_AGAIN: Span = Span::secs(5);
 const STOP_AGAIN_MAX: Span = Span::secs(300);
+/// A machine that has joined may take this long to load its driver.
+const GPUS_WITHIN: Span = Span::secs(120);
 /// The most commands of one kind that run at once.
 const COMMANDS_MAX: usize = 32;
 
@@ -61,6 +63,8 @@ pub struct Tracked {
     used_at: Instant,
     wanted_at: Instant,
     is_unused: bool,
+    /// Since when it has had other GPUs than its pool declares.
+    unfit_since: Option<Instant>,
     /// It is gone if a `list` that begins after this lacks it.
     listed_from: Option<Instant>,
     /// Ends its start command, while that runs.
@@ -96,6 +100,10 @@ impl Nodes {
         stored
             .inspect_err(|error| tracing::warn!(%error, "cannot record a change of rented machines"))
             .is_ok()
+    }
+
+    fn tell(&mut self, kind: &str, name: &str, what: &str) {
+        self.events.push(Event::new(kind, None, format!("the machine {name} {what}")));
     }
 
     fn track(&mut self, name: &str, now: Instant) -> &mut Tracked {
@@ -144,6 +152,27 @@ impl Nodes {
         }
     }
 
+    /// Whether a rented machine is still sending files, and whether it keeps some that the peer did not get.
+    pub fn files_on(&self, id: &MachineId) -> (bool, bool) {
+        let Some(rental) = self.member(id).and_then(|machine| self.fleet.rentals.get(&machine.name)) else {
+            return (false, false);
+        };
+        // A new connection has no report yet.
+        let report = self.links.get(id).map(|link| &link.report).filter(|report| report.hardware.is_some());
+        report.map_or((false, rental.has_results), |report| (report.is_sending, report.has_results))
+    }
+
+    /// Notes that a job has got this machine. A short one may be over before the next look.
+    pub fn note_use(&mut self, name: &str, now: Instant) {
+        let Some((own, rental)) = self.tracked.get_mut(name).zip(self.fleet.rentals.get(name)) else {
+            return;
+        };
+        own.used_at = now;
+        if std::mem::take(&mut own.is_unused) {
+            self.pools.entry(rental.pool.clone()).and_modify(Pool::succeed);
+        }
+    }
+
     /// Has a machine drained and stopped. Its token admits nobody any more.
     pub fn give_up(&mut self, name: &str, stage: Stage) -> bool {
         let id = self.named(name);
@@ -165,6 +194,7 @@ impl Nodes {
         let began = self.track(name, now).requested_at;
         let Some(pool) = self.fleet.rentals.get(name).map(|rental| rental.pool.clone()) else { return };
         if self.give_up(name, Stage::Stopping) {
+            self.tell("node.failed", name, why);
             let why = format!("the last machine of pool {pool} {why}");
             self.pools.entry(pool).and_modify(|pool| pool.fail(began, why, was_unneeded, now));
         }
@@ -179,11 +209,13 @@ impl Nodes {
         (root, now, wall): (KnownRoot, Instant, WallTime),
     ) -> Vec<Call> {
         let mut calls = Vec::new();
-        let busy: BTreeSet<&str> = attempts
-            .values()
-            .flat_map(|attempt| &attempt.kept.places)
-            .map(|place| place.node.as_str())
-            .compact_collect();
+        let mut busy = BTreeSet::new();
+        for attempt in attempts.values() {
+            let needed = attempt
+                .places()
+                .filter(|(rank, _)| !attempt.is_closed || self.may_send_files(attempt, *rank));
+            busy.extend(needed.map(|(_, place)| place.node.as_str()));
+        }
         for (name, pool) in self.pools.clone() {
             let own: Vec<_> =
                 self.rentals_of(&name).map(|(machine, own)| (machine.clone(), own.clone())).collect();
@@ -251,6 +283,7 @@ impl Nodes {
             self.pools.entry(name.into()).and_modify(|pool| pool.fail(now, why, false, now));
             return None;
         }
+        self.tell("node.requested", &machine, "is being started");
         let own = self.track(&machine, now);
         (own.is_unused, own.listed_from, own.start) = (true, None, Some(cancel.clone()));
         Some(Call::Start { pool: name.into(), name: machine, token, cancel })
@@ -268,30 +301,38 @@ impl Nodes {
         let (id, idle_after) = (self.named(name), pool.commands.idle_after);
         let machine = id.as_ref().and_then(|id| self.fleet.machines.get(id));
         let is_kept = machine.is_some_and(|machine| demand.kept.contains(&machine.position));
-        let report = id.as_ref().and_then(|id| self.links.get(id)).map(|link| &link.report);
-        // A new connection has no report yet.
-        let report = report.filter(|report| report.hardware.is_some());
-        let has_ranks = report.is_some_and(|report| report.has_ranks);
-        let has_results = report.map_or(rental.has_results, |report| report.has_results);
+        let is_leaving = machine.is_some_and(|machine| machine.is_leaving && !machine.is_revoked);
+        let (is_sending, has_results) = id.as_ref().map_or((false, false), |id| self.files_on(id));
+        let mismatch = machine.and_then(|machine| pool.mismatch(&machine.hardware.as_ref()?.capacity));
         let stops = self.tracked.values().filter(|own| own.is_stop_running).count();
         let own = self.track(name, now);
-        if has_job || has_ranks || rental.stage == Stage::Starting {
+        if has_job || is_sending || rental.stage == Stage::Starting {
             own.used_at = now;
         }
         own.wanted_at = if is_kept { now } else { own.wanted_at };
-        let is_first_use = has_job && std::mem::take(&mut own.is_unused);
-        let own = own.clone();
-        if is_first_use {
-            self.pools.entry(rental.pool.clone()).and_modify(Pool::succeed);
+        own.unfit_since = mismatch.as_ref().and(own.unfit_since.or(Some(now)));
+        // A part of a gang is not kept while the rest cannot be had.
+        let is_unwanted = now.since(own.wanted_at) >= idle_after;
+        let is_idle = now.since(own.used_at) >= idle_after && (is_unwanted || pool.rests(now).is_some());
+        if id.is_some() {
+            let kept = || {
+                format!(
+                    "copy the files that the peer did not get, and stop it with `starling node rm {name} --force`"
+                )
+            };
+            own.problem = (has_results && (is_idle || is_leaving)).then(kept).or(mismatch.clone());
         }
+        let own = own.clone();
         if has_results != rental.has_results {
             self.store(|fleet| {
                 fleet.rentals.get_mut(name).into_iter().for_each(|own| own.has_results = has_results)
             });
         }
-        let is_unwanted = now.since(own.wanted_at) >= idle_after;
         match rental.stage {
             Stage::Starting if has_job => _ = self.store(|fleet| fleet.set_stage(name, Stage::Ready)),
+            Stage::Starting if own.unfit_since.is_some_and(|at| now.since(at) >= GPUS_WITHIN) => {
+                self.fail(name, &format!("was given up: {}", mismatch.unwrap_or_default()), false, now);
+            }
             Stage::Starting if now.since(own.requested_at) >= pool.commands.join_within => {
                 let cause = self.hindrance(name, pool).unwrap_or_else(|| match own.start {
                     Some(_) => "its start command has not ended".into(),
@@ -307,27 +348,18 @@ impl Nodes {
             Stage::Starting if is_unwanted => _ = self.give_up(name, Stage::Stopping),
             Stage::Starting => {}
             Stage::Ready | Stage::Vanished if id.is_none() => _ = self.give_up(name, Stage::Stopping),
-            Stage::Ready => {
-                // A part of a gang is not kept while the rest cannot be had.
-                let is_idle =
-                    now.since(own.used_at) >= idle_after && (is_unwanted || pool.rests(now).is_some());
-                self.track(name, now).problem = (is_idle && has_results).then(|| {
-                    format!("it is idle but keeps running, because it has files of jobs that the peer did not get. Copy them from its agent's folder, and run `starling node rm {name}`")
-                });
-                match (is_idle && !has_results, own.is_unused) {
-                    (true, true) if is_unwanted => {
-                        self.fail(name, "was stopped without having run a job", true, now)
-                    }
-                    (true, _) => _ = self.give_up(name, Stage::Stopping),
-                    (false, _) => {}
-                }
+            Stage::Ready if !is_idle || has_results => {}
+            Stage::Ready if own.is_unused && is_unwanted => {
+                self.fail(name, "was stopped without having run a job", true, now)
             }
+            Stage::Ready => _ = self.give_up(name, Stage::Stopping),
             Stage::Vanished => {}
             Stage::Stopping | Stage::Stopped if id.is_some() || own.is_stop_running => {}
             Stage::Stopping | Stage::Stopped => match own.start {
                 Some(start) => start.cancel(),
                 None if now >= own.stop_due && stops < COMMANDS_MAX => {
-                    self.track(name, now).is_stop_running = true;
+                    let own = self.track(name, now);
+                    (own.is_stop_running, own.problem) = (true, own.problem.take().filter(|_| own.stops > 0));
                     return Some(Call::Stop { pool: rental.pool.clone(), name: name.into() });
                 }
                 None => {}
@@ -378,6 +410,7 @@ impl Nodes {
         let Some(pool) = self.pools.get_mut(name) else { return };
         (pool.is_listing, pool.listed_at, pool.list_problem) = (false, Some(now), result.clone().err());
         let Ok(text) = result else { return };
+        pool.foreign = pool.foreign_name_in(&text).map(str::to_owned);
         let mut listed: BTreeSet<String> =
             pool.names_in(&text).take(4 * MACHINES_MAX).map(str::to_owned).compact_collect();
         for (machine, stage) in
@@ -393,9 +426,12 @@ impl Nodes {
             match stage {
                 Stage::Starting if is_listed => own.listed_from = Some(now),
                 Stage::Starting if is_gone => self.fail(&machine, "vanished before it was ready", false, now),
-                Stage::Ready if is_gone => _ = self.give_up(&machine, Stage::Vanished),
+                Stage::Ready if is_gone => {
+                    self.tell("node.failed", &machine, "has vanished");
+                    self.give_up(&machine, Stage::Vanished);
+                }
                 Stage::Stopping | Stage::Stopped if is_gone && !own.is_stop_running => {
-                    tracing::info!("the machine {machine} is gone");
+                    self.tell("node.stopped", &machine, "no longer exists");
                     self.store(|fleet| drop(fleet.rentals.remove(&machine)));
                     self.tracked.remove(&machine);
                 }
@@ -405,7 +441,7 @@ impl Nodes {
         // Their starts have succeeded too late, or the peer has lost its record of them.
         for machine in listed {
             let stage = if self.named(&machine).is_some() { Stage::Ready } else { Stage::Stopping };
-            tracing::warn!("the machine {machine} exists, although the peer had no record of it");
+            self.tell("node.found", &machine, "exists, although the peer had no record of it");
             let rental =
                 Rental { pool: name.into(), token: String::new(), stage, since: wall, has_results: false };
             self.store(|fleet| drop(fleet.rentals.insert(machine, rental)));

@@ -175,11 +175,14 @@ fn a_machine_has_vanished_only_if_it_is_both_silent_and_unlisted() {
 fn a_machine_with_too_few_gpus_is_not_followed_by_others_and_is_given_up_with_that_reason() {
     let mut lab = Lab::wanting(1);
     let name = lab.join(2).expect("it joins");
-    lab.pass(599);
-    assert_eq!((lab.stage(&name), lab.starts.len()), (Some(Stage::Starting), 1));
+    [0, 119].into_iter().for_each(|seconds| lab.pass(seconds));
+    assert_eq!(
+        (lab.stage(&name), lab.starts.len(), lab.nodes.rental_problems().len()),
+        (Some(Stage::Starting), 1, 1)
+    );
     lab.pass(1);
     let why = lab.nodes.pools["p"].rests(lab.now);
-    assert!(why.is_some_and(|why| why.ends_with("it has 2 H100, but its pool declares 4 H100")), "{why:?}");
+    assert!(why.is_some_and(|why| why.contains("it has 2 H100, but its pool declares 4 H100")), "{why:?}");
 }
 
 #[test]
@@ -190,4 +193,7 @@ fn a_stored_machine_is_stopped_after_a_restart() {
     lab.nodes = open(&lab.folder);
     lab.pass(1);
     assert_eq!(lab.stops, ["starling-p-8c9a5e-0a1b2c"]);
+    assert!(refuse_orphans(lab.folder.path(), &BTreeMap::new()).is_err());
+    lab.list("starling-p-000000-0a1b2c");
+    assert!(lab.nodes.pools["p"].remarks("p").any(|text| text.contains("starling-p-000000-0a1b2c")));
 }

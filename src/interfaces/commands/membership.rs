@@ -9,9 +9,10 @@ use starling_base::text::names;
 use starling_base::{CompactSort, PeerName};
 use starling_client::client::{ClientFailure, json_body};
 use starling_client::documents::{
-    RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument, StrandedRecord, TransferList,
-    has_no_copy,
+    ClusterDocument, RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument, StrandedRecord,
+    TransferList, has_no_copy,
 };
+use starling_model::on_demand::pool_of;
 use starling_os::say;
 use tokio::time::Instant;
 
@@ -54,6 +55,12 @@ impl Progress {
 pub async fn remove(asking: &Asking, name: PeerName, force: bool) -> CommandResult {
     let path = format!("/v1/members/{name}");
     super::reserve::warn_of_removal(asking, std::slice::from_ref(&name)).await;
+    let cluster = asking.client.get::<ClusterDocument>(&format!("/v1/clusters/{name}")).await;
+    if cluster.is_ok_and(|cluster| cluster.nodes.iter().any(|group| pool_of(group).is_some())) {
+        say!(
+            "starling: warning: only the peer of {name} stops its rented machines. Keep it running until `starling node list` there shows none, or stop them yourself"
+        );
+    }
     let removed: RemovedDocument = if force {
         match asking.client.get(&format!("{path}/removal")).await {
             Ok(cost) => say!("{}", cost_text(&cost)),

@@ -77,7 +77,7 @@ fn state_of(c: &ClusterDocument) -> &str {
 
 /// What a cluster has, and what it could start on demand.
 fn cluster_gpus(c: &ClusterDocument) -> String {
-    let pools = c.nodes.iter().filter(|group| on_demand::pool_of(group).is_some());
+    let pools = c.nodes.iter().filter(|group| on_demand::pool_of(group).is_some() && group.count > 0);
     let spare = pools.filter_map(|group| {
         Some(format!(
             ", {} {} on demand",

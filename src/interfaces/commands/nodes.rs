@@ -126,7 +126,9 @@ pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
         let effect = match done.state.as_str() {
             "removed" => "has been removed",
             "revoked" => "is revoked. Its jobs run again once their grace period is over",
-            _ => "is moving its jobs. Switch it off once `starling node list` no longer shows it",
+            _ => {
+                "is moving its jobs. Switch it off once `starling node list` no longer shows it, unless Starling has started it"
+            }
         };
         let mut text = format!("{}/{} {effect}\n", done.cluster, plain(&done.node));
         for id in &done.revoked_tokens {

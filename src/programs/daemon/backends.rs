@@ -40,6 +40,10 @@ pub(super) fn make(
             "[node_pools.{pool}] has commands, which need backend = \"machines\""
         );
     }
+    starling_machines::refuse_orphans(
+        &settings.state.join(starling_machines::KIND),
+        &settings.extra().node_pools,
+    )?;
     match settings.backend {
         BackendKind::Local => match settings.machines() {
             Some(section) => machines(settings, identity.clone(), view, exe, section),

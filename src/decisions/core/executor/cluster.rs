@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use starling_protocol::api::ClusterState;
+use starling_protocol::on_demand::MACHINES_CHANGED;
 
 use super::*;
 
@@ -21,8 +22,11 @@ impl Executor {
         self.report_dirty = true;
         self.waiting_below = state.waiting;
         if self.closed_below != closed {
-            let text = closed.clone().unwrap_or_else(|| "its scheduler answers again".into());
-            cx.event("cluster.scheduler", None, text);
+            let lasting = |why: &Option<String>| why.clone().filter(|why| why != MACHINES_CHANGED);
+            if !self.rentals.has_pools() || lasting(&self.closed_below) != lasting(&closed) {
+                let text = closed.clone().unwrap_or_else(|| "its scheduler answers again".into());
+                cx.event("cluster.scheduler", None, text);
+            }
             self.closed_below = closed;
         }
         if !state.nodes.is_empty() {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use starling_base::{Instant, Span, WallTime};
 use starling_model::architecture;
 use starling_model::gpu_share::{self, Sharing, WHOLE};
+use starling_model::on_demand::pool_of;
 use starling_model::partition_limits::{self, PartitionRefusal};
 use starling_model::partitions::{Needs, NodeSet};
 use starling_model::report::Liveness;
@@ -20,6 +21,9 @@ use crate::placement::reserved_words;
 
 /// Reports older than this are no ground for a claim.
 pub const REPORT_AGE_MAX: Span = Span::secs(120);
+
+/// What is said of a cluster that could start machines for a job.
+pub const ON_DEMAND: &str = "it starts machines if no cluster has room, unless the job's placement policy prefers waiting to their price";
 
 /// Takes a reason; false ends the search, where one is enough.
 pub(super) type Sink<'a> = &'a mut dyn FnMut(Reason) -> bool;
@@ -210,6 +214,20 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
         no(reason)?;
     }
     Some(())
+}
+
+/// Says so if the cluster lacks room now, but could start a machine that holds a rank.
+pub(super) fn on_demand(spec: &JobSpec, site: &Site, reasons: &[Reason]) -> Option<Reason> {
+    let mut pools = site.report()?.capacity.as_ref()?.nodes.iter().filter(|group| pool_of(group).is_some());
+    pools.find(|group| crate::books::fits_empty(std::slice::from_ref(group), 1, &spec.resources))?;
+    let is_full = |reason: &Reason| {
+        use Reason::*;
+        matches!(
+            reason,
+            GpusBusy { .. } | GpusApart { .. } | ShareBusy { .. } | CpusBusy { .. } | MemoryBusy { .. }
+        )
+    };
+    reasons.iter().any(is_full).then(|| Reason::Staging { text: ON_DEMAND.into() })
 }
 
 /// Ranks that fit on one node of this shape when it is empty.

@@ -222,8 +222,8 @@ impl Ranks {
             }
             self.all.insert(key, rank);
         }
-        let had_ranks = std::mem::replace(&mut self.report.has_ranks, !self.all.is_empty());
-        if had_ranks && !self.report.has_ranks {
+        let is_sending = self.all.values().any(|rank| !rank.report.has_sent_files);
+        if std::mem::replace(&mut self.report.is_sending, is_sending) && !is_sending {
             self.report.has_results = self.machine.workspace.has_kept_folders();
         }
         if let Some((outbox, sent)) =

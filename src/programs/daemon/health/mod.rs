@@ -226,6 +226,11 @@ impl Monitor {
                 Turn::GpusRepaired(node) => self.repaired(node),
             }
         }
+        self.backend
+            .machine_pools()
+            .iter()
+            .flat_map(|pools| pools.take_events())
+            .for_each(|event| core.note(event));
         for (key, why) in evictions {
             core.input(Input::Backend(BackendEvent::Evict { key, why })).await;
         }

@@ -25,12 +25,7 @@ fn alert(kind: AlertKind, subject: &str, severity: Severity, text: &str) -> Aler
 /// `problems` are those of rented machines and their pools, by name.
 pub fn of_rentals(cluster: &PeerName, problems: &[(String, String)]) -> Vec<Alert> {
     let ticket = |(name, text): &(String, String)| {
-        alert(
-            AlertKind::NodeFailed,
-            &format!("{cluster}/{name}"),
-            Severity::Warning,
-            &format!("at {cluster}, {text}"),
-        )
+        alert(AlertKind::NodeFailed, &format!("{cluster}/{name}"), Severity::Warning, text)
     };
     problems.iter().take(RENTALS_MAX).map(ticket).collect()
 }

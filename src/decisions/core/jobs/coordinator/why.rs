@@ -200,8 +200,11 @@ impl Coordinator {
             binding.extend(
                 sent.allocation_text().filter(|_| behind.is_none()).map(|text| Reason::Staging { text }),
             );
-            let rental = sent.rental.iter().filter(|part| !part.note.is_empty());
-            binding.extend(rental.map(|part| Reason::Staging { text: part.note.clone() }));
+            if let Some(part) = sent.rental.as_ref().filter(|part| !part.note.is_empty()) {
+                let general = Reason::Staging { text: starling_scheduler::placement::ON_DEMAND.into() };
+                row.reasons.retain(|reason| *reason != general);
+                binding.push(Reason::Staging { text: part.note.clone() });
+            }
             if sent.is_queued() || sent.rental.is_some() {
                 // Only the cluster's own scheduler knows its queue, and nobody knows how long a machine takes.
                 (row.fits_now, row.estimate) = (false, None);
