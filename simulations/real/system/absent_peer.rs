@@ -118,7 +118,8 @@ fn an_attempt_is_given_up_only_for_a_successor_and_a_last_save_counts() {
 
 #[test]
 fn a_paused_job_names_the_checkpoint_that_keeps_it_from_restarting() {
-    let plan = |name| Plan { tables: "grace = \"15s\"\n".into(), witness: name == "beta", ..Plan::new(name) };
+    // The grace period ends while gamma is only suspected.
+    let plan = |name| Plan { tables: "grace = \"6s\"\n".into(), witness: name == "beta", ..Plan::new(name) };
     let mut mesh = Mesh::start(["alpha", "beta", "gamma"].map(plan));
     let [alpha, gamma] = ["alpha", "gamma"].map(|name| mesh.state(name).to_owned());
     cli(&alpha, &["cluster", "drain", "alpha"]).ok();

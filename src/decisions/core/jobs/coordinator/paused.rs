@@ -141,6 +141,14 @@ impl Coordinator {
             return None;
         }
         let waiting = record.as_if_given_up(cx.view, cx.now.wall)?;
+        let is_suspect = member.is_some_and(|member| member.liveness == Liveness::Suspect);
+        let is_only_source = waiting.checkpoint_to_restore().is_some_and(|(_, stored)| {
+            stored.copies.iter().all(|copy| !copy.confirmed || copy.holder.peer == placement.cluster)
+        });
+        if is_suspect && is_only_source && !has_ended {
+            // A short grace period ends before the cluster counts as lost, so others would offer without the checkpoint.
+            return Some(Next::LookAt(later));
+        }
         if record.group_of.is_some() || waiting.held.is_some() {
             // No offer can be had before the other groups have stopped or the job is released, so reports must do.
             let has_room =
