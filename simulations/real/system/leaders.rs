@@ -5,7 +5,8 @@ use std::path::Path;
 use super::harness::agents::Servers;
 use super::harness::peers::Peer;
 use super::harness::round_trip::{cli_at, settled, submit_file, text};
-use super::harness::{cli, exited, of_attempts};
+use super::harness::{cli, exited, in_state, of_attempts, submit, succeeded, until};
+use super::mesh::{Mesh, Plan};
 
 /// Rank 1 saves on its notice and fails. Rank 2 crashes before the leader exits, and has saved nothing.
 fn a_gang_keeps_the_files_of_all(folder: &Path, state: &Path) {
@@ -23,6 +24,8 @@ fn a_gang_keeps_the_files_of_all(folder: &Path, state: &Path) {
     let job = settled(state, &id);
     assert!(job["state"] == "succeeded" && job["result"] == "complete", "{job:#}");
     assert_eq!(of_attempts(&job, "outcome"), [exited(0)]);
+    let log = cli(state, &["logs", &id]);
+    assert!((log.out + &log.err).contains("before its leader had ended"), "the crash leaves a trace");
     cli_at(folder, state, &["get", &id, "got"]).ok();
     assert_eq!(["leader", "worker"].map(|name| text(&folder.join("got/results").join(name))), ["0", "1"]);
 }
@@ -30,7 +33,18 @@ fn a_gang_keeps_the_files_of_all(folder: &Path, state: &Path) {
 #[test]
 fn a_gang_on_agents_has_a_complete_result() {
     let servers = Servers::start(2, "");
-    a_gang_keeps_the_files_of_all(servers.folder.path(), &servers.peer.state);
+    let (folder, state) = (servers.folder.path(), &servers.peer.state);
+    a_gang_keeps_the_files_of_all(folder, state);
+
+    // The leader exits as soon as its worker is gone, which the limit of either may bring about.
+    let spec = format!(
+        "workdir: .\nnodes: 2\nresources: {{cpus: 0.1}}\nends_with: 0\nmax_runtime: 3s\nrun: |
+  mkfifo {0}/items 2>/dev/null
+  if [ $RANK = 0 ]; then exec cat {0}/items; else exec sleep 600 >{0}/items; fi\n",
+        folder.display()
+    );
+    let job = settled(state, &submit_file(&folder.join("project"), state, "job.yaml", &spec));
+    assert!(job["state"] == "failed" && job["reason"].to_string().contains("max_runtime"), "{job:#}");
 }
 
 #[test]
@@ -63,4 +77,27 @@ fn a_local_gang_and_a_job_with_groups_have_complete_results() {
     assert_eq!(settled(state, &actors)["result"], "complete");
     cli_at(root, state, &["get", &actors, "acted"]).ok();
     assert_eq!(text(&root.join("acted/episodes")), "1");
+}
+
+#[test]
+fn a_leader_that_exits_because_its_workers_were_drained_runs_again() {
+    let (mesh, folder) =
+        (Mesh::start(["alpha", "beta"].map(Plan::new)), tempfile::tempdir().expect("a folder"));
+    let (root, state) = (folder.path(), mesh.state("alpha"));
+    let spec = format!(
+        "ends_with: learner\ngroups:
+- name: actors
+  placement: {{clusters: [beta]}}
+  run: cd {0}; exec 9>lock; flock 9; touch acting; exec sleep 600
+- name: learner
+  placement: {{clusters: [alpha]}}
+  run: cd {0}; test -e waiting && exit; until [ -e acting ]; do sleep 0.05; done; touch waiting; exec flock lock true\n",
+        root.display()
+    );
+    let id = submit(state, &spec);
+    until("both groups run", || root.join("waiting").exists().then_some(()).ok_or(String::new()));
+    cli(state, &["cluster", "drain", "beta"]).ok();
+    assert_eq!(in_state(state, &id, &["pending", "succeeded"])["state"], "pending");
+    cli(state, &["cluster", "undrain", "beta"]).ok();
+    assert_eq!(succeeded(state, &id)["epoch"], 2);
 }

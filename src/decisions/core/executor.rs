@@ -43,6 +43,7 @@ use std::sync::Arc;
 
 use starling_base::text::{WORDS_MAX, node_list, words};
 use starling_base::{Instant, JobId, Span, WallTime};
+use starling_model::groups::HALTED;
 use starling_model::record::{Birth, Change, NOTE_MAX};
 use starling_model::spec::JobSpec;
 use starling_model::staging::{PartState, Staging};
@@ -165,6 +166,16 @@ impl Executor {
         }
         if record.cancel.is_some() {
             return self.stop(cx, key, StopReason::Cancel);
+        }
+        let is_undisturbed =
+            |attempt: &&mut Attempt| matches!(attempt.phase, Phase::Starting | Phase::Running);
+        if record.halted()
+            && record.spec.options().leader_group.is_some()
+            && let Some(attempt) = self.attempts.get_mut(&key).filter(is_undisturbed)
+        {
+            // The leader's success counts only if nothing else has stopped this group.
+            attempt.row.preempted.get_or_insert(HALTED.into());
+            self.save(cx, key);
         }
         if record.halted() || self.follow_move(cx, key, record) {
             return self.stop(cx, key, StopReason::Drain);
@@ -437,7 +448,11 @@ impl Executor {
         attempt.unreachable = None;
         attempt.busy = false;
         let outcome = match (&attempt.row.preempted, outcome) {
-            (Some(why), Outcome::Stopped(_)) => Outcome::Stopped(why.clone()),
+            (Some(why), Outcome::Stopped(own))
+                if why != HALTED || StopCause::of(&own) == StopCause::Drain =>
+            {
+                Outcome::Stopped(why.clone())
+            }
             // A backend's text may be of any length.
             (_, Outcome::Stopped(why)) => Outcome::Stopped(words(&why, WORDS_MAX)),
             (_, Outcome::NotStarted(why)) => Outcome::NotStarted(words(&why, WORDS_MAX)),

@@ -7,7 +7,8 @@
 //!
 //! - A group never ends the job by itself. Its record waits until the job's says how it ended (`Finish`).
 //! - One that ends other than with 0, or is lost, ends the epoch: the others are told to stop (`Halt`), or, where they had
-//!   not begun, may not begin any more. So does the success of the group that `ends_with` names, which alone counts then.
+//!   not begun, may not begin any more. So does the success of the group that `ends_with` names, which alone counts then,
+//!   unless another group was interrupted before it was told to stop.
 //! - The next epoch is placed only when the record of every group has shown this one as closed (`Seen`).
 
 mod ending;
@@ -25,6 +26,8 @@ use crate::reserved;
 
 /// How the reason begins for which the groups of a cancelled job are halted.
 pub const JOB_CANCELLED: &str = "its job was cancelled";
+/// How a group of a job with `ends_with` is stopped when another has ended. Older peers read it as a drain.
+pub const HALTED: &str = "drain: another group of its job has ended";
 /// Bytes that the placement of one group may take in the record: asked for at submission, so that it can be placed later.
 pub const PLACED_BYTES: usize = 1_200;
 /// The same for the homes of its groups, once.

@@ -388,13 +388,22 @@ fn only_the_leaders_success_ends_a_job_whose_other_groups_have_not_succeeded() {
     let spec = parse_spec(format!("{SPEC}ends_with: right").as_bytes()).expect("a spec").spec;
     let led = after(JobRecord::new(parent().birth, spec, TraceId([1; 16]), WallTime(1)), &[place(1)]);
     let ending = |job: &JobRecord| (job.groups.as_ref().and_then(|groups| groups.ending), job.failures);
-    let (halted, won) = (Outcome::Stopped("drain".into()), (Some(JobState::Succeeded), 0));
+    let (halted, won) = (Outcome::Stopped(crate::groups::HALTED.into()), (Some(JobState::Succeeded), 0));
     assert!(!after(led.clone(), &[seen(1, &[(0, OK)])]).groups_halt());
 
     let stopping = after(led.clone(), &[seen(1, &[(1, OK)])]);
     assert!(stopping.groups_halt() && stopping.reason.starts_with("group right has ended"));
     assert_eq!(ending(&stopping), (None, 0), "the others have yet to stop");
     assert_eq!(ending(&after(stopping, &[seen(1, &[(0, halted.clone()), (2, Outcome::Lost)])])), won);
+
+    // The leader may have exited for lack of a group that was interrupted, in whichever order that is seen.
+    let all_run =
+        GroupsChange::Seen { epoch: Epoch(1), started: vec![0, 1, 2], ended: vec![], at: WallTime(2) };
+    let (drained, rest) = ([(0, Outcome::Stopped("drain".into()))], [(1, OK), (2, halted.clone())]);
+    for (first, second) in [(&drained[..], &rest[..]), (&rest, &drained)] {
+        let job = after(led.clone(), &[Change::Groups(all_run.clone()), seen(1, first), seen(1, second)]);
+        assert_eq!((ending(&job), job.state), ((None, 0), JobState::Pending));
+    }
 
     // A failure that is seen first counts only if the leader had to be stopped for it.
     let failed = after(led.clone(), &[seen(1, &[(0, Outcome::Exited(3)), (2, halted.clone())])]);

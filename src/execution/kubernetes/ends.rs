@@ -293,7 +293,7 @@ impl Keeper {
             let Some(any) = live.first_failure.as_ref().or(live.parts.values().next()) else { return };
             let told = matches!(any.outcome, Outcome::Stopped(_) | Outcome::Signaled(_));
             let outcome = match live.hold.stop {
-                _ if live.has_succeeded() => Outcome::Exited(0),
+                _ if live.has_succeeded() && !live.is_leader_overruled() => Outcome::Exited(0),
                 // Whoever ended it where no guard stands, or the guard could not say it: it was told to.
                 Some((stop, _)) if told => stopped_by(stop.reason),
                 _ => any.outcome.clone(),

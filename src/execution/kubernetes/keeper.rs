@@ -861,6 +861,12 @@ impl Live {
         self.has_leader_succeeded() || self.kept.success.iter().any(|set| set.iter().all(succeeded))
     }
 
+    /// Whether its leader may have exited only because another rank was stopped.
+    pub fn is_leader_overruled(&self) -> bool {
+        let leader = self.kept.leader.and_then(|rank| self.parts.get(&rank));
+        leader.is_some_and(|leader| self.parts.values().any(|end| end.overrules(leader)))
+    }
+
     fn has_leader_succeeded(&self) -> bool {
         let end = self.kept.leader.and_then(|rank| self.parts.get(&rank));
         end.is_some_and(|end| end.outcome == Outcome::Exited(0))

@@ -186,9 +186,13 @@ impl Attempt {
 
     /// Whether the rank that `ends_with` names has exited with 0. The other guards then stop their ranks themselves.
     pub fn has_leader_succeeded(&self) -> bool {
+        self.leaders_success().is_some()
+    }
+
+    fn leaders_success(&self) -> Option<&Ended> {
         let mut succeeded = self.kept.ends.iter().filter(|end| end.ended.outcome == Outcome::Exited(0));
-        let leader = succeeded.clone().next().and_then(|_| self.kept.work.spec.options().leader_rank);
-        succeeded.any(|end| Some(end.rank) == leader)
+        let leader = succeeded.clone().next().and_then(|_| self.kept.work.spec.options().leader_rank)?;
+        succeeded.find(|end| end.rank == leader).map(|end| &end.ended)
     }
 
     /// What its running guards are told. One rank's failure settles the result of all, unless the leader has succeeded.
@@ -228,8 +232,9 @@ impl Attempt {
             _ => 0,
         };
         let first = ends.clone().map(|end| &end.outcome).min_by_key(precedence)?;
+        let stands = |leader| !self.kept.ends.iter().any(|end| !end.is_lost && end.ended.overrules(leader));
         let outcome = match (first, self.hold.stop) {
-            _ if self.has_leader_succeeded() => Outcome::Exited(0),
+            _ if self.leaders_success().is_some_and(stands) => Outcome::Exited(0),
             (Outcome::Stopped(_) | Outcome::NotStarted(_), Some((stop, _))) => stopped_by(stop.reason),
             _ => first.clone(),
         };

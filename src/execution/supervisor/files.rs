@@ -296,6 +296,15 @@ pub struct Ended {
     pub output_lost: u64,
 }
 
+impl Ended {
+    /// Whether this rank was stopped so early that its leader may have exited for that reason, and not for being done.
+    /// A guard that hears of the leader's success first reports no stop. The margin covers a notice and unequal clocks.
+    pub fn overrules(&self, leader: &Ended) -> bool {
+        matches!(self.outcome, Outcome::Stopped(_) | Outcome::TimedOut)
+            && Span::millis(self.at.0.saturating_sub(leader.at.0)) < Span::secs(120)
+    }
+}
+
 /// An end at this moment, of an attempt whose start is not known.
 pub fn ended_now(outcome: Outcome) -> Ended {
     Ended { outcome, started_at: None, at: starling_os::clock::wall(), output_lost: 0 }

@@ -2,12 +2,20 @@
 
 use starling_base::{CompactSort, WallTime};
 
-use super::{PlacedGroup, weight};
+use super::{HALTED, PlacedGroup, weight};
 use crate::record::{JobRecord, JobState, Outcome};
 use crate::recovery::RECOVERED;
 
 fn is_lost(group: &PlacedGroup) -> bool {
     group.outcome == Some(Outcome::Lost)
+}
+
+/// Whether it was stopped before any other group's end had reached it. The leader may have exited for that reason.
+fn was_interrupted(group: &PlacedGroup) -> bool {
+    match &group.outcome {
+        Some(Outcome::Stopped(why)) => group.started && why != HALTED,
+        outcome => *outcome == Some(Outcome::TimedOut),
+    }
 }
 
 impl JobRecord {
@@ -97,7 +105,12 @@ impl JobRecord {
         let Some(state) = &self.groups else { return };
         // Whoever lost its peers to a cluster that is gone did not fail by itself.
         let lost = state.placed.iter().position(is_lost);
-        let which = self.finished_leader().or(lost).or(state.first.map(|g| g as usize));
+        let interrupted = state.placed.iter().position(was_interrupted);
+        let which = self
+            .finished_leader()
+            .map(|leader| interrupted.unwrap_or(leader))
+            .or(lost)
+            .or(state.first.map(|g| g as usize));
         let decides = which.and_then(|i| Some((i, state.placed.get(i)?)));
         let (outcome, place) = match decides {
             Some((i, placed)) => (

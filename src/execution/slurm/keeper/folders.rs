@@ -76,11 +76,15 @@ impl Keeper {
         }
     }
 
-    /// Whether the leader of a gang has exited with 0. Nothing that happens to the other nodes changes that result.
+    /// Whether the leader of a gang has exited with 0, and not because another node was stopped.
     pub(super) fn leader_succeeded(&self, key: AttemptKey) -> bool {
-        self.kept(key).and_then(|kept| kept.leader).is_some_and(|rank| {
-            let node = AttemptDir::new(self.dir(key).file(&format!("node-{rank}")));
-            matches!(node.ended(), Ok(Some(end)) if end.outcome == Outcome::Exited(0))
+        let Some((rank, parts)) = self.kept(key).and_then(|kept| Some((kept.leader?, kept.parts))) else {
+            return false;
+        };
+        let end = |node: &AttemptDir| node.ended().ok().flatten();
+        let leader = end(&AttemptDir::new(self.dir(key).file(&format!("node-{rank}"))));
+        leader.filter(|leader| leader.outcome == Outcome::Exited(0)).is_some_and(|leader| {
+            !self.node_dirs(key, parts).iter().filter_map(end).any(|other| other.overrules(&leader))
         })
     }
 

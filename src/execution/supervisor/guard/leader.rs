@@ -81,6 +81,7 @@ impl Guard {
         let follows = self.leader.rank.is_some() || self.leader.is_another_group;
         let is_held = follows && is_by_itself && *outcome != Outcome::Exited(0) && self.stopping.is_none();
         if is_held {
+            self.ranks[index].streams[1].warn(&format!("rank {rank} {outcome} before its leader had ended"));
             self.leader.failure.get_or_insert((outcome.clone(), clock::now() + PATIENCE));
         }
         is_held || self.leader.has_succeeded
@@ -117,6 +118,10 @@ impl Guard {
             Some(_) => NoticeAllowance::at_once(self.spec.notice),
             None => NoticeAllowance::planned(self.spec.notice),
         };
+        if self.notice.told_to_end || self.terminated {
+            // The leader may have exited only because these ranks were stopped, so their outcome stands.
+            return self.stop(Outcome::TimedOut, time, now);
+        }
         self.stop(Outcome::Exited(0), time, now);
         self.stopping.iter_mut().for_each(|stopping| stopping.outcome = Outcome::Exited(0));
     }

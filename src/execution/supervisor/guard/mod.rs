@@ -663,6 +663,10 @@ impl Guard {
             deadline.renewed(renewed_at, clock::now());
         }
         if let Some(stop) = answer.stop {
+            if self.running_since.is_some() {
+                // A success that the same answer reports has come before the stop.
+                self.look_for_leader(now);
+            }
             self.obey(stop, clock::now());
         }
     }
