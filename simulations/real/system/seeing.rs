@@ -12,7 +12,7 @@ use super::harness::*;
 use super::mesh::{Mesh, Plan};
 
 /// Families that no dashboard and no rule shows, name by name, and why not. A new one goes on the dashboard or in here.
-const NOT_SHOWN: [(&str, &str, &[&str]); 9] = [
+const NOT_SHOWN: [(&str, &str, &[&str]); 10] = [
     (
         "ordinary work of the core; what is refused or fails is shown",
         "starling_core_",
@@ -133,6 +133,11 @@ const NOT_SHOWN: [(&str, &str, &[&str]); 9] = [
             "job_metric",
             "nodes",
         ],
+    ),
+    (
+        "a site's own dashboards have its machines",
+        "starling_node_",
+        &["counters_omitted", "disk_bytes", "disk_operation_seconds", "disk_operations"],
     ),
     ("up{} says it", "starling_", &["up_seconds"]),
     ("the log's size is bounded", "starling_", &["event_log_lines"]),

@@ -5,8 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use serde_json::json;
-use starling_harness::agents::Servers;
+use starling_harness::agents::{Servers, node_is, token};
 use starling_harness::peers::{Peer, wrapper};
+use starling_harness::process::Process;
 use starling_harness::volumes::{Folders, add_user};
 use tempfile::TempDir;
 
@@ -102,6 +103,35 @@ fn agents_get_the_volumes_from_their_peer() {
 }
 
 #[test]
+#[ignore = "it runs in deploy/test long"]
+fn a_gang_waits_for_machines_that_have_its_volume_and_runs_once() {
+    let (top, folders) = folders();
+    let mut lab = Servers::start(1, &settings(&folders, ""));
+    let (state, mut bare) = (&lab.peer.state.clone(), Process::at(top.path().join("bare")));
+    let launch =
+        format!("mount -t tmpfs none {}/teams && exec {} \"$@\"", folders.0.display(), starling_exe());
+    let mut agent = wrapper(&["unshare", "--mount", "sh", "-c", &launch, "-"])();
+    agent.arg("--state").arg(&bare.state).args(["agent", "--virtual-gpus", "H100:4", "--name", "bare"]);
+    bare.launch(agent.args(["--join", &token(state, &[])]));
+    node_is(state, "bare", "ready");
+    lab.add();
+    // The gang finds only the machine without the mount free, and one other.
+    cli(state, &["node", "cordon", "bare"]).ok();
+    let busy = folders.submit(state, "exec sleep 600", &[], &json!({ "resources": { "gpus": 4 } }));
+    in_state(state, &busy, &["running"]);
+    cli(state, &["node", "uncordon", "bare"]).ok();
+    let gang = json!({ "nodes": 2, "resources": { "gpus": 4 } });
+    let id = folders.submit(state, "echo $RANK >>$STARLING_VOLUME_OUR_TEAM/ran", &["our-team"], &gang);
+    until("it waits for another machine", || {
+        let why = cli(state, &["why", &id]).out;
+        if why.contains("node bare lacked one of its volumes") { Ok(()) } else { Err(why) }
+    });
+    cli(state, &["cancel", &busy]).ok();
+    assert_eq!(succeeded(state, &id)["epoch"], 2);
+    assert_eq!(fs::read_to_string(folders.0.join("teams/a/ran")).expect("it has run").lines().count(), 2);
+}
+
+#[test]
 fn a_job_stays_where_it_could_write_unless_the_volume_is_shared() {
     let (_top, folders) = folders();
     let plan = |name| Plan { tables: folders.settings(), ..Plan::new(name) };
@@ -119,13 +149,24 @@ fn a_job_stays_where_it_could_write_unless_the_volume_is_shared() {
         });
     };
     others.iter().chain([&writer]).for_each(|id| runs_at(id, "alpha"));
+    let run = "echo 1 >$CHECKPOINT_PATH/step; $STARLING_BIN checkpoint commit --wait; exit 1";
+    let crashed = folders.submit(state, run, &["our-team"], &json!({ "checkpoint": "auto" }));
+    in_state(state, &crashed, &["failed"]);
     cli(state, &["cluster", "undrain", "beta"]).ok();
     cli(state, &["cluster", "drain", "alpha"]).ok();
     others.iter().for_each(|id| runs_at(id, "beta"));
     in_state(state, &writer, &["pending"]);
-    let why = cli(state, &["why", &writer]).out;
-    assert!(why.contains("it stays at alpha, where it has run with a writable volume"), "{why}");
-    cli(state, &["move", &writer, "beta"]).ok();
+    let resumed = until("it is resumed", || {
+        let out = cli(state, &["resume", &crashed, "--json"]);
+        let answer = serde_json::from_str::<serde_json::Value>(&out.out).unwrap_or_default();
+        answer["id"].as_str().map(String::from).ok_or(out.err)
+    });
+    for id in [&writer, &resumed] {
+        let why = cli(state, &["why", id]).out;
+        assert!(why.contains("it stays at alpha, where it has run with a writable volume"), "{why}");
+    }
+    let moved = cli(state, &["move", &writer, "beta"]);
+    assert!(moved.code == 0 && moved.err.contains("volumes (our-team) stays behind"), "{moved:?}");
     runs_at(&writer, "beta");
 }
 

@@ -88,6 +88,16 @@ pub fn untied(mut spec: JobSpec) -> JobSpec {
     spec
 }
 
+/// Keeps a job that resumes the `old` one with the volume to which that has written, if `exists` says that its cluster does.
+pub fn inherit_tie(spec: &mut JobSpec, old: &JobSpec, exists: impl Fn(&PeerName) -> bool) {
+    let tie = reserved::FOLDER_TIE.get(&old.env).filter(|tie| tie.by_volume);
+    if let Some(tie) = tie.filter(|_| old.placement.clusters.iter().all(exists)) {
+        spec.placement.clusters.clone_from(&old.placement.clusters);
+        // No attempt has this number, so none that fails to start can undo the tie.
+        reserved::FOLDER_TIE.set(&mut spec.env, &FolderTie { epoch: Epoch(0), ..tie });
+    }
+}
+
 /// Says why a job waits for one cluster alone, if it is tied.
 pub fn explain_tie(record: &JobRecord) -> Option<String> {
     let cluster = record.spec.placement.clusters.first().filter(|_| is_tied(&record.spec))?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::{PeerName, TreeId};
+use starling_base::{JobId, PeerName, TreeId};
 use starling_model::files::Tree;
 
 use crate::api::AttemptKey;
@@ -80,6 +80,8 @@ pub struct NodeDisk {
     pub name: String,
     /// The names of the declared datasets that it has, if they are known.
     pub datasets: Option<BTreeSet<String>>,
+    /// The jobs that could not start there of late, for lack of a volume.
+    pub lacks_volume_of: BTreeSet<JobId>,
     /// Its disk.
     pub state: DiskState,
 }

@@ -8,7 +8,7 @@ use starling_backend::AgentDisks;
 use starling_backend::machine_counters::{MachineCounters, STALE_AFTER};
 use starling_base::share::WHOLE_SHARE;
 use starling_base::text::{WORDS_MAX, words};
-use starling_base::{Bytes, CompactCollect, CompactSort, Instant, Span, lock};
+use starling_base::{Bytes, CompactCollect, CompactSort, Instant, JobId, Span, lock};
 use starling_local::images::{IMAGES_MAX, is_reportable};
 use starling_model::report::Item;
 use starling_os::clock;
@@ -23,6 +23,8 @@ use super::protocol::Report;
 
 const ANSWERS_WITHIN: Span = Span::secs(8);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How long a job avoids a machine that lacked its volume. It outlasts the longest wait between two attempts.
+const AVOID_FOR: Span = Span::secs(900);
 const DATASETS_MAX: usize = 4_096;
 const SIZE_MAX: Bytes = Bytes(1 << 60);
 
@@ -33,6 +35,8 @@ pub struct Disks {
     told: watch::Sender<Vec<NodeDisk>>,
     /// By ticket, with the machines that are asked.
     requests: BTreeMap<u64, (DiskRequest, BTreeSet<MachineId>)>,
+    /// Until when each job avoids the machines that lacked one of its volumes.
+    unmounted: BTreeMap<(MachineId, JobId), Instant>,
 }
 
 impl Disks {
@@ -82,12 +86,32 @@ impl Nodes {
         }
     }
 
+    /// Keeps the job off a machine that lacks its volume. Returns false if too few machines would be left to try.
+    pub fn avoid_for_volume(&mut self, job: JobId, id: &MachineId, needed: usize) -> bool {
+        let now = clock::now();
+        self.disks.unmounted.retain(|_, until| now < *until);
+        self.disks.unmounted.insert((id.clone(), job), now + AVOID_FOR);
+        let is_left = |(id, machine): &(&MachineId, &Machine)| {
+            self.obstacle(id, machine).is_none() && !self.disks.unmounted.contains_key(&((*id).clone(), job))
+        };
+        let may_wait = self.fleet.machines.iter().filter(is_left).count() >= needed;
+        self.disks.unmounted.retain(|(_, other), _| may_wait || *other != job);
+        self.publish_disks();
+        may_wait
+    }
+
     pub fn publish_disks(&self) {
+        let now = clock::now();
+        let avoiding = |id: &MachineId| {
+            let own = self.disks.unmounted.iter().filter(|((at, _), until)| at == id && now < **until);
+            own.map(|((_, job), _)| *job).compact_collect()
+        };
         let describe = |(id, machine): (&MachineId, &Machine)| NodeDisk {
             group: machine.position as u16,
             name: machine.name.clone(),
             datasets: datasets_of(machine)
                 .map(|all| all.iter().map(|item| item.name.clone()).compact_collect()),
+            lacks_volume_of: avoiding(id),
             state: self.disk(id).cloned().unwrap_or_default(),
         };
         let mut disks: Vec<NodeDisk> = self.fleet.machines.iter().map(describe).collect();

@@ -11,6 +11,7 @@ use starling_model::Outcome;
 use starling_model::node_health::REASON_MAX;
 use starling_os::{clock, task};
 use starling_protocol::BackendEvent;
+use starling_supervisor::isolation::volumes::VolumePlan;
 use starling_supervisor::replica::tunnel::Tunnel;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 
@@ -285,7 +286,16 @@ impl Session {
             (Phase::Starting, Some(ended)) => {
                 let node = &attempt.kept.places[rank as usize].node;
                 let on_node = |why: &str| words(&format!("node {node}: {why}"), NOTE_BYTES_MAX);
+                let machines: BTreeSet<&MachineId> =
+                    attempt.places().map(|(_, place)| &place.machine).compact_collect();
                 let outcome = match ended.outcome {
+                    // A withdrawn offer does not count against the job, which can wait for another machine.
+                    Outcome::NotStarted(why)
+                        if VolumePlan::is_unavailable(&why)
+                            && state.nodes.avoid_for_volume(key.job, &self.id, machines.len()) =>
+                    {
+                        Outcome::Refused(on_node(&why))
+                    }
                     Outcome::NotStarted(why) => Outcome::NotStarted(on_node(&why)),
                     Outcome::Refused(why) | Outcome::Stopped(why) => Outcome::Refused(on_node(&why)),
                     _ => Outcome::Refused(on_node("its supervisor ended before the job started")),

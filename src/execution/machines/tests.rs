@@ -235,3 +235,23 @@ fn a_rank_that_never_started_decides_only_if_it_was_the_first_to_fail() {
         assert_eq!(attempt.result().expect("it has ended").outcome, *order[0]);
     }
 }
+
+#[test]
+fn a_leaders_exit_is_no_success_if_another_rank_was_stopped_around_that_time() {
+    for (other, later, is_lost, expected) in [
+        (Outcome::TimedOut, 1, false, Outcome::TimedOut),
+        (Outcome::TimedOut, 600, false, Outcome::Exited(0)),
+        (Outcome::Stopped("its node does not answer".into()), 0, true, Outcome::Exited(0)),
+        (Outcome::Exited(3), 0, false, Outcome::Exited(0)),
+    ] {
+        let mut attempt = Attempt::new(serde_json::from_str(ATTEMPT).expect("it opens"), Instant(0));
+        let mut options = attempt.kept.work.spec.options();
+        options.leader_rank = Some(0);
+        attempt.kept.work.spec.set_options(&options);
+        let (leader, mut ended) = (ended_now(Outcome::Exited(0)), ended_now(other));
+        ended.at.0 += later * 1_000;
+        attempt.kept.ends =
+            vec![RankEnd { rank: 0, ended: leader, is_lost: false }, RankEnd { rank: 1, ended, is_lost }];
+        assert_eq!(attempt.result().expect("it has ended").outcome, expected);
+    }
+}

@@ -76,6 +76,14 @@ pub async fn move_job(asking: &Asking, id: &str, cluster: Option<PeerName>) -> C
     if let Some(warning) = restart_warning(&job) {
         say!("starling: warning: job {} {}", job.id.short(), plain(&warning));
     }
+    let volumes = job.spec.as_ref().map(|spec| spec.requirements.volumes.join(", ")).unwrap_or_default();
+    if !volumes.is_empty() && job.attempts.iter().any(|attempt| attempt.started_at_ms.is_some()) {
+        say!(
+            "starling: warning: whatever job {} has written to its volumes ({}) stays behind, unless both clusters share them",
+            job.id.short(),
+            plain(&volumes)
+        );
+    }
     Ok(said(&job))
 }
 

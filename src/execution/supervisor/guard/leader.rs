@@ -81,7 +81,8 @@ impl Guard {
         let follows = self.leader.rank.is_some() || self.leader.is_another_group;
         let is_held = follows && is_by_itself && *outcome != Outcome::Exited(0) && self.stopping.is_none();
         if is_held {
-            self.ranks[index].streams[1].warn(&format!("rank {rank} {outcome} before its leader had ended"));
+            self.ranks[index].streams[1]
+                .warn(&format!("rank {rank} has failed before its leader had ended ({outcome})"));
             self.leader.failure.get_or_insert((outcome.clone(), clock::now() + PATIENCE));
         }
         is_held || self.leader.has_succeeded

@@ -428,6 +428,7 @@ impl Guard {
         }
         if self.spec.remote.is_some() {
             if self.spec.remote.as_ref().is_some_and(|r| r.begin) {
+                self.check_volumes_first()?;
                 self.ask_to_begin()?;
             }
             self.first_answer()?;

@@ -125,6 +125,8 @@ async fn submit(
     if changes.code.is_some() {
         upload::check_code(api, &spec).await?;
     }
+    let view = api.handle.view();
+    starling_model::origin::inherit_tie(&mut spec, &old.spec, |cluster| view.members.contains_key(cluster));
     jobs::create(api, headers, Box::new(spec), Some(key), received).await
 }
 

@@ -5,7 +5,7 @@
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 
@@ -13,7 +13,7 @@ use rustix::fs::{Access, access};
 use starling_base::{Instant, Span};
 use starling_os::clock;
 
-use super::{Delivery, VolumeMount, VolumePlan};
+use super::{Delivery, User, VolumeMount, VolumePlan};
 use crate::files::optional;
 use crate::isolation::{Confinement, Method, mounts};
 
@@ -60,6 +60,18 @@ impl Look {
 }
 
 impl VolumePlan {
+    /// Whether this reason for a failed start comes from the check.
+    pub fn is_unavailable(why: &str) -> bool {
+        why.starts_with("the volume ") && why.contains(") is not available on ")
+    }
+
+    /// Only the job's own volumes, unless a kubelet has checked them.
+    pub(crate) fn asked_for(mut self) -> Self {
+        self.restricted.clear();
+        self.mounts.retain(|_| self.delivery != Delivery::Pod);
+        self
+    }
+
     /// Checks every volume, and creates the tenant's folders. `attempt` is the guard's folder, and `go_on` is asked while a
     /// volume is slow to answer.
     pub(crate) fn check(&self, attempt: &Path, go_on: &mut dyn FnMut() -> Result<(), String>) -> Finding {
@@ -129,6 +141,16 @@ impl VolumePlan {
             self.create(folder)
                 .map_err(|error| format!("{} cannot be created: {error}", folder.display()))?;
             open(folder)?;
+            let is_closed = |user: &&User| {
+                folder.metadata().is_ok_and(|meta| meta.uid() != user.uid && meta.mode() & 0o077 == 0)
+            };
+            if let Some(User { uid, gid, .. }) = self.owner.as_ref().filter(is_closed) {
+                warnings.push(format!(
+                    "has a folder for this tenant that only another user can open. The operator can hand it over \
+                     with `chown -R {uid}:{gid} {}`",
+                    folder.display()
+                ));
+            }
         }
         if mount.read_only
             && self.delivery == Delivery::Unconfined
