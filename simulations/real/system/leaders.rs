@@ -81,16 +81,18 @@ fn a_local_gang_and_a_job_with_groups_have_complete_results() {
 
 #[test]
 fn a_leader_that_exits_because_its_workers_were_drained_runs_again() {
-    let (mesh, folder) =
-        (Mesh::start(["alpha", "beta"].map(Plan::new)), tempfile::tempdir().expect("a folder"));
+    let (mesh, folder) = (
+        Mesh::start([Plan::new("alpha"), Plan { gpu: "H100", ..Plan::new("beta") }]),
+        tempfile::tempdir().expect("a folder"),
+    );
     let (root, state) = (folder.path(), mesh.state("alpha"));
     let spec = format!(
-        "ends_with: learner\ngroups:
+        "ends_with: learner\ncommunication: async\ngroups:
 - name: actors
-  placement: {{clusters: [beta]}}
+  resources: {{gpus: 'H100:1'}}
   run: cd {0}; exec 9>lock; flock 9; touch acting; exec sleep 600
 - name: learner
-  placement: {{clusters: [alpha]}}
+  resources: {{gpus: 'A100-80G:1'}}
   run: cd {0}; test -e waiting && exit; until [ -e acting ]; do sleep 0.05; done; touch waiting; exec flock lock true\n",
         root.display()
     );
