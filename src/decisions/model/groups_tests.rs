@@ -397,13 +397,14 @@ fn only_the_leaders_success_ends_a_job_whose_other_groups_have_not_succeeded() {
     assert_eq!(ending(&after(stopping, &[seen(1, &[(0, halted.clone()), (2, Outcome::Lost)])])), won);
 
     // The leader may have exited for lack of a group that was interrupted, in whichever order that is seen.
-    let all_run =
-        GroupsChange::Seen { epoch: Epoch(1), started: vec![0, 1, 2], ended: vec![], at: WallTime(2) };
     let (drained, rest) = ([(0, Outcome::Stopped("drain".into()))], [(1, OK), (2, halted.clone())]);
     for (first, second) in [(&drained[..], &rest[..]), (&rest, &drained)] {
-        let job = after(led.clone(), &[Change::Groups(all_run.clone()), seen(1, first), seen(1, second)]);
+        let job = after(led.clone(), &[seen(1, first), seen(1, second)]);
         assert_eq!((ending(&job), job.state), ((None, 0), JobState::Pending));
     }
+
+    let unbegun = Outcome::Stopped("another group of its job has ended".into());
+    assert_eq!(ending(&after(led.clone(), &[seen(1, &rest), seen(1, &[(0, unbegun)])])), won);
 
     // A failure that is seen first counts only if the leader had to be stopped for it.
     let failed = after(led.clone(), &[seen(1, &[(0, Outcome::Exited(3)), (2, halted.clone())])]);

@@ -2,7 +2,7 @@
 
 use starling_base::{CompactSort, WallTime};
 
-use super::{HALTED, PlacedGroup, weight};
+use super::{HALTED, JOB_CANCELLED, PlacedGroup, weight};
 use crate::record::{JobRecord, JobState, Outcome};
 use crate::recovery::RECOVERED;
 
@@ -13,7 +13,8 @@ fn is_lost(group: &PlacedGroup) -> bool {
 /// Whether it was stopped before any other group's end had reached it. The leader may have exited for that reason.
 fn was_interrupted(group: &PlacedGroup) -> bool {
     match &group.outcome {
-        Some(Outcome::Stopped(why)) => group.started && why != HALTED,
+        // A group that was halted before it began has only the last part of that sentence.
+        Some(Outcome::Stopped(why)) => !HALTED.ends_with(why.as_str()) && !why.starts_with(JOB_CANCELLED),
         outcome => *outcome == Some(Outcome::TimedOut),
     }
 }
