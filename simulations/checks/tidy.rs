@@ -291,6 +291,23 @@ fn nothing_unwraps() {
     report("return the error, or `expect` with the proof that there is none", wrong);
 }
 
+/// The lines on which a text or a comment has a plural such as `job(s)`.
+fn lazy_plurals(text: &str) -> Vec<usize> {
+    let (code, count) = (without_comments(text), |line: &str| line.matches("(s)").count());
+    let lines = text.lines().zip(code.lines()).enumerate();
+    lines.filter(|(_, (all, code))| count(all) > count(code)).map(|(i, _)| i + 1).collect()
+}
+
+#[test]
+fn plurals_are_spelled_out() {
+    assert_eq!(lazy_plurals("f(s);\nf(s, \"1 job(s)\");\n\"jobs\""), [2]);
+    let mut wrong = Vec::new();
+    for source in sources() {
+        wrong.extend(lazy_plurals(&source.text).iter().map(|l| format!("src/{}:{l}", source.path)));
+    }
+    report("use `count` or `count_as` of base/text.rs", wrong);
+}
+
 #[test]
 fn the_walk_sees_what_it_should() {
     let code = without_tests(&without_comments(

@@ -173,7 +173,7 @@ fn shares_use_one_gpu_and_one_gpu_of_a_quota_across_a_restart() {
     let third = run("0.3", "true");
     until("the quota holds it back", || {
         let why = cli(state, &["why", &third]).out;
-        if why.contains("1 GPUs are left") { Ok(()) } else { Err(why) }
+        if why.contains("has 0 of 1 left") { Ok(()) } else { Err(why) }
     });
     cli(state, &["cancel", &held[0]]).ok();
     assert_eq!(output(state, &third), "0.3 of 0");
@@ -355,7 +355,7 @@ fn a_failed_gpu_fires_and_resolves_at_alertmanager_and_in_slack() {
     let labels = ["kind", "subject", "severity"].map(|name| alert["labels"][name].clone());
     assert_eq!(labels, ["gpu-unavailable", "alpha", "warning"], "{alert:#}");
     assert!(alert["annotations"]["summary"].as_str().is_some_and(|text| text.contains("GPU 2")), "{alert:#}");
-    assert!(message().starts_with("*WARNING* gpu-unavailable: 1 GPU(s) at alpha"));
+    assert!(message().starts_with("*WARNING* gpu-unavailable: 1 GPU at alpha"));
 
     set_gpus(folder.path(), "....");
     assert!(message().starts_with("*RECOVERED* gpu-unavailable"));

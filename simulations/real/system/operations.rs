@@ -80,7 +80,7 @@ fn a_lost_majority_shows_in_jobs_incidents_and_the_doctor_until_it_is_back() {
     let strict = cli(&alpha, &["--json", "job", &id]);
     assert!(strict.code == 6 && format!("{strict:?}").contains("last known state is running"), "{strict:?}");
     let doctor = cli(&alpha, &["doctor"]);
-    assert!(doctor.code == 5 && doctor.out.contains("1 record(s) have no majority"), "{doctor:?}");
+    assert!(doctor.code == 5 && doctor.out.contains("1 record has no majority"), "{doctor:?}");
     assert!(!doctor.out.contains("firewall"), "{doctor:?}");
 
     mesh.peer_mut("beta").restart();

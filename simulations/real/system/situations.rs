@@ -76,7 +76,7 @@ const ROWS: &[Row] = &[
             scene.says("peer rm --force beta", &["no longer in the mesh"]);
             Some(scene)
         },
-        operator: &["have no majority", "disks", "starling mesh recover"],
+        operator: &["no majority", "disks", "starling mesh recover"],
         incidents: &["records-stranded"],
         user: &["no majority", "disks that have left the mesh", "starling mesh recover"],
         remedy: |scene| scene.all(&["recover --yes", RELEASE, WAIT]),

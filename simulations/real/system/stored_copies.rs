@@ -90,7 +90,7 @@ fn a_cached_copy_is_adopted_if_it_is_intact_and_what_is_lost_is_called_lost() {
     mesh.peer_mut("gamma").kill();
     shows(&alpha, &["storage"], &["unreachable", "dataset gone@1", "gamma, which cannot be reached"]);
     shows(&alpha, &["data", "show", "gone"], &[" unreachable "]);
-    shows(&alpha, &["member", "remove", "--force", "gamma"], &["job(s) or dataset(s)"]);
+    shows(&alpha, &["member", "remove", "--force", "gamma"], &[" or dataset"]);
 
     shows(&alpha, &["data", "show", "cached"], &[" durable ", "beta"]);
     assert_intact(&mesh, "alpha", "cached");

@@ -76,7 +76,7 @@ fn a_peer_without_the_key_works_renews_and_moves_but_admits_nobody() {
         refused(&cli(&beta, command), "alpha");
     }
     refused(&cli(&alpha, &["member", "remove", "alpha"]), "last peer that holds");
-    finding(&alpha, "ca key", "1 of 3 peer(s) hold the CA key: alpha. If its disk is lost");
+    finding(&alpha, "ca key", "the CA key is held by 1 of 3 peers: alpha. If its disk is lost");
 
     // gamma's operator allows one tenant.
     let spec = |tenant, clusters| {

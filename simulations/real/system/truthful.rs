@@ -71,7 +71,8 @@ fn a_dry_run_names_an_exhausted_quota() {
     let id = submit(&alpha.state, "{run: 'sleep 120', tenant: vision, resources: {gpus: 1}}");
     in_state(&alpha.state, &id, &["running"]);
     let said = format!("{:?}", dry_run());
-    assert!(said.contains("would wait for the quota of tenant vision: 1 of 2 GPUs are left"), "{said}");
+    assert!(said.contains("would wait for the quota of tenant vision: it needs "), "{said}");
+    assert!(said.contains("and the quota has 1 of 2 left"), "{said}");
     run(alpha, &format!("cancel {id}")).ok();
     ended(&alpha.state, &id);
     let said = format!("{:?}", dry_run());

@@ -202,7 +202,8 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
             false => format!("down: {missing}"),
         };
         let text = format!(
-            "{count} record(s) at {me} have no majority of live replicas and cannot be read or changed; {cause}"
+            "at {me}, {} no majority of live record holders and cannot be read or changed; {cause}",
+            starling_base::text::count_as(count, "record has", "records have")
         );
         add(AlertKind::RecordsStranded, Critical, text);
     }
@@ -216,8 +217,8 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
         add(AlertKind::StartFailing, Warning, text);
     }
     if let Some(first) = facts.unavailable_gpus.nodes.first() {
-        let count = facts.unavailable_gpus.counted().more;
-        let text = format!("{count} GPU(s) at {me} cannot take jobs. {}: {}", first.name, first.why);
+        let gpus = starling_base::text::count(facts.unavailable_gpus.counted().more, "GPU");
+        let text = format!("{gpus} at {me} cannot take jobs. {}: {}", first.name, first.why);
         add(AlertKind::GpuUnavailable, Warning, text);
     }
     if let Some((count, job, why)) = &found.unreachable {

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use starling_base::text::count;
 use starling_base::{CompactSort, Instant, Span};
 use starling_model::alert::{Alert, AlertKind, Severity};
 use starling_model::config::AlertsConfig;
@@ -80,7 +81,8 @@ pub fn of_services<'a>(
             |kind, severity, text| out.push(alert(kind, &format!("{tenant}/{name}"), severity, text));
         if service.missing() > 0 {
             let severity = if *ready == 0 { Severity::Critical } else { Severity::Warning };
-            let text = format!("service {name} has {ready} ready replica(s), and its minimum is {min}");
+            let text =
+                format!("service {name} has {}, and its minimum is {min}", count(ready, "ready replica"));
             add(AlertKind::ServiceReplicas, severity, text);
         }
         if let Some(why) = &service.halted {

@@ -148,7 +148,13 @@ pub fn shortfall(ceiling: [Option<u64>; 4], held: Amount, more: Amount) -> Optio
 
 fn too_few_left(part: usize, limit: u64, held: u64, wanted: u64) -> String {
     let [left, limit, wanted] = [limit.saturating_sub(held), limit, wanted].map(|value| spell(part, value));
-    format!("{left} of {limit} {} are left, {wanted} more are wanted", PARTS[part])
+    let needed = match part {
+        0 => starling_base::text::count(wanted, "GPU"),
+        1 => starling_base::text::count(wanted, "CPU"),
+        2 => format!("{wanted} of memory"),
+        _ => format!("{wanted} GPU-hours"),
+    };
+    format!("it needs {needed}, and the quota has {left} of {limit} left")
 }
 
 /// What a tenant may use. Nothing that is none is limited.

@@ -33,7 +33,7 @@ fn the_last_gpus_go_to_one_of_two() {
     let free = ledger(8);
     let first = free.apply(&moves(1, gpus(8), 0, 1)).expect("eight are free");
     let why = first.apply(&moves(2, gpus(8), 0, 1)).expect_err("none is left").to_string();
-    assert_eq!(why, "0 of 8 GPUs are left, 8 more are wanted");
+    assert_eq!(why, "it needs 8 GPUs, and the quota has 0 of 8 left");
     // Given back in part, the rest can be had, and no more.
     let back = first.apply(&moves(1, gpus(5), 0, 2)).expect("down is always right");
     assert!(back.apply(&moves(2, gpus(4), 0, 1)).is_err());

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use starling_base::text;
 pub use starling_base::text::names;
 use starling_base::{Instant, PeerName, Span};
 use starling_model::feature::Feature;
@@ -138,11 +139,13 @@ pub fn jobs(count: u64, census: &Census) -> String {
     let ids: Vec<String> = census.files_of.iter().map(|job| job.short().to_string()).collect();
     if !census.objects_of.is_empty() {
         let named: Vec<String> = census.objects_of.iter().cloned().chain(ids).collect();
-        return format!("{count} job(s) or stored object(s), among them {}", named.join(", "));
+        let all = text::count_as(count, "job or stored object", "jobs or stored objects");
+        return format!("{all}, among them {}", named.join(", "));
     }
+    let all = text::count(count, "job");
     match ids.len() as u64 {
-        0 => format!("{count} job(s)"),
-        named if named < count => format!("{count} job(s), among them {}", ids.join(", ")),
-        _ => format!("{count} job(s): {}", ids.join(", ")),
+        0 => all,
+        named if named < count => format!("{all}, among them {}", ids.join(", ")),
+        _ => format!("{all}: {}", ids.join(", ")),
     }
 }

@@ -122,7 +122,8 @@ impl Assessment {
         let (cause, way_out) = match self.verdict {
             Removal::Ready | Removal::Moving => return None,
             Removal::Endangers(count) => {
-                let harm = format!("removing {name} would leave {count} record(s) without a live majority");
+                let records = starling_base::text::count(count, "record");
+let harm = format!("removing {name} would leave {records} without a live majority");
                 match (self.down.is_empty(), self.alive) {
                     (false, true) => (
                         format!("{harm}, because these peers are down: {down}"),

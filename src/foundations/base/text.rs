@@ -33,6 +33,19 @@ pub fn node_list(text: &str) -> String {
     format!("{whole}…")
 }
 
+/// A number with its noun: `1 job`, `2 jobs`.
+pub fn count(number: impl std::fmt::Display, noun: &str) -> String {
+    count_as(number, noun, &format!("{noun}s"))
+}
+
+/// A number with words that an "s" does not make plural: `1 job has`, `2 jobs have`.
+pub fn count_as(number: impl std::fmt::Display, one: &str, many: &str) -> String {
+    fn join(number: String, one: &str, many: &str) -> String {
+        format!("{number} {}", if number == "1" { one } else { many })
+    }
+    join(number.to_string(), one, many)
+}
+
 /// The first so many characters.
 pub fn cut(mut text: String, chars: usize) -> String {
     if text.len() > chars

@@ -2,6 +2,7 @@
 
 use axum::http::Method;
 use serde_json::{Value, json};
+use starling_base::text::count;
 use starling_client::client::{escape, json_body};
 use starling_client::documents::*;
 use starling_model::alert::Severity;
@@ -42,7 +43,7 @@ pub async fn incidents(asking: &Asking, args: IncidentsArgs) -> CommandResult {
         }
         text.push_str(&table.render());
     } else if !list.past.is_empty() {
-        text.push_str(&style.dim(&format!("{} past incident(s); add --past to list them", list.past.len())));
+        text.push_str(&style.dim(&format!("--past lists {}", count(list.past.len(), "past incident"))));
         text.push('\n');
     }
     Ok(Reply::new(&list, text))

@@ -6,6 +6,7 @@ use axum::http::Method;
 use clap::Args;
 use serde_json::json;
 use starling_base::text::names;
+use starling_base::text::{count, count_as};
 use starling_base::{CompactSort, PeerName};
 use starling_client::client::{ClientFailure, json_body};
 use starling_client::documents::{
@@ -77,14 +78,14 @@ pub async fn remove(asking: &Asking, name: PeerName, force: bool) -> CommandResu
 }
 
 fn cost_text(cost: &RemovalDocument) -> String {
-    let mut text = format!("Removing {} strands {} record(s).", cost.name, cost.stranded);
+    let mut text = format!("Removing {} strands {}.", cost.name, count(cost.stranded, "record"));
     if cost.stranded > 0 {
         text.push_str(" Its jobs may keep running or stay paused, so stop them there.");
     }
     if cost.files_lost > 0 {
         text.push_str(&format!(
-            " It has the only copy of the files of {} job(s) or dataset(s).",
-            cost.files_lost
+            " It has the only copy of the files of {}.",
+            count_as(cost.files_lost, "job or dataset", "jobs or datasets")
         ));
     }
     if cost.incomplete {
@@ -151,7 +152,11 @@ pub async fn recover(asking: &Asking, args: RecoverArgs) -> CommandResult {
     say!("{text}");
     let (mut result, mut progress) = (step(asking, &plan.lost).await?, Progress::new());
     while !result.done && !progress.has_stalled(result.stranded + result.rebuilding) {
-        say!("Rebuilding: {} record(s) stranded, {} other step(s) left", result.stranded, result.rebuilding);
+        say!(
+            "Rebuilding: {} stranded, {} left",
+            count(result.stranded, "record"),
+            count(result.rebuilding, "other step")
+        );
         let next = step(asking, &[]).await?;
         result = RecoveryDocument { removed: result.removed, found: result.found, ..next };
     }
@@ -198,7 +203,8 @@ fn plan_text(style: Style, plan: &RecoveryPlan) -> String {
         };
         table.row([plain(&record.kind), id, plain(&record.name), plain(&record.tenant), state.to_owned()]);
     }
-    let mut text = format!("{} record(s) have lost the majority of their replicas:\n\n", plan.stranded);
+    let stranded = count_as(plan.stranded, "record has", "records have");
+    let mut text = format!("{stranded} no majority of live record holders:\n\n");
     text.push_str(&table.render());
     if let more @ 1.. = plan.stranded.saturating_sub(plan.records.len().min(ROWS_MAX) as u64) {
         text.push_str(&format!("and {more} more (--json lists up to 1,000)\n"));
@@ -223,18 +229,16 @@ fn result_text(result: &RecoveryDocument, deleted: &[&StrandedRecord]) -> String
                `starling mesh recover --yes` again.\n";
     }
     if !deleted.is_empty() {
-        text += &format!(
-            "No copy survived of {} record(s), which are now deleted. Create them again:\n",
-            deleted.len()
-        );
+        text +=
+            &format!("Deleted {} of which no copy survived. Create again:\n", count(deleted.len(), "record"));
         for StrandedRecord { kind, name, tenant, .. } in deleted {
             let of = if tenant.is_empty() { String::new() } else { format!(" of tenant {tenant}") };
             text += &format!("  {}\n", plain(&format!("{kind} {name}{of}")));
         }
     }
     text + &format!(
-        "Rebuilt {} record(s). The unfinished jobs among them are held, with their attempt number raised by a million.\n\
+        "Rebuilt {}. Unfinished jobs that were rebuilt are held, with their attempt number raised by a million.\n\
          Check each in `starling jobs`, then run `starling job release ID` or `starling cancel ID`.\n",
-        result.found.saturating_sub(deleted.len() as u64)
+        count(result.found.saturating_sub(deleted.len() as u64), "record")
     )
 }

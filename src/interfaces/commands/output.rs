@@ -2,6 +2,8 @@
 
 use std::io::IsTerminal;
 
+pub use starling_base::text::count;
+
 use super::args::When;
 
 /// Colours, on or off.
@@ -85,12 +87,6 @@ pub fn shorten(text: &str, width: Option<usize>) -> String {
         }
         _ => text,
     }
-}
-
-/// A number with its noun: `1 job`, `2 jobs`.
-pub fn count(number: impl std::fmt::Display, noun: &str) -> String {
-    let number = number.to_string();
-    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
 }
 
 /// The warning that a list lacks what these peers hold.

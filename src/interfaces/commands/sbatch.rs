@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use starling_base::CompactSort;
+use starling_base::text::count;
 use starling_client::documents::{ClusterDocument, ClusterList, WhoAmI};
 use starling_import::sbatch::{self, Caller, Converted, Flexible, Site};
 use starling_model::array::AFTER_MAX;
@@ -134,8 +135,10 @@ async fn wait_for_namesakes(asking: &Asking, job: &mut Value) -> Result<String, 
     earlier.retain(|other| other.name == name && !other.done);
     earlier.compact_sort_by_key(|other| std::cmp::Reverse(other.submitted_at_ms));
     let mut after = job["after"].as_array().cloned().unwrap_or_default();
-    let mut note =
-        format!("--dependency=singleton: the job waits for {} earlier job(s) named {name}", earlier.len());
+    let mut note = format!(
+        "--dependency=singleton: the job waits for {} named {name}",
+        count(earlier.len(), "earlier job")
+    );
     let room = AFTER_MAX.saturating_sub(after.len());
     if earlier.len() > room {
         note.push_str(&format!(", through the newest {room} of them"));

@@ -394,7 +394,7 @@ pub fn invalid(errors: SpecErrors) -> Failure {
     if details.is_empty() {
         details.push(errors.to_string());
     }
-    let message = format!("the spec has {} mistake(s)", details.len());
+    let message = format!("the spec has {}", starling_base::text::count(details.len(), "mistake"));
     let hint = "correct these keys and try again; docs/reference/spec.md describes every key".into();
     ClientFailure::Api(422, ErrorBody { code: "invalid_spec".into(), message, hint, details }).into()
 }

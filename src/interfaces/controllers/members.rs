@@ -171,8 +171,9 @@ pub async fn recovery_plan(cx: &dyn Context) -> Result<RecoveryPlan> {
     records.truncate(SHOWN_MAX);
     let (most, mut risks) = (round.most(), Vec::from(RISKS.map(String::from)));
     if deleted > 0 {
-        risks
-            .push(format!("No copy survives of {deleted} of the listed record(s), so they will be deleted."));
+        risks.push(format!(
+            "No copy survives of {deleted} of the listed records. Records without a copy will be deleted."
+        ));
     }
     if most.files > 0 {
         risks.push(format!(

@@ -110,7 +110,7 @@ fn a_cluster_runs_no_more_of_a_tenant_than_its_limit() {
     assert_eq!(solo.ledger().total().gpus, 4);
     // Why the second waits can be read.
     let waits = solo.report().here.waits.expect("asked in vain");
-    assert!(waits.contains("0 of 4 GPUs are left"), "{waits}");
+    assert!(waits.contains("the quota has 0 of 4 left"), "{waits}");
     solo.end_one();
     solo.pass(20);
     assert_eq!(solo.running.len(), 2, "the next one got its turn");
@@ -349,14 +349,14 @@ fn however_many_a_limit_holds_back_each_says_so() {
     }
     assert_eq!(solo.running.len(), 2);
     // The cluster is full too, but free GPUs would not help them.
-    let quota = "it waits for the quota of tenant t: 0 of 4 GPUs are left, 4 more are wanted";
+    let quota = "it waits for the quota of tenant t: it needs 4 GPUs, and the quota has 0 of 4 left";
     assert!(solo.whys().iter().all(|why| why == quota), "{:?}", solo.whys());
     solo.running.reverse();
     solo.end_one();
     solo.pass(5);
     let whys = solo.whys();
     assert_eq!((solo.running.len(), whys.len()), (1, 40));
-    let wrong: Vec<_> = whys.iter().filter(|why| !why.contains("0 of 4 GPUs are left")).collect();
+    let wrong: Vec<_> = whys.iter().filter(|why| !why.contains("the quota has 0 of 4 left")).collect();
     assert!(wrong.is_empty(), "{} of them: {:?}", wrong.len(), wrong[0]);
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use starling_base::PeerName;
+use starling_base::text::count;
 use starling_model::gpu_share::{GpuShare, Sharing, SharingByModel, WHOLE};
 use starling_model::partition_limits::{self, UNKNOWN_MEMORY};
 use starling_model::partitions::{Needs, SlurmReport};
@@ -236,7 +237,7 @@ fn whole_nodes(job: &mut Value, request: &Request, nodes: u64, sites: &[&Site], 
         share.megabytes = if asked == UNKNOWN_MEMORY.0 >> 20 { 0 } else { asked.min(megabytes) };
     }
     let memory = if share.megabytes > 0 { format!(", {} MiB", share.megabytes) } else { String::new() };
-    let counted = format!("{} CPU(s), {} GPU(s){memory}", share.cpus, share.gpus);
+    let counted = format!("{}, {}{memory}", count(share.cpus, "CPU"), count(share.gpus, "GPU"));
     format!(
         " depends on the node's size, so the job runs on {place} only; the mesh counts {counted} for each node"
     )

@@ -198,7 +198,8 @@ impl Request {
             .gpus
             .is_some_and(|total| total < nodes || self.gpus_per_node.is_some_and(|n| n * nodes != total))
         {
-            return Err(format!("the total of --gpus cannot be divided among {nodes} node(s) as asked"));
+            let nodes = starling_base::text::count(nodes, "node");
+            return Err(format!("the total of --gpus cannot be divided among {nodes} as asked"));
         }
         let parts = self.tasks.into_iter().chain(self.gpus).min().filter(|_| by_gpus.is_none());
         self.most_nodes = parts.unwrap_or(1).min(most).max(nodes);

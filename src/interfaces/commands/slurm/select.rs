@@ -112,9 +112,8 @@ async fn list(asking: &Asking, query: &str) -> Result<Listing, ClientFailure> {
     }
     let unsure = jobs.iter().filter(|job| job.no_majority && !job.done).count();
     if unsure > 0 {
-        say!(
-            "starling: {unsure} job(s) have no majority of live replicas, so their state may be out of date"
-        );
+        let jobs = starling_base::text::count(unsure, "job");
+        say!("starling: the state of {jobs} may be out of date, because too few record holders answer");
     }
     Ok(Listing { jobs, complete })
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use axum::http::StatusCode;
+use starling_base::text::count_as;
 use starling_base::{PeerName, Span, TreeId};
 use starling_client::documents::{ArrivalDocument, ErrorBody, JobList, PutRequest};
 use starling_controllers::{Code, Context, Error, Result};
@@ -151,20 +152,20 @@ fn status_and_name(code: Code) -> (StatusCode, &'static str) {
 /// Each detail starts with a count, from which clients show progress.
 fn still_home(message: String, name: &PeerName, left: &Census) -> ApiError {
     let counts = [
-        (left.records, "record(s)"),
-        (left.leases, "lease(s) and quota share(s)"),
-        (left.files, "job(s) or dataset(s) with files"),
-        (left.copies, "tree(s) to copy or verify"),
-        (left.attempts, "attempt(s)"),
+        (left.records, "record", "records"),
+        (left.leases, "lease or quota allotment", "leases and quota allotments"),
+        (left.files, "job or dataset with files", "jobs or datasets with files"),
+        (left.copies, "tree to copy or verify", "trees to copy or verify"),
+        (left.attempts, "attempt", "attempts"),
     ];
-    let left = counts.iter().filter(|(count, _)| *count > 0);
+    let left = counts.iter().filter(|(count, ..)| *count > 0);
     let body = ErrorBody {
         code: "still_home".into(),
         message,
         hint: format!(
             "repeat the request to go on; to keep a live peer, run `starling cluster undrain {name}`"
         ),
-        details: left.map(|(count, what)| format!("{count} {what}")).collect(),
+        details: left.map(|(count, one, many)| count_as(count, one, many)).collect(),
     };
     ApiError::Passed(StatusCode::CONFLICT, body)
 }

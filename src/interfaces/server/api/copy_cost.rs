@@ -34,7 +34,7 @@ fn cost(spec: &JobSpec, places: DatasetPlaces) -> String {
     let time = Span::millis(all.0 / BYTES_PER_MS);
     let held = match spec.gpus_total() {
         0 => String::new(),
-        gpus => format!(", while the job holds {gpus} GPU(s)"),
+        gpus => format!(", while the job holds {}", starling_base::text::count(gpus, "GPU")),
     };
     let cause = match places.node_cache {
         Some(cache) => {

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
+use starling_base::text::{count, count_as};
 use starling_base::{CompactCollect, CompactSort, PeerName};
 use starling_client::documents::{
     ClusterDocument, DoctorDocument, Finding, ReservationDocument, Weight, wall_now,
@@ -221,7 +222,7 @@ fn members(clusters: &[ClusterDocument], isolated: bool, me: &PeerName, refused:
     }
     let away: Vec<_> = clusters.iter().filter(|c| c.liveness != "alive").collect();
     if away.is_empty() {
-        return ok("members", format!("all {} peer(s) are alive", clusters.len()));
+        return ok("members", format!("{} alive", count_as(clusters.len(), "peer is", "peers are")));
     }
     finding(
         Weight::Bad,
@@ -244,7 +245,7 @@ fn size(members: usize, replicas: usize) -> Finding {
         (_, ..=1) => finding(
             Weight::Note,
             "size",
-            "each record has one replica, as configured, so a peer's records are unavailable while it is down",
+            "each record has one copy, as configured, so a peer's records are unavailable while it is down",
             "To tolerate the failure of a peer, set `replicas = 3` on at least three peers.",
         ),
         (2, _) => finding(
@@ -255,13 +256,8 @@ fn size(members: usize, replicas: usize) -> Finding {
         ),
         _ => {
             let copies = if members >= replicas { replicas } else { 3 };
-            let failures = (copies - 1) / 2;
-            ok(
-                "size",
-                format!(
-                    "{members} peers; a record has {copies} replicas and tolerates {failures} failure(s)"
-                ),
-            )
+            let failures = count((copies - 1) / 2, "failure");
+            ok("size", format!("{members} peers; a record has {copies} copies and tolerates {failures}"))
         }
     }
 }

@@ -67,7 +67,7 @@ pub enum ApiError {
     #[error("the body has more than {0} bytes")]
     TooLarge(usize),
     /// A spec with mistakes.
-    #[error("the spec has {} mistake(s)", .0.len())]
+    #[error("the spec has {}", starling_base::text::count(.0.len(), "mistake"))]
     InvalidSpec(Vec<String>),
     /// Too many requests at once.
     #[error("this peer is handling too many requests")]

@@ -143,7 +143,7 @@ async fn a_member_that_holds_records_is_not_removed_by_mistake() {
 
     b.state.lock().expect("state").census = Census { records: 2, stranded: 2, ..Census::default() };
     let error = refusal("/v1/members/b?wait=0s").await;
-    assert_eq!((&error["code"], &error["details"]), (&json!("still_home"), &json!(["2 record(s)"])));
+    assert_eq!((&error["code"], &error["details"]), (&json!("still_home"), &json!(["2 records"])));
     assert!(b.state.lock().expect("state").draining);
 
     // A member that looks alive and does not answer may hold anything.

@@ -1,6 +1,7 @@
 //! Turns the state of nodes and idle jobs into alerts. The incident of a bad node is its repair ticket.
 
 use starling_base::text::words;
+use starling_base::text::{count, count_as};
 use starling_base::{CompactSort, PeerName, Span, WallTime};
 use starling_model::alert::{Alert, AlertKind, AlertsReport, Severity};
 use starling_model::node_health::{NodeCause, NodeHealth, NodeReport};
@@ -56,13 +57,18 @@ pub fn of_nodes(cluster: &PeerName, nodes: &[NodeReport], now: WallTime) -> Vec<
     let more = tickets.len().saturating_sub(TICKETS_MAX);
     let mut alerts: Vec<Alert> = tickets.into_iter().take(TICKETS_MAX).map(|(_, alert)| alert).collect();
     if more > 0 {
-        let text = format!("{more} more node(s) at {cluster} are bad, down or degraded");
+        let text = format!(
+            "{cluster} has {} bad, down or degraded",
+            count_as(more, "more node that is", "more nodes that are")
+        );
         alerts.push(alert(AlertKind::NodeFailed, cluster.as_str(), Severity::Warning, &text));
     }
     let mut unchecked = nodes.iter().filter_map(|node| Some((&node.name, node.check_problem.as_ref()?)));
     if let Some((name, problem)) = unchecked.next() {
-        let text =
-            format!("{} node(s) at {cluster} cannot be checked. {name}: {problem}", 1 + unchecked.count());
+        let text = format!(
+            "{} at {cluster} cannot be checked. {name}: {problem}",
+            count(1 + unchecked.count(), "node")
+        );
         alerts.push(alert(AlertKind::HealthCheck, cluster.as_str(), Severity::Warning, &text));
     }
     alerts

@@ -178,8 +178,12 @@ impl Ledger {
         }
         let (open, vanished): (Vec<_>, Vec<_>) = newest.into_iter().partition(|(key, _)| known.contains(key));
         if let Some(from_ms) = vanished.iter().map(|(_, last)| last.at_ms).min() {
-            let (count, from) = (vanished.len(), to_rfc3339(WallTime(from_ms)));
-            self.gap(from_ms, format!("the end of {count} attempt(s) was not recorded, so some of their time after {from} is missing"));
+            let (attempts, from) =
+                (starling_base::text::count(vanished.len(), "attempt"), to_rfc3339(WallTime(from_ms)));
+            self.gap(
+                from_ms,
+                format!("the end of {attempts} was not recorded, so some time after {from} is missing"),
+            );
         }
         for (_, last) in vanished {
             self.book(&last, last.at_ms, Some(Ending::Other));

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use starling_base::WallTime;
+use starling_base::text::count;
 use starling_model::timestamp::to_rfc3339;
 
 use super::durations::Histogram;
@@ -223,7 +224,7 @@ impl Tallying<'_> {
             let missing = after.number - before.number - 1;
             if missing > 0 && from_ms < self.query.period.end && to_ms >= self.query.period.start {
                 let after = before.path.file_name().unwrap_or_default().display();
-                self.tally.gaps.push(format!("{missing} file(s) of the history are missing after {after}"));
+                self.tally.gaps.push(format!("the history lacks {} after {after}", count(missing, "file")));
             }
         }
     }
@@ -277,7 +278,7 @@ impl Tallying<'_> {
         if summary.damaged > 0 {
             self.tally
                 .gaps
-                .push(format!("{} damaged line(s) of the history are not counted", summary.damaged));
+                .push(format!("{} of the history cannot be counted", count(summary.damaged, "damaged line")));
         }
         Ok(())
     }

@@ -263,10 +263,7 @@ fn damage_is_named_and_duplicates_count_once() {
     fs::write(&segments[2].path, "not zstd").expect("written");
     let (jobs, _, gaps) = cluster.counted();
     assert!(jobs > 0 && jobs < whole.0, "{jobs}");
-    assert!(
-        gaps[0].contains("1 file(s) of the history are missing") && gaps[1].contains("is damaged"),
-        "{gaps:?}"
-    );
+    assert!(gaps[0].contains("the history lacks 1 file after") && gaps[1].contains("is damaged"), "{gaps:?}");
 }
 
 #[test]

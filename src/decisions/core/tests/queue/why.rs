@@ -272,7 +272,7 @@ fn an_exhausted_quota_is_the_first_reason_wherever_the_job_queues() {
         spec.placement.clusters.clone_from(&wanted);
         let second = mesh.submit("a", spec);
         mesh.run(Span::secs(15));
-        let lack = "4 of 8 GPUs are left, 8 more are wanted";
+        let lack = "it needs 8 GPUs, and the quota has 4 of 8 left";
         let reason = format!("it waits for the quota of tenant t: {lack}");
         assert_predicts_no_start(&mesh.explained(second), &reason);
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures::StreamExt;
+use starling_base::text::count;
 use starling_base::{CompactCollect, PeerName};
 use starling_client::documents::{Finding, PeerDocument};
 use starling_peering::MemberInfo;
@@ -49,7 +50,10 @@ pub fn drift(documents: &[PeerDocument]) -> Finding {
         let todo = "This is fine if it is intended. A notifier that only one peer has sends nothing while that peer is down.";
         return finding(Weight::Note, "settings", few(&slight), todo);
     }
-    ok("settings", format!("{} peer(s) have the same rho, margin, replicas, grace and notifiers", told.len()))
+    ok(
+        "settings",
+        format!("rho, margin, replicas, grace and notifiers agree on {}", count(told.len(), "peer")),
+    )
 }
 
 fn host(address: &str) -> &str {
@@ -114,8 +118,8 @@ pub async fn ports(
         return ok(
             "ports",
             format!(
-                "this peer listens on UDP {listen}, and no address of the {} peer(s) looks wrong",
-                members.len()
+                "this peer listens on UDP {listen}, and no address of {} looks wrong",
+                count(members.len(), "peer")
             ),
         );
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use starling_base::text::count_as;
 use starling_base::{CompactCollect, PeerName};
 use starling_client::documents::{Finding, LinkDocument, PeerDocument, Weight};
 use starling_model::regions::{self, FULL_MESH_MAX};
@@ -120,7 +121,10 @@ pub(super) fn check(network: &Network, links: &[LinkDocument]) -> Vec<Finding> {
     } else if found.is_empty() {
         found.push(ok(
             "links",
-            format!("the {} responding peer(s) are all linked directly", network.running.len()),
+            format!(
+                "{} linked directly",
+                count_as(network.running.len(), "responding peer is", "responding peers are")
+            ),
         ));
     }
     found

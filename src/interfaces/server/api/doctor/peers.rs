@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use starling_alerts::renewal_overdue;
+use starling_base::text::count_as;
 use starling_base::{CompactSort, PeerName, Span};
 use starling_client::documents::{Finding, PeerDocument, Weight, wall_now};
 use starling_model::report::Liveness;
@@ -56,7 +57,9 @@ pub(super) fn check(me: &PeerDocument, mut answers: Vec<Answer>, now_ms: u64) ->
         documents.push(document);
     }
     let requests = match silent.is_empty() {
-        true => ok("requests", format!("{} peer(s) answer requests", documents.len())),
+        true => {
+            ok("requests", format!("{} requests", count_as(documents.len(), "peer answers", "peers answer")))
+        }
         false => finding(
             Weight::Bad,
             "requests",

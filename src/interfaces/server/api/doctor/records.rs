@@ -1,6 +1,7 @@
 //! The doctor's checks of records: lost majorities, missing replicas and jobs that fail to start.
 
 use starling_base::PeerName;
+use starling_base::text::{count, count_as};
 use starling_client::documents::{Finding, Weight};
 use starling_model::alert::AlertKind;
 use starling_model::report::View;
@@ -21,7 +22,8 @@ pub(super) fn check(view: &View, me: &PeerName, own: Option<&Diagnosis>) -> Vec<
     let mut found =
         vec![majorities(view, own, &alerts_elsewhere(view, me, AlertKind::RecordsStranded)), replicas(own)];
     let here = own.failing_example.iter().map(|(job, error)| {
-        format!("{} job(s) keep failing to start, such as {} at {error}", own.failing_starts, job.short())
+        let jobs = count_as(own.failing_starts, "job keeps", "jobs keep");
+        format!("{jobs} failing to start, such as {} at {error}", job.short())
     });
     let elsewhere = alerts_elsewhere(view, me, AlertKind::StartFailing);
     let failing: Vec<String> = here.chain(elsewhere.into_iter().map(str::to_owned)).collect();
@@ -35,7 +37,8 @@ fn majorities(view: &View, own: &Diagnosis, elsewhere: &[&str]) -> Finding {
     if own.stranded() == 0 {
         return match elsewhere {
             [] => {
-                ok("records", format!("all {} record(s) here have a majority of live replicas", own.records))
+                let records = count_as(own.records, "record here has", "records here have");
+                ok("records", format!("{records} a majority of live record holders"))
             }
             _ => finding(Weight::Bad, "records", few(elsewhere), AlertKind::RecordsStranded.todo()),
         };
@@ -43,10 +46,15 @@ fn majorities(view: &View, own: &Diagnosis, elsewhere: &[&str]) -> Finding {
     let mut kinds = Vec::new();
     if own.stranded_unfinished > 0 {
         let examples = few(own.stranded_examples.iter().map(|job| job.short()));
-        kinds.push(format!("{} unfinished job(s) or reservation(s) ({examples})", own.stranded_unfinished));
+        let all = count_as(
+            own.stranded_unfinished,
+            "unfinished job or reservation",
+            "unfinished jobs or reservations",
+        );
+        kinds.push(format!("{all} ({examples})"));
     }
     if own.stranded_finished > 0 {
-        kinds.push(format!("{} finished job(s)", own.stranded_finished));
+        kinds.push(count(own.stranded_finished, "finished job"));
     }
     if !own.stranded_quotas.is_empty() {
         kinds.push(format!("the quota of {}", few(&own.stranded_quotas)));
@@ -55,8 +63,8 @@ fn majorities(view: &View, own: &Diagnosis, elsewhere: &[&str]) -> Finding {
         kinds.push(few(&own.stranded_objects));
     }
     let mut text = format!(
-        "{} record(s) have no majority of live replicas and cannot be read or changed: {}",
-        own.stranded(),
+        "{} no majority of live record holders and cannot be read or changed: {}",
+        count_as(own.stranded(), "record has", "records have"),
         kinds.join(", ")
     );
     let mut down = own.clone();
@@ -73,13 +81,15 @@ fn majorities(view: &View, own: &Diagnosis, elsewhere: &[&str]) -> Finding {
 fn replicas(own: &Diagnosis) -> Finding {
     if own.degraded.is_empty() {
         let other = if own.stranded() > 0 { "other " } else { "" };
-        return ok("homes", format!("no {other}unfinished job here is missing a replica"));
+        return ok("homes", format!("no {other}unfinished job here is missing a copy of its record"));
     }
-    let text = few(own
-        .degraded
-        .iter()
-        .map(|(peer, n)| format!("{n} unfinished job(s) are missing their replica at {peer}")));
-    let todo = "One more failure may block these jobs. A replica that stays down is replaced after `timing.rehome_after`, \
+    let text = few(own.degraded.iter().map(|(peer, n)| {
+        format!(
+            "{} the record holder {peer}",
+            count_as(n, "unfinished job is missing", "unfinished jobs are missing")
+        )
+    }));
+    let todo = "One more failure may block these jobs. A record holder that stays down is replaced after `timing.rehome_after`, \
                 if another peer can take it.";
     finding(Weight::Warn, "homes", text, todo)
 }

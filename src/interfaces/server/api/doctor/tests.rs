@@ -212,8 +212,8 @@ fn the_size_is_judged_with_the_number_of_replicas() {
     for (members, replicas, weight, text) in [
         (1, 3, Weight::Note, "one peer"),
         (2, 3, Weight::Warn, "no failure"),
-        (2, 1, Weight::Note, "one replica"),
-        (9, 1, Weight::Note, "one replica"),
+        (2, 1, Weight::Note, "one copy"),
+        (9, 1, Weight::Note, "one copy"),
         (4, 5, Weight::Ok, "tolerates 1 "),
         (5, 5, Weight::Ok, "tolerates 2 "),
     ] {

@@ -11,7 +11,8 @@ pub(super) fn holders(members: &[MemberInfo], alive: impl Fn(&PeerName) -> bool)
     let members: Vec<_> = members.iter().filter(|member| !member.removed).collect();
     let holders: Vec<_> =
         members.iter().filter(|member| member.can_admit).map(|member| &member.name).collect();
-    let count = format!("{} of {} peer(s) hold the CA key: {}", holders.len(), members.len(), few(&holders));
+    let peers = starling_base::text::count(members.len(), "peer");
+    let count = format!("the CA key is held by {} of {peers}: {}", holders.len(), few(&holders));
     if !holders.iter().copied().any(alive) {
         return finding(
             Weight::Bad,
@@ -83,7 +84,10 @@ mod tests {
             older_beside_keyless(&mesh, &[]).is_none() && older_beside_keyless(&mesh[..2], &older).is_none()
         );
         let well = holders(&mesh, |name| name.as_str() == "b");
-        assert_eq!((well.weight, well.text.as_str()), (Weight::Ok, "2 of 3 peer(s) hold the CA key: a; b"));
+        assert_eq!(
+            (well.weight, well.text.as_str()),
+            (Weight::Ok, "the CA key is held by 2 of 3 peers: a; b")
+        );
         assert_eq!(holders(&mesh, |name| name.as_str() == "c").weight, Weight::Bad);
     }
 }
