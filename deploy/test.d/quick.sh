@@ -43,6 +43,9 @@ plan_quick() {
         is_shared_by_backends; then
         asked+=(imitations)
     fi
+    if grep -qE '^(README|docs/(cheat-sheet|examples/|how-to/|tutorials/)|simulations/real/guides/)' <<<"$files"; then
+        asked+=(guides)
+    fi
     if is_touched target chaos; then asked+=(faults); fi
     if is_touched target slurm || is_touched edited starling-slurm || is_shared_by_backends; then
         asked+=(slurm)

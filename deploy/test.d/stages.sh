@@ -238,6 +238,17 @@ stage_ray() {
     PATH=$tools/bin:$PATH suite system --ignored ray::
 }
 
+# Follows the README and the guides as a reader would.
+stage_guides() {
+    local code=0
+    [[ -n ${STARLING_BINARY:-} || -e $logs/programs ]] || stage_compile
+    "$python" -B simulations/real/guides/run.py "${STARLING_BINARY:-$target/debug/starling}" "$@" || code=$?
+    tally guides <"$logs/$stage.log"
+    grep '^untested: ' "$logs/$stage.log" >>"$logs/$stage.shown" || true
+    return "$code"
+}
+stage_guides_long() { stage_guides --long; }
+
 stage_smoke() { suite system one_peer:: three_peers::; }
 stage_faults() { suite chaos; }
 stage_faults_long() {

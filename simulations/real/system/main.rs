@@ -91,7 +91,6 @@ mod training_paths;
 mod training_saves;
 mod trust;
 mod truthful;
-mod tutorials;
 mod two_peers;
 mod upgrade;
 mod usage;

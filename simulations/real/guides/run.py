@@ -1,0 +1,164 @@
+"""Follows the guides as a reader would: runs their commands in a terminal of 80 columns, and compares the output.
+
+Each guide gets a machine of its own from sandbox.sh. page.py says how a set-up completes a page.
+"""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import os
+import re
+import select
+import shlex
+import struct
+import subprocess
+import sys
+import tempfile
+import termios
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from page import HERE, PAGES, ROOT, Failure, Guide, Step, first_missing, read
+
+UNSHARE = ["unshare", "--map-root-user", "--mount", "--net", "--uts", "--ipc", "--pid", "--kill-child"]
+# Nothing takes so long unless it is broken.
+STEP_SECONDS = float(os.environ.get("STARLING_STEP_SECONDS", "300"))
+DONE = "\x1e"
+
+
+class Shell:
+    """The reader's shell, which ends at the first command that fails."""
+
+    def __init__(self, folder: str, binary: str) -> None:
+        self.terminal, inside = os.openpty()
+        fcntl.ioctl(inside, termios.TIOCSWINSZ, struct.pack("4H", 50, 80, 0, 0))
+        command = [*UNSHARE, str(HERE / "sandbox.sh"), folder, str(ROOT), binary]
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=inside, stderr=inside, start_new_session=True)
+        os.close(inside)
+        self.received = b""
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        os.close(self.terminal)
+
+    def note(self, text: str) -> None:
+        self.received += f"{text}\n".encode()
+
+    def screen(self, start: int = 0) -> str:
+        text = re.sub(r"\x1b\[[\d;?]*[a-zA-Z]|\x1e|\r(?=\n)", "", self.received[start:].decode(errors="replace"))
+        return re.sub(r".*\r", "", text)
+
+    def receive(self, deadline: float) -> bool:
+        if not select.select([self.terminal], [], [], max(0, deadline - time.monotonic()))[0]:
+            return False
+        try:
+            self.received += os.read(self.terminal, 65536)
+        except OSError:
+            raise Failure("it failed") from None
+        return True
+
+    def run(self, code: str) -> None:
+        start, deadline = len(self.received), time.monotonic() + STEP_SECONDS
+        assert self.process.stdin
+        self.process.stdin.write(f"eval {shlex.quote(code)} </dev/null; printf '{DONE}'\n".encode())
+        self.process.stdin.flush()
+        while DONE.encode() not in self.received[start:]:
+            if not self.receive(deadline) or time.monotonic() > deadline:
+                raise Failure(f"it did not end within {STEP_SECONDS:.0f} s")
+
+
+def code_of(step: Step) -> str:
+    if "file" in step.directives:
+        return f"save {step.directives['file']} {shlex.quote(step.text)}"
+    if "exits" in step.directives:
+        return f"code=0; {{ {step.text}\n}} || code=$?; [ $code = {step.directives['exits']} ]"
+    return f"{{ {step.text}\n}} &" if "background" in step.directives else step.text
+
+
+def follow(guide: Guide, shell: Shell) -> None:
+    place, block, printed, is_run, in_background = "the set-up", -1, "", True, False
+    wrong = [] if any(step.kind == "output" for step in guide.steps) else ["the page shows no output"]
+    try:
+        shell.run(f". /checkout/{HERE.relative_to(ROOT)}/common.sh\n{guide.setup}")
+        for step in guide.steps:
+            place = step.place
+            if step.kind == "output":
+                start, deadline = len(shell.received), time.monotonic() + STEP_SECONDS
+                while is_run and (missing := first_missing(step.text, printed + shell.screen(start))):
+                    if not (in_background and shell.receive(deadline)):
+                        wrong.append(f"{place}: this line was not printed there: {missing}")
+                        break
+                continue
+            if step.block != block:
+                block, printed, in_background = step.block, "", False
+            if "before" in step.directives:
+                shell.run(step.directives["before"])
+            is_run = not {"covered", "untested"} & step.directives.keys()
+            shell.note(f"$ {step.text}" if is_run else f"(not run) {step.text}")
+            start = len(shell.received)
+            if is_run:
+                shell.run(code_of(step))
+            in_background |= "background" in step.directives or step.text.endswith("&")
+            if "after" in step.directives:
+                shell.run(step.directives["after"])
+            printed += shell.screen(start)
+    except Failure as failure:
+        wrong.append(f"{place}: {failure}")
+    if wrong:
+        raise Failure("\n".join(wrong))
+
+
+def test(name: str, binary: str, verbose: bool) -> bool:
+    begun, said, verdict = time.monotonic(), "", "ok"
+    with tempfile.TemporaryDirectory() as folder:
+        shell = Shell(folder, binary)
+        try:
+            follow(read(name), shell)
+            if verbose:
+                shell.run("cpu_seconds")
+                said = shell.screen()
+        except Failure as failure:
+            said, verdict = f"{shell.screen()}\n{failure}\n", "FAILED"
+        finally:
+            shell.close()
+    print(f"{said}test {name} ... {verdict} ({time.monotonic() - begun:.1f} s)", flush=True)
+    return verdict == "ok"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", help="the starling under test")
+    parser.add_argument("names", nargs="*", help="pages, such as first-job (default: those of the gate)")
+    parser.add_argument("--long", action="store_true", help="follow the pages that the gate leaves out")
+    parser.add_argument("--verbose", "-v", action="store_true", help="print what the reader sees, and the CPU time")
+    parser.add_argument("--jobs", type=int, default=2, help="how many pages are followed at once")
+    arguments = parser.parse_intermixed_args()
+
+    guides = {}
+    for name in arguments.names or sorted({*PAGES, *(path.stem for path in HERE.glob("setups/*.sh"))}):
+        try:
+            guides[name] = read(name)
+        except Failure as failure:
+            sys.exit(f"{name}: {failure}")
+    continued = {guide.flags.get("continues") for guide in guides.values()}
+    names = arguments.names or [
+        name for name, guide in guides.items() if ("long" in guide.flags) == arguments.long and name not in continued
+    ]
+    for step in (step for name in names for step in guides[name].steps if "untested" in step.directives):
+        print(f"untested: {step.place}: {step.directives['untested']}")
+
+    results = []
+    if subprocess.run([*UNSHARE, "true"], check=False).returncode:
+        print(*(f"test {name} ... ignored, this machine allows no user namespaces" for name in names), sep="\n")
+    else:
+        with ThreadPoolExecutor(arguments.jobs) as pool:
+            results = list(pool.map(lambda name: test(name, os.path.realpath(arguments.binary), arguments.verbose), names))
+    counts = f"{sum(results)} passed; {results.count(False)} failed; {len(names) - len(results)} ignored"
+    print(f"test result: {'ok' if all(results) else 'FAILED'}. {counts}")
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

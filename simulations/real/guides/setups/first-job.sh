@@ -1,0 +1,3 @@
+# shellcheck shell=bash
+#: before starling cluster list
+eventually alive starling cluster list
