@@ -1,7 +1,10 @@
 //! What an attempt really uses, and the metrics that its program reports, as time series of bounded size.
 //!
 //! A series has one point for each `step_ms` since the attempt's start. When it would outgrow [`POINTS_MAX`], neighbouring
-//! points are averaged and the step doubles, so it always covers the whole attempt.
+//! points are averaged and the step doubles, so it always covers the whole attempt. A metric also keeps its [`reports`].
+
+#[path = "samples_reports.rs"]
+mod reported;
 
 use std::collections::BTreeMap;
 
@@ -9,6 +12,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::text::words;
 use starling_base::{Bytes, CompactCollect, JobId, Span};
+
+pub use self::reported::Report;
+use self::reported::{REPORTS_MAX, Reports};
 
 /// The most points of one series.
 pub const POINTS_MAX: usize = 200;
@@ -22,6 +28,10 @@ pub const VALUE_MAX: f64 = 1e30;
 pub const IDLE_BELOW: f64 = 0.05;
 /// The longest text, in bytes.
 const TEXT_MAX: usize = 200;
+/// Samples as JSON, so that they fit the line of 64 KiB from a supervisor to its peer.
+const JSON_BYTES_MAX: usize = 60_000;
+/// The metric against which the others are drawn.
+pub const STEP: &str = "step";
 
 /// The mean utilisation of the GPUs, from 0 to 1.
 pub const GPU_UTILIZATION: &str = "gpu_utilization";
@@ -54,6 +64,9 @@ pub struct Series {
     pub mean: f64,
     /// The largest value. For a sum over several nodes, it is the sum of their peaks.
     pub peak: f64,
+    /// A metric's values as they were reported, by the first node that has any. `step` and the resources have none.
+    #[serde(default, skip_serializing_if = "Reports::is_empty")]
+    reports: Reports,
     /// How many values there were in all, and in the newest point. Only the recorder needs them.
     #[serde(skip)]
     counts: (u64, u64),
@@ -104,11 +117,13 @@ impl Series {
             mean(values).map(|value| (value * scale) as f32)
         };
         let highest = parts.iter().map(|part| part.peak).fold(f64::MIN, f64::max);
+        let reporter = parts.iter().find(|part| !part.reports.is_empty());
         let mut all = Self {
             points: (0..parts.iter().map(|part| part.points.len()).max().unwrap_or(0)).map(point).collect(),
             last: over(|part| part.last),
             mean: over(|part| part.mean),
             peak: if is_sum { over(|part| part.peak) } else { highest },
+            reports: reporter.map(|part| part.reports.clone()).unwrap_or_default(),
             counts: (0, 0),
         };
         if parts.iter().any(|part| part.newest().is_none()) {
@@ -121,6 +136,7 @@ impl Series {
         let points = self.points.iter().flatten().map(|value| f64::from(*value));
         // A point may have been rounded up.
         self.points.len() <= POINTS_MAX
+            && self.reports.is_sound()
             && points.chain([self.last, self.mean, self.peak]).all(|value| value.abs() <= 2.0 * VALUE_MAX)
     }
 }
@@ -188,14 +204,18 @@ impl Samples {
         if pairs.peek().is_none() {
             self.ignore("a line has no NAME=NUMBER");
         }
+        // The step may stand anywhere in the line.
+        let own = pairs.clone().find_map(|pair| pair.strip_prefix("step=")?.parse::<f64>().ok());
+        let step = own.or_else(|| self.metrics.get(STEP)?.newest());
+        let step = step.filter(|step| *step >= 0.0).map(|step| step.round() as u64);
         for pair in pairs {
-            if let Err(why) = self.report_pair(after, pair) {
+            if let Err(why) = self.report_pair(after, step, pair) {
                 self.ignore(&format!("`{pair:.60}` {why}"));
             }
         }
     }
 
-    fn report_pair(&mut self, after: Span, pair: &str) -> Result<(), String> {
+    fn report_pair(&mut self, after: Span, step: Option<u64>, pair: &str) -> Result<(), String> {
         let (name, value) = pair.split_once('=').ok_or("is not NAME=NUMBER")?;
         if !is_name(name) {
             return Err(format!("needs a name of at most {NAME_MAX} letters, digits and _ . / -"));
@@ -213,7 +233,11 @@ impl Samples {
             return Err(format!("is beyond the limit of {METRICS_MAX} metrics"));
         }
         let point = self.point(after);
-        self.metrics.entry(name.to_owned()).or_default().record(point, value);
+        let series = self.metrics.entry(name.to_owned()).or_default();
+        series.record(point, value);
+        if name != STEP {
+            series.reports.add(Report { after_ms: after.as_millis(), step, value: value as f32 });
+        }
         Ok(())
     }
 
@@ -309,7 +333,21 @@ impl Samples {
 pub fn carry_over(samples: &mut Samples, earlier: Samples) {
     for (name, series) in earlier.metrics {
         let points = vec![series.newest().map(|last| last as f32)];
-        samples.metrics.entry(name).or_insert(Series { points, ..series });
+        samples.metrics.entry(name).or_insert(Series { points, reports: Reports::default(), ..series });
+    }
+}
+
+/// A metric's values as they were reported. The supervisors of earlier releases kept none.
+pub fn reports(series: &Series) -> impl Iterator<Item = Report> + '_ {
+    series.reports.iter()
+}
+
+/// Thins a recorder's reports until its samples fit one line to the peer. That takes many metrics.
+pub fn fit_to_line(samples: &mut Samples) {
+    let mut most = REPORTS_MAX;
+    while most > 0 && serde_json::to_vec(&*samples).is_ok_and(|json| json.len() >= JSON_BYTES_MAX) {
+        most /= 2;
+        samples.metrics.values_mut().for_each(|series| series.reports.thin(most));
     }
 }
 

@@ -48,7 +48,50 @@ fn endless_reports_still_fit_one_line_to_the_peer() {
         RESOURCES.iter().for_each(|(name, _)| all.measure(name, Span::secs(second), 1.234_567_8e12));
     }
     assert_eq!((all.metrics.len(), all.ignored), (METRICS_MAX, 8 * 200));
+    fit_to_line(&mut all);
     assert!(all.is_sound() && serde_json::to_vec(&all).expect("JSON").len() < 60_000);
+    assert!(
+        all.metrics
+            .values()
+            .all(|series| reports(series).last().is_some_and(|last| last.after_ms == 1_990_000))
+    );
+}
+
+#[test]
+fn reports_are_kept_and_then_thinned_evenly_with_their_extremes_and_ends() {
+    let mut all = samples();
+    for step in 1..=10_000_u64 {
+        let loss = match step {
+            777 => 90,
+            5_432 => -90,
+            _ => (step % 7) as i32,
+        };
+        all.report(Span::ZERO, &format!("loss={loss} step={step}"));
+        let kept = reports(&all.metrics["loss"]).count();
+        assert!(
+            if step <= 256 { kept as u64 == step } else { (96..=256).contains(&kept) },
+            "{kept} of {step}"
+        );
+    }
+    let kept: Vec<_> = reports(&all.metrics["loss"]).filter_map(|one| Some((one.step?, one.value))).collect();
+    for wanted in [(1, 1.0), (777, 90.0), (5_432, -90.0), (10_000, 4.0)] {
+        assert!(kept.contains(&wanted), "{wanted:?}: {kept:?}");
+    }
+    assert!(kept.windows(2).all(|pair| (1..256).contains(&(pair[1].0 - pair[0].0))), "{kept:?}");
+    all.report(Span::secs(3), "accuracy=0.5");
+    let expected = Report { after_ms: 3_000, step: Some(10_000), value: 0.5 };
+    let both = Samples::combined(vec![samples(), all]).expect("two parts");
+    assert_eq!(reports(&both.metrics["accuracy"]).collect::<Vec<_>>(), [expected]);
+}
+
+#[test]
+fn the_format_of_reports_is_kept() {
+    let text = r#"{"metrics":{"loss":{"points":[1.5],"last":1,"mean":1.5,"peak":2,
+        "reports":{"after_ms":[5,9],"steps":[null,7],"values":[2,1]}}}}"#;
+    let read = |text: &str| serde_json::from_str::<Samples>(text).expect("samples");
+    let last = reports(&read(text).metrics["loss"]).last();
+    assert_eq!(last, Some(Report { after_ms: 9, step: Some(7), value: 1.0 }));
+    assert!(read(text).is_sound() && !read(&text.replace("5,9", "5")).is_sound());
 }
 
 #[test]

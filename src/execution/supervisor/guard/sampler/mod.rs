@@ -88,7 +88,8 @@ struct Shared {
 impl Shared {
     fn publish(&self, is_last: bool) {
         let mut is_closed = lock(&self.is_closed);
-        let samples = lock(&self.recording).samples.clone();
+        let mut samples = lock(&self.recording).samples.clone();
+        samples::fit_to_line(&mut samples);
         // A failure loses nothing, because the next time sends everything again.
         match &self.line {
             _ if *is_closed || samples.is_empty() => {}
