@@ -80,6 +80,8 @@ fn resuming(a: &mut Asker, mesh: &Mesh) {
     for jobs in ["/v1/jobs", "/v1/local/jobs"] {
         a.post(mesh, &format!("{jobs}/{id}/live-files"), json!({"paths": ["out"]}));
     }
+    a.ask(mesh, "alpha", Method::PATCH, &format!("/v1/jobs/{id}"), json!({"priority": 40})).expect("changed");
+    a.post(mesh, &format!("/v1/local/notifications/{id}"), Value::Null);
     a.post(mesh, &format!("/v1/jobs/{id}/cancel"), Value::Null);
     a.get(mesh, &format!("/v1/jobs/{id}/wait"));
     let next = a.post(mesh, &format!("/v1/jobs/{id}/resume"), json!({"max_runtime": "1h"}));

@@ -23,6 +23,7 @@ mod disk;
 mod doctor_run;
 mod documented;
 mod dscp;
+mod edits;
 mod enter;
 mod faults;
 mod first_job;

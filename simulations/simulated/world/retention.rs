@@ -1,5 +1,7 @@
-//! Where records expire, users keep some jobs as they submit them, and delete others when they see them ended.
+//! Where records expire, users keep or edit some jobs as they submit them, and delete others when they see them ended.
 
+use starling_model::edit::Edit;
+use starling_model::extension::Amendment;
 use starling_model::feature::Feature;
 use starling_model::retention::Retention;
 use starling_protocol::data::DataEvent;
@@ -10,19 +12,22 @@ use super::scenario::Bug;
 
 impl World {
     pub(super) fn keep_or_delete(&mut self, n: usize, has_ended: bool) {
-        let wanted = match (n % 4, has_ended) {
-            (1, false) => Retention::Kept,
-            (1, true) if self.scenario.bug == Some(Bug::KeepExpires) => Retention::Expires,
-            (2, true) => Retention::Removed,
+        let amendment = match (n % 4, has_ended) {
+            (1, false) => Amendment::Retain(Retention::Kept),
+            (1, true) if self.scenario.bug == Some(Bug::KeepExpires) => Amendment::Retain(Retention::Expires),
+            (2, true) => Amendment::Retain(Retention::Removed),
+            (3, false) => Amendment::Edit(Edit { priority: Some(55), ..Edit::default() }),
             _ => return,
         };
-        if self.healed || !(0..self.machines.len()).all(|i| self.supports(i, Feature::Retention)) {
+        let feature = if n % 4 == 3 { Feature::Edits } else { Feature::Retention };
+        if self.healed || !(0..self.machines.len()).all(|i| self.supports(i, feature)) {
             return;
         }
         let birth = self.users.jobs[n].id.and_then(|job| Some(Box::new(self.newest(&job)?.birth.clone())));
         if let Some((birth, i)) = birth.zip(self.any_peer()) {
             let token = self.users.token();
-            self.input(i, Input::Data(DataEvent::Retain { token, birth, wanted }));
+            let amendment = Box::new(amendment);
+            self.input(i, Input::Data(DataEvent::Amend { token, birth, amendment }));
         }
     }
 

@@ -40,8 +40,8 @@ pub enum Purpose {
         /// When it was proposed.
         begun: WallTime,
     },
-    /// A user keeps or deletes a job.
-    Retain { token: u64, job: JobId },
+    /// The API amends a job.
+    Amend { token: u64, job: JobId, is_edit: bool },
     /// The coordinator places a job.
     Place(JobId),
     /// The coordinator checks whether this disk's copy of a record is current.
@@ -110,7 +110,7 @@ impl Requester for Purpose {
     fn role(&self) -> Role {
         match self {
             Self::Submit { .. } => Role::Submit,
-            Self::Client { .. } | Self::Retain { .. } => Role::Client,
+            Self::Client { .. } | Self::Amend { .. } => Role::Client,
             Self::Files(_) => Role::Files,
             Self::Upkeep(Upkeep::Move(_)) => Role::Move,
             Self::Renew(sent) | Self::LeaseReacquire(sent) => Role::Lease { first: sent.first },
@@ -142,7 +142,12 @@ impl Peer {
                 }
                 self.client_done(token, job, *request, begun, result);
             }
-            Purpose::Retain { token, job } => self.with(|_, cx| removal::on_result(cx, token, job, result)),
+            Purpose::Amend { token, job, is_edit } => {
+                if is_edit {
+                    self.tell_about_edit(&result);
+                }
+                self.with(|_, cx| removal::on_result(cx, token, job, result))
+            }
             Purpose::Place(job) => self.on_placed(job, result),
             Purpose::CheckCopy => self.with(|_, cx| on_copy_read(cx, result)),
             Purpose::Unsettled(job) => self.with(|_, cx| on_unsettled_read(cx, job, result)),

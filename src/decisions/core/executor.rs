@@ -167,6 +167,14 @@ impl Executor {
         if record.cancel.is_some() {
             return self.stop(cx, key, StopReason::Cancel);
         }
+        if let Some(attempt) =
+            self.attempts.get_mut(&key).filter(|a| a.row.spec.priority != record.spec.priority)
+        {
+            attempt.row.spec.priority = record.spec.priority;
+            self.sched.reprioritise(&key, record.spec.priority, record.spec.may_be_preempted());
+            self.save(cx, key);
+            self.queue_changed(cx, gates);
+        }
         let is_undisturbed =
             |attempt: &&mut Attempt| matches!(attempt.phase, Phase::Starting | Phase::Running);
         if record.halted()

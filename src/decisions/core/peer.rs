@@ -172,9 +172,10 @@ impl Peer {
             Input::Data(DataEvent::Prefetched { ticket, part }) => {
                 self.with_executor(|exec, cx, gates| exec.on_prefetched(cx, gates, ticket, *part))
             }
-            Input::Data(DataEvent::Retain { token, birth, wanted }) => {
-                self.with(|_, cx| removal::begin(cx, token, &birth, wanted))
+            Input::Data(DataEvent::Amend { token, birth, amendment }) => {
+                self.with(|_, cx| removal::begin(cx, token, &birth, *amendment))
             }
+            Input::Data(DataEvent::Unnotified { token }) => self.list_unnotified(token),
             Input::Data(DataEvent::FolderSizes(sizes)) => self.on_folder_sizes(&sizes),
             Input::Data(DataEvent::NodeDisks(disks)) => self.on_node_disks(disks),
             Input::Data(DataEvent::Racks(racks)) => {

@@ -62,6 +62,11 @@ impl JobRecord {
         Some(limit - self.part::<Continuation>().spent.unwrap_or(Span::ZERO).min(limit))
     }
 
+    /// Whether the job's time limit was raised while this attempt ran.
+    fn has_more_time_than(&self, attempt: &AttemptSummary) -> bool {
+        self.part::<crate::edit::Edits>().outlived == Some(attempt.epoch)
+    }
+
     /// The checkpoint that the placed attempt starts from or, if there is none, the next one.
     pub fn checkpoint_to_restore(&self) -> Option<(CheckpointId, &StoredTree)> {
         let is_earlier = |id: &CheckpointId| self.placement.is_none() || id.epoch < self.epoch;
@@ -133,7 +138,9 @@ impl JobRecord {
         };
         let mut state: Continuation = self.part();
         let waits = match attempt.outcome {
-            Some(Outcome::TimedOut) => self.spec.options().continue_at_limit,
+            Some(Outcome::TimedOut) => {
+                self.spec.options().continue_at_limit || self.has_more_time_than(attempt)
+            }
             Some(Outcome::Stopped(ref why)) => StopCause::of(why) == StopCause::SiteLimit,
             _ if self.is_falling_back(&state) => failed_early(attempt),
             _ => self.fallback(attempt, &state).is_some(),
@@ -160,7 +167,12 @@ impl JobRecord {
         let attempt = self.attempts.last().filter(|a| a.epoch == epoch && !self.state.is_final()).cloned();
         if let Some(attempt @ AttemptSummary { outcome: Some(outcome), cluster, .. }) = &attempt {
             let (progress, at) = (self.made_progress(epoch), attempt.ended_at.unwrap_or(WallTime(0)));
-            if let Outcome::Stopped(limit) = outcome {
+            let cut_short = match outcome {
+                Outcome::Stopped(limit) => Some(limit.as_str()),
+                Outcome::TimedOut if self.has_more_time_than(attempt) => Some("earlier time limit"),
+                _ => None,
+            };
+            if let Some(limit) = cut_short {
                 let spent = state.spent.unwrap_or(Span::ZERO) + run_time(attempt).unwrap_or(Span::ZERO);
                 let total = self.spec.max_runtime.filter(|_| !self.spec.options().continue_at_limit);
                 state.spent = total.map(|_| spent);

@@ -263,3 +263,24 @@ fn a_script_that_forbids_a_requeue_runs_once() {
         assert_eq!(states, [wanted, JobState::Pending], "{option} {keys}");
     }
 }
+
+#[test]
+fn edits_and_sent_messages_are_stored_in_these_forms() {
+    use crate::edit::{Edit, unedited};
+    use crate::notification::due;
+
+    let first = submit(1, spec("max_runtime: 1m, notify: [end, fail]"));
+    assert_eq!(first.spec.env["STARLING_OPTIONS"], r#"{"notify":"end"}"#);
+    let edit = Edit { priority: Some(7), max_runtime: Some(Span::secs(90)), held_by: Some("ada".into()) };
+    let held = first.amend(&Amendment::Edit(edit.clone())).unwrap();
+    let stored = serde_json::json!({ "submitted": [50, 60_000_000], "time_limits": 1, "outlived": null });
+    assert_eq!((&held.ext["edits"], unedited(&held)), (&stored, JobSpec::clone(&first.spec)));
+    assert_eq!(due(&held), None, "its user wanted the hold");
+
+    let stuck = JobRecord { held: Some("8 clusters in a row were lost".into()), ..first.clone() };
+    assert_eq!(due(&stuck).as_deref(), Some("held-0"));
+    let ended = attempt(&first, CRASH, &[]).amend(&Amendment::Notified("ended".into())).unwrap();
+    assert_eq!((&ended.ext["notified"], due(&ended)), (&"ended".into(), None));
+    assert!(ended.amend(&Amendment::Notified("held-0".into())).is_err());
+    assert!(ended.amend(&Amendment::Edit(edit)).is_err());
+}

@@ -10,6 +10,7 @@ use starling_base::{Epoch, JobId, Span, WallTime};
 
 use crate::array::ArrayChange;
 use crate::files::{AssessedSnapshot, OutputsChange, Salvage, SmallLogs};
+use crate::notification::{self, Notified};
 use crate::record::{Change, Refused};
 use crate::retention::Retention;
 use crate::{AttemptSummary, JobRecord};
@@ -37,6 +38,12 @@ pub enum Amendment {
     Survivor(Box<AttemptSummary>),
     /// A user keeps the job, lets it expire again, or deletes it.
     Retain(Retention),
+    /// A user changes the job's settings.
+    #[doc(hidden)]
+    Edit(crate::edit::Edit),
+    /// This [occasion](crate::notification::due) for a message to the submitter has been dealt with.
+    #[doc(hidden)]
+    Notified(String),
     /// This new job continues the ended one.
     ResumedAs(JobId),
     /// A running attempt gets a longer grace period.
@@ -124,6 +131,12 @@ impl JobRecord {
             Amendment::Salvage(salvage) => next.salvage(salvage)?,
             Amendment::Survivor(attempt) => next.take_survivor(attempt)?,
             Amendment::Retain(wanted) => next.retain_as(*wanted)?,
+            Amendment::Edit(edit) => crate::edit::apply(&mut next, edit)?,
+            Amendment::Notified(occasion) => {
+                // A late note of a hold must not make the end due again.
+                notification::due(self).filter(|due| due == occasion).ok_or(Refused::Stale(self.epoch))?;
+                next.set_part(&Notified(occasion.clone()));
+            }
             Amendment::ResumedAs(job) => next.note_resumed_as(*job),
             Amendment::ExtendGrace { epoch, grace } => next.extend_grace(*epoch, *grace)?,
             Amendment::NotePause(epoch, term) => next.note_pause(*epoch, *term)?,
@@ -153,6 +166,8 @@ impl JobRecord {
             Amendment::Salvage(salvage) => salvage.trees(self).is_empty(),
             Amendment::Survivor(attempt) => !self.takes_survivor(attempt.epoch),
             Amendment::Retain(wanted) => self.retention() == *wanted,
+            Amendment::Edit(edit) => edit.is_in(self),
+            Amendment::Notified(occasion) => self.part::<Notified>().0 == *occasion,
             Amendment::ResumedAs(job) => self.resumed_as() == Some(*job),
             Amendment::ExtendGrace { epoch, grace } => {
                 self.epoch == *epoch && crate::grace::extension(&self.spec) >= Some(*grace)

@@ -127,6 +127,8 @@ features! {
     Racks = "racks", None;
     /// Chooses the one cluster that may start machines for a job, and keeps jobs from clusters to which they must opt in.
     OnDemand = "on-demand", None;
+    /// Follows `starling job set`.
+    Edits = "edits", None;
 }
 
 impl Feature {

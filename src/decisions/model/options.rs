@@ -75,6 +75,9 @@ pub struct JobOptions {
     /// Each block of this many consecutive ranks must be in one rack.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block: Option<u32>,
+    /// When the submitter is told what became of the job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub notify: Option<crate::notification::Notify>,
 }
 
 impl JobOptions {
@@ -104,6 +107,8 @@ impl JobOptions {
             leader_group,
             within_rack,
             block,
+            // Any of the record's holders can have the message sent.
+            notify: _,
         } = self;
         let needs = [
             (Feature::JobOptions, true),

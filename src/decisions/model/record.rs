@@ -573,19 +573,19 @@ pub(super) fn home_set(homes: &[Home]) -> Option<BoundedVec<Home, 5>> {
     BoundedVec::try_from(homes.to_vec()).ok().filter(|set: &BoundedVec<Home, 5>| distinct && !set.is_empty())
 }
 
-/// Why a job waits that was submitted with `hold`.
-const HELD_AS_ASKED: &str = "its submitter asked for that";
+/// How the reason for a hold ends if a user wanted it. Records store it, so it must not change.
+pub(crate) const ASKED_FOR_THAT: &str = "asked for that";
 
 impl JobRecord {
     /// A new record: pending, never placed.
     pub fn new(birth: Birth, spec: JobSpec, trace: TraceId, at: WallTime) -> Self {
         let reason = match spec.after.len() {
             _ if spec.reserve.is_some() => "asks the clusters for it".into(),
-            _ if spec.hold => format!("held: {HELD_AS_ASKED}"),
+            _ if spec.hold => format!("held: its submitter {ASKED_FOR_THAT}"),
             0 => "waits for a cluster".into(),
             n => format!("waits for {n} jobs to end"),
         };
-        let held = spec.hold.then(|| HELD_AS_ASKED.to_owned());
+        let held = spec.hold.then(|| format!("its submitter {ASKED_FOR_THAT}"));
         Self {
             birth,
             version: 1,

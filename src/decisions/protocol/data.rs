@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName, TreeId};
 use starling_model::JobSpec;
+use starling_model::extension::Amendment;
 use starling_model::files::disk_share::DiskUse;
 use starling_model::files::{
     Assessment, AttemptOutputs, CheckpointId, Role, S3Address, SmallLogs, Snapshot, Tree, UnsavedOutputs,
 };
 use starling_model::flow::Flow;
 use starling_model::record::Birth;
-use starling_model::retention::Retention;
 
 use crate::api::AttemptKey;
 
@@ -215,14 +215,19 @@ pub enum DataEvent {
         /// What the holders said.
         why: String,
     },
-    /// A user keeps or deletes a job. It is answered like `Input::Client`, with the job's record.
-    Retain {
+    /// Asks for the jobs on this disk whose submitters are owed a message. It is answered like `Input::Client`.
+    Unnotified {
+        /// Names the request.
+        token: u64,
+    },
+    /// The API changes a job's record. It is answered like `Input::Client`, with that record.
+    Amend {
         /// Names the request.
         token: u64,
         /// The job.
         birth: Box<Birth>,
-        /// What is to become of it.
-        wanted: Retention,
+        /// The change.
+        amendment: Box<Amendment>,
     },
     /// An export has ended.
     Exported {

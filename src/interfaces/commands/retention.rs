@@ -1,9 +1,10 @@
-//! `starling job rm` and `starling job keep`.
+//! `starling job rm`, `starling job keep` and `starling job set`.
 
 use axum::http::Method;
 use serde_json::{Value, json};
+use starling_base::Span;
 use starling_client::client::{ClientFailure, escape};
-use starling_client::documents::{JobDetails, JobRemoval};
+use starling_client::documents::{EditRequest, EditedJob, JobDetails, JobRemoval};
 use starling_os::say;
 
 use super::args::JobVerb;
@@ -12,7 +13,7 @@ use super::{Asking, CommandResult, Failure, Reply, error_text, exit, names};
 
 /// Applies the verb to each job, and carries on after one that is unknown or refused.
 pub async fn perform(asking: &Asking, verb: JobVerb) -> CommandResult {
-    let (JobVerb::Rm { ids } | JobVerb::Keep { ids, .. }) = &verb;
+    let (JobVerb::Rm { ids } | JobVerb::Keep { ids, .. } | JobVerb::Set { ids, .. }) = &verb;
     let (mut jobs, mut text, mut code) = (Vec::new(), String::new(), exit::OK);
     for given in ids {
         match one(asking, &verb, given).await.map_err(Failure::from) {
@@ -34,11 +35,19 @@ pub async fn perform(asking: &Asking, verb: JobVerb) -> CommandResult {
 
 async fn one(asking: &Asking, verb: &JobVerb, given: &str) -> Result<(Value, String), ClientFailure> {
     let word = match verb {
+        JobVerb::Set { .. } => "Change",
         JobVerb::Rm { .. } => "Delete",
         JobVerb::Keep { undo: false, .. } => "Keep",
         JobVerb::Keep { undo: true, .. } => "Stop keeping",
     };
     let path = format!("/v1/jobs/{}", escape(&names::to_change(asking, given, word).await?));
+    if let JobVerb::Set { priority, max_runtime, hold, .. } = verb {
+        let mut request = EditRequest::default();
+        request.priority =
+            priority.as_ref().map(|text| text.parse::<i64>().map_or_else(|_| json!(text), Value::from));
+        (request.max_runtime, request.hold) = (max_runtime.clone(), *hold);
+        return set(asking, &path, &request).await;
+    }
     let JobVerb::Keep { undo, .. } = verb else { return remove(asking, &path).await };
     let method = if *undo { Method::DELETE } else { Method::PUT };
     let job: JobDetails = asking.client.send(method, &format!("{path}/keep"), None).await?;
@@ -50,6 +59,22 @@ async fn one(asking: &Asking, verb: &JobVerb, given: &str) -> Result<(Value, Str
         (_, None) => format!("job {id} is no longer kept\n"),
     };
     Ok((json!(job), line))
+}
+
+async fn set(asking: &Asking, path: &str, request: &EditRequest) -> Result<(Value, String), ClientFailure> {
+    let body = ("application/json", json!(request).to_string().into_bytes());
+    let job: EditedJob = asking.client.send(Method::PATCH, path, Some(body)).await?;
+    job.warnings.iter().for_each(|warning| say!("warning: {warning}"));
+    let id = job.id.short();
+    let limit = job
+        .max_runtime_ms
+        .map_or("no time limit".into(), |ms| format!("a time limit of {}", Span::millis(ms)));
+    let held = if job.held {
+        format!("it is held until you run `starling job release {id}`\n")
+    } else {
+        String::new()
+    };
+    Ok((json!(job), format!("job {id} has priority {} and {limit}\n{held}", job.priority)))
 }
 
 async fn remove(asking: &Asking, path: &str) -> Result<(Value, String), ClientFailure> {

@@ -34,6 +34,7 @@ pub fn document(args: &RunArgs, flags: &RunFlags) -> Value {
     put(&mut job, "on_time_limit", flags.on_time_limit.clone().map(Value::from));
     put(&mut job, "stop_when_idle", flags.stop_when_idle.clone().map(Value::from));
     put(&mut job, "stall_timeout", flags.stall_timeout.clone().map(Value::from));
+    put(&mut job, "notify", flags.notify.clone().map(Value::from));
     put(&mut job, "ends_with", flags.ends_with.map(Value::from));
     put(&mut job, "after", list(&flags.after));
     put(&mut job, "setup", flags.setup.clone().map(Value::from));

@@ -348,8 +348,22 @@ pub trait PeerHandle: Send + Sync + 'static {
         None
     }
     /// Keeps a job, lets it expire again, or deletes it. The answer has its record.
-    async fn retain(&self, _job: Birth, _wanted: Retention) -> Result<ClientResponse, CallError> {
-        Err(CallError::Invalid("this peer cannot keep or delete jobs".into()))
+    async fn retain(&self, job: Birth, wanted: Retention) -> Result<ClientResponse, CallError> {
+        self.amend(job, starling_model::extension::Amendment::Retain(wanted)).await
+    }
+    /// Changes a job's record. The answer has that record.
+    #[doc(hidden)]
+    async fn amend(
+        &self,
+        _job: Birth,
+        _amendment: starling_model::extension::Amendment,
+    ) -> Result<ClientResponse, CallError> {
+        Err(CallError::Invalid("this peer cannot keep, change or delete jobs".into()))
+    }
+    /// Lists some of the jobs on its disk whose submitters are owed a message.
+    #[doc(hidden)]
+    async fn unnotified(&self) -> Result<ClientResponse, CallError> {
+        Ok(ClientResponse::Jobs(Vec::new()))
     }
     /// Settings in effect.
     fn settings(&self) -> PeerSettings {

@@ -12,12 +12,12 @@ use starling_controllers::decisions::DecisionFile;
 use starling_event_loop::CoreHandle;
 use starling_ingress::{Ingress, Route};
 use starling_model::alert::{Alert, AlertsReport};
+use starling_model::extension::Amendment;
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
 use starling_model::node_health::{MachineRequest, NodeChange, NodeRefusal, NodeReport};
 use starling_model::record::Birth;
 use starling_model::report::View;
-use starling_model::retention::Retention;
 use starling_model::samples::{SampledAttempt, Samples};
 use starling_model::spec_input::SpecDefaults;
 use starling_os::task::{self, SpawnBoxed};
@@ -247,9 +247,13 @@ impl PeerHandle for DaemonHandle {
         Some(self.parts.retain)
     }
 
-    async fn retain(&self, job: Birth, wanted: Retention) -> Result<ClientResponse, CallError> {
-        let birth = Box::new(job);
-        self.parts.core.call_with(|token| Input::Data(DataEvent::Retain { token, birth, wanted })).await
+    async fn amend(&self, job: Birth, amendment: Amendment) -> Result<ClientResponse, CallError> {
+        let (birth, amendment) = (Box::new(job), Box::new(amendment));
+        self.parts.core.call_with(|token| Input::Data(DataEvent::Amend { token, birth, amendment })).await
+    }
+
+    async fn unnotified(&self) -> Result<ClientResponse, CallError> {
+        self.parts.core.call_with(|token| Input::Data(DataEvent::Unnotified { token })).await
     }
 
     async fn proxy(&self, peer: &PeerName, request: ProxyRequest) -> Result<ProxyResponse, CallError> {

@@ -23,6 +23,8 @@ pub(super) struct Seeing {
     pub alerts: AlertsConfig,
     pub state: PathBuf,
     pub tracker: TaskTracker,
+    /// The name of the notifier that takes messages about jobs in place of incidents.
+    pub job_notifier: Option<String>,
     /// Ends the tasks; cancelled while there are none.
     stop: CancellationToken,
 }
@@ -38,7 +40,7 @@ impl Seeing {
         stop.cancel();
         let watched = Watched::default();
         watched.desk.keep_in(&state);
-        Self { node, log, watched, alerts, state, tracker, stop }
+        Self { node, log, watched, alerts, state, tracker, job_notifier: None, stop }
     }
 
     /// Begins all of it, until `peer` is cancelled or `end` is called.
@@ -65,7 +67,13 @@ impl Seeing {
             "measurements",
             measure::watch(node.clone(), watched.measures.clone(), stop.clone()),
         ));
-        let setup = Setup { rules: self.alerts.clone(), folder: Some(self.state.clone()) };
+        let mut rules = self.alerts.clone();
+        let position = rules.notifiers.iter().position(|n| Some(&n.name) == self.job_notifier.as_ref());
+        let for_jobs = position.map(|position| rules.notifiers.remove(position));
+        let telling = incidents::submitters::run(node.clone(), watched.clone(), for_jobs);
+        self.tracker
+            .spawn_boxed(essential("messages about jobs", stop.clone().run_until_cancelled_owned(telling)));
+        let setup = Setup { rules, folder: Some(self.state.clone()) };
         self.tracker.spawn_boxed(essential(
             "incidents",
             incidents::watch(node.clone(), watched.clone(), setup, stop.clone()),

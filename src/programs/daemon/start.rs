@@ -419,6 +419,7 @@ impl Startup<'_> {
         alerts.contact_age = alerts.contact_age.max(settings.renew_every.scale(2, 1));
         let people = (alerts, settings.state.clone());
         let mut seeing = Seeing::new(node.clone(), history.events.clone(), people, tracker.clone());
+        seeing.job_notifier = settings.extra().jobs.notifier;
         self.spawn("history", history.start(node, capacity, backend.clone(), cancel.clone())?);
         if !settings.unwatched {
             seeing.begin(cancel);

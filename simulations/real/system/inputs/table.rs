@@ -57,7 +57,8 @@ const OTHER_ROUTES: &str = "
     /v1/uploads/{tree}/{action} /v1/images/prefetch /v1/local/images/prefetch /v1/local/prefetch /v1/reservations
     /v1/datasets/{name}/check /v1/datasets/{name}/versions /v1/datasets/{name}/prefetch /v1/datasets/{name}/pin
     /v1/datasets/{name}/unpin /v1/datasets/{name}/trees/{tree}/{action} /v1/services/{name}/keys
-    /v1/whoami/renew /v1/sso/start /v1/sso/token /v1/sso/names
+    /v1/whoami/renew /v1/sso/start /v1/sso/token /v1/sso/names /v1/local/notifications/{id}
+    PATCH /v1/jobs/{id}
     PUT /v1/jobs/{id}/keep /v1/secrets/{name} /v1/apply-locks/{id}
     DELETE /v1/jobs/{id} /v1/jobs/{id}/keep /v1/datasets/{name} /v1/secrets/{name} /v1/services/{name}
     /v1/services/{name}/keys/{key} /v1/reservations/{id} /v1/apply-locks/{id} /v1/users/{name}/tokens
@@ -101,7 +102,7 @@ const KEYS_OF_CLUSTERS: &str =
 const OTHER_KEYS: &str = "
     kind name tenant priority resources nodes run env setup outputs communication max_runtime on_time_limit stall_timeout
     stop_when_idle retries on_lost_contact placement preemptible warn hold start_by shm_size min_driver min_cuda
-    entry_point job_id task_type communication_mode gpu max_runtime_seconds traffic after connect slurm ends_with
+    entry_point job_id task_type communication_mode gpu max_runtime_seconds traffic after connect slurm ends_with notify
     data.uri data.size data.stage dataset.uri dataset.size dataset.stage code.tree code.files code.bytes
     mounts.at mounts.upload mounts.data mounts.file mounts.folder mounts.copy
     groups.name groups.nodes groups.resources groups.run groups.env

@@ -60,6 +60,9 @@ pub(super) struct AllocationRow {
     pub epoch: Epoch,
     /// The checkpoint that was staged for it. Only older releases read this.
     pub checkpoint: Option<CheckpointId>,
+    /// How often the job's time limit had been edited when it was submitted.
+    #[serde(default)]
+    pub time_limits: u32,
 }
 
 pub(super) fn row_key(key: AttemptKey) -> Vec<u8> {

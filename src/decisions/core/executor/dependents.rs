@@ -142,7 +142,12 @@ impl Executor {
             && self.has_slot_for(&follower, now)
             && !self.would_overtake(&follower.request, self.first_in_line(now), now)
         {
-            let row = AllocationRow { birth: record.birth.clone(), epoch: key.epoch, checkpoint: None };
+            let row = AllocationRow {
+                birth: record.birth.clone(),
+                epoch: key.epoch,
+                checkpoint: None,
+                time_limits: 0,
+            };
             self.allocations.all.insert(key, Allocation::new(row, Stage::Permitted, now));
         }
         // This also finds the parents of an allocation again after a restart.

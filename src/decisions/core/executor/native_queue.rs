@@ -4,6 +4,7 @@
 //! does not cost the job its place. The job's record says when it is no longer needed.
 
 use starling_base::PeerName;
+use starling_model::edit::Edits;
 use starling_model::feature::Feature;
 use starling_model::reserved;
 use starling_model::staging::{Part, PartKind};
@@ -67,7 +68,12 @@ impl Executor {
                 && record.placement.is_none()
                 && !record.state.is_final()
                 && record.held.is_none();
-            if !(has_won || may_win) {
+            // The cluster's scheduler would enforce the limit with which it was queued.
+            let is_outdated = self.allocations.all.get(&key).is_some_and(|allocation| {
+                allocation.stage.is_submitted()
+                    && allocation.row.time_limits != record.part::<Edits>().time_limits
+            });
+            if !(has_won || may_win) || is_outdated {
                 self.withdraw_allocation(cx, key);
             } else if may_win && self.allocations.is_enabled() {
                 self.submit_allocation(cx, leases, key, record);
@@ -112,6 +118,7 @@ impl Executor {
                 .chain(record.checkpoint_to_restore().map(|(_, stored)| &stored.tree));
             allocation.staged_bytes = trees.fold(0, |sum, tree| tree.bytes.0.saturating_add(sum));
             allocation.row.checkpoint = record.checkpoint_to_restore().map(|(id, _)| id);
+            allocation.row.time_limits = record.part::<Edits>().time_limits;
             let row = serde_json::to_vec(&allocation.row).expect("a row has only plain fields");
             cx.write_meta(allocation::row_key(key), Some(row));
             cx.count("allocations_queued");

@@ -113,6 +113,10 @@ impl Executor {
         let changed = self.requests.get(&job).is_none_or(differs);
         let old = self.take_request(&job);
         if let Some(old) = &old {
+            if old.claim.max_runtime != claim.max_runtime {
+                // An allocation that was queued with the old limit must be replaced.
+                self.look_again(cx, job);
+            }
             if old.claim.epoch != claim.epoch {
                 self.sched.leave(&old.key(job));
             }

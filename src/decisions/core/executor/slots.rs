@@ -109,7 +109,8 @@ impl Executor {
             && cx.members().has(&waiting.coordinator, Feature::NativeQueues)
             && self.sched.may_delegate(&key, now)
         {
-            let row = AllocationRow { birth: birth.clone(), epoch: key.epoch, checkpoint: None };
+            let row =
+                AllocationRow { birth: birth.clone(), epoch: key.epoch, checkpoint: None, time_limits: 0 };
             let line = waiting.terms.line.map(|line| line.id);
             self.allocations.all.insert(key, Allocation { line, ..Allocation::new(row, Stage::Asking, now) });
         }

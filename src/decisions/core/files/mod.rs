@@ -259,7 +259,8 @@ impl Files {
             DataEvent::Fetched { tree, problem } => self.pins.fetched(cx, tree, problem),
             // Other subsystems take these.
             DataEvent::Prefetched { .. }
-            | DataEvent::Retain { .. }
+            | DataEvent::Amend { .. }
+            | DataEvent::Unnotified { .. }
             | DataEvent::FolderSizes(_)
             | DataEvent::NodeDisks(_)
             | DataEvent::Racks(_)

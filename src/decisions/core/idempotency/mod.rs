@@ -123,7 +123,7 @@ fn same_asked(known: &JobRecord, spec: &JobSpec, now: WallTime) -> bool {
         asked.on_lost_contact.grace.take_if(|_| is_default);
         asked
     };
-    if *known.spec == *spec || asked(&known.spec) == asked(spec) {
+    if *known.spec == *spec || asked(&starling_model::edit::unedited(known)) == asked(spec) {
         return true;
     }
     let (Some(old), Some(new)) = (&known.spec.reserve, &spec.reserve) else { return false };

@@ -1,4 +1,4 @@
-//! Keeps or deletes a job for a user, and tells the clusters that have files of a deleted one.
+//! Amends a job for a user, who may keep, change or delete it, and tells the clusters that have files of a deleted one.
 //!
 //! A deleted job counts as forgotten from the moment that a majority has accepted that. Its files therefore go even while
 //! a replica is away, although its tombstones need all of them.
@@ -10,7 +10,6 @@ use starling_model::JobRecord;
 use starling_model::extension::Amendment;
 use starling_model::feature::Feature;
 use starling_model::record::Birth;
-use starling_model::retention::Retention;
 use starling_protocol::api::{AttemptKey, ClientError, ClientResponse};
 use starling_protocol::objects::ObjectMessage;
 use starling_protocol::value::Value;
@@ -23,8 +22,9 @@ use crate::{files, objects};
 /// The name of the message that lists a deleted job's attempts at the receiver.
 pub(crate) const ERASE: &str = "erase";
 
-pub(crate) fn begin(cx: &mut Context, token: u64, birth: &Birth, wanted: Retention) {
-    cx.propose(birth, Task::Amend(Amendment::Retain(wanted)), Purpose::Retain { token, job: birth.id() });
+pub(crate) fn begin(cx: &mut Context, token: u64, birth: &Birth, amendment: Amendment) {
+    let purpose = Purpose::Amend { token, job: birth.id(), is_edit: matches!(amendment, Amendment::Edit(_)) };
+    cx.propose(birth, Task::Amend(amendment), purpose);
 }
 
 pub(crate) fn on_result(cx: &mut Context, token: u64, job: JobId, result: OpResult) {

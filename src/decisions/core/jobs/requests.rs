@@ -37,6 +37,8 @@ const LOCATE_FIRST: usize = 5;
 const UNTOLD_MAX: usize = 4_096;
 /// The token of the peer's own reads of parents. Those of users count up from 1.
 const PARENT_TOKEN: u64 = u64::MAX;
+/// The most jobs in one answer whose submitters are owed a message.
+const UNNOTIFIED_MAX: usize = 64;
 /// Bytes of a key.
 pub const KEY_BYTES_MAX: usize = 256;
 
@@ -586,9 +588,32 @@ impl Peer {
 
     /// The record says it; the executor and the owner are told, so that they need not find out.
     fn tell_about(&mut self, kind: &str, record: &JobRecord) {
+        self.tell_in_words(kind, record.reason.clone(), record);
+    }
+
+    pub(crate) fn tell_about_edit(&mut self, result: &OpResult) {
+        let OpResult::Value { value: Value::Job(record), refused: None } = result else { return };
+        let limit = record
+            .spec
+            .max_runtime
+            .map_or("no time limit".into(), |limit| format!("a time limit of {limit}"));
+        let text = format!("has priority {} and {limit}; {}", record.spec.priority, record.reason);
+        self.tell_in_words("job.changed", text, record);
+    }
+
+    /// Answers with a random sample, so that messages which keep failing cannot hold up the others.
+    pub(crate) fn list_unnotified(&mut self, token: u64) {
+        let due = &self.acceptor.index().unnotified;
+        let skipped = if due.len() > UNNOTIFIED_MAX { self.rng.below(due.len() as u64) as usize } else { 0 };
+        let sample = due.iter().cycle().skip(skipped).take(due.len().min(UNNOTIFIED_MAX));
+        let records = sample.filter_map(|job| self.acceptor.job(job)).cloned();
+        self.reply(token, ClientResponse::Jobs(records.collect()));
+    }
+
+    fn tell_in_words(&mut self, kind: &str, text: String, record: &JobRecord) {
         let job = record.id();
         // A cancel may be its end.
-        self.event(kind, job, record.reason.clone(), trace::whole(record).into_iter().collect());
+        self.event(kind, job, text, trace::whole(record).into_iter().collect());
         self.with(|_, cx| reservations::tell_parts(cx, record));
         if let Some(placement) = &record.placement {
             self.send(placement.cluster.clone(), Message::Look { birth: record.birth.clone() }, false);

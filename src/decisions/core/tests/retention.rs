@@ -69,7 +69,8 @@ impl Mesh {
 
     fn retain(&mut self, job: JobId, wanted: Retention) -> Result<Retention, ClientError> {
         let birth = Box::new(self.get("a", job)?.birth);
-        match self.ask_with("a", |token| Input::Data(DataEvent::Retain { token, birth, wanted })) {
+        let amendment = Box::new(starling_model::extension::Amendment::Retain(wanted));
+        match self.ask_with("a", |token| Input::Data(DataEvent::Amend { token, birth, amendment })) {
             ClientResponse::Job(record) => Ok(record.retention()),
             ClientResponse::Error(error) => Err(error),
             other => panic!("{other:?}"),

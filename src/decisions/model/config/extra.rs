@@ -57,6 +57,8 @@ pub struct JobsConfig {
     pub interactive: bool,
     /// Variables for every job that does not set them itself.
     pub env: BTreeMap<String, String>,
+    /// The name of the notifier that takes the messages about jobs, in place of incidents.
+    pub notifier: Option<String>,
 }
 
 impl Default for JobsConfig {
@@ -71,6 +73,7 @@ impl Default for JobsConfig {
             container_options: Vec::new(),
             interactive: true,
             env: BTreeMap::new(),
+            notifier: None,
         }
     }
 }
@@ -118,8 +121,27 @@ impl ExtraConfig {
             self.jobs.container_options =
                 options.into_iter().filter_map(|f| container_option(f, m)).collect();
             set(&mut self.jobs.env, t.take("env", m).map(|f| variables(f, m)));
+            self.jobs.notifier =
+                t.take("notifier", m).and_then(|f| f.read(m, NOTIFIER, |name| Some(name.to_owned())));
             t.finish(m, JOBS, &[]);
         }
+    }
+}
+
+const NOTIFIER: &str =
+    "must be the name of one of `[[alerts.commands]]` or `[[alerts.webhooks]]` that is not for Alertmanager";
+
+/// Checks that `jobs.notifier` names a notifier that can carry a message about a job.
+pub(super) fn check_notifier(jobs: &JobsConfig, config: &super::Config, m: &mut Mistakes) {
+    let Some(name) = &jobs.notifier else { return };
+    let suits = |n: &super::NotifierConfig| n.name == *name && n.format != super::NoticeFormat::Alertmanager;
+    if !config.alerts.notifiers.iter().any(suits) {
+        m.add(ConfigMistake {
+            key: "jobs.notifier".into(),
+            line: None,
+            value: Some(crate::input::show(name)),
+            want: NOTIFIER.into(),
+        });
     }
 }
 

@@ -177,6 +177,7 @@ settings! {
         cache_bytes: "size | up to 1 PiB | a tenth of that disk, at most 200 GiB | the limit on each tenant's cache, which running jobs can exceed; 0 turns the cache off",
         extend_grace: "boolean | | true, unless `timing.grace` is set | whether jobs that are submitted here without a grace period get a [longer one](../explanation/guarantees.md#when-a-peer-is-absent) while they run",
         pause_limit: "duration | up to 30 days | 2 h | how long an attempt at this cluster may stay [paused](../explanation/guarantees.md#when-a-peer-is-absent), holding its GPUs; with `0s`, jobs that run or are submitted here are stopped instead",
+        notifier: "text | the name of one of the [notifiers](#alerts) | none | sends the [messages that jobs ask for](incidents.md#messages-about-jobs) through that notifier, which then gets no incidents",
         enforce_requests: "true or false | | `false` | on the local backend, holds jobs to the [CPUs and memory](machines.md#cpu-and-memory-limits) that they ask for",
         container_options: "text or list | at most 64 | none | on the local backend, [further options](containers.md#add-options) for `podman run` or `docker run`, such as `--ipc=host`",
         interactive: "true or false | | `true` | whether users may [enter the jobs](../how-to/enter-a-job.md) that run at this cluster, with `exec`, `ssh`, `port-forward`, `shell` and `get`, and whether `connect` works from and to them",

@@ -34,6 +34,7 @@ pub(super) fn read(text: &str) -> Result<Config, Vec<ConfigMistake>> {
         let mut extra = super::ExtraConfig::default();
         extra.read(&mut fields, m);
         super::volumes::check_names(&extra.volumes, config, &fields, m);
+        super::extra::check_notifier(&extra.jobs, config, m);
         fields.finish(m, TOP, FAMILIAR);
     })
 }

@@ -6,6 +6,7 @@
 //! the invariants that every chain of changes keeps.
 
 use crate::array::{ArrayChange, End};
+use crate::edit::Edit;
 use crate::extension::Amendment;
 use crate::files::holders::Plan;
 use crate::files::{CheckpointChange, CheckpointId, DropCause, FilesChange, Role, SmallLogs, Snapshot};
@@ -341,6 +342,11 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
         || resumed
         || (old.retention() != new.retention()
             && old.amend(&Amendment::Retain(new.retention())).as_ref() == Ok(new))
+        || (old.spec != new.spec && {
+            let edit =
+                Edit { priority: Some(new.spec.priority), max_runtime: new.spec.max_runtime, held_by: None };
+            old.amend(&Amendment::Edit(edit)).as_ref() == Ok(new)
+        })
         || has_inherited(old, new)
         || (old.moving != new.moving
             && old

@@ -52,6 +52,7 @@ job_keys! {
         on_time_limit(words(&["fail", "continue"])): "word | `fail`, `continue` | `fail` | with `continue`, an attempt that reaches `max_runtime` is followed by another, if it stored a new checkpoint; not with `groups`",
         stall_timeout(text()): "duration | 1 s to 10 years | none | restarts an attempt that has written no log line or checkpoint for this long, without using up a retry",
         stop_when_idle(text()): "duration | 1 s to 10 years | none | cancels the job once all of its GPUs have been idle for this long; it has no effect on a job with groups",
+        notify(list(2)): "word or list | `end`, `fail` | none | has you [told](incidents.md#messages-about-jobs) when the job ends, or only when it fails; both include a hold by Starling",
         ends_with(of(&["integer", "string"])): "number or name | a rank below `nodes`, or one of the `groups` | none; all must exit with 0 | the job's [leader](scheduling.md#end-a-job-with-its-leader): when it exits with 0, the others are stopped and the job succeeds",
         retries(count(0, RETRIES_MAX)): "number | 0 to 1000 | 0 | how many times a failed attempt is retried; losing a cluster does not use up a retry (see [limits on restarts](scheduling.md#limits-on-restarts))",
         on_lost_contact(mapping("on_lost_contact")): "mapping | | 2 min, restart | failover: what happens when the job's cluster becomes unreachable",

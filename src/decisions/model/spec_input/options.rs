@@ -6,6 +6,7 @@ use starling_base::Span;
 use super::job::SPAN_MAX;
 use crate::input::fill::span;
 use crate::input::{Field, Fields, Mistakes, words};
+use crate::notification::Notify;
 use crate::options::JobOptions;
 use crate::spec::{Groups, Run};
 
@@ -14,6 +15,12 @@ pub(super) fn read(fields: &mut Fields, can_continue: bool, options: &mut JobOpt
     options.stall_timeout = fields.take("stall_timeout", m).and_then(|f| span(f, m, Span::secs(1), SPAN_MAX));
     options.stop_when_idle =
         fields.take("stop_when_idle", m).and_then(|f| span(f, m, Span::secs(1), SPAN_MAX));
+    let occasions = fields.take("notify", m).map(|f| f.one_or_many(m, 2)).unwrap_or_default();
+    let occasion = |text: &str| {
+        [("end", Notify::End), ("fail", Notify::Fail)].into_iter().find(|(word, _)| *word == text)
+    };
+    options.notify =
+        occasions.into_iter().filter_map(|f| Some(f.read(m, "must be end or fail", occasion)?.1)).max();
     options.slurm = fields.take("slurm", m).map(|f| super::slurm::read(f, m)).unwrap_or_default();
     let want = match can_continue {
         true => "must be fail or continue",
@@ -60,6 +67,7 @@ pub(super) fn render(options: &JobOptions) -> impl Iterator<Item = (String, Valu
     let keys = [
         ("connect", (!options.connect.is_empty()).then(|| connect.collect())),
         ("ends_with", options.leader_rank.map(Value::from).or(options.leader_group.clone().map(Value::from))),
+        ("notify", options.notify.map(|notify| json!(notify))),
         ("on_time_limit", options.continue_at_limit.then(|| json!("continue"))),
         ("slurm", (!options.slurm.is_empty()).then(|| json!(options.slurm))),
         ("stall_timeout", options.stall_timeout.map(|limit| json!(words::span_text(limit)))),

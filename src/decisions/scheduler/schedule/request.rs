@@ -190,6 +190,14 @@ impl<K: Copy + Ord> Scheduler<K> {
         }
     }
 
+    /// Changes the priority of an attempt that holds capacity.
+    pub fn reprioritise(&mut self, key: &K, priority: u8, preemptible: bool) {
+        if let Some(r) = self.running.get_mut(key) {
+            (r.request.priority, r.request.preemptible) = (priority, preemptible);
+            self.changes += 1;
+        }
+    }
+
     /// Notes that an attempt never ends by itself, like a service's replica, so that no node is drained to wait for it.
     pub fn runs_until_stopped(&mut self, key: &K) {
         if let Some(r) = self.running.get_mut(key) {

@@ -159,6 +159,9 @@ pub struct RunFlags {
     /// Cancel the job when all of its GPUs have been idle for this long
     #[arg(long, value_name = "TIME")]
     pub stop_when_idle: Option<String>,
+    /// Send you a message when the job ends, or only if it fails
+    #[arg(long, value_name = "WHEN", value_parser = ["end", "fail"])]
+    pub notify: Option<String>,
     /// Stop the other ranks and succeed when this rank exits with 0
     #[arg(long, value_name = "RANK")]
     pub ends_with: Option<u32>,
@@ -209,11 +212,27 @@ pub enum JobVerb {
         #[arg(long)]
         undo: bool,
     },
+    /// Change the priority or time limit of jobs, or hold them
+    Set {
+        /// Job ids (at least their first 4 characters) or job names; ID.INDEX for a job of an array
+        #[arg(value_name = "ID")]
+        ids: Vec<String>,
+        /// The priority, as for `run`; it also counts for a running job
+        #[arg(long)]
+        priority: Option<String>,
+        /// The time limit, such as 12h; a running job needs a checkpoint, from which it continues at its earlier limit
+        #[arg(long, value_name = "TIME", visible_alias = "time")]
+        max_runtime: Option<String>,
+        /// Keep a waiting job from starting until `starling job release`
+        #[arg(long)]
+        hold: bool,
+    },
 }
 
 impl JobVerb {
     fn add_to(job: clap::Command) -> clap::Command {
-        let about = "Show, keep or delete a job, release it from hold, or confirm that its attempt is lost";
+        let about =
+            "Show, change, keep or delete a job, release it from hold, or confirm that its attempt is lost";
         Self::augment_subcommands(job)
             .about(about)
             .subcommand_negates_reqs(true)
@@ -223,7 +242,7 @@ impl JobVerb {
     /// It also takes the job before the verb, as the other verbs do.
     fn read(job: &ArgMatches) -> Result<Action, clap::Error> {
         let mut verb = Self::from_arg_matches(job)?;
-        let (Self::Rm { ids } | Self::Keep { ids, .. }) = &mut verb;
+        let (Self::Rm { ids } | Self::Keep { ids, .. } | Self::Set { ids, .. }) = &mut verb;
         if job.contains_id("word") {
             return Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, "give only one verb\n"));
         }
@@ -233,6 +252,10 @@ impl JobVerb {
                 clap::error::ErrorKind::MissingRequiredArgument,
                 "name at least one job\n",
             ));
+        }
+        if matches!(verb, Self::Set { priority: None, max_runtime: None, hold: false, .. }) {
+            let missing = clap::error::ErrorKind::MissingRequiredArgument;
+            return Err(clap::Error::raw(missing, "give --priority, --max-runtime or --hold\n"));
         }
         Ok(Action::Job(verb))
     }

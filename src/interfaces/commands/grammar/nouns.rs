@@ -51,7 +51,7 @@ pub const NOUNS: &[(&str, &str, &[Verb])] = &[
     ("job", "Jobs, running or ended", &[
         from("list", "jobs"),
         from("show", "job").only("<id>", "Show a job with its attempts, what it uses, and its stored files"),
-        own("rm"), own("keep"),
+        own("set"), own("rm"), own("keep"),
         from("release", "job").with("release")
             .only("<id>", "Release a job that was submitted on hold, or held after repeated losses or stops"),
         from("trace", "trace"),

@@ -40,7 +40,7 @@ const POLICY: [(Least, &str); 5] = [
          /v1/nodes /v1/local/nodes /v1/jobs/{id}/samples /v1/local/jobs/{id}/samples
          /v1/usage /v1/local/usage /v1/storage /v1/local/storage /v1/users/{name}/tokens
          DELETE /v1/users/{name}/tokens /v1/users/{name}/tokens/{id}
-         POST /v1/whoami/renew /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
+         POST /v1/whoami/renew /v1/local/jobs/{id}/notify /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
     ),
     (
         Least::Member,
@@ -52,6 +52,7 @@ const POLICY: [(Least, &str); 5] = [
          /v1/services /v1/services/{name}/rollback /v1/services/{name}/restart /v1/services/{name}/keys /v1/services/{name}/check
          DELETE /v1/datasets/{name} /v1/reservations/{id} /v1/secrets/{name} /v1/services/{name}
          /v1/services/{name}/keys/{key} /v1/apply-locks/{id} /v1/jobs/{id} /v1/jobs/{id}/keep
+         PATCH /v1/jobs/{id}
          PUT /v1/jobs/{id}/keep /v1/secrets/{name} /v1/apply-locks/{id}
          GET /v1/jobs/{id}/stream /v1/secrets /v1/audit/search /v1/local/audit",
     ),

@@ -180,6 +180,7 @@ pub(super) async fn settle(api: &Api, spec: &mut JobSpec) -> ApiResult<Vec<Strin
     let mut warnings =
         Vec::from_iter(spec.checkpoint_warning().filter(|_| api.handle.view().members.len() > 1));
     warnings.extend(spec.credential_warning());
+    warnings.extend(crate::incidents::submitters::warning(api, spec));
     warnings.extend(super::images::pin(api, spec).await);
     warnings.extend(super::images::settle_entry_point(api, spec).await?);
     warnings.extend(super::copy_cost::warnings(spec, &api.handle.view()));

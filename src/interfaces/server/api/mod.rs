@@ -13,6 +13,7 @@ mod control;
 mod copy_cost;
 pub mod datasets;
 mod doctor;
+mod edit;
 mod endpoints;
 mod error;
 mod events;

@@ -184,16 +184,15 @@ impl Api {
     pub(super) fn accept(&self, spec: &mut JobSpec) -> ApiResult<()> {
         super::audit::concerns(&spec.tenant);
         self.require_submitter(&spec.tenant)?;
-        let (name, ceiling) = (&self.principal().name, self.principal().priority_max);
+        let name = &self.principal().name;
         // A reservation keeps jobs of every priority off its GPUs.
-        let needed = if spec.reserve.is_some() { PRIORITY_MAX } else { spec.priority };
-        if needed > ceiling && !self.allows(Permission::Administer) {
-            let but = match spec.reserve {
-                Some(_) => format!("but a reservation outranks every job, so it needs {needed}"),
-                None => format!("not {needed}"),
-            };
-            return Err(self.denied(format!("may use priorities up to {ceiling}, {but}")));
-        }
+        let (needed, but) = match spec.reserve {
+            Some(_) => {
+                (PRIORITY_MAX, format!("but a reservation outranks every job, so it needs {PRIORITY_MAX}"))
+            }
+            None => (spec.priority, format!("not {}", spec.priority)),
+        };
+        self.require_priority(needed, &but)?;
         if let Some(cluster) = self.own_cluster() {
             self.keep_at(cluster, spec)?;
         }
@@ -201,6 +200,28 @@ impl Api {
             spec.submitted_by = Some(name.clone());
         }
         Ok(())
+    }
+
+    /// Fails unless the caller may use this priority. `but` ends the refusal.
+    pub(super) fn require_priority(&self, needed: u8, but: &str) -> ApiResult<()> {
+        let ceiling = self.principal().priority_max;
+        if needed > ceiling && !self.allows(Permission::Administer) {
+            return Err(self.denied(format!("may use priorities up to {ceiling}, {but}")));
+        }
+        Ok(())
+    }
+
+    /// Amends a job whose control the caller has been checked for.
+    pub(crate) async fn amend(
+        &self,
+        birth: starling_model::record::Birth,
+        amendment: starling_model::extension::Amendment,
+    ) -> ApiResult<JobRecord> {
+        match self.handle.amend(birth, amendment).await? {
+            ClientResponse::Job(record) => Ok(*record),
+            ClientResponse::Error(error) => Err(error.into()),
+            _ => Err(ApiError::Internal("amend")),
+        }
     }
 
     /// Confines a job or reservation of a cluster's administrator to that cluster.

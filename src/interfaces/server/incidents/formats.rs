@@ -37,8 +37,12 @@ fn slack_text(notice: &Notice, is_open: bool) -> String {
         lines.push(incident.todo.clone());
     }
     lines.push(format!("Incident {} in mesh {}, reported by {}", incident.id, notice.mesh, notice.peer));
-    // An incident can quote a job's error, and Slack would read `<!channel>` in it as a mention.
-    lines.join("\n").replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    for_slack(&lines.join("\n"))
+}
+
+/// A message can quote a job's name or error, and Slack would read `<!channel>` in it as a mention.
+pub fn for_slack(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 /// One alert for Alertmanager. Its labels identify it, so they must be the same whichever peer sends it.

@@ -9,6 +9,7 @@ pub(crate) mod jobs;
 mod notify;
 mod repeat;
 mod services;
+pub mod submitters;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -69,6 +70,10 @@ pub struct Desk {
     file: OnceLock<DecisionFile<durable::Kept>>,
     /// Something was asked for that the watch should see at once.
     woken: Notify,
+    /// This peer's notifier for messages about jobs.
+    job_notifier: OnceLock<starling_model::config::NotifierConfig>,
+    /// Held while such a message is sent.
+    notifying: tokio::sync::Mutex<()>,
     /// What the loss of a cluster touches, for a moment.
     touched: tokio::sync::Mutex<BTreeMap<PeerName, (Instant, Arc<TouchedList>)>>,
 }

@@ -272,10 +272,12 @@ impl Watch {
         let held = self.api.desk.held();
         let mut open: Vec<_> = held.book.open().map(|i| (i.severity, i.id, i.opened)).collect();
         open.compact_sort_by_key(|(severity, id, _)| (std::cmp::Reverse(*severity), *id));
+        let for_jobs =
+            self.api.desk.job_notifier.get().map(|_| starling_model::notification::NOTIFIER.into());
         let report = AlertsReport {
             own: self.own.clone(),
             open: open.into_iter().map(|(_, id, at)| (id, at)).take(AlertsReport::OPEN_MAX).collect(),
-            notifiers: self.rules.notifiers.iter().map(|n| n.name.clone()).collect(),
+            notifiers: self.rules.notifiers.iter().map(|n| n.name.clone()).chain(for_jobs).collect(),
             marks: held.marks.all().cloned().collect(),
             silences: held.silences.all().cloned().collect(),
             pending: self.line.pending(),

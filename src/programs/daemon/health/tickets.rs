@@ -109,6 +109,6 @@ mod tests {
         let subjects: Vec<&str> = alerts.iter().map(|alert| alert.subject.as_str()).collect();
         assert_eq!(subjects, ["a/bad", "a/d5", "a/d4", "a/d3", "a/d2", "a"]);
         assert_eq!(alerts[0].text, "node bad at a is cordoned: fan");
-        assert!(alerts[5].text.starts_with("2 more"));
+        assert!(alerts[5].text.starts_with("a has 2 more nodes"));
     }
 }

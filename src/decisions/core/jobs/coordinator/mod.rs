@@ -350,6 +350,11 @@ impl Coordinator {
         }
         let epoch = record.epoch.next();
         awake.requests.retain(|_, sent| sent.epoch == epoch);
+        let terms = (record.spec.priority, record.spec.max_runtime);
+        if std::mem::replace(&mut awake.requested_with, terms) != terms {
+            // The job was edited. Its requests are repeated now, and keep their age.
+            awake.requests.values_mut().for_each(|sent| sent.every = Span::ZERO);
+        }
         if self.take_best_offer(cx, job, record) {
             return self.drive_at(job, now + REQUEST_EVERY);
         }

@@ -29,6 +29,8 @@ const LENGTH_TOLD_AFTER: Span = Span::millis(500);
 #[derive(Debug, Default)]
 pub(crate) struct AwakeJob {
     pub(super) requests: BTreeMap<PeerName, SentRequest>,
+    /// The priority and the time limit that those requests state.
+    pub(super) requested_with: (u8, Option<Span>),
     /// Offers that wait for a better one.
     pub(super) offers: BTreeMap<PeerName, Offer>,
     /// The only cluster that may preempt for this job, and since when.

@@ -72,6 +72,7 @@ pub(super) struct JobOutline {
     key: Option<KeyId>,
     ending: Option<Ending>,
     copying_outputs: bool,
+    is_unnotified: bool,
     /// The digest of the accepted value, if the job has neither ended nor a placement.
     waiting: Option<u64>,
     likeness: Option<Likeness>,
@@ -93,6 +94,7 @@ impl Outline {
             key: record.key,
             ending: Ending::of(record),
             copying_outputs: record.result_is_unsettled() && !record.is_removed(),
+            is_unnotified: starling_model::notification::due(record).is_some(),
             waiting: (!ended && record.placement.is_none()).then(|| value_digest(bytes)),
             likeness: Likeness::of(record),
         }))
@@ -174,6 +176,8 @@ pub(crate) struct Index {
     pub waiting: BTreeMap<JobId, WaitingJob>,
     pub trees: BTreeMap<Home, HashTree>,
     pub copying_outputs: BTreeSet<JobId>,
+    /// The jobs whose submitters are owed a message.
+    pub unnotified: BTreeSet<JobId>,
     /// The arrays that create their next jobs at other homes than their own.
     pub moved_arrays: BTreeSet<JobId>,
     pub pointers: BTreeSet<JobId>,
@@ -207,11 +211,22 @@ impl Index {
             *live = live.saturating_add_signed(step);
         }
         let Outline::Job(job) = outline else { return };
-        let JobOutline { mut set, ties, listed, key, ending, copying_outputs, waiting, likeness } = *job;
+        let JobOutline {
+            mut set,
+            ties,
+            listed,
+            key,
+            ending,
+            copying_outputs,
+            is_unnotified,
+            waiting,
+            likeness,
+        } = *job;
         toggle(&mut self.by_key, key.map(|key| (key, id)), add);
         ending.iter().for_each(|ending| self.ended.change(id, listed.tenant(), ending, add));
         toggle(&mut self.placed, ties.lease.as_ref().map(|_| id), add);
         toggle(&mut self.copying_outputs, copying_outputs.then_some(id), add);
+        toggle(&mut self.unnotified, is_unnotified.then_some(id), add);
         toggle(&mut self.moved_arrays, ties.is_moved_array.then_some(id), add);
         if let Some((known, _)) = self.groups.get_key_value(&set) {
             // The jobs of a set share one copy of its homes.

@@ -308,3 +308,25 @@ fn a_sweep_that_cannot_use_the_free_gpus_leaves_them_and_its_quota_to_other_jobs
     assert!(queued.len() <= 13 && queued.iter().any(|key| key.job == job), "{queued:?}");
     assert_eq!(mesh.running("b"), 1);
 }
+
+#[test]
+fn a_new_time_limit_replaces_the_allocation_and_a_new_priority_keeps_it() {
+    use starling_model::edit::Edit;
+
+    let mut mesh = Mesh::busy(&["a"]);
+    let job = mesh.submit("a", job(2, 50));
+    mesh.run(Span::secs(3));
+    let key = *mesh.sites[&name("a")].queued.iter().next().expect("it is queued");
+    let edit = |mesh: &mut Mesh, edit| {
+        let birth = Box::new(mesh.get("a", job).birth);
+        let amendment = Box::new(starling_model::extension::Amendment::Edit(edit));
+        mesh.input(&name("a"), Input::Data(DataEvent::Amend { token: 0, birth, amendment }));
+        mesh.run(Span::secs(2));
+        mesh.stops.len()
+    };
+    assert_eq!(edit(&mut mesh, Edit { priority: Some(70), ..Edit::default() }), 0);
+    assert_eq!(edit(&mut mesh, Edit { max_runtime: Some(Span::secs(600)), ..Edit::default() }), 1);
+    mesh.input(&name("a"), Input::Data(DataEvent::AllocationErased(key)));
+    mesh.run(Span::secs(90));
+    assert_eq!((mesh.queued(), mesh.stops.len()), (vec![1], 1));
+}

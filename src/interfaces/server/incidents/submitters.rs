@@ -1,0 +1,160 @@
+//! Tells submitters that their jobs have ended or are held, through the notifier that `jobs.notifier` names.
+//!
+//! A job's record holders see that a message is due, and ask a peer with that notifier until the record notes it. Users
+//! give no address, because a peer would call it from inside its site.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use serde_json::{Value, json};
+use starling_base::{JobId, PeerName};
+use starling_client::documents::{JobDetails, ResultState, wall_now};
+use starling_model::config::{NoticeFormat, NotifierConfig};
+use starling_model::extension::Amendment;
+use starling_model::notification::{self, NOTIFIER};
+use starling_model::report::{Liveness, MemberView};
+use starling_model::{JobRecord, JobSpec};
+use starling_peering::PeerHandle;
+use starling_protocol::ClientResponse;
+use starling_protocol::api::{ClientError, Event};
+use tokio::time::Instant;
+
+use super::{formats, notify};
+use crate::api::input::{NoBody, Segment};
+use crate::api::{Api, ApiError, ApiResult, Watched, resolve};
+
+const TICK: Duration = Duration::from_secs(1);
+/// How long each further record holder leaves a message to the one before it.
+const STAGGER: Duration = Duration::from_secs(60);
+/// A message waits this long for the job's result to be stored.
+const RESULT_WAIT_MS: u64 = 3_600_000;
+/// The most jobs whose next try is remembered.
+const TRIES_KEPT: usize = 4_096;
+
+fn has_notifier(member: &MemberView) -> bool {
+    let alerts = member.report.as_ref().and_then(|report| report.alerts.as_ref());
+    alerts.is_some_and(|alerts| alerts.notifiers.iter().any(|name| name == NOTIFIER))
+}
+
+/// What a submitter must know if nobody can send the message that the job asks for.
+pub(crate) fn warning(api: &Api, spec: &JobSpec) -> Option<String> {
+    spec.options().notify.filter(|_| api.desk.job_notifier.get().is_none())?;
+    (!api.handle.view().members.values().any(has_notifier)).then(|| {
+        "notify: no peer can send messages about jobs yet; ask an administrator to set jobs.notifier".into()
+    })
+}
+
+/// Has the due messages of the jobs on this peer's disk sent. Runs until it is dropped.
+pub async fn run(handle: Arc<dyn PeerHandle>, watched: Watched, notifier: Option<NotifierConfig>) {
+    let (me, api) = (handle.about().name, Api::new(handle, watched));
+    notifier.into_iter().for_each(|notifier| drop(api.desk.job_notifier.set(notifier)));
+    let mut next_tries = BTreeMap::<JobId, (Instant, u32)>::new();
+    loop {
+        tokio::time::sleep(TICK).await;
+        let view = api.handle.view();
+        let is_alive =
+            |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive);
+        let senders: Vec<&PeerName> =
+            view.members.values().filter(|m| has_notifier(m) && is_alive(&m.peer)).map(|m| &m.peer).collect();
+        if senders.is_empty() {
+            continue;
+        }
+        let Ok(ClientResponse::Jobs(due)) = api.handle.unnotified().await else { continue };
+        if due.is_empty() || next_tries.len() > TRIES_KEPT {
+            next_tries.clear();
+        }
+        for record in due {
+            let job = record.id();
+            let before = record.homes().iter().map(|home| &home.peer).take_while(|peer| **peer != me);
+            let first = Instant::now() + STAGGER * before.filter(|peer| is_alive(peer)).count() as u32;
+            let (at, tries) = *next_tries.entry(job).or_insert((first, 0));
+            if at > Instant::now() {
+                continue;
+            }
+            // Another peer's notifier may work where this one fails.
+            let sender = senders[tries as usize % senders.len()];
+            let sent = match *sender == me {
+                true => Box::pin(send(&api, job)).await,
+                false => {
+                    resolve::ask(&api, sender, "POST", format!("/v1/local/jobs/{job}/notify")).await.map(drop)
+                }
+            };
+            if let Err(error) = sent {
+                let text = format!("{sender} could not tell the submitter, and it is tried again: {error}");
+                api.handle.note(event("job.not_notified", &record, text));
+            }
+            // It is also asked again while the job's result is still being stored.
+            next_tries.insert(job, (Instant::now() + notify::pause(tries).to_std(), tries.saturating_add(1)));
+        }
+    }
+}
+
+/// `POST /v1/local/jobs/{id}/notify`. Any caller may ask, because only the record decides whether anything is sent.
+pub(crate) async fn here(State(api): State<Api>, id: Segment, _: NoBody) -> ApiResult<Json<Value>> {
+    let job = id.0.parse().map_err(|_| ApiError::BadRequest("path: give a job's whole id".into()))?;
+    Box::pin(send(&api.as_peer(), job)).await.map(|()| Json(json!({})))
+}
+
+/// Sends the job's message if one is due and ready, and notes that in its record.
+async fn send(api: &Api, job: JobId) -> ApiResult<()> {
+    // One at a time, so that a second request finds the first one's note.
+    let _turn = api.desk.notifying.lock().await;
+    let record = match resolve::get(api, job).await {
+        Err(ApiError::Core(ClientError::NoSuchJob(_))) => return Ok(()),
+        other => other?,
+    };
+    let Some(occasion) = notification::due(&record) else { return Ok(()) };
+    let unable = || ApiError::Conflict("this peer's configuration has no jobs.notifier".into());
+    let notifier = api.desk.job_notifier.get().ok_or_else(unable)?;
+    let details = crate::api::files::download::shown(api, &record).await;
+    let is_recent = record.finished_at.is_some_and(|at| wall_now().0.saturating_sub(at.0) < RESULT_WAIT_MS);
+    if details.result == Some(ResultState::Pending) && is_recent {
+        return Ok(());
+    }
+    if notification::is_wanted(&record, details.result.is_none_or(|result| result == ResultState::Complete)) {
+        let key = format!("{job}/{occasion}");
+        let body = body(api, notifier.format, &key, &record, &details);
+        notify::tell(notifier, body.to_string().into(), &key).await.map_err(ApiError::Conflict)?;
+        api.handle.note(event(
+            "job.notified",
+            &record,
+            format!("told its submitter through {}", notifier.name),
+        ));
+    }
+    api.amend(record.birth.clone(), Amendment::Notified(occasion)).await.map(drop)
+}
+
+fn event(kind: &str, record: &JobRecord, text: String) -> Event {
+    Event { tenant: Some(record.spec.tenant.clone()), ..Event::new(kind, Some(record.id()), text) }
+}
+
+fn body(api: &Api, format: NoticeFormat, key: &str, record: &JobRecord, job: &JobDetails) -> Value {
+    let (status, what) = match (record.state.as_str(), job.result) {
+        _ if !record.state.is_final() => ("held", "is held"),
+        ("succeeded", Some(ResultState::Incomplete)) => ("incomplete", "has ended with an incomplete result"),
+        ("succeeded", Some(ResultState::Pending)) => {
+            ("incomplete", "has ended, and its result is still not stored")
+        }
+        ("succeeded", _) => ("succeeded", "has succeeded"),
+        ("cancelled", _) => ("cancelled", "was cancelled"),
+        _ => ("failed", "has failed"),
+    };
+    let why = record.held.as_ref().filter(|_| status == "held");
+    let why =
+        why.or(job.result_problem.as_ref().filter(|_| status == "incomplete")).unwrap_or(&record.reason);
+    let (spec, about) = (&record.spec, api.handle.about());
+    let text = format!("Job {} ({}) {what}: {why}", spec.name, record.id().short());
+    match (format, &spec.submitted_by) {
+        (NoticeFormat::Slack, Some(user)) => {
+            json!({ "text": formats::for_slack(&format!("For {user}: {text}")) })
+        }
+        (NoticeFormat::Slack, None) => json!({ "text": formats::for_slack(&text) }),
+        _ => json!({
+            "version": 1, "key": key, "mesh": about.mesh, "peer": about.name, "at_ms": wall_now().0, "status": status,
+            "user": spec.submitted_by, "tenant": spec.tenant, "job": record.id(), "name": spec.name, "text": text,
+        }),
+    }
+}
