@@ -1,5 +1,7 @@
 //! Inference services on real peers, with `starling work serve` as the model server.
 
+use std::io::Write;
+
 use super::harness::{cli, get, in_state, job_state, submit, until};
 use super::mesh::{Mesh, Plan};
 use super::service_calls::*;
@@ -263,6 +265,26 @@ fn a_service_that_does_not_start_says_why() {
         let logs = cli(alpha, &["service", "logs", "chat"]);
         if logs.out.contains("out of memory") { Ok(()) } else { Err(format!("{logs:?}")) }
     });
+}
+
+#[test]
+fn a_request_waits_for_a_start_from_zero_or_is_told_why_none_succeeds() {
+    let (mesh, folder) = (Mesh::start([with_ingress("alpha")]), tempfile::tempdir().expect("a folder"));
+    let (alpha, keys) =
+        (mesh.state("alpha"), "service: {ready: /health, queue_timeout: 1s, replicas: {min: 0}}");
+    apply(alpha, folder.path(), "exit 3", keys).ok();
+    let (url, key) = address_and_key(alpha);
+    let address = url.trim_start_matches("http://").trim_end_matches("/chat");
+    let mut caller = std::net::TcpStream::connect(address).expect("it listens");
+    write!(caller, "GET /chat/ HTTP/1.1\r\nhost: h\r\nx-api-key: {key}\r\nconnection: close\r\n\r\n")
+        .expect("sent");
+    let refusal = std::io::read_to_string(caller).expect("an answer");
+    assert!(refusal.contains("fail when they start"), "{refusal}");
+    cli(alpha, &["service", "rm", "chat", "--wait"]).ok();
+
+    apply(alpha, folder.path(), &format!("sleep 3; {SERVE}"), keys).ok();
+    let (url, key) = address_and_key(alpha);
+    assert_eq!(call(&url, &key, 1).expect("served").replica, 1);
 }
 
 #[test]

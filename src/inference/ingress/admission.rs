@@ -194,6 +194,7 @@ impl Admission<'_> {
         match checked {
             Err(_) if browser::is_preflight(head) => Err(browser::preflight(head).into()),
             Err(_) if opens_page && by_host => Err(browser::ask_for_key(head, signed_in.is_some()).into()),
+            Err(Problem::WrongKey) if opens_page => Err(Problem::NoSignIn.into()),
             checked => Ok(checked?),
         }
     }

@@ -15,6 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
+use crate::activity::Frames;
 use crate::request::{Buffer, Payload};
 use crate::{Io, lock};
 
@@ -66,6 +67,10 @@ struct Progress {
     reader: u64,
     waker: Waker,
     moved: Instant,
+    /// For a WebSocket: its frames, when it last had a message, and the task that the next one wakes.
+    frames: Option<Frames>,
+    last_message: Option<Instant>,
+    watcher: Option<Waker>,
 }
 
 impl Drop for Progress {
@@ -85,6 +90,9 @@ impl Upload {
             reader: 0,
             waker,
             moved,
+            frames: None,
+            last_message: None,
+            watcher: None,
         })))
     }
 
@@ -119,6 +127,18 @@ impl Upload {
     pub fn moved(&self) -> Instant {
         lock(&self.0).moved
     }
+
+    /// All that follows is the frames of a WebSocket.
+    pub fn watch_messages(&self) {
+        lock(&self.0).frames = Some(Frames::default());
+    }
+
+    /// When the caller last sent a message. The next one wakes `watcher`.
+    pub fn last_message(&self, watcher: &Waker) -> Option<Instant> {
+        let mut progress = lock(&self.0);
+        progress.watcher = Some(watcher.clone());
+        progress.last_message
+    }
 }
 
 pub struct UploadReader {
@@ -144,6 +164,12 @@ impl UploadReader {
                     (progress.kept, progress.is_repeatable) = (None, false);
                 }
                 progress.moved = Instant::now();
+                if progress.frames.as_mut().is_some_and(|frames| frames.have_message(&data)) {
+                    progress.last_message = Some(Instant::now());
+                    if let Some(watcher) = progress.watcher.take() {
+                        watcher.wake();
+                    }
+                }
                 Poll::Ready(Some(Ok(Frame::data(data))))
             }
             Some(Err(_)) => {

@@ -24,13 +24,15 @@ pub fn status(headers: &HeaderMap) -> Option<StatusCode> {
     StatusCode::from_u16(CODES.iter().find(|pair| pair.0 == code).map_or(400, |pair| pair.1)).ok()
 }
 
-pub fn error(status: u16, message: &'static str) -> Response<Reply> {
+pub fn error(status: u16, message: &str) -> Response<Reply> {
     let mut response = Response::new(Reply::Text(None));
     let (headers, code) =
         (response.headers_mut(), CODES.iter().find(|pair| pair.1 == status).map_or(14, |pair| pair.0));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
     headers.insert(STATUS, code.into());
-    headers.insert("grpc-message", HeaderValue::from_static(message));
+    if let Ok(message) = HeaderValue::from_str(message) {
+        headers.insert("grpc-message", message);
+    }
     response
 }
 

@@ -12,7 +12,7 @@ use starling_base::share::Pool;
 use starling_model::report::View;
 use starling_os::supervisor::essential;
 use starling_protocol::api::AttemptKey;
-use starling_serving::{Service, ServiceReport};
+use starling_serving::{Holdup, Service, ServiceReport};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::timeout;
 
@@ -63,6 +63,7 @@ impl Ingress {
             clusters: Default::default(),
             services: Default::default(),
             hops: Default::default(),
+            certificate: Default::default(),
             wide_windows: Pool::new(crate::hop::WIDE_WINDOWS_MAX),
             job_streams: Default::default(),
             strays: Default::default(),
@@ -92,9 +93,16 @@ impl Ingress {
             self.shared.stopping.clone().run_until_cancelled_owned(accept),
         ));
         if let Some(certificate) = certificate {
+            self.shared.certificate.get_or_init(|| certificate.clone());
             tokio::spawn(essential("ingress certificate", certificate.keep_fresh()));
         }
         Ok(address)
+    }
+
+    /// The hash of the certificate's public key as curl takes it, unless callers can verify the certificate at `origin`.
+    pub fn certificate_pin(&self, origin: &str) -> Option<String> {
+        let (host, _) = crate::address::split_port(origin.strip_prefix("https://")?);
+        self.shared.certificate.get()?.pin(host.trim_matches(['[', ']']))
     }
 
     /// Serves this cluster's replicas on a connection that a member has made with [`Mesh::connect`].
@@ -142,6 +150,16 @@ impl Ingress {
         lock(&self.shared.services).remove(name);
         self.shared.count_services();
         self.shared.changed.notify_one();
+    }
+
+    /// Passes on to all entry peers why a service that this peer controls has no ready replica.
+    pub fn set_holdup(&self, name: &str, holdup: Option<Holdup>) {
+        let Some(served) = self.shared.service(name) else { return };
+        let before = std::mem::replace(&mut served.state().own_holdup, holdup);
+        if before != holdup {
+            reports::update_routers(&self.shared);
+            self.shared.changed.notify_one();
+        }
     }
 
     /// The services that this peer knows, by name.

@@ -9,6 +9,7 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+mod activity;
 mod address;
 mod admission;
 mod affinity;
@@ -43,7 +44,7 @@ mod witness;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::Duration;
 
 pub use address::own_origin;
@@ -171,6 +172,8 @@ struct Shared {
     clusters: Mutex<reports::Clusters>,
     services: Mutex<BTreeMap<String, Arc<service::Served>>>,
     hops: hop::Hops,
+    /// What callers are shown, once it listens with TLS.
+    certificate: OnceLock<Arc<Certificate>>,
     job_streams: job_streams::Inbound,
     /// The memory for request bodies.
     bodies: Pool,

@@ -6,6 +6,7 @@ use hyper::header::{
 use hyper::{Response, StatusCode};
 use serde_json::json;
 use starling_base::Span;
+use starling_serving::Holdup;
 
 use crate::reply::Reply;
 use crate::request::Protocol;
@@ -16,6 +17,8 @@ use crate::{grpc, headers};
 pub enum Problem {
     BadBody,
     WrongKey,
+    /// A browser without a key, at a service that has no host name to sign in at.
+    NoSignIn,
     NoService,
     NoModel,
     WhichService,
@@ -27,12 +30,52 @@ pub enum Problem {
     Upgrade,
     ReplicaFailed,
     ClusterLost,
-    QueueFull,
-    QueueTimeout,
+    QueueFull(Cause),
+    QueueTimeout(Cause),
     NoMemory,
     OverShare,
     ReplicaTimeout,
     OldHttp,
+}
+
+/// Why a request found no slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    Busy,
+    NoneReady(Holdup),
+    NoReplica,
+    OutOfReach,
+}
+
+impl Cause {
+    /// The texts are fixed, because a caller may not know the service's logs, clusters or quota.
+    fn describe(self) -> &'static str {
+        match self {
+            Self::Busy => {
+                "All slots of the ready replicas are busy. `service.replicas.max` allows more replicas, and \
+                 `service.slots` more requests in each."
+            }
+            Self::NoneReady(Holdup::Starting) => {
+                "A replica is still starting. A higher `service.replicas.min` keeps more of them running."
+            }
+            Self::NoneReady(Holdup::NoRoom) => {
+                "A replica waits for free GPUs or other resources, or for quota. `starling service show NAME` says which."
+            }
+            Self::NoneReady(Holdup::Failing) => {
+                "The service's replicas fail when they start, or are not ready within `service.start_timeout`. \
+                 `starling service show NAME` says why."
+            }
+            Self::NoneReady(Holdup::Unready) => {
+                "The service's replicas fail their probes, or a request blocks them. `starling service show NAME` says which."
+            }
+            Self::NoReplica => {
+                "The service has no replica, and none has begun to start. `starling service show NAME` says why."
+            }
+            Self::OutOfReach => {
+                "This peer reaches no ready replica. Try another peer, or see `starling service show NAME`."
+            }
+        }
+    }
 }
 
 impl Problem {
@@ -43,6 +86,12 @@ impl Problem {
                 401,
                 "invalid_api_key",
                 "Send a key of this service as `Authorization: Bearer KEY`. `starling key add NAME` makes one.",
+            ),
+            Self::NoSignIn => (
+                401,
+                "invalid_api_key",
+                "A browser can sign in only at the service's own host name. That needs `[services] domain` in the peer's \
+                 configuration, and a service name without dots or capital letters.",
             ),
             Self::NoService => (
                 404,
@@ -59,14 +108,18 @@ impl Problem {
                 "model_required",
                 "The key has several services. Give a `model` in valid JSON, or in gRPC the metadata `starling-service`.",
             ),
-            Self::RateLimit(_) => {
-                (429, "rate_limit_exceeded", "The key has reached its limit of requests per minute.")
-            }
+            Self::RateLimit(_) => (
+                429,
+                "rate_limit_exceeded",
+                "The key has reached its limit of requests, which `starling key add --per-minute` sets.",
+            ),
             Self::Method => (405, "method_not_allowed", "CONNECT and TRACE are not forwarded."),
             Self::SlowBody => (408, "body_timeout", "The request's body did not arrive in time."),
-            Self::TooLarge => {
-                (413, "body_too_large", "The request's body is larger than the service's `max_body`.")
-            }
+            Self::TooLarge => (
+                413,
+                "body_too_large",
+                "The request's body is larger than `service.max_body`, or than the peer's `[ingress] buffer_bytes`.",
+            ),
             Self::Upgrade => (
                 501,
                 "upgrade_not_supported",
@@ -83,15 +136,27 @@ impl Problem {
                 "cluster_lost",
                 "The connection to the replica's cluster broke. It may have begun the request.",
             ),
-            Self::QueueFull => (503, "queue_full", "No replica has a free slot, and the queue is full."),
-            Self::QueueTimeout => (503, "queue_timeout", "No replica had a free slot in time."),
-            Self::NoMemory => (503, "buffer_full", "This peer holds too many request bodies at the moment."),
+            Self::QueueFull(_) => {
+                (503, "queue_full", "As many requests are waiting as `service.queue` allows.")
+            }
+            Self::QueueTimeout(_) => {
+                (503, "queue_timeout", "The request has waited for `service.queue_timeout`.")
+            }
+            Self::NoMemory => (
+                503,
+                "buffer_full",
+                "The bodies of other requests fill this peer's `[ingress] buffer_bytes`.",
+            ),
             Self::OverShare => (
                 503,
                 "over_share",
-                "The service or its tenant has its whole share of this peer's connections or memory for request bodies.",
+                "The service or its tenant has its whole share of this peer's `[ingress] connections` or `buffer_bytes`.",
             ),
-            Self::ReplicaTimeout => (504, "replica_timeout", "The replica did not begin to respond in time."),
+            Self::ReplicaTimeout => (
+                504,
+                "replica_timeout",
+                "The replica did not begin to respond within `service.first_byte_timeout`.",
+            ),
             Self::OldHttp => (
                 505,
                 "http_version",
@@ -106,8 +171,12 @@ impl Problem {
 
     pub fn response(self, protocol: Protocol) -> Response<Reply> {
         let (status, code, message) = self.describe();
+        let message = match self {
+            Self::QueueFull(cause) | Self::QueueTimeout(cause) => format!("{} {message}", cause.describe()),
+            _ => message.to_owned(),
+        };
         if protocol == Protocol::Grpc {
-            return grpc::error(status, message);
+            return grpc::error(status, &message);
         }
         let kind = if status < 500 { "invalid_request_error" } else { "server_error" };
         let text = json!({"error": {"message": message, "type": kind, "code": code}}).to_string();
@@ -125,7 +194,7 @@ impl Problem {
         }
         match status {
             401 => add(WWW_AUTHENTICATE, "Bearer"),
-            503 => add(RETRY_AFTER, if self == Self::QueueTimeout { "5" } else { "1" }),
+            503 => add(RETRY_AFTER, if matches!(self, Self::QueueTimeout(_)) { "5" } else { "1" }),
             _ => None,
         };
         response

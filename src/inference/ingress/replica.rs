@@ -34,7 +34,7 @@ pub struct Local {
     pub replica: Replica,
     pub pool: Pool,
     pub ended: CancellationToken,
-    /// Counts the requests that hold one of its slots.
+    /// Counts its open requests, including idle WebSockets.
     streams: TaskTracker,
     /// The `Authorization` that its server wants.
     pub key: OnceLock<HeaderValue>,
@@ -267,6 +267,17 @@ impl Slot {
                 .state()
                 .judge(&self.shared, &self.local, |member| member.probe.conduct.answered(after));
         }
+    }
+
+    /// Lends a WebSocket's slot to others, or takes it back. Returns whether that was done.
+    pub fn set_idle(&mut self, is_idle: bool) -> bool {
+        let Some(ticket) = self.ticket.as_mut().filter(|ticket| ticket.is_idle() != is_idle) else {
+            return true;
+        };
+        let mut state = self.served.state();
+        state.slots.set_idle(ticket, is_idle);
+        state.slots_changed(now());
+        ticket.is_idle() == is_idle
     }
 
     /// The replica has sent its whole response.

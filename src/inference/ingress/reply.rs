@@ -1,4 +1,5 @@
-//! The body of a response. It passes each chunk on as it arrives, and holds the request's slot until it ends.
+//! The body of a response. It passes each chunk on as it arrives, and holds the request's slot until it ends,
+//! unless it is an idle WebSocket.
 
 use std::io;
 use std::pin::Pin;
@@ -13,6 +14,7 @@ use starling_base::share::Permit;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
+use crate::activity::Activity;
 use crate::duplex::{self, Source, Upload};
 use crate::grpc;
 use crate::pool::Connection;
@@ -32,6 +34,8 @@ pub struct Relay {
     protocol: Protocol,
     /// The other direction, which ends with this one.
     upload: Option<Upload>,
+    /// Set for a WebSocket.
+    activity: Option<Box<Activity>>,
     status: StatusCode,
     /// Set if the replica is in this cluster.
     replica: Option<(Option<Connection>, Slot)>,
@@ -66,6 +70,7 @@ impl Reply {
             body,
             protocol: call.protocol,
             upload: call.upload.clone().inspect(Upload::settle),
+            activity: None,
             status: of_grpc.unwrap_or(head.status),
             replica,
             visit: None,
@@ -78,6 +83,7 @@ impl Reply {
         });
         if relay.is_socket() {
             relay.moved();
+            relay.activity = call.upload.clone().map(|upload| Box::new(Activity::new(upload)));
         }
         Self::Stream(relay)
     }
@@ -140,6 +146,21 @@ impl Relay {
         }
     }
 
+    /// Frees the slot of a WebSocket that has become idle, and takes it again at its next message.
+    fn follow_activity(&mut self, cx: &mut Context<'_>) {
+        let Some(activity) = &mut self.activity else { return };
+        let is_idle = activity.poll_is_idle(cx);
+        if let Some((_, slot)) = &mut self.replica
+            && !slot.set_idle(is_idle)
+        {
+            // The replica has too many idle ones, so this one asks again later.
+            activity.stay_busy();
+            activity.poll_is_idle(cx);
+        } else if let Some(visit) = &mut self.visit {
+            visit.set_idle(is_idle);
+        }
+    }
+
     /// Ready once there is no point in waiting for the next chunk.
     fn poll_give_up(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some((_, slot)) = &self.replica {
@@ -176,10 +197,14 @@ impl Relay {
             // The server then closes the connection without the end of the body, which is all that HTTP can do by now.
             return Poll::Ready(Some(Err(io::Error::other("the replica's response broke off"))));
         }
+        self.follow_activity(cx);
         loop {
             match self.poll_body(cx) {
                 Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
                     self.moved();
+                    if let Some((activity, data)) = self.activity.as_mut().zip(frame.data_ref()) {
+                        activity.replica_sent(data);
+                    }
                     return Poll::Ready(Some(Ok(frame)));
                 }
                 Poll::Ready(Some(Ok(trailers))) if self.protocol == Protocol::Grpc => {

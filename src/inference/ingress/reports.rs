@@ -10,7 +10,7 @@ use starling_model::CapacityReport;
 use starling_model::feature::Feature;
 use starling_model::report::{Liveness, View};
 use starling_serving::router::Offer;
-use starling_serving::{Service, ServiceReport};
+use starling_serving::{Holdup, Service, ServiceReport};
 use tokio::time::{Instant, timeout_at};
 
 use crate::service::{Served, is_restricted};
@@ -70,6 +70,14 @@ impl Clusters {
         self.capacity(peer).map_or_else(|| !is_restricted(service), |capacity| service.allows(capacity))
     }
 
+    /// What a controller of the service at another live peer says.
+    fn holdup(&self, name: &str) -> Option<Holdup> {
+        self.reports.iter().find_map(|(peer, reports)| {
+            let holdup = reports.get(name)?.holdup?;
+            (self.view.members.get(peer)?.liveness == Liveness::Alive).then_some(holdup)
+        })
+    }
+
     fn offers(&self, me: &PeerName, name: &str, service: &Service) -> Vec<Offer> {
         let region = |peer| self.capacity(peer).map(|capacity| &capacity.region);
         let links =
@@ -117,7 +125,9 @@ pub fn update_routers(shared: &Shared) {
         let mut reports =
             others.iter().filter_map(|offer| clusters.reports.get(&offer.cluster)?.get(&served.name));
         let answer = reports.any(|report| !report.in_doubt);
-        served.state().set_clusters(clusters.allows(&service, &shared.me), others, answer);
+        let mut state = served.state();
+        state.hear_holdup(clusters.holdup(&served.name));
+        state.set_clusters(clusters.allows(&service, &shared.me), others, answer);
     }
 }
 
@@ -175,6 +185,8 @@ pub async fn publish(shared: Arc<Shared>) {
             for served in &services {
                 let mut state = served.state();
                 state.load = state.meter.report(now());
+                let idle = state.meter.idle_demand_milli(state.known.service.target().settings.slots);
+                state.load.demand_milli += idle;
             }
         }
         let reports = services
@@ -220,7 +232,9 @@ mod tests {
             doubt: Some(starling_serving::Doubt::Failing),
             down: Some("x".repeat(crate::replica::DOWN_MAX)),
         };
-        let large = ServiceReport { replicas: vec![replica; 300], slots: 9, ..ServiceReport::default() };
+        let (replicas, newest_served, holdup) =
+            (vec![replica; 300], Some(99_999_999), Some(Holdup::Starting));
+        let large = ServiceReport { replicas, newest_served, holdup, slots: 9, ..ServiceReport::default() };
         let mut reports: Vec<_> =
             (0..2_000).map(|n| (format!("idle-{n}"), ServiceReport::default())).collect();
         reports.push(("z".repeat(63), large));

@@ -7,11 +7,12 @@ use hyper::header::HeaderValue;
 use starling_base::share::Party;
 use starling_base::{Instant, PeerName, Span};
 use starling_serving::router::Offer;
-use starling_serving::{Doubt, Load, Meter, Miss, Probe, ReplicaReport, ReplicaState, Router};
+use starling_serving::{Doubt, Holdup, Load, Meter, Miss, Probe, ReplicaReport, ReplicaState, Router};
 use starling_serving::{Service, ServiceReport, Settings, Slots};
 use tokio::sync::Notify;
 
 use crate::metrics::Counters;
+use crate::problem::Cause;
 use crate::replica::Local;
 use crate::witness::ProvenKinds;
 use crate::{Known, Shared, lock, now};
@@ -36,6 +37,12 @@ pub struct State {
     others_answer: bool,
     /// Whether the service's regions and compliance domains include this cluster.
     allowed_here: bool,
+    /// What the service's controller says, if it runs at this peer.
+    pub own_holdup: Option<Holdup>,
+    /// What it says, wherever it runs.
+    pub holdup: Option<Holdup>,
+    /// When it last ceased to say that a replica is starting.
+    pub start_ended: Instant,
     pub meter: Meter,
     /// What the meter last reported.
     pub load: Load,
@@ -99,6 +106,9 @@ impl Served {
             others: Vec::new(),
             others_answer: false,
             allowed_here: false,
+            own_holdup: None,
+            holdup: None,
+            start_ended: Instant(0),
             meter: Meter::new(now()),
             load: Load::default(),
             queue: BTreeMap::new(),
@@ -155,8 +165,11 @@ impl Served {
         };
         let replicas = state.replicas.values().map(describe).collect();
         let in_doubt = state.slots.total() > 0 && !state.replicas.values().any(Member::answers);
+        let has_served = |member: &Member| !member.draining && member.probe.conduct.has_served();
         ServiceReport {
             replicas,
+            newest_served: state.replicas.iter().rfind(|(_, m)| has_served(m)).map(|(number, _)| *number),
+            holdup: state.own_holdup,
             in_doubt,
             slots: state.slots.total(),
             free: state.slots.free(),
@@ -216,6 +229,24 @@ impl State {
         if (allowed_here, &others, others_answer) != (self.allowed_here, &self.others, self.others_answer) {
             (self.allowed_here, self.others, self.others_answer) = (allowed_here, others, others_answer);
             self.replicas_changed();
+        }
+    }
+
+    /// Takes what a controller at another live peer says.
+    pub fn hear_holdup(&mut self, heard: Option<Holdup>) {
+        if self.holdup == Some(Holdup::Starting) {
+            self.start_ended = now();
+        }
+        self.holdup = self.own_holdup.or(heard);
+    }
+
+    /// Why a request finds no slot.
+    pub fn cause(&self) -> Cause {
+        match self.holdup {
+            _ if self.router.reaches_any() => Cause::Busy,
+            Some(holdup) => Cause::NoneReady(holdup),
+            None if self.known.service.replicas.is_empty() => Cause::NoReplica,
+            None => Cause::OutOfReach,
         }
     }
 

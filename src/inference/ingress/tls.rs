@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ring::digest;
 use rustls::ServerConfig;
+use rustls::client::verify_server_name;
 use rustls::crypto::ring::default_provider;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use starling_os::private;
 use tokio_rustls::TlsAcceptor;
 
@@ -25,13 +27,19 @@ const RELOAD_EVERY: Duration = Duration::from_secs(60);
 pub struct Certificate {
     chain: PathBuf,
     key: PathBuf,
+    is_self_signed: bool,
     current: Mutex<Arc<CertifiedKey>>,
 }
 
 impl Certificate {
     /// Reads a chain and its private key, both in PEM. They may be in one file.
     pub fn read(chain: &Path, key: &Path) -> io::Result<Self> {
-        Ok(Self { chain: chain.into(), key: key.into(), current: Mutex::new(load(chain, key)?) })
+        Ok(Self {
+            chain: chain.into(),
+            key: key.into(),
+            is_self_signed: false,
+            current: Mutex::new(load(chain, key)?),
+        })
     }
 
     /// Reads `ingress.crt` and `ingress.key` in a folder. If either is missing, both are made for these host names and addresses.
@@ -48,7 +56,18 @@ impl Certificate {
             private::replace(&key, pair.serialize_pem().as_bytes())?;
             private::replace(&chain, pem.as_bytes())?;
         }
-        Self::read(&chain, &key)
+        Ok(Self { is_self_signed: true, ..Self::read(&chain, &key)? })
+    }
+
+    /// The value for curl's `--pinnedpubkey`, unless it is the operator's certificate and names this host.
+    pub(crate) fn pin(&self, host: &str) -> Option<String> {
+        let current = lock(&self.current).clone();
+        let parsed = ParsedCertificate::try_from(current.cert.first()?).ok()?;
+        let names_host =
+            ServerName::try_from(host).is_ok_and(|host| verify_server_name(&parsed, &host).is_ok());
+        let hash = digest::digest(&digest::SHA256, parsed.subject_public_key_info().as_ref());
+        (self.is_self_signed || !names_host)
+            .then(|| format!("sha256//{}", data_encoding::BASE64.encode(hash.as_ref())))
     }
 
     /// Reads the files again. After a failure the last good certificate stays in use.

@@ -3,16 +3,19 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use starling_base::{Instant, PeerName};
-use starling_serving::{KeyHash, Settings};
+use starling_base::{Instant, PeerName, Span};
+use starling_serving::{Holdup, KeyHash, Settings};
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
 use crate::admission::Access;
 use crate::problem::Problem;
-use crate::service::Served;
+use crate::service::{Served, State};
 use crate::witness::RequestKind;
 use crate::{deadline, now};
+
+/// How long the controller of a service at zero may take to hear of a request, and to say what it does about it.
+const WOKEN_WITHIN: Span = Span::secs(10);
 
 /// Dropping it settles all counts, so a caller may leave at any moment.
 pub struct Visit {
@@ -34,6 +37,9 @@ pub struct Visit {
     sent: Option<(PeerName, Instant)>,
     is_remote: bool,
     has_first_byte: bool,
+    /// For a WebSocket: since when it is idle, and how long it was before.
+    idle_since: Option<Instant>,
+    idle_for: Span,
     end: End,
 }
 
@@ -67,6 +73,8 @@ impl Visit {
             sent,
             is_remote: false,
             has_first_byte: false,
+            idle_since: None,
+            idle_for: Span::ZERO,
             end: End::Abandoned,
         }
     }
@@ -79,12 +87,12 @@ impl Visit {
         mut home: Option<PeerName>,
         settings: &Settings,
     ) -> Result<PeerName, Problem> {
-        let give_up = self.arrived + settings.queue_timeout;
         loop {
             let (wake, until) = {
                 let (now, mut state) = (now(), self.served.state());
+                let give_up = self.give_up_at(now, &state, settings);
                 if now >= give_up {
-                    return Err(Problem::QueueTimeout);
+                    return Err(Problem::QueueTimeout(state.cause()));
                 }
                 let is_first = state.queue.first_key_value().is_none_or(|(rank, _)| *rank >= self.rank);
                 let home = home.take().filter(|_| is_first);
@@ -108,7 +116,7 @@ impl Visit {
                     continue;
                 }
                 if self.wake.is_none() && state.queue.len() >= settings.queue as usize {
-                    return Err(Problem::QueueFull);
+                    return Err(Problem::QueueFull(state.cause()));
                 }
                 let wake = self.wake.get_or_insert_default().clone();
                 state.queue.insert(self.rank, wake.clone());
@@ -116,6 +124,30 @@ impl Visit {
                 (wake, state.router.next_try().filter(|_| is_first).map_or(give_up, |at| at.min(give_up)))
             };
             let _ = timeout_at(deadline(until), wake.notified()).await;
+        }
+    }
+
+    /// A service that scales to zero makes its callers wait for a start, so `queue_timeout` begins only after that. The
+    /// program has `start_timeout`, and as much again is allowed for fetching its weights.
+    fn give_up_at(&self, now: Instant, state: &State, settings: &Settings) -> Instant {
+        if settings.replicas.min > 0 {
+            return self.arrived + settings.queue_timeout;
+        }
+        let is_asleep = state.holdup.is_none() && state.router.next_try().is_none();
+        let started = if state.holdup == Some(Holdup::Starting) { now } else { state.start_ended };
+        let started = started.clamp(self.arrived, self.arrived + settings.start_timeout.scale(2, 1));
+        let give_up = started + settings.queue_timeout;
+        if is_asleep { give_up.max(self.arrived + WOKEN_WITHIN) } else { give_up }
+    }
+
+    /// A WebSocket counts as a request only while it is not idle.
+    pub fn set_idle(&mut self, is_idle: bool) {
+        if is_idle != self.idle_since.is_some() {
+            let now = now();
+            if let Some(since) = std::mem::replace(&mut self.idle_since, is_idle.then_some(now)) {
+                self.idle_for += now.since(since);
+            }
+            self.served.state().meter.set_idle(now, is_idle);
         }
     }
 
@@ -156,6 +188,7 @@ impl Visit {
 
 impl Drop for Visit {
     fn drop(&mut self) {
+        self.set_idle(false);
         let (outcome, failed) = match self.end {
             End::Abandoned => ("abandoned", false),
             End::Problem(problem) => (problem.code(), true),
@@ -173,7 +206,7 @@ impl Drop for Visit {
         }
         let left_queue = match &self.sent {
             Some((cluster, since)) => {
-                state.meter.finished(now, now.since(*since), failed);
+                state.meter.finished(now, now.since(*since + self.idle_for), failed);
                 if self.is_remote {
                     state.router.released(cluster);
                 }

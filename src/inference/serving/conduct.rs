@@ -77,6 +77,11 @@ impl Conduct {
         self.open
     }
 
+    /// Whether it has ever answered a request well.
+    pub fn has_served(&self) -> bool {
+        self.has_served
+    }
+
     /// It is given a request.
     pub fn begun(&mut self, now: Instant, witness: Witness) {
         self.witnesses.wait(now, witness);

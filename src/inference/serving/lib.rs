@@ -30,7 +30,7 @@ pub use file::ServiceFile;
 pub use meter::Meter;
 pub use planner::{Action, Observed, Plan, Planner};
 pub use probe::{Answer, Check, Probe};
-pub use report::{Doubt, Load, Miss, ReplicaReport, ReplicaState, ServiceReport};
+pub use report::{Doubt, Holdup, Load, Miss, ReplicaReport, ReplicaState, ServiceReport};
 pub use router::Router;
 pub use service::{Applied, Class, Key, KeyHash, Place, Replica, Revision, Service};
 pub use settings::{Scaling, Settings};

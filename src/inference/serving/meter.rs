@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use starling_base::{Instant, Span};
 
 use crate::report::Load;
+use crate::slots::IDLE_SOCKETS_MAX;
 
 /// The time that rates and percentiles cover.
 const WINDOW: Span = Span::secs(10);
@@ -38,6 +39,7 @@ impl Interval {
 pub struct Meter {
     waiting: u32,
     serving: u32,
+    idle_sockets: u32,
     /// The two counts, integrated in request-seconds from the last report up to `counted_to`.
     waited: f64,
     served: f64,
@@ -58,6 +60,7 @@ impl Meter {
         Self {
             waiting: 0,
             serving: 0,
+            idle_sockets: 0,
             waited: 0.0,
             served: 0.0,
             counted_to: now,
@@ -108,6 +111,19 @@ impl Meter {
         self.advance(now);
         self.serving = self.serving.saturating_sub(1);
         self.waiting += 1;
+    }
+
+    /// An admitted WebSocket has become idle, or has ceased to be. It must not be idle when it is `finished`.
+    pub fn set_idle(&mut self, now: Instant, is_idle: bool) {
+        self.advance(now);
+        let change = if is_idle { 1 } else { -1 };
+        self.idle_sockets = self.idle_sockets.saturating_add_signed(change);
+        self.serving = self.serving.saturating_add_signed(-change);
+    }
+
+    /// What the idle WebSockets add to the demand, in thousandths. As many as a replica may have count as all its `slots`.
+    pub fn idle_demand_milli(&self, slots: u32) -> u64 {
+        (u64::from(self.idle_sockets) * u64::from(slots) * 1_000).div_ceil(IDLE_SOCKETS_MAX.into())
     }
 
     /// An answer began, this long after its request arrived.

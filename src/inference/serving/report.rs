@@ -72,6 +72,21 @@ impl std::fmt::Display for Doubt {
     }
 }
 
+/// Why a service has no ready replica. Its callers are told this much, and none of its details.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Holdup {
+    /// A replica is being placed, gets its weights or loads them.
+    Starting,
+    /// A replica waits for GPUs or for quota.
+    NoRoom,
+    /// Its latest starts have failed.
+    Failing,
+    /// Its replicas were ready, and take no requests now.
+    #[serde(other)]
+    Unready,
+}
+
 fn is_zero(count: &u32) -> bool {
     *count == 0
 }
@@ -139,6 +154,12 @@ pub struct ServiceReport {
     /// All of the ready replicas are in doubt.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub in_doubt: bool,
+    /// The highest number of a replica here that has answered a request well, and is not draining.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub newest_served: Option<u64>,
+    /// What the service's controller says, if it runs here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holdup: Option<Holdup>,
     /// The requests that entered here.
     pub load: Load,
 }

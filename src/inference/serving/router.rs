@@ -114,6 +114,11 @@ impl Router {
         self.clusters.iter().map(Belief::worth_asking_at).min()
     }
 
+    /// Whether some cluster has a ready replica, and did not turn out to be unreachable when it was last asked.
+    pub fn reaches_any(&self) -> bool {
+        self.clusters.iter().any(|belief| belief.pause == Span::ZERO)
+    }
+
     fn belief(&mut self, cluster: &PeerName) -> Option<&mut Belief> {
         self.clusters.iter_mut().find(|belief| belief.offer.cluster == *cluster)
     }

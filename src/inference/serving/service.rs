@@ -40,7 +40,7 @@ pub struct Revision {
     pub job: JobSpec,
     /// The `service:` mapping.
     pub settings: Settings,
-    /// It has served by itself, so a failed update can fall back on it.
+    /// It has served by itself and passed its trial, so a failed update can fall back on it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub complete: bool,
 }
@@ -134,7 +134,7 @@ pub struct Service {
     pub replicas: Vec<Replica>,
     /// The number that the next replica gets.
     pub next_replica: u64,
-    /// The current revision is on trial, and failed starts halt it.
+    /// An update is under way. If there is a fallback, failed starts halt it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub updating: bool,
     /// How many replicas of the revision on trial have failed in a row.
@@ -206,6 +206,12 @@ impl Service {
         self.revisions.iter().rev().skip(1).find(|revision| revision.complete)
     }
 
+    /// Whether the update can still be undone. Only then does the planner start the fallback or halt, and so long no peer
+    /// may call the update done.
+    pub fn is_on_trial(&self) -> bool {
+        self.updating && self.fallback().is_some()
+    }
+
     /// The revision that should serve: the current one, or the fallback while an update is halted. Its settings are those
     /// of the service as a whole, such as the queue and the number of replicas.
     pub fn target(&self) -> &Revision {
@@ -258,6 +264,7 @@ impl Service {
         next.revisions.push(revision);
         if applied == Applied::Updating {
             next.begin_update()?;
+            next.updating = !self.is_called_off_by(next.current().number);
         }
         *self = next;
         Ok(applied)
@@ -280,6 +287,11 @@ impl Service {
 
     fn next_revision(&self) -> u32 {
         self.revisions.iter().map(|r| r.number).max().unwrap_or(0) + 1
+    }
+
+    /// Going back to the revision that an unfinished update was to replace is no trial, which could bring an older one back.
+    fn is_called_off_by(&self, revision: u32) -> bool {
+        (self.updating || self.halted.is_some()) && self.fallback().is_some_and(|r| r.number == revision)
     }
 
     fn begin_update(&mut self) -> Result<(), String> {
@@ -307,9 +319,9 @@ impl Service {
             let kept: Vec<String> = self.revisions.iter().map(|r| r.number.to_string()).collect();
             return Err(format!("the service has no revision {number}; it keeps {}", kept.join(", ")));
         };
-        let revision = self.revisions.remove(at);
         // Even a revision that has served is on trial, because its secrets or weights may be gone by now.
-        (self.updating, self.failed_starts, self.halted) = (true, 0, None);
+        (self.updating, self.failed_starts, self.halted) = (!self.is_called_off_by(number), 0, None);
+        let revision = self.revisions.remove(at);
         self.revisions.push(revision);
         Ok(number)
     }

@@ -96,7 +96,21 @@ fn a_halted_update_serves_the_fallback_until_it_is_applied_again_or_rolled_back(
     assert_eq!(apply(&mut service, "v3", ""), Ok(Applied::Updating));
     assert_eq!(service.target().number, 3);
     assert!(service.rollback(Some(9)).unwrap_err().contains("it keeps 1, 2, 3"));
-    assert_eq!((service.rollback(None), service.target().number, service.updating), (Ok(1), 1, true));
+    assert_eq!((service.rollback(None), service.target().number, service.updating), (Ok(1), 1, false));
+}
+
+#[test]
+fn calling_an_update_off_cannot_bring_back_a_revision_before_the_one_that_serves() {
+    let mut service = service("");
+    for next in ["v2", "v3"] {
+        service.revisions.last_mut().unwrap().complete = true;
+        apply(&mut service, next, "").unwrap();
+    }
+    let (mut applied, mut rolled_back) = (service.clone(), service.clone());
+    apply(&mut applied, "v2", "").unwrap();
+    rolled_back.rollback(None).unwrap();
+    service.rollback(Some(1)).unwrap();
+    assert_eq!([applied, rolled_back, service].map(|service| service.is_on_trial()), [false, false, true]);
 }
 
 #[test]

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+/// How many idle WebSockets of one replica go without a slot. Further ones keep theirs.
+pub const IDLE_SOCKETS_MAX: u32 = 1_024;
+
 /// One taken slot. It must be given to [`Slots::release`] exactly once.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
@@ -10,12 +13,22 @@ pub struct Ticket {
     pub replica: u64,
     /// Tells the replica from a later attempt with the same number.
     generation: u64,
+    is_idle: bool,
+}
+
+impl Ticket {
+    /// Whether its slot is free for others at the moment.
+    pub fn is_idle(&self) -> bool {
+        self.is_idle
+    }
 }
 
 #[derive(Debug, Clone)]
 struct Entry {
     slots: u32,
+    /// WebSockets that are no longer idle can take it above `slots`.
     busy: u32,
+    idle: u32,
     open: bool,
     /// The number of the last ticket that it got, so that equally loaded replicas take turns.
     turn: u64,
@@ -49,8 +62,10 @@ impl Slots {
     /// Adds a replica that takes no requests yet. It replaces an earlier one with this number.
     pub fn add(&mut self, replica: u64, slots: u32) {
         self.generations += 1;
-        self.replicas
-            .insert(replica, Entry { slots, busy: 0, open: false, turn: 0, generation: self.generations });
+        self.replicas.insert(
+            replica,
+            Entry { slots, busy: 0, idle: 0, open: false, turn: 0, generation: self.generations },
+        );
     }
 
     /// Forgets a replica. Releasing its tickets then does nothing.
@@ -83,14 +98,29 @@ impl Slots {
         let entry = self.replicas.get_mut(&replica).filter(|entry| entry.busy < entry.slots)?;
         self.turns += 1;
         (entry.busy, entry.turn) = (entry.busy + 1, self.turns);
-        Some(Ticket { replica, generation: entry.generation })
+        Some(Ticket { replica, generation: entry.generation, is_idle: false })
+    }
+
+    /// Frees the slot of an idle WebSocket, within [`IDLE_SOCKETS_MAX`], or takes it again. That succeeds even at a full
+    /// replica, because the messages are already on their way.
+    pub fn set_idle(&mut self, ticket: &mut Ticket, is_idle: bool) {
+        let Some(entry) = self.entry_of(ticket) else { return };
+        (entry.busy, entry.idle) = match (ticket.is_idle, is_idle) {
+            (false, true) if entry.idle < IDLE_SOCKETS_MAX => (entry.busy - 1, entry.idle + 1),
+            (true, false) => (entry.busy + 1, entry.idle - 1),
+            _ => return,
+        };
+        ticket.is_idle = is_idle;
+    }
+
+    fn entry_of(&mut self, ticket: &Ticket) -> Option<&mut Entry> {
+        self.replicas.get_mut(&ticket.replica).filter(|entry| entry.generation == ticket.generation)
     }
 
     /// Frees a slot.
-    pub fn release(&mut self, ticket: Ticket) {
-        if let Some(entry) =
-            self.replicas.get_mut(&ticket.replica).filter(|e| e.generation == ticket.generation)
-        {
+    pub fn release(&mut self, mut ticket: Ticket) {
+        self.set_idle(&mut ticket, false);
+        if let Some(entry) = self.entry_of(&ticket) {
             entry.busy = entry.busy.saturating_sub(1);
         }
     }
@@ -148,6 +178,21 @@ mod tests {
         slots.release(tickets.remove(1));
         assert_eq!((slots.free(), slots.total(), slots.in_flight(2)), (1, 4, 1));
         assert_eq!(slots.take(None, &[2]), None);
+    }
+
+    #[test]
+    fn idle_sockets_lend_their_slots_up_to_a_limit_and_take_them_back_at_once() {
+        let mut slots = open(1, 1);
+        let mut sockets = Vec::new();
+        while let Some(mut ticket) = slots.take(None, &[]) {
+            slots.set_idle(&mut ticket, true);
+            sockets.push(ticket);
+        }
+        assert_eq!((sockets.len() as u32, slots.in_flight(1)), (IDLE_SOCKETS_MAX + 1, 1));
+        slots.set_idle(&mut sockets[0], false);
+        assert_eq!((slots.in_flight(1), slots.free()), (2, 0));
+        sockets.into_iter().for_each(|ticket| slots.release(ticket));
+        assert_eq!((slots.free(), slots.replicas[&1].idle), (1, 0));
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub fn status(style: Style, details: &ServiceDetails) -> String {
         Some(url) => format!("address:   {}\n", plain(url)),
         None => "address:   this peer takes no requests; call one that has `[ingress] listen`\n".to_owned(),
     };
-    text.extend(details.host_url.iter().map(|url| format!("browser:   {}\n", plain(url))));
+    text += &browser(details);
     if details.public {
         text += "public:    it needs no key at peers with `[services] allow_public`\n";
     }
@@ -66,6 +66,7 @@ pub fn status(style: Style, details: &ServiceDetails) -> String {
         let requests = count(details.abandoned as usize, "request");
         text += &format!("abandoned: {requests} in the last five minutes, before any answer\n");
     }
+    text += &curl(details).unwrap_or_default();
     text += "\n";
     match &service.plan {
         None => {
@@ -96,6 +97,43 @@ pub fn status(style: Style, details: &ServiceDetails) -> String {
         text += &format!("\n{}", traffic(style, &service.clusters));
     }
     text
+}
+
+/// Where a browser signs in, or what it lacks for that.
+fn browser(details: &ServiceDetails) -> String {
+    let is_label = !details.service.name.contains(|c: char| c.is_ascii_uppercase() || c == '.');
+    let mut text = match &details.host_url {
+        _ if details.service.url.is_none() => return String::new(),
+        Some(url) => format!("browser:   {}\n", plain(url)),
+        None if is_label => {
+            "browser:   needs `[services] domain` at this peer, with a wildcard in DNS\n".into()
+        }
+        None => "browser:   needs a service name without dots or capital letters\n".into(),
+    };
+    if details.certificate_pin.is_some() {
+        text += "           it will warn unless `[ingress] certificate` is one that it trusts\n";
+    }
+    text
+}
+
+/// Commands that ask for the one path which the server is known to have.
+fn curl(details: &ServiceDetails) -> Option<String> {
+    let quoted = |text: &str| match text.chars().all(|c| c.is_ascii_alphanumeric() || "/:._-+=".contains(c)) {
+        true => text.to_owned(),
+        false => format!("'{}'", plain(text).replace('\'', r"'\''")),
+    };
+    let url = format!("{}{}", details.service.url.as_ref()?, details.ready_path.as_ref()?);
+    let mut text = format!(
+        "\ncall it like this, or with your own path and `-d @FILE.json`:\n  \
+         KEY=${{KEY:-$(starling key add {})}}\n  \
+         curl -i -H \"Authorization: Bearer $KEY\" -H 'Content-Type: application/json' \\\n",
+        quoted(&details.service.name)
+    );
+    // `-k` skips only the check against authorities. The pin still holds, and unlike `--cacert` needs no file.
+    text.extend(
+        details.certificate_pin.iter().map(|pin| format!("    -k --pinnedpubkey {} \\\n", quoted(pin))),
+    );
+    Some(format!("{text}    {}\n", quoted(&url)))
 }
 
 fn traffic(style: Style, clusters: &[ServiceClusterDocument]) -> String {

@@ -10,6 +10,7 @@ use starling_client::documents::{
 use starling_controllers::objects;
 use starling_controllers::services::{self, controller_of};
 use starling_model::object::{Kind, Object};
+use starling_serving::settings::GRPC_PROBE;
 use starling_serving::{ReplicaState, Revision, Service, ServiceReport};
 
 use crate::api::{Api, ApiResult, resolve};
@@ -62,8 +63,10 @@ pub(crate) async fn details(api: &Api, object: &Object<Service>) -> ServiceDetai
     let mut details = ServiceDetails::from(describe(api, object).await);
     let reports = services::reports(api, &api.services, &object.name);
     details.abandoned = reports.values().map(|report| u64::from(report.load.abandoned)).sum();
-    details.host_url =
-        services::hosting(&api.services).get().and_then(|here| (here.own_origin)(&object.name));
+    let here = services::hosting(&api.services).get();
+    details.host_url = here.and_then(|here| (here.own_origin)(&object.name));
+    details.certificate_pin = here.and_then(|here| (here.certificate_pin)());
+    details.ready_path = Some(object.body.target().settings.ready.clone()).filter(|path| path != GRPC_PROBE);
     details.public = object.body.is_public();
     details
 }
@@ -86,7 +89,7 @@ fn state<'r>(service: &Service, reports: impl Iterator<Item = &'r ServiceReport>
         ServiceState::Deleting
     } else if service.halted.is_some() {
         ServiceState::Halted
-    } else if outdated || makes_way {
+    } else if outdated || makes_way || service.is_on_trial() {
         ServiceState::Updating
     } else if ready < target.settings.replicas.min as usize {
         ServiceState::Starting

@@ -369,11 +369,16 @@ impl World<'_> {
             doubt: process.probe.conduct.doubt(),
             down: None,
         };
+        let served = |(number, process): (&u64, &Process)| {
+            (process.stop_by.is_none() && process.probe.conduct.has_served()).then_some(*number)
+        };
         ServiceReport {
             replicas: here.replicas.iter().map(replica).collect(),
             slots: here.slots.total(),
             free: here.slots.free(),
             in_doubt: here.slots.total() > 0 && !here.replicas.values().any(Process::answers),
+            newest_served: here.replicas.iter().filter_map(served).max(),
+            holdup: None,
             load: here.meter.report(self.now),
         }
     }

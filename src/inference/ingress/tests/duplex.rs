@@ -19,14 +19,13 @@ async fn ask_for_socket(entry: &Peer, stub: &mut Stub) -> (Wire, Wire) {
 }
 
 #[tokio::test]
-async fn a_websocket_holds_a_slot_until_either_side_closes_it() {
-    both_ways("slots: 1", &config(), async |entry, back, stub| {
+async fn a_websocket_is_carried_until_either_side_closes_it() {
+    both_ways("slots: 1", &config(), async |entry, _, stub| {
         for caller_closes in [true, false] {
             let (mut caller, mut replica) = ask_for_socket(entry, stub).await;
             replica.write("HTTP/1.1 101 X\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\nhello").await;
             caller.expect(101, "upgrade: websocket").await;
             assert_eq!(caller.read_to("hello").await, "hello");
-            assert_eq!(back.ingress.reports("chat")[&name("b")].free, 0);
             let (mut first, mut second) = if caller_closes { (caller, replica) } else { (replica, caller) };
             let last = "x".repeat(300_000);
             let close = async {
@@ -39,6 +38,49 @@ async fn a_websocket_holds_a_slot_until_either_side_closes_it() {
         let (mut caller, mut replica) = ask_for_socket(entry, stub).await;
         replica.write("HTTP/1.1 403 X\r\ncontent-length: 6\r\n\r\nnot so").await;
         caller.expect(403, "not so").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_idle_websocket_frees_its_slot_but_counts_as_demand_and_is_drained() {
+    both_ways("slots: 1", &config(), async |entry, back, stub| {
+        let (mut tab, mut server) = ask_for_socket(entry, stub).await;
+        server.write("HTTP/1.1 101 X\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n").await;
+        tab.expect(101, "").await;
+        let free = || back.ingress.reports("chat")[&name("b")].free;
+        let load = || entry.ingress.reports("chat")[&entry.ingress.shared.me].load;
+        let (ping, message) = ("\x09\x00", "\x01\x02hi");
+
+        let mut visitor = entry.ask("").await;
+        let pinging = async {
+            loop {
+                server.write(ping).await;
+                tab.read_to(ping).await;
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let (_, replica) =
+            tokio::select! { request = stub.request() => request, _ = pinging => unreachable!() };
+        replica.answer("page").await;
+        visitor.expect(200, "page").await;
+        until(|| (load().in_flight, load().demand_milli) == (0, 1)).await;
+
+        for sender in [&mut tab, &mut server] {
+            until(|| free() == 1).await;
+            sender.write(message).await;
+            until(|| free() == 0).await;
+        }
+        until(|| free() == 1).await;
+        let mut drained = Box::pin(back.ingress.drain(attempt(1)));
+        assert!(
+            drained.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_pending()
+        );
+        drop(tab);
+        server.rest().await;
+        drop(server);
+        tokio::time::timeout(PATIENCE, drained).await.unwrap();
+        until(|| entry.ingress.shared.service("chat").unwrap().state().meter.idle_demand_milli(1) == 0).await;
     })
     .await;
 }

@@ -4,6 +4,7 @@ mod addresses;
 mod bad_input;
 mod browsers;
 mod callers;
+mod causes;
 mod clusters;
 mod duplex;
 mod replicas;

@@ -216,6 +216,9 @@ async fn tls_uses_a_certificate_that_clients_can_check_and_that_can_be_renewed()
     let make = || Certificate::self_signed(folder.path(), vec!["a".into(), "127.0.0.1".into()]).unwrap();
     let address = peer.ingress.listen(([127, 0, 0, 1], 0).into(), Some(make())).unwrap();
     let kept = make();
+    let pin = peer.ingress.certificate_pin("https://a:7430");
+    let operators = Certificate::read(&chain, &key).unwrap();
+    assert!(pin.is_some() && [operators.pin("a"), operators.pin("other")] == [None, pin]);
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(&chain).unwrap()).unwrap();
     let client = rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());

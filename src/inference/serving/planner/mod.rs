@@ -23,6 +23,7 @@ pub use survey::{LOST_AFTER, Phase};
 
 use self::round::Round;
 use crate::autoscaler::Autoscaler;
+use crate::report::Holdup;
 use crate::service::{Class, Place, Service};
 
 /// This many failed starts in a row halt an update.
@@ -50,6 +51,8 @@ pub struct Plan {
     pub events: Vec<String>,
     /// The clusters that should hold the target revision's weights and image, because the next replica would start there.
     pub prefetch: Vec<PeerName>,
+    /// Why no replica is ready although one should be, for the entry peers.
+    pub holdup: Option<Holdup>,
     /// The state of the service, for people.
     pub status: Status,
 }

@@ -303,3 +303,79 @@ fn a_replica_on_a_silent_node_is_replaced_and_is_no_failed_start() {
     assert!(plan.contains("its node g1 does not answer"), "{plan}");
     assert_eq!((rig.step(1).actions, rig.planner.failures), (vec![Action::Create(2)], 0));
 }
+
+/// Revision 2 has replaced revision 1, and its replica 2 has been ready for six seconds.
+fn updated(requests_milli: u64) -> Rig {
+    let mut rig = Rig::new("");
+    rig.cluster("a").report.as_mut().unwrap().load.requests_milli = requests_milli;
+    rig.step(0);
+    rig.ready(1);
+    rig.step(1);
+    apply(&mut rig.service, "v2", "").unwrap();
+    rig.step(1);
+    rig.ready(2);
+    for seconds in [1, 3, 3] {
+        rig.step(seconds);
+    }
+    assert!(rig.service.replica(1).unwrap().stopping);
+    rig
+}
+
+/// Has the newest replica of revision 2 crash three times, and returns the revisions that were started meanwhile.
+fn crash_thrice(rig: &mut Rig) -> BTreeSet<u32> {
+    let mut started = BTreeSet::new();
+    for _ in 0..FAILED_STARTS_MAX {
+        let newest = rig.service.replicas.iter().rfind(|replica| replica.revision == 2).unwrap().number;
+        rig.job(newest, JobState::Ended("it crashed".into()));
+        rig.step(1);
+        rig.step(10);
+        started.extend(rig.service.replicas.iter().filter(|r| !r.stopping).map(|r| r.revision));
+    }
+    started
+}
+
+#[test]
+fn once_an_update_is_done_no_crash_brings_the_old_revision_back() {
+    let mut rig = updated(0);
+    assert!(!rig.service.is_on_trial());
+    assert_eq!((crash_thrice(&mut rig), rig.service.halted), ([2].into(), None));
+}
+
+#[test]
+fn while_requests_come_an_update_is_on_trial_until_one_is_answered_or_a_minute_is_over() {
+    let mut failing = updated(1_000);
+    assert!(crash_thrice(&mut failing).contains(&1) && failing.service.halted.is_some());
+    for (served, seconds, is_on_trial) in [(1, 1, true), (2, 1, false), (1, 60, false)] {
+        let mut rig = updated(1_000);
+        rig.cluster("a").report.as_mut().unwrap().newest_served = Some(served);
+        rig.step(seconds);
+        assert_eq!(rig.service.is_on_trial(), is_on_trial, "{served} {seconds}");
+    }
+}
+
+#[test]
+fn an_update_of_a_service_at_zero_tries_one_replica() {
+    let mut rig = Rig::new("replicas: {min: 0}");
+    rig.service.revisions[0].complete = true;
+    assert_eq!((rig.step(0).holdup, rig.places().len()), (None, 0));
+    apply(&mut rig.service, "v2", "replicas: {min: 0}").unwrap();
+    rig.step(1);
+    assert_eq!(crash_thrice(&mut rig), [2].into());
+    assert_eq!((rig.service.target().number, rig.places().len()), (1, 0));
+}
+
+#[test]
+fn the_holdup_follows_a_replicas_start() {
+    let mut rig = Rig::new("");
+    assert_eq!(rig.step(0).holdup, Some(Holdup::Starting));
+    rig.job(1, JobState::Waiting("no free GPU".into()));
+    assert_eq!([0, 5].map(|s| rig.step(s).holdup), [Some(Holdup::Starting), Some(Holdup::NoRoom)]);
+    rig.job(1, JobState::Preparing);
+    assert_eq!(rig.step(600).holdup, Some(Holdup::Starting));
+    for (number, next_start) in [(1, Holdup::Starting), (2, Holdup::Starting), (3, Holdup::Failing)] {
+        rig.job(number, JobState::Ended("it crashed".into()));
+        assert_eq!([1, 10].map(|s| rig.step(s).holdup), [Some(Holdup::Failing), Some(next_start)]);
+    }
+    rig.ready(4);
+    assert_eq!(rig.step(1).holdup, None);
+}

@@ -26,11 +26,25 @@ pub struct ServiceDetails {
     /// It needs no key at the peers that allow that.
     #[serde(default)]
     pub public: bool,
+    /// The path of its readiness probe, unless that uses gRPC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_path: Option<String>,
+    /// The value for curl's `--pinnedpubkey`, if the certificate at `url` is one that the peer has made, or names another host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate_pin: Option<String>,
 }
 
 impl From<ServiceDocument> for ServiceDetails {
     fn from(service: ServiceDocument) -> Self {
-        Self { failing: service.failure().is_some(), service, abandoned: 0, host_url: None, public: false }
+        Self {
+            failing: service.failure().is_some(),
+            service,
+            abandoned: 0,
+            host_url: None,
+            public: false,
+            ready_path: None,
+            certificate_pin: None,
+        }
     }
 }
 

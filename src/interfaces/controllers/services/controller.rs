@@ -16,7 +16,7 @@ use starling_os::task;
 use starling_protocol::api::Event;
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_serving::planner::{Cluster, FailedStart, Job, JobState, ReplicaStatus, Status, covered};
-use starling_serving::{Action, Observed, Planner, Revision, Service};
+use starling_serving::{Action, Holdup, Observed, Planner, Revision, Service};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Board, STEP_EVERY, jobs, plans};
@@ -38,14 +38,30 @@ struct Memory {
     prefetches: BTreeMap<(PeerName, u32), AbortOnDropHandle<()>>,
 }
 
+/// Takes back what a controller has told the entry peers, when its task ends or is aborted.
+struct Retraction<'a>(&'a Board, &'a str);
+
+impl Drop for Retraction<'_> {
+    fn drop(&mut self) {
+        set_holdup(self.0, self.1, None);
+    }
+}
+
+fn set_holdup(board: &Board, name: &str, holdup: Option<Holdup>) {
+    if let Some(here) = super::hosting(board).get() {
+        (here.set_holdup)(name, holdup);
+    }
+}
+
 pub(super) async fn run(cx: Arc<dyn Context>, board: Arc<Board>, name: String) {
-    let mut memory = Memory::default();
+    let (mut memory, _retraction) = (Memory::default(), Retraction(&board, &name));
     loop {
         let wrote = step(&cx, &board, &name, &mut memory).await.unwrap_or_else(|cause| {
             tracing::debug!("cannot control service {name} now: {cause}");
             // Without a majority, the last plan would grow stale unnoticed. A lost race is no such case.
             if !cause.is_lost_race() {
                 plans(&board).remove(&name);
+                set_holdup(&board, &name, None);
             }
             false
         });
@@ -66,6 +82,7 @@ async fn step(shared: &Arc<dyn Context>, board: &Board, name: &str, memory: &mut
     let observed = observe(cx, board, name, service, &mut memory.jobs).await?;
     let plan = memory.planner.step(boottime_now(), service, &observed);
     plans(board).insert(name.to_owned(), document(cx.name(), plan.status));
+    set_holdup(board, name, plan.holdup);
     memory.prefetch(shared, service.target(), &plan.prefetch);
 
     let actions = futures::stream::iter(plan.actions).map(|action| carry_out(cx, &object, action));

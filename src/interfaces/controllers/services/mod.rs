@@ -13,7 +13,7 @@ use starling_client::documents::ServicePlanDocument;
 use starling_model::report::Liveness;
 use starling_os::task;
 pub use starling_serving::jobs::controller_of;
-use starling_serving::{Service, ServiceReport};
+use starling_serving::{Holdup, Service, ServiceReport};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{Context, objects};
@@ -34,10 +34,17 @@ pub struct Traffic {
 /// Gives the origin that the service with this name has to itself, if any.
 pub type OwnOrigin = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
-/// How browsers reach services at this peer.
+/// Tells the entry peers why the service with this name has no ready replica.
+pub type SetHoldup = Box<dyn Fn(&str, Option<Holdup>) + Send + Sync>;
+
+/// What they need from it beside [`Traffic`], which is released and cannot grow.
 pub struct Hosting {
-    /// By their host names.
+    /// How browsers reach services here.
     pub own_origin: OwnOrigin,
+    /// Gives the hash by which callers can check a certificate that they cannot verify otherwise.
+    pub certificate_pin: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    /// For the services that this peer controls.
+    pub set_holdup: SetHoldup,
     /// Whether public services need no key here.
     pub allows_public: bool,
 }

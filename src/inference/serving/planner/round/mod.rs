@@ -4,14 +4,18 @@ mod fixed_port;
 mod sizing;
 mod upkeep;
 
-use starling_base::Instant;
+use starling_base::{Instant, Span};
 
 use super::layout::Layout;
 use super::observed::Observed;
 use super::survey::{Phase, Seen};
 use super::{FAILED_STARTS_MAX, Plan, Planner, ReplicaStatus, Status};
 use crate::autoscaler::Scale;
+use crate::report::Holdup;
 use crate::service::{Class, Place, Revision, Service};
+
+/// A job that has waited for less is only being placed.
+const PLACED_WITHIN: Span = Span::secs(5);
 
 type Filter<'a> = dyn Fn(&Seen) -> bool + 'a;
 
@@ -78,7 +82,9 @@ impl<'a> Round<'a> {
         };
         let replicas = self.seen.iter().map(status).collect();
         let ready = self.seen.iter().filter(|seen| seen.phase == Phase::Ready).count() as u32;
+        let holdup = self.holdup().filter(|_| wanted > 0 && ready == 0);
         Plan {
+            holdup,
             actions: Vec::new(),
             write: (self.next != *self.stored).then_some(self.next),
             events: self.events,
@@ -94,6 +100,20 @@ impl<'a> Round<'a> {
         }
     }
 
+    /// What callers wait for, if no replica is ready.
+    fn holdup(&self) -> Option<Holdup> {
+        let any = |phase| self.seen.iter().any(|seen| seen.phase == phase);
+        let is_being_placed = |seen: &Seen| seen.phase == Phase::Waiting && seen.in_phase < PLACED_WITHIN;
+        match self.planner.failures {
+            FAILED_STARTS_MAX.. => Some(Holdup::Failing),
+            _ if any(Phase::Starting) || self.seen.iter().any(is_being_placed) => Some(Holdup::Starting),
+            _ if any(Phase::Waiting) => Some(Holdup::NoRoom),
+            _ if any(Phase::Unready) => Some(Holdup::Unready),
+            0 => None,
+            _ => Some(Holdup::Failing),
+        }
+    }
+
     fn explain(&mut self) {
         let (current, target) = (self.next.current().number, self.next.target().number);
         let mut reasons = Vec::new();
@@ -101,6 +121,12 @@ impl<'a> Round<'a> {
             reasons.push(format!(
                 "The update to revision {current} is halted, and revision {target} serves: {why}. Apply a corrected \
                  file, or roll back."
+            ));
+        }
+        if let Some(fallback) = self.next.fallback().filter(|_| self.next.updating) {
+            let fallback = fallback.number;
+            reasons.push(format!(
+                "Revision {current} is on trial. If it keeps failing, revision {fallback} serves."
             ));
         }
         let numbers = |which: &Filter| {

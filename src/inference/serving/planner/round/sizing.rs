@@ -34,7 +34,10 @@ impl Round<'_> {
             Phase::Ready => seen.up_for.is_some_and(|span| span < settings.replicas.shrink_after),
             _ => false,
         };
-        if scale.wanted == 0 && self.seen.iter().any(new) {
+        if scale.wanted == 0 && self.next.is_on_trial() {
+            scale.wanted = 1;
+            self.reasons.push("One replica tries the new revision.".into());
+        } else if scale.wanted == 0 && self.seen.iter().any(new) {
             scale.wanted = 1;
             self.reasons
                 .push("One replica is kept until it has been ready for replicas.shrink_after.".into());

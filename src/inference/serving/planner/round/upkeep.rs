@@ -2,6 +2,7 @@
 
 use starling_base::Span;
 
+use super::sizing::SETTLED_AFTER;
 use super::{FAILED_STARTS_MAX, Round, at};
 use crate::planner::FailedStart;
 use crate::planner::observed::JobState;
@@ -88,7 +89,7 @@ impl Round<'_> {
         let ready = || self.seen.iter().filter(|seen| seen.revision == current && seen.phase == Phase::Ready);
         let alone =
             ready().count() > 0 && self.seen.iter().all(|seen| !seen.counts() || seen.revision == current);
-        let proven = ready().any(|seen| seen.up_for.is_some_and(|span| span >= PROVEN_AFTER));
+        let passes = !self.next.is_on_trial() || ready().any(|seen| self.passes_trial(seen));
         let halts = self.next.failed_starts >= FAILED_STARTS_MAX && self.next.fallback().is_some();
         let Some(revision) = self.next.revisions.last_mut().filter(|_| self.next.halted.is_none()) else {
             return;
@@ -99,14 +100,22 @@ impl Round<'_> {
                 format!("{FAILED_STARTS_MAX} replicas failed to start ({})", self.planner.last_failure());
             self.events.push(format!("The update to revision {current} is halted: {why}."));
             (self.next.updating, self.next.failed_starts, self.next.halted) = (false, 0, Some(why));
-        } else if alone {
+        } else if alone && passes {
             if !std::mem::replace(&mut revision.complete, true) {
                 self.events.push(format!("Revision {current} now serves all requests."));
             }
-            if proven {
-                (self.next.updating, self.next.failed_starts) = (false, 0);
-            }
+            (self.next.updating, self.next.failed_starts) = (false, 0);
         }
+    }
+
+    /// A server can pass its probes and fail every request. So while requests come, one of them has to be answered.
+    fn passes_trial(&self, seen: &Seen) -> bool {
+        let reports = || self.observed.clusters.iter().filter_map(|cluster| cluster.report.as_ref());
+        let has_served = reports().any(|report| report.newest_served == Some(seen.number));
+        let is_idle = reports().all(|report| report.load.requests_milli == 0 && report.load.in_flight == 0);
+        // The note of a ready replica is a doubt.
+        let is_settled = seen.in_phase >= SETTLED_AFTER && seen.note.is_none();
+        is_settled && (has_served || is_idle) || seen.up_for.is_some_and(|span| span >= PROVEN_AFTER)
     }
 
     /// Gives up on waiting replicas that would do better elsewhere or in another class.
