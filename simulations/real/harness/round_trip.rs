@@ -25,6 +25,9 @@ pub fn train(laptop: &Path, state: &Path, flags: &[&str]) -> (String, String) {
     let cluster = project::check_results(&fetch(laptop, state, &id));
     let logs = cli(state, &["logs", &id]).ok().out;
     assert!(logs.starts_with("epoch 100: loss") && logs.trim_end().ends_with(project::LAST_LINE), "{logs}");
+    let timed = cli(state, &["logs", &id, "--timestamps", "--since", "1h"]).ok().out;
+    let lines = timed.lines().map(|line| line.split_once("Z ").map(|(_, text)| text));
+    assert!(lines.eq(logs.lines().map(Some)), "{timed}");
     assert_eq!(of_attempts(&job(state, &id).expect("the job"), "epoch"), [1], "it ran once");
     (id, cluster)
 }

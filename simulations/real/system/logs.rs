@@ -10,6 +10,7 @@ use serde_json::json;
 use super::harness::pipe::ChildPipe;
 use super::harness::{cli, command, ended, get, submit, until};
 use super::mesh::{Mesh, Plan};
+use super::service_calls::{INGRESS, SERVE, apply, serves};
 
 fn peer(limits: &str) -> Mesh {
     Mesh::start([Plan { tables: format!("[limits]\n{limits}\n"), ..Plan::new("alpha") }])
@@ -91,8 +92,73 @@ fn a_small_log_outlives_its_cluster_in_the_record() {
     };
     let before = read(mesh.state("gamma"));
     assert_eq!(before, [json!(["one", "\\xff two", "oops"]), json!(["\\xff two", "oops"])]);
+    let timed = |state: &Path| cli(state, &["--json", "logs", &id, "-t"]).ok().json()["lines"].take();
+    let times = timed(mesh.state("gamma"));
+    assert!(times[0].as_str().is_some_and(|line| line.ends_with("Z one")), "{times}");
     mesh.peer_mut("gamma").kill();
-    assert_eq!(read(mesh.state("beta")), before);
+    assert_eq!((read(mesh.state("beta")), timed(mesh.state("beta"))), (before, times));
+}
+
+#[test]
+fn streams_keep_their_order_and_times_while_the_job_runs_and_after_its_cluster_is_gone() {
+    let mut mesh = Mesh::three();
+    let (alpha, folder) = (mesh.state("alpha").to_owned(), mesh.folder.path().to_owned());
+    // The long line keeps the log out of the job's record.
+    let run = format!(
+        "cd {}; step() {{ until [ -e $1 ]; do sleep 0.05; done; }}
+        echo one >&2; step 1; echo two; step 2; echo three >&2; step 3; printf '%02000d\\n' 4; step 4",
+        folder.display()
+    );
+    let id = submit(&alpha, &json!({ "run": run, "placement": { "clusters": ["gamma"] } }).to_string());
+    let logs = |flags: &[&str]| cli(&alpha, &[&["logs", &id], flags].concat()).ok().out;
+    let (mut child, mut out) = follow(&alpha, &[&id, "--timestamps"]);
+    let mut timed = Vec::new();
+    let long = format!("{:02000}", 4);
+    for (step, word) in (1..).zip(["one", "two", "three", &long]) {
+        timed.push(read_until(&mut out, b'\n'));
+        assert!(timed[step - 1].ends_with(&format!("Z {word}\n")), "{timed:?}");
+        assert_eq!(logs(&["--timestamps"]), timed.concat());
+        fs::write(folder.join(step.to_string()), "").expect("writes");
+    }
+    exits_well(&mut child);
+    let third = timed[2].split(' ').next().expect("a time");
+    let check = || {
+        assert_eq!(logs(&[]), format!("one\ntwo\nthree\n{long}\n"));
+        assert_eq!(logs(&["-t", "--since", "1h"]), timed.concat());
+        assert_eq!(logs(&["--since", third]), format!("three\n{long}\n"));
+        assert_eq!(logs(&["--since", "now"]), "");
+    };
+    check();
+    super::round_trip::logs_are_copied(&alpha, &id);
+    mesh.peer_mut("gamma").kill();
+    check();
+}
+
+#[test]
+fn a_service_shows_all_replicas_as_they_come_and_go() {
+    let mesh = Mesh::start([Plan { tables: INGRESS.into(), ..Plan::new("alpha") }]);
+    let (state, folder) = (mesh.state("alpha"), tempfile::tempdir().expect("a folder"));
+    let script = format!("echo begun; {SERVE}");
+    apply(state, folder.path(), &script, "service: {ready: /health, replicas: 2}").ok();
+    serves(state, 1, 2);
+    let logs = |flags: &[&str]| cli(state, &[&["service", "logs", "chat"], flags].concat()).ok().out;
+    let timed = logs(&["--timestamps"]);
+    assert!(timed.lines().map(|line| line.split(' ').nth(1)).is_sorted(), "{timed}");
+    let all = logs(&[]);
+    assert!(all.contains("[chat-1] begun\n") && all.contains("[chat-2] begun\n"), "{all}");
+    assert!(logs(&["--replica", "2"]).starts_with("begun\n"));
+
+    let mut follower = command();
+    follower.arg("--state").arg(state).args(["service", "logs", "chat", "-f"]).stdout(Stdio::piped());
+    let mut child = follower.spawn().expect("the binary starts");
+    let lines = ChildPipe::stdout(&mut child).lines().map(|line| line.expect("a line"));
+    let mut starts = lines.filter(|line| line.ends_with("begun"));
+    assert_eq!(starts.by_ref().take(2).count(), 2);
+    cli(state, &["service", "restart", "chat"]).ok();
+    assert_eq!(starts.next().as_deref(), Some("[chat-3] begun"));
+    cli(state, &["service", "delete", "chat"]).ok();
+    assert!(starts.all(|line| line == "[chat-4] begun"));
+    exits_well(&mut child);
 }
 
 #[test]
@@ -124,7 +190,7 @@ fn a_follower_ends_with_its_reader_while_the_job_is_silent() {
 fn following_survives_a_restart_of_the_peer_that_is_asked() {
     let mut mesh = peer("");
     let text =
-        "echo e1 >&2; printf 'old\\none\\n'; touch wrote; step go; echo e2 >&2; seq 3; touch more; step end";
+        "printf 'old\\none\\n'; echo e1 >&2; touch wrote; step go; echo e2 >&2; seq 3; touch more; step end";
     let (id, folder) = (script(&mesh, text), mesh.folder.path().to_owned());
     let exists = |name| until(name, || fs::metadata(folder.join(name)).map_err(|e| e.to_string()));
     exists("wrote");

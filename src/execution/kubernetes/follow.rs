@@ -1,7 +1,7 @@
 //! Streams the output of an attempt's containers into the attempt's folder.
 //!
 //! Kubernetes merges standard output and standard error into one stream, and so does the file. Each line comes with a
-//! timestamp, which lets a broken connection resume where it stopped.
+//! timestamp, which goes into the index of times, and lets a broken connection resume where it stopped.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use starling_backend::common_spec::LogLimits;
 use starling_base::Span;
+use starling_model::timestamp;
 use starling_os::clock;
 use starling_supervisor::files::{read_json, write_json_unsynced};
 use starling_supervisor::guard::logs::{RotatingFile, SOFT_BREAK};
@@ -115,7 +116,8 @@ pub fn unfinished(folder: &Path) -> Vec<Source> {
 /// Says in a rank's log that its end may be missing. The marker goes to standard error, which pods do not use.
 pub fn mark_incomplete(folder: &Path, index: u32, why: &str) {
     let marker = format!("[starling: the end of this log may be missing, and its size is unknown: {why}]\n");
-    RotatingFile::new(folder.join(format!("rank-{index}.err")), u64::MAX, 1).write(marker.as_bytes());
+    RotatingFile::new(folder.join(format!("rank-{index}.err")), u64::MAX, 1)
+        .write_at(marker.as_bytes(), clock::wall());
 }
 
 fn place_file(folder: &Path, index: u32) -> PathBuf {
@@ -219,14 +221,22 @@ async fn copy(
                 (at, !is_old, &piece[space + 1..])
             }
         };
+        let write = |file: &mut RotatingFile, text: &[u8]| match timestamp::parse(&at) {
+            Some(time) => file.write_at(text, time),
+            None => file.write(text),
+        };
         if !std::mem::replace(&mut overlaps, true) && is_new {
-            file.write(ROTATED);
+            write(file, ROTATED);
             (offset, written) = (file.offset(), 0);
         }
         if is_new {
             let text = text.strip_suffix(b"\n").and_then(|t| t.strip_suffix(SOFT_BREAK)).unwrap_or(text);
             let skip = written.min(text.len() as u64);
-            file.write(&text[skip as usize..]);
+            match skip {
+                0 => write(file, text),
+                // The start of this line has its time already.
+                _ => file.write(&text[skip as usize..]),
+            }
             (offset, written) = (offset + text.len() as u64, written - skip);
         }
         if !piece.ends_with(b"\n") {
@@ -286,6 +296,9 @@ mod tests {
         // The peer is killed before it has noted how far it came.
         assert_eq!(read(&mut place.clone(), &lines[..3]).await, "a\nhalf\n\r1%");
         assert_eq!(read(&mut place, &lines).await, "a\nhalf\n\r1%\r2%\n");
+        let index = starling_os::log_times::Index::open(&path);
+        let times: Vec<_> = index.all().map(|mark| (mark.offset, mark.at_ms - 1_767_225_600_000)).collect();
+        assert_eq!(times, [(0, 1_500), (2, 2_500), (7, 3_500)]);
         let text = read(&mut place, &[(9, "late\n")]).await;
         assert!(text.contains("2%\n[starling: an unknown number") && text.ends_with("]\nlate\n"), "{text}");
 

@@ -237,6 +237,9 @@ pub struct LogChunk {
     /// Rotation has deleted all that came before.
     pub is_oldest: bool,
     pub base64: String,
+    /// The offsets of lines, each with its time in milliseconds since 1970. An older agent sends none.
+    #[serde(default)]
+    pub times: Vec<(u64, u64)>,
 }
 
 pub fn hash(text: &str) -> String {

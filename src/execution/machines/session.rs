@@ -9,6 +9,7 @@ use starling_base::text::words;
 use starling_base::{CompactCollect, lock};
 use starling_model::Outcome;
 use starling_model::node_health::REASON_MAX;
+use starling_os::log_times::Mark;
 use starling_os::{clock, task};
 use starling_protocol::BackendEvent;
 use starling_supervisor::isolation::volumes::VolumePlan;
@@ -222,6 +223,11 @@ impl Session {
         let mut file = self.keeper.log_file(key, rank, STREAMS.get(stream)?);
         if is_oldest && offset > file.offset() {
             file.skip_to(offset.min(u64::MAX / 2)).ok()?;
+        }
+        if offset == file.offset() {
+            file.add_times(
+                &chunk.times.iter().map(|&(offset, at_ms)| Mark { offset, at_ms }).collect::<Vec<_>>(),
+            );
         }
         let is_stored =
             offset != file.offset() || file.write_all(&BASE64.decode(chunk.base64.as_bytes()).ok()?) == 0;

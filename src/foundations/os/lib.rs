@@ -14,6 +14,8 @@ pub mod jumps;
 pub mod lobby;
 #[cfg(target_os = "linux")]
 pub mod log_files;
+#[cfg(target_os = "linux")]
+pub mod log_times;
 pub mod network;
 pub mod nfs;
 #[cfg(target_os = "linux")]

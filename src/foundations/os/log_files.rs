@@ -69,7 +69,7 @@ pub fn newest(file: &Path) -> PathBuf {
     if age(file) == 0 { file.to_owned() } else { file.with_extension("") }
 }
 
-fn with_suffix(path: &Path, suffix: impl std::fmt::Display) -> PathBuf {
+pub(crate) fn with_suffix(path: &Path, suffix: impl std::fmt::Display) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{suffix}"));
     name.into()

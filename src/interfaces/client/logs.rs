@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use starling_base::WallTime;
+use starling_model::timestamp::to_rfc3339;
 
 /// The most data in one frame.
 pub const DATA_BYTES_MAX: usize = 64 << 10;
@@ -57,6 +59,9 @@ pub enum Frame {
         offset: u64,
         /// How many bytes follow.
         length: usize,
+        /// When its first line was written, in milliseconds since 1970, if the streams are merged and that is known.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        at_ms: Option<u64>,
     },
     /// The end of a stream could not be written to disk.
     Lost {
@@ -109,12 +114,42 @@ struct StreamState {
     waited: u32,
     /// The renderer ended this stream's line early, so the job's own newline would add an empty line.
     broken: bool,
+    /// When the bytes that came last were written.
+    at_ms: Option<u64>,
+    /// A marker has said that it lacks times.
+    lacks_times: bool,
+}
+
+/// What a reader wants the times of lines for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum TimeUse {
+    /// At most for their order.
+    #[default]
+    Order,
+    /// To leave out old lines.
+    Filter,
+    /// To see them before each line.
+    Show,
+}
+
+impl TimeUse {
+    /// For the options `timestamps` and `since`.
+    pub fn of(timestamps: bool, has_since: bool) -> Self {
+        match (timestamps, has_since) {
+            (true, _) => Self::Show,
+            (false, true) => Self::Filter,
+            (false, false) => Self::Order,
+        }
+    }
 }
 
 /// Merges the streams of one attempt into text, with a marker wherever bytes are missing.
 #[derive(Default)]
 pub struct Renderer {
     label: String,
+    times: TimeUse,
+    /// The stream whose data came last.
+    last: Option<StreamId>,
     streams: BTreeMap<StreamId, StreamState>,
     /// The stream whose unfinished line ends the text so far.
     open: Option<StreamId>,
@@ -124,8 +159,8 @@ pub struct Renderer {
 
 impl Renderer {
     /// Puts `label` before each line. Labelled text always ends in a newline, so that several jobs can share a terminal.
-    pub fn labelled(label: String) -> Self {
-        Self { label, ..Self::default() }
+    pub fn new(label: String, times: TimeUse) -> Self {
+        Self { label, times, ..Self::default() }
     }
 
     /// Whether any stream was announced.
@@ -142,7 +177,7 @@ impl Renderer {
                     self.mark(stream, offset, "are left out: the last lines are too long for --tail");
                 }
             }
-            Frame::Data { stream, offset, .. } => self.data(stream, offset, data),
+            Frame::Data { stream, offset, at_ms, .. } => self.data(stream, offset, at_ms, data),
             Frame::Lost { stream, bytes } => {
                 self.mark(stream, bytes, "are missing: they could not be written to the cluster's disk");
             }
@@ -162,7 +197,7 @@ impl Renderer {
         std::mem::take(&mut self.out)
     }
 
-    fn data(&mut self, stream: StreamId, offset: u64, data: &[u8]) {
+    fn data(&mut self, stream: StreamId, offset: u64, at_ms: Option<u64>, data: &[u8]) {
         let next = self.streams.entry(stream).or_default().next;
         if offset > next {
             let why = "are missing: log rotation deleted them (see limits.log_bytes and limits.log_files)";
@@ -170,6 +205,9 @@ impl Renderer {
         }
         let seen = usize::try_from(next.saturating_sub(offset)).unwrap_or(usize::MAX);
         let fresh = data.get(seen..).unwrap_or_default();
+        if !fresh.is_empty() {
+            self.go_on_with(stream, at_ms);
+        }
         let state = self.streams.entry(stream).or_default();
         state.next = next.max(offset.saturating_add(data.len() as u64));
         let whole = fresh.iter().rposition(|b| *b == b'\n').map(|at| state.held.len() + at + 1);
@@ -178,6 +216,29 @@ impl Renderer {
             state.waited = 0;
             let ready: Vec<u8> = state.held.drain(..count).collect();
             self.write(stream, &ready);
+        }
+    }
+
+    /// Writes what belongs before the bytes that a stream wrote at this time.
+    fn go_on_with(&mut self, stream: StreamId, at_ms: Option<u64>) {
+        // A progress bar may never end its line, and would then come after all later output.
+        if let Some(last) = self.last.replace(stream).filter(|last| *last != stream && at_ms.is_some())
+            && self.streams.get(&last).is_some_and(|state| state.held.contains(&b'\r'))
+        {
+            self.write_held(last);
+        }
+        if self.times == TimeUse::Show && self.streams.entry(stream).or_default().at_ms != at_ms {
+            self.write_held(stream);
+        }
+        let state = self.streams.entry(stream).or_default();
+        state.at_ms = at_ms;
+        if at_ms.is_none() && self.times != TimeUse::Order && !std::mem::replace(&mut state.lacks_times, true)
+        {
+            let text = format!(
+                "the times of these lines of {} are not known, so none is left out or has a timestamp",
+                stream.1.as_str()
+            );
+            self.write_marker(stream, &text);
         }
     }
 
@@ -196,10 +257,20 @@ impl Renderer {
     }
 
     fn mark(&mut self, stream: StreamId, bytes: u64, why: &str) {
+        self.write_marker(stream, &format!("{bytes} bytes of {} {why}", stream.1.as_str()));
+    }
+
+    fn write_marker(&mut self, stream: StreamId, text: &str) {
+        self.write_held(stream);
+        self.end_line();
+        // The job did not write it, so it has no time.
+        self.streams.entry(stream).or_default().at_ms = None;
+        self.write(stream, format!("[starling: {text}]\n").as_bytes());
+    }
+
+    fn write_held(&mut self, stream: StreamId) {
         let held = std::mem::take(&mut self.streams.entry(stream).or_default().held);
         self.write(stream, &held);
-        self.end_line();
-        self.write(stream, format!("[starling: {bytes} bytes of {} {why}]\n", stream.1.as_str()).as_bytes());
     }
 
     fn write(&mut self, stream: StreamId, mut text: &[u8]) {
@@ -211,7 +282,12 @@ impl Renderer {
         }
         let (first, last) = (self.streams.keys().next(), self.streams.keys().next_back());
         let several = first.map(|id| id.0) != last.map(|id| id.0);
-        let prefix = if several { format!("{}[{}] ", self.label, stream.0) } else { self.label.clone() };
+        let mut prefix = if several { format!("{}[{}] ", self.label, stream.0) } else { self.label.clone() };
+        if let Some(at_ms) = self.streams.get(&stream).and_then(|state| state.at_ms)
+            && self.times == TimeUse::Show
+        {
+            prefix += &to_rfc3339(WallTime(at_ms)).replace('Z', &format!(".{:03}Z ", at_ms % 1_000));
+        }
         for piece in text.split_inclusive(|b| matches!(b, b'\n' | b'\r')) {
             let begins = self.open != Some(stream);
             if begins {
@@ -242,7 +318,7 @@ mod tests {
     const OUT: StreamId = (0, Source::Stdout);
 
     fn feed(renderer: &mut Renderer, stream: StreamId, offset: u64, data: &[u8]) -> Vec<u8> {
-        renderer.render(Frame::Data { stream, offset, length: data.len() }, data)
+        renderer.render(Frame::Data { stream, offset, length: data.len(), at_ms: None }, data)
     }
 
     #[test]
@@ -279,14 +355,34 @@ mod tests {
     }
 
     #[test]
+    fn each_line_has_its_time_and_a_progress_bar_keeps_its_place() {
+        let (mut renderer, errors) = (Renderer::new(String::new(), TimeUse::Show), (0, Source::Stderr));
+        let mut feed = |stream, offset, at_ms, text: &str| {
+            let frame = Frame::Data { stream, offset, length: text.len(), at_ms };
+            String::from_utf8(renderer.render(frame, text.as_bytes()))
+                .expect("text")
+                .replace("1970-01-01T00:00:", "")
+        };
+        let shown = feed(OUT, 0, None, "old\n");
+        assert!(
+            shown.starts_with("[starling: the times of these lines of stdout") && shown.ends_with("]\nold\n")
+        );
+        assert_eq!(feed(OUT, 4, Some(1_005), "a\nb\n"), "01.005Z a\n01.005Z b\n");
+        assert_eq!(feed(errors, 0, Some(2_000), "1%\r"), "");
+        assert_eq!(feed(errors, 3, Some(3_000), "2%\r"), "02.000Z 1%\r");
+        assert_eq!(feed(OUT, 8, Some(4_000), "c\n"), "03.000Z 2%\r\n04.000Z c\n");
+    }
+
+    #[test]
     fn frames_are_decoded_only_when_complete_and_bounded() {
-        let (frame, mut bytes) = (Frame::Data { stream: OUT, offset: 7, length: 2 }, Vec::new());
+        let (frame, mut bytes) =
+            (Frame::Data { stream: OUT, offset: 7, length: 2, at_ms: Some(1) }, Vec::new());
         frame.encode(b"\n", &mut bytes);
         assert_eq!(Frame::decode(&mut bytes), Ok(None));
         bytes.extend(b"\xff{\"kind\":\"later\"}\n");
         assert_eq!(Frame::decode(&mut bytes), Ok(Some((frame, b"\n\xff".to_vec()))));
         assert_eq!(Frame::decode(&mut bytes), Ok(Some((Frame::Unknown, Vec::new()))));
-        Frame::Data { stream: OUT, offset: 0, length: usize::MAX }.encode(&[], &mut bytes);
+        Frame::Data { stream: OUT, offset: 0, length: usize::MAX, at_ms: None }.encode(&[], &mut bytes);
         assert!(Frame::decode(&mut bytes).is_err() && Frame::decode(&mut vec![b' '; 2_000]).is_err());
     }
 }

@@ -1,19 +1,24 @@
 //! `starling logs`: prints the output of a job, or of the jobs of an array.
 
 mod reader;
+mod replicas;
 mod terminal;
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use starling_base::{Span, WallTime};
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{ArrayDocument, JobDetails};
 use starling_model::array::ArraySpec;
+use starling_model::timestamp::to_rfc3339;
 use starling_os::say;
 use tokio::task::JoinSet;
 
 use self::reader::{Output, Reader, Stop};
+pub use self::replicas::{ServiceLogsArgs, service_logs};
+pub(super) use self::terminal::last_state;
 use super::args::LogsArgs;
 use super::{Asking, CommandResult, Failure, Reply, exit};
 
@@ -21,7 +26,7 @@ pub(super) const HEAD_WITHIN: Duration = Duration::from_secs(40);
 const CHECK_STDOUT_EVERY: Duration = Duration::from_millis(200);
 /// `logs ARRAY` shows this many jobs.
 const ELEMENTS_MAX: u32 = 100;
-/// `logs ARRAY --follow` follows this many at a time.
+/// This many jobs of an array are followed at a time, and this many replicas of a service are read.
 const ELEMENTS_AT_ONCE: usize = 32;
 
 /// `starling logs ID`
@@ -52,30 +57,43 @@ pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
     let (id, output) = (args.id.clone(), Output::new(asking.json));
     // The full id stays unambiguous when other jobs are submitted meanwhile.
     args.id = job.id.to_string();
-    let reader = Reader { client: asking.client.clone(), args, label: String::new(), output: output.clone() };
+    let reader = Reader::new(asking, args, output.clone());
     while_read(async {
         let done = match &job.array {
             Some(array) => elements(&reader, array).await,
             None => reader.print().await,
         };
-        let (code, truncated) = match done {
-            Ok(()) => (exit::OK, false),
-            Err(Stop::Incomplete) => (exit::PARTIAL, true),
-            Err(Stop::OutputClosed) => (exit::OK, true),
-            Err(Stop::Failed(failure)) => return Err(failure),
-        };
-        let document = output.collected().map_or(Value::Null, |bytes| {
-            let text = escape_invalid(&bytes);
-            let mut document =
-                json!({ "id": id, "lines": text.lines().collect::<Vec<_>>(), "truncated": truncated });
-            if job.no_majority {
-                document["no_majority"] = true.into();
-            }
-            document
-        });
-        Ok(Reply::new(&document, String::new()).with_code(code))
+        reply(done, &output, &id, job.no_majority)
     })
     .await
+}
+
+/// Reads `--since`, which also takes seconds since 1970, as Docker's does. A small number is an age without its unit.
+pub(super) fn since(text: &str) -> Result<Span, String> {
+    match text.parse::<u32>() {
+        Ok(seconds @ 1_000_000_000..) => super::times::age(&to_rfc3339(WallTime(u64::from(seconds) * 1_000))),
+        _ => super::times::age(text),
+    }
+}
+
+/// The exit code for how the printing ended, and the document of `--json`.
+fn reply(done: Result<(), Stop>, output: &Output, id: &str, no_majority: bool) -> CommandResult {
+    let (code, truncated) = match done {
+        Ok(()) => (exit::OK, false),
+        Err(Stop::Incomplete) => (exit::PARTIAL, true),
+        Err(Stop::OutputClosed) => (exit::OK, true),
+        Err(Stop::Failed(failure)) => return Err(failure),
+    };
+    let document = output.collected().map_or(Value::Null, |bytes| {
+        let text = escape_invalid(&bytes);
+        let mut document =
+            json!({ "id": id, "lines": text.lines().collect::<Vec<_>>(), "truncated": truncated });
+        if no_majority {
+            document["no_majority"] = true.into();
+        }
+        document
+    });
+    Ok(Reply::new(&document, String::new()).with_code(code))
 }
 
 /// The path of a job's document that needs no majority. An older peer ignores the parameter.
@@ -85,10 +103,8 @@ pub(super) fn last_known(id: &str) -> String {
 
 /// The end of a job's log, as far as it can be read in a few seconds.
 pub(super) async fn last_lines(asking: &Asking, id: String, count: u64) -> Vec<String> {
-    let args =
-        LogsArgs { id, follow: false, index: None, rank: None, stream: None, tail: Some(count), epoch: None };
-    let reader =
-        Reader { client: asking.client.clone(), args, label: String::new(), output: Output::new(true) };
+    let args = LogsArgs { id, tail: Some(count), ..LogsArgs::default() };
+    let reader = Reader::new(asking, args, Output::new(true));
     let _partial = tokio::time::timeout(Duration::from_secs(10), reader.print()).await;
     escape_invalid(&reader.output.collected().unwrap_or_default()).lines().map(Into::into).collect()
 }

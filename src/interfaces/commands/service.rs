@@ -17,7 +17,7 @@ use starling_os::say;
 use starling_serving::file::hint_for_service;
 use starling_serving::planner::FAILED_STARTS_MAX;
 
-use super::args::{LogsArgs, SubmitArgs, variable};
+use super::args::{SubmitArgs, variable};
 use super::upload::{Draft, Uploader, invalid};
 use super::{Asking, CommandResult, Failure, Reply, exit, job_file, logs, plain, service_text};
 
@@ -57,20 +57,8 @@ pub enum ServiceCommand {
         #[arg(long, value_name = "KEY", conflicts_with = "called")]
         revoke: Option<String>,
     },
-    /// Print the logs of a replica
-    Logs {
-        /// The service's name
-        name: String,
-        /// The replica's number; the default is the newest one that has started
-        #[arg(long, value_name = "N")]
-        replica: Option<u64>,
-        /// Keep streaming until the replica has ended
-        #[arg(long, short)]
-        follow: bool,
-        /// Only the last N lines
-        #[arg(long, value_name = "N")]
-        tail: Option<u64>,
-    },
+    /// Print the logs of all replicas
+    Logs(logs::ServiceLogsArgs),
     /// Replace the replicas one at a time, so that they get the present values of their secrets
     Restart {
         /// The service's name
@@ -148,14 +136,7 @@ pub async fn service(asking: &Asking, command: ServiceCommand) -> CommandResult 
             }
             Ok(Reply::new(&made, format!("{}\n", made.key)))
         }
-        ServiceCommand::Logs { name, replica, follow, tail } => {
-            let id = job_of(&get(asking, &name).await?, replica)?;
-            logs::logs(
-                asking,
-                LogsArgs { id, follow, index: None, rank: None, stream: None, tail, epoch: None },
-            )
-            .await
-        }
+        ServiceCommand::Logs(args) => logs::service_logs(asking, args).await,
         ServiceCommand::Rollback { name, to, wait } => {
             let service: ServiceDocument = post(asking, &name, "rollback", json!({ "revision": to })).await?;
             let text = format!("service {name} is going back to revision {}\n", service.revision);
@@ -364,24 +345,5 @@ async fn delete(asking: &Asking, name: &str, wait: bool) -> CommandResult {
             Err(failure) if failure.code() != exit::NOT_FOUND => return Err(failure),
             _ => return Ok(Reply::new(&service, format!("deleted service {name}\n"))),
         }
-    }
-}
-
-/// The job of the replica with this number, or of the newest that has started, which may have failed since.
-fn job_of(service: &ServiceDocument, number: Option<u64>) -> Result<String, Failure> {
-    let (name, plan) = (&service.name, service.plan.as_ref());
-    let listed = plan.iter().flat_map(|plan| &plan.replicas);
-    let started = listed.filter(|replica| number.is_some() || replica.state != "waiting");
-    let failed =
-        plan.and_then(|plan| plan.last_failure.as_ref()).map(|failure| (failure.replica, failure.job));
-    let jobs = started.map(|replica| (replica.number, replica.job)).chain(failed);
-    let wanted = jobs.filter(|(own, job)| job.is_some() && number.is_none_or(|number| number == *own)).max();
-    match (wanted, number) {
-        (Some((_, Some(job))), _) => Ok(job.to_string()),
-        (_, Some(number)) => Ok(format!("{name}-{number}")),
-        _ => Err(Failure::usage(
-            format!("no replica of service {name} has started"),
-            format!("see `starling service show {name}`; --replica N also reads a replica that has ended"),
-        )),
     }
 }

@@ -292,15 +292,7 @@ pub async fn attend(asking: &Asking, job: JobId, follow: bool) -> CommandResult 
     // With --follow, standard output carries the job's own output.
     announce(&format!("job {id}"), (!follow && !asking.json).then(|| format!("job {id}")));
     if follow && !asking.json {
-        let args = LogsArgs {
-            id: id.clone(),
-            follow: true,
-            index: None,
-            rank: None,
-            stream: None,
-            tail: None,
-            epoch: None,
-        };
+        let args = LogsArgs { id: id.clone(), follow: true, ..LogsArgs::default() };
         match wait::telling_start_errors(asking, &id, logs::logs(asking, args)).await {
             // An array or a job with groups has no log of its own, but can still be waited for.
             Err(failure) if failure.code() == crate::exit::NOT_FOUND => {

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::args::WatchArgs;
 use super::jobs::{attempts_table, staging_lines};
+use super::logs::last_state;
 use super::output::{Style, brief, plain};
 use super::wait::code_of;
 use super::{Asking, CommandResult, Reply, exit};
@@ -115,14 +116,16 @@ async fn look_at_logs(asking: &Asking, args: &WatchArgs, seen: &mut Seen) {
         return;
     };
     let path = format!("/v1/jobs/{}/logs?follow=false&tail={}&epoch={}", seen.job.id, args.lines, last.epoch);
+    let text = match asking.client.text(&format!("{path}&merge=true")).await {
+        // An older peer cannot merge the streams.
+        Err(ClientFailure::Api(400, _)) => asking.client.text(&path).await,
+        text => text,
+    };
     // What was read last stays while its cluster cannot be asked.
-    if let Ok(text) = asking.client.text(&path).await {
+    if let Ok(text) = text {
         let lines: Vec<&str> = text.lines().collect();
         let from = lines.len().saturating_sub(args.lines);
-        seen.logs = lines[from..]
-            .iter()
-            .map(|l| plain(l.rsplit('\r').find(|s| !s.is_empty()).unwrap_or(l)))
-            .collect();
+        seen.logs = lines[from..].iter().map(|line| last_state(line, asking.style.colour)).collect();
     }
 }
 
@@ -168,7 +171,10 @@ fn block(style: Style, seen: &Seen, now: u64, size: (usize, usize)) -> String {
     if !seen.logs.is_empty() && room > 0 {
         lines.push(String::new());
         let from = seen.logs.len().saturating_sub(room);
-        lines.extend(seen.logs[from..].iter().map(|l| style.dim(l)));
+        // A line's own colours would end the dimming halfway.
+        lines.extend(
+            seen.logs[from..].iter().map(|l| if l.contains('\x1b') { l.clone() } else { style.dim(l) }),
+        );
     }
     lines.truncate(size.1.max(4) - 1);
     lines.iter().map(|l| cut(l) + "\n").collect()

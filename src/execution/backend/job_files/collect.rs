@@ -12,7 +12,7 @@ use starling_model::JobSpec;
 use starling_model::files::{AttemptOutputs, Shortfall, SmallLogs, Tree};
 use starling_model::sbatch::OutputFiles;
 use starling_model::shards::Shards;
-use starling_os::shared_folder;
+use starling_os::{log_files, log_times, shared_folder};
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::{CollectedLogs, DataEvent, EarlierOutputs};
 use starling_supervisor::guard::logs;
@@ -309,10 +309,13 @@ impl JobFiles {
         let _permit = self.logs.acquire().await;
         let backend = self.backend.clone();
         let scan = blocking(move || {
-            let named = |path: PathBuf| Some((PathBuf::from(path.file_name()?), path));
+            let named = |(name, path): (PathBuf, PathBuf)| Some((PathBuf::from(name.file_name()?), path));
             let logs = backend.logs(key).unwrap_or_default();
             let positions = logs::position_files(&logs);
-            let files: Vec<_> = logs.into_iter().chain(positions).filter_map(named).collect();
+            let streams = logs.iter().filter(|file| log_files::age(file) == 0);
+            let times = streams.flat_map(|log| log_times::stored_files(log));
+            let plain = logs.iter().chain(&positions).map(|path| (path.clone(), path.clone()));
+            let files: Vec<_> = plain.chain(times).filter_map(named).collect();
             // The backend has bounded them already.
             let scan = scan_files(&files, Limits::NONE)?;
             let small = if may_be_small { read_small_logs(key, &scan, &files) } else { None };

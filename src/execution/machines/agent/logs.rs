@@ -8,6 +8,7 @@ use data_encoding::BASE64;
 use starling_base::{Instant, Span};
 use starling_os::clock;
 use starling_os::log_files::{Position, part};
+use starling_os::log_times::Index;
 use starling_supervisor::files::optional;
 
 use crate::protocol::{LogChunk, RankId, STREAMS};
@@ -36,16 +37,18 @@ impl Upload {
         if self.sent_at.is_some_and(|at| clock::now().since(at) < AGAIN_AFTER) {
             return None;
         }
-        let (offset, bytes) =
-            read(&folder.join(format!("rank-{}.{}", id.1, STREAMS[stream])), self.offset).ok()??;
+        let log = folder.join(format!("rank-{}.{}", id.1, STREAMS[stream]));
+        let (offset, bytes) = read(&log, self.offset).ok()??;
         self.is_complete = bytes.is_empty();
         self.sent_at = (!self.is_complete).then(clock::now);
+        let marks = || Index::open(&log).covering(offset..offset + bytes.len() as u64);
         self.sent_at.map(|_| LogChunk {
             id,
             stream,
             offset,
             is_oldest: offset > self.offset,
             base64: BASE64.encode(&bytes),
+            times: marks().iter().map(|mark| (mark.offset, mark.at_ms)).collect(),
         })
     }
 }

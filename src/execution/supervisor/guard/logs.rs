@@ -1,5 +1,7 @@
 //! Copies a rank's output into files of bounded size.
 
+mod times;
+
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -38,6 +40,7 @@ pub struct RotatingFile {
     files: u32,
     echo: Option<BorrowedFd<'static>>,
     position: Position,
+    times: times::LineTimes,
     /// Bytes that could not be written.
     pub lost: u64,
 }
@@ -61,6 +64,7 @@ impl RotatingFile {
     pub fn new(path: PathBuf, size_max: u64, files: u32) -> Self {
         Self {
             position: Position::read(&path).unwrap_or_default(),
+            times: times::LineTimes::new(&path, size_max.saturating_mul(files.into())),
             path,
             file: None,
             size: 0,
@@ -294,7 +298,8 @@ impl Stream {
     }
 
     fn flush(&self) {
-        for error in self.file.file.iter().chain(&self.copy).filter_map(|file| nfs::flush(file).err()) {
+        let files = self.file.times.index.file().into_iter().chain(&self.file.file).chain(&self.copy);
+        for error in files.filter_map(|file| nfs::flush(file).err()) {
             note(&format!("the file server has refused some of the job's output: {error}"));
         }
     }
@@ -307,7 +312,7 @@ impl Stream {
     /// Adds a warning of Starling's own, unless that would block.
     pub(super) fn warn(&mut self, text: &str) {
         if self.file.echo.is_none_or(|to| has_room(to, 0)) {
-            self.file.write(format!("starling: warning: {text}\n").as_bytes());
+            self.file.write_at(format!("starling: warning: {text}\n").as_bytes(), clock::wall());
             self.flush();
         }
     }
@@ -358,13 +363,14 @@ impl Stream {
         if let Some(Err(error)) = self.copy.as_mut().map(|copy| copy.write_all(bytes)) {
             // A file that ends early is better than one with a gap.
             self.copy = None;
-            self.file.write(format!("\nstarling: warning: the output file ends here: {error}\n").as_bytes());
+            let warning = format!("\nstarling: warning: the output file ends here: {error}\n");
+            self.file.write_at(warning.as_bytes(), clock::wall());
         }
         let mut unfinished = bytes.iter().rev().take_while(|b| **b != b'\n');
         if self.soft_breaks && unfinished.any(|b| *b == b'\r') {
             self.file.write(&[bytes, SOFT_BREAK, b"\n"].concat());
         } else {
-            self.file.write(bytes);
+            self.file.write_at(bytes, clock::wall());
         }
     }
 }

@@ -371,7 +371,7 @@ pub struct MoveArgs {
 }
 
 /// `starling logs`.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct LogsArgs {
     /// Job id (at least its first 4 characters) or job name
     pub id: String,
@@ -387,12 +387,26 @@ pub struct LogsArgs {
     /// Only this stream
     #[arg(long, value_parser = ["stdout", "stderr"])]
     pub stream: Option<String>,
-    /// Only the last N lines
+    /// Only the last N lines of each stream
     #[arg(long, value_name = "N")]
     pub tail: Option<u64>,
+    /// The flags that concern times.
+    #[command(flatten)]
+    pub times: LogTimeFlags,
     /// Only the attempt with this number
     #[arg(long = "attempt", alias = "epoch", value_name = "N")]
     pub epoch: Option<u64>,
+}
+
+/// The flags of `starling logs` and `starling service logs` that concern times.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct LogTimeFlags {
+    /// Only the lines since this time: an age (10m), a date (2026-06-01) or a full time
+    #[arg(long, alias = "since-time", value_name = "WHEN", value_parser = crate::logs::since)]
+    pub since: Option<Span>,
+    /// Put the time at which it was written before each line
+    #[arg(long, short)]
+    pub timestamps: bool,
 }
 
 /// `starling wait`.

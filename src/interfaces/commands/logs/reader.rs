@@ -5,15 +5,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::http::Method;
+use serde::de::DeserializeOwned;
 use starling_base::lock;
 use starling_client::client::{Answer, Client, ClientFailure, escape};
 use starling_client::documents::JobDocument;
-use starling_client::logs::{Frame, Renderer, Source};
+use starling_client::logs::{Frame, Renderer, Source, TimeUse};
 use starling_os::say;
+use tokio::sync::mpsc;
 
 use super::HEAD_WITHIN;
-use crate::args::LogsArgs;
-use crate::{Failure, plain};
+use crate::args::{LogTimeFlags, LogsArgs};
+use crate::{Asking, Failure, plain, times};
 
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 /// A peer that does not answer is asked this often, which takes at least ten minutes.
@@ -52,7 +54,7 @@ impl Output {
         Some(std::mem::take(&mut *lock(self.0.as_ref()?)))
     }
 
-    fn write(&self, bytes: &[u8]) -> Result<(), Stop> {
+    pub fn write(&self, bytes: &[u8]) -> Result<(), Stop> {
         if let Some(buffer) = &self.0 {
             let mut buffer = lock(buffer);
             if buffer.len() + bytes.len() > JSON_BYTES_MAX {
@@ -75,8 +77,22 @@ impl Output {
 /// What has been printed of one attempt.
 struct Progress {
     renderer: Renderer,
-    /// An older peer sends only text. It is resumed by asking the same again and counting bytes.
-    text_only: bool,
+    form: Form,
+}
+
+/// The forms of an answer, newest first. An older peer refuses those that it does not know.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Merged,
+    Frames,
+    /// It is resumed by asking the same again and counting bytes.
+    Text,
+}
+
+/// Whole lines, and when they were written.
+pub struct TimedText {
+    pub at_ms: Option<u64>,
+    pub text: Vec<u8>,
 }
 
 /// Prints the logs of one job.
@@ -87,16 +103,22 @@ pub struct Reader {
     /// Goes before each line.
     pub label: String,
     pub output: Output,
+    /// Takes the text in place of the output, to merge it with that of other jobs.
+    pub queue: Option<mpsc::Sender<TimedText>>,
 }
 
 impl Reader {
+    pub fn new(asking: &Asking, args: LogsArgs, output: Output) -> Self {
+        Self { client: asking.client.clone(), args, label: String::new(), output, queue: None }
+    }
+
     pub async fn print(&self) -> Result<(), Stop> {
         if self.args.follow {
             return self.follow().await;
         }
         let mut progress = self.progress();
         let copied = self.copy(self.args.epoch, &mut progress).await;
-        self.output.write(&progress.renderer.render(Frame::End, &[]))?;
+        self.show(&mut progress.renderer, Frame::End, &[]).await?;
         copied
     }
 
@@ -179,7 +201,7 @@ impl Reader {
             }
             tokio::time::sleep(RETRY_EVERY).await;
         };
-        self.output.write(&progress.renderer.render(Frame::End, &[]))?;
+        self.show(&mut progress.renderer, Frame::End, &[]).await?;
         let why = plain(&error.to_string());
         say!(
             "-- {}the rest of the log of attempt {epoch} is missing, and its size is unknown: {why}",
@@ -188,36 +210,31 @@ impl Reader {
         Err(Stop::Incomplete)
     }
 
-    /// Reads a job, and waits for a peer that is restarting.
     async fn job(&self, id: &str) -> Result<JobDocument, ClientFailure> {
-        let mut tries = 0;
-        loop {
-            match self.client.get(&super::last_known(id)).await {
-                Err(error) if is_transient(&error) && tries < TRIES_WITHOUT_PEER => {
-                    if tries == 0 {
-                        say!("-- {}{}; retrying for ten minutes", self.label, plain(&error.to_string()));
-                    }
-                    tries += 1;
-                    tokio::time::sleep(RETRY_EVERY).await;
-                }
-                answer => return answer,
-            }
-        }
+        get_patiently(&self.client, &super::last_known(id), &self.label).await
     }
 
     fn progress(&self) -> Progress {
-        Progress { renderer: Renderer::labelled(self.label.clone()), text_only: false }
+        let LogTimeFlags { since, timestamps } = self.args.times;
+        let renderer = Renderer::new(self.label.clone(), TimeUse::of(timestamps, since.is_some()));
+        Progress { renderer, form: Form::Merged }
     }
 
-    async fn open(
-        &self,
-        epoch: Option<u64>,
-        tail: Option<u64>,
-        format: &str,
-    ) -> Result<Answer, ClientFailure> {
+    /// After a reconnect the last lines are others, so a reader that `resumes` asks for all and skips what it knows.
+    async fn open(&self, epoch: Option<u64>, form: Form, resumes: bool) -> Result<Answer, ClientFailure> {
         let args = &self.args;
+        let format = match form {
+            Form::Merged if args.times.timestamps || self.queue.is_some() => "&format=frames&timestamps=true",
+            Form::Merged => "&format=frames&merge=true",
+            Form::Frames => "&format=frames",
+            Form::Text => "",
+        };
         let mut path = format!("/v1/jobs/{}/logs?follow={}{format}", escape(&args.id), args.follow);
-        for (name, value) in [("rank", args.rank.map(u64::from)), ("tail", tail), ("epoch", epoch)] {
+        let tail = args.tail.filter(|_| !resumes);
+        let since = args.times.since.filter(|_| form == Form::Merged && !resumes).map(times::ago);
+        for (name, value) in
+            [("rank", args.rank.map(u64::from)), ("tail", tail), ("epoch", epoch), ("since", since)]
+        {
             path.extend(value.map(|value| format!("&{name}={value}")));
         }
         path.extend(args.stream.iter().map(|stream| format!("&stream={stream}")));
@@ -226,22 +243,28 @@ impl Reader {
 
     /// Asks for an attempt's log once, and prints what is new in it.
     async fn copy(&self, epoch: Option<u64>, progress: &mut Progress) -> Result<(), Stop> {
-        let Progress { renderer, text_only } = progress;
-        if !*text_only {
-            // After a reconnect the last lines are others, so the whole log is asked for and the known part skipped.
-            let tail = self.args.tail.filter(|_| !renderer.has_started());
-            match self.open(epoch, tail, "&format=frames").await {
-                Err(ClientFailure::Api(400, _)) if !renderer.has_started() => *text_only = true,
+        let Progress { renderer, form } = progress;
+        while *form != Form::Text {
+            match self.open(epoch, *form, renderer.has_started()).await {
+                Err(ClientFailure::Api(400, _)) if *form == Form::Merged => *form = Form::Frames,
+                Err(ClientFailure::Api(400, _)) if !renderer.has_started() => *form = Form::Text,
                 answer => return self.copy_frames(answer?, renderer).await,
             }
         }
-        let (mut answer, mut offset) = (self.open(epoch, self.args.tail, "").await?, 0);
+        let (mut answer, mut offset) = (self.open(epoch, Form::Text, false).await?, 0);
         while let Some(chunk) = answer.chunk().await? {
-            let frame = Frame::Data { stream: (0, Source::Stdout), offset, length: chunk.len() };
-            self.output.write(&renderer.render(frame, &chunk))?;
+            let frame = Frame::Data { stream: (0, Source::Stdout), offset, length: chunk.len(), at_ms: None };
+            self.show(renderer, frame, &chunk).await?;
             offset += chunk.len() as u64;
         }
-        self.output.write(&renderer.render(Frame::End, &[]))
+        self.show(renderer, Frame::End, &[]).await
+    }
+
+    async fn show(&self, renderer: &mut Renderer, frame: Frame, data: &[u8]) -> Result<(), Stop> {
+        let text = renderer.render(frame, data);
+        let Some(queue) = &self.queue else { return self.output.write(&text) };
+        let at_ms = if let Frame::Data { at_ms, .. } = frame { at_ms } else { None };
+        queue.send(TimedText { at_ms, text }).await.map_err(|_| Stop::OutputClosed)
     }
 
     async fn copy_frames(&self, mut answer: Answer, renderer: &mut Renderer) -> Result<(), Stop> {
@@ -251,13 +274,34 @@ impl Reader {
             while let Some((frame, data)) =
                 Frame::decode(&mut buffer).map_err(|why| ClientFailure::Protocol(target.clone(), why))?
             {
-                self.output.write(&renderer.render(frame, &data))?;
+                self.show(renderer, frame, &data).await?;
                 if frame == Frame::End {
                     return Ok(());
                 }
             }
         }
         Err(ClientFailure::Broken(target.clone(), "the log ended early".into()).into())
+    }
+}
+
+/// Reads a document, and waits for a peer that is restarting.
+pub async fn get_patiently<T: DeserializeOwned>(
+    client: &Client,
+    path: &str,
+    label: &str,
+) -> Result<T, ClientFailure> {
+    let mut tries = 0;
+    loop {
+        match client.get(path).await {
+            Err(error) if is_transient(&error) && tries < TRIES_WITHOUT_PEER => {
+                if tries == 0 {
+                    say!("-- {label}{}; retrying for ten minutes", plain(&error.to_string()));
+                }
+                tries += 1;
+                tokio::time::sleep(RETRY_EVERY).await;
+            }
+            answer => return answer,
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Keeps a job's output from controlling the reader's terminal, for example its title or clipboard.
 
+use crate::plain;
+
 const ESCAPE: u8 = 0x1b;
 
 /// Keeps the escape sequences for colours and progress bars, and disarms all others.
@@ -35,9 +37,39 @@ fn is_harmless(after: &[u8]) -> bool {
     matches!(last, Some(b'm' | b'K' | b'A' | b'G')) || matches!(sequence, [b'?', b'2', b'5', b'h' | b'l', ..])
 }
 
+/// A line as its last update left it, for showing within other text. Only its colours stay, and only with `colour`.
+pub fn last_state(line: &str, colour: bool) -> String {
+    let convert = |update: &str| {
+        let mut pieces = update.split("\x1b[");
+        let visible = |text: &str| plain(&text.replace('\t', " "));
+        let mut shown = visible(pieces.next().unwrap_or_default());
+        let mut has_text = !shown.is_empty();
+        for piece in pieces {
+            let rest = piece.trim_start_matches(|c: char| matches!(c, ' '..='?'));
+            let (parameters, mut rest) = (&piece[..piece.len() - rest.len()], rest.chars());
+            let is_colour = rest.next() == Some('m') && parameters.bytes().all(|b| matches!(b, b'0'..=b';'));
+            if is_colour && colour {
+                shown += &format!("\x1b[{parameters}m");
+            }
+            has_text |= !rest.as_str().is_empty();
+            shown += &visible(rest.as_str());
+        }
+        // A colour that is left on must not spill into what follows.
+        has_text.then(|| if shown.contains('\x1b') { shown + "\x1b[0m" } else { shown })
+    };
+    line.rsplit('\r').find_map(convert).unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_line_within_other_text_keeps_only_its_colours() {
+        let line = "1%\r\x1b[2K\x1b[1;32mok\t2%\x1b[>4m\x1b[A\x1b]0;x\r\x1b[K";
+        assert_eq!(last_state(line, true), "\x1b[1;32mok 2%\u{fffd}]0;x\x1b[0m");
+        assert_eq!(last_state(line, false), "ok 2%\u{fffd}]0;x");
+    }
 
     #[test]
     fn colours_and_progress_bars_pass_and_titles_do_not() {

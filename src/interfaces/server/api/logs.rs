@@ -2,6 +2,7 @@
 //! stored copy.
 
 mod follow;
+mod merge;
 mod stored;
 mod tail;
 
@@ -15,10 +16,11 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use follow::{Reader, stream_of};
 use futures::{Stream, StreamExt, TryStreamExt};
+use merge::Merger;
 use serde::Deserialize;
-use starling_base::{Epoch, JobId, PeerName};
-use starling_client::documents::JobDocument;
-use starling_client::logs::{Frame, IDLE_FRAMES, Renderer, Source, StreamId};
+use starling_base::{Epoch, JobId, PeerName, Span};
+use starling_client::documents::{JobDocument, wall_now};
+use starling_client::logs::{Frame, IDLE_FRAMES, Renderer, Source, StreamId, TimeUse};
 use starling_model::JobRecord;
 use starling_model::files::{Role, SmallLogs};
 use starling_model::flow::Flow;
@@ -29,7 +31,7 @@ use starling_protocol::api::{AttemptKey, Look};
 use stored::StoredLogs;
 
 use super::files::{Bulk, OpenTree};
-use super::input::{Q, Segment};
+use super::input::{self, Q, Segment};
 use super::{Api, ApiError, ApiResult, Caller, last_known, local, resolve};
 
 const TAIL_LINES_MAX: u64 = 100_000;
@@ -70,16 +72,36 @@ pub struct LogQuery {
     epoch: Option<u64>,
     #[serde(default)]
     format: Format,
+    #[serde(default)]
+    merge: bool,
+    #[serde(default)]
+    timestamps: bool,
+    since: Option<String>,
+    /// What [`Self::check`] has made of `since`.
+    #[serde(skip)]
+    since_ms: Option<u64>,
 }
 
 impl LogQuery {
-    fn check(&self) -> ApiResult<()> {
+    fn check(&mut self) -> ApiResult<()> {
+        if let Some(text) = &self.since {
+            let of_age = |age: Span| wall_now().0.saturating_sub(age.as_millis());
+            let at =
+                input::moment("since", text).map(|at| at.0).ok().or_else(|| text.parse().ok().map(of_age));
+            let forms = "an age such as 10m, a time such as 2026-06-01T12:00:00Z, or milliseconds since 1970";
+            self.since_ms = Some(at.ok_or_else(|| ApiError::BadRequest(format!("since must be {forms}")))?);
+        }
         match self.tail {
             Some(n) if n > TAIL_LINES_MAX => {
                 Err(ApiError::BadRequest(format!("tail must be at most {TAIL_LINES_MAX} lines")))
             }
             _ => Ok(()),
         }
+    }
+
+    /// None if the streams are sent one after the other, without times.
+    fn merger(&self) -> Option<Merger> {
+        (self.merge || self.timestamps || self.since_ms.is_some()).then(|| Merger::new(self.timestamps))
     }
 
     fn wants(&self, (rank, source): StreamId) -> bool {
@@ -97,9 +119,16 @@ impl LogQuery {
         if let Some(tail) = self.tail {
             uri.push_str(&format!("&tail={tail}"));
         }
-        if self.format == Format::Frames {
-            uri.push_str("&format=frames");
+        if let Some(since) = self.since_ms {
+            uri.push_str(&format!("&since={since}"));
         }
+        // An older peer refuses a parameter that it does not know, so none is sent without need.
+        let flags = [
+            (self.format == Format::Frames, "&format=frames"),
+            (self.merge, "&merge=true"),
+            (self.timestamps, "&timestamps=true"),
+        ];
+        uri.extend(flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)));
         uri
     }
 
@@ -109,7 +138,8 @@ impl LogQuery {
         E: Into<axum::BoxError> + Send + 'static,
         S: Stream<Item = Result<Frames, E>> + Send + 'static,
     {
-        let (format, mut renderer) = (self.format, Renderer::default());
+        let times = TimeUse::of(self.timestamps, self.since_ms.is_some());
+        let (format, mut renderer) = (self.format, Renderer::new(String::new(), times));
         let bytes = frames.map_ok(move |frames| {
             let mut out = Vec::new();
             for (frame, data) in frames {
@@ -128,7 +158,7 @@ impl LogQuery {
 pub async fn logs(
     State(api): State<Api>,
     id: Segment,
-    Q(query): Q<LogQuery>,
+    Q(mut query): Q<LogQuery>,
     bulk: Bulk,
 ) -> ApiResult<Response> {
     query.check()?;
@@ -250,7 +280,7 @@ pub async fn local_logs(
     State(api): State<Api>,
     caller: Option<Extension<Caller>>,
     id: Segment,
-    Q(query): Q<LogQuery>,
+    Q(mut query): Q<LogQuery>,
 ) -> ApiResult<Response> {
     query.check()?;
     let job = id.0.parse().map_err(|e: starling_base::IdError| ApiError::BadRequest(e.to_string()))?;
@@ -300,7 +330,7 @@ async fn stream_here(
             "logs of attempt {key} on cluster {here}: the attempt has not started, or its logs were deleted"
         )));
     }
-    let mut reader = Reader::new(query.follow, query.tail);
+    let mut reader = Reader::new(query);
     if query.follow && query.rank.is_none() && has_several_ranks(api, key.job).await {
         // Clients name each line's rank once they know of two.
         reader.expected = [0, 1].map(|rank| (rank, query.stream.unwrap_or(Source::Stdout))).into();

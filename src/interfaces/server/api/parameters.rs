@@ -116,7 +116,7 @@ pub(super) const JOBS: &[Parameter] = &{
 /// For the lists that do not look up the start of an array's id.
 pub(super) const LIST: &[Parameter] = &list(FULL_ID);
 
-const fn logs(epoch: Kind) -> [Parameter; 6] {
+const fn logs(epoch: Kind) -> [Parameter; 9] {
     [
         ("follow", Flag, "Keep streaming until the attempt ends."),
         ("rank", Integer(0, u32::MAX as u64), "Only the output of this node of the job."),
@@ -127,6 +127,13 @@ const fn logs(epoch: Kind) -> [Parameter; 6] {
             "format",
             Words(&["text", "frames"]),
             "`text` (the default), or `frames`, which carry offsets for readers that reconnect.",
+        ),
+        ("merge", Flag, "Merge the streams and ranks by time. `timestamps` and `since` do that too."),
+        ("timestamps", Flag, "Give the time at which each line was written."),
+        (
+            "since",
+            TIME,
+            "Start at the lines written at or after this time: RFC 3339, milliseconds since 1970, or an age such as `10m`.",
         ),
     ]
 }

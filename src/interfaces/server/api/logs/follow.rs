@@ -10,9 +10,11 @@ use std::time::Duration;
 
 use starling_client::logs::{DATA_BYTES_MAX, Frame, Source, StreamId};
 use starling_os::log_files::{self, Position};
+use starling_os::log_times::Index;
 
-use super::Frames;
+use super::merge::{Merger, SinceSearch, window};
 use super::tail::TailSearch;
+use super::{Frames, LogQuery};
 
 /// How often the files are opened again because a rotation is under way. A writer that died in one never finishes it.
 const OPEN_TRIES: u32 = 100;
@@ -32,15 +34,18 @@ pub fn stream_of(file: &Path) -> StreamId {
 pub struct Reader {
     follow: bool,
     tail: Option<u64>,
+    since_ms: Option<u64>,
+    merger: Option<Merger>,
     streams: BTreeMap<StreamId, Stream>,
     /// Streams to announce together with the first one, even if they have no file yet.
     pub expected: Vec<StreamId>,
 }
 
 impl Reader {
-    /// With `tail`, each stream starts that many lines before its end. Without `follow`, it stops at its present end.
-    pub fn new(follow: bool, tail: Option<u64>) -> Self {
-        Self { follow, tail, ..Self::default() }
+    /// Each stream starts where `tail` and `since` say. Without `follow`, it stops at its present end.
+    pub fn new(query: &LogQuery) -> Self {
+        let LogQuery { follow, tail, since_ms, .. } = *query;
+        Self { follow, tail, since_ms, merger: query.merger(), ..Self::default() }
     }
 
     /// Adds the streams of these files, unless they are known.
@@ -57,16 +62,30 @@ impl Reader {
         // A stream that appears later is new as a whole.
         let tail = self.tail.take();
         for (id, stream) in self.streams.iter_mut().filter(|(_, stream)| !stream.started) {
-            let (offset, cut) = stream.start(tail, self.follow)?;
+            let (offset, cut) = stream.start(tail, self.since_ms, self.follow)?;
             frames.push((Frame::Start { stream: *id, offset, cut }, Vec::new()));
         }
         if !frames.is_empty() {
             let silent = self.expected.drain(..).filter(|id| !self.streams.contains_key(id));
             frames.extend(silent.map(|stream| (Frame::Start { stream, offset: 0, cut: false }, Vec::new())));
         }
+        if let Some(merger) = &mut self.merger {
+            let most = window(self.streams.len()).min(DATA_BYTES_MAX);
+            for (id, stream) in &mut self.streams {
+                if merger.lacks(*id)
+                    && let Some((offset, data)) = stream.read(most)?
+                {
+                    let marks =
+                        Index::open(&stream.path).covering(offset..offset.saturating_add(data.len() as u64));
+                    merger.push(*id, offset, data, marks);
+                }
+            }
+            frames.extend(merger.take());
+            return Ok(frames);
+        }
         for (id, stream) in &mut self.streams {
-            let Some((offset, data)) = stream.read()? else { continue };
-            frames.push((Frame::Data { stream: *id, offset, length: data.len() }, data));
+            let Some((offset, data)) = stream.read(DATA_BYTES_MAX)? else { continue };
+            frames.push((Frame::Data { stream: *id, offset, length: data.len(), at_ms: None }, data));
             // Followed streams take turns. Otherwise each is shown in one piece.
             if !self.follow {
                 break;
@@ -105,11 +124,16 @@ struct Stream {
 }
 
 impl Stream {
-    fn start(&mut self, tail: Option<u64>, follow: bool) -> io::Result<(u64, bool)> {
+    fn start(&mut self, tail: Option<u64>, since_ms: Option<u64>, follow: bool) -> io::Result<(u64, bool)> {
         let parts = self.open()?;
         let kept = parts.first().map_or(0, |p| p.range.start)..parts.last().map_or(0, |p| p.range.end);
         (self.started, self.stop_at) = (true, (!follow).then_some(kept.end));
-        let Some(lines) = tail else { return Ok((0, false)) };
+        if let Some(mut search) = since_ms.map(SinceSearch::new) {
+            let index = Index::open(&self.path);
+            let found = index.all().find_map(|mark| search.feed(mark));
+            self.offset = found.unwrap_or(search.otherwise(kept.end));
+        }
+        let Some(lines) = tail else { return Ok((self.offset, false)) };
         let mut search = TailSearch::new(lines, kept);
         for part in parts.iter().rev() {
             while let Some(wanted) = search.wanted(&part.range) {
@@ -118,33 +142,34 @@ impl Stream {
                 search.feed(wanted.start, &bytes);
             }
         }
-        self.offset = search.found().0;
-        Ok(search.found())
+        let start = search.found().max((self.offset, false));
+        self.offset = start.0;
+        Ok(start)
     }
 
-    /// The next bytes and their offset.
-    fn read(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
+    /// The next bytes, up to `most`, and their offset.
+    fn read(&mut self, most: usize) -> io::Result<Option<(u64, Vec<u8>)>> {
         if self.stop_at.is_some_and(|end| self.offset >= end) {
             self.current = None;
             return Ok(None);
         }
-        if let Some(found) = self.read_current()? {
+        if let Some(found) = self.read_current(most)? {
             return Ok(Some(found));
         }
         let parts = self.open()?;
         // The writer may have finished the current file since it was read.
-        if let Some(found) = self.read_current()? {
+        if let Some(found) = self.read_current(most)? {
             return Ok(Some(found));
         }
         let Some(next) = parts.into_iter().find(|part| part.range.end > self.offset) else { return Ok(None) };
         self.offset = self.offset.max(next.range.start);
         self.current = Some(next);
-        self.read_current()
+        self.read_current(most)
     }
 
-    fn read_current(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
+    fn read_current(&mut self, most: usize) -> io::Result<Option<(u64, Vec<u8>)>> {
         let Some(part) = &self.current else { return Ok(None) };
-        let (offset, mut data) = (self.offset, vec![0; DATA_BYTES_MAX]);
+        let (offset, mut data) = (self.offset, vec![0; most]);
         let count = match part.file.read_at(&mut data, offset - part.range.start) {
             // On NFS, a file that another machine's rotation has deleted is gone at once.
             Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => 0,
@@ -237,7 +262,8 @@ mod tests {
             std::fs::write(&path, text).expect("writes");
         }
         fn reader(&self, tail: Option<u64>) -> impl FnMut() -> String + use<> {
-            let (mut reader, mut renderer) = (Reader::new(true, tail), Renderer::default());
+            let query = LogQuery { follow: true, tail, ..LogQuery::default() };
+            let (mut reader, mut renderer) = (Reader::new(&query), Renderer::default());
             reader.add(&[self.path()]);
             move || {
                 let reads =

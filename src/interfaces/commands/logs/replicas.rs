@@ -1,0 +1,210 @@
+//! `starling service logs`: prints the output of all replicas of a service, or of one.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::Args;
+use starling_base::{CompactSort, JobId};
+use starling_client::client::{ClientFailure, escape};
+use starling_client::documents::ServiceDocument;
+use starling_os::say;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::reader::{Output, Reader, Stop, TimedText, get_patiently};
+use super::{ELEMENTS_AT_ONCE, reply, while_read};
+use crate::args::{LogTimeFlags, LogsArgs};
+use crate::{Asking, CommandResult, Failure, plain};
+
+/// How often a follower looks for new replicas.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How many pieces of text a replica's reader may be ahead of the output.
+const QUEUED_MAX: usize = 16;
+
+/// `starling service logs`.
+#[derive(Debug, Clone, Args)]
+pub struct ServiceLogsArgs {
+    /// The service's name
+    pub name: String,
+    /// Only the replica with this number, even if it has ended
+    #[arg(long, value_name = "N")]
+    pub replica: Option<u64>,
+    /// Keep streaming, also from the replicas that start later
+    #[arg(long, short)]
+    pub follow: bool,
+    /// Only the last N lines of each replica's streams
+    #[arg(long, value_name = "N")]
+    pub tail: Option<u64>,
+    /// The flags that concern times.
+    #[command(flatten)]
+    pub times: LogTimeFlags,
+}
+
+/// A replica's number and job.
+type Replica = (u64, JobId);
+/// The readers of replicas, each of which ends with its replica's number.
+type Readers = JoinSet<(u64, Result<(), Stop>)>;
+
+/// `starling service logs NAME`
+pub async fn service_logs(asking: &Asking, args: ServiceLogsArgs) -> CommandResult {
+    let ServiceLogsArgs { name, replica, follow, tail, times } = args;
+    let path = format!("/v1/services/{}", escape(&name));
+    let service: ServiceDocument = asking.client.get(&path).await?;
+    let args = LogsArgs { follow, tail, times, ..LogsArgs::default() };
+    if let Some(number) = replica {
+        let id = job_of(&service, number).map_or_else(|| format!("{name}-{number}"), |job| job.to_string());
+        return super::logs(asking, LogsArgs { id, ..args }).await;
+    }
+    let replicas = started(&service);
+    if replicas.is_empty() {
+        let none = format!("no replica of service {name} has started");
+        if !follow {
+            let hint = format!(
+                "see `starling service show {name}`; --replica N also reads a replica that has ended"
+            );
+            return Err(Failure::usage(none, hint));
+        }
+        say!("-- {none}; waiting for one");
+    }
+    let newest = replicas.last().map(|(_, job)| job.to_string()).unwrap_or_default();
+    let all = AllReplicas { name, reader: Reader::new(asking, args, Output::new(asking.json)) };
+    while_read(async {
+        let done = if follow { all.follow(&path, replicas).await } else { all.print(&replicas).await };
+        reply(done, &all.reader.output, &newest, false)
+    })
+    .await
+}
+
+fn job_of(service: &ServiceDocument, number: u64) -> Option<JobId> {
+    let plan = service.plan.as_ref()?;
+    let listed = plan.replicas.iter().map(|replica| (replica.number, replica.job));
+    let failed = plan.last_failure.iter().map(|failure| (failure.replica, failure.job));
+    listed.chain(failed).find_map(|(own, job)| job.filter(|_| own == number))
+}
+
+/// The replicas that have started, oldest first, with the last one that failed unless the service has got over it.
+fn started(service: &ServiceDocument) -> Vec<Replica> {
+    let Some(plan) = &service.plan else { return Vec::new() };
+    let listed = plan.replicas.iter().filter(|replica| replica.state != "waiting");
+    let mut all: Vec<Replica> = listed.filter_map(|replica| Some((replica.number, replica.job?))).collect();
+    if let Some(failure) = &plan.last_failure
+        && (failure.in_a_row > 0 || all.iter().all(|(number, _)| *number < failure.replica))
+    {
+        all.extend(failure.job.map(|job| (failure.replica, job)));
+    }
+    all.compact_sort();
+    all.dedup();
+    all
+}
+
+struct AllReplicas {
+    name: String,
+    /// What the reader of each replica is copied from.
+    reader: Reader,
+}
+
+impl AllReplicas {
+    /// Labels the lines with the name of the replica's job.
+    fn reader_of(&self, (number, job): Replica) -> Reader {
+        let mut reader = self.reader.clone();
+        (reader.args.id, reader.label) = (job.to_string(), format!("[{}-{number}] ", self.name));
+        reader
+    }
+
+    /// Prints what the replicas have written so far, merged by time.
+    async fn print(&self, replicas: &[Replica]) -> Result<(), Stop> {
+        let mut result = Ok(());
+        for batch in replicas.chunks(ELEMENTS_AT_ONCE) {
+            let (mut readers, mut queues) = (Readers::new(), Vec::new());
+            for replica in batch {
+                let (queue, texts) = mpsc::channel(QUEUED_MAX);
+                start(&mut readers, replica.0, Reader { queue: Some(queue), ..self.reader_of(*replica) });
+                queues.push(texts);
+            }
+            merge(queues, &self.reader.output).await?;
+            while let Some(done) = readers.join_next().await {
+                self.ended(done, &mut result)?;
+            }
+        }
+        result
+    }
+
+    /// Follows these replicas and all later ones, until the service is deleted and they have ended.
+    async fn follow(&self, path: &str, first: Vec<Replica>) -> Result<(), Stop> {
+        let (mut readers, mut result, mut told) = (Readers::new(), Ok(()), false);
+        let (mut seen, mut listed) = (BTreeSet::new(), Some(first.clone()));
+        while listed.is_some() || !readers.is_empty() {
+            for replica in listed.iter().flatten() {
+                if readers.len() < ELEMENTS_AT_ONCE && seen.insert(replica.1) {
+                    let mut reader = self.reader_of(*replica);
+                    // A later replica is new as a whole.
+                    reader.args.tail = reader.args.tail.filter(|_| first.contains(replica));
+                    start(&mut readers, replica.0, reader);
+                } else if !seen.contains(&replica.1) && !std::mem::replace(&mut told, true) {
+                    say!("-- following the {ELEMENTS_AT_ONCE} oldest replicas; --replica N follows another");
+                }
+            }
+            tokio::select! { biased;
+                Some(done) = readers.join_next() => self.ended(done, &mut result)?,
+                () = tokio::time::sleep(LOOK_EVERY) => {}
+            }
+            if listed.is_some() {
+                listed = match get_patiently::<ServiceDocument>(&self.reader.client, path, "").await {
+                    Err(ClientFailure::Api(404, _)) => None,
+                    service => Some(started(&service?)),
+                };
+            }
+        }
+        say!("-- service {} was deleted", self.name);
+        result
+    }
+
+    /// One replica's trouble does not hide the others. It only makes the `result` incomplete.
+    fn ended(
+        &self,
+        done: Result<(u64, Result<(), Stop>), tokio::task::JoinError>,
+        result: &mut Result<(), Stop>,
+    ) -> Result<(), Stop> {
+        match done.map_err(|error| Stop::Failed(Failure::Io(error.to_string())))? {
+            (_, Ok(())) => {}
+            (number, Err(Stop::Failed(Failure::Client(ClientFailure::Api(404 | 409, _))))) => {
+                say!("-- replica {number} has no log: it has not started, or its log was deleted");
+            }
+            (_, Err(Stop::Incomplete)) => *result = Err(Stop::Incomplete),
+            (
+                number,
+                Err(Stop::Failed(Failure::Client(
+                    error @ (ClientFailure::Api(500.., _) | ClientFailure::Broken(..)),
+                ))),
+            ) => {
+                say!("-- the log of replica {number} is not available: {}", plain(&error.to_string()));
+                *result = Err(Stop::Incomplete);
+            }
+            (_, Err(stop)) => return Err(stop),
+        }
+        Ok(())
+    }
+}
+
+fn start(readers: &mut Readers, number: u64, reader: Reader) {
+    readers.spawn(async move { (number, reader.print().await) });
+}
+
+/// Writes the earliest text of all queues, until they have ended. Text without a time is written at once.
+async fn merge(queues: Vec<mpsc::Receiver<TimedText>>, output: &Output) -> Result<(), Stop> {
+    let mut heads = Vec::new();
+    for mut queue in queues {
+        if let Some(head) = queue.recv().await {
+            heads.push((head, queue));
+        }
+    }
+    while let Some(earliest) = (0..heads.len()).min_by_key(|index| heads[*index].0.at_ms) {
+        let (head, queue) = &mut heads[earliest];
+        output.write(&head.text)?;
+        match queue.recv().await {
+            Some(next) => *head = next,
+            None => drop(heads.remove(earliest)),
+        }
+    }
+    Ok(())
+}
