@@ -94,7 +94,7 @@ impl<'a> Entered<'a> {
     }
 
     /// The response to an HTTP request through `port-forward`. It is empty if the connection is refused.
-    fn forwarded(&self, port: &str) -> String {
+    pub fn forwarded(&self, port: &str) -> String {
         let args = ["--json", "port-forward", &self.id, "--rank", &self.rank, &format!("0:{port}")];
         let (_forward, line) = Background::start(self.state, &args);
         let (line, mut answer) = (serde_json::from_str::<Value>(&line).unwrap_or_default(), String::new());

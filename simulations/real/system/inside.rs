@@ -12,6 +12,15 @@ use super::podman::{IMAGE, Podman};
 
 /// More than all buffers hold, in both directions at once.
 const ECHO: &str = "head -c 12000000 /dev/urandom >sent; ssh -F config $JOB cat <sent | cmp - sent";
+/// Prints two ports. Each takes one caller, stops listening, and then answers.
+const SERVE_ONCE: &str = "import socket
+servers = [socket.create_server(('127.0.0.1', 0)) for _ in range(2)]
+print(*[server.getsockname()[1] for server in servers], flush=True)
+for server in servers:
+    with server.accept()[0] as caller:
+        server.close()
+        caller.recv(1000)
+        caller.sendall(b'once')";
 
 #[test]
 fn files_travel_and_commands_end_with_their_client() {
@@ -35,6 +44,14 @@ fn files_travel_and_commands_end_with_their_client() {
 "ssh -F config -N -L $PWD/near:{} $JOB >&2 & trap 'kill $!' EXIT; until [ -S near ]; do sleep 0.02; done
         python3 -c 'import socket; s = socket.socket(socket.AF_UNIX); s.connect(\"near\"); print(s.recv(7))'", socket.display());
     assert_eq!(job.with_openssh(&forward).ok().out, "b'reached'\n");
+    let (_server, ports) =
+        Background::start(&peer.state, &["exec", &job.id, "--", "python3", "-c", SERVE_ONCE]);
+    let (first, second) = ports.trim().split_once(' ').expect("two ports");
+    assert_eq!(job.forwarded(first), "once");
+    assert_eq!(
+        job.with_openssh(&format!("echo | ssh -F config -W localhost:{second} $JOB")).ok().out,
+        "once"
+    );
     assert_eq!(job.exec("kill -9 0").code, 137);
 
     let script = "exec 2>/dev/null; trap 'touch hung-up; exit' HUP; echo; while :; do sleep 0.1; done";

@@ -138,10 +138,16 @@ impl Entrance {
             Ok(())
         };
         let answers = async {
+            let mut caller = None;
             while let Some(line) = next_line(&mut errors).await {
-                if let Some(address) = line.strip_prefix(frames::LISTENERS).and_then(|text| text.parse().ok())
-                {
-                    let answer = Frame::answer(self.at(address).await.as_deref());
+                let after = |start: &str| line.strip_prefix(start)?.parse::<SocketAddr>().ok();
+                caller = after(frames::CALLER).or(caller);
+                if let Some(address) = after(frames::LISTENERS) {
+                    let found = match caller.take() {
+                        Some(caller) if self.has_accepted(address, caller).await => Ok(Vec::new()),
+                        _ => self.at(address).await,
+                    };
+                    let answer = Frame::answer(found.as_deref());
                     answer.write(&mut *to_server.lock().await).await?;
                 }
             }
@@ -173,6 +179,13 @@ impl Listeners for Arc<Entrance> {
             Ok(found.iter().flat_map(|listener| listener.inode.to_be_bytes()).collect())
         };
         task::spawn_blocking(verify).await?
+    }
+
+    async fn has_accepted(&self, address: SocketAddr, caller: SocketAddr) -> bool {
+        let this = self.clone();
+        // Seen from the server's end, its own address is the local one.
+        let verify = move || port::caller(address, caller).is_some_and(|socket| this.owner.owns(socket));
+        task::spawn_blocking(verify).await.unwrap_or(false)
     }
 }
 

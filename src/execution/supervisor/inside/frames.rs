@@ -25,6 +25,9 @@ const REASON_BYTES_MAX: usize = 1_000;
 pub const READY: &str = "starling-inside ready";
 /// The start of a line with which it asks for the job's listeners at an address.
 pub const LISTENERS: &str = "starling-inside listeners ";
+/// The start of a line that names a caller for the next such question. The answer is then empty if the job has accepted
+/// that caller. An older peer ignores the line, and still answers the question.
+pub const CALLER: &str = "starling-inside caller ";
 
 pub struct Frame {
     pub tag: u8,

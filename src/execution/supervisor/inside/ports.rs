@@ -11,6 +11,9 @@ use tokio::net::TcpStream;
 pub trait Listeners: Sync {
     /// Identifies the sockets that listen at this address. It fails unless there are some, and all are the job's.
     async fn at(&self, address: SocketAddr) -> io::Result<Vec<u8>>;
+
+    /// Whether a process of the job holds the socket that has accepted this caller at this address.
+    async fn has_accepted(&self, address: SocketAddr, caller: SocketAddr) -> bool;
 }
 
 /// After an error, nothing has been sent.
@@ -36,9 +39,11 @@ pub async fn connect(listeners: &dyn Listeners, port: u16) -> io::Result<TcpStre
 async fn connect_to(listeners: &dyn Listeners, address: SocketAddr) -> io::Result<TcpStream> {
     let before = listeners.at(address).await?;
     let stream = TcpStream::connect(address).await?;
-    // Only a socket that listened both before and afterwards has certainly taken the connection.
-    if listeners.at(address).await? != before {
-        return Err(ErrorKind::ConnectionRefused.into());
+    // Only a socket that listened both before and afterwards has certainly taken the connection. A server may close
+    // its listener once it has a caller, and then the accepted socket is the proof.
+    let after = listeners.at(address).await;
+    if after.as_ref().ok() != Some(&before) && !listeners.has_accepted(address, stream.local_addr()?).await {
+        return Err(after.err().unwrap_or_else(|| ErrorKind::ConnectionRefused.into()));
     }
     stream.set_nodelay(true)?;
     Ok(stream)

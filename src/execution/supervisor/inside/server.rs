@@ -69,12 +69,23 @@ fn say(line: &str) -> io::Result<()> {
 /// Asks the other end of the standard streams, because a confined process cannot see who holds a socket.
 struct Outside(Mutex<mpsc::Receiver<Frame>>);
 
+impl Outside {
+    async fn ask(&self, question: String) -> io::Result<Vec<u8>> {
+        let mut answers = self.0.lock().await;
+        say(&question)?;
+        answers.recv().await.ok_or(io::ErrorKind::BrokenPipe)?.into_answer()
+    }
+}
+
 #[async_trait]
 impl Listeners for Outside {
     async fn at(&self, address: SocketAddr) -> io::Result<Vec<u8>> {
-        let mut answers = self.0.lock().await;
-        say(&format!("{}{address}", frames::LISTENERS))?;
-        answers.recv().await.ok_or(io::ErrorKind::BrokenPipe)?.into_answer()
+        self.ask(format!("{}{address}", frames::LISTENERS)).await
+    }
+
+    async fn has_accepted(&self, address: SocketAddr, caller: SocketAddr) -> bool {
+        let question = format!("{}{caller}\n{}{address}", frames::CALLER, frames::LISTENERS);
+        self.ask(question).await.is_ok_and(|answer| answer.is_empty())
     }
 }
 

@@ -88,7 +88,7 @@ pub(crate) fn fill(dir: &AttemptDir, spec: &mut GuardSpec) -> Result<(), String>
     Ok(())
 }
 
-/// A listening socket, or the one that has called it.
+/// A listening socket, or one end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Listener {
     pub inode: u64,
@@ -233,7 +233,7 @@ pub(crate) fn listeners(at: net::SocketAddr) -> io::Result<Vec<Listener>> {
     Err(ErrorKind::ConnectionRefused.into())
 }
 
-/// The calling end of an IPv4 connection within this machine, while some process has it open. Blocks.
+/// The end at `from` of a connection within this machine, while some process has it open. Blocks.
 pub(crate) fn caller(from: net::SocketAddr, to: net::SocketAddr) -> Option<Listener> {
     let find = |(table, is_mapped): (&str, bool)| {
         let [from, to] = [from, to].map(|at| match at.ip() {
