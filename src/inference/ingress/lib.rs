@@ -50,7 +50,7 @@ use std::time::Duration;
 pub use address::own_origin;
 use async_trait::async_trait;
 pub use handle::{Ingress, IngressThreads};
-pub use listener::make_room_for;
+pub use listener::{connect, make_room_for};
 use serde::{Deserialize, Serialize};
 use starling_base::lock;
 use starling_base::share::Pool;

@@ -126,12 +126,29 @@ pub async fn accept(shared: Arc<Shared>, listener: TcpListener, tls: Option<TlsA
                 None => Box::pin(serve(&shared, stream, caller)).await,
                 Some(tls) => {
                     if let Ok(Ok(stream)) = Box::pin(timeout(HANDSHAKE_WITHIN, tls.accept(stream))).await {
-                        Box::pin(serve(&shared, Box::new(stream), caller)).await;
+                        Box::pin(serve(&shared, Box::new(stream) as crate::Stream, caller)).await;
                     }
                 }
             }
         }));
     }
+}
+
+/// A connection from inside this process, which is served like any caller's. Whoever makes them bounds their number.
+pub fn connect(ingress: &crate::Ingress) -> tokio::io::DuplexStream {
+    let (near, far) = tokio::io::duplex(HEAD_BYTES_MAX);
+    let caller = Caller {
+        address: HeaderValue::from_static("127.0.0.1"),
+        has_tls: false,
+        upgraded: Mutex::default(),
+        ticket: Lobby::new(1).enter(),
+        connections: Pool::new(ingress.shared.config.connections.into()),
+        share: Mutex::default(),
+    };
+    let shared = ingress.shared.clone();
+    let served = async move { Box::pin(serve(&shared, Box::new(far) as crate::Stream, caller)).await };
+    ingress.shared.tasks.spawn_on(served, ingress.runtime());
+    near
 }
 
 async fn serve(shared: &Arc<Shared>, stream: impl Io, caller: Caller) {

@@ -190,11 +190,13 @@ pub(super) fn control(
     let own_origin =
         move |name: &str| starling_ingress::own_origin(origin.as_ref()?, config.domain.as_deref(), name);
     let (pinned, told, origin) = (ingress.clone(), ingress.clone(), url.clone());
+    let entrance = ingress.clone();
     services::hosting(&watched.services).get_or_init(|| services::Hosting {
         own_origin: Box::new(own_origin),
         certificate_pin: Box::new(move || pinned.certificate_pin(origin.as_ref()?)),
         set_holdup: Box::new(move |name, holdup| told.set_holdup(name, holdup)),
         allows_public: config.allow_public,
+        connect: Box::new(move || starling_ingress::connect(&entrance)),
     });
     let traffic = services::Traffic { reports: Box::new(move |name| ingress.reports(name)), url };
     let pool = starling_server::controllers::control_pool(node.clone());

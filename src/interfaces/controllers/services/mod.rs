@@ -47,6 +47,8 @@ pub struct Hosting {
     pub set_holdup: SetHoldup,
     /// Whether public services need no key here.
     pub allows_public: bool,
+    /// Opens a connection to this peer's ingress, for the requests that the web UI passes on.
+    pub connect: Box<dyn Fn() -> tokio::io::DuplexStream + Send + Sync>,
 }
 
 /// What this peer's controllers share with its API.

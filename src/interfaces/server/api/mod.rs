@@ -55,6 +55,7 @@ mod scope;
 mod secrets;
 mod service_files;
 mod service_keys;
+pub mod service_trial;
 pub mod services;
 mod shapes;
 mod sso;

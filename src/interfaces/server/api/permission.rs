@@ -9,7 +9,7 @@ use axum::handler::Handler;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, get};
+use axum::routing::{MethodRouter, get, post};
 use futures::future::BoxFuture;
 use starling_base::PeerName;
 use starling_client::documents::ErrorDocument;
@@ -89,6 +89,16 @@ impl Routes {
         handler: impl Handler<T, Api>,
     ) -> Self {
         self.add("GET", path, needs, get(ForCaller::new(handler)))
+    }
+
+    /// Adds a route for POST.
+    pub fn post<T: 'static>(
+        self,
+        path: &'static str,
+        needs: Permission,
+        handler: impl Handler<T, Api>,
+    ) -> Self {
+        self.add("POST", path, needs, post(ForCaller::new(handler)))
     }
 
     pub(super) fn add(

@@ -21,7 +21,7 @@ use crate::services::describe;
 
 const ALSO_MAX: usize = 64;
 
-async fn controlled(api: &Api, name: &str) -> ApiResult<Object<Service>> {
+pub(super) async fn controlled(api: &Api, name: &str) -> ApiResult<Object<Service>> {
     let object = visible(api, name, objects::get(&*api.handle, name).await?.as_ref())?.clone();
     api.require_control(&object.tenant)?;
     Ok(object)

@@ -31,6 +31,16 @@ fn query<T: DeserializeOwned>(parameters: &[(&str, &str)]) -> ApiResult<Q<T>> {
     Query::try_from_uri(&uri).map(|Query(query)| Q(query)).map_err(|e| ApiError::BadRequest(e.body_text()))
 }
 
+/// One of the caller's tenants, or `default`.
+pub fn some_tenant(api: &Api) -> &str {
+    api.principal().tenants.first().map_or("default", String::as_str)
+}
+
+/// Whether the caller may submit a job for some tenant.
+pub fn may_submit(api: &Api) -> bool {
+    api.require_submitter(some_tenant(api)).is_ok()
+}
+
 /// The nodes of one cluster, or of all if the name is empty.
 pub async fn nodes(api: &Api, cluster: &str) -> ApiResult<NodeList> {
     Ok(super::nodes::list(enter(api, "/v1/nodes")?, query(&[("cluster", cluster)])?).await?.0.list)
