@@ -9,7 +9,7 @@ from typing import Any
 
 from ._command import CommandLine, Option, PathName, StarlingError, Value, find_binary
 from ._job import Job, submit
-from ._sweep import Parameters, Sweep, plan
+from ._sweep import Parameters, Sweep, plan, with_names
 
 
 class Client:
@@ -58,7 +58,15 @@ class Client:
             raise StarlingError("usage", "a sweep sets `array` itself", "limit its jobs with `at_once`")
         script, trials = plan(command, parameters)
         array = f"0-{len(trials) - 1}" + ("" if at_once is None else f"%{at_once}")
-        return Sweep(self._command, self.run(script, **{"name": "sweep", **options, "array": array}).id, trials)
+        options = {"name": "sweep", **options, "array": array}
+        try:
+            job = self.run(with_names(script, trials), **options)
+        except StarlingError as error:
+            if error.code != "key_reused":
+                raise
+            # An earlier release of this package may have submitted the same sweep, without the names.
+            job = self.run(script, **options)
+        return Sweep(self._command, job.id, trials)
 
     def job(self, id: str) -> Job:
         """Finds a job by its id, the start of its id, or its name.

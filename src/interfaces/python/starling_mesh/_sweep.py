@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import math
 import re
 import shlex
@@ -115,7 +116,7 @@ def _axes(parameters: Parameters) -> list[list[dict[str, Any]]]:
 
 
 def plan(command: Sequence[Value], parameters: Parameters) -> tuple[str, list[dict[str, Any]]]:
-    """The array's shell script, and the parameters of each index."""
+    """The array's shell script, and the parameters of each index. The web UI reads the script, in `job/sweep.rs`."""
     if isinstance(command, str):
         raise StarlingError("usage", "a sweep's command is a list", 'write ["python", "train.py", "--lr={lr}"]')
     axes = _axes(parameters)
@@ -139,6 +140,12 @@ def plan(command: Sequence[Value], parameters: Parameters) -> tuple[str, list[di
     if len(script.encode()) > SCRIPT_BYTES_MAX:
         raise StarlingError("usage", f"the sweep's values exceed {SCRIPT_BYTES_MAX} bytes", "divide the sweep")
     return script, trials
+
+
+def with_names(script: str, trials: list[dict[str, Any]]) -> str:
+    """Names the parameters for the web UI, if there is room."""
+    named = f"# parameters: {json.dumps(list(trials[0]))}\n{script}"
+    return named if len(named.encode()) <= SCRIPT_BYTES_MAX else script
 
 
 def _substitute(words: list[str], variables: Mapping[str, str]) -> str:
