@@ -24,6 +24,14 @@ impl Series {
     fn finite(&self) -> impl Iterator<Item = (u64, f64)> + '_ {
         self.points.iter().copied().filter(|(_, value)| value.is_finite())
     }
+
+    /// What `pointer.js` shows for each point. Samples have single precision, whose text has no stray digits.
+    fn values(&self) -> String {
+        self.finite()
+            .map(|(at, value)| format!("{at}:{}", value.clamp(f32::MIN.into(), f32::MAX.into()) as f32))
+            .collect::<Vec<_>>()
+            .join(" ")
+    }
 }
 
 /// What the first number of a point is.
@@ -38,12 +46,21 @@ pub(crate) enum Across {
 }
 
 impl Across {
-    fn label(self, at: u64) -> String {
+    fn label(self, at: u64) -> Markup {
         match self {
             Self::Clock => clock(at),
-            Self::Elapsed if at == 0 => "start".into(),
-            Self::Elapsed => format!("after {}", exact(at)),
-            Self::Steps => format!("step {}", number(at)),
+            Self::Elapsed if at == 0 => html! { "start" },
+            Self::Elapsed => html! { "after " (exact(at)) },
+            Self::Steps => html! { "step " (number(at)) },
+        }
+    }
+
+    /// Its name in `pointer.js`.
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Clock => "clock",
+            Self::Elapsed => "elapsed",
+            Self::Steps => "steps",
         }
     }
 }
@@ -98,17 +115,29 @@ fn round_up(value: f64) -> f64 {
     round.into_iter().find(|round| *round >= value && round.is_finite()).unwrap_or(value)
 }
 
-/// A value with about three significant digits, and its unit.
-fn label(value: f64, unit: &str) -> String {
+/// A value with about three significant digits and `more`, and its unit.
+fn label(value: f64, more: usize, unit: &str) -> String {
     let number = match value.abs() {
-        size if size >= 1e9 || (size > 0.0 && size < 1e-3) => format!("{value:.1e}"),
-        size if size >= 100.0 || size == 0.0 => format!("{value:.0}"),
-        size => {
-            let decimals = (2.0 - size.log10().floor()) as usize;
-            format!("{value:.decimals$}").trim_end_matches('0').trim_end_matches('.').to_owned()
-        }
+        0.0 => "0".into(),
+        size if !(1e-3..1e9).contains(&size) => format!("{value:.*e}", 1 + more),
+        size => match (2.0 - size.log10().floor() + more as f64) as usize {
+            0 => format!("{value:.0}"),
+            decimals => format!("{value:.decimals$}").trim_end_matches('0').trim_end_matches('.').to_owned(),
+        },
     };
     format!("{number} {unit}").trim_end().to_owned()
+}
+
+/// The labels of an axis from the top, with as many digits as it takes to be right to a hundredth of its height.
+fn labels((low, high): (f64, f64), unit: &str) -> [String; 3] {
+    let values = [high, high / 2.0 + low / 2.0, low];
+    let is_right = |value: f64, more: usize| {
+        label(value, more, "")
+            .parse::<f64>()
+            .is_ok_and(|shown| (shown - value).abs() <= high / 100.0 - low / 100.0)
+    };
+    let more = (0..12).find(|more| values.iter().all(|value| is_right(*value, *more))).unwrap_or(12);
+    values.map(|value| label(value, more, unit))
 }
 
 /// A line for each series. `title` is read out by screen readers, and `unit` follows the values, as in `250 W`.
@@ -118,6 +147,7 @@ pub fn lines(title: &str, unit: &str, series: &[Series]) -> Markup {
         @for (n, one) in series.iter().enumerate() {
             @if let Some(points) = axes.line(one) {
                 polyline class={ "a" (n.min(COLOURS - 1)) } points=(points) fill="none"
+                    data-values=(one.values()) data-name=[(series.len() > 1).then(|| cut(&one.name, 120))]
                     stroke-width="2" stroke-linejoin="round" stroke-linecap="round" vector-effect="non-scaling-stroke" {}
             }
         }
@@ -140,7 +170,7 @@ pub(crate) fn curves(title: &str, across: Across, series: &[Series]) -> Markup {
     let Some(mut axes) = Axes::around(points(), 0) else { return empty() };
     let (low, high) =
         points().fold((f64::MAX, f64::MIN), |(low, high), (_, value)| (low.min(value), high.max(value)));
-    // Labels have three digits, so a finer unit would give them all the same text.
+    // A finer unit would need long labels.
     let unit = 2.0 * 10_f64.powf(((high - low) / 4.0).max(low.abs().max(high.abs()) / 100.0).log10().floor());
     let fitted = ((low / unit).floor() * unit, (high / unit).ceil() * unit + 0.0);
     axes.across = across;
@@ -150,7 +180,8 @@ pub(crate) fn curves(title: &str, across: Across, series: &[Series]) -> Markup {
     let marks = html! {
         @for (n, one) in series.iter().enumerate() {
             @if let Some(points) = axes.line(one) {
-                polyline class={ (curve_class(n)) @if one.points.len() == 1 { " single" } } points=(points) { title { (cut(&one.name, 48)) } }
+                polyline class={ (curve_class(n)) @if one.points.len() == 1 { " single" } } points=(points)
+                    data-values=(one.values()) data-name=[(series.len() > 1).then(|| cut(&one.name, 120))] {}
             }
         }
     };
@@ -180,7 +211,7 @@ pub fn stacked_bars(title: &str, unit: &str, step_ms: u64, series: &[Series]) ->
         @for (n, at, value, top) in bars {
             rect class={ "b" (n.min(COLOURS - 1)) } x=(tenths(axes.x(at))) y=(tenths(axes.y(top)))
                 width=(tenths(width)) height=(tenths(axes.y(top - value) - axes.y(top))) {
-                title { (cut(&series[n].name, 48)) ": " (label(value, unit)) " from " (clock(at)) }
+                title { (cut(&series[n].name, 48)) ": " (label(value, 0, unit)) " from " (clock(at)) }
             }
         }
     };
@@ -192,18 +223,19 @@ fn empty() -> Markup {
 }
 
 fn frame(title: &str, unit: &str, axes: &Axes, series: &[Series], marks: Markup) -> Markup {
-    let ((first, last), (low, high)) = (axes.time, axes.value);
+    let ((first, last), labels) = (axes.time, labels(axes.value, unit));
     html! {
         div.plot {
             div.y aria-hidden="true" {
-                @for value in [high, high / 2.0 + low / 2.0, low] { span { (label(value, unit)) } }
+                @for label in &labels { span { (label) } }
             }
             svg viewBox="0 0 1000 100" preserveAspectRatio="none" overflow="visible" role="img"
-                aria-label={ (title) ", on a scale from " (label(low, unit)) " to " (label(high, unit)) } {
+                data-across=(axes.across.as_str()) data-unit=(unit)
+                aria-label={ (title) ", on a scale from " (labels[2]) " to " (labels[0]) } {
                 @for y in ["0", "50"] { line x1="0" y1=(y) x2="1000" y2=(y) {} }
                 (marks)
             }
-            div.x { span { (axes.across.label(first)) } span { (axes.across.label(last)) } }
+            div.x { span { (axes.across.label(first)) } @if last > first { span { (axes.across.label(last)) } } }
         }
         @if series.len() > 1 {
             p.key {
@@ -236,8 +268,13 @@ mod tests {
         assert!(chart.contains("from 0 W to 200 W") && chart.contains("&lt;b&gt;"), "{chart}");
         let extreme = lines("Loss", "", &[series("a", &[(0, f64::MIN), (1, f64::MAX)])]).0;
         assert!(!extreme.contains("NaN") && !extreme.contains("inf"), "{extreme}");
+        assert_eq!(labels((2.88e-5, 3e-5), ""), ["3.00e-5", "2.94e-5", "2.88e-5"]);
+        assert_eq!(labels((0.0, 1.0), "W"), ["1 W", "0.5 W", "0 W"]);
         assert_eq!(lines("Loss", "", &[]).0, empty().0);
-        assert_eq!([0.025, 2.5, 10.0, 1e-5].map(|value| label(value, "")), ["0.025", "2.5", "10", "1.0e-5"]);
+        assert_eq!(
+            [0.025, 2.5, 10.0, 1e-5].map(|value| label(value, 0, "")),
+            ["0.025", "2.5", "10", "1.0e-5"]
+        );
     }
 
     #[test]

@@ -23,6 +23,11 @@ pub fn cut(text: &str, most: usize) -> String {
     text.chars().take(most.saturating_sub(1)).chain(['…']).collect()
 }
 
+/// Who did something. A caller on the Unix socket is known by its user id, as in the command line.
+pub fn user(name: &str, most: usize) -> String {
+    cut(&name.strip_prefix("local user ").map_or_else(|| name.into(), |uid| format!("uid {uid}")), most)
+}
+
 /// Gives a text a capital letter and a full stop.
 pub fn sentence(text: &str) -> String {
     let mut chars = text.chars();
@@ -81,14 +86,12 @@ pub fn exact(ms: u64) -> String {
     }
 }
 
-/// A time of day in UTC, with the date.
-pub fn clock(at_ms: u64) -> String {
+/// A time of day with the date. It is written in UTC, and the script turns it into the browser's time zone.
+pub fn clock(at_ms: u64) -> Markup {
     let seconds = i64::try_from(at_ms / 1_000).unwrap_or(0);
-    let format = time::macros::format_description!("[year]-[month]-[day] [hour]:[minute]:[second] UTC");
-    time::OffsetDateTime::from_unix_timestamp(seconds)
-        .ok()
-        .and_then(|t| t.format(format).ok())
-        .unwrap_or_else(|| "an unknown time".into())
+    let format = time::macros::format_description!("[year]-[month]-[day] [hour]:[minute]:[second]");
+    let text = time::OffsetDateTime::from_unix_timestamp(seconds).ok().and_then(|t| t.format(format).ok());
+    html! { @if let Some(text) = text { time datetime={ (text) "Z" } { (text) " UTC" } } @else { "an unknown time" } }
 }
 
 /// A whole number with thin spaces between thousands.
@@ -255,6 +258,21 @@ fn head(columns: &[Column]) -> Markup {
     html! { thead { tr { @for (heading, class) in columns { th scope="col" class=(class) { (heading) } } } } }
 }
 
+/// A column's heading that sorts by `key`. `sorted_by` is the current key, with a `-` before it for a descending order.
+pub fn sorting_heading(
+    (heading, class): (&str, &str),
+    key: &str,
+    sorted_by: &str,
+    link: &dyn Fn(&str) -> String,
+) -> Markup {
+    let (sorted, mark, next) = match sorted_by.strip_prefix('-') {
+        Some(by) if by == key => (Some("descending"), " ▾", key.to_owned()),
+        None if sorted_by == key => (Some("ascending"), " ▴", format!("-{key}")),
+        _ => (None, "", key.to_owned()),
+    };
+    html! { th scope="col" class=(class) aria-sort=[sorted] { a href=(link(&next)) data-stay { (heading) (mark) } } }
+}
+
 /// A table that scrolls sideways on narrow screens.
 pub fn table(columns: &[Column], rows: Markup) -> Markup {
     html! { div.scroll { table { (head(columns)) tbody { (rows) } } } }
@@ -277,7 +295,7 @@ pub fn select<'a>(name: &str, values: impl Iterator<Item = &'a str>, current: &'
     html! {
         select name=(name) aria-label={ "Filter by " (name) } {
             option value="" { "All " (name) "s" }
-            @for value in values { option value=(value) selected[value == current] { (value) } }
+            @for value in values { option value=(value) selected[value == current] { (user(value, 200)) } }
         }
     }
 }
@@ -363,7 +381,7 @@ mod tests {
         assert_eq!([0, 50, 10_000, 10_250].map(gpus), ["0", "0.05", "10", "10.25"]);
         assert_eq!(exact(3_720_000), "1 h 02 min");
         assert_eq!(exact(187_000), "3 min 07 s");
-        assert_eq!(clock(0), "1970-01-01 00:00:00 UTC");
+        assert_eq!(clock(0).0, r#"<time datetime="1970-01-01 00:00:00Z">1970-01-01 00:00:00 UTC</time>"#);
         assert_eq!(brief(119_999), "119 s");
     }
 

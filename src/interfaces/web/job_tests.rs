@@ -87,3 +87,15 @@ async fn logs_come_first_and_follow_the_choice_and_scheduling_is_folded() {
     let list = get(&fake, "/jobs?sort=ran").await.2;
     assert!(list.contains(">1 s</td>") && list.contains(">A100-80G<"), "{list}");
 }
+
+#[tokio::test]
+async fn a_job_is_shown_and_edited_without_its_credentials() {
+    let fake = Fake::new("a");
+    let id =
+        fake.put(Fake::spec("env: {HF_TOKEN: opensesame, LR: 1}\nrun: [train, a b, --api-key, opensesame]"));
+    let page = get(&fake, &format!("/jobs/{id}")).await.2;
+    let command = page.split("<pre class=\"command\"").nth(1).expect("the command");
+    assert!(command.contains(">train 'a b' --api-key ") && !page.contains("opensesame"), "{page}");
+    let form = get(&fake, &format!("/submit?from={id}")).await.2;
+    assert!(form.contains("is left out") && form.contains("LR:") && !form.contains("opensesame"), "{form}");
+}

@@ -166,7 +166,7 @@ async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String
         sort(&mut shown, &query.sort);
         let unfiltered = filter == JobFilter { user: query.me.clone(), ..JobFilter::default() };
         let body = html! {
-            div.head { h1 { (title) } span.soft { "updated " (html::ago(list.age_ms())) } }
+            div.head { h1 { (title) } span.soft { "updated " (html::ago(list.age_ms())) } span.acts { (super::submit::link(&api)) } }
             (notices::isolated(&api))
             (notices::missing_jobs(&list.unanswered))
             (tabs(&query, &list, &found))
@@ -182,7 +182,7 @@ async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String
                 } @else if shown.is_empty() {
                     p { "No jobs match these filters." }
                 } @else {
-                    (table(&query, &shown, &folded, &api.handle.view()))
+                    (table(&api, &query, &shown, &folded))
                 }
                 (html::pages(query.page, PER_PAGE, shown.len(), |page| query.with("page", &page.to_string())))
             }
@@ -231,27 +231,50 @@ fn search(query: &JobsQuery, jobs: &[JobDetails]) -> Markup {
     }
 }
 
-fn heading(query: &JobsQuery, (key, heading, class): (&str, &str, &str)) -> Markup {
-    let (sorted, mark, next) = match query.sort.strip_prefix('-') {
-        Some(by) if by == key => (Some("descending"), " ▾", key.to_owned()),
-        None if query.sort == key || (query.sort.is_empty() && key == "age") => {
-            (Some("ascending"), " ▴", format!("-{key}"))
-        }
-        _ => (None, "", key.to_owned()),
-    };
-    html! { th scope="col" class=(class) aria-sort=[sorted] { a href=(query.with("sort", &next)) { (heading) (mark) } } }
+/// Whether the caller may act on this job. A cluster's administrator may cancel every job that it sees.
+fn is_selectable(api: &Api, job: &JobDetails) -> bool {
+    api.own_cluster().is_some() || api.require_control(&job.tenant).is_ok()
 }
 
-fn table(query: &JobsQuery, shown: &[&JobDetails], folded: &Folded, view: &View) -> Markup {
-    let now = wall_now().0;
+/// The buttons for the selected jobs, which `forms.js` keeps up to date.
+fn selection(api: &Api) -> Markup {
     html! {
+        div id="selection" data-key="selection" data-keep {
+            label { input type="checkbox"; " " span { "Select all" } }
+            button.danger type="button" data-each="cancel" disabled { "Cancel…" }
+            @if api.own_cluster().is_none() { button.danger type="button" data-each="delete" disabled { "Delete…" } }
+        }
+    }
+}
+
+fn table(api: &Api, query: &JobsQuery, shown: &[&JobDetails], folded: &Folded) -> Markup {
+    let (now, view) = (wall_now().0, api.handle.view());
+    let page = || shown.iter().skip(query.page.saturating_mul(PER_PAGE)).take(PER_PAGE);
+    let sorted_by = if query.sort.is_empty() { "age" } else { &query.sort };
+    let link = |sort: &str| query.with("sort", sort);
+    html! {
+        @if page().any(|job| is_selectable(api, job)) { (selection(api)) }
         table.rows.jobs {
-            thead { tr { @for column in COLUMNS { (heading(query, column)) } th scope="col" { "Reason" } } }
+            thead {
+                tr {
+                    @for (key, heading, class) in COLUMNS { (html::sorting_heading((heading, class), key, sorted_by, &link)) }
+                    th scope="col" { "Reason" }
+                }
+            }
             tbody {
-                @for job in shown.iter().skip(query.page.saturating_mul(PER_PAGE)).take(PER_PAGE) {
+                @for job in page() {
                     @let cluster = last_cluster(job);
                     tr data-key=(job.id) data-href={ "/jobs/" (job.id) } {
-                        td.tight { (html::job_link(job.id)) }
+                        td.tight {
+                            @if is_selectable(api, job) {
+                                input type="checkbox" value=(job.id) aria-label={
+                                    (cut(&job.name, 48)) " (" (job.id.short())
+                                    @if let Some(user) = job.submitted_by.as_deref().filter(|_| api.handle.has_users()) { ", of " (html::user(user, 24)) }
+                                    ")"
+                                };
+                            }
+                            (html::job_link(job.id))
+                        }
                         td {
                             (cut(&job.name, 48))
                             @if let Some(service) = job.service.as_deref() {
@@ -265,10 +288,10 @@ fn table(query: &JobsQuery, shown: &[&JobDetails], folded: &Folded, view: &View)
                         td.n { (html::lasting(now.saturating_sub(job.submitted_at_ms))) }
                         td.n.opt { (html::run_time(job, now).map_or_else(|| html::UNKNOWN.into(), html::brief)) }
                         td.tight.opt { (cut(&job.tenant, 24)) }
-                        td.tight.opt { (cut(job.submitted_by.as_deref().unwrap_or(html::UNKNOWN), 24)) }
+                        td.tight.opt { (html::user(job.submitted_by.as_deref().unwrap_or(html::UNKNOWN), 24)) }
                         td.tight.opt {
                             (job.gpu_share.map_or_else(|| number(job.gpus), |share| share.to_string()))
-                            " " span.soft { (cut(&gpu_model(job, view), 20)) }
+                            " " span.soft { (cut(&gpu_model(job, &view), 20)) }
                         }
                         td.n.opt { (job.epoch) }
                         td.why { (cut(&job.summary(), 140)) }

@@ -41,7 +41,7 @@ pub fn answer(api: &Api, menu: &str, page: Result<Page, ApiError>) -> Response {
                 span.live id="live" role="status" { "connecting" }
                 (signed_in(api))
                 button id="signout" type="button" hidden { "Sign out" }
-                button id="theme" type="button" { "auto" }
+                button id="theme" type="button" title="Change the colour theme" { "Theme: auto" }
             }
         }
         main id="main" tabindex="-1" data-view=(page.title) data-live=(page.live) {
@@ -54,6 +54,7 @@ pub fn answer(api: &Api, menu: &str, page: Result<Page, ApiError>) -> Response {
         }
         (dialogs(administers))
         div id="toast" role="status" {}
+        div id="tip" hidden { span {} }
     };
     (status, document(&format!("{} · Starling {peer}", page.title), false, body)).into_response()
 }
@@ -192,10 +193,18 @@ fn dialogs(administers: bool) -> Markup {
         }
         dialog id="issued" aria-labelledby="issued-title" {
             form method="dialog" {
-                h2 id="issued-title" { "Copy the token now" }
+                h2 id="issued-title" {}
                 p { code {} }
                 p.soft { "No peer keeps its text, so it cannot be shown again." }
                 div.acts { button.main { "Close" } }
+            }
+        }
+        dialog id="several" aria-labelledby="several-title" {
+            form method="dialog" {
+                h2 id="several-title" {}
+                p {}
+                ul aria-live="polite" {}
+                div.acts { button value="no" { "Go back" } button.main.danger type="button" value="go" { "Confirm" } }
             }
         }
         dialog id="keys" aria-labelledby="keys-title" {

@@ -5,7 +5,8 @@
 //! One plain script follows links without reloading, fetches the view again when
 //! `/page/live` reports a change, and makes ordinary API calls. There is no build step, and the content security policy
 //! forbids external resources. The server refuses requests from other sites, and every view shows only what the caller's
-//! `Api` sees. `session.js` signs in, and `logs.js` shows logs.
+//! `Api` sees. `session.js` signs in, `logs.js` shows logs, `pointer.js` reads charts, and `forms.js` submits jobs, acts on
+//! several of them and tries services.
 //!
 //! Each view has a file of its name, and `chart.rs` draws the charts.
 #![warn(missing_docs)]
@@ -31,6 +32,7 @@ mod samples;
 mod secrets;
 mod serve;
 mod services;
+mod submit;
 mod tenants;
 mod transfers;
 mod usage_history;
@@ -56,13 +58,16 @@ use axum::response::{IntoResponse, Response};
 pub use serve::{serve, serve_with};
 use starling_peering::PeerHandle;
 use starling_server::api::permission::{Permission, Routes};
-use starling_server::api::{Api, ApiError, Watched};
+use starling_server::api::{Api, ApiError, Watched, service_trial};
 
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = concat!(
     include_str!("session.js"),
     include_str!("terminal.js"),
+    include_str!("streams.js"),
     include_str!("logs.js"),
+    include_str!("pointer.js"),
+    include_str!("forms.js"),
     include_str!("script.js")
 );
 const ICON: &str = include_str!("icon.svg");
@@ -115,6 +120,7 @@ fn routes() -> Routes {
         .get("/jobs", Permission::View, jobs::jobs)
         .get("/jobs/{id}", Permission::View, job::job)
         .get(MY_JOBS, Permission::View, jobs::my_jobs)
+        .get("/submit", Permission::Use, submit::submit)
         .get("/services", Permission::View, services::services)
         .get("/services/{name}", Permission::View, services::service)
         .get("/tenants", Permission::View, tenants::tenants)
@@ -134,6 +140,7 @@ fn routes() -> Routes {
         .get("/storage", Permission::View, admin::storage::storage)
         .get("/audit", Permission::Use, admin::audit::audit)
         .get("/page/live", Permission::View, live::live)
+        .post("/page/services/{name}/try", Permission::Use, service_trial::send)
         .get("/page/style.css", Permission::Public, || async { asset("/page/style.css") })
         .get("/page/script.js", Permission::Public, || async { asset("/page/script.js") })
         .get("/page/icon.svg", Permission::Public, || async { asset("/page/icon.svg") })
@@ -183,6 +190,7 @@ fn before_token(request: &Request<axum::body::Body>) -> Option<Response> {
         _ => {
             let wants = request.headers().get(header::ACCEPT).and_then(|v| v.to_str().ok());
             let of_the_page = VIEWS.iter().chain(&ADMIN_VIEWS).any(|(view, _)| *view == path)
+                || path == "/submit"
                 || ["/jobs/", "/services/", "/tenants/", "/datasets/", "/clusters/"]
                     .iter()
                     .any(|start| path.starts_with(start));

@@ -1,7 +1,7 @@
-// Follows and searches the logs on a job's page. Standard output and standard error have a pane each, because nothing
-// records their order relative to each other. One connection carries both, as frames.
+// Follows and searches the logs on a job's page. Standard output and standard error have a pane each.
+// One connection carries both, as frames.
 const logViewer = (() => {
-  const LINES_MAX = 10000, CHARS_MAX = 1 << 20, LINE_CHARS_MAX = 1 << 16, SEARCHED_MIB_MAX = 256, CONTEXT_LINES = 10;
+  const POLL_MS = 3000, LINES_MAX = 10000, CHARS_MAX = 1 << 20, LINE_CHARS_MAX = 1 << 16, SEARCHED_MIB_MAX = 256, CONTEXT_LINES = 10;
   // An element counts as this many characters, which bounds a log that changes its colour all the time.
   const PIECE_CHARS = 16, MARKS_MAX = 20;
   const element = (name, className, textContent = "") => Object.assign(document.createElement(name), { className, textContent });
@@ -175,23 +175,36 @@ const logViewer = (() => {
       }, 80);
     }
     pause() { this.stop?.abort(); this.stop = null; }
+    // Reads from one connection, and returns what went wrong. Without a slot, it gives the connection up once it has caught up.
+    async read(stop, hasSlot) {
+      const polled = new AbortController(), signal = AbortSignal.any([stop, polled.signal]);
+      const leave = (ms) => { if (!hasSlot) setTimeout(() => polled.abort(), ms); };
+      try {
+        let read = frames, response = await session.ask(`${this.root.dataset.src}&format=frames`, { signal });
+        if (response.status === 400) [read, response] = [unframed, await session.ask(this.root.dataset.src, { signal })];
+        if (!response.ok) return await session.reason(response);
+        this.trouble = "";
+        // Plain text has no offsets, so the view starts afresh.
+        if (read === unframed || this.isPlain) this.clear();
+        this.isPlain = read === unframed;
+        // A busy job is never idle. Only a search has to read everything.
+        if (!this.pattern) leave(POLL_MS);
+        for await (const frame of read(response)) {
+          this.take(frame);
+          this.paint();
+          if (frame.kind === "idle") leave(200);
+        }
+      } catch { /* the result says it */ }
+      return polled.signal.aborted ? "" : "The connection broke, so later output is missing. Reconnecting…";
+    }
     async follow() {
       if (this.stop || this.ended) return;
       const { signal } = this.stop = new AbortController();
-      for (let pause = 1000; !signal.aborted && !this.ended; pause = Math.min(2 * pause, 15000)) {
-        let trouble = "The connection broke, so later output is missing. Reconnecting…";
-        try {
-          let read = frames, response = await session.ask(`${this.root.dataset.src}&format=frames`, { signal });
-          if (response.status === 400) [read, response] = [unframed, await session.ask(this.root.dataset.src, { signal })];
-          if (response.ok) {
-            [this.trouble, pause] = ["", 1000];
-            // Plain text has no offsets, so the view starts afresh.
-            if (read === unframed || this.isPlain) this.clear();
-            this.isPlain = read === unframed;
-            for await (const frame of read(response)) { this.take(frame); this.paint(); }
-          } else trouble = await session.reason(response);
-        } catch { /* `trouble` says it */ }
+      for (let pause = 500; !signal.aborted && !this.ended;) {
+        const trouble = await streams.withSlot("logs", (hasSlot) => this.read(signal, hasSlot));
         if (signal.aborted || this.ended) return;
+        // A search reads the whole log each time.
+        pause = !trouble ? POLL_MS * (this.pattern ? 10 : 1) : this.trouble ? Math.min(2 * pause, 15000) : 1000;
         this.trouble = trouble;
         this.paint();
         await new Promise((resolve) => setTimeout(resolve, pause));

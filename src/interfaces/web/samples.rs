@@ -3,15 +3,12 @@
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
-use starling_base::CompactCollect;
+use starling_base::{CompactCollect, CompactSort};
 use starling_client::documents::SamplesWithNotices;
-use starling_model::samples::{self, CPU, GPU_POWER, GPU_UTILIZATION, METRICS_MAX, RESOURCES, Samples};
+use starling_model::samples::{self, CPU, GPU_POWER, GPU_UTILIZATION, METRICS_MAX, RESOURCES, STEP, Samples};
 
 use super::chart::{self, Across, Series};
 use super::html::{and_more, count, cut, panel, sentence};
-
-/// The metric against which the others are drawn.
-const STEP: &str = "step";
 
 /// The samples of one attempt, and its name in a legend.
 pub(super) struct Run {
@@ -22,6 +19,19 @@ pub(super) struct Run {
 /// A metric by step, unless some value has no step or the steps do not grow.
 fn by_step(all: &Samples, metric: &str) -> Option<Vec<(u64, f64)>> {
     let Some(series) = all.metrics.get(metric) else { return Some(Vec::new()) };
+    let reports = samples::reports(series).map(|report| Some((report.step?, f64::from(report.value))));
+    let mut reported: Vec<_> = reports.collect::<Option<_>>()?;
+    if let Some(&(first, _)) = reported.first() {
+        let (mut highest, mut lag) = (first, 0);
+        for &(step, _) in &reported {
+            highest = highest.max(step);
+            lag = lag.max(highest - step);
+        }
+        reported.compact_sort_by_key(|(step, _)| *step);
+        // Ranks report a little out of order, but a step that starts again with each epoch is no axis.
+        return (lag <= (highest - first) / 10).then_some(reported);
+    }
+    // The supervisors of earlier releases kept only the mean of each interval.
     let steps = &all.metrics.get(STEP)?.points;
     let values = series.points.iter().enumerate().filter_map(|(n, value)| Some((n, f64::from((*value)?))));
     let step = |n: usize| steps.get(n).copied().flatten().filter(|step| *step >= 0.0);
@@ -33,8 +43,14 @@ fn by_step(all: &Samples, metric: &str) -> Option<Vec<(u64, f64)>> {
 fn curve(runs: &[Run], metric: &str, in_sequence: bool) -> Markup {
     let by_time = |Run { samples, .. }: &Run| -> Vec<(u64, f64)> {
         let start = if in_sequence { 0 } else { samples.started_at_ms };
-        let points = samples.metrics.get(metric).into_iter().flat_map(|series| samples.timed(series));
-        points.map(|(at, value)| (at.saturating_sub(start), value)).collect()
+        let Some(series) = samples.metrics.get(metric) else { return Vec::new() };
+        let mut points: Vec<_> = samples::reports(series)
+            .map(|report| (samples.started_at_ms.saturating_add(report.after_ms), f64::from(report.value)))
+            .collect();
+        if points.is_empty() {
+            points.extend(samples.timed(series));
+        }
+        points.into_iter().map(|(at, value)| (at.saturating_sub(start), value)).collect()
     };
     let stepped: Option<Vec<_>> = runs.iter().map(|run| by_step(&run.samples, metric)).collect();
     let (across, points) = match stepped.filter(|_| metric != STEP) {
@@ -60,10 +76,13 @@ pub(super) fn curves(runs: &[Run], in_sequence: bool, note: &str) -> Markup {
     if metrics.iter().any(is_by_step) {
         metrics.remove(STEP);
     }
+    let mut drawn = runs.iter().flat_map(|run| &run.samples.metrics).filter(|(name, _)| *name != STEP);
+    let has_means =
+        drawn.any(|(_, series)| series.points.len() > 1 && samples::reports(series).next().is_none());
     let body = html! {
         div.charts { @for metric in metrics.iter().take(METRICS_MAX) { (curve(runs, metric, in_sequence)) } }
         (and_more(metrics.len().saturating_sub(METRICS_MAX) as u64))
-        p.key { "Each point is the mean of the reports in its interval, so a curve may not end on the last value." }
+        @if has_means { p.key { "An earlier release kept only the mean of each interval, so a curve may not end on the last value." } }
         @if runs.len() > 1 {
             p.key {
                 @for (n, run) in runs.iter().enumerate().filter(|(_, run)| !run.samples.metrics.is_empty()) {
@@ -134,10 +153,26 @@ mod tests {
         assert_eq!(stepped.matches("<polyline").count(), 2, "{stepped}");
         assert!(stepped.contains(">step 100<") && stepped.contains(">step 300<"), "{stepped}");
         assert!(stepped.contains("on a scale from 2") && !stepped.contains("<b>"), "{stepped}");
-        assert!(stepped.contains("Each point is the mean"), "{stepped}");
+        assert!(
+            stepped.contains("data-values=\"100:2.4 200:2.2\"") && !stepped.contains("the mean"),
+            "{stepped}"
+        );
         for lines in [["loss=1", "loss=2"], ["step=9 loss=1", "step=1 loss=2"]] {
             let timed = curves(&[first(), run(9_000_000, lines)], false, "").0;
-            assert!(timed.contains(">after 10.0 s<") && !timed.contains(">step 100<"), "{timed}");
+            assert!(timed.contains(">after 11.0 s<") && !timed.contains(">step 100<"), "{timed}");
         }
+    }
+
+    #[test]
+    fn ranks_may_report_out_of_order_and_the_means_of_an_earlier_release_are_drawn() {
+        let mut ranks = run(0, ["step=1 loss=3", "step=50 loss=1"]);
+        ranks.samples.report(Span::secs(11), "loss=2 step=49");
+        assert_eq!(by_step(&ranks.samples, "loss"), Some(vec![(1, 3.0), (49, 2.0), (50, 1.0)]));
+        let series =
+            |points: [u32; 2]| serde_json::json!({ "points": points, "last": 1, "mean": 1, "peak": 1 });
+        let old = serde_json::json!({ "metrics": { "step": series([5, 15]), "loss": series([3, 2]) } });
+        let samples = serde_json::from_value(old).expect("samples");
+        let drawn = curves(&[Run { name: "old".into(), samples }], true, "").0;
+        assert!(drawn.contains("\"5:3 15:2\"") && drawn.contains("only the mean"), "{drawn}");
     }
 }

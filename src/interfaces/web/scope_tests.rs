@@ -189,6 +189,7 @@ async fn no_view_shows_another_tenant_even_after_an_administrator_filled_the_cac
     for path in [
         &format!("/jobs/{other}"),
         "/jobs/speech-runs",
+        "/submit?from=speech-runs",
         "/tenants/speech",
         "/datasets/speech-data",
         "/services/speech-chat",
@@ -211,10 +212,15 @@ async fn buttons_follow_the_role() {
         assert_eq!(scene.page(role, "/clusters/b").await.contains("data-act"), drains, "{role}");
         assert_eq!(scene.page(role, "/storage").await.contains("data-act"), drains, "{role}");
         assert_eq!(scene.page(role, "/services/vision-chat").await.contains("data-act"), cancels, "{role}");
+        assert_eq!(scene.page(role, "/services/vision-chat").await.contains("Try it"), cancels, "{role}");
+        for control in ["/submit", "data-each", "checkbox"] {
+            assert_eq!(scene.page(role, "/jobs").await.contains(control), cancels, "{role}: {control}");
+        }
     }
     scene.fake.close(scene.jobs[0], 0);
     assert!(!scene.page(Role::Viewer, &job).await.contains("data-act"));
     assert!(scene.page(Role::Member, &job).await.contains("Run again"));
+    assert!(!scene.page(Role::Viewer, &job).await.contains("/submit"));
 }
 
 #[tokio::test]

@@ -23,6 +23,10 @@
     }
   }
 
+  function localize(root) {
+    for (const e of $$("time[datetime]", root)) e.textContent = localTime(Date.parse(e.getAttribute("datetime").replace(" ", "T")));
+  }
+
   // ---- showing ----
   function morph(old, fresh) {
     if (old.nodeType !== fresh.nodeType || old.nodeName !== fresh.nodeName || (old.dataset?.key ?? "") !== (fresh.dataset?.key ?? "")) {
@@ -54,14 +58,14 @@
 
   // What a person asked for comes before what asks again by itself: that never takes its place.
   let asked = 0;
-  async function load(url, { push = false, quiet = false } = {}) {
+  async function load(url, { push = false, quiet = false, stay = false } = {}) {
     if (quiet && asked > 0) return;
     // What was typed into a view that is left must not bring it back.
     if (!quiet) clearTimeout(typing);
     if (!quiet) asked += 1;
-    try { await show(url, push, quiet); } finally { if (!quiet) asked -= 1; }
+    try { await show(url, push, quiet, stay); } finally { if (!quiet) asked -= 1; }
   }
-  async function show(url, push, quiet) {
+  async function show(url, push, quiet, stay) {
     const mine = ++generation;
     let response;
     try {
@@ -84,7 +88,7 @@
     if (fresh.body.dataset.shell !== undefined) { if (!session.onSignInPage()) location.reload(); return; }
     if (mine !== generation) return;
     if (push) history.pushState(null, "", url);
-    const here = push || document.body.dataset.shell !== undefined;
+    localize(fresh);
     document.title = fresh.title;
     if (document.body.dataset.shell !== undefined) {
       delete document.body.dataset.shell;
@@ -94,13 +98,15 @@
       morph($(".top nav"), $(".top nav", fresh));
       morph($("#me"), $("#me", fresh));
       const main = $("main"), next = $("main", fresh);
-      if (push || main.dataset.view !== next.dataset.view) main.replaceWith(next); else morph(main, next);
+      if ((push && !stay) || main.dataset.view !== next.dataset.view) main.replaceWith(next); else morph(main, next);
     }
     $("#signout").hidden = !session.hasToken();
     shownAt = performance.now();
     ages();
     logViewer.update();
-    if (here) { if (push) { scrollTo(0, 0); $("main")?.focus({ preventScroll: true }); } }
+    forms.update();
+    if (push && !stay) { scrollTo(0, 0); $("main")?.focus({ preventScroll: true }); }
+    pointer.update();
   }
 
   // One refresh runs at a time, and a view that is slow to make is fetched less often.
@@ -141,31 +147,44 @@
       yield* parts;
     }
   }
-  // A browser opens only six connections to a peer, so hidden tabs give theirs up.
+  // Hidden tabs give their connections up.
   let following = false, listening = null;
   document.addEventListener("visibilitychange", () => { if (document.hidden) listening?.abort(); logViewer.update(); });
+  // A form that is being filled in, or a view that is costly to make, stays as it is.
+  const catchUp = () => { if (!$("[data-still]")) refresh(); };
+  async function listen() {
+    const response = await ask("/page/live", { signal: listening.signal });
+    if (!response.ok) return false;
+    live("on", "live");
+    catchUp();
+    try {
+      for await (const line of lines(response)) {
+        if (!line.startsWith("data:")) continue;
+        const topics = JSON.parse(line.slice(5)).topics;
+        const wants = ($("main")?.dataset.live ?? "").split(" ");
+        if (topics.some((t) => wants.includes(t))) catchUp();
+      }
+    } catch { /* it has ended */ }
+    live("off", "disconnected");
+    return true;
+  }
+  // What a tab does while another one listens.
+  async function poll() {
+    if (!(await ask("/v1/whoami", { signal: listening.signal })).ok) return false;
+    live("on", "live");
+    if ($("main")?.dataset.live) catchUp();
+    await sleep(1500);
+    return true;
+  }
   async function follow() {
     if (following) return;
     following = true;
-    for (let pause = 500; ; pause = Math.min(pause * 2, 8000)) {
+    for (let pause = 500; ;) {
       while (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
       listening = new AbortController();
-      try {
-        const response = await ask("/page/live", { signal: listening.signal });
-        if (response.ok) {
-          live("on", "live");
-          pause = 500;
-          refresh();
-          for await (const line of lines(response)) {
-            if (!line.startsWith("data:")) continue;
-            const topics = JSON.parse(line.slice(5)).topics;
-            const wants = ($("main")?.dataset.live ?? "").split(" ");
-            if (topics.some((t) => wants.includes(t))) refresh();
-          }
-        }
-      } catch { /* shown below */ }
-      live("off", "disconnected");
-      await sleep(pause);
+      const hasWorked = await streams.withSlot("live", (hasSlot) => (hasSlot ? listen() : poll())).catch(() => false);
+      if (!hasWorked) live("off", "disconnected");
+      await sleep(pause = hasWorked ? 500 : Math.min(pause * 2, 8000));
     }
   }
 
@@ -178,10 +197,11 @@
     clearTimeout(toast.timer);
     toast.timer = setTimeout(() => { e.textContent = ""; }, bad ? 12000 : 5000);
   }
-  function field({ name, label, choices, value, hint = "", required = false }) {
-    const input = Object.assign(document.createElement(choices ? "select" : "input"), { name, required });
+  function field({ name, label, choices, value, hint = "", required = false, secret = false }) {
+    // A password field would drop the line breaks of a private key.
+    const input = Object.assign(document.createElement(choices ? "select" : secret ? "textarea" : "input"), { name, required });
     if (choices) input.append(...choices.map((choice) => new Option(choice, choice, false, choice === value)));
-    else Object.assign(input, { value: value ?? "", placeholder: hint, maxLength: 4096, autocomplete: "off" });
+    else Object.assign(input, { value: value ?? "", placeholder: hint, autocomplete: "off", spellcheck: false }, secret ? { className: "secret" } : { maxLength: 4096 });
     const row = document.createElement("label");
     row.append(label, input);
     return row;
@@ -191,14 +211,18 @@
     dialog.showModal();
     dialog.addEventListener("close", () => resolve(dialog.returnValue), { once: true });
   });
-  // Adds what was entered to the request. An empty field is left out, unless it is a list.
-  function filled(body, fields) {
-    const all = JSON.parse(body ?? "{}");
-    for (const { name, list } of fields) {
-      const text = $(`#ask-fields [name=${name}]`).value.trim();
-      if (list) all[name] = text.split(/[\s,]+/).filter(Boolean); else if (text) all[name] = text;
+  // Adds what was entered to the request: to its address where that has `{name}`, and else to its body.
+  // An empty field is left out, unless it is a list.
+  function filled(action, fields) {
+    let [method, url] = action.act.split(" ");
+    const all = JSON.parse(action.body ?? "{}");
+    for (const { name, list, secret } of fields) {
+      const { value } = $(`#ask-fields [name=${name}]`), text = secret ? value.replace(/\n$/, "") : value.trim();
+      if (url.includes(`{${name}}`)) url = url.replace(`{${name}}`, encodeURIComponent(text));
+      else if (list) all[name] = text.split(/[\s,]+/).filter(Boolean);
+      else if (text) all[name] = text;
     }
-    return JSON.stringify(all);
+    return [method, url, fields.length > 0 ? JSON.stringify(all) : action.body];
   }
   let newestAction = null;
   async function act(button) {
@@ -212,32 +236,31 @@
     $("#ask-go").textContent = action.verb ?? button.textContent.replace("…", "");
     $("#ask-go").classList.toggle("danger", button.classList.contains("danger"));
     while ((await closed($("#ask"))) === "go") {
-      const refusal = await send(action, fields.length > 0 ? filled(action.body, fields) : action.body);
+      const refusal = await send(action, filled(action, fields));
       refresh();
-      if (!refusal) return;
+      if (!refusal) break;
       // The dialog opens again for a correction, unless another action has taken it since.
-      if (fields.length === 0 || newestAction !== action) { toast(refusal, true); return; }
+      if (fields.length === 0 || newestAction !== action) { toast(refusal, true); break; }
       $("#ask-error").textContent = refusal;
     }
+    // A secret's value does not stay in the page.
+    if (newestAction === action) $("#ask-fields").replaceChildren();
   }
   // Returns why the action failed, if it did.
-  async function send(action, body) {
-    const [method, url] = action.act.split(" ");
-    const headers = { "X-Starling-Page": "1" };
-    if (body) headers["Content-Type"] = "application/json";
+  async function send(action, request) {
     toast("Working…");
-    const response = await ask(url, { method, headers, body }).catch(() => null);
-    const answer = await response?.json().catch(() => null);
+    const { answer, refusal, details } = await forms.call(...request);
     toast("");
-    if (!response) return "The peer did not respond, so the outcome is unknown. Check the current state before you try again.";
-    if (answer?.error?.code === "invalid_spec") return answer.error.details.join("; ");
-    if (!response.ok) return [answer?.error?.message ?? `status ${response.status}`, answer?.error?.hint].filter(Boolean).join(": ");
-    if (action.goto) await load(action.goto + (answer?.id ?? ""), { push: true });
-    if (answer?.token) {
-      $("#issued code").textContent = answer.token;
+    if (refusal) return `${refusal} ${details.join("; ")}`.trim();
+    if (action.goto) await load(action.goto + (answer.id ?? ""), { push: true });
+    const kind = action.shows ?? "token";
+    if (answer[kind]) {
+      if (kind === "key" && $("#trial")) $("#trial").elements.key.value = answer.key;
+      $("#issued-title").textContent = `Copy the ${kind} now`;
+      $("#issued code").textContent = answer[kind];
       await closed($("#issued"));
       $("#issued code").textContent = "";
-    } else toast([action.done ?? "Done.", ...(answer?.warnings ?? [])].join(" "));
+    } else toast([action.done ?? "Done.", ...(answer.warnings ?? [])].join(" "));
     return "";
   }
 
@@ -279,12 +302,13 @@
     if (e.target.closest("#signout")) { session.signOut(); return; }
     const file = e.target.closest("a[download]");
     if (file) { if (session.hasToken()) { e.preventDefault(); download(file); } return; }
-    const row = e.target.closest("tr[data-href]");
+    // A click that just misses a checkbox must not leave the list.
+    const row = e.target.closest("td:has(input)") ? null : e.target.closest("tr[data-href]");
     const link = e.target.closest("a[href]");
     const href = link?.getAttribute("href") ?? (row && !getSelection().toString() ? row.dataset.href : null);
     if (!href || !/^[/?]/.test(href) || e.ctrlKey || e.metaKey || e.shiftKey || e.button !== 0) return;
     e.preventDefault();
-    load(href, { push: true });
+    load(href, { push: true, stay: link?.dataset.stay !== undefined });
   });
   document.addEventListener("submit", (e) => {
     const form = e.target.closest("form.find");
@@ -315,7 +339,7 @@
     if (next) { now = { system: "dark", dark: "light", light: "system" }[now] ?? "system"; s?.setItem("starling-theme", now); }
     if (now === "system") delete document.documentElement.dataset.theme; else document.documentElement.dataset.theme = now;
     const button = $("#theme");
-    if (button) { button.textContent = { system: "auto", dark: "dark", light: "light" }[now]; button.setAttribute("aria-label", `Change the colour theme (now: ${now})`); }
+    if (button) button.textContent = `Theme: ${now === "system" ? "auto" : now}`;
   }
 
   const GO = { o: "/", j: "/jobs", m: "/my-jobs", s: "/services", n: "/tenants", u: "/usage", d: "/datasets", l: "/links", t: "/transfers", r: "/ring", e: "/events", c: "/clusters" };
@@ -346,6 +370,13 @@
     // The peer ends a followed log when its token expires.
     renewed: () => logViewer.update({ reconnect: true }),
   });
-  if (!session.onSignInPage()) { ages(); logViewer.update(); follow(); }
+  forms.start({
+    async submitted({ id, existed, warnings = [] }) {
+      await load(`/jobs/${id}`, { push: true });
+      toast([existed ? "This job had already been submitted." : "This is the new job.", ...warnings].join(" "), warnings.length > 0);
+    },
+    changed: refresh,
+  });
+  if (!session.onSignInPage()) { localize(document); ages(); logViewer.update(); follow(); }
   new MutationObserver(() => theme(false)).observe(document.body, { childList: true });
 })();

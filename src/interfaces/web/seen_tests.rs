@@ -224,7 +224,7 @@ async fn jobs_are_sorted_and_filtered() {
     let text = page(&a, "/jobs?sort=-gpus&tenant=red").await;
     assert_eq!(text.matches("aria-sort").count(), 1);
     assert!(
-        text.contains("aria-sort=\"descending\"><a href=\"/jobs?tenant=red&amp;sort=gpus\">GPUs ▾"),
+        text.contains("aria-sort=\"descending\"><a href=\"/jobs?tenant=red&amp;sort=gpus\" data-stay>GPUs ▾"),
         "{text}"
     );
     assert!(text.contains("<option value=\"red\" selected>red</option>"), "{text}");

@@ -58,6 +58,7 @@ mod tests {
             "GET /storage",
             "GET /audit",
             "GET /secrets",
+            "POST /page/services/chat/try",
             "POST /v1/users",
             "POST /v1/cordon",
         ] {

@@ -3,6 +3,7 @@
 use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
+use serde_json::json;
 use starling_client::documents::{
     ServiceClusterDocument, ServiceDetails, ServiceDocument, ServiceList, ServicePlanDocument, ServiceState,
     wall_now,
@@ -32,8 +33,15 @@ pub async fn service(State(api): State<Api>, name: Result<Segment, ApiError>) ->
     let page = async {
         let service = api::services::show(State(api.clone()), name?).await?.0;
         let may_change = api.require_control(&service.service.tenant).is_ok();
-        let body =
-            html! { (isolated(&api)) (render(&service, &traffic::of(&api, &service.service), may_change)) };
+        let model = match may_change && service.service.state != ServiceState::Deleting {
+            true => Some(api::service_trial::model(&api, &service.service.name).await),
+            false => None,
+        };
+        let body = html! {
+            div.slot { (isolated(&api)) }
+            (render(&service, &traffic::of(&api, &service.service), may_change))
+            @if let Some(model) = model { (trial(&service, &model)) }
+        };
         Ok(Page { title: format!("Service {}", service.service.name), live: "tick", body })
     };
     answer(&api, "/services", page.await)
@@ -105,7 +113,7 @@ pub(super) fn render(all: &ServiceDetails, history: &[TrafficSample], may_change
         (tiles(service))
         (charts(history))
         (clusters(&service.clusters))
-        div.pair.wide { (replicas(service.plan.as_ref())) (details(all)) }
+        div.pair.wide { (replicas(service.plan.as_ref())) (details(all, may_change)) }
     }
 }
 
@@ -134,6 +142,9 @@ fn charts(history: &[TrafficSample]) -> Markup {
 fn actions(service: &ServiceDocument) -> Markup {
     let (name, path) = (cut(&service.name, 48), format!("/v1/services/{}", escape(&service.name)));
     html! {
+        button type="button" data-act={ "POST " (path) "/keys" } data-ask={ "Make a key for " (name) "?" } data-shows="key"
+            data-fields=(json!([{ "name": "name", "label": "Name, such as that of its user", "hint": "optional" }]))
+            data-risk="Whoever has the key can call the service." { "Make a key…" }
         button type="button" data-act={ "POST " (path) "/restart" } data-ask={ "Restart " (name) "?" }
             data-risk="Its replicas are replaced one at a time." { "Restart…" }
         @if service.revisions.len() > 1 {
@@ -143,6 +154,38 @@ fn actions(service: &ServiceDocument) -> Markup {
         button.danger type="button" data-act={ "DELETE " (path) } data-goto="/services" data-ask={ "Remove " (name) "?" }
             data-risk="This cannot be undone. Its replicas stop, and its keys stop working." { "Remove…" }
     }
+}
+
+fn revoke(service: &ServiceDocument, key: &str) -> Markup {
+    html! {
+        button.danger.small type="button" data-act={ "DELETE /v1/services/" (escape(&service.name)) "/keys/" (escape(key)) }
+            data-ask={ "Revoke the key " (cut(key, 48)) "?" } data-risk="It stops working for every service that it covers."
+            { "Revoke…" }
+    }
+}
+
+/// A form that sends one request, by way of `forms.js` and this peer's ingress.
+fn trial(all: &ServiceDetails, model: &str) -> Markup {
+    let example = format!(
+        "{{\n  \"model\": {},\n  \"messages\": [{{\"role\": \"user\", \"content\": \"Hello!\"}}],\n  \"max_tokens\": 64\n}}",
+        html::json(&json!(model))
+    );
+    let body = html! {
+        @if all.service.url.is_none() {
+            p.soft { "This peer takes no requests for services. Open the web UI of a peer that has " code { "ingress.listen" } "." }
+        } @else {
+            form.editor id="trial" data-keep data-url={ "/page/services/" (escape(&all.service.name)) "/try" } {
+                div {
+                    label { "Key" input.secret name="key" autocomplete="off" spellcheck="false" required[!all.public] placeholder="Paste one, or make one above"; }
+                    label { "Path" input name="path" value="/v1/chat/completions" autocapitalize="off" required; }
+                    label { "JSON to send, or nothing for a GET" textarea name="body" rows="6" spellcheck="false" { (example) } }
+                    p.acts { button.main { "Send" } }
+                }
+                output aria-live="polite" {}
+            }
+        }
+    };
+    panel("Try it", "as any caller with this key would", body)
 }
 
 fn heading(service: &ServiceDocument, may_change: bool) -> Markup {
@@ -254,7 +297,7 @@ fn replicas(plan: Option<&ServicePlanDocument>) -> Markup {
     panel("Replicas", fetched_now(), body)
 }
 
-fn details(all: &ServiceDetails) -> Markup {
+fn details(all: &ServiceDetails, may_change: bool) -> Markup {
     let service = &all.service;
     let list = html! {
         dl.facts {
@@ -267,14 +310,14 @@ fn details(all: &ServiceDetails) -> Markup {
             dt { "Keys" }
             dd {
                 @if all.public { "It is public where peers allow that. " } @else if service.keys.is_empty() { "None, so nobody can call it." }
-                (service.keys.join(", "))
+                @for key in &service.keys { div data-key={ "k-" (key) } { (key) @if may_change { " " (revoke(service, key)) } } }
             }
             @if let Some(plan) = &service.plan { dt { "Controller" } dd { (html::cluster_link(&plan.controller)) } }
             @for revision in service.revisions.iter().rev() {
                 dt { "Revision " (revision.number) }
                 dd {
                     "applied " (ago(wall_now().0.saturating_sub(revision.created_at_ms)))
-                    @if let Some(user) = &revision.applied_by { " by " (cut(user, 80)) }
+                    @if let Some(user) = &revision.applied_by { " by " (html::user(user, 80)) }
                 }
             }
         }

@@ -31,6 +31,8 @@ async fn every_view_is_whole_and_sealed() {
     for path in VIEWS.iter().chain(&ADMIN_VIEWS).map(|(path, _)| (*path).to_owned()).chain([
         format!("/jobs/{id}"),
         format!("/jobs/{}", &id[..6]),
+        "/submit".into(),
+        format!("/submit?from={id}"),
         "/clusters/a".into(),
         "/clusters/b".into(),
         "/jobs?q=script&state=running&sort=-gpus&page=7".into(),
@@ -217,17 +219,22 @@ async fn strangers_get_only_assets_and_the_sign_in_page_and_viewers_what_the_api
 
     let app = router(Fake::new("a")).layer(axum::middleware::from_fn(crate::serve::sign_in));
     let viewer = Caller::User(Arc::new(Principal { role: Role::Viewer, ..Principal::administrator("vic") }));
-    for (_, path) in routes().list() {
+    for (method, path) in routes().list() {
         let ask = async |caller: &Caller, accept: &str| {
-            let request = Request::get(path.replace(['{', '}'], "")).header("accept", accept);
+            let request =
+                Request::builder().method(method).uri(path.replace(['{', '}'], "")).header("accept", accept);
             let request = request.extension(caller.clone()).extension(Refusal::Missing);
             app.clone().oneshot(request.body(axum::body::Body::empty()).unwrap()).await.unwrap()
         };
         let public = ["/page/style.css", "/page/script.js", "/page/icon.svg", "/favicon.ico"].contains(&path);
         assert_eq!(ask(&Caller::Anonymous, "*/*").await.status(), if public { 200 } else { 401 }, "{path}");
         let is_refused = matches!(ask(&viewer, "*/*").await.status().as_u16(), 401 | 403);
-        assert_eq!(is_refused, ["/secrets", "/users", "/audit"].contains(&path), "{path}");
-        if !public && path != "/page/live" {
+        assert_eq!(
+            is_refused,
+            method == "POST" || ["/secrets", "/submit", "/users", "/audit"].contains(&path),
+            "{path}"
+        );
+        if !path.starts_with("/page/") && !public {
             let page = ask(&Caller::Anonymous, "text/html").await.into_body();
             let page = axum::body::to_bytes(page, usize::MAX).await.unwrap();
             assert!(String::from_utf8_lossy(&page).contains("id=\"signin\""), "{path}");

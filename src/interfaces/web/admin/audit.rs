@@ -50,7 +50,7 @@ pub async fn audit(State(api): State<Api>, query: Result<Q<AuditQuery>, ApiError
                 @for ((name, value), label) in filters.iter().zip(["User", "Tenant", "Action, such as job.cancel", "Object"]) {
                     (html::search(name, value, label))
                 }
-                label { "Until " input type="date" name="until" value=(until); }
+                label { "Until (UTC) " input type="date" name="until" value=(until); }
                 button { "Search" }
             }
             // The form stays, because another filter may be the remedy.

@@ -3,19 +3,12 @@
 use maud::{Markup, html};
 use serde_json::json;
 use starling_client::documents::{JobDetails, WhyDocument};
-use starling_model::array::{RANGES_MAX, Range};
 use starling_model::spec_input::render_spec;
 use starling_model::{JobRecord, JobSpec, JobState};
 use starling_server::api::Api;
 
+use super::file::{afresh, with_indices};
 use crate::html::{self, cut};
-
-/// What to submit so that a job starts from the beginning.
-fn afresh(record: &JobRecord) -> JobSpec {
-    let mut spec = record.spec.as_submitted();
-    spec.after.retain(|after| !record.resumes(after));
-    spec
-}
 
 fn rerun(spec: &JobSpec, label: &str, risk: &str) -> Markup {
     html! {
@@ -26,13 +19,8 @@ fn rerun(spec: &JobSpec, label: &str, risk: &str) -> Markup {
 
 /// A button that submits an array again with only these ascending indices, if one array can name them.
 pub(super) fn rerun_indices(api: &Api, array: &JobRecord, indices: &[u32], label: &str) -> Markup {
-    let runs = indices.chunk_by(|a, b| a.checked_add(1) == Some(*b));
-    let ranges: Vec<Range> =
-        runs.filter_map(|run| Some(Range { from: *run.first()?, to: *run.last()?, step: 1 })).collect();
-    let is_possible = (1..=RANGES_MAX).contains(&ranges.len()) && api.require_control_of(array).is_ok();
-    let mut spec = afresh(array);
-    let Some(part) = spec.array.as_mut().filter(|_| is_possible) else { return Markup::default() };
-    part.ranges = ranges;
+    let spec = with_indices(array, indices).filter(|_| api.require_control_of(array).is_ok());
+    let Some(spec) = spec else { return Markup::default() };
     let risk = format!(
         "This submits a new array with the indices {}. Its jobs see STARLING_ARRAY_COUNT={}, so do not use this if they divide their work by that number.",
         cut(&indices.iter().map(u32::to_string).collect::<Vec<_>>().join(", "), 200),
@@ -61,6 +49,7 @@ pub(super) fn actions(
         { "name": "max_runtime", "label": "New time limit, such as 12h", "hint": "unchanged" },
         { "name": "memory", "label": "New memory per node, such as 64Gi", "hint": "unchanged" },
     ]);
+    let edit = html! { a.button href={ "/submit?from=" (job.id) } { "Edit and run…" } };
     let controls = api.require_control_of(record).is_ok();
     html! {
         @if job.done && controls {
@@ -70,10 +59,11 @@ pub(super) fn actions(
                     data-fields=(changes) data-done="This is the new job." { "Resume…" }
             }
             @if let Some(of) = &job.array_of {
-                @if let Some(array) = array { (rerun_indices(api, array, &[of.index], "Run again…")) }
+                @if let Some(array) = array { (rerun_indices(api, array, &[of.index], "Run again…")) (edit) }
             // A group or a replica cannot run by itself.
             } @else if job.group_of.is_none() && job.service.is_none() && job.reserve.is_none() {
                 (rerun(&afresh(record), "Run again…", "This submits a new job with the same job file and code. The ended job is not changed."))
+                (edit)
             }
         // A cluster's administrator may cancel every job that it sees.
         } @else if !job.done && (controls || api.own_cluster().is_some()) {

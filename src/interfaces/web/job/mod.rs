@@ -1,8 +1,11 @@
 //! Renders `GET /jobs/{id}`. A job's state, logs, curves and results come first, and how it was scheduled is folded away.
 
 mod actions;
+pub(crate) mod file;
 mod logs;
+mod order;
 mod parts;
+mod sweep;
 
 use axum::extract::State;
 use axum::response::Response;
@@ -13,13 +16,14 @@ use starling_client::documents::{
     AttemptDocument, CandidateDocument, JobDetails, SamplesWithNotices, TraceDocument, WhyDocument, wall_now,
 };
 use starling_client::logs::Source;
-use starling_model::spec_input::render_spec;
 use starling_model::staging::{PartState, Staging};
 use starling_model::stop_cause::StopCause;
 use starling_model::{JobRecord, JobState, Outcome};
 use starling_server::api::input::{Q, Segment};
 use starling_server::api::{Api, ApiError, jobs, resolve, samples, trace};
 
+use self::file::JobFile;
+use self::sweep::Sweep;
 use super::html::{self, UNKNOWN, ago, clock, count, cut, exact, folded, panel, sentence};
 use super::layout::{Page, answer};
 use super::notices::{fetched_now, isolated};
@@ -33,6 +37,8 @@ const ATTEMPTS_CHARTED: usize = 8;
 /// Clusters whose obstacles a waiting job's page names outside the folded table.
 const OBSTACLES_MAX: usize = 5;
 const SEARCH_CHARS_MAX: usize = 100;
+/// The folded job file has the rest.
+const COMMAND_CHARS_MAX: usize = 2_000;
 
 /// Which logs to show, or which of an array's jobs.
 #[derive(Deserialize, Default)]
@@ -45,6 +51,7 @@ pub struct JobQuery {
     /// A longer tail, or the lines around each match.
     more: bool,
     state: Option<JobState>,
+    sort: String,
     page: usize,
 }
 
@@ -61,6 +68,7 @@ pub async fn job(
                 "the search is longer than {SEARCH_CHARS_MAX} characters; shorten it"
             )));
         }
+        super::check_filters(&[&query.sort])?;
         let (job, found) = resolve::resolve_details(&api, &id?.0).await?;
         let record = resolve::get(&api, job).await?;
         Box::pin(render(&api, &record, &query, found.warning())).await
@@ -84,9 +92,14 @@ async fn render(
         Some(of) => resolve::get(api, of.id).await.ok(),
         None => None,
     };
+    let file = JobFile::of(&record.spec);
+    let sweep = file.command.as_deref().and_then(Sweep::read);
+    let index = job.array_of.as_ref().map(|of| of.index);
+    let command = sweep.as_ref().map(|sweep| sweep.command(index, 4 * COMMAND_CHARS_MAX)).or(file.command);
+    let buttons = actions::actions(api, record, &job, why.as_ref(), array.as_ref());
     let mut sampled = None;
     let (lead, is_final) = match &job.array {
-        Some(array) => parts::of_array(api, record, array, query).await?,
+        Some(array) => parts::of_array(api, record, array, &sweep.unwrap_or_default(), query).await?,
         None if !job.groups.is_empty() => parts::of_groups(api, &job).await,
         None => {
             let (charts, has_all);
@@ -102,15 +115,16 @@ async fn render(
             (isolated(api))
             @if let Some(whose) = whose { div.notice.warn role="status" { "The name " (whose) "." } }
         }
-        (heading(record, &job, why.as_ref(), actions::actions(api, record, &job, why.as_ref(), array.as_ref())))
+        (heading(record, &job, why.as_ref(), command.as_deref(), buttons))
         div.slot {
             @if let Some(sampled) = &sampled { (notices(sampled)) }
             @if let Some(staging) = &staging { (preparation(staging)) }
         }
         (lead)
-        div.slot { (files) @if let Some(sampled) = &sampled { (resources(sampled)) } (super::datasets::of_job(&job)) }
+        div.slot { (files) }
         @if job.array.is_some() { (details(record, &job)) } @else { div.pair.wide { (timeline(&job)) (details(record, &job)) } }
-        (folded("Job file", "", html! { pre.spec { (render_spec(&record.spec)) } }))
+        div.slot { @if let Some(sampled) = &sampled { (resources(sampled)) } (super::datasets::of_job(&job)) }
+        (folded("Job file", if file.lacks_credentials { "without what looks like a credential" } else { "" }, html! { pre.spec { (file.text) } }))
         div.slot { @if let Some(why) = &why { (candidates(why)) } }
         (waterfall(&trace))
         div.slot { (events(trace)) }
@@ -146,7 +160,13 @@ async fn attempts_compared(api: &Api, record: &JobRecord) -> (Markup, Option<Sam
     (charts, fetched.pop().flatten(), missing.is_empty())
 }
 
-fn heading(record: &JobRecord, job: &JobDetails, why: Option<&WhyDocument>, actions: Markup) -> Markup {
+fn heading(
+    record: &JobRecord,
+    job: &JobDetails,
+    why: Option<&WhyDocument>,
+    command: Option<&str>,
+    actions: Markup,
+) -> Markup {
     let asked = why.iter().filter(|_| job.state == JobState::Pending).flat_map(|why| &why.clusters);
     let obstacles = asked.filter(|c| !c.reasons.is_empty()).take(OBSTACLES_MAX);
     let summary = why.map_or_else(|| job.summary(), |w| w.summary.clone());
@@ -172,6 +192,9 @@ fn heading(record: &JobRecord, job: &JobDetails, why: Option<&WhyDocument>, acti
                 @if let Some(other) = other { p { (words) a.id href={ "/jobs/" (other) } { (other.short()) } "." } }
             }
             @if let Some(reason) = &record.held { p.late { "Held: " (reason) } }
+            @if let Some(command) = command {
+                pre.command data-key="command" role="group" aria-label="Command" { (cut(command.trim(), COMMAND_CHARS_MAX)) }
+            }
         }
     }
 }
@@ -269,7 +292,7 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
     let list = html! {
         dl.facts {
             dt { "Tenant" } dd { (html::tenant_link(&job.tenant)) }
-            @if let Some(user) = &job.submitted_by { dt { "Submitted by" } dd { (cut(user, 200)) } }
+            @if let Some(user) = &job.submitted_by { dt { "Submitted by" } dd { (html::user(user, 200)) } }
             dt { "Priority" } dd { (job.priority) }
             dt { "Resources" }
             dd {
@@ -278,8 +301,8 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
             }
             dt { "Submitted" } dd { (time(job.submitted_at_ms)) }
             @if let Some(at) = job.finished_at_ms { dt { "Finished" } dd { (time(at)) } }
-            @if let Some(expiry) = job.expires_at_ms.map(clock).or_else(|| job.expiry_words()) { dt { "Expires" } dd { (expiry) } }
-            @if let Some(cancel) = &record.cancel { dt { "Cancelled by" } dd { (cancel.by) } }
+            @if let Some(expiry) = job.expires_at_ms.map(clock).or_else(|| job.expiry_words().map(|words| html! { (words) })) { dt { "Expires" } dd { (expiry) } }
+            @if let Some(cancel) = &record.cancel { dt { "Cancelled by" } dd { (html::user(&cancel.by, 200)) } }
             @if let Some(moving) = &record.moving {
                 dt { "Moving to" } dd { (moving.to.as_str()) ", requested by " (moving.by) }
             }
@@ -295,7 +318,7 @@ fn details(record: &JobRecord, job: &JobDetails) -> Markup {
                 dt { "Checkpoint" } dd { (checkpoint.uri) " (attempt " (checkpoint.epoch) ")" }
             }
             @if job.failures > 0 { dt { "Failed attempts" } dd { (job.failures) } }
-            @if job.losses > 0 { dt { "Attempts lost with a cluster" } dd { (job.losses) } }
+            @if job.losses > 0 { dt { "Lost attempts" } dd { (job.losses) } }
             @for after in &job.after {
                 dt { "After" } dd { (html::job_link(after.id)) " (" (after.on) @if !after.met { ", not met" } ")" }
             }
