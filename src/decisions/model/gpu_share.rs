@@ -248,6 +248,14 @@ mod tests {
     }
 
     #[test]
+    fn a_count_may_be_in_quotes() {
+        for count in ["0", "2", "0.5"] {
+            let job = |count: &str| parse_spec(format!("run: x\nresources: {{gpus: {count}}}").as_bytes());
+            assert_eq!(job(&format!("'{count}'")).expect(count), job(count).expect(count));
+        }
+    }
+
+    #[test]
     fn each_bad_share_says_what_would_be_right() {
         for (text, expected) in [
             ("resources: {gpus: 0.0001}", "from 0.01 to 0.999"),
@@ -255,7 +263,7 @@ mod tests {
             ("resources: {gpus: 1.5}", "a share of one GPU"),
             ("resources: {gpus: -0.5}", "a share of one GPU"),
             ("resources: {gpus: 'H100:1.5'}", "a share of one GPU"),
-            ("resources: {gpus: '0.5'}", "no quotes"),
+            ("resources: {gpus: '1.5'}", "a share of one GPU"),
             ("resources: {gpus: 0.5}\nnodes: 2", "only for a job with one node"),
             ("groups: [{name: a, resources: {gpus: 0.5}}]", "groups take whole GPUs"),
         ] {

@@ -47,11 +47,14 @@ pub fn has_offset(text: &str) -> bool {
         .is_some_and(|clock| clock.contains(|c: char| c.is_ascii_alphabetic() || "+-".contains(c)))
 }
 
-/// Like [`parse`], but the seconds may be left out, and a time without an offset is local. Returns the first and the last
-/// moment that the text can mean. They differ only in the hour that repeats when clocks go back.
+/// Like [`parse`], but the seconds may be left out, the date may be `31.12.2026`, and a time without an offset is local.
+/// Returns the first and the last moment that the text can mean. They differ only in the hour that repeats when
+/// clocks go back.
 pub fn parse_local(text: &str, offset_at: OffsetAt<'_>) -> Option<[WallTime; 2]> {
     const DAY_MS: u64 = 86_400_000;
     let text = text.trim();
+    let reordered = year_first(text);
+    let text = reordered.as_deref().unwrap_or(text);
     let with_seconds =
         || text.split_at_checked(16).and_then(|(head, rest)| parse(&format!("{head}:00{rest}")));
     let written = parse(text).or_else(with_seconds)?;
@@ -67,6 +70,14 @@ pub fn parse_local(text: &str, offset_at: OffsetAt<'_>) -> Option<[WallTime; 2]>
         ((first, true), (last, true)) => [first, last],
         (_, (at, true)) | ((at, _), _) => [at; 2],
     })
+}
+
+/// Rewrites `1.11.2026 8:00`. With dots, the day comes first wherever dates are written so. With slashes, it may not.
+fn year_first(text: &str) -> Option<String> {
+    let (date, clock) = text.split_once(' ').unwrap_or((text, "00:00"));
+    let ((day, rest), (hour, minutes)) = (date.split_once('.')?, clock.trim_start().split_once(':')?);
+    let (month, year) = rest.split_once('.').filter(|(_, year)| year.len() == 4)?;
+    Some(format!("{year}-{month:0>2}-{day:0>2} {hour:0>2}:{minutes}")).filter(|_| !hour.is_empty())
 }
 
 fn digits(text: &str) -> Option<u32> {
@@ -106,6 +117,24 @@ fn offset_seconds(text: &str) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_day_may_come_first_only_where_that_is_certain() {
+        let read = |text| parse_local(text, &|_| 3_600).map(|[at, _]| to_rfc3339(at));
+        for text in ["01.11.2026 09:00", "1.11.2026 9:00:00", "01.11.2026 08:00 UTC"] {
+            assert_eq!(read(text).as_deref(), Some("2026-11-01T08:00:00Z"), "{text}");
+        }
+        assert_eq!(read("01.11.2026").as_deref(), Some("2026-10-31T23:00:00Z"));
+        for text in [
+            "01/11/2026 09:00",
+            "01-11-2026 09:00",
+            "01.11.26 09:00",
+            "11.13.2026 09:00",
+            "1.11.2026 9:00 PM",
+        ] {
+            assert_eq!(read(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn dates_read_and_print() {

@@ -96,8 +96,18 @@ fn not_a_count() -> String {
     format!("must be a whole number from 0 to {}, or {}", limits::GPUS_PER_NODE_MAX, gpu_share::RULE)
 }
 
+/// Templates put every value in quotes.
+fn quoted_number(value: &Value) -> Option<Value> {
+    let Value::Text(text) = value else { return None };
+    let is_number = text.chars().all(|c| c.is_ascii_digit() || c == '.');
+    text.parse().map(Value::Int).ok().or_else(|| text.parse().map(Value::Float).ok()).filter(|_| is_number)
+}
+
 /// `8` or `0.25`.
-fn gpu_count(field: Field, share: &mut AskedShare, m: &mut Mistakes) -> Option<u32> {
+fn gpu_count(mut field: Field, share: &mut AskedShare, m: &mut Mistakes) -> Option<u32> {
+    if let Some(number) = quoted_number(&field.node.value) {
+        field.node.value = number;
+    }
     match field.node.value {
         Value::Float(number) if number.fract() != 0.0 => {
             let Ok(part) = GpuShare::try_from(number) else {
@@ -114,6 +124,9 @@ fn gpu_count(field: Field, share: &mut AskedShare, m: &mut Mistakes) -> Option<u
 /// `8`, `0.25`, `A100-80G:8`, `A100-80G:0.25` or `A100-80G`.
 fn gpus(field: Field, share: &mut AskedShare, m: &mut Mistakes) -> Option<(u32, Option<String>)> {
     let max = limits::GPUS_PER_NODE_MAX;
+    if quoted_number(&field.node.value).is_some() {
+        return gpu_count(field, share, m).map(|n| (n, None));
+    }
     let Value::Text(text) = &field.node.value else {
         if matches!(field.node.value, Value::Map(_) | Value::List(_)) {
             field.wrong(
@@ -143,7 +156,10 @@ fn gpus(field: Field, share: &mut AskedShare, m: &mut Mistakes) -> Option<(u32, 
             None
         }
         _ => {
-            field.wrong(m, format!("must be a whole number from 0 to {max} (no quotes), or MODEL:COUNT such as \"A100-80G:8\""));
+            field.wrong(
+                m,
+                format!("must be a whole number from 0 to {max}, or MODEL:COUNT such as \"A100-80G:8\""),
+            );
             None
         }
     }

@@ -168,7 +168,7 @@ fn absurd_values_are_refused_by_name() {
     for memory in ["16", "\"16\"", "-1G", "2PiB", "99999999999999999999G", "1.5G", "8192TiB"] {
         wrong(&format!("resources: {{memory: {memory}}}\nrun: x"), &["resources.memory", "size with a unit"]);
     }
-    for gpus in ["A100:0", "A100:x", "A100:-1", "':8'", "'8'", "A100:99999999999"] {
+    for gpus in ["A100:0", "A100:x", "A100:-1", "':8'", "A100:99999999999"] {
         wrong(&format!("resources: {{gpus: {gpus}}}\nrun: x"), &["resources.gpus", "MODEL:COUNT"]);
     }
     for span in ["0s", "-1s", "99999999d", "24:00:00", "1y"] {
