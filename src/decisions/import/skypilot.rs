@@ -94,7 +94,8 @@ pub(super) fn sign_of_a_task(node: &Node) -> Option<String> {
         }
         Some(format!(
             "{key} has `{}`, which needs bash, but a job file is run by /bin/sh",
-            script::needs_bash(script)?
+            // A job file's own warning gives the cure for `source`, which is a dot.
+            script::needs_bash(&script.replace("source ", ". "))?
         ))
     })
 }

@@ -253,7 +253,7 @@ fn alternatives_that_one_job_cannot_hold_are_listed_in_order() {
 fn a_file_with_only_shared_keys_is_a_job_file_unless_the_user_says_otherwise() {
     for (text, hint) in [
         ("workdir: .\nsetup: a\nrun: b", ""),
-        ("run: cd x && source env", "has `source`"),
+        ("run: cd x && source env", ""),
         ("run: echo {1..3}", "needs bash"),
         ("run: echo $SKYPILOT_NODE_RANK", "SkyPilot's variables"),
         ("resources: {memory: 4096}\nrun: x", "no unit"),
