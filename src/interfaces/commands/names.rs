@@ -120,9 +120,9 @@ impl FoundJob {
         self.named.as_ref()?.owner.as_deref()
     }
 
-    /// Says which of the caller's own jobs a name stands for.
+    /// Says which of the caller's own jobs a name stands for, if there are several.
     fn announced(self) -> Self {
-        if let Some(ResolvedDetails { job, owner: None, .. }) = &self.named {
+        if let Some(ResolvedDetails { job, owner: None, ambiguous: true, .. }) = &self.named {
             let name = plain(job.name.as_deref().unwrap_or_default());
             say!("starling: using job {}, your newest job named {name}", job.id.short());
         }

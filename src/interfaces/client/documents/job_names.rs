@@ -24,20 +24,23 @@ pub struct ResolvedDetails {
     /// If `own` is false, the peers that did not say whether the caller has a job of that name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered: Vec<PeerName>,
+    /// Whether the name could have meant an older job too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ambiguous: bool,
 }
 
 impl ResolvedDetails {
     /// A job that was not found by name.
     pub fn by_id(id: JobId) -> Self {
         let job = ResolvedDocument { id, name: None, part: None };
-        Self { job, own: None, owner: None, unanswered: Vec::new() }
+        Self { job, own: None, owner: None, unanswered: Vec::new(), ambiguous: false }
     }
 
     /// A job that was found by name.
     pub fn by_name(id: JobId, name: &str, submitted_by: Option<&str>, is_own: bool) -> Self {
         let job = ResolvedDocument { id, name: Some(name.to_owned()), part: None };
         let owner = (!is_own).then(|| submitted_by.unwrap_or("an unnamed caller").to_owned());
-        Self { job, own: Some(is_own), owner, unanswered: Vec::new() }
+        Self { job, own: Some(is_own), owner, unanswered: Vec::new(), ambiguous: false }
     }
 
     /// The same, after a search for the caller's own jobs that these peers did not answer.

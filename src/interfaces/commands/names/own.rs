@@ -81,7 +81,8 @@ pub(super) async fn at_older_peer(
     let mut open = jobs.iter().filter(|job| unfinished && !job.state.is_final());
     let (status, code, message) = match (open.next().or(jobs.first()), open.next()) {
         (Some(job), None) => {
-            let found = ResolvedDetails::by_name(job.id, name, job.submitted_by.as_deref(), is_own);
+            let mut found = ResolvedDetails::by_name(job.id, name, job.submitted_by.as_deref(), is_own);
+            found.ambiguous = jobs.len() > 1;
             return Ok(found.despite(unanswered));
         }
         (Some(_), Some(_)) => (409, "conflict", format!("several unfinished jobs are named {name}")),

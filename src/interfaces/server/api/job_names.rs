@@ -70,13 +70,15 @@ pub(super) async fn list_own(api: &Api, mut filter: JobFilter) -> ApiResult<JobD
 
 /// The job that a name stands for, and the list from which it was taken.
 pub(super) async fn newest(api: &Api, name: &str) -> ApiResult<(Option<ResolvedDetails>, JobList)> {
-    let filter = JobFilter { names: [name.to_owned()].into(), limit: 1, ..JobFilter::default() };
+    let filter = JobFilter { names: [name.to_owned()].into(), limit: 2, ..JobFilter::default() };
     let mut found = list(api, &filter).await?;
     if found.jobs.first().is_some_and(|job| !owns(api, job)) && !may_hide_a_job(api, &found) {
         let own = JobList::from(list_own(api, filter).await?);
         found = if own.jobs.is_empty() { JobList { jobs: found.jobs, ..own } } else { own };
     }
-    Ok((found.jobs.first().map(|job| of_listed(api, job).despite(found.unanswered.clone())), found))
+    let mut meant = found.jobs.first().map(|job| of_listed(api, job).despite(found.unanswered.clone()));
+    meant.iter_mut().for_each(|meant| meant.ambiguous = found.jobs.len() > 1);
+    Ok((meant, found))
 }
 
 /// For a cancel, a name must mean exactly one unfinished job, because the newest may have ended. A caller whose own jobs
