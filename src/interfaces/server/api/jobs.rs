@@ -15,7 +15,7 @@ use starling_client::documents::*;
 use starling_model::files::SmallLogs;
 use starling_model::staging::Staging;
 use starling_model::{JobRecord, JobSpec, JobState};
-use starling_protocol::api::{AttemptView, JobFilter, Look};
+use starling_protocol::api::{AttemptView, ClientError, JobFilter, Look};
 use starling_protocol::prefetch::Needs;
 use starling_protocol::{ClientRequest, ClientResponse};
 use tokio::sync::broadcast::error::RecvError;
@@ -213,7 +213,9 @@ pub(super) async fn create(
 ) -> ApiResult<SubmitDocument> {
     // What is not well formed is as good as none, as the recommendation says.
     let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
-    match api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await? {
+    let clusters = spec.placement.clusters.clone();
+    let answer = api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await;
+    match answer.map_err(|error| resolve::name_unknown_cluster(api, &clusters, error))? {
         ClientResponse::Submitted { job, homes, existed } => Ok(SubmitDocument {
             id: job,
             homes: homes.into_iter().map(|home| home.peer).collect(),
@@ -431,7 +433,7 @@ pub async fn wait(
         let document = match look.await {
             Ok(document) => document,
             // Too few homes answer just now: that may pass while we wait.
-            Err(error @ ApiError::Core(starling_protocol::api::ClientError::Unknown { .. })) => {
+            Err(error @ ApiError::Core(ClientError::Unknown { .. })) => {
                 if Instant::now() + pause >= deadline {
                     return Err(error);
                 }

@@ -251,6 +251,22 @@ async fn find_job(api: &Api, text: &str) -> ApiResult<ResolvedDetails> {
     }
 }
 
+/// If a job fits nowhere because none of its clusters exists, the nearest other cluster explains nothing.
+pub(super) fn name_unknown_cluster(api: &Api, clusters: &[PeerName], error: ApiError) -> ApiError {
+    let (ApiError::Core(ClientError::FitsNowhere { .. }), [first, ..]) = (&error, clusters) else {
+        return error;
+    };
+    let view = api.handle.view();
+    if clusters.iter().any(|cluster| view.members.contains_key(cluster)) {
+        return error;
+    }
+    let meant = starling_model::input::nearest(first.as_str(), view.members.keys().map(PeerName::as_str));
+    let guess = meant.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+    let (message, hint) =
+        (format!("there is no cluster {first}{guess}"), "`starling cluster list` shows the clusters");
+    super::files::error(axum::http::StatusCode::UNPROCESSABLE_ENTITY, "fits_nowhere", message, hint)
+}
+
 /// The reservation that an id or the start of one names.
 pub async fn resolve_reservation(api: &Api, text: &str) -> ApiResult<JobId> {
     let prefix = text.to_ascii_lowercase();
