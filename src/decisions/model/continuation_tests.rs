@@ -192,6 +192,19 @@ fn a_resumed_job_takes_over_the_outputs_and_a_checkpoint_to_fall_back_to() {
 }
 
 #[test]
+fn a_job_that_never_had_a_checkpoint_is_resumed_from_its_outputs() {
+    use crate::resume::{is_from_outputs, spec_to_resume};
+    let waiting = submit(1, spec("checkpoint: auto, outputs: out"));
+    assert!(!is_from_outputs(&spec_to_resume(&attempt(&waiting, CRASH, &[2]), true).unwrap()));
+    let mut old = attempt(&waiting, CRASH, &[]);
+    let new = submit(2, spec_to_resume(&old, false).unwrap());
+    assert!(new.spec.features().any(|feature| feature == crate::feature::Feature::ResumeOutputs));
+    assert_eq!(new.dependency_status(&new.spec.after[0], Some(&old)), DependencyStatus::Met);
+    old.files.trees.clear();
+    assert!(spec_to_resume(&old, false).is_err() && spec_to_resume(&old, true).is_ok());
+}
+
+#[test]
 fn a_job_reads_the_outputs_of_another_once_they_are_stored() {
     let source = attempt(&submit(1, spec("checkpoint: auto, outputs: out")), Outcome::Exited(0), &[2]);
     let after = After { birth: source.birth.clone(), on: On::Ok };

@@ -44,6 +44,7 @@ impl JobRecord {
         if self.resumes(after) {
             return match other.files.collecting.or(other.files.checkpointing.saving) {
                 Some(_) => DependencyStatus::Waiting,
+                None if crate::resume::is_from_outputs(&self.spec) => DependencyStatus::Met,
                 None => other.lacks_checkpoint().map_or(DependencyStatus::Met, unmet),
             };
         }

@@ -129,6 +129,8 @@ features! {
     OnDemand = "on-demand", None;
     /// Follows `starling job set`.
     Edits = "edits", None;
+    /// Resumes a job that has no checkpoint from its outputs.
+    ResumeOutputs = "resume-outputs", None;
 }
 
 impl Feature {

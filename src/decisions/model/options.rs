@@ -98,7 +98,7 @@ impl JobOptions {
             local_rank: _,
             reads_outputs: _,
             after_options: _,
-            resumes: _,
+            resumes,
             stop_when_idle,
             connect,
             groups,
@@ -112,6 +112,7 @@ impl JobOptions {
         } = self;
         let needs = [
             (Feature::JobOptions, true),
+            (Feature::ResumeOutputs, resumes.as_ref().is_some_and(|resumed| resumed.from_outputs)),
             (Feature::IdleStop, stop_when_idle.is_some()),
             (Feature::Connect, !connect.is_empty()),
             (Feature::GroupPrograms, !groups.is_empty()),

@@ -88,14 +88,23 @@ pub fn untied(mut spec: JobSpec) -> JobSpec {
     spec
 }
 
-/// Keeps a job that resumes the `old` one with the volume to which that has written, if `exists` says that its cluster does.
-pub fn inherit_tie(spec: &mut JobSpec, old: &JobSpec, exists: impl Fn(&PeerName) -> bool) {
-    let tie = reserved::FOLDER_TIE.get(&old.env).filter(|tie| tie.by_volume);
-    if let Some(tie) = tie.filter(|_| old.placement.clusters.iter().all(exists)) {
-        spec.placement.clusters.clone_from(&old.placement.clusters);
+/// Keeps a job that resumes the `old` one with the folder or volume to which that has written. If that cluster no longer
+/// `exists`, or the new job excludes it, this returns a warning instead.
+pub fn inherit_tie(spec: &mut JobSpec, old: &JobSpec, exists: impl Fn(&PeerName) -> bool) -> Option<String> {
+    let (tie, cluster) = (reserved::FOLDER_TIE.get(&old.env)?, old.placement.clusters.first()?);
+    let allowed = &mut spec.placement.clusters;
+    let why = if !exists(cluster) {
+        "has left the mesh"
+    } else if !allowed.is_empty() && !allowed.contains(cluster) {
+        "is not among its clusters"
+    } else {
+        let asked = std::mem::replace(allowed, vec![cluster.clone()]);
         // No attempt has this number, so none that fails to start can undo the tie.
-        reserved::FOLDER_TIE.set(&mut spec.env, &FolderTie { epoch: Epoch(0), ..tie });
-    }
+        reserved::FOLDER_TIE.set(&mut spec.env, &FolderTie { asked, epoch: Epoch(0), ..tie });
+        return None;
+    };
+    let place = if tie.by_volume { "volumes" } else { "folder" };
+    Some(format!("the new job runs without what the old one wrote to its {place} at {cluster}, which {why}"))
 }
 
 /// Says why a job waits for one cluster alone, if it is tied.
@@ -148,6 +157,26 @@ mod tests {
     use crate::extension::Amendment;
     use crate::record::{Birth, Change};
     use crate::{Outcome, Placement};
+
+    #[test]
+    fn a_resumed_job_keeps_the_tie_or_is_told_why_not() {
+        let job = |clusters: &str| {
+            let text = format!("run: x\nplacement: {{clusters: [{clusters}]}}");
+            crate::spec_input::parse_spec(text.as_bytes()).unwrap().spec
+        };
+        let mut old = job("a");
+        let tie = FolderTie { asked: Vec::new(), epoch: Epoch(1), by_volume: true };
+        reserved::FOLDER_TIE.set(&mut old.env, &tie);
+        for (clusters, exists, why) in
+            [("b, a", true, None), ("b, a", false, Some("left the mesh")), ("b", true, Some("not among"))]
+        {
+            let mut new = job(clusters);
+            let warning = inherit_tie(&mut new, &old, |_| exists);
+            assert_eq!((is_tied(&new), warning.is_none()), (why.is_none(), why.is_none()), "{warning:?}");
+            assert!(warning.unwrap_or_default().contains(why.unwrap_or_default()));
+            assert_eq!(untied(new), job(clusters));
+        }
+    }
 
     #[test]
     fn only_an_attempt_that_has_started_keeps_its_job_at_the_cluster() {

@@ -24,6 +24,22 @@ pub struct Resumed {
     /// The tenants of the jobs whose outputs it read, which may expire before the new job. The accepting peer fills them in.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub source_tenants: BTreeMap<JobId, String>,
+    /// That job had no checkpoint. Until this one has, each attempt starts with the outputs so far in its folder.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_outputs: bool,
+}
+
+/// Whether the job continues one that had no checkpoint.
+pub fn is_from_outputs(spec: &JobSpec) -> bool {
+    spec.options().resumes.is_some_and(|resumed| resumed.from_outputs)
+}
+
+/// As [`JobRecord::resumed_spec`], but a job that has never had a checkpoint goes on from its outputs. If it has none
+/// either, only a job that `is_changed` is worth running again.
+pub fn spec_to_resume(old: &JobRecord, is_changed: bool) -> Result<JobSpec, String> {
+    // Its outputs would bring back a checkpoint that was given up. A job that still waited has not got its inputs.
+    let may_use_outputs = old.files.checkpointing.newest.is_none() && old.waits_for().next().is_none();
+    old.successor_spec(may_use_outputs && (is_changed || old.files.outputs().is_some()))
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -36,6 +52,10 @@ impl RecordPart for ResumedAs {
 impl JobRecord {
     /// The spec of a job that continues this one, or why there can be none.
     pub fn resumed_spec(&self) -> Result<JobSpec, String> {
+        self.successor_spec(false)
+    }
+
+    fn successor_spec(&self, may_use_outputs: bool) -> Result<JobSpec, String> {
         let id = self.id().short();
         if self.array.is_some() {
             return Err(format!("job {id} is an array; resume its jobs one by one, as {id}.INDEX"));
@@ -48,14 +68,16 @@ impl JobRecord {
         if !self.state.is_final() {
             return Err(format!("job {id} has not ended; wait for it, or cancel it first"));
         }
-        if let Some(why) = self.lacks_checkpoint() {
-            return Err(why);
-        }
+        let from_outputs = match self.lacks_checkpoint() {
+            Some(why) if !may_use_outputs => return Err(why),
+            lack => lack.is_some(),
+        };
         let after = vec![After { birth: self.birth.clone(), on: On::Any }];
         let mut spec = JobSpec { after, hold: false, ..crate::origin::untied(JobSpec::clone(&self.spec)) };
         spec.requirements.start_by = None;
         let mut options = spec.options();
-        options.resumes = Some(Resumed { birth: self.birth.clone(), source_tenants: BTreeMap::new() });
+        options.resumes =
+            Some(Resumed { birth: self.birth.clone(), source_tenants: BTreeMap::new(), from_outputs });
         spec.set_options(&options);
         Ok(spec)
     }

@@ -302,7 +302,7 @@ pub enum Restore {
         /// The outputs to put back into the working folder, from the oldest to the newest.
         outputs: Vec<EarlierOutputs>,
     },
-    /// Only these outputs, because the job keeps its checkpoints at a path of its own.
+    /// Only these outputs, because the job keeps its checkpoints at a path of its own, or resumes one that had none.
     Outputs(Vec<EarlierOutputs>),
     /// The job's checkpoints are lost or cannot be reached, so the attempt must be refused with this reason.
     Lost(String),

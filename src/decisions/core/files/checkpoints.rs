@@ -273,6 +273,8 @@ pub(crate) fn restore(view: &View, record: &JobRecord) -> Option<Restore> {
     }
     let outputs = hand_over::earlier_outputs(view, record, record.epoch);
     let has_own_path = record.spec.checkpoint.is_some() && record.spec.checkpointing().is_none();
+    let from_outputs =
+        record.files.checkpointing.newest.is_none() && starling_model::resume::is_from_outputs(&record.spec);
     Some(match (record.checkpoint_to_restore(), record.checkpoint_wait(view)) {
         (_, Some(why)) => Restore::Lost(why),
         (Some((checkpoint, stored)), None) => {
@@ -285,7 +287,9 @@ pub(crate) fn restore(view: &View, record: &JobRecord) -> Option<Restore> {
                 outputs,
             }
         }
-        (None, None) if has_own_path && record.spec.files.is_some() => Restore::Outputs(outputs),
+        (None, None) if (has_own_path || from_outputs) && record.spec.files.is_some() => {
+            Restore::Outputs(outputs)
+        }
         (None, None) => Restore::Nothing,
     })
 }

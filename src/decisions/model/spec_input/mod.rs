@@ -4,6 +4,7 @@
 //! the plain job request (`job_id`, `gpu: {count, model}`, `dataset`…) are taken beside them.
 
 mod array;
+mod changes;
 mod checkpoint;
 mod connect;
 mod data;
@@ -30,6 +31,7 @@ mod tests;
 
 use std::fmt;
 
+pub use changes::{require_same_regions, with_changes};
 pub use document::{Document, job_before_upload};
 pub use files::is_relative;
 pub use files::{folder_to_upload, output_path, parse_before_upload, with_code, with_env, with_keys};

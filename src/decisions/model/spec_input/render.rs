@@ -21,7 +21,7 @@ pub fn render_spec(spec: &JobSpec) -> String {
     out
 }
 
-fn document(spec: &JobSpec) -> Vec<(String, Value)> {
+pub(super) fn document(spec: &JobSpec) -> Vec<(String, Value)> {
     let spec = &crate::origin::untied(spec.clone());
     let mut doc: Vec<(String, Value)> = vec![("name".into(), json!(spec.name))];
     let options = spec.options();

@@ -48,6 +48,10 @@ impl JobFiles {
             let fetch =
                 self.patiently(parts, Some(part), || self.fetch_earlier(earlier, &start.spec, Class::Start));
             let mut layer = self.unless_outdated(start, || false, fetch).await?.map_err(NotStaged::Failed)?;
+            // No checkpoint has the kept folders yet.
+            if let (Some(layer), Restore::Outputs(_)) = (&mut layer, &start.restore) {
+                layer.except.clear();
+            }
             if let Some(layer) = layer.as_mut().filter(|_| earlier.predate_code) {
                 self.yield_to_code(layer, start).await.map_err(NotStaged::Failed)?;
             }

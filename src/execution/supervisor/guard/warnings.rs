@@ -56,7 +56,9 @@ impl Guard {
 
     /// What a later attempt says if it has nothing to resume from, and how the line in its log goes on.
     fn missing_checkpoint(&self) -> Option<(String, &'static str)> {
-        if self.spec.key.epoch.0 <= 1 || self.spec.replica || reserved::FIRST_RUN.is_set(&self.spec) {
+        let is_first = self.spec.key.epoch.0 <= 1 || reserved::FIRST_RUN.is_set(&self.spec);
+        let has_outputs = self.spec.options().resumes.is_some_and(|resumed| resumed.from_outputs);
+        if is_first || has_outputs || self.spec.replica {
             return None;
         } else if let Some(share) = share(&self.spec) {
             let note = "no checkpoint was restored, so this attempt starts from the beginning";

@@ -299,6 +299,10 @@ pub struct ResumeRequest {
     /// The memory on each node, such as `64Gi`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<String>,
+    /// Keys of a job file, such as `{"resources": {"gpus": 2}, "env": {"BATCH": "16"}}`. Mappings are merged into the
+    /// job's, `null` removes a key, and any other value replaces the old one.
+    #[serde(default, skip_serializing_if = "serde_json::Map::is_empty")]
+    pub changes: serde_json::Map<String, serde_json::Value>,
 }
 
 #[cfg(test)]

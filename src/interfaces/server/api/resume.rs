@@ -2,6 +2,7 @@
 //!
 //! A job is continued by at most one other. Its record names that one, and until it does, an idempotency key stands in.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -14,16 +15,18 @@ use starling_client::documents::{ResumeRequest, SubmitDocument, wall_now};
 use starling_model::files::{Role, StoredTree};
 use starling_model::origin::{self, GitState};
 use starling_model::report::Liveness;
-use starling_model::sbatch::{self, batch_script};
+use starling_model::resume::{is_from_outputs, spec_to_resume};
+use starling_model::sbatch::batch_script;
+use starling_model::spec_input::{require_same_regions, with_changes};
 use starling_model::{JobRecord, JobSpec, reserved};
 use starling_protocol::api::ClientError;
 use tokio::time::Instant;
 
 use super::files::{error, upload};
-use super::input::{self, Bounded, Segment};
+use super::input::{Bounded, Segment};
 use super::input_rights::{self, Origin};
 use super::limits::MoreTime;
-use super::{Api, ApiError, ApiResult, audit, jobs, resolve, secrets};
+use super::{Api, ApiError, ApiResult, audit, checkpoint_interval, images, jobs, resolve, secrets};
 
 /// How long one request waits for the old job's files, and then for its record to name the new job.
 const STORED_WITHIN: Duration = Duration::from_secs(3);
@@ -77,7 +80,7 @@ async fn successor(
         if let Some(id) = known {
             let next = resolve::get(api, id).await?;
             if !next.state.is_final() || next.waits_for().next().is_none() {
-                return existing(api, old.id(), &next, changes);
+                return existing(old.id(), &next, changes);
             }
         }
         let key = format!("resume-{}", known.unwrap_or(old.id()));
@@ -105,42 +108,82 @@ async fn submit(
         let message = format!("job {short} is still storing its last checkpoint or its outputs");
         return Err(error(StatusCode::CONFLICT, "outputs_not_ready", message, "try again in a moment"));
     };
-    let mut spec = old.resumed_spec().map_err(|why| {
+    let is_changed = *changes != ResumeRequest::default();
+    let before = spec_to_resume(&old, is_changed).map_err(|why| {
         let hint = format!("`starling job show {short}` shows its state and its checkpoints");
         error(StatusCode::CONFLICT, "refused", why, &hint)
     })?;
-    apply(api, changes, &mut spec)?;
-    jobs::admit(api, &mut spec, true, false)?;
+    let (mut spec, names) = (apply(changes, &before)?, |key: &str| changes.changes.contains_key(key));
+    let mut warnings = Vec::from_iter(starting_point(&old, &spec)?);
+    jobs::admit(api, &mut spec, true, names("priority"))?;
     let mut options = spec.options();
     if let Some(resumed) = &mut options.resumes {
         resumed.source_tenants = input_rights::source_tenants(api, &old).await;
     }
     spec.set_options(&options);
-    input_rights::require(api, &jobs::Named::default(), &spec, Origin::Job(&old)).await?;
+    let named = jobs::Named::default();
+    if names("data") {
+        Box::pin(named.datasets.resolve(api, &mut spec)).await?;
+        require_same_regions(&before, &spec).map_err(|why| ApiError::InvalidSpec(vec![why]))?;
+    }
+    input_rights::require(api, &named, &spec, Origin::Job(&old)).await?;
     starling_controllers::datasets::submit::require_stored(api, &spec).await?;
     if !spec.secrets.is_empty() {
         secrets::Checks::default().check(api, &spec).await?;
     }
-    // The image stays pinned as it was, and the old job's holders have its code.
+    if spec.requirements.checkpoint_auto && !before.requirements.checkpoint_auto {
+        Box::pin(checkpoint_interval::Lookups::default().resolve(api, &mut spec)).await;
+    }
+    // The old job's holders have its code, and its image stays pinned unless one is named.
     if changes.code.is_some() {
         upload::check_code(api, &spec).await?;
     }
+    if names("image") {
+        spec.image_digest = None;
+        reserved::IMAGE_ARCHITECTURES.remove(&mut spec.env);
+        warnings.extend(Box::pin(images::pin(api, &mut spec)).await);
+        warnings.extend(Box::pin(images::settle_entry_point(api, &mut spec)).await?);
+    }
+    warnings.extend(spec.credential_warning().filter(|_| names("env")));
+    warnings.extend(crate::incidents::submitters::warning(api, &spec).filter(|_| names("notify")));
     let view = api.handle.view();
-    starling_model::origin::inherit_tie(&mut spec, &old.spec, |cluster| view.members.contains_key(cluster));
-    jobs::create(api, headers, Box::new(spec), Some(key), received).await
+    warnings.extend(spec.checkpoint_warning().filter(|_| names("checkpoint") && view.members.len() > 1));
+    warnings.extend(origin::inherit_tie(&mut spec, &old.spec, |cluster| view.members.contains_key(cluster)));
+    Ok(SubmitDocument { warnings, ..jobs::create(api, headers, Box::new(spec), Some(key), received).await? })
+}
+
+/// Says what the new job starts from, unless that is a checkpoint. It fails if the job would not find its checkpoint.
+fn starting_point(old: &JobRecord, new: &JobSpec) -> ApiResult<Option<String>> {
+    let id = old.id().short();
+    if is_from_outputs(new) {
+        let start = match old.files.outputs() {
+            Some(_) => "so the new job starts with its outputs in the working folder",
+            None => "and no outputs, so nothing is restored for the new job",
+        };
+        return Ok(Some(format!("job {id} has no checkpoint, {start}")));
+    }
+    let place = |spec: &JobSpec| {
+        let folders = BTreeSet::from_iter(spec.options().checkpoint_paths);
+        (spec.checkpoint.as_ref().map(|checkpoint| checkpoint.path.clone()), folders)
+    };
+    if place(&old.spec) == place(new) {
+        return Ok(None);
+    }
+    Err(ApiError::InvalidSpec(vec![format!(
+        "checkpoint: its path cannot change, because the new job continues from the checkpoint of job {id}; leave \
+         the path out, and the job still gets all other outputs back"
+    )]))
 }
 
 /// The answer to a repeated request, unless it asks for something that the first did not.
-fn existing(api: &Api, old: JobId, next: &JobRecord, changes: &ResumeRequest) -> ApiResult<SubmitDocument> {
+fn existing(old: JobId, next: &JobRecord, changes: &ResumeRequest) -> ApiResult<SubmitDocument> {
     let id = next.id();
     if next.spec.options().resumes.is_none_or(|resumed| resumed.birth.id() != old) {
         return Err(ClientError::KeyReused(id).into());
     }
-    let mut wanted = JobSpec::clone(&next.spec);
-    apply(api, changes, &mut wanted)?;
-    if wanted != *next.spec {
+    if apply(changes, &next.spec)? != origin::untied(JobSpec::clone(&next.spec)) {
         let (old, id) = (old.short(), id.short());
-        let message = format!("job {old} has already been resumed as {id}, with other code or limits");
+        let message = format!("job {old} has already been resumed as {id}, with other code or settings");
         let hint = format!("resume {id} when it has ended; `starling cancel {id}` ends it now");
         return Err(error(StatusCode::CONFLICT, "conflict", message, &hint));
     }
@@ -148,30 +191,23 @@ fn existing(api: &Api, old: JobId, next: &JobRecord, changes: &ResumeRequest) ->
     Ok(SubmitDocument { id, homes, existed: true, hints: jobs::hints(id), warnings: Vec::new() })
 }
 
-fn apply(api: &Api, changes: &ResumeRequest, spec: &mut JobSpec) -> ApiResult<()> {
-    // The limits are read as a job file's, so that they have the same bounds.
-    let mut file = json!({ "run": "true", "retries": changes.retries.unwrap_or(spec.retries) });
-    if let Some(limit) = &changes.max_runtime {
-        file["max_runtime"] = json!(limit);
+/// The spec with the request's keys and code, and without a tie to a cluster.
+fn apply(changes: &ResumeRequest, spec: &JobSpec) -> ApiResult<JobSpec> {
+    let mut keys = changes.changes.clone();
+    keys.extend(changes.max_runtime.as_ref().map(|limit| ("max_runtime".to_owned(), json!(limit))));
+    keys.extend(changes.retries.map(|retries| ("retries".to_owned(), json!(retries))));
+    if let Some(memory) = &changes.memory
+        && let Some(resources) = keys.entry("resources").or_insert(json!({})).as_object_mut()
+    {
+        resources.insert("memory".into(), json!(memory));
     }
-    if let Some(memory) = &changes.memory {
-        file["resources"] = json!({ "memory": memory });
-    }
-    let read =
-        input::submission(&HeaderMap::new(), file.to_string().as_bytes(), &api.handle.spec_defaults())?.spec;
+    let mut spec = with_changes(spec, &keys).map_err(ApiError::InvalidSpec)?;
+    replace_code(changes, &mut spec)?;
+    Ok(spec)
+}
+
+fn replace_code(changes: &ResumeRequest, spec: &mut JobSpec) -> ApiResult<()> {
     let invalid = |mistake: String| Err(ApiError::InvalidSpec(vec![mistake]));
-    let warning = spec.warn.as_ref().and_then(|warn| warn.before);
-    if let Some(before) = warning.filter(|before| read.max_runtime.is_some_and(|limit| limit <= *before)) {
-        return invalid(format!("max_runtime: must be longer than the job's warn.before, which is {before}"));
-    }
-    (spec.retries, spec.max_runtime) = (read.retries, read.max_runtime.or(spec.max_runtime));
-    if changes.memory.is_some() {
-        let (lines, _) = sbatch::directives(batch_script(&spec.run).unwrap_or_default());
-        if !spec.groups.list.is_empty() || !lines.is_empty() {
-            return invalid("memory: the job's groups or #SBATCH lines decide it; resume without it".into());
-        }
-        spec.resources.memory = read.resources.memory;
-    }
     let Some(code) = changes.code else { return Ok(()) };
     if spec.requirements.mounts.iter().any(|mount| mount.upload.is_some()) {
         return invalid(

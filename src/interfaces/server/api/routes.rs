@@ -154,7 +154,7 @@ pub(crate) static ROUTES: &[Route] = &[
         gives 200 of::<JobDetails>).audited("job.keep"),
     route!("DELETE" "/v1/jobs/{id}/keep" Use "Let a kept job expire again" &[], JSON, delete(super::retention::unkeep),
         gives 200 of::<JobDetails>).audited("job.unkeep"),
-    route!("POST" "/v1/jobs/{id}/resume" Use "Continue an ended job from its checkpoint, as a new job" &[], JSON, post(super::resume::resume),
+    route!("POST" "/v1/jobs/{id}/resume" Use "Continue an ended job from its checkpoint or outputs, as a new job" &[], JSON, post(super::resume::resume),
         takes of::<ResumeRequest>, gives 201 of::<SubmitDocument>; fails 422).audited("job.resume"),
     route!("POST" "/v1/jobs/{id}/move" Use "Stop a job gracefully and restart it on another cluster" &[], JSON, post(operator::move_job),
         takes of::<operator::MoveBody>, gives 200 of::<JobDetails>).audited("job.move"),
