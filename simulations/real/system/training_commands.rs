@@ -109,6 +109,33 @@ fn a_failed_job_is_resumed_with_fixed_code_and_its_id_stays_good() {
 }
 
 #[test]
+fn a_job_is_corrected_and_goes_on_from_its_outputs() {
+    let project = Project::on([Plan::new("alpha")]);
+    project.write("train.sh", format!("{STEP}; echo step $n $A $B $1; exit 1"));
+    project.write("vars", "export A=a\nB='from file'\n");
+    let first = project.run("run --name train --checkpoint typo --env-file vars -e B=b -f -- sh train.sh");
+    assert!(first.out.contains("step 1 a b"), "{first:?}");
+    assert!(!project.run("logs train").ok().err.contains("using job"));
+    project.expect("resume train --cluster alpah", 2, "no cluster alpah; did you mean alpha?");
+    project.expect("resume train --secret ABSENT", 2, "ABSENT");
+    project.expect("resume train -e B=2 -f", 1, "step 2 a 2");
+    project.expect("resume train --checkpoint results -f -- sh train.sh new", 1, "step 3 a 2 new");
+    project.expect("resume train --checkpoint other", 2, "its path cannot change");
+    project.expect("resume train -f", 1, "step 4 a 2 new");
+    project.expect("logs train", 0, "using job");
+
+    let script = project.run("completions bash").ok().out;
+    let complete = "COMP_POINT=${#COMP_LINE}; _starling_with_names; echo ${COMPREPLY[@]}";
+    for (typed, wanted) in [("logs t", "train\n"), ("run --cluster ", "alpha\n")] {
+        project.write("complete.sh", format!("{script}\n{complete}"));
+        let line = format!("{} --state-dir {} {typed}", starling_exe(), project.state().display());
+        let mut bash = std::process::Command::new("bash");
+        let out = bash.arg(project.folder.join("complete.sh")).env("COMP_LINE", line).output().expect("bash");
+        assert_eq!(String::from_utf8_lossy(&out.stdout), wanted, "{out:?}");
+    }
+}
+
+#[test]
 fn single_paths_come_from_a_running_job_and_from_an_older_checkpoint() {
     let project = Project::on(["alpha", "beta"].map(Plan::new));
     let save = format!("{STEP}; \"$STARLING_BIN\" checkpoint commit --wait");

@@ -4,6 +4,7 @@ mod examples;
 mod notes;
 #[cfg(test)]
 mod reference_tests;
+pub mod short;
 
 use std::path::Path;
 
@@ -84,7 +85,7 @@ fn described(command: clap::Command, parent: &str) -> clap::Command {
 pub fn completions(shell: clap_complete::Shell) -> Reply {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut grammar::tree(), "starling", &mut script);
-    let script = String::from_utf8_lossy(&script).into_owned();
+    let script = super::completion::with_names(shell, &String::from_utf8_lossy(&script));
     Reply::new(&json!({ "shell": shell.to_string(), "script": script }), script)
 }
 

@@ -20,6 +20,7 @@ mod bundle;
 mod caller_environment;
 mod cancel;
 mod checkpoint;
+mod completion;
 mod config_check;
 mod confirm;
 mod connect;
@@ -27,6 +28,7 @@ mod data;
 mod doctor;
 mod dry_run;
 mod enter;
+mod env_file;
 mod events;
 pub mod exit;
 mod get;
@@ -198,6 +200,9 @@ pub fn run(
     {
         return (wiring.guard)(Path::new(dir), GuardEntry::Attempt);
     }
+    if line.get(1).is_some_and(|word| word == completion::COMMAND) {
+        return completion::print_names(&line[2..]);
+    }
     let Invocation { global, action } = match parse(line) {
         Ok(invocation) => invocation,
         Err(error) => {
@@ -267,10 +272,11 @@ fn ask(global: &Global, action: Action) -> ExitCode {
     show(global, reply)
 }
 
-pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
+pub(crate) async fn perform(asking: &Asking, mut action: Action) -> CommandResult {
+    env_file::load(&mut action)?;
     let command = match action {
         Action::Run(args, flags) => return Box::pin(submit::run(asking, args, flags)).await,
-        Action::Resume(args) => return Box::pin(resume::resume(asking, args)).await,
+        Action::Resume(id, args, flags) => return Box::pin(resume::resume(asking, &id, args, flags)).await,
         Action::Storage(args) => return Box::pin(storage::storage(asking, args)).await,
         Action::JoinToken(command) => return Box::pin(join_tokens::perform(asking, command)).await,
         Action::Doctor(args) => return Box::pin(doctor::run(asking, args)).await,

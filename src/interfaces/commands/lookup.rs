@@ -74,6 +74,9 @@ pub enum Lookup {
         /// The service's name
         service: String,
     },
+    /// What a shell offers for a word that begins with this text.
+    #[command(skip)]
+    Names(crate::completion::Kind, String),
 }
 
 /// Runs one of those that ask a peer.
@@ -126,6 +129,7 @@ pub async fn perform(asking: &Asking, what: Lookup) -> CommandResult {
                 asking.client.get(&format!("/v1/services/{}", escape(&service))).await?;
             Ok(Reply::new(&json!({ "service": name, "keys": keys }), lines(&keys, "no keys")))
         }
+        Lookup::Names(kind, start) => crate::completion::names(asking, kind, &start).await,
         Lookup::Context { .. } => Err(Failure::usage("this command does not connect to a peer", "")),
     }
 }

@@ -71,6 +71,12 @@ fn paths_of(job: &JobSpec) -> BTreeSet<PathBuf> {
     specs(job).into_iter().flat_map(of).compact_collect()
 }
 
+/// A file of the current folder that a new command names, and the job's old one did not.
+pub fn newly_named(command: &[String], old: &JobSpec) -> Option<PathBuf> {
+    let known = paths_of(old);
+    paths_in(command).into_iter().find(|path| is_inside(path) && path.is_file() && !known.contains(path))
+}
+
 fn normalized(path: &str) -> PathBuf {
     Path::new(path).components().filter(|part| *part != Component::CurDir).collect()
 }

@@ -1,13 +1,17 @@
 //! `starling resume`: continues an ended job as a new one, for which the old id then stands.
 
+mod flags;
+
 use serde_json::json;
 use starling_base::JobId;
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{ErrorBody, JobDetails, JobDocument, ResumeRequest, SubmitDocument};
+use starling_model::spec_input::with_changes;
 use starling_model::{JobState, Outcome};
 use starling_os::say;
 
-use super::args::ResumeArgs;
+pub use self::flags::{command, read};
+use super::args::{RunArgs, RunFlags};
 use super::upload::{Uploaded, Uploader};
 use super::{Asking, CommandResult, Failure, Reply, names, plain, submit};
 
@@ -15,10 +19,17 @@ use super::{Asking, CommandResult, Failure, Reply, names, plain, submit};
 const RESUMES_MAX: usize = 10_000;
 
 /// `starling resume ID`
-pub async fn resume(asking: &Asking, args: ResumeArgs) -> CommandResult {
-    let job = names::latest_to_change(asking, &args.id, "Resume").await?;
-    let place = async |one: &Asking| place(one, &job, &args).await;
+pub async fn resume(asking: &Asking, id: &str, args: RunArgs, flags: RunFlags) -> CommandResult {
+    let mut job = names::latest_to_change(asking, id, "Resume").await?;
+    // A name also finds a resumed job that ended before it took over any files.
+    if let Some(old) = job.resumes.filter(|_| job.done && job.after.iter().any(|after| !after.met)) {
+        job = latest(asking, &old.to_string()).await?;
+    }
+    let request = flags::request(&args, &flags, job.spec.as_ref())?;
+    flags::check_command(asking, &args, &flags, &job).await?;
+    let place = async |one: &Asking| place(one, &job, &args, &request).await;
     let (_, (taken, upload)) = asking.at_one_peer(place).await?;
+    taken.warnings.iter().for_each(|warning| say!("starling: warning: {}", plain(warning)));
     let (old, head) = match job.resumes.filter(|_| taken.id == job.id) {
         Some(old) => (
             old,
@@ -43,11 +54,18 @@ pub async fn resume(asking: &Asking, args: ResumeArgs) -> CommandResult {
 async fn place(
     asking: &Asking,
     job: &JobDetails,
-    args: &ResumeArgs,
+    args: &RunArgs,
+    request: &ResumeRequest,
 ) -> Result<(SubmitDocument, Option<Uploaded>), Failure> {
     let upload_code = async || match args.workdir.as_ref().zip(job.spec.as_ref()) {
         Some((folder, spec)) => {
-            Uploader::new(asking, false).code_for(folder, spec, job.kept_folders()).await.map(Some)
+            // The peer names any mistake in the changes.
+            let spec = with_changes(spec, &request.changes).unwrap_or_else(|_| spec.clone());
+            let kept = match request.changes.get("checkpoint").and_then(|keys| keys.get("path")) {
+                Some(_) => spec.options().checkpoint_paths,
+                None => job.kept_folders().to_vec(),
+            };
+            Uploader::new(asking, false).code_for(folder, &spec, &kept).await.map(Some)
         }
         None => Ok(None),
     };
@@ -57,9 +75,7 @@ async fn place(
     let mut target = job.resumes.filter(|_| is_on_track).unwrap_or(job.id);
     let mut takes_commit = true;
     loop {
-        let mut changes = ResumeRequest::default();
-        (changes.max_runtime, changes.retries) = (args.max_runtime.clone(), args.retries);
-        changes.memory.clone_from(&args.memory);
+        let mut changes = request.clone();
         changes.code = upload.as_ref().map(Uploaded::code);
         let git = upload.as_ref().and_then(|upload| upload.git.clone()).filter(|_| takes_commit);
         (changes.git_commit, changes.git_dirty) = git.map(|git| (git.commit, git.dirty)).unzip();
@@ -82,8 +98,14 @@ async fn place(
             }
             // An upload that no job uses is kept only for some minutes.
             "no_such_tree" if has_waited => (upload, has_waited) = (upload_code().await?, false),
-            "no_route" => {
-                let message = "this peer runs an older version, which cannot resume jobs".into();
+            code if code == "no_route" || error.message.contains("unknown field `changes`") => {
+                let message = match code {
+                    "no_route" => "this peer runs an older version, which cannot resume jobs",
+                    _ => {
+                        "this peer runs an older version, whose resume changes only the code, --max-runtime, --memory and --retries"
+                    }
+                };
+                let message = message.into();
                 let hint = "upgrade it, or ask an upgraded peer with --peer".into();
                 return Err(ClientFailure::Api(409, ErrorBody { message, hint, ..error }).into());
             }
@@ -132,7 +154,7 @@ pub fn hint(job: &JobDetails) -> String {
             "--max-runtime gives it more time; a job that is run with --on-time-limit continue goes on by itself"
         }
         Some(Outcome::Signaled(9)) => "--memory gives it more memory; --workdir . brings changed code",
-        _ => "--workdir . brings changed code",
+        _ => "--workdir . brings changed code, and the flags of `run` change the job",
     };
     format!("continue from its checkpoint with: starling resume {} ({more})", job.id.short())
 }

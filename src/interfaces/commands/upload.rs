@@ -224,11 +224,11 @@ impl<'a> Uploader<'a> {
 
     /// Uploads a folder as new code for a job that exists already.
     pub async fn code_for(&self, folder: &Path, job: &JobSpec, kept: &[String]) -> Result<Uploaded, Failure> {
-        self.upload(
-            &(folder.to_owned(), Reason::Named, limits_of(&job.placement), Vec::new(), kept.to_vec()),
-            &job.tenant,
-        )
-        .await
+        let destination =
+            (folder.to_owned(), Reason::Named, limits_of(&job.placement), Vec::new(), kept.to_vec());
+        let upload = self.upload(&destination, &job.tenant).await?;
+        named_files::check_upload(job, folder, &upload.skipped)?;
+        Ok(upload)
     }
 
     async fn upload(

@@ -64,7 +64,7 @@ class PackageTests(unittest.TestCase):
         first = self.mesh.run([sys.executable, "train.py"], checkpoint="auto", env=IMPORTS, retries=0)
         self.assertEqual(self.fails("job_failed", first.wait, kind=JobFailed).document["id"], first.id)
         self.assertIn("committed 1.1", list(first.logs()))
-        second = first.resume(max_runtime="1h")
+        second = first.resume([sys.executable, "-u", "train.py"], max_runtime="1h", env={"BATCH": 16})
         self.assertEqual(second.wait().state, "succeeded")
         self.assertEqual(second.metrics(), {"step": 7, "early": 2, "val_loss": 1e-7})
         self.assertIn(7, second.history()["step"])

@@ -35,7 +35,9 @@ pub enum Action {
     Agent(AgentArgs),
     /// Print the entry with which ssh and rsync reach JOB.starling
     SshConfig,
-    Resume(ResumeArgs),
+    /// The job, and what changes.
+    #[command(skip)]
+    Resume(String, RunArgs, RunFlags),
     Storage(StorageArgs),
     #[command(skip)]
     Run(RunArgs, RunFlags),
@@ -86,6 +88,7 @@ pub fn command_line() -> clap::Command {
         .mut_subcommand("chaos", ChaosFlags::augment_args)
         .mut_subcommand("job", JobVerb::add_to)
         .subcommand(shell_command())
+        .subcommand(crate::resume::command())
 }
 
 impl Invocation {
@@ -93,13 +96,10 @@ impl Invocation {
     pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut action = match matches.subcommand() {
             Some((name @ ("run" | "shell"), own)) => {
-                let checkpoints = own.get_many("checkpoint").into_iter().flatten().cloned().collect();
-                let action = if name == "run" { Action::Run } else { Action::Shell };
-                action(
-                    RunArgs::from_arg_matches(own)?,
-                    RunFlags { checkpoints, ..RunFlags::from_arg_matches(own)? },
-                )
+                let (args, flags) = RunFlags::read(own)?;
+                if name == "run" { Action::Run(args, flags) } else { Action::Shell(args, flags) }
             }
+            Some(("resume", own)) => crate::resume::read(own)?,
             Some(("chaos", own)) if ChaosFlags::from_arg_matches(own)?.storage => {
                 Action::StorageChaos(ChaosArgs::from_arg_matches(own)?)
             }
@@ -147,6 +147,9 @@ pub struct RunFlags {
     /// Every value of `--checkpoint`.
     #[arg(skip)]
     pub checkpoints: Vec<String>,
+    /// Set the variables that this file lists as NAME=VALUE; --env overrides them (repeatable)
+    #[arg(long, value_name = "FILE")]
+    pub env_file: Vec<PathBuf>,
     /// Time between snapshots of the checkpoint, such as 10m, or auto (default: 5m)
     #[arg(long, value_name = "TIME")]
     pub checkpoint_every: Option<String>,
@@ -185,7 +188,18 @@ pub struct RunFlags {
 impl RunFlags {
     /// Adds them to a command that has the [`RunArgs`].
     pub fn add_to(run: clap::Command) -> clap::Command {
-        extend(run, Self::augment_args).mut_arg("checkpoint", |flag| flag.action(ArgAction::Append))
+        let gpus = "GPUs per node, such as 2 or H100:2, or a fraction of one GPU such as 0.25";
+        extend(run, Self::augment_args)
+            .mut_arg("checkpoint", |flag| flag.action(ArgAction::Append))
+            .mut_arg("gpus", |flag| flag.value_parser(super::gpu_count_with_model).help(gpus))
+    }
+
+    /// Reads the matches of such a command.
+    pub fn read(matches: &ArgMatches) -> Result<(RunArgs, Self), clap::Error> {
+        let checkpoints = matches.get_many("checkpoint").into_iter().flatten().cloned().collect();
+        let mut args = RunArgs::from_arg_matches(matches)?;
+        args.gpu.splice(..0, super::raw_gpus(matches).and_then(|(model, _)| model).map(str::to_owned));
+        Ok((args, Self { checkpoints, ..Self::from_arg_matches(matches)? }))
     }
 
     /// The flags that are options of sbatch, by name.
@@ -259,29 +273,4 @@ impl JobVerb {
         }
         Ok(Action::Job(verb))
     }
-}
-
-/// Continue an ended job from its checkpoint
-#[derive(Debug, Args)]
-pub struct ResumeArgs {
-    /// Job id (at least its first 4 characters) or job name; ID.INDEX for a job of an array
-    pub id: String,
-    /// Upload this folder in place of the job's code (default: the same code)
-    #[arg(long, value_name = "DIR")]
-    pub workdir: Option<PathBuf>,
-    /// New time limit for each attempt, such as 2h
-    #[arg(long, value_name = "TIME")]
-    pub max_runtime: Option<String>,
-    /// New memory on each node, such as 64Gi
-    #[arg(long, value_name = "SIZE")]
-    pub memory: Option<String>,
-    /// How often to retry the job if it fails (default: as before)
-    #[arg(long, value_name = "N")]
-    pub retries: Option<u32>,
-    /// Print the new job's id, then wait until it has ended
-    #[arg(long)]
-    pub wait: bool,
-    /// Print the new job's id, then stream its logs until it has ended
-    #[arg(long, short)]
-    pub follow: bool,
 }

@@ -19,6 +19,9 @@ pub struct SubmitArgs {
     /// Set an environment variable, overriding the file; NAME alone passes on your current value (repeatable)
     #[arg(long = "env", short, value_name = "NAME[=VALUE]", value_parser = variable)]
     pub env: Vec<(String, String)>,
+    /// Set the variables that this file lists as NAME=VALUE; --env overrides them (repeatable)
+    #[arg(long, value_name = "FILE")]
+    pub env_file: Vec<PathBuf>,
     /// The tenant that the job is charged to, overriding the file
     #[arg(long)]
     pub tenant: Option<String>,
@@ -89,10 +92,37 @@ fn path_in_job(text: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// A share counts as one GPU.
+/// The model, if any, and the count in `2`, `H100:2` or `H100`.
+pub(crate) fn split_gpus(text: &str) -> (Option<&str>, &str) {
+    match text.rsplit_once(':').filter(|(model, _)| model.contains(char::is_alphabetic)) {
+        Some((model, count)) => (Some(model), count),
+        // Docker's `all` is no model.
+        None if text.starts_with(char::is_alphabetic) && text.contains(char::is_numeric) => (Some(text), "1"),
+        None => (None, text),
+    }
+}
+
+pub(crate) fn raw_gpus(matches: &ArgMatches) -> Option<(Option<&str>, &str)> {
+    matches.get_raw("gpus")?.next_back()?.to_str().map(split_gpus)
+}
+
+/// A fraction counts as one GPU.
 fn gpu_count(text: &str) -> Result<u32, String> {
     let share = |_| text.parse::<GpuShare>().map(|_| 1);
     text.parse().or_else(share).map_err(|_| format!("must be a whole number, or {}", gpu_share::RULE))
+}
+
+/// [`RunArgs`] alone would drop the model, so only the whole command line takes one.
+pub(crate) fn gpu_count_with_model(text: &str) -> Result<u32, String> {
+    gpu_count(split_gpus(text).1).map_err(|want| want + "; a model may come first, as in H100:2")
+}
+
+/// No job has such a name, and an empty answer would look as if the pattern had been tried.
+fn job_names(text: &str) -> Result<String, &'static str> {
+    match text.is_empty() || text.contains(['*', '?']) {
+        true => Err("must be whole names with commas between them, such as a,b; patterns are not matched"),
+        false => Ok(text.into()),
+    }
 }
 
 /// The value of `--gpus` if it is a share of a GPU. It adds no flag of its own.
@@ -101,7 +131,7 @@ pub struct GpuShareArg(pub Option<GpuShare>);
 
 impl FromArgMatches for GpuShareArg {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(Self(matches.get_raw("gpus").and_then(|mut values| values.next_back()?.to_str()?.parse().ok())))
+        Ok(Self(raw_gpus(matches).and_then(|(_, count)| count.parse().ok())))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -132,7 +162,7 @@ pub struct RunArgs {
     #[doc(hidden)]
     #[command(flatten)]
     pub gpu_share: GpuShareArg,
-    /// GPUs per node, or a share of one GPU such as 0.25
+    /// GPUs per node, or a fraction of one GPU such as 0.25
     #[arg(long, value_name = "N", value_parser = gpu_count)]
     pub gpus: Option<u32>,
     /// Acceptable GPU model, such as H100 (repeatable)
@@ -236,7 +266,7 @@ pub struct JobsArgs {
     #[arg(long, value_parser = states::parse)]
     pub states: Option<String>,
     /// Only jobs with one of these names, separated by commas
-    #[arg(long, value_name = "NAMES")]
+    #[arg(long, value_name = "NAMES", value_parser = |text: &str| if text.is_empty() { Ok(String::new()) } else { job_names(text) })]
     pub name: Option<String>,
     /// Only jobs that run, or last ran, on this cluster
     #[arg(long, value_name = "NAME")]
@@ -288,7 +318,7 @@ pub struct CancelArgs {
     #[arg(long, value_parser = states::parse)]
     pub states: Option<String>,
     /// All your jobs with one of these names, separated by commas; other people's if you have none
-    #[arg(long, value_name = "NAMES", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAMES", value_parser = job_names)]
     pub name: Option<String>,
     /// All jobs that run, or last ran, on this cluster
     #[arg(long, value_name = "NAME")]

@@ -12,9 +12,9 @@ pub struct OverrideArgs {
     /// Name of the job, overriding the file's `name`
     #[arg(long, value_parser = |text: &str| words::name(text).then(|| text.to_owned()).ok_or(words::NAME))]
     name: Option<String>,
-    /// GPUs per node, or a share of one GPU such as 0.25, overriding the file
-    #[arg(long, value_name = "N", value_parser = |text: &str| read("resources: {gpus: %}", text).map(|job| job.gpus_milli()))]
-    gpus: Option<u64>,
+    /// GPUs per node, such as 2 or H100:2, or a fraction of one GPU such as 0.25, overriding the file
+    #[arg(long, value_name = "N", value_parser = gpus)]
+    gpus: Option<(u64, Vec<String>)>,
     /// Acceptable GPU model, overriding the file (repeatable)
     #[arg(long, value_name = "MODEL")]
     gpu: Vec<String>,
@@ -44,12 +44,17 @@ pub struct OverrideArgs {
     anywhere: bool,
 }
 
+/// Thousandths of a GPU, and the model if the text names one.
+fn gpus(text: &str) -> Result<(u64, Vec<String>), String> {
+    if super::split_gpus(text).1.parse::<f64>().is_err() {
+        return Err("must be a number, or MODEL:COUNT such as H100:2".into());
+    }
+    read("resources: {gpus: %}", text).map(|job| (job.gpus_milli(), job.resources.gpu))
+}
+
 /// Reads a value as a job file does, in place of the `%` of `line`.
 fn read(line: &str, text: &str) -> Result<JobSpec, String> {
     let is_number = text.parse::<f64>().is_ok();
-    if line.contains("gpus") && !is_number {
-        return Err("must be a number; name the model with --gpu".into());
-    }
     let line = line.replace('%', &if is_number { text.to_owned() } else { quoted(text) });
     parse_spec(format!("run: x\n{line}").as_bytes()).map(|job| job.spec).map_err(|error| match error {
         SpecErrors::Mistakes(all) => all.into_iter().map(|one| one.want).collect::<Vec<_>>().join("; "),
@@ -59,10 +64,11 @@ fn read(line: &str, text: &str) -> Result<JobSpec, String> {
 
 impl From<OverrideArgs> for Overrides {
     fn from(args: OverrideArgs) -> Self {
+        let (milli_gpus, model) = args.gpus.unzip();
         Self {
             name: args.name,
-            milli_gpus: args.gpus,
-            models: args.gpu,
+            milli_gpus,
+            models: [model.unwrap_or_default(), args.gpu].concat(),
             cpus: args.cpus,
             memory: args.memory,
             nodes: args.nodes,

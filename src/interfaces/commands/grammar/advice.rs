@@ -5,37 +5,63 @@ use std::ffi::OsString;
 use clap::Error;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
+use super::habits::{COMMANDS, FLAGS, VERBS, find};
+use super::nouns::NOUNS;
 use crate::dry_run::shell_word;
-
-/// Other tools' commands, and what does their work here.
-const HABITS: [(&[&str], &str); 4] = [
-    (
-        &["status", "ps", "queue"],
-        "`starling jobs` lists jobs, `starling job show ID` describes one, and `starling cluster list` shows the clusters",
-    ),
-    (&["stop", "kill"], "`starling cancel ID` stops a job"),
-    (&["dashboard"], "`starling page` gives the address of the web UI"),
-    (&["version"], "`starling --version` prints the version"),
-];
 
 pub fn improve(mut error: Error, line: &[OsString]) -> Error {
     let tip = match error.kind() {
         ErrorKind::InvalidSubcommand => habit(&error, line),
-        ErrorKind::UnknownArgument => with_separator(&error, line),
+        ErrorKind::UnknownArgument => with_separator(&error, line).or_else(|| foreign_argument(&error, line)),
         _ => None,
     };
     if let Some(tip) = tip {
         error.remove(ContextKind::SuggestedSubcommand);
+        // The usage would show the flag that is no longer suggested.
+        if error.remove(ContextKind::SuggestedArg).is_some() {
+            error.remove(ContextKind::Usage);
+        }
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
 }
 
+/// The first word before `typed` that is a command or a noun.
+fn command_before(typed: &str, line: &[OsString]) -> Option<String> {
+    let tree = super::tree();
+    let mut before = line.iter().skip(1).take_while(|word| **word != *typed);
+    before.find_map(|word| Some(tree.find_subcommand(word)?.get_name().to_owned()))
+}
+
 fn habit(error: &Error, line: &[OsString]) -> Option<String> {
     let typed = error.get(ContextKind::InvalidSubcommand)?.to_string();
-    let mut before = line.iter().take_while(|word| **word != *typed);
-    let is_verb = before.any(|word| super::NOUNS.iter().any(|(noun, ..)| word == noun));
-    HABITS.iter().find(|(words, _)| !is_verb && words.contains(&typed.as_str())).map(|(_, tip)| (*tip).into())
+    match command_before(&typed, line).as_deref() {
+        None => find(COMMANDS, &typed).map(Into::into).or_else(|| {
+            let (noun, ..) = NOUNS.iter().find(|(noun, ..)| typed.strip_suffix('s') == Some(*noun))?;
+            Some(format!("use `starling {noun} list`"))
+        }),
+        Some("job") => about_jobs(&typed),
+        Some(noun) => {
+            let (.., verbs) = NOUNS.iter().find(|(name, ..)| *name == noun)?;
+            let mut meant = find(VERBS, &typed)?.split(' ');
+            let verb = meant.find(|name| verbs.iter().any(|verb| verb.name == *name))?;
+            Some(format!("use `starling {noun} {verb}`"))
+        }
+    }
+}
+
+/// For a word after `job` or `jobs`, where other tools have what stands alone here.
+fn about_jobs(typed: &str) -> Option<String> {
+    let is_command = super::nouns::COMMANDS[..2].iter().any(|(_, names)| names.contains(&typed));
+    is_command.then(|| format!("use `starling {typed}`")).or_else(|| find(COMMANDS, typed).map(Into::into))
+}
+
+fn foreign_argument(error: &Error, line: &[OsString]) -> Option<String> {
+    let typed = error.get(ContextKind::InvalidArg)?.to_string();
+    match command_before(&typed, line)?.as_str() {
+        "jobs" if !typed.starts_with('-') => about_jobs(&typed),
+        command => find(FLAGS.iter().find(|(of, _)| of.contains(&command))?.1, &typed).map(Into::into),
+    }
 }
 
 /// Shows where `--` belongs, if that makes the line valid.
@@ -67,5 +93,22 @@ mod tests {
         assert!(answer("run --name python python a.py --lr 1").contains(": -- python a.py --lr 1"));
         assert!(answer("exec train nvidia-smi -L").contains(": -- nvidia-smi -L"));
         assert!(!answer("run --gups 1 true").contains("two dashes"));
+        for (line, tip) in [
+            ("squeue -u ada", "starling slurm squeue"),
+            ("launch task.yaml", "starling submit"),
+            ("describe job train", "starling job show"),
+            ("nodes", "starling node list"),
+            ("job logs train", "`starling logs`"),
+            ("job kill train", "starling cancel"),
+            ("jobs cancel 3", "`starling cancel`"),
+            ("cluster status", "starling cluster list"),
+            ("secret create a", "starling secret set"),
+            ("run --time=1:00:00 -- true", "--max-runtime"),
+            ("run -it ubuntu", "starling shell"),
+            ("resume train python a.py", ": -- python a.py"),
+            ("cancel --name sweep*", "patterns are not matched"),
+        ] {
+            assert!(answer(line).contains(tip), "{line}: {}", answer(line));
+        }
     }
 }

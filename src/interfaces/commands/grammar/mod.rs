@@ -4,6 +4,7 @@
 //! spellings run the same code. A line that the grammar does not know is tried there as it stands.
 
 mod advice;
+mod habits;
 pub mod nouns;
 #[cfg(test)]
 pub mod tests;
@@ -152,7 +153,7 @@ pub fn check_spelling(line: impl IntoIterator<Item = impl Into<OsString>>) -> Re
 /// Parses a line in any spelling.
 pub fn parse(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Invocation, Error> {
     let line: Vec<OsString> = line.into_iter().map(Into::into).collect();
-    let parsed = match attempt(help::command(), &line, read) {
+    let parsed = match attempt(help::short::if_asked(help::command(), &line), &line, read) {
         (Err(error), depth) if error.use_stderr() && error.kind() != ErrorKind::ValueValidation => {
             match attempt(command_line(), &line, Invocation::read) {
                 (Err(older), older_depth) => {

@@ -9,6 +9,8 @@ pub const EXAMPLES: &[&str] = &[
     "submit job.yaml",
     "submit train.sbatch --env EPOCHS=3 --wait",
     "resume train",
+    "resume train --gpus 2 -e BATCH=16",
+    "resume train --checkpoint ./results -- python train.py --batch 16",
     "resume k3vq7m2a --workdir . --max-runtime 12h",
     "jobs --state running",
     "jobs --tenant vision --since 2h",

@@ -7,6 +7,11 @@ pub const NOTES: &[(&str, &str)] = &[
         stays within that job's regions and compliance domains. `-e LOCAL_RANK=` unsets that variable. --wait \
         and --follow print the id on standard error at once, and --wait also prints `job ID` into a pipe, except \
         with --json."),
+    ("resume", "What you do not name stays as it was, whatever default a flag has for `run`. --env and --secret \
+        add to the job's own, and every other flag replaces its setting. A job without a checkpoint starts with its \
+        outputs in the working folder."),
+    ("completions", "In bash, zsh and fish, it also completes the names of jobs and clusters, for which it waits \
+        up to 3 s for a peer."),
     ("submit", "Several files are submitted in no particular order and cannot share a --key, and --wait then \
         waits only if all were accepted. A job file with `job_id` is safe to resubmit. Resubmit other files only \
         if they were refused or not sent."),

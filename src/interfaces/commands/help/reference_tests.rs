@@ -10,8 +10,13 @@ use crate::{EXIT_CODES, UP_EXIT_CODES, grammar};
 const MARK: &str =
     "<!-- The rest is generated: STARLING_WRITE_REFERENCE=1 cargo test -p starling-commands reference -->\n";
 /// Commands that share most arguments with another, which are not repeated.
-const LIKE: &[(&str, &str)] =
-    &[("shell", "run"), ("job list", "jobs"), ("user set", "user add"), ("user invite", "user add")];
+const LIKE: &[(&str, &str)] = &[
+    ("resume", "run"),
+    ("shell", "run"),
+    ("job list", "jobs"),
+    ("user set", "user add"),
+    ("user invite", "user add"),
+];
 
 /// Help as Markdown, in which flags, variables and markup are code.
 fn prose(text: &str) -> String {

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ._command import CommandLine, Option, PathName, StarlingError, Value, find_binary
-from ._job import Job, submit
+from ._job import Job, command_words, submit
 from ._sweep import Parameters, Sweep, plan, with_names
 
 
@@ -39,8 +39,7 @@ class Client:
 
         The current folder is uploaded if the command names a file in it. `workdir` names a folder to upload.
         """
-        words = ["/bin/sh", "-c", command] if isinstance(command, str) else [str(word) for word in command]
-        return Job(self._command, submit(self._command, "run", options, words))
+        return Job(self._command, submit(self._command, "run", options, command_words(command)))
 
     def submit(self, job: PathName | Mapping[str, Any], **options: Option) -> Job:
         """Submits any file that `starling submit` reads, or a job file's keys as a mapping."""

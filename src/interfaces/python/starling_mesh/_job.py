@@ -16,6 +16,7 @@ from ._command import (
     Option,
     PathName,
     StarlingError,
+    Value,
     WaitTimeout,
     duration,
     error_from,
@@ -39,6 +40,11 @@ class Status:
 
 def _status(job: Document) -> Status:
     return Status(job["id"], job["state"], job["done"], job["reason"], job)
+
+
+def command_words(command: str | Sequence[Value]) -> list[str]:
+    """A shell script, or a program with its arguments."""
+    return ["/bin/sh", "-c", command] if isinstance(command, str) else [str(word) for word in command]
 
 
 def submit(
@@ -132,6 +138,10 @@ class Job:
         """Asks the job to stop. It does nothing to one that has ended."""
         self._command.ask("cancel", "--", self._id_to_change())
 
-    def resume(self, **options: Option) -> Job:
-        """Continues an ended job from its checkpoint, and returns the new job."""
-        return Job(self._command, submit(self._command, "resume", options, [self._id_to_change()]))
+    def resume(self, command: str | Sequence[Value] = (), **options: Option) -> Job:
+        """Continues an ended job from its checkpoint or outputs, and returns the new job.
+
+        It takes a command and keywords as `Client.run` does. What is left out stays as it was.
+        """
+        words = [self._id_to_change(), *command_words(command)]
+        return Job(self._command, submit(self._command, "resume", options, words))
