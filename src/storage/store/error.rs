@@ -8,7 +8,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// The state folder cannot be made, or cannot be closed to others. Nothing was touched.
-    #[error("the state folder {dir} cannot be used: {text}; fix it, or choose another with --state")]
+    #[error("the state folder {dir} cannot be used: {text}; fix it, or choose another with --state-dir")]
     Folder {
         /// The folder.
         dir: PathBuf,
@@ -17,7 +17,7 @@ pub enum StoreError {
     },
     /// Another process holds the state folder. Nothing was touched.
     #[error(
-        "the state folder {dir} is in use by another peer process{by}: stop it, or give this peer another --state"
+        "the state folder {dir} is in use by another peer process{by}: stop it, or give this peer another --state-dir"
     )]
     Locked {
         /// The folder.

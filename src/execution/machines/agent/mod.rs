@@ -101,7 +101,7 @@ pub async fn run(options: &AgentOptions) -> Result<(), AgentError> {
     let state = &options.state;
     if state.join("identity").exists() {
         return Err(AgentError::Usage(format!(
-            "{} belongs to a peer. Give the agent its own --state",
+            "{} belongs to a peer. Give the agent its own --state-dir",
             state.display()
         )));
     }
