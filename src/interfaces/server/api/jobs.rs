@@ -311,7 +311,7 @@ pub async fn list(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<J
     let (own, filter) = (query.own, ListQuery { array, own: None, ..query }.filter()?);
     match own {
         Some(true) => job_names::list_own(&api, filter).await.map(Json),
-        _ => resolve::list_details(&api, &filter).await.map(Json),
+        _ => super::list_reasons::list(&api, &filter).await.map(Json),
     }
 }
 

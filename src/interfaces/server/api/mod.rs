@@ -30,6 +30,7 @@ pub mod jobs;
 mod join;
 mod last_known;
 pub(crate) mod limits;
+pub(crate) mod list_reasons;
 mod listing;
 pub mod local;
 mod logs;

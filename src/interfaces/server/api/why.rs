@@ -15,7 +15,7 @@ use starling_model::object::Object;
 use starling_model::report::{Liveness, View};
 use starling_model::secret::{Secret, SecretRef};
 use starling_model::tenant::{Amount, shortfall};
-use starling_model::{JobRecord, JobSpec, JobState, job_input};
+use starling_model::{JobRecord, JobSpec, JobState, job_input, origin};
 use starling_protocol::api::Look;
 use starling_protocol::{ClientRequest, ClientResponse};
 
@@ -49,9 +49,17 @@ pub(super) async fn of_job(api: &Api, record: &JobRecord) -> ApiResult<WhyDocume
 }
 
 async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
-    let (document, dataset, secret) =
-        tokio::join!(why_at_owner(api, record), missing_dataset(api, record), missing_secret(api, record));
+    let homes: Vec<PeerName> = record.homes().iter().map(|home| home.peer.clone()).collect();
+    let (document, dataset, secret) = tokio::join!(
+        why_at_owner(api, record.id(), &homes),
+        missing_dataset(api, record),
+        missing_secret(api, record)
+    );
     let mut document = document?;
+    if let Some(who) = document.summary.strip_prefix("cancelled: cancelled by ") {
+        document.summary = format!("cancelled: requested by {who}");
+    }
+    name_the_tie(&record.spec, &mut document);
     if let Some(cause) = dataset.or(secret).filter(|_| document.state == Some(JobState::Pending)) {
         document.summary = format!("pending: {}", cause.text);
         // No transfer is worth waiting for.
@@ -83,6 +91,20 @@ async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
     Ok(document)
 }
 
+/// A tie narrows the job's `placement.clusters`, but its submitter never wrote that.
+fn name_the_tie(spec: &JobSpec, document: &mut WhyDocument) {
+    let Some(cluster) = spec.placement.clusters.first().filter(|_| origin::is_tied(spec)) else { return };
+    let what = if origin::is_tied_to_folder(spec) { "folder" } else { "volume" };
+    for row in &mut document.clusters {
+        for cause in row.causes.iter_mut().filter(|cause| cause.code == "not-chosen") {
+            cause.text = format!("the job stays with its {what} at {cluster}");
+        }
+        if row.causes.iter().any(|cause| cause.code == "not-chosen") {
+            row.reasons = row.causes.iter().map(|cause| cause.text.clone()).collect();
+        }
+    }
+}
+
 /// What to do if a full disk or a cordon keeps a waiting job from the cluster that is first in line.
 async fn how_to_reopen(api: &Api, why: &WhyDocument) -> Option<String> {
     let first = why.clusters.first().filter(|_| why.state == Some(JobState::Pending))?;
@@ -91,7 +113,7 @@ async fn how_to_reopen(api: &Api, why: &WhyDocument) -> Option<String> {
     if api.handle.view().members.get(cluster)?.disk_full() {
         return Some(
             "`starling storage show` shows what takes the space, `starling job rm ID` deletes an ended job, and \
-             `starling storage clean` empties a tenant's home"
+             an administrator can empty a tenant's home with `starling storage clean`"
                 .into(),
         );
     }
@@ -101,7 +123,7 @@ async fn how_to_reopen(api: &Api, why: &WhyDocument) -> Option<String> {
     let node = list.list.nodes.into_iter().find(|listed| listed.node.state == NodeHealth::Cordoned)?.node;
     let (name, reason) = (node.name, node.reason?);
     Some(format!(
-        "its node {name} is cordoned ({reason}); once that is settled, run `starling node uncordon {cluster}/{name}`"
+        "its node {name} is cordoned ({reason}); once that is settled, an administrator can run `starling node uncordon {cluster}/{name}`"
     ))
 }
 
@@ -255,9 +277,9 @@ fn unavailable(used: &DatasetUse, dataset: Option<&Object<Dataset>>, view: &View
 }
 
 /// The explanation of the job's coordinator, or this peer's if that one does not answer.
-async fn why_at_owner(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
-    let (job, me) = (record.id(), api.handle.about().name);
-    if let Some(owner) = acting_owner(record, &api.handle.view()).filter(|owner| *owner != me) {
+pub(super) async fn why_at_owner(api: &Api, job: JobId, homes: &[PeerName]) -> ApiResult<WhyDocument> {
+    let me = api.handle.about().name;
+    if let Some(owner) = acting_owner(homes, &api.handle.view()).filter(|owner| *owner != me) {
         let uri = format!("/v1/local/jobs/{job}/why");
         let answer = tokio::time::timeout(OWNER_ANSWERS_WITHIN, resolve::ask(api, &owner, "GET", uri)).await;
         let read =
@@ -270,9 +292,9 @@ async fn why_at_owner(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
 }
 
 /// The first home that looks alive drives the job.
-fn acting_owner(record: &JobRecord, view: &View) -> Option<PeerName> {
+fn acting_owner(homes: &[PeerName], view: &View) -> Option<PeerName> {
     let alive = |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive);
-    record.homes().iter().map(|home| home.peer.clone()).find(|peer| alive(peer))
+    homes.iter().find(|peer| alive(peer)).cloned()
 }
 
 /// The explanation as this peer sees it.

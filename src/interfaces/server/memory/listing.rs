@@ -120,7 +120,9 @@ async fn query(api: &Api, filter: JobFilter) -> Result<Listing, ApiError> {
         unanswered.sort();
         unanswered.dedup();
     }
+    let took = asked_at.elapsed();
+    crate::api::list_reasons::explain(api, &mut jobs).await;
     // Listing gets a tenth of the peer's time at most. Time spent waiting for a silent peer costs little.
-    let fresh_for = FRESH_MIN.max(asked_at.elapsed() * if unanswered.is_empty() { 10 } else { 3 });
+    let fresh_for = FRESH_MIN.max(took * if unanswered.is_empty() { 10 } else { 3 });
     Ok(Listing { jobs, capped, unanswered, filter, asked_at, fresh_for })
 }

@@ -91,6 +91,7 @@ pub struct Sample {
 pub struct Memory {
     samples: Mutex<VecDeque<Sample>>,
     jobs: listing::Cache,
+    pub(crate) reasons: crate::api::list_reasons::Cache,
     usage: usage::Cache,
     hours: usage::HoursCache,
     traffic: traffic::History,
