@@ -98,6 +98,7 @@ mod usage;
 mod user_files;
 mod users;
 mod volumes;
+mod waiting;
 mod whole_snapshots;
 
 use starling_harness::{

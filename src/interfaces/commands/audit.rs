@@ -27,7 +27,8 @@ pub async fn history(asking: &Asking, args: EventsArgs) -> CommandResult {
     }
     let list: HistoryList = asking.client.get(&path).await?;
     let now = wall_now().0;
-    let mut table = Table::new(asking.style, &["AGE", "PEER", "KIND", "JOB", "TENANT", "MESSAGE"]);
+    let mut table = Table::new(asking.style, &["AGE", "PEER", "KIND", "JOB", "TENANT", "MESSAGE"])
+        .optional(&["TENANT", "PEER"]);
     // The newest stand last, where the eye is.
     for event in list.events.iter().rev() {
         table.row([
@@ -66,13 +67,14 @@ pub async fn audit(asking: &Asking, args: AuditArgs) -> CommandResult {
         asking.client.get(&format!("/v1/audit?limit={}", args.limit.clamp(1, 10_000))).await?;
     let now = wall_now().0;
     let mut table =
-        Table::new(asking.style, &["SEQ", "AGE", "CALLER", "REQUEST", "OBJECT", "BEFORE", "AFTER", "STATUS"]);
+        Table::new(asking.style, &["SEQ", "AGE", "CALLER", "REQUEST", "OBJECT", "BEFORE", "AFTER", "STATUS"])
+            .optional(&["BEFORE", "SEQ", "AFTER"]);
     for entry in list.entries.iter().rev() {
         let note = &entry.note;
         table.row([
             entry.seq.to_string(),
             brief(now.saturating_sub(note.at_ms)),
-            plain(&note.who),
+            crate::output::naming_people(asking, &note.who),
             plain(&note.what),
             fit(&note.object, 12),
             plain(&note.before),
@@ -92,7 +94,7 @@ pub async fn audit(asking: &Asking, args: AuditArgs) -> CommandResult {
 pub fn verify_files(state: &Path) -> CommandResult {
     let folder = state.join("events");
     let verdict = chain::verify(&folder).map_err(|e| {
-        Failure::usage(format!("{}: {e}", folder.display()), "name a peer's state folder with --state")
+        Failure::usage(format!("{}: {e}", folder.display()), "name a peer's state folder with --state-dir")
     })?;
     let code = if verdict.broken.is_some() { exit::REFUSED } else { exit::OK };
     Ok(Reply::new(&verdict, verdict_text(&verdict)).with_code(code))

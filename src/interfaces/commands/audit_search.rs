@@ -89,14 +89,14 @@ fn table(asking: &Asking, entries: &[PeerAuditEntry]) -> String {
         return "No audit entries match.\n".into();
     }
     let headings = ["TIME", "PEER", "USER", "ACTION", "TENANT", "OBJECT", "STATUS", "DETAILS"];
-    let mut table = Table::new(asking.style, &headings);
+    let mut table = Table::new(asking.style, &headings).optional(&["DETAILS", "TENANT", "PEER"]);
     let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { fit(text, 32) };
     for found in entries.iter().rev() {
         let note = &found.entry.note;
         table.row([
             to_rfc3339(WallTime(note.at_ms)),
             found.peer.to_string(),
-            plain(&note.who),
+            crate::output::naming_people(asking, &note.who),
             plain(&note.action),
             or_dash(note.tenant.as_deref().unwrap_or_default()),
             or_dash(&note.object),

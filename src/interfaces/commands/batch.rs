@@ -94,9 +94,7 @@ pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     if !args.wait || reply.code != exit::OK {
         return Ok(reply);
     }
-    super::interrupt::explain(
-        "the jobs go on; `starling jobs` lists them, and `starling cancel ID` stops one".into(),
-    );
+    super::interrupt::explain(wait::JOBS_GO_ON.into());
     let table = reply.text.trim_end();
     super::submit::announce(table, (!asking.json).then(|| table.to_owned()));
     let ids = answers.iter().flatten().map(|job| job.id.to_string()).collect();

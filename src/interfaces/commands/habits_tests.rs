@@ -26,7 +26,7 @@ fn state_is_a_filter_or_a_folder() {
         ("starling --state running jobs", "running", None),
         ("starling --state jobs jobs --state R", "jobs", Some("running")),
     ] {
-        let Invocation { global, action: Action::Released(Command::Jobs(args)) } =
+        let Invocation { global, action: Action::Released(Command::Jobs(args)), .. } =
             parse(words(line)).expect(line)
         else {
             panic!("{line}")
@@ -174,13 +174,6 @@ async fn flags_add_variables_clusters_and_arrays() {
     let unset = parse(words("starling run -e STARLING_NEVER_SET -- true")).expect_err("not set");
     assert!(unset.to_string().contains("is not set in your environment"), "{unset}");
     peer.end().await;
-}
-
-#[test]
-fn a_new_record_is_claimed_only_for_a_majority_of_its_homes() {
-    let homes = ["a", "b", "c"].map(|name| starling_base::PeerName::new(name).expect("a name"));
-    assert_eq!(submit::written_to(&homes), "at least 2 of a, b, c");
-    assert_eq!(submit::written_to(&homes[..2]), "a, b");
 }
 
 #[test]

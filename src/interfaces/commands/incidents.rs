@@ -29,7 +29,8 @@ pub async fn incidents(asking: &Asking, args: IncidentsArgs) -> CommandResult {
     }
     if args.past && !list.past.is_empty() {
         let now = wall_now().0;
-        let mut table = Table::new(style, &["INCIDENT", "KIND", "SEVERITY", "BEGAN", "LASTED", "DETAIL"]);
+        let mut table = Table::new(style, &["INCIDENT", "KIND", "SEVERITY", "BEGAN", "LASTED", "DETAIL"])
+            .optional(&["SEVERITY", "KIND", "LASTED"]);
         for i in &list.past {
             let over = i.recovered_at_ms.unwrap_or(now);
             table.row([
@@ -98,7 +99,9 @@ fn jobs(style: Style, list: &TouchedList, most: usize) -> String {
         n => format!("  affects {n} jobs:\n"),
     };
     if !list.jobs.is_empty() {
-        let mut table = Table::new(style, &["JOB", "NAME", "TENANT", "STATUS", "DETAIL"]);
+        let mut table = Table::new(style, &["JOB", "NAME", "TENANT", "STATUS", "DETAIL"])
+            .optional(&["TENANT"])
+            .one_line(&["NAME"]);
         for job in list.jobs.iter().take(most) {
             table.row([
                 job.id.short(),
@@ -108,7 +111,7 @@ fn jobs(style: Style, list: &TouchedList, most: usize) -> String {
                 plain(&job.text),
             ]);
         }
-        text.extend(table.render().lines().map(|line| format!("  {line}\n")));
+        text += &table.render_indented();
     }
     let shown = list.jobs.len().min(most) as u64;
     if list.total > shown {

@@ -1,13 +1,26 @@
 //! Says what becomes of a job when Ctrl-C ends the command that waits for it.
 
 use std::os::unix::process::CommandExt;
+use std::sync::Mutex;
 
+use starling_base::lock;
 use starling_os::say;
 use tokio::signal::unix::{SignalKind, signal};
 
+/// What Ctrl-C prints. Once it is set, a thread watches for the signal.
+static LAST_WORDS: Mutex<Option<String>> = Mutex::new(None);
+
+/// From now on, Ctrl-C says that this job goes on.
+pub fn explain_job(id: &str) {
+    explain(format!(
+        "job {id} goes on; `starling logs {id} -f` follows it, and `starling cancel {id}` stops it"
+    ));
+}
+
 /// From now on, Ctrl-C prints this before it ends the process.
 pub fn explain(text: String) {
-    if is_ignored() {
+    let is_watched = lock(&LAST_WORDS).replace(text).is_some();
+    if is_watched || is_ignored() {
         return;
     }
     // It has a thread of its own, because the command's may be blocked in a write to a pager.
@@ -17,6 +30,7 @@ pub fn explain(text: String) {
             let mut interrupts = signal(SignalKind::interrupt())?;
             drop(ready);
             interrupts.recv().await;
+            let text = lock(&LAST_WORDS).clone().unwrap_or_default();
             say!("\nstarling: {text}");
             // A shell leaves its loop only if the command dies of the signal, and `exec` is the safe way to drop the handler.
             let _ = std::process::Command::new("/bin/sh").args(["-c", "kill -INT $$"]).exec();

@@ -14,7 +14,7 @@ use starling_model::{JobSpec, Outcome};
 
 use super::args::JobsArgs;
 use super::dry_run::shell_word;
-use super::output::{Table, brief, count, fit, incomplete, plain, shorten};
+use super::output::{Table, after_state, brief, count, fit, incomplete, naming_people, plain, shorten};
 use super::times::moment;
 use super::{Asking, CommandResult, Failure, Reply, exit, resume, sweep};
 
@@ -31,7 +31,10 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
     let cluster = args.cluster.as_ref().map(ToString::to_string);
     let user = match args.mine {
         true => Some(asking.client.get::<starling_client::documents::WhoAmI>("/v1/whoami").await?.name),
-        false => args.user.clone(),
+        // A terminal shows such a caller by its uid.
+        false => args.user.as_ref().map(|user| {
+            user.strip_prefix("uid ").map_or_else(|| user.clone(), |uid| format!("local user {uid}"))
+        }),
     };
     let asked = [
         ("user", &user),
@@ -55,7 +58,9 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
         "ID", "NAME", "STATE", "TENANT", "USER", "CLUSTER", "GPUS", "MODEL", "ATTEMPT", "RUNTIME", "AGE",
         "REASON",
     ];
-    let mut table = Table::new(style, &headings);
+    let mut table = Table::new(style, &headings)
+        .optional(&["MODEL", "TENANT", "ATTEMPT", "USER", "RUNTIME", "GPUS"])
+        .one_line(&["NAME", "REASON"]);
     let now = wall_now().0;
     let mut jobs: Vec<_> = list.jobs.iter().collect();
     if args.array.is_some() {
@@ -67,14 +72,14 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
             fit(&job.name, 32),
             style.state(job.state_word()) + if job.no_majority && !job.done { "?" } else { "" },
             fit(&job.tenant, 16),
-            fit(job.submitted_by.as_deref().unwrap_or("-"), 16),
+            fit(&naming_people(asking, job.submitted_by.as_deref().unwrap_or("-")), 16),
             last_cluster(job),
             job.gpu_amount().to_string(),
             fit(&gpu_model(job), 20),
             job.epoch.to_string(),
             run_time(job, now).map_or_else(|| "-".into(), brief),
             brief(now.saturating_sub(job.submitted_at_ms)),
-            fit(&job.summary(), 60),
+            naming_people(asking, &job.summary()),
         ]);
     }
     super::login::note_omitted_jobs(asking).await;
@@ -104,7 +109,8 @@ async fn queue(asking: &Asking, cluster: &PeerName, limit: usize) -> CommandResu
     let mut table = Table::new(
         asking.style,
         &["POSITION", "ID", "GPUS", "PRIORITY", "COORDINATOR", "WAITED", "STARTS IN", "REASON"],
-    );
+    )
+    .optional(&["COORDINATOR", "PRIORITY", "STARTS IN"]);
     for c in queue.claims.iter().take(limit) {
         table.row([
             c.place.to_string(),
@@ -176,26 +182,26 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
     let now = wall_now().0;
     let age = |at: u64| format!("{} ago", brief(now.saturating_sub(at)));
     let homes: Vec<&str> = job.homes.iter().map(|h| h.as_str()).collect();
-    let (word, summary) = (job.state_word(), plain(&job.summary()));
+    let (word, summary) = (job.state_word(), naming_people(asking, &job.summary()));
     let state = match summary.strip_prefix(word).filter(|_| job.is_paused()) {
         Some(rest) => style.state(word) + rest,
-        None => format!("{}: {summary}", style.state(word)),
+        None => format!("{}: {}", style.state(word), after_state(word, &summary)),
     };
+    let (nodes, gpus) = match &job.groups[..] {
+        [] => (u64::from(job.nodes), job.gpu_amount()),
+        groups => {
+            (groups.iter().map(|g| u64::from(g.nodes)).sum(), groups.iter().map(|g| g.gpus as f64).sum())
+        }
+    };
+    // The models are those of one group only.
+    let models = if job.groups.is_empty() { plain(&job.gpu.join(" or ")) } else { "in all".into() };
     let mut rows = vec![
         ("id", job.id.to_string()),
         ("name", plain(&job.name)),
         ("tenant", plain(&job.tenant)),
-        ("user", job.submitted_by.as_deref().map_or_else(|| "-".into(), plain)),
+        ("user", naming_people(asking, job.submitted_by.as_deref().unwrap_or("-"))),
         ("state", state),
-        (
-            "needs",
-            format!(
-                "{}, {} {}",
-                count(job.nodes, "node"),
-                count(job.gpu_amount(), "GPU"),
-                plain(&job.gpu.join(" or "))
-            ),
-        ),
+        ("needs", format!("{}, {} {models}", count(nodes, "node"), count(gpus, "GPU"))),
         ("submitted", age(job.submitted_at_ms)),
         ("number", job.id.number().to_string()),
         ("recorded at", homes.join(", ")),
@@ -249,7 +255,8 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
     }));
     rows.extend(job.finished_at_ms.map(|at| ("finished", age(at))));
     rows.extend(job.expiry_words().map(|expiry| ("expires", expiry)));
-    rows.extend(job.cancelled_by.as_ref().map(|by| ("cancel", format!("requested by {}", plain(by)))));
+    let canceller = job.cancelled_by.as_ref().filter(|_| !job.reason.starts_with("cancelled by "));
+    rows.extend(canceller.map(|by| ("cancel", format!("requested by {}", naming_people(asking, by)))));
     rows.extend(
         job.checkpoint.as_ref().map(|c| ("checkpoint", format!("{} (attempt {})", plain(&c.uri), c.epoch))),
     );
@@ -336,7 +343,7 @@ pub fn attempts_table(style: super::output::Style, job: &JobDetails, from: usize
     // Only some schedulers name the nodes.
     let named = attempts.iter().any(|a| a.nodes.is_some());
     head.extend(named.then_some("NODES"));
-    let mut table = Table::new(style, &head);
+    let mut table = Table::new(style, &head).optional(&["STARTED"]);
     for attempt in attempts {
         let nodes = attempt.nodes.as_deref().map_or_else(|| "-".to_owned(), plain);
         table.row(attempt_row(attempt, job.is_paused(), now).into_iter().chain(named.then_some(nodes)));

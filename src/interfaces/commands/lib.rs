@@ -82,6 +82,7 @@ mod usage;
 mod users;
 mod version;
 mod wait;
+mod waiting;
 mod watch;
 mod why;
 
@@ -203,13 +204,16 @@ pub fn run(
     if line.get(1).is_some_and(|word| word == completion::COMMAND) {
         return completion::print_names(&line[2..]);
     }
-    let Invocation { global, action } = match parse(line) {
+    let Invocation { global, action, wide } = match parse(line) {
         Ok(invocation) => invocation,
         Err(error) => {
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { exit::USAGE } else { exit::OK });
         }
     };
+    if !wide {
+        output::fit_to_terminal();
+    }
     let command = match action {
         Action::Released(command) => command,
         Action::StorageChaos(args) => return storage_chaos(ChaosArgs { json: global.json, ..args }),
@@ -323,6 +327,9 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Jobs(args) => jobs::list(asking, args).await,
         Command::Job(args) => operator::job(asking, args).await,
         Command::Move(args) => operator::move_job(asking, &args.id, Some(args.cluster)).await,
+        Command::Logs(args) if args.follow => {
+            waiting::beside(asking, &args.id.clone(), logs::logs(asking, args)).await
+        }
         Command::Logs(args) => logs::logs(asking, args).await,
         Command::Get(args) => get::get(asking, args).await,
         Command::Data(command) => data::data(asking, command).await,

@@ -187,7 +187,8 @@ fn nothing_text(plan: &RecoveryPlan) -> String {
 }
 
 fn plan_text(style: Style, plan: &RecoveryPlan) -> String {
-    let mut table = Table::new(style, &["KIND", "ID", "NAME", "TENANT", "LAST KNOWN STATE"]);
+    let mut table =
+        Table::new(style, &["KIND", "ID", "NAME", "TENANT", "LAST KNOWN STATE"]).optional(&["TENANT"]);
     // Finished jobs are the most numerous and matter least.
     let mut records: Vec<_> = plan.records.iter().collect();
     records.compact_sort_by_key(|record| {

@@ -14,7 +14,7 @@ use starling_model::report::{labels, unusable};
 use starling_os::say;
 
 use super::args::{ClustersArgs, MemberCommand, TokenCommand};
-use super::output::{Style, Table, brief, plain, round_trip};
+use super::output::{Style, Table, brief, count, plain, round_trip};
 use super::{Asking, CommandResult, Reply};
 
 /// `starling clusters [NAME]`
@@ -42,7 +42,8 @@ pub async fn clusters(asking: &Asking, args: ClustersArgs) -> CommandResult {
             "BACKEND",
             "LAST SEEN",
         ],
-    );
+    )
+    .optional(&["BACKEND", "USD/GPUH", "LAST SEEN", "REGION"]);
     for c in &list.clusters {
         table.row([
             c.name.to_string(),
@@ -126,7 +127,7 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
                 memory_words(Bytes(c.memory_free_bytes), &c.nodes)
             ),
         ),
-        ("jobs", format!("{} running, {} queued for {} GPUs", c.running, c.queued, c.queued_gpus)),
+        ("jobs", format!("{} running, {} queued for {}", c.running, c.queued, count(c.queued_gpus, "GPU"))),
         ("price", format!("{:.3} USD per GPU hour, PUE {:.2}", c.price_usd, c.pue)),
         ("containers", c.container_runtime.as_deref().map_or_else(|| "no runtime".into(), plain)),
         ("last seen", c.age_ms.map_or_else(|| "never".into(), |ms| format!("{} ago", brief(ms)))),
@@ -197,7 +198,8 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
         }
     }
     if !c.reservations.is_empty() {
-        let mut table = Table::new(style, &["RESERVED", "TENANT", "GPUS", "USED", "IDLE", "FROM", "TO"]);
+        let mut table = Table::new(style, &["RESERVED", "TENANT", "GPUS", "USED", "IDLE", "FROM", "TO"])
+            .optional(&["IDLE", "USED"]);
         for r in &c.reservations {
             let id = if r.confirmed { r.id.short() } else { format!("{} (requested)", r.id.short()) };
             let gpus =
@@ -228,7 +230,8 @@ fn links_text(style: Style, list: &LinkDetailsList) -> String {
     let names: BTreeSet<&PeerName> =
         list.links.iter().flat_map(|l| [&l.link.from, &l.link.to]).compact_collect();
     if starling_model::regions::is_large(names.len()) {
-        return link_rows(style, list);
+        let legend = "A large mesh connects on demand. Clusters in other regions report one link to each region, and any that are broken or lossy.";
+        return link_rows(style, list) + &style.dim(legend) + "\n";
     }
     let by_pair: BTreeMap<_, _> =
         list.links.iter().map(|l| ((&l.link.from, &l.link.to), l)).compact_collect();
@@ -243,18 +246,18 @@ fn links_text(style: Style, list: &LinkDetailsList) -> String {
         };
         table.row(std::iter::once(from.to_string()).chain(names.iter().map(cell)));
     }
-    let legend = "Each row was measured by that peer. A percentage is packet loss; a relayed link goes through another peer.\nLinks use UDP unless they are marked tcp.\n";
-    table.render() + &style.dim(legend.trim_end()) + "\n"
+    let legend = "Each row was measured by that peer. A percentage is packet loss.\nA relayed link goes through another peer. Links use UDP unless marked tcp.";
+    let text = if table.fits() { table.render() } else { link_rows(style, list) };
+    text + &style.dim(legend) + "\n"
 }
 
-/// A matrix of a large mesh would be nearly empty, and far wider than a screen.
+/// One row for each link, where a matrix would be wider than the screen.
 fn link_rows(style: Style, list: &LinkDetailsList) -> String {
     let mut table = Table::new(style, &["FROM", "TO", "RTT, BANDWIDTH"]);
     for row in &list.links {
         table.row([row.link.from.to_string(), row.link.to.to_string(), link_cell(style, row)]);
     }
-    let legend = "A large mesh connects on demand. Clusters in other regions report one link to each region, and any that are broken or lossy.";
-    table.render() + &style.dim(legend) + "\n"
+    table.render()
 }
 
 fn link_cell(style: Style, LinkDetails { link, carrier }: &LinkDetails) -> String {

@@ -165,7 +165,7 @@ fn table(style: Style, NodeListWithRacks { list, racks }: &NodeListWithRacks) ->
     if !racks.is_empty() {
         columns.insert(RACK_COLUMN, "RACK");
     }
-    let mut table = Table::new(style, &columns);
+    let mut table = Table::new(style, &columns).optional(&["RACK", "SINCE", "JOBS"]);
     for NodeDocument { cluster, node } in &list.nodes {
         let NodeReport { reason, failed_gpus, check_problem, .. } = node;
         let why: Vec<String> =

@@ -1,10 +1,19 @@
 //! Formats terminal output: colours, ages and tables. Text from outside sources is shown without control characters.
 
+mod table;
+
 use std::io::IsTerminal;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use starling_base::text::count;
+use starling_client::client::Target;
+pub use table::Table;
 
+use super::Asking;
 use super::args::When;
+
+/// Whether the command line wants its tables fitted. Programs that use [`Table`] get all of it.
+static FITS_TERMINAL: AtomicBool = AtomicBool::new(false);
 
 /// Colours, on or off.
 #[derive(Debug, Clone, Copy)]
@@ -68,9 +77,50 @@ fn reorders(c: char) -> bool {
     matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// A table cell of at most `width` columns on a terminal. A pipe or a file gets the whole text.
+/// From now on, tables fit the terminal, if standard output is one.
+pub fn fit_to_terminal() {
+    FITS_TERMINAL.store(on_terminal(), Ordering::Relaxed);
+}
+
+/// The columns that a table may take; none in a pipe or with `--wide`.
+pub fn terminal_width() -> Option<usize> {
+    FITS_TERMINAL.load(Ordering::Relaxed).then_some(())?;
+    console::Term::stdout().size_checked().map(|(_, columns)| usize::from(columns))
+}
+
+/// As [`plain`], for a text that may name who did something. A terminal shows a caller without a login as "you" or by
+/// its uid. A pipe gets the name that the mesh has recorded, which scripts compare.
+pub fn naming_people(asking: &Asking, text: &str) -> String {
+    let is_local = matches!(asking.client.target(), Target::Unix(_));
+    let own = is_local.then(|| nix::unistd::getuid().as_raw());
+    if on_terminal() { by_uid(&plain(text), own) } else { plain(text) }
+}
+
+fn by_uid(text: &str, own: Option<u32>) -> String {
+    let mut parts = text.split("local user ");
+    let mut out = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (uid, rest) = part.split_at(part.find(|c: char| !c.is_ascii_digit()).unwrap_or(part.len()));
+        out += &match uid.parse::<u32>() {
+            Ok(uid) if Some(uid) == own => format!("you{rest}"),
+            Ok(_) => format!("uid {part}"),
+            Err(_) => format!("local user {part}"),
+        };
+    }
+    out
+}
+
+/// A job's reason as it reads after its state and a colon.
+pub fn after_state(state: &str, reason: &str) -> String {
+    match reason.strip_prefix("cancelled by ").filter(|_| state == "cancelled") {
+        Some(who) => format!("requested by {who}"),
+        None => reason.to_owned(),
+    }
+}
+
+/// A table cell of at most `width` columns on a terminal. A pipe, a file and `--wide` get the whole text.
 pub fn fit(text: &str, width: usize) -> String {
-    shorten(text, on_terminal().then_some(width))
+    shorten(text, terminal_width().and(Some(width)))
 }
 
 /// Whether standard output is a terminal. Unit tests share the terminal of `cargo test`, so they never count as one.
@@ -112,65 +162,21 @@ pub fn round_trip(ms: f64) -> String {
     if ms < 1.0 { format!("{ms:.2}") } else { format!("{ms:.1}") }
 }
 
-/// Columns, aligned by what is seen; colours do not count.
-pub struct Table {
-    rows: Vec<Vec<String>>,
-}
-
-impl Table {
-    /// With these headings, or with none.
-    pub fn new(style: Style, headings: &[&str]) -> Self {
-        let first = headings.iter().map(|h| style.dim(h)).collect();
-        Self { rows: if headings.is_empty() { Vec::new() } else { vec![first] } }
-    }
-
-    /// Adds a row.
-    pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        self.rows.push(cells.into_iter().collect());
-    }
-
-    /// The text, a line per row.
-    pub fn render(&self) -> String {
-        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |column: usize| {
-            self.rows
-                .iter()
-                .filter_map(|r| r.get(column))
-                .map(|c| console::measure_text_width(c))
-                .max()
-                .unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
-        let mut out = String::new();
-        for row in &self.rows {
-            let mut line = String::new();
-            for (cell, width) in row.iter().zip(&widths) {
-                line.push_str(cell);
-                let pad = width + 2 - console::measure_text_width(cell);
-                line.extend(std::iter::repeat_n(' ', pad));
-            }
-            out.push_str(line.trim_end());
-            out.push('\n');
-        }
-        out
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn colours_do_not_bend_a_table() {
-        let rows = |colour| {
-            let style = Style { colour };
-            let mut table = Table::new(style, &["ID", "STATE", "NAME"]);
-            table.row(["a".into(), style.state("running"), "x".into()]);
-            table.row(["bb".into(), style.state("failed"), "y".into()]);
-            console::strip_ansi_codes(&table.render()).into_owned()
-        };
-        assert_eq!(rows(true), rows(false));
-        assert_eq!(rows(false), "ID  STATE    NAME\na   running  x\nbb  failed   y\n");
+    fn a_caller_on_the_socket_is_not_called_a_local_user() {
+        let text = "by local user 10 (not local user 100), a local user or local user x";
+        assert_eq!(by_uid(text, Some(10)), "by you (not uid 100), a local user or local user x");
+        assert_eq!(by_uid("local user 10", None), "uid 10");
+    }
+
+    #[test]
+    fn a_state_is_not_said_twice() {
+        assert_eq!(after_state("cancelled", "cancelled by ada"), "requested by ada");
+        assert_eq!(after_state("running", "cancelled by ada"), "cancelled by ada");
     }
 
     #[test]

@@ -157,7 +157,8 @@ pub async fn reservations(asking: &Asking, args: ReservationsArgs) -> CommandRes
     let list: ReservationList = asking.client.get(&path).await?;
     let style = asking.style;
     let mut table =
-        Table::new(style, &["ID", "TENANT", "STATE", "GPUS", "CLUSTERS", "START", "DURATION", "USED"]);
+        Table::new(style, &["ID", "TENANT", "STATE", "GPUS", "CLUSTERS", "START", "DURATION", "USED"])
+            .optional(&["USED", "TENANT", "CLUSTERS"]);
     let now = wall_now().0;
     for r in &list.reservations {
         table.row(row(style, r, now));

@@ -164,7 +164,12 @@ async fn list(asking: &Asking, tenant: Option<&str>) -> CommandResult {
     let mut table = Table::new(asking.style, &["TENANT", "NAME", "SET", "BY"]);
     for secret in &list.secrets {
         let age = format!("{} ago", brief(wall_now().0.saturating_sub(secret.set_at_ms)));
-        table.row([plain(&secret.tenant), plain(&secret.name), age, plain(&secret.set_by)]);
+        table.row([
+            plain(&secret.tenant),
+            plain(&secret.name),
+            age,
+            crate::output::naming_people(asking, &secret.set_by),
+        ]);
     }
     let mut text = match list.secrets.is_empty() {
         true => "no secrets; store one with `starling secret set NAME`\n".to_owned(),

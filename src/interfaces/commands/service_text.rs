@@ -7,7 +7,7 @@ use super::output::{Style, Table, count, plain, round_trip};
 /// One row for each service.
 pub fn list(style: Style, list: &ServiceList) -> String {
     let headings = ["NAME", "TENANT", "STATE", "REVISION", "READY", "REQUESTS/S", "QUEUED", "CLUSTERS"];
-    let mut table = Table::new(style, &headings);
+    let mut table = Table::new(style, &headings).optional(&["TENANT", "REVISION", "QUEUED", "REQUESTS/S"]);
     for service in &list.services {
         let serving = service.clusters.iter().filter(|cluster| cluster.ready > 0);
         let places: Vec<String> = serving.map(|c| format!("{} ({})", c.cluster, c.ready)).collect();
@@ -76,7 +76,8 @@ pub fn status(style: Style, details: &ServiceDetails) -> String {
         Some(plan) => {
             text.extend(plan.reasons.iter().map(|reason| plain(reason) + "\n"));
             let mut table =
-                Table::new(style, &["REPLICA", "REVISION", "STATE", "CLUSTER", "CLASS", "JOB", "NOTE"]);
+                Table::new(style, &["REPLICA", "REVISION", "STATE", "CLUSTER", "CLASS", "JOB", "NOTE"])
+                    .optional(&["CLASS", "REVISION"]);
             for replica in &plan.replicas {
                 table.row([
                     replica.number.to_string(),
@@ -148,7 +149,7 @@ fn traffic(style: Style, clusters: &[ServiceClusterDocument]) -> String {
         "FIRST BYTE P50 MS",
         "P99 MS",
     ];
-    let mut table = Table::new(style, &headings);
+    let mut table = Table::new(style, &headings).optional(&["REJECTED/S", "P99 MS", "QUEUED"]);
     for cluster in clusters {
         table.row([
             cluster.cluster.to_string(),

@@ -103,7 +103,12 @@ async fn clean(asking: &Asking, tenant: String, (cluster, node): Place, yes: boo
     let path = format!("/v1/storage/clean?cluster={cluster}");
     let done: StorageCleaned = asking.client.send(Method::POST, &path, json_body(&body)).await?;
     let deleted = done.machines.iter().map(|disk| disk.deleted_bytes).fold(0, u64::saturating_add);
-    let (mut text, mut code) = (format!("Deleted {}.\n", Bytes(deleted)), exit::OK);
+    let mut code = exit::OK;
+    let mut text = match deleted {
+        0 if done.machines.iter().any(|disk| disk.problem.is_some()) => String::new(),
+        0 => "No space was freed. `starling storage show` lists the tenants that have a home.\n".to_owned(),
+        _ => format!("Deleted {}.\n", Bytes(deleted)),
+    };
     for (disk, why) in done.machines.iter().filter_map(|disk| Some((disk, disk.problem.as_ref()?))) {
         text += &format!("Not finished at {}: {}.\n", plain(&disk.place(&cluster)), plain(why));
         code = exit::PARTIAL;
@@ -116,7 +121,7 @@ fn faults_text(style: Style, report: &StorageReport) -> String {
     if faults.counts.is_empty() {
         return String::new();
     }
-    let mut table = Table::new(style, &["PROBLEM", "WHAT", "TENANT", "CAUSE"]);
+    let mut table = Table::new(style, &["PROBLEM", "WHAT", "TENANT", "CAUSE"]).optional(&["TENANT"]);
     for tree in &faults.named {
         table.row([tree.fault.as_str().into(), plain(&tree.what), plain(&tree.tenant), plain(&tree.cause)]);
     }

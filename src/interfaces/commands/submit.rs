@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::http::Method;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use starling_base::{JobId, PeerName};
+use starling_base::JobId;
 use starling_client::client::{ClientFailure, Payload};
 use starling_client::documents::{JobDocument, SubmitDocument};
 use starling_client::limits::copy_allowance;
@@ -285,15 +285,13 @@ async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
 
 /// Prints the id of a job that was just submitted, and waits for it. With `follow`, it streams the logs meanwhile.
 pub async fn attend(asking: &Asking, job: JobId, follow: bool) -> CommandResult {
-    let (id, short) = (job.to_string(), job.short());
-    interrupt::explain(format!(
-        "job {short} goes on; `starling logs {short} -f` follows it, and `starling cancel {short}` stops it"
-    ));
+    let id = job.to_string();
+    interrupt::explain_job(&job.short());
     // With --follow, standard output carries the job's own output.
     announce(&format!("job {id}"), (!follow && !asking.json).then(|| format!("job {id}")));
     if follow && !asking.json {
         let args = LogsArgs { id: id.clone(), follow: true, ..LogsArgs::default() };
-        match wait::telling_start_errors(asking, &id, logs::logs(asking, args)).await {
+        match super::waiting::beside(asking, &id, logs::logs(asking, args)).await {
             // An array or a job with groups has no log of its own, but can still be waited for.
             Err(failure) if failure.code() == crate::exit::NOT_FOUND => {
                 say!("starling: {}", super::plain(&failure.to_string()))
@@ -319,19 +317,9 @@ fn text(asking: &Asking, taken: &SubmitDocument) -> String {
     let head = if taken.existed {
         format!("job {} already exists with this key\n", asking.style.bold(&taken.id.to_string()))
     } else {
-        format!(
-            "job {} was submitted; its record is replicated on {}\n",
-            asking.style.bold(&taken.id.to_string()),
-            written_to(&taken.homes)
-        )
+        format!("job {} was submitted\n", asking.style.bold(&taken.id.to_string()))
     };
     head + &next_steps(asking, taken)
-}
-
-/// Who is known to have a record that was just written. The answer does not say which of its homes were down.
-pub fn written_to(homes: &[PeerName]) -> String {
-    let names = homes.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ");
-    if homes.len() > 2 { format!("at least {} of {names}", homes.len() / 2 + 1) } else { names }
 }
 
 /// The commands that are useful after a submission.

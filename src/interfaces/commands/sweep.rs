@@ -9,13 +9,11 @@ use starling_client::documents::{JobDetails, SamplesWithNotices};
 use starling_model::samples;
 use tokio::task::JoinSet;
 
-use super::output::{Table, count, fit, on_terminal};
+use super::output::{Table, count, fit};
 use super::{Asking, Reply, resume};
 
 const ASKED_AT_ONCE: usize = 16;
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// How many metrics a terminal shows.
-const COLUMNS_MAX: usize = 8;
 
 /// A job, or the one that continues it, with the last value of each of its metrics.
 struct Reported {
@@ -35,19 +33,19 @@ pub async fn add_metrics(asking: &Asking, jobs: &[JobDetails], reply: &mut Reply
     }
     let names: BTreeSet<&String> =
         by_index.values().flat_map(|report| report.metrics.keys()).compact_collect();
-    let shown = || names.iter().take(if on_terminal() { COLUMNS_MAX } else { usize::MAX });
     for (index, report) in by_index.iter().filter(|(_, report)| report.metrics.len() < names.len().max(1)) {
         if let Some(problem) = &report.problem {
             starling_os::say!("starling: warning: index {index}: {}", super::plain(problem));
         }
     }
     if !names.is_empty() {
-        let titles: Vec<String> = shown().map(|name| fit(name, 24)).collect();
+        let titles: Vec<String> = names.iter().map(|name| fit(name, 24)).collect();
         let headings: Vec<&str> =
             ["INDEX", "ID", "STATE"].into_iter().chain(titles.iter().map(String::as_str)).collect();
         let mut table = Table::new(asking.style, &headings);
         for (index, Reported { job, metrics, .. }) in &by_index {
-            let values = shown()
+            let values = names
+                .iter()
                 .map(|name| metrics.get(*name).map_or_else(|| "-".into(), |last| samples::number(*last)));
             table.row(
                 [index.to_string(), job.id.short(), asking.style.state(job.state_word())]
@@ -56,9 +54,6 @@ pub async fn add_metrics(asking: &Asking, jobs: &[JobDetails], reply: &mut Reply
             );
         }
         reply.text += &format!("\nLast reported values:\n{}", table.render());
-        if let more @ 1.. = names.len() - titles.len() {
-            reply.text += &format!("--json shows {}\n", count(more, "more metric"));
-        }
     }
     if unread > 0 {
         starling_os::say!("starling: warning: the metrics of {} could not be read", count(unread, "job"));

@@ -149,14 +149,7 @@ async fn set(asking: &Asking, args: &SetArgs) -> CommandResult {
     body.extend(idle.map(|time| ("stop_when_idle".into(), json!(time))));
     let sent = json_body(&Value::Object(body));
     let document: TenantDocument = asking.client.send(Method::PUT, &path(&args.name), sent).await?;
-    let mut text = shown_with(asking, &document, None, idle.map(idle_limit));
-    if document.limits.is_some() {
-        let name = plain(&document.tenant);
-        text += &format!(
-            "the quota of {name} is replicated on {}; each cluster enforces it as soon as it learns of it, see: starling tenant show {name}\n",
-            super::submit::written_to(&document.homes)
-        );
-    }
+    let text = shown_with(asking, &document, None, idle.map(idle_limit));
     Ok(Reply::new(&document, text))
 }
 
@@ -188,7 +181,16 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
                     "ON DISKS",
                     "STOP WHEN IDLE",
                 ],
-            );
+            )
+            .optional(&[
+                "WEIGHT",
+                "STOP WHEN IDLE",
+                "ON DISKS",
+                "GUARANTEED",
+                "MEMORY",
+                "CPUS",
+                "STORAGE",
+            ]);
             let mut tenants = list.quotas.tenants.clone();
             let unlimited =
                 list.files.keys().filter(|name| list.quotas.tenants.iter().all(|t| t.tenant != **name));
@@ -331,7 +333,8 @@ fn shown_with(asking: &Asking, t: &TenantDocument, on_disks: Option<String>, idl
             line("kept", kept.join(" "));
         }
     }
-    let mut table = Table::new(style, &["CLUSTER", "SHARE", "USED", "RECORDED SHARE", "NOTE"]);
+    let mut table = Table::new(style, &["CLUSTER", "SHARE", "USED", "RECORDED SHARE", "NOTE"])
+        .optional(&["RECORDED SHARE"]);
     let told =
         |cluster: &PeerName| t.shares.iter().find(|s| s.cluster == *cluster).map_or(0, |s| s.held.gpus);
     for c in &t.clusters {

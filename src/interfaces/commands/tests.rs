@@ -162,7 +162,7 @@ async fn a_job_from_submit_to_its_end() {
     let file = file.to_str().expect("a path");
     let taken = peer.does(&["submit", file, "--key", "k"]).await.expect("taken");
     assert!(
-        taken.text.contains("starling logs") && taken.text.contains("is replicated on a"),
+        taken.text.contains("starling logs") && taken.text.contains(" was submitted\n"),
         "{}",
         taken.text
     );

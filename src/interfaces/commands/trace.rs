@@ -6,19 +6,20 @@ use starling_client::spans::{extent, label};
 use starling_model::trace;
 
 use super::args::TraceArgs;
-use super::output::{Style, Table, fit, on_terminal, plain, shorten};
+use super::output::{Style, Table, after_state, plain, shorten, terminal_width};
 use super::{Asking, CommandResult, Reply};
 
 /// Columns where no terminal says how many it has.
 const WIDTH: usize = 100;
 const BAR_MIN: usize = 16;
+const LABEL_MIN: usize = 12;
 const LABEL_MAX: usize = 34;
 
 /// `starling job trace ID`
 pub async fn trace(asking: &Asking, args: TraceArgs) -> CommandResult {
     let found: TraceDocument = asking.client.get(&format!("/v1/jobs/{}/trace", escape(&args.id))).await?;
     let width = console::Term::stdout().size_checked().map_or(WIDTH, |(_, columns)| usize::from(columns));
-    let mut text = waterfall(asking.style, &found, width.clamp(60, 240), on_terminal());
+    let mut text = waterfall(asking.style, &found, width.clamp(60, 240), terminal_width().is_some());
     if args.events {
         text.push('\n');
         text.push_str(&events(asking.style, &found));
@@ -50,10 +51,10 @@ fn waterfall(style: Style, found: &TraceDocument, width: usize, cut: bool) -> St
         "{} {} {state}: {}\n{}\n",
         found.id.short(),
         style.bold(&plain(&found.name)),
-        plain(&found.reason),
+        plain(&after_state(found.state.as_str(), &found.reason)),
         style.dim(&format!("trace {}  from {}  {}", plain(&found.trace), clock(begin), exact(end - begin)))
     );
-    let rows: Vec<[String; 4]> = found
+    let mut rows: Vec<[String; 4]> = found
         .spans
         .iter()
         .map(|span| {
@@ -62,7 +63,7 @@ fn waterfall(style: Style, found: &TraceDocument, width: usize, cut: bool) -> St
             let to = span.to_ms.unwrap_or(end);
             let open = if span.to_ms.is_none() { "…" } else { "" };
             [
-                shorten(&name, cut.then_some(LABEL_MAX)),
+                name,
                 place.map(|p| p.to_string()).unwrap_or_default(),
                 format!("+{}", exact(span.from_ms.saturating_sub(begin))),
                 exact(to.saturating_sub(span.from_ms)) + open,
@@ -71,7 +72,12 @@ fn waterfall(style: Style, found: &TraceDocument, width: usize, cut: bool) -> St
         .collect();
     let head = ["SPAN", "WHERE", "BEGAN", "TOOK"];
     let wide = |i: usize| rows.iter().map(|r| r[i].chars().count()).max().unwrap_or(0).max(head[i].len());
-    let widths = [wide(0), wide(1), wide(2), wide(3)];
+    let mut widths = [wide(0), wide(1), wide(2), wide(3)];
+    if cut {
+        let others = widths[1..].iter().sum::<usize>() + 2 * widths.len() + BAR_MIN;
+        widths[0] = widths[0].min(width.saturating_sub(others).clamp(LABEL_MIN, LABEL_MAX));
+        rows.iter_mut().for_each(|row| row[0] = shorten(&row[0], Some(widths[0])));
+    }
     let taken = widths.iter().sum::<usize>() + 2 * widths.len();
     // Notes are shown where there is room for them.
     let left = width.saturating_sub(taken);
@@ -138,9 +144,9 @@ fn drawn(style: Style, span: &SpanDocument, all: (u64, u64), width: usize) -> St
 }
 
 fn events(style: Style, found: &TraceDocument) -> String {
-    let mut table = Table::new(style, &["TIME", "PEER", "KIND", "MESSAGE"]);
+    let mut table = Table::new(style, &["TIME", "PEER", "KIND", "MESSAGE"]).optional(&["PEER"]);
     for event in &found.events {
-        let text = fit(&event.entry.text, 160);
+        let text = plain(&event.entry.text);
         table.row([clock(event.entry.at_ms), event.peer.to_string(), plain(&event.entry.kind), text]);
     }
     if found.events.is_empty() { "no events\n".into() } else { table.render() }

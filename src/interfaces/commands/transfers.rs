@@ -15,7 +15,7 @@ pub async fn transfers(asking: &Asking) -> CommandResult {
 
 fn text(style: Style, list: &TransferList) -> String {
     let headings = ["WHAT", "TENANT", "CLASS", "FROM", "TO", "DONE", "RATE", "LIMITED BY", "ARRIVES IN"];
-    let mut table = Table::new(style, &headings);
+    let mut table = Table::new(style, &headings).optional(&["CLASS", "TENANT", "LIMITED BY", "RATE"]);
     for transfer in &list.transfers {
         table.row([
             plain(&transfer.what),

@@ -180,7 +180,14 @@ fn table(style: Style, usage: &UsageDocument) -> String {
             "EGRESS",
             "KWH",
         ];
-        table = Table::new(style, &[&by[..], &headings[..]].concat());
+        table = Table::new(style, &[&by[..], &headings[..]].concat()).optional(&[
+            "EGRESS",
+            "WAIT P95",
+            "PEAK GPUS",
+            "PREEMPTED",
+            "KWH",
+            "AVG GPUS",
+        ]);
         for row in &usage.rows {
             table.row(shown(row).chain(figures(row)));
         }

@@ -13,7 +13,9 @@ use tokio::time::Instant;
 
 use super::args::WaitArgs;
 use super::jobs::unsaid_problem;
-use super::{Asking, CommandResult, Failure, Reply, exit, names, plain, resume};
+use super::output::{after_state, naming_people};
+use super::waiting::{FIRST_AFTER, Narrator};
+use super::{Asking, CommandResult, Failure, Reply, exit, interrupt, names, plain, resume};
 
 /// One long poll; the peer answers within it.
 const POLL_SECS: u64 = 30;
@@ -22,12 +24,21 @@ const SHORT_POLL_SECS: u64 = 5;
 /// The exit code of an attempt whose `setup` failed.
 const SETUP_FAILED: i32 = 100;
 
+/// What Ctrl-C says during a wait for several jobs.
+pub const JOBS_GO_ON: &str = "the jobs go on; `starling jobs` lists them, and `starling cancel ID` stops one";
+
 /// `starling wait ID…`
 pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
     let deadline = args.timeout.map(|t| Instant::now() + t.to_std());
     let mut jobs = Vec::new();
     let mut text = String::new();
     let mut code = exit::OK;
+    match &args.ids[..] {
+        [id] => interrupt::explain_job(
+            &id.parse::<starling_base::JobId>().map_or_else(|_| plain(id), |id| id.short()),
+        ),
+        _ => interrupt::explain(JOBS_GO_ON.into()),
+    }
     for id in &args.ids {
         let Some(job) = wait_one(asking, id, deadline).await? else {
             let left: Vec<&str> = args.ids.iter().skip(jobs.len()).map(String::as_str).collect();
@@ -39,7 +50,7 @@ pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
             "{} {}: {}\n",
             job.id.short(),
             asking.style.state(job.state_word()),
-            plain(&job.reason)
+            naming_people(asking, &after_state(job.state_word(), &job.reason))
         ));
         text.extend(unsaid_problem(&job).map(|why| format!("  incomplete: {why}\n")));
         text.push_str(&outputs_text(&job));
@@ -68,7 +79,8 @@ pub async fn wait_one(
     deadline: Option<Instant>,
 ) -> Result<Option<JobDetails>, Failure> {
     let (mut id, mut misses) = (id.to_owned(), 0);
-    let (mut poll_secs, mut said, mut was_paused) = (SHORT_POLL_SECS, None, false);
+    let (mut poll_secs, mut said, mut was_paused) = (FIRST_AFTER.as_secs(), None, false);
+    let mut narrator = Narrator::new();
     loop {
         let left = deadline.map(|d| d.saturating_duration_since(Instant::now()).as_millis().max(1));
         let poll_ms = left.unwrap_or(u128::MAX).min(u128::from(poll_secs) * 1_000);
@@ -95,8 +107,10 @@ pub async fn wait_one(
                     let change = if was_paused { "is" } else { "is no longer paused:" };
                     say!("{} {change} {}", job.id.short(), plain(&job.reason));
                 }
-                let news = copying_text(&job).or_else(|| not_started_text(&job));
-                if let Some(text) = news.filter(|text| said.as_ref() != Some(text)) {
+                // A slow explanation must not hold up the timeout.
+                let latest = deadline.unwrap_or_else(|| Instant::now() + within);
+                let _ = tokio::time::timeout_at(latest, narrator.tell(asking, &job)).await;
+                if let Some(text) = copying_text(&job).filter(|text| said.as_ref() != Some(text)) {
                     say!("{text}");
                     said = Some(text);
                 }
@@ -188,43 +202,6 @@ fn failure_hint(job: &JobDocument) -> Option<String> {
     let in_setup = has_setup && last == Some(&Outcome::Exited(SETUP_FAILED));
     let how = if in_setup { " with the exit code of a failed setup" } else { "" };
     Some(format!("{id} failed{how}; see its output with: starling logs {id}{part}"))
-}
-
-/// Why a wait goes on although the job has been placed: its last attempt that ended could not be started.
-fn not_started_text(job: &JobDocument) -> Option<String> {
-    let last =
-        job.attempts.iter().rfind(|attempt| attempt.outcome.is_some() || attempt.started_at_ms.is_some())?;
-    let Some(Outcome::NotStarted(why)) = &last.outcome else { return None };
-    Some(format!(
-        "{} could not be started at {}, and will be retried: {}",
-        job.id.short(),
-        last.cluster,
-        plain(why)
-    ))
-}
-
-/// Runs `work`, and meanwhile prints why the job fails to start: an attempt that never started has no log that says so.
-pub async fn telling_start_errors<T>(asking: &Asking, id: &str, work: impl Future<Output = T>) -> T {
-    let tell = async {
-        let (mut said, mut pause) = (None, Duration::from_millis(250));
-        loop {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_secs(SHORT_POLL_SECS));
-            // `work` reports a peer that cannot be reached.
-            let Ok(job) = asking.client.get::<JobDocument>(&format!("/v1/jobs/{id}")).await else { continue };
-            if job.done || job.state == JobState::Running {
-                return std::future::pending::<T>().await;
-            }
-            if let Some(text) = not_started_text(&job).filter(|text| said.as_ref() != Some(text)) {
-                say!("{text}");
-                said = Some(text);
-            }
-        }
-    };
-    tokio::select! { biased;
-        done = work => done,
-        never = tell => never,
-    }
 }
 
 /// Why a wait goes on although the job has ended.

@@ -6,7 +6,7 @@ use starling_client::documents::*;
 use starling_model::energy::WOULD_WAIT;
 
 use super::jobs::staging_lines;
-use super::output::{Table, brief, plain};
+use super::output::{Table, brief, count, naming_people, plain, terminal_width};
 use super::{Asking, CommandResult, Reply};
 
 /// Scores that differ by less than the table shows count as equal.
@@ -28,6 +28,12 @@ pub async fn why(asking: &Asking, id: &str) -> CommandResult {
     Ok(Reply::new(&why, why_text(asking, &why)))
 }
 
+/// The explanation, if it comes soon.
+pub async fn ask(asking: &Asking, job: &JobDocument) -> Option<WhyDocument> {
+    let path = format!("/v1/jobs/{}/why", job.id);
+    tokio::time::timeout(LINE_WITHIN, asking.client.get(&path)).await.ok()?.ok()
+}
+
 /// A line that says why a pending job waits, or that a placed job's cluster is silent, if that can be found out.
 pub async fn line(asking: &Asking, job: &JobDocument) -> Option<String> {
     if job.state != starling_model::JobState::Pending {
@@ -36,8 +42,7 @@ pub async fn line(asking: &Asking, job: &JobDocument) -> Option<String> {
             tokio::time::timeout(LINE_WITHIN, asking.client.get("/v1/clusters")).await.ok()?.ok()?;
         list.clusters.iter().find(|cluster| cluster.name == *name && cluster.liveness != "alive")?;
     }
-    let path = format!("/v1/jobs/{}/why", job.id);
-    let why: WhyDocument = tokio::time::timeout(LINE_WITHIN, asking.client.get(&path)).await.ok()?.ok()?;
+    let why = ask(asking, job).await?;
     if starling_model::pause::is_reason(&job.reason) {
         // The state's line has the reason already.
         return Some(plain(why.summary.strip_prefix(&job.reason)?.strip_prefix("; ")?));
@@ -77,12 +82,12 @@ pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
     let summary = rest.and_then(|rest| {
         rest.strip_prefix(": ").or(rest.strip_prefix(" (waits for a cluster): ")).or(rest.strip_prefix(' '))
     });
-    let mut text = format!("{state}{}\n", plain(summary.unwrap_or(&why.summary)));
+    let mut text = format!("{state}{}\n", naming_people(asking, summary.unwrap_or(&why.summary)));
     // An ended job starts nowhere.
     if why.state.is_some_and(|state| state.is_final()) {
         return text;
     }
-    if let Some(owner) = &why.owner {
+    if let Some(owner) = why.owner.as_ref().filter(|_| terminal_width().is_none()) {
         text.push_str(&style.dim(&format!("coordinated by {owner}")));
         text.push('\n');
     }
@@ -92,7 +97,8 @@ pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
     let head = &[
         "CLUSTER", "FITS", "WAIT", "DATA", "IMAGE", "START", "USD", "KWH", "SCORE", "QUEUE", "SEEN", "REASON",
     ];
-    let mut table = Table::new(style, head);
+    let mut table =
+        Table::new(style, head).optional(&["SEEN", "KWH", "IMAGE", "DATA", "SCORE", "WAIT", "USD", "QUEUE"]);
     let dash = || "-".to_owned();
     for c in &why.clusters {
         let terms: Vec<String> = c
@@ -132,8 +138,8 @@ pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
     text += &table.render();
     for c in why.clusters.iter().filter(|c| !c.ahead.is_empty()) {
         let line = |a: &AheadDocument| {
-            let gpus = starling_model::gpu_share::amount(a.gpus, a.gpu_share);
-            format!("{} (priority {}, {gpus} GPUs, {})", a.job.short(), a.priority, brief(a.age_ms))
+            let gpus = count(starling_model::gpu_share::amount(a.gpus, a.gpu_share), "GPU");
+            format!("{} (priority {}, {gpus}, {})", a.job.short(), a.priority, brief(a.age_ms))
         };
         let ahead: Vec<String> = c.ahead.iter().map(line).collect();
         text.push_str(&format!("queued ahead of it at {}: {}\n", c.cluster, ahead.join(", ")));

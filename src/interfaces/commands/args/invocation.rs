@@ -21,6 +21,8 @@ use crate::storage::StorageArgs;
 pub struct Invocation {
     pub global: Global,
     pub action: Action,
+    /// `--wide`, for which the released [`Global`] has no field.
+    pub wide: bool,
 }
 
 /// What a command line asks for. A variant declares the command of its name, unless it is skipped: those are forms of
@@ -79,9 +81,16 @@ fn extend(command: clap::Command, add: fn(clap::Command) -> clap::Command) -> cl
     add(command).about(about)
 }
 
+#[derive(Args)]
+struct TableFlags {
+    /// Show tables in full, even if the terminal is too narrow
+    #[arg(long, global = true, help_heading = "Global options", hide_short_help = true)]
+    wide: bool,
+}
+
 /// The commands and flags under their first names, which keep working. The grammar that users see rearranges these.
 pub fn command_line() -> clap::Command {
-    extend(Cli::command(), Action::augment_subcommands)
+    extend(Cli::command(), |all| TableFlags::augment_args(Action::augment_subcommands(all)))
         .mut_subcommand("run", RunFlags::add_to)
         .mut_subcommand("move", |command| command.mut_arg("cluster", |cluster| cluster.required(false)))
         .mut_subcommand("doctor", DoctorArgs::augment_args)
@@ -120,7 +129,7 @@ impl Invocation {
         if let (Action::Released(Command::Up(args)), Some((_, own))) = (&mut action, matches.subcommand()) {
             super::up::mark_machines(args, own);
         }
-        Ok(Self { global: Global::from_arg_matches(matches)?, action })
+        Ok(Self { global: Global::from_arg_matches(matches)?, action, wide: matches.get_flag("wide") })
     }
 }
 

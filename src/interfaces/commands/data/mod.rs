@@ -167,7 +167,13 @@ async fn list(asking: &Asking, tenant: Option<String>) -> CommandResult {
     list.datasets.retain(|dataset| tenant.as_ref().is_none_or(|tenant| dataset.tenant == *tenant));
     let headings =
         ["NAME", "TENANT", "LATEST", "VERSIONS", "FILES", "SIZE", "AGE", "RESTRICTED TO", "CLUSTERS"];
-    let mut table = Table::new(asking.style, &headings);
+    let mut table = Table::new(asking.style, &headings).optional(&[
+        "VERSIONS",
+        "FILES",
+        "TENANT",
+        "AGE",
+        "RESTRICTED TO",
+    ]);
     for dataset in &list.datasets {
         let newest = dataset.version(None).or(dataset.versions.last());
         let of_newest = |cell: &dyn Fn(&VersionDocument) -> String| newest.map_or_else(|| "-".into(), cell);
@@ -184,7 +190,7 @@ async fn list(asking: &Asking, tenant: Option<String>) -> CommandResult {
             } else {
                 fit(&dataset.restriction.to_string(), 40)
             },
-            of_newest(&|version| fit(&version.places(), 60)),
+            of_newest(&|version| plain(&version.places())),
         ]);
     }
     let mut text = table.render();
@@ -234,7 +240,8 @@ async fn show(asking: &Asking, wanted: &Reference) -> CommandResult {
         format!("{} {}\n", asking.style.dim(&format!("{key:<11}")), plain(value))
     };
     let mut table =
-        Table::new(asking.style, &["VERSION", "STATE", "FILES", "SIZE", "AGE", "CLUSTERS", "SOURCE"]);
+        Table::new(asking.style, &["VERSION", "STATE", "FILES", "SIZE", "AGE", "CLUSTERS", "SOURCE"])
+            .optional(&["FILES", "SOURCE"]);
     for version in &dataset.versions {
         table.row([
             version.version.to_string(),

@@ -138,6 +138,7 @@ async fn attend(
 
 async fn enter_when_running(asking: &Asking, id: JobId) -> Result<(SshConnection, Channel<Msg>), Failure> {
     let (mut pause, mut said, mut last_queued) = (Duration::from_millis(50), String::new(), Instant::now());
+    let mut narrator = crate::waiting::Narrator::new();
     loop {
         let tried = match asking.client.get::<JobDocument>(&format!("/v1/jobs/{id}")).await {
             Ok(job) if job.done => {
@@ -151,7 +152,8 @@ async fn enter_when_running(asking: &Asking, id: JobId) -> Result<(SshConnection
             },
             Ok(job) => {
                 last_queued = Instant::now();
-                Ok(format!("the job is {}: {}", job.state.as_str(), job.reason))
+                narrator.tell(asking, &job).await;
+                Ok(String::new())
             }
             Err(failure) => Err(Failure::from(failure).of_a_read()),
         };
@@ -161,7 +163,7 @@ async fn enter_when_running(asking: &Asking, id: JobId) -> Result<(SshConnection
             }
             other => other?,
         };
-        if pause == PAUSE_MAX && news != said {
+        if pause == PAUSE_MAX && news != said && !news.is_empty() {
             say!("starling: {}", plain(news.trim_end_matches(": ")));
             said = news;
         }

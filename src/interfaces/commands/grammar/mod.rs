@@ -125,14 +125,18 @@ fn read(matches: &ArgMatches) -> Result<Invocation, Error> {
     let Some((noun, verb, given)) = verb else { return Invocation::read(matches) };
     if verb.name == "token" && given.subcommand().is_some() {
         let action = Action::JoinToken(JoinTokenCommand::read(noun, given)?);
-        return Ok(Invocation { global: Global::from_arg_matches(matches)?, action });
+        return Ok(Invocation {
+            global: Global::from_arg_matches(matches)?,
+            action,
+            wide: matches.get_flag("wide"),
+        });
     }
     let sources = sources();
     let line = verb.translate(noun, given, &sources);
     // The global flags have been read, and may override variables that are not valid.
     let sources = sources.mut_args(|flag| flag.env(Reset));
     let Invocation { action, .. } = Invocation::read(&sources.try_get_matches_from(line)?)?;
-    Ok(Invocation { global: Global::from_arg_matches(matches)?, action })
+    Ok(Invocation { global: Global::from_arg_matches(matches)?, action, wide: matches.get_flag("wide") })
 }
 
 /// Parses a line by one tree, and says how many of its words named a command there.
@@ -180,7 +184,7 @@ pub fn parse(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Invo
             Ok(Action::Released(args::Command::Jobs(list))) => Action::JobsUnlessNamed(job.id, list),
             _ => Action::Released(args::Command::Job(job)),
         };
-        return Ok(Invocation { global, action });
+        return Ok(Invocation { global, action, wide: false });
     }
     parsed.map_err(|error| advice::improve(error, &line))
 }

@@ -157,7 +157,7 @@ fn every_released_line_keeps_its_meaning() {
         let mut compared = 0;
         for line in lines {
             let Ok(matches) = released.try_get_matches_from_mut(words(&line)) else { continue };
-            let Invocation { global, action } = parse(words(&line)).expect(&line);
+            let Invocation { global, action, .. } = parse(words(&line)).expect(&line);
             let command = match action {
                 Action::Released(command) => command,
                 Action::Run(args, _) => args::Command::Run(args),

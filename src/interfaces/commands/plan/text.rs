@@ -12,7 +12,7 @@ pub fn render(plan: &Plan, style: Style) -> String {
     let mut text = format!("{} from {from} to {until}\n", style.bold("Baseline"));
     let headings =
         ["LOAD", "PRIORITY", "JOBS", "AVERAGE GPUS", "PEAK GPUS", "MEDIAN RUN", "P95 RUN", "MEAN WAIT"];
-    let mut table = Table::new(style, &headings);
+    let mut table = Table::new(style, &headings).optional(&["P95 RUN", "PRIORITY", "MEDIAN RUN"]);
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
     for load in &plan.baseline {
         let first = [

@@ -175,7 +175,9 @@ fn render(args: &SacctArgs, columns: &[Column], rows: &[Row]) -> String {
 
 fn table(rows: &[Row], noheader: bool) -> String {
     let headings = ["JobID", "JobName", "Partition", "Account", "AllocGPUs", "State", "ExitCode", "Elapsed"];
-    let mut table = Table::new(Style { colour: false }, if noheader { &[] } else { &headings });
+    let mut table = Table::new(Style { colour: false }, if noheader { &[] } else { &headings })
+        .optional(&["Account", "AllocGPUs"])
+        .one_line(&["JobName"]);
     let rest = [Field::Cluster, Field::Tenant, Field::Gpus, Field::State, Field::ExitCode, Field::Time];
     for row in rows {
         table.row(

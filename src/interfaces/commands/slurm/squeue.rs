@@ -149,7 +149,9 @@ async fn keep_partition(
 
 fn table(rows: &[Row], noheader: bool) -> String {
     let headings = ["JOBID", "PARTITION", "NAME", "USER", "STATE", "TIME", "NODES", "REASON"];
-    let mut table = Table::new(Style { colour: false }, if noheader { &[] } else { &headings });
+    let mut table = Table::new(Style { colour: false }, if noheader { &[] } else { &headings })
+        .optional(&["NODES", "USER"])
+        .one_line(&["NAME", "REASON"]);
     for row in rows {
         table.row([
             row.value(Field::Id),

@@ -5,6 +5,8 @@ use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState};
+use starling_client::documents::ClusterDocument;
+use starling_model::report::unusable::Unusable;
 
 use super::super::output::{brief, plain};
 use super::state::{Cell, Screen, Seen, Shown, Tone, VIEWS, View, Wide};
@@ -95,13 +97,20 @@ fn summary(seen: &Seen) -> Line<'static> {
     let alive: Vec<_> = list.iter().filter(|c| c.liveness == "alive").collect();
     let gpus = || alive.iter().flat_map(|c| c.gpus.values());
     let (total, free) = (gpus().map(|g| g.total).sum::<u64>(), gpus().map(|g| g.free).sum::<u64>());
+    let out_of_use = |c: &&ClusterDocument| {
+        c.gpus.keys().map(|model| Unusable::Unavailable.in_labels(&c.labels, model)).sum::<u64>()
+    };
+    let unavailable = match alive.iter().map(out_of_use).sum::<u64>() {
+        0 => String::new(),
+        gpus => format!(", {gpus} unavailable"),
+    };
     let running: u64 = alive.iter().map(|c| u64::from(c.running)).sum();
     let waiting = seen.look.jobs.jobs.iter().filter(|j| j.state.as_str() == "pending").count();
     let more = if seen.look.jobs.truncated { "+" } else { "" };
     Line::from(vec![
         Span::styled(format!("top at {}  ", plain(&seen.peer)), strong()),
         Span::raw(format!(
-            "{} of {} peers alive  {free} of {total} GPUs free  {running} running  {waiting}{more} pending",
+            "{} of {} peers alive  {free} of {total} GPUs free{unavailable}  {running} running  {waiting}{more} pending",
             alive.len(),
             list.len()
         )),
