@@ -83,15 +83,15 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "The contact of {{ $labels.instance }} was last renewed 30 s ago: its attempts stop when their grace is over."
-          do: "Too few homes of its contact answer: `starling cluster list`, `starling mesh links` there."
+          summary: "The lease of {{ $labels.instance }} was last renewed 30 s ago: its attempts pause or stop when their grace period ends."
+          do: "Too few holders of its lease record answer: `starling cluster list`, `starling mesh links` there."
       - alert: StarlingRegisterTimeouts
         expr: rate(starling_core_register_timeouts_total[5m]) > 0.05
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Changes of records at {{ $labels.instance }} find no majority in time."
-          do: "Homes are away or slow: `starling cluster list`; disks: the next alert."
+          do: "Record holders are down or slow: `starling cluster list`; disks: the next alert."
       - alert: StarlingDiskSlow
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(starling_store_commit_seconds_bucket[5m]))) > 0.5
         for: 10m

@@ -50,8 +50,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: "a:1", job: starling}
             exp_annotations:
-              summary: "The contact of a:1 was last renewed 30 s ago: its attempts stop when their grace is over."
-              do: "Too few homes of its contact answer: `starling cluster list`, `starling mesh links` there."
+              summary: "The lease of a:1 was last renewed 30 s ago: its attempts pause or stop when their grace period ends."
+              do: "Too few holders of its lease record answer: `starling cluster list`, `starling mesh links` there."
       - eval_time: 1m45s
         alertname: StarlingPeerDown
       - eval_time: 5m
@@ -155,7 +155,7 @@ tests:
           - exp_labels: {severity: warning, instance: "a:1", job: starling}
             exp_annotations:
               summary: "Changes of records at a:1 find no majority in time."
-              do: "Homes are away or slow: `starling cluster list`; disks: the next alert."
+              do: "Record holders are down or slow: `starling cluster list`; disks: the next alert."
       - eval_time: 20m
         alertname: StarlingEventsDropped
       - eval_time: 22m

@@ -155,7 +155,8 @@ fn two_peers_cannot_decide_alone_and_say_so() {
     let (status, body) = ask(&alpha, Method::GET, &path, None, &[]).expect_err("one of two");
     assert_eq!((status, body.code.as_str()), (504, "outcome_unknown"), "{body:?}");
     assert!(
-        body.message.contains("no majority of live replicas") || body.message.contains("of the 2 replicas"),
+        body.message.contains("no majority of live record holders")
+            || body.message.contains("of the 2 record holders"),
         "{body:?}"
     );
     let (status, body) = try_submit(&alpha, &spec("refused"), None).expect_err("one of two");

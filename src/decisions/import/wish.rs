@@ -461,7 +461,7 @@ fn accelerator(word: &str, field: &Field, said: &mut Said) -> Option<(String, u6
             if GpuShare::from_milli(milli).is_some() {
                 said.tell(
                     field,
-                    "is a share of a GPU; if no cluster offers such a share, the task gets a whole GPU",
+                    "is a fraction of a GPU; if no cluster offers such a fraction, the task gets a whole GPU",
                 );
                 return Some((name, milli));
             }

@@ -179,7 +179,7 @@ impl AlertKind {
                 "Restart any peers that the alert names as down. If there are none, or they are gone for good, `starling mesh recover` shows how to rebuild the records."
             }
             Self::Contact => {
-                "Too few replicas of the cluster's lease respond, so its jobs pause or stop when their grace period ends, except in a mesh of two. Run `starling cluster list` and `starling mesh links` on that peer."
+                "Too few holders of the cluster's lease record respond, so its jobs pause or stop when their grace period ends, except in a mesh of two. Run `starling cluster list` and `starling mesh links` on that peer."
             }
             Self::Invariant => {
                 "This is a bug in Starling. Keep the state folder, and report it with the output of `starling events --past --kind invariant`."
@@ -217,7 +217,7 @@ impl AlertKind {
             Self::LinkBusy => "Lower `timing.probe_share`, or transfer less data.",
             Self::DiskSlow => "Move the state folder to a faster or dedicated disk.",
             Self::Commits => {
-                "Some replicas are down or slow. Run `starling cluster list` and `starling doctor`."
+                "Some record holders are down or slow. Run `starling cluster list` and `starling doctor`."
             }
             Self::Certificate => "Make sure that this peer can reach a peer that holds the mesh's CA key.",
             Self::Quota => {

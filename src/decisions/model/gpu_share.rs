@@ -20,7 +20,7 @@ pub const WHOLE: u16 = 1_000;
 /// The variable that tells a job its share.
 pub const VARIABLE: &str = "STARLING_GPU_SHARE";
 /// What a share looks like, for messages.
-pub const RULE: &str = "a share of one GPU from 0.01 to 0.999, with at most three decimals";
+pub const RULE: &str = "a fraction of one GPU from 0.01 to 0.999, with at most three decimals";
 
 /// Less than one GPU. It is written as a number such as `0.25`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
@@ -149,7 +149,7 @@ impl Sharing {
 impl fmt::Display for Sharing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Parts(WHOLE) => f.write_str("any share"),
+            Self::Parts(WHOLE) => f.write_str("any fraction"),
             Self::Parts(parts) => write!(f, "{parts} shards per GPU"),
             Self::Slice(milli) => write!(f, "slices of {} GPU", f64::from(milli) / f64::from(WHOLE)),
         }
@@ -260,10 +260,10 @@ mod tests {
         for (text, expected) in [
             ("resources: {gpus: 0.0001}", "from 0.01 to 0.999"),
             ("resources: {gpus: 0.3333}", "three decimals"),
-            ("resources: {gpus: 1.5}", "a share of one GPU"),
-            ("resources: {gpus: -0.5}", "a share of one GPU"),
-            ("resources: {gpus: 'H100:1.5'}", "a share of one GPU"),
-            ("resources: {gpus: '1.5'}", "a share of one GPU"),
+            ("resources: {gpus: 1.5}", "a fraction of one GPU"),
+            ("resources: {gpus: -0.5}", "a fraction of one GPU"),
+            ("resources: {gpus: 'H100:1.5'}", "a fraction of one GPU"),
+            ("resources: {gpus: '1.5'}", "a fraction of one GPU"),
             ("resources: {gpus: 0.5}\nnodes: 2", "only for a job with one node"),
             ("groups: [{name: a, resources: {gpus: 0.5}}]", "groups take whole GPUs"),
         ] {

@@ -224,7 +224,7 @@ pub enum ClientError {
     /// A majority of the homes did not answer in time. The outcome is unknown; the same idempotency
     /// key or the same id asks again safely.
     #[error(
-        "only {answered} of the {needed} replicas needed answered in time: the outcome is unknown; ask \
+        "only {answered} of the {needed} record holders needed answered in time: the outcome is unknown; ask \
          again with the same key or id"
     )]
     Unknown {
@@ -237,7 +237,7 @@ pub enum ClientError {
     },
     /// Most homes refuse it now. One may have accepted it, and makes it chosen when the others can: the outcome is unknown.
     #[error(
-        "most replicas of {of} refuse it for now ({why}), but one may have stored it: the outcome is \
+        "most record holders of {of} refuse it for now ({why}), but one may have stored it: the outcome is \
          unknown"
     )]
     Undecided {
@@ -265,7 +265,7 @@ pub enum ClientError {
     Refused(#[from] starling_model::record::Refused),
     /// Too few members alive to form a home set.
     #[error(
-        "only {alive} of the {needed} replicas needed can be reached: this side of the mesh cannot take jobs \
+        "only {alive} of the {needed} record holders needed can be reached: this side of the mesh cannot take jobs \
      now"
     )]
     NoHomes {
@@ -287,7 +287,7 @@ pub enum ClientError {
     #[error("tenant {0} has no limits")]
     NoSuchTenant(String),
     /// That cluster holds no share.
-    #[error("{1} holds no share of tenant {0}")]
+    #[error("{1} has no allotment of tenant {0}'s quota")]
     NoShare(String, PeerName),
     /// Members that may hold a job of this idempotency key do not answer. Nothing was stored; the same key asks again
     /// safely.

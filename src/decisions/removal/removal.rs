@@ -156,7 +156,7 @@ let harm = format!("removing {name} would leave {records} without a live majorit
             ),
             Removal::Unknown => (
                 format!(
-                    "a record may have all its replicas on the peers that are down: {}",
+                    "a record may have all its copies on the peers that are down: {}",
                     self.all_down(name)
                 ),
                 "start them again; if they are gone for good, run `starling mesh recover`".to_owned(),

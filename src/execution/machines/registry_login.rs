@@ -34,7 +34,7 @@ pub(super) async fn read(keeper: &Keeper, images: &[ImageName]) -> Option<Result
     let source =
         keeper.offers.secrets.get().filter(|source| source.has_registry_login() && !images.is_empty())?;
     let read = tokio::time::timeout(READ_WITHIN, source.registry_login()).await;
-    read.unwrap_or_else(|_| Err("its replicas do not answer".into()))
+    read.unwrap_or_else(|_| Err("its record holders do not answer".into()))
         .and_then(|all| only_for(&all, images))
         .transpose()
 }

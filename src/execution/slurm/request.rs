@@ -203,7 +203,7 @@ fn narrow(
         let slot =
             granted.chain(map.all_offered()).find(|s| s.model.as_deref().is_some_and(|m| models.contains(m)));
         let slot =
-            slot.ok_or_else(|| format!("Slurm no longer offers a share of {share} of an acceptable GPU"))?;
+            slot.ok_or_else(|| format!("Slurm no longer offers a fraction of {share} of an acceptable GPU"))?;
         options.set_share(&slot.share_gres(share));
     }
     let types: BTreeSet<String> = options.gpu_types().into_iter().compact_collect();

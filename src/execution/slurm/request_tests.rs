@@ -101,7 +101,7 @@ fn a_share_becomes_shards_or_a_mig_instance() {
     );
     assert_eq!(gres("0.25", "T4", "", "t4").as_deref(), Ok("gres=shard:1 nodelist=t4"));
     assert_eq!(gres("0.25", "H100", "", "mig:h100_2g.20gb").as_deref(), Ok("gres=gpu:h100_2g.20gb:1"));
-    assert!(gres("0.5", "H100", "", "mig:h100").is_err_and(|why| why.contains("share of 0.5")));
+    assert!(gres("0.5", "H100", "", "mig:h100").is_err_and(|why| why.contains("fraction of 0.5")));
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
     let job: JobDetails = asking.client.get(&last_known(&args.id)).await?;
     if job.no_majority {
         say!(
-            "starling: warning: job {} has no majority of live replicas, so its state and list of attempts may be out of date",
+            "starling: warning: job {} has no majority of live record holders, so its state and list of attempts may be out of date",
             job.id.short()
         );
     }

@@ -135,7 +135,7 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
     rows.extend(c.energy.as_ref().map(|energy| ("electricity", energy.text())));
     rows.extend(c.energy.iter().flat_map(|energy| &energy.problems).map(|text| ("warning", plain(text))));
     rows.extend((!c.drivers.is_empty()).then(|| ("drivers", plain(&drivers::describe(&c.drivers)))));
-    rows.extend(c.gpu_sharing_text().map(|text| ("GPU shares", plain(&text))));
+    rows.extend(c.gpu_sharing_text().map(|text| ("GPU sharing", plain(&text))));
     rows.extend((!c.volumes.is_empty()).then(|| ("volumes", plain(&c.volumes.join(", ")))));
     rows.extend(c.node_address.as_ref().map(|address| ("nodes at", plain(address))));
     rows.extend(c.disk_note.as_ref().map(|note| ("disk", plain(note))));

@@ -176,7 +176,7 @@ async fn list(asking: &Asking, tenant: Option<&str>) -> CommandResult {
         false => table.render(),
     };
     if !list.complete {
-        text += "some secrets may be missing from this list, because their replicas did not answer\n";
+        text += "some secrets may be missing from this list, because their record holders did not answer\n";
     }
     Ok(Reply::new(&list, text).with_code(if list.complete { exit::OK } else { exit::PARTIAL }))
 }

@@ -15,7 +15,7 @@ use super::{Asking, CommandResult, Failure, Reply};
 pub enum TenantCommand {
     /// List the tenants that have a quota or files, with their usage
     List,
-    /// Show a tenant's quota, and each cluster's share and usage of it
+    /// Show a tenant's quota, and each cluster's allotment and usage of it
     Show {
         /// Name of the tenant
         name: String,
@@ -27,7 +27,7 @@ pub enum TenantCommand {
         /// Name of the tenant
         name: String,
     },
-    /// Take back the quota share of a cluster that is permanently gone
+    /// Take back the allotment of a cluster that is permanently gone
     Reclaim {
         /// Name of the tenant
         name: String,
@@ -71,7 +71,7 @@ pub struct SetArgs {
     /// Longest on_lost_contact.grace that its jobs may set, such as 10m, or never
     #[arg(long, value_name = "TIME")]
     pub grace: Option<String>,
-    /// Share of GPUs that a cluster keeps even when idle, for use during a partition (repeatable)
+    /// Allotment of GPUs that a cluster keeps even when idle, for use during a partition (repeatable)
     #[arg(long, value_name = "CLUSTER=N", value_parser = keep)]
     pub keep: Vec<(PeerName, u64)>,
     /// Reset the used GPU-hours to zero
@@ -225,7 +225,7 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
         TenantCommand::Reclaim { name, cluster, yes } => {
             if !yes {
                 let text = format!(
-                    "this gives {cluster}'s share of the quota of {} to other clusters. If jobs are still running there, \
+                    "this gives {cluster}'s allotment of the quota of {} to other clusters. If jobs are still running there, \
                      the tenant will exceed its quota. First make sure that the cluster's machines are off or its \
                      jobs have stopped",
                     plain(&name)

@@ -213,7 +213,10 @@ pub(super) async fn rebuild_quota(cx: &dyn Context, quota: &Card) -> Result<()> 
     match run(cx, Recovery::of_quota(quota.tenant.clone(), boottime_now() + WAIT_DEFAULT)).await?.left {
         None => Ok(()),
         Some(_) => Err(refused(
-            format!("the quota of {} lost most of its replicas, and has not been rebuilt yet", quota.tenant),
+            format!(
+                "the quota of {} lost most of its record holders, and has not been rebuilt yet",
+                quota.tenant
+            ),
             "try again; `starling mesh recover` shows what is stranded and which peers do not answer",
         )),
     }

@@ -122,7 +122,8 @@ pub async fn rotate_key(peer: &dyn PeerHandle) -> Result<SecretKeyDocument> {
     let listing = objects::list::<Secret>(peer).await?;
     let mut problems = Vec::new();
     if !listing.complete || !listing.unreadable.is_empty() {
-        problems.push("some secrets could not be read, because their replicas did not answer".to_owned());
+        problems
+            .push("some secrets could not be read, because their record holders did not answer".to_owned());
     }
     let writes: Vec<_> = listing.objects.into_iter().map(|stored| reencrypt(peer, stored, &key)).collect();
     let results: Vec<_> = futures::stream::iter(writes).buffer_unordered(WRITES_AT_ONCE).collect().await;

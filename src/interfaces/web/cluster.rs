@@ -180,11 +180,11 @@ fn details(c: &ClusterDocument) -> Markup {
             dd { (c.running) " running, " (c.queued) " queued (requesting " (html::count(c.queued_gpus, "GPU")) ")" }
             dt { "Backend" }
             dd {
-                @if c.witness { "none: a witness only stores replicas of records" } @else { (c.backend) }
+                @if c.witness { "none: a witness only stores copies of records" } @else { (c.backend) }
                 @if c.declared { ", with virtual nodes" }
             }
             dt { "Container runtime" } dd { (c.container_runtime.as_deref().unwrap_or("none")) }
-            @if let Some(text) = c.gpu_sharing_text() { dt { "GPU shares" } dd { (text) } }
+            @if let Some(text) = c.gpu_sharing_text() { dt { "GPU sharing" } dd { (text) } }
             @if !c.drivers.is_empty() { dt { "Drivers" } dd { (starling_model::drivers::describe(&c.drivers)) } }
             @if !c.volumes.is_empty() { dt { "Volumes" } dd { (c.volumes.join(", ")) } }
             dt { "Price" } dd { (format!("{:.2} USD per GPU hour, PUE {:.2}", c.price_usd, c.pue)) }

@@ -72,7 +72,7 @@ fn table(list: &DatasetList) -> Markup {
             (html::table(&columns, rows))
         }
         @if !list.unreadable.is_empty() {
-            p.late { "The replicas of these datasets did not respond: " (cut(&list.unreadable.join(", "), 500)) "." }
+            p.late { "The record holders of these datasets did not respond: " (cut(&list.unreadable.join(", "), 500)) "." }
         }
         @if !list.complete { p.late { "This peer is still loading the names of datasets, so some may be missing." } }
     };

@@ -161,7 +161,7 @@ pub fn job_state(job: &JobDetails) -> Markup {
     let word = job.state_word();
     html! {
         @if job.no_majority {
-            span.state.suspect title="This is the last known state. Most of the job's replicas are unreachable." { (word) "?" }
+            span.state.suspect title="This is the last known state. Most of the job's record holders are unreachable." { (word) "?" }
         } @else {
             (state(word))
         }

@@ -89,7 +89,7 @@ pub fn missing_jobs(unanswered: &[PeerName]) -> Markup {
     html! {
         @if !unanswered.is_empty() {
             div.notice.warn {
-                "No response from " (html::names(unanswered)) ". A job is listed if at least one of its replicas responds, "
+                "No response from " (html::names(unanswered)) ". A job is listed if at least one of its record holders responds, "
                 "so some jobs may be missing or out of date."
             }
         }

@@ -86,7 +86,7 @@ fn tiles(list: &ClusterList, jobs: Option<&Listing>, sees_all: bool) -> Markup {
             "Capacity: " (reported(&list.clusters)) @if sees_all { ". Jobs: " } @else { ". Jobs of your tenants: " }
             @if let Some(jobs) = jobs { "counted " (html::ago(jobs.age_ms())) "." } @else { "not counted yet." }
             @if unknown > 0 {
-                " " a href="/jobs" { "Not counted: " (html::count(unknown as u64, "job")) " without a majority of replicas." }
+                " " a href="/jobs" { "Not counted: " (html::count(unknown as u64, "job")) " without a majority of record holders." }
             }
         }
     }

@@ -71,13 +71,14 @@ pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>)
         });
         let colours = if region.is_some() { "by region" } else { "colours match the table" };
         let (shares, drawn) = match region {
-            None if many => {
-                (panel("Replicas", "by region", by_region(&regions, &parts)), by_share(&regions, &parts))
-            }
+            None if many => (
+                panel("Record holders", "by region", by_region(&regions, &parts)),
+                by_share(&regions, &parts),
+            ),
             None => {
                 let all: Vec<&ClusterDocument> = list.clusters.iter().collect();
                 let table = by_peer(&api, &all, &parts, None).await;
-                (panel("Replicas", fetched_now(), table), circle(&ring, &list.clusters))
+                (panel("Record holders", fetched_now(), table), circle(&ring, &list.clusters))
             }
             Some(region) => {
                 let peers = regions
@@ -87,7 +88,7 @@ pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>)
                 let table = by_peer(&api, peers, &parts, colour).await;
                 let table = html! { (table) p { a href="/ring" { "All regions" } } };
                 let note = html! { "region " (region) "; " (fetched_now()) };
-                (panel("Replicas", note, table), by_share(&regions, &parts))
+                (panel("Record holders", note, table), by_share(&regions, &parts))
             }
         };
         let moved = match api.handle.log() {
@@ -99,12 +100,12 @@ pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>)
             None => Vec::new(),
         };
         let moved = if moved.is_empty() {
-            remark("The event logs contain no replica moves.")
+            remark("The event logs contain no moves of records.")
         } else {
             super::events::table(&moved, true)
         };
         let body = html! {
-            div.head { h1 { "Replica placement" } span.soft { "jobs counted " (html::ago(jobs.age_ms())) } }
+            div.head { h1 { "Record placement" } span.soft { "jobs counted " (html::ago(jobs.age_ms())) } }
             (reachability(&list))
             (missing_jobs(&jobs.unanswered))
             (own_tenants_only(&api))
@@ -112,7 +113,7 @@ pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>)
                 div.notice.warn { "There are too many unfinished jobs to count them all, so the job counts are lower bounds." }
             }
             div.pair.wide { (shares) (panel("Hash ring", colours, drawn)) }
-            (panel("Recent replica moves", fetched_now(), moved))
+            (panel("Recent moves of records", fetched_now(), moved))
         };
         Ok(Page { title: "Ring".into(), live: "view jobs", body })
     };
@@ -149,8 +150,8 @@ fn colour(n: usize) -> String {
     }
 }
 
-const RULES: &str = "Consistent hashing chooses the peers that store a new job's record: its replicas, which the API calls \
-    homes. Replicas move only when a peer is lost, drained or removed. A job's first live replica is its coordinator.";
+const RULES: &str = "Consistent hashing chooses the peers that store a new job's record: its holders, which the API calls \
+    homes. Records move only when a peer is lost, drained or removed. A job's first live record holder is its coordinator.";
 
 /// A row a peer, those with most first where there are too many; all of one colour where the ring shows them as one.
 async fn by_peer(
@@ -173,7 +174,7 @@ async fn by_peer(
     let columns = [
         ("Peer", ""),
         ("State", ""),
-        ("Ring share", "n"),
+        ("Part of ring", "n"),
         ("Records", "n"),
         ("Unfinished jobs", "n"),
         ("Coordinating", "n"),
@@ -213,7 +214,7 @@ fn by_region(regions: &BTreeMap<&str, Vec<&ClusterDocument>>, parts: &BTreeMap<P
     let columns = [
         ("Region", ""),
         ("Peers alive", "n"),
-        ("Ring share", "n"),
+        ("Part of ring", "n"),
         ("Unfinished jobs", "n"),
         ("Coordinating", "n"),
     ];
@@ -233,7 +234,7 @@ fn by_region(regions: &BTreeMap<&str, Vec<&ClusterDocument>>, parts: &BTreeMap<P
     };
     html! {
         (html::table(&columns, rows))
-        (remark("Select a region to see its peers. A job is counted once for each of its replicas."))
+        (remark("Select a region to see its peers. A job is counted once for each copy of its record."))
         (remark(RULES))
     }
 }
@@ -261,7 +262,7 @@ fn by_share(regions: &BTreeMap<&str, Vec<&ClusterDocument>>, parts: &BTreeMap<Pe
         sector(PEERS_MAX, &format!("{rest} more regions"), share);
     }
     let peers = regions.values().map(Vec::len).sum();
-    wheel("Each region's share of the hash ring", strokes, peers, "summed by region")
+    wheel("Each region's part of the hash ring", strokes, peers, "summed by region")
 }
 
 /// Records that each peer holds; none of one that does not answer.

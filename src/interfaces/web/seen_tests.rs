@@ -135,7 +135,7 @@ async fn jobs_ring_and_events_say_how_old_their_figures_are() {
     assert!(part(&text, "Events").contains("no response from"), "{text}");
 
     let text = page(&a, "/ring").await;
-    assert!(ages(part(&text, "Replicas")).contains(&0) && text.contains("jobs counted"));
+    assert!(ages(part(&text, "Record holders")).contains(&0) && text.contains("jobs counted"));
     assert!(!row(&text, "b").contains("unknown"), "{}", row(&text, "b"));
     assert!(row(&text, "c").contains("unknown") && row(&text, "d").contains("unknown"));
 
@@ -403,7 +403,7 @@ async fn the_ring_and_its_table_have_the_same_colours_and_none_twice() {
 }
 
 fn shares(text: &str) -> f64 {
-    let cells = part(text, "Replicas").split("<td class=\"n\">").skip(1);
+    let cells = part(text, "Record holders").split("<td class=\"n\">").skip(1);
     cells.filter_map(|c| c.split(" %").next()?.parse::<f64>().ok().filter(|_| c.contains(" %</td>"))).sum()
 }
 
@@ -418,7 +418,7 @@ async fn the_ring_of_a_hundred_peers_is_readable() {
     assert_eq!(text.matches("class=\"share a").count(), 4, "a sector a region");
     assert!(text.len() < 20_000, "{} bytes", text.len());
     let text = page(&a, "/ring?region=region-1").await;
-    let peers = part(&text, "Replicas");
+    let peers = part(&text, "Record holders");
     assert_eq!(peers.matches("<tr data-key=").count(), 25);
     assert!(row(&text, "p5").contains("lost") && peers.contains("href=\"/ring\""), "{peers}");
     let (status, _, _) = get(&a, "/ring?region=nowhere").await;
@@ -427,7 +427,7 @@ async fn the_ring_of_a_hundred_peers_is_readable() {
     // One region only: its peers at once, as many as can be read, with a count of the others.
     let a = hundred(|_| "eu".into());
     let text = page(&a, "/ring").await;
-    assert_eq!(part(&text, "Replicas").matches("<tr data-key=").count(), 48);
+    assert_eq!(part(&text, "Record holders").matches("<tr data-key=").count(), 48);
     assert!(text.contains("and 52 more peers"), "{text}");
 
     // As many regions as peers: the same.

@@ -40,12 +40,12 @@ pub async fn tenants(State(api): State<Api>) -> Response {
         let names: BTreeSet<&String> = names.compact_collect();
         let columns = [
             ("Tenant", ""),
-            ("Share of the GPU quota", "opt"),
+            ("Use of the GPU quota", "opt"),
             ("GPUs", "n"),
             ("Quota", "n"),
             ("Jobs running", "n opt"),
             ("Jobs pending", "n opt"),
-            ("Share of the storage quota", "opt"),
+            ("Use of the storage quota", "opt"),
             ("Storage", "n"),
             ("Quota", "n"),
         ];
@@ -238,7 +238,7 @@ fn resources(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
         (line("Storage", Some(usage.storage.0 as f64), storage.map(|n| n as f64), bytes))
     };
     html! {
-        (html::table(&[("Resource", ""), ("Share of the quota", ""), ("Used", "n"), ("Limit", "n")], rows))
+        (html::table(&[("Resource", ""), ("Use of the quota", ""), ("Used", "n"), ("Limit", "n")], rows))
         @if let Some(limits) = limits {
             p.soft {
                 "The tenant is guaranteed " (html::count(limits.guaranteed, "GPU"))

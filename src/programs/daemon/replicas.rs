@@ -93,7 +93,7 @@ impl Replicas {
         Some(async move {
             let patience = notice - notice.scale(1, 3).min(EXIT_TIME);
             if tokio::time::timeout(patience.to_std(), drained).await.is_err() {
-                tracing::warn!(attempt = %key, "a replica is stopped with open requests, because its notice is over");
+                tracing::warn!(attempt = %key, "a replica is stopped with open requests, because its notice period is over");
             }
             kill_at.since(clock::now()).min(EXIT_TIME)
         })

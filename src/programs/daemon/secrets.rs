@@ -81,7 +81,7 @@ impl Secrets {
 async fn read_attempt(node: Arc<DaemonHandle>, key: AttemptKey) -> Result<Read, NoSecrets> {
     let record = match node.call(ClientRequest::Get { job: key.job }).await {
         Ok(ClientResponse::Job(record)) => record,
-        _ => return Err(NoSecrets::NotNow("the replicas of the job's record do not answer".into())),
+        _ => return Err(NoSecrets::NotNow("the holders of the job's record do not answer".into())),
     };
     let is_here = record.placement.as_ref().is_some_and(|placement| placement.cluster == node.about().name);
     if !is_here || record.epoch != key.epoch || record.state.is_final() {

@@ -402,7 +402,7 @@ impl Executor {
             let books = self.sched.books();
             let pools = books.need_of(&resources, claim.gpu_share).pools;
             if pools.is_empty() {
-                return Some(format!("offers no share of {share} of an acceptable GPU"));
+                return Some(format!("offers no fraction of {share} of an acceptable GPU"));
             }
             // A slice has another name than the GPU that the job asks for.
             resources.to_mut().gpu =

@@ -431,8 +431,9 @@ impl Objects {
 fn new_origin(cx: &Context, name: &ObjectName) -> Result<ObjectOrigin, ObjectError> {
     let homes = cx.ring.homes(&replica_view(cx.staying, &[]), ring_key(name), cx.cfg.replicas, None);
     let mut homes = homes.map_err(|(alive, needed)| {
-        let why =
-            format!("cannot create {name}: only {alive} of the {needed} replicas needed can be reached");
+        let why = format!(
+            "cannot create {name}: only {alive} of the {needed} record holders needed can be reached"
+        );
         ObjectError::Unavailable(why)
     })?;
     if homes.len() == 2 && cx.cfg.replicas > 2 {

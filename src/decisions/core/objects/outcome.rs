@@ -39,11 +39,11 @@ pub(super) fn outcome(
         (OpResult::Missing | OpResult::Forgotten, None) => return Ok(ObjectResponse::Record(None)),
         (OpResult::Missing, Some(_)) => return Err(ObjectError::Conflict(name)),
         (OpResult::Timeout { answered, needed }, _) => {
-            format!("only {answered} of the {needed} replicas needed answered in time")
+            format!("only {answered} of the {needed} record holders needed answered in time")
         }
-        (OpResult::Rejected(why), _) => format!("its replicas refuse: {why}"),
+        (OpResult::Rejected(why), _) => format!("its record holders refuse: {why}"),
         (OpResult::Forgotten, _) => "it is deleted, and its name is being freed; try again".into(),
-        (OpResult::Value { .. }, _) => "its replicas gave an answer of the wrong kind".into(),
+        (OpResult::Value { .. }, _) => "its record holders gave an answer of the wrong kind".into(),
     };
     Err(match write {
         Some(_) => ObjectError::Unknown(name, why),

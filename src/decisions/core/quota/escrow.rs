@@ -165,9 +165,9 @@ impl Quota {
     pub(crate) fn why_waits(&self, tenant: &str) -> String {
         match self.spenders.get(tenant).map(|s| (s.why.as_ref(), s.want)) {
             Some((Some(why), _)) => format!("tenant {tenant}: {why}"),
-            Some((None, Some(_))) => format!("is requesting a share of tenant {tenant}'s quota"),
+            Some((None, Some(_))) => format!("is requesting an allotment of tenant {tenant}'s quota"),
             // Nothing is asked for yet: others that are held back come first.
-            _ => format!("this cluster's share of tenant {tenant}'s quota is too small for the job"),
+            _ => format!("this cluster's allotment of tenant {tenant}'s quota is too small for the job"),
         }
     }
 
@@ -203,7 +203,7 @@ impl Quota {
         }
         let row = self.spenders.get(tenant).map(|s| &s.row);
         let row = row.filter(|row| row.ledger == card.id());
-        let Some(row) = row else { return Some(format!("holds no share of tenant {tenant}'s quota")) };
+        let Some(row) = row else { return Some(format!("has no allotment of tenant {tenant}'s quota")) };
         let grace = spec.on_lost_contact.grace.unwrap_or(Span::FOREVER);
         let gets_charge = imposed(spec).is_some() && grace <= self.extension_max(tenant);
         if row.grace.is_some_and(|most| grace > most) && !gets_charge {
@@ -211,7 +211,7 @@ impl Quota {
         }
         let then = usage.used_by(tenant, hours, Some(key)).plus(amount);
         (!row.escrow.covers(&then, binding))
-            .then(|| format!("its share of tenant {tenant}'s quota went to another cluster"))
+            .then(|| format!("its allotment of tenant {tenant}'s quota went to another cluster"))
     }
 
     /// A living attempt of this tenant may move its binding there: the ledger says so already.

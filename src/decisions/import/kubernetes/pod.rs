@@ -22,7 +22,7 @@ const LEFT: &Table = &[
     ("priority", Note, "it is that cluster's: give priority: in a job file"),
     ("preemptionPolicy", Note, "it is that cluster's: give preemptible: in a job file"),
     ("schedulerName", Note, "Starling and the cluster's peer schedule it"),
-    ("terminationGracePeriodSeconds", Warn, "how long it has after the notice is the cluster's setting"),
+    ("terminationGracePeriodSeconds", Warn, "the cluster sets the notice period"),
     ("topologySpreadConstraints", Note, "how its nodes are spread in a cluster is the cluster's own matter"),
     ("runtimeClassName", Note, "the cluster knows how it runs containers with GPUs"),
     ("dnsPolicy", Note, "names are resolved as at the cluster"),

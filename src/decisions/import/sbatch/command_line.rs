@@ -168,7 +168,7 @@ impl Edit {
         let items = last(own, "gres").into_iter().flat_map(|d| d.value.split(','));
         let mut gres: Vec<String> = items.filter(|item| !is_gpu(item)).map(str::to_owned).collect();
         if cluster_names_gpus(given) && !gres.is_empty() {
-            return Err("the script's --gres has more than GPUs; name the model or share there".into());
+            return Err("the script's --gres has more than GPUs; name the model or fraction there".into());
         }
         let kind = request.model().map(|model| format!("{model}:")).unwrap_or_default();
         match gpus {

@@ -187,8 +187,8 @@ fn shards_as_share(job: &mut Value, count: u32, kind: &str, sites: &[&Site]) -> 
         Some((GpuShare::from_milli(milli)?, parts))
     };
     let Some((share, parts)) = sizes.filter_map(share).max() else {
-        return " is not counted, because it is not a share of one GPU at any Slurm cluster of the mesh; to run \
-                elsewhere, write a job file with a share such as `gpus: 0.25`"
+        return " is not counted, because it is not a fraction of one GPU at any Slurm cluster of the mesh; to run \
+                elsewhere, write a job file with a fraction such as `gpus: 0.25`"
             .into();
     };
     job["resources"]["gpus"] = json!(share);

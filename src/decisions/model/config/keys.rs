@@ -37,7 +37,7 @@ macro_rules! when {
 settings! {
     TOP "" for c: Config {
         name: "text | 1 to 63 of `a-z0-9-` | from the host name | the name of the peer and its cluster; unique in the mesh",
-        region: "text | 1 to 63 of `A-Za-z0-9._-` | `local` | the cluster's region; the replicas of a record are spread over regions first",
+        region: "text | 1 to 63 of `A-Za-z0-9._-` | `local` | the cluster's region; the holders of a record are spread over regions first",
         zone: "text | as `region`, may be empty | empty | the zone within the region",
         state: "absolute path | | `--state-dir`, else `~/.local/state/starling` | the state folder, which holds all of the peer's data",
         listen: "address:port, UDP and TCP | | `0.0.0.0:7420` | where other peers connect: QUIC on UDP for messages, and TCP for [files](#data); port 0 picks a free port, and reuses it after a restart if it can",
@@ -61,7 +61,7 @@ settings! {
         placement(placement(c)): "table of tables | | | the weights of the placement policies",
         nodes(some(&nodes(c))): "tables `[[nodes]]` | at most 256 groups, 4096 nodes | this machine's hardware | virtual nodes, offered in place of this machine's real hardware",
         backend(c.backend.as_str()): "word | `local`, `machines`, `slurm`, `kubernetes` | `local` | what runs the jobs: this machine, [plain servers](../how-to/servers.md), [Slurm](../how-to/slurm.md) or [Kubernetes](../how-to/kubernetes.md)",
-        replicas: "number | 1, 3, 5 | 3 | the number of replicas (\"homes\") of each new record",
+        replicas: "number | 1, 3, 5 | 3 | how many peers hold a copy of each new record",
         witness: "true or false | | `false` | makes the peer store records and run no jobs",
         limits: "table | | | limits on jobs, logs and retention",
         jobs(None::<JobsConfig>): "table | | | the paths and the download cache that jobs get",
@@ -142,7 +142,7 @@ settings! {
     }
     ENERGY "energy" for c: EnergyConfig {
         time_zone: "text | a name such as `Europe/Berlin`, or a POSIX rule | `UTC` | the zone of all times without an offset. A name needs the machine's time zone database, which the container image lacks; there, write a rule such as `CET-1CEST,M3.5.0,M10.5.0/3`",
-        carbon_per_kwh: "number, grams of CO2 | 0 to 10000 | unknown, which counts as 400 | the carbon intensity at all other times",
+        carbon_per_kwh: "number, grams of CO2 | 0 to 10000 | unknown, which counts as 400 | the carbon intensity when neither `file` nor `rates` gives one",
         file: "absolute path | at most 1 MiB | none | a [CSV file of rates](capacity.md#read-the-rates-from-a-file), which is read again whenever it changes",
         stale_after(or(c.stale_after, "never")): "duration or `never` | 1 min to 366 days | 2 days | warns if a file with times of day has not been written for this long",
         rates(some(&c.rates)): "tables `[[energy.rates]]` | at most 256 | none | the rates in recurring periods; the first period that gives a value counts",
@@ -162,7 +162,7 @@ settings! {
         watts(c.1): "number | 1 to 10000 | required | the most power that each GPU may draw",
     }
     LIMITS "limits" for c: LimitsConfig {
-        jobs: "number | 1 to 10000000 | 1000000 | the most job records on this peer, including finished ones; a tenant may have seven eighths of what the others leave, and its further submits are refused at once; the peer still stores jobs that it coordinates and that other peers accepted, up to twice this number",
+        jobs: "number | 1 to 10000000 | 1000000 | the most job records on this peer, including finished ones; a tenant that has its [share](shares.md) of them cannot submit more; jobs that other peers accepted and this one coordinates are stored up to twice this number",
         claims: "number | 1 to 16 | 3 | how many clusters are asked at once to run a job; doubles every 5 s while the job waits, up to 64",
         disk_reserve: "size | up to 1 PiB | 256 MiB | new jobs are refused when the state folder's disk has less free space than this",
         log_bytes: "size | 64 KiB to 1 TiB | 16 MiB | the size at which a log file is rotated",
@@ -248,7 +248,7 @@ settings! {
         tenants(each(&c.tenants, quota)): "table of rates | at most 1024 | none | quotas by tenant, which replace `tenant`",
     }
     HISTORY "history" for c: HistoryConfig {
-        fine: "duration | 1 s to 3650 days | 30 days | older files are made coarser and compressed",
+        fine: "duration | 1 s to 3650 days | 30 days | the age at which history is reduced in detail and compressed",
         keep: "duration | 1 s to 3650 days | 400 days | compressed files are deleted once they are this much older than the newest one",
         bytes: "size | at least 16 MiB | 1 GiB | the most that each log's compressed files may take on this disk; beyond it the oldest move to `archive`, or are deleted if they cannot",
         archive: "`s3://BUCKET/PREFIX` | a bucket of an `[[s3]]` section without `tenants = \"*\"` | none | where compressed files move to",
@@ -269,21 +269,21 @@ settings! {
         command: "text | at most 4096 bytes | none | a line for `/bin/sh` that checks the node `$STARLING_NODE`, run on the peer's machine",
         every: "duration | 100 ms to 1 day | 1 min | the time between two checks of a node",
         timeout: "duration | 100 ms to 1 h | 30 s | a check that takes longer is killed, and the node keeps its state",
-        max_share(milli(c.max_share_milli)): "number | 0 to 1 | 0.25 | the share of the nodes that may be cordoned automatically; above 0, at least one node may be",
+        max_share(milli(c.max_share_milli)): "number | 0 to 1 | 0.25 | the fraction of the nodes that may be cordoned automatically; above 0, at least one node may be",
         failed_jobs: "number | 2 to 16, or 0 | 3 | how many different jobs must fail on a node and succeed elsewhere; 0 ignores failed jobs",
-        return_after: "duration | 0 s to 30 days | 10 min | after failed jobs or a GPU fault, only a check this much later brings a node back",
+        return_after: "duration | 0 s to 30 days | 10 min | how long a node stays cordoned after failed jobs or a GPU fault, before a check can bring it back",
         conditions: "list of text | at most 64 | `FAIL`, `KernelDeadlock`, `ReadonlyFilesystem` | the Kubernetes node conditions, or Slurm node states and features, that mean a bad node",
         network_conditions: "list of text | at most 64 | none | the same for a degraded network",
     }
     SAMPLING "sampling" for c: SamplingConfig {
         every(or(c.every, "never")): "duration or `never` | 100 ms to 1 h | 10 s | the time between two samples; `never` also ignores the metrics that jobs report",
-        idle_after(or(c.idle_after, "never")): "duration or `never` | 1 s to 30 days | 30 min | a job gets a notice once one of its GPUs has been idle for so long",
+        idle_after(or(c.idle_after, "never")): "duration or `never` | 1 s to 30 days | 30 min | a job gets a warning once one of its GPUs has been idle for so long",
     }
     SCHEDULE "schedule" for c: ScheduleConfig {
-        weights(each(&c.weights, milli)): "mapping, tenant to number | at most 1024; 0.001 to 1000 | 1 each | fair-share weights; a tenant with weight 2 gets twice the share of one with weight 1",
+        weights(each(&c.weights, milli)): "mapping, tenant to number | at most 1024; 0.001 to 1000 | 1 each | fair-share weights; a tenant with weight 2 gets twice as much as one with weight 1",
         half_life: "duration | 1 min to 1 year | 1 day | the half-life of a tenant's past usage in fair share",
         preemption: "true or false | | `true` | lets jobs preempt preemptible jobs of lower priority",
-        notice: "duration | 0 s to 1 h | 30 s | the time between the warning signal and SIGKILL when an attempt is preempted",
+        notice: "duration | 0 s to 1 h | 30 s | the notice period of a preempted attempt: the time from its stop signal to SIGKILL",
         starve_after: "duration | 0 s to 1 day | 30 s | if the start time of the first job in the queue cannot be estimated, nodes are held for it after this long",
         drain_ratio(milli(c.drain_milli)): "number | 0 to 1 | 0.05 | the fraction of the mesh's GPUs that may be held for such jobs at once; the job that has waited longest is exempt from this limit",
         buffer_ratio(milli(c.buffer_milli)): "number | 0 to 0.5 | 0 | the fraction of the cluster's GPUs, rounded up, kept free for restarted and urgent jobs",
@@ -304,7 +304,7 @@ settings! {
     ALERTS "alerts" for c: AlertsConfig {
         notify_after: "duration | 0 s to 1 h | 30 s | how long an incident must last before a notification is sent",
         recover_after: "duration | 1 s to 1 h | 10 s | how long a condition must be absent before its incident is resolved",
-        stagger: "duration | 1 s to 10 min | 15 s | how long each backup peer waits for the previous one to send a notification",
+        stagger: "duration | 1 s to 10 min | 15 s | peers take turns to send a notification, and each waits this long for the one before it",
         for(some(&BTreeMap::from_iter(c.holds.iter().map(|(kind, span)| (kind.as_str(), *span))))): "table, duration by kind | 0 s to 1 day | depends on the kind | how long a condition must hold before it becomes an incident",
         contact_age: "duration | 1 s to 1 h | 30 s | `contact` fires when the lease has not been renewed for this long, and for at least twice `timing.renew_every`",
         disk_low: "size | up to 1 PiB | 1 GiB | `disk` fires when less space is free",
@@ -342,7 +342,7 @@ settings! {
     SHUTDOWN "shutdown" for c: ShutdownConfig {
         deadline: "duration | 1 s to 1 h | 30 s | the longest time from SIGTERM until the peer exits",
         jobs(match c.jobs { ShutdownJobs::Leave => "leave", ShutdownJobs::Move => "move" }): "word | `leave`, `move` | `leave` | `leave` keeps attempts running under their supervisors until the peer is back; `move` stops them gracefully so that they run elsewhere",
-        notice: "duration | 0 s to 1 h | 30 s | the time between SIGTERM and SIGKILL when an attempt is stopped",
+        notice: "duration | 0 s to 1 h | 30 s | the notice period of an attempt that is stopped: the time from its stop signal to SIGKILL",
     }
     CERTIFICATE "certificate" for c: CertificateConfig {
         lifetime: "duration | 10 min to 400 days | 30 days | the validity of a peer's certificate, which is renewed after two thirds of it",
@@ -355,10 +355,10 @@ settings! {
         mode(word(&isolation::MODES, c.mode)): "word | `auto`, `required`, `off` | `auto` | `auto` confines jobs as far as the machine allows and warns about the rest; `required` runs jobs only with full isolation; `off` also turns off the allow-list",
         method(word(&isolation::METHODS, c.method)): "word | `auto`, `namespaces`, `landlock` | `auto` | the kernel feature to use; `auto` prefers namespaces",
         hide: "absolute paths | at most 64 | none | files and folders that no job may open, besides the state folder and the credential files that this configuration names",
-        paths: "absolute paths | at most 64 | none | with users: the host folders that jobs may write to, and that image jobs may mount; a last component `{tenant}` gives each tenant its own",
-        read_only_paths: "absolute paths | at most 64 | none | with users: the same for reading only",
-        users: "table of names | at most 4096 | none | with users and a root peer: the account that runs each tenant's jobs, such as `{ vision = \"ada\" }`",
-        first_uid: "number | 1000 to 2147483647 | 1900000000 | with users and a root peer: the first user id for tenants without an account",
+        paths: "absolute paths | at most 64 | none | in a mesh with users: the host folders that jobs may write to, and that image jobs may mount; a last component `{tenant}` gives each tenant its own",
+        read_only_paths: "absolute paths | at most 64 | none | in a mesh with users: the same for reading only",
+        users: "table of names | at most 4096 | none | in a mesh with users, if the peer runs as root: the account that runs each tenant's jobs, such as `{ vision = \"ada\" }`",
+        first_uid: "number | 1000 to 2147483647 | 1900000000 | in the same case: the first user id for tenants without an account",
         uid_count: "number | 1 to 2147483647 | 10000000 | the number of such ids",
     }
     SLURM "slurm" for c: SlurmBackendConfig {
@@ -380,7 +380,7 @@ settings! {
         pending_max: "duration | 1 s to 30 days | 1 h | a placed attempt that stays pending in Slurm for longer is withdrawn, once [another cluster has room](native-queues.md#placed-attempts-that-stay-pending)",
         guard_listen: "address:port, TCP | | `0.0.0.0:0` | where supervisors (\"guards\") on compute nodes connect to the peer; port 0 picks a free port and reuses it after a restart",
         guard_host: "[address](#addresses) | | the host name | the name or address at which compute nodes reach the peer",
-        notice_signal: "word | `TERM`, `USR1`, `USR2`, `HUP`, `INT`, `CONT` | `TERM` | the signal that asks a job to checkpoint and exit",
+        notice_signal: "word | `TERM`, `USR1`, `USR2`, `HUP`, `INT`, `CONT` | `TERM` | the stop signal, which asks a job to save and exit",
         apptainer: "absolute path or `off` | | `apptainer` or `singularity` in PATH | the program that [runs images](slurm.md#container-images); the compute nodes need it under the same path",
     }
     SLURM_TENANTS "slurm.tenants" for c: SlurmTenant {
@@ -457,9 +457,9 @@ settings! {
         endpoint: "`https://host[:port]` or `http://host[:port]` | | required | the store's address, without a bucket",
         region: "text | 1 to 63 characters | `us-east-1` | the store's own name for its region, which requests are signed for",
         buckets(c.scope.buckets): "name or list | 1 to 16 | required | the buckets that users may use; `team-*` matches names that start so, and `*` matches all",
-        tenants(some(&c.scope.tenants)): "name or list | 1 to 32 | none | the tenants that may import from and export to these buckets, or `*` for all; without it all may, but once the mesh has users only admins can ask for that",
+        tenants(some(&c.scope.tenants)): "name or list | 1 to 32 | none | the tenants that may import from and export to these buckets, or `*` for all; without it, all tenants may, but in a mesh with users only at the request of an admin",
         read_only(c.scope.read_only): "boolean | | true only if `anonymous` | refuse exports",
-        mesh_regions(c.scope.regions): "text or list | at most 8 | none | the mesh's regions in which the store keeps data; a job with `placement.regions` must allow all of them, and there must be one",
+        mesh_regions(c.scope.regions): "text or list | at most 8 | none | the mesh's regions in which the store keeps data; a job with `placement.regions` can use the store only if this is set and the job allows all of them",
         compliance(c.scope.compliance): "text or list | at most 8 | none | the compliance domains that the store is in",
         path_style: "boolean | | true | name the bucket in the path; false names it in the host",
         checksums: "boolean | | true | send `x-amz-checksum-sha256` with uploads; switch it off for a store that rejects the header",

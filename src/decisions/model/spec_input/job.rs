@@ -105,7 +105,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         if nodes.is_some_and(|nodes| nodes > 1) {
             field.wrong(
                 m,
-                "a share of a GPU is only for a job with one node: remove nodes, or ask for whole GPUs",
+                "a fraction of a GPU is only for a job with one node: remove nodes, or ask for whole GPUs",
             );
         }
     }

@@ -52,13 +52,13 @@ job_keys! {
         on_time_limit(words(&["fail", "continue"])): "word | `fail`, `continue` | `fail` | with `continue`, an attempt that reaches `max_runtime` is followed by another, if it stored a new checkpoint; not with `groups`",
         stall_timeout(text()): "duration | 1 s to 10 years | none | restarts an attempt that has written no log line or checkpoint for this long, without using up a retry",
         stop_when_idle(text()): "duration | 1 s to 10 years | none | cancels the job once all of its GPUs have been idle for this long; it has no effect on a job with groups",
-        notify(list(2)): "word or list | `end`, `fail` | none | has you [told](incidents.md#messages-about-jobs) when the job ends, or only when it fails; both include a hold by Starling",
+        notify(list(2)): "word or list | `end`, `fail` | none | sends you a [message](incidents.md#messages-about-jobs) when the job ends, or only when it fails; both also send one if Starling puts it on hold",
         ends_with(of(&["integer", "string"])): "number or name | a rank below `nodes`, or one of the `groups` | none; all must exit with 0 | the job's [leader](scheduling.md#end-a-job-with-its-leader): when it exits with 0, the others are stopped and the job succeeds",
         retries(count(0, RETRIES_MAX)): "number | 0 to 1000 | 0 | how many times a failed attempt is retried; losing a cluster does not use up a retry (see [limits on restarts](scheduling.md#limits-on-restarts))",
-        on_lost_contact(mapping("on_lost_contact")): "mapping | | 2 min, restart | failover: what happens when the job's cluster becomes unreachable",
+        on_lost_contact(mapping("on_lost_contact")): "mapping | | pause, then restart | failover: what happens when the job's cluster becomes unreachable",
         placement(mapping("placement")): "mapping | | anywhere | where the job may run",
-        preemptible(flag()): "true or false | | `true` with a `checkpoint` or below priority 50, else `false` | whether a job of higher priority may [preempt](scheduling.md#preemption) this one, which is then warned, stopped and queued again",
-        warn(mapping("warn")): "mapping | | SIGTERM | how the job is warned before it is stopped",
+        preemptible(flag()): "true or false | | `true` with a `checkpoint` or below priority 50, else `false` | whether a job of higher priority may [preempt](scheduling.md#preemption) this one, which then gets its stop signal and queues again",
+        warn(mapping("warn")): "mapping | | SIGTERM | the job's [stop signal](checkpoints.md#stops), which tells it to save and end",
         hold(flag()): "true or false | | `false` | stores the job without starting it until `starling job release ID`; applies to a whole array or job with groups",
         start_by(text()): "duration, or time with an offset | at most 30 days, or such as `2030-06-01T08:00:00+02:00` | none | lets the job [wait for cheaper or cleaner electricity](capacity.md#let-a-job-wait) until then; a duration counts from the submission",
         volumes(list(LIST_MAX)): "name or list | at most 32 | none | volumes to mount, from those that a [cluster offers](volumes.md); the job runs only at a cluster that offers all of them to its tenant",
@@ -86,13 +86,13 @@ job_keys! {
         service: "mapping | | | makes the file an [inference service](../how-to/services.md), which `starling service apply` takes and `submit` refuses",
     }
     RESOURCES "resources" {
-        gpus(amount()): "number, or `MODEL:COUNT` | 0 to 1024, or 0.01 to 0.999 | 0; 1 where `gpu` is given | GPUs per node, or a [share of one GPU](../how-to/resources.md#share-a-gpu) for a job with one node and no groups",
+        gpus(amount()): "number, or `MODEL:COUNT` | 0 to 1024, or 0.01 to 0.999 | 0; 1 where `gpu` is given | GPUs per node, or a [fraction of one GPU](../how-to/resources.md#share-a-gpu) for a job with one node and no groups",
         gpu(list(LIST_MAX)): "model or list of models | at most 64 | any | acceptable GPU models, in order of preference",
         cpus(amount()): "cores: `4`, `0.5`, `500m` | 0.001 to 10000 | 1 | CPU per node",
         memory(text()): "size | up to 1 PiB | 0, not counted | memory per node",
     }
     SEED_GPU "gpu" {
-        count(json!({ "type": ["integer", "number"], "minimum": 0, "maximum": GPUS_PER_NODE_MAX })): "number | 0 to 1024, or 0.01 to 0.999 | 1 | GPUs per node, or a share of one GPU",
+        count(json!({ "type": ["integer", "number"], "minimum": 0, "maximum": GPUS_PER_NODE_MAX })): "number | 0 to 1024, or 0.01 to 0.999 | 1 | GPUs per node, or a fraction of one GPU",
         model(list(LIST_MAX)): "model or list of models | at most 64 | any | acceptable GPU models",
     }
     DATA "data" {
@@ -114,8 +114,8 @@ job_keys! {
     }
     WARN "warn" {
         signal(text()): "word | `TERM`, `USR1`, `USR2`, `HUP`, `INT`, `QUIT` | `TERM` | the signal to send in place of SIGTERM",
-        command(text()): "script | at most 4 KiB | none | a script that `/bin/sh` runs as the warning, in the job's folder and environment, with the job's process id in `STARLING_PID`; its output is discarded, and it is killed when the job ends",
-        before(text()): "duration | 1 s to 1 d | no early warning | how long before `max_runtime` the warning comes; it comes equally early before a lease expires, but by at most half the grace period",
+        command(text()): "script | at most 4 KiB | none | a script that `/bin/sh` runs as the stop signal, in the job's folder and environment, with the job's process id in `STARLING_PID`; its output is discarded, and it is killed when the job ends",
+        before(text()): "duration | 1 s to 1 d | none | how long before `max_runtime` the stop signal comes; it comes equally early before a lease expires, but by at most half the grace period",
         to(words(&["program", "all"])): "word | `program`, `all` | `program` | whether the signal spares a program's helpers, such as DataLoader workers, or reaches every process",
     }
     CODE "code" {

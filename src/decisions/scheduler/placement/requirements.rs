@@ -72,13 +72,13 @@ impl fmt::Display for Unmet {
             Self::GpuShare { wanted, have } if have.is_empty() => {
                 write!(
                     f,
-                    "offers no shares of GPUs, and the job asks for {wanted}; ask for gpus: 1 to run there"
+                    "offers no fractions of GPUs, and the job asks for {wanted}; ask for gpus: 1 to run there"
                 )
             }
             Self::GpuShare { wanted, have } => {
                 write!(
                     f,
-                    "offers no share of {wanted} of an acceptable GPU; it offers {}",
+                    "offers no fraction of {wanted} of an acceptable GPU; it offers {}",
                     gpu_share::describe(have)
                 )
             }

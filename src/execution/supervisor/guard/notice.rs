@@ -254,7 +254,7 @@ impl Guard {
         let mut command = rank::warning_step(&self.dir, rank.pid, self.spec.inherit, &self.secrets);
         // It is reaped with the other children that are no ranks.
         if let Err(error) = command.spawn() {
-            logs::note(&format!("{}: the warning command could not be started: {error}", self.spec.key));
+            logs::note(&format!("{}: warn.command could not be started: {error}", self.spec.key));
         }
     }
 }

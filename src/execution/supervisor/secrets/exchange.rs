@@ -81,7 +81,7 @@ pub async fn answer(
     guard: &str,
 ) -> Result<Envelope, NoSecrets> {
     let source = source.ok_or_else(|| NoSecrets::Refused("this peer keeps no secrets".into()))?;
-    let slow = |_| NoSecrets::NotNow("their replicas do not answer in time".into());
+    let slow = |_| NoSecrets::NotNow("their record holders do not answer in time".into());
     let values = tokio::time::timeout(ANSWER_WITHIN, source.deliver(attempt)).await.map_err(slow)??;
     seal(&values, guard, attempt).ok_or_else(|| NoSecrets::Refused("the supervisor's key is invalid".into()))
 }

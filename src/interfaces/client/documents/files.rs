@@ -328,7 +328,7 @@ impl super::JobDocument {
     /// Its reason, preceded by the state of its outputs if they are being copied or are lost.
     pub fn summary(&self) -> String {
         if self.no_majority && !self.done {
-            return format!("no majority of replicas; last known: {}", self.reason);
+            return format!("no majority of record holders; last known: {}", self.reason);
         }
         // Placing a job again replaces its reason, which would hide the error of the attempt before.
         if let (starling_model::JobState::Placed, [.., earlier, _]) = (self.state, self.attempts.as_slice())

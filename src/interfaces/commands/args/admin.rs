@@ -39,7 +39,7 @@ pub struct BundleArgs {
 /// `starling audit`.
 #[derive(Debug, Clone, Args)]
 pub struct AuditArgs {
-    /// Without a word or a filter, this peer's own log is shown
+    /// Without an action or a filter, this peer's own log is shown
     #[arg(value_enum)]
     pub word: Option<AuditWord>,
     /// Show the newest N entries

@@ -40,7 +40,7 @@ pub struct SubmitArgs {
     /// Do not upload the job's folder, but run in it; the cluster must see it at the same path
     #[arg(long)]
     pub no_upload: bool,
-    /// Upload this folder as an sbatch script's is: without credential files, and only if the mesh takes it
+    /// Upload this folder without its credential files, as for an sbatch script; skip it if the mesh refuses it
     #[arg(long, value_name = "DIR", conflicts_with = "no_upload")]
     pub upload: Option<PathBuf>,
     /// Read the files in this format (default: decide by their content, and say so)
@@ -317,7 +317,7 @@ pub struct CancelArgs {
     /// All jobs in these states, such as pending,placed
     #[arg(long, value_parser = states::parse)]
     pub states: Option<String>,
-    /// All your jobs with one of these names, separated by commas; other people's if you have none
+    /// All your jobs with one of these names, separated by commas; if you have none, those of other people
     #[arg(long, value_name = "NAMES", value_parser = job_names)]
     pub name: Option<String>,
     /// All jobs that run, or last ran, on this cluster

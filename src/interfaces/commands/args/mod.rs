@@ -174,7 +174,7 @@ pub enum Command {
     /// Show or rotate the mesh's trust root
     #[command(subcommand)]
     Trust(crate::trust::TrustCommand),
-    /// Rebuild the records whose majority of replicas is lost for good
+    /// Rebuild the records that have lost most of their holders for good
     Recover(crate::membership::RecoverArgs),
     /// Pull container images to clusters ahead of their jobs
     #[command(subcommand)]

@@ -57,7 +57,7 @@ pub struct UpArgs {
     /// Kubernetes: namespace for jobs (default: that of the kubeconfig or of this pod)
     #[arg(long)]
     pub namespace: Option<String>,
-    /// Store replicas of job records, but run no jobs
+    /// Store copies of job records, but run no jobs
     #[arg(long)]
     pub witness: bool,
     /// Label of this cluster (repeatable)

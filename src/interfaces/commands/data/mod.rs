@@ -200,7 +200,7 @@ async fn list(asking: &Asking, tenant: Option<String>) -> CommandResult {
     }
     if !list.unreadable.is_empty() {
         text += &format!(
-            "the replicas of these datasets did not answer: {}\n",
+            "the record holders of these datasets did not answer: {}\n",
             plain(&list.unreadable.join(", "))
         );
     }

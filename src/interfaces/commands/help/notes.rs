@@ -7,7 +7,7 @@ pub const NOTES: &[(&str, &str)] = &[
         stays within that job's regions and compliance domains. `-e LOCAL_RANK=` unsets that variable. --wait \
         and --follow print the id on standard error at once, and --wait also prints `job ID` into a pipe, except \
         with --json."),
-    ("resume", "What you do not name stays as it was, whatever default a flag has for `run`. --env and --secret \
+    ("resume", "Settings that you do not give stay as they were; the defaults of `run` do not apply. --env and --secret \
         add to the job's own, and every other flag replaces its setting. A job without a checkpoint starts with its \
         outputs in the working folder."),
     ("completions", "In bash, zsh and fish, it also completes the names of jobs and clusters, for which it waits \
@@ -31,7 +31,7 @@ pub const NOTES: &[(&str, &str)] = &[
         cannot cancel, and then exits with 7. Filters alone also exit with 7 if any peer did not answer, even if \
         every job that was found is cancelled."),
     ("watch", "In a pipe it prints one line per change. Its exit codes are those of `wait`."),
-    ("move", "After 60 s the job may run anywhere, unless it waits in that cluster's own queue. Without a \
+    ("move", "If the named cluster has not taken or queued the job after 60 s, it may run anywhere. Without a \
         cluster, it exits with 5 if no other one has room."),
     ("port-forward", "It listens on 127.0.0.1 until the job ends. --json prints one line for each port."),
     ("ssh-config", "`JOB.rankN.starling` reaches another node of the job."),
@@ -54,38 +54,38 @@ pub const NOTES: &[(&str, &str)] = &[
     ("job rm", "It carries on after a job that is unknown or refused."),
     ("job confirm-lost", "Without --yes, it only prints the risk."),
     ("data put", "It returns when the version is durable. Symbolic links that leave the folder give a \
-        warning. With --in-place, those of a Hugging Face cache are not followed by default."),
+        warning. With --in-place, the links of a Hugging Face cache are not followed by default."),
     ("data get", "It verifies the data, and resumes an interrupted download."),
     ("data prefetch", "It exits with 7 if only some clusters failed."),
     ("data pin", "It exits with 7 if only some clusters failed."),
     ("data wait", "It needs no peer. It exits with 3 if the dataset has no such file, and with 5 if the \
         stream has failed."),
-    ("secret list", "It exits with 7 if some could not be read."),
-    ("secret set", "A terminal does not echo it."),
+    ("secret list", "It exits with 7 if some secrets could not be read."),
+    ("secret set", "A terminal does not echo the value."),
     ("secret rm", "If services or unfinished jobs use it, it asks on a terminal, and warns in a script."),
-    ("secret rotate-key", "It exits with 7 if some could not be rewritten."),
-    ("service list", "It exits with 7 if some could not be read."),
+    ("secret rotate-key", "It exits with 7 if some secrets could not be rewritten."),
+    ("service list", "It exits with 7 if some services could not be read."),
     ("reservation add", "A refusal exits with 5, and gives the reason and the next possible time."),
     ("cluster rm", "It first drains a live peer and moves its records and files, and refuses if a record \
-        would lose its majority. --force prints how many records it strands."),
+        would lose its majority. --force prints how many records lose theirs."),
     ("peer rm", "It first drains a live peer and moves its records and files, and refuses if a record would \
-        lose its majority. --force prints how many records it strands."),
+        lose its majority. --force prints how many records lose theirs."),
     ("peer token", "It prints the token on standard output, and the command that uses it on standard \
         error."),
     ("peer connect", "The peer stores the address."),
     ("tenant reclaim", "Without --yes, it only prints the risk."),
-    ("token rm", "Every user may revoke their own."),
-    ("token renew", "Your saved context gets the new one."),
+    ("token rm", "Every user may revoke their own tokens."),
+    ("token renew", "Your saved context gets the new token."),
     ("audit list", "Status 499 means that the caller disconnected, and the change may have been made."),
     ("audit search", "It exits with 7 if a peer did not answer."),
-    ("audit verify", "It exits with 5 if it finds any."),
+    ("audit verify", "It exits with 5 if an entry is altered or missing."),
     ("mesh capacity", "A cluster's pool is its label `pool`."),
     ("mesh links", "Each row's cluster measures the path to each column's, and links over TCP are marked. \
         More than 32 peers are shown as a list of the known links."),
-    ("mesh backup", "It lists what it left out, and exits with 7 if a failure is among the reasons."),
+    ("mesh backup", "It lists what it left out, and exits with 7 if a failure caused any of that."),
     ("mesh restore", "It exits with 7 if anything is missing."),
-    ("mesh recover", "Without --yes, it only lists them and states the risk. Their unfinished jobs are held \
-        afterwards."),
+    ("mesh recover", "Without --yes, it only lists the records and states the risk. The unfinished jobs among \
+        them are held afterwards."),
     ("mesh support-bundle", "It holds settings, peers, links, checks, events, metrics and records' headers, \
         but no job's environment or command."),
 ];

@@ -159,7 +159,7 @@ impl Reader {
                 None => {
                     if job.no_majority && !std::mem::replace(&mut told, true) {
                         say!(
-                            "-- {}no more output for now; waiting for a majority of the job's replicas",
+                            "-- {}no more output for now; waiting for a majority of the job's record holders",
                             self.label
                         );
                     }

@@ -33,7 +33,7 @@ async fn with_reservation(
     if !listing.complete || !listing.unreadable.is_empty() {
         let message =
             format!("the storage of tenant {tenant} cannot be counted, because some datasets cannot be read");
-        let hint = "`starling data list` names them; try again when their replicas are back";
+        let hint = "`starling data list` names them; try again when their record holders are back";
         return Err(error(Code::Unreachable, message, hint));
     }
     for Reservation { dataset: name, .. } in &quota.body.reservations {

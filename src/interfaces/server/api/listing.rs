@@ -116,7 +116,7 @@ pub async fn explain_timeout(api: &Api, error: ApiError) -> ApiError {
     let names = |peers: &[PeerName]| peers.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ");
     let (status, mut body) = error.into_body();
     body.message = format!(
-        "job {} has no majority of live replicas among {}. Its last known state is {} ({}), which may be out of date",
+        "job {} has no majority of live record holders among {}. Its last known state is {} ({}), which may be out of date",
         job.id.short(),
         names(&job.homes),
         job.state.as_str(),
@@ -131,7 +131,7 @@ pub async fn explain_timeout(api: &Api, error: ApiError) -> ApiError {
     let hint = if job.homes.iter().any(is_down) {
         "restart the missing peers, which `starling doctor` names; if they are gone for good, see `starling mesh recover`"
     } else {
-        "its other replicas were on disks that have left the mesh; see `starling mesh recover`"
+        "its other copies were on disks that have left the mesh; see `starling mesh recover`"
     };
     body.hint = hint.into();
     ApiError::Passed(status, body)

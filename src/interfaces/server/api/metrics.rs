@@ -38,14 +38,14 @@ const CORE_GAUGES: [&str; 6] = [
 
 /// The core's counters that are exported from startup, so that alert rules see their first increase, with their help.
 const CORE_ALWAYS: [(&str, &str); 25] = [
-    ("register_commits", "Record changes that this peer committed on a majority of replicas."),
+    ("register_commits", "Record changes that this peer committed on a majority of their holders."),
     ("register_fast_commits", "Record changes that were committed in one round trip."),
     ("register_conflicts", "Record changes that conflicted with another proposer."),
-    ("register_timeouts", "Record operations that timed out waiting for a majority of replicas."),
+    ("register_timeouts", "Record operations that timed out waiting for a majority of their holders."),
     ("register_line_full", "Record operations rejected because too many were queued for the same record."),
     ("takeovers", "Expired cluster leases that this peer revoked."),
-    ("homes_moved", "Records that this peer moved to a new replica set."),
-    ("home_moves_failed", "Failed attempts to move a record to a new replica set."),
+    ("homes_moved", "Records that this peer moved to new holders."),
+    ("home_moves_failed", "Failed attempts to move a record to new holders."),
     ("grants_expired", "Capacity offers that expired before the job's coordinator accepted them."),
     ("preemptions", "Attempts that this cluster preempted."),
     ("contact_renewals_failed", "Failed renewals of this cluster's lease."),
@@ -56,11 +56,11 @@ const CORE_ALWAYS: [(&str, &str); 25] = [
     ("placements_refused", "Placements that the job's record rejected."),
     ("gatherings_given_up", "Gang placements abandoned because not all groups got capacity in time."),
     ("reservations_refused", "Reservation requests that this cluster refused."),
-    ("shares_refused", "Refused requests for a share of a tenant's quota."),
+    ("shares_refused", "Refused requests for an allotment of a tenant's quota."),
     ("keys_undecided", "Idempotency key lookups left undecided because peers did not respond."),
     ("files_only_here", "Jobs whose code or outputs are stored only on this peer."),
     ("files_orphaned", "Jobs whose files this peer stores although their record cannot be found."),
-    ("jobs_dormant", "Jobs among this peer's records that wait behind equal jobs."),
+    ("jobs_dormant", "Dormant jobs on this peer, which wait behind jobs with the same needs."),
     ("jobs_loading", "1 while this peer still reads its waiting jobs after a start."),
     ("queue_pauses", "Times that this cluster waited for the requests of dormant jobs."),
 ];
@@ -135,12 +135,8 @@ impl Collector for Scrape {
 }
 
 fn core(out: &mut Encoder<'_>, report: &InspectReport) -> fmt::Result {
-    out.gauge("records", "Records of which this peer stores a replica.", report.records)?;
-    out.gauge(
-        "records_live",
-        "Unfinished records of which this peer stores a replica.",
-        report.records_live,
-    )?;
+    out.gauge("records", "Records of which this peer stores a copy.", report.records)?;
+    out.gauge("records_live", "Unfinished records of which this peer stores a copy.", report.records_live)?;
     out.gauge(
         "attempts",
         "Attempts on this cluster whose outcome is not recorded yet.",
@@ -167,7 +163,7 @@ fn core(out: &mut Encoder<'_>, report: &InspectReport) -> fmt::Result {
     }
     let commits = &report.commits;
     let buckets = BOUNDS_MS.iter().map(|ms| *ms as f64 / 1e3).zip(commits.at_most);
-    let help = "Time until a majority of a record's replicas has a change on disk.";
+    let help = "Time until a majority of a record's holders has a change on disk.";
     out.histogram("register_commit_seconds", help, buckets, commits.count, commits.sum.as_secs_f64())?;
 
     let helps = BTreeMap::from(CORE_ALWAYS);
@@ -238,11 +234,7 @@ fn cluster(out: &mut Encoder<'_>, report: &Report) -> fmt::Result {
                 queue.gpus_shared.get(model).map_or(0.0, |gpus| gpus.free as f64 / 1e3),
             )
         });
-        out.gauges(
-            "gpu_shares_free",
-            "What is free on GPUs that shares use in part, in GPUs by model.",
-            free,
-        )?;
+        out.gauges("gpu_shares_free", "Sum of the free fractions of partly used GPUs, by model.", free)?;
         out.gauge("running", "Attempts running on this cluster.", queue.running)?;
         out.gauge("queued", "Placement requests waiting at this cluster.", queue.queued)?;
         out.gauge("queued_gpus", "GPUs that the waiting placement requests need.", queue.queued_gpus)?;

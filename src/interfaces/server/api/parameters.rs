@@ -54,7 +54,7 @@ pub(super) const SUBMIT: &[Parameter] =
 pub(super) const GET_JOB: &[Parameter] = &[(
     "last_known",
     Flag,
-    "If most of the job's replicas are down, answer with this peer's own copy, and set `no_majority`.",
+    "If most of the job's record holders are down, answer with this peer's own copy, and set `no_majority`.",
 )];
 pub(super) const RESOLVE: &[Parameter] =
     &[("unfinished", Flag, "Let a name stand for its one unfinished job, as it does in a cancel.")];

@@ -331,7 +331,7 @@ fn stored(record: &JobRecord, job: &JobDetails) -> Markup {
     let list = html! {
         dl.facts {
             dt { "Stored at" } dd { (html::names(&job.homes)) }
-            dt { "Version" } dd { (job.version) ", replica set generation " (record.generation) }
+            dt { "Version" } dd { (job.version) ", generation of record holders " (record.generation) }
         }
     };
     folded("Record", "", list)

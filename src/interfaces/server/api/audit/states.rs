@@ -67,7 +67,7 @@ async fn state(api: &Api, route: &str, object: &str, job: Option<JobId>) -> Stri
                 format!("{}{at}, version {}", record.state.as_str(), record.version)
             }
             Err(ApiError::Core(ClientError::NoSuchJob(_))) => String::new(),
-            Err(_) => "unknown, because too few replicas answer".into(),
+            Err(_) => "unknown, because too few record holders answer".into(),
         };
     }
     if route.starts_with("/v1/tenants/") {

@@ -216,9 +216,9 @@ async fn job(api: &Api, item: &BackupItem, create: bool) -> ApiResult<RestoreSta
         (record.homes().len(), Ring::default().set_size(view.members.len(), api.handle.settings().replicas));
     let is_gone = |home: &Home| view.members.get(&home.peer).is_none_or(|member| member.store != home.store);
     if has < wanted {
-        status.waits = Some(format!("its record has {has} of {wanted} replicas"));
+        status.waits = Some(format!("its record has {has} of {wanted} copies"));
     } else if record.next_children_homes().is_some_and(|homes| homes.iter().any(is_gone)) {
-        status.waits = Some("its further jobs have no replicas in this mesh yet".into());
+        status.waits = Some("its further jobs have no record holders in this mesh yet".into());
     }
     Ok(status)
 }

@@ -191,7 +191,7 @@ impl JobConnections {
             Ok(ClientResponse::Error(ClientError::NoSuchJob(_))) => {
                 Err(denied(format!("there is no job {}", job.short())))
             }
-            _ => Err(io::Error::other(format!("the replicas of job {} do not answer", job.short()))),
+            _ => Err(io::Error::other(format!("the record holders of job {} do not answer", job.short()))),
         }
     }
 
