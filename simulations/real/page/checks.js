@@ -20,7 +20,7 @@ for (let n = walker.nextNode(); n; n = walker.nextNode()) {
   if (!svg && size < 10.5) wrong.push(`letters of ${size} px: "${n.nodeValue.trim().slice(0, 40)}"`);
 }
 const named = (e) => (e.getAttribute("aria-label") || e.textContent || (e.labels && e.labels.length && e.labels[0].textContent) || "").trim() !== "";
-for (const e of document.querySelectorAll("a[href], button, input:not([type=hidden]), select, [role=img], th")) if (!named(e) && !(e.nodeName === "TH" && !e.scope)) wrong.push(`no name: ${e.outerHTML.slice(0, 100)}`);
+for (const e of document.querySelectorAll("a[href], button, input:not([type=hidden]), select, textarea, [role=img], th")) if (!named(e) && !(e.nodeName === "TH" && !e.scope)) wrong.push(`no name: ${e.outerHTML.slice(0, 100)}`);
 for (const e of document.querySelectorAll("svg:not([aria-hidden])")) if (!e.getAttribute("aria-label") && !e.closest("a[aria-label]")) wrong.push(`a picture without a name: ${e.outerHTML.slice(0, 80)}`);
 if (document.querySelectorAll("h1").length !== 1) wrong.push(`${document.querySelectorAll("h1").length} main headings`);
 if (!document.documentElement.lang) wrong.push("no language");

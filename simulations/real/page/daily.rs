@@ -9,7 +9,7 @@ use super::looks_right_on;
 use super::sign_in::Scene;
 
 impl Scene {
-    fn open_as(&self, user: &str, role: &str) {
+    pub fn open_as(&self, user: &str, role: &str) {
         self.run(&format!("user add {user} --role {role} --tenant vision"));
         self.browser.open(&format!("{}/#token={}", self.plain, self.run(&format!("user token {user}"))));
         self.shows("#me", user);
@@ -37,7 +37,7 @@ impl Scene {
         ));
     }
 
-    fn act(&self, button: &str, fields: &[(&str, &str)]) {
+    pub fn act(&self, button: &str, fields: &[(&str, &str)]) {
         self.browser.click(button);
         for (name, text) in fields {
             self.browser.click(&format!("#ask [name={name}]"));
@@ -46,7 +46,7 @@ impl Scene {
         self.browser.click("#ask-go");
     }
 
-    fn fits_a_phone(&self, name: &str) {
+    pub fn fits_a_phone(&self, name: &str) {
         looks_right_on(&self.browser, name, &[(360, 800)]);
     }
 }
@@ -92,6 +92,11 @@ fn a_sweep_is_compared_and_its_failed_job_is_resumed_and_run_again() {
         echo "starling-metrics: step=1 loss=$STARLING_ARRAY_INDEX.5"; exit $STARLING_ARRAY_INDEX"#;
     let array = scene.open_ended(json!({ "run": run, "array": "0-1", "checkpoint": "auto" }));
     browser.until("both curves", "document.querySelectorAll('polyline.curve').length === 2");
+    for (order, first) in [("metric%3Aloss", "0"), ("-metric%3Aloss", "1")] {
+        browser.click(&format!("th a[href$='={order}']"));
+        scene.shows("th[aria-sort]", if first == "0" { "loss ▴" } else { "loss ▾" });
+        scene.shows("tbody th", first);
+    }
     scene.fits_a_phone("array");
     browser.click("tr:has(.state.failed) a.id");
     scene.act("[data-act$=resume]", &[("max_runtime", "2x")]);

@@ -195,6 +195,11 @@ impl Browser {
         self.devtools("Emulation.setEmulatedMedia", media);
     }
 
+    /// Moves the browser into a time zone, such as `Asia/Tokyo`.
+    pub fn time_zone(&self, name: &str) {
+        self.devtools("Emulation.setTimezoneOverride", json!({ "timezoneId": name }));
+    }
+
     /// Deletes the cookies of every site.
     pub fn forget_cookies(&self) {
         self.devtools("Network.clearBrowserCookies", json!({}));

@@ -8,6 +8,7 @@ mod logs;
 mod outputs;
 mod services;
 mod sign_in;
+mod starting;
 mod transfers;
 
 use std::path::PathBuf;

@@ -30,7 +30,16 @@ pub fn are_shown_with_their_traffic(scene: &Scene) {
         let rate = browser.run("return Number(document.querySelectorAll('.tile b')[1].textContent)");
         if rate.as_f64() > Some(0.0) { Ok(()) } else { Err(rate.to_string()) }
     });
+    browser.click("[data-act$=keys]");
+    browser.click("#ask-go");
+    browser.until("a key", "document.querySelector('#issued[open] code')?.textContent.startsWith('stsk-')");
+    browser.click("#issued button");
+    browser.click("#trial button");
+    browser.until("its answer", "document.querySelector('#trial pre')?.textContent.startsWith('0 1 2 ')");
     scene.looks_right("service");
+    browser.run("document.querySelector('#trial').elements.key.value = 'stsk-wrong'");
+    browser.click("#trial button");
+    browser.until("a refusal", "document.querySelector('#trial .bad')?.textContent.startsWith('Status 401')");
 
     browser.click("main a[href^='/jobs/']");
     view_is("Job ");
