@@ -37,6 +37,7 @@ mod site;
 mod site_rules;
 mod topology;
 mod volumes;
+mod whole_nodes;
 
 use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
@@ -102,6 +103,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     secrets::a_gang_gets_its_secrets_and_slurm_never_sees_them,
     volumes::each_node_checks_them_and_other_tenants_are_hidden,
     shares::shares_run_as_shards_beside_those_of_other_users,
+    whole_nodes::a_tenant_with_a_quota_gets_only_the_gpus_that_it_counts,
     doctor::its_checks_run_here: Long,
     services::a_service_is_updated_under_load_and_outlives_its_peer,
     nodes::jobs_leave_cordoned_nodes_and_a_failing_node_is_cordoned,

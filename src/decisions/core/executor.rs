@@ -145,7 +145,7 @@ impl Executor {
         let current = mine.as_ref().map(|_| AttemptKey { job, epoch: record.epoch });
         self.supersede(cx, job, current);
         self.follow_parents(cx, gates.quota, record);
-        self.follow_allocations(cx, gates.leases, record);
+        self.follow_allocations(cx, gates.leases, gates.quota, record);
         self.queue_children(cx, job);
         let (Some(placement), Some(key)) = (mine, current) else { return };
         if self.strays.contains(&key) || self.allocations.stage(&key).is_some_and(|stage| stage.is_closing())
@@ -299,7 +299,9 @@ impl Executor {
             return;
         };
         let (spec, shares) = (attempt.row.spec.clone(), attempt.row.shares.clone());
-        let Some(start) = start_command(cx, record, spec, shares, (binding, renewed_at)) else { return };
+        let Some(start) = start_command(cx, gates.quota, record, spec, shares, (binding, renewed_at)) else {
+            return;
+        };
         let now = cx.now.wall;
         if let Some(attempt) = self.attempts.get_mut(&key) {
             attempt.handed.get_or_insert(now);
@@ -676,6 +678,7 @@ impl Executor {
 /// The command for the record's current attempt, or None while an earlier attempt still has files to hand over.
 fn start_command(
     cx: &Context,
+    quota: &Quota,
     record: &JobRecord,
     mut spec: JobSpec,
     shares: Vec<starling_protocol::api::NodeShare>,
@@ -699,6 +702,9 @@ fn start_command(
     }
     if record.birth.minter == cx.cfg.name && spec.code().is_some() && spec.workdir.is_some() {
         reserved::SUBMITTED_HERE.set(&mut spec.env, &());
+    }
+    if quota.limits_gpus(&spec.tenant) {
+        reserved::HAS_GPU_QUOTA.set(&mut spec.env, &());
     }
     let mut start = StartCommand {
         key: AttemptKey { job: record.id(), epoch: record.epoch },

@@ -6,6 +6,7 @@
 
 mod partitions;
 mod racks;
+mod whole_nodes;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,6 +123,8 @@ struct Grant<'a> {
     time: Option<u64>,
     /// Spreads waiting gangs over equal racks.
     turn: u64,
+    /// The GPUs on each node that its quota counts, if it has one.
+    quota_counts: Option<u32>,
 }
 
 /// Completes the options of a submission. The error says why the job can never run on this cluster.
@@ -137,43 +140,25 @@ pub(super) fn for_grant(
     if reachable.iter().any(|slot| slot.node.memory == UNKNOWN_MEMORY) {
         options.0.retain(|(name, _)| !["mem", "mem-per-cpu", "mem-per-gpu"].contains(&name.as_str()));
     }
-    if sbatch::Script::of(&command.spec.run).is_some() && options.is_exclusive() {
-        exclude_uncharged_gpus(&mut options, command.spec.resources.gpus, &reachable)?;
-    }
+    whole_nodes::exclude_uncounted_gpus(&mut options, &command.spec, map, &reachable)?;
     Ok(options.0)
+}
+
+/// The comma-separated partitions of a job with these options, if they are known.
+fn partitions_of<'a>(options: &'a Options, map: &'a NodeMap) -> Option<&'a str> {
+    let default = map.site.partitions.iter().find(|(_, p)| p.is_default).map(|(name, _)| name.as_str());
+    options.get("partition").or(default)
 }
 
 /// The slots on which Slurm may start a job with these options, whatever its size.
 fn reachable<'a>(options: &Options, map: &'a NodeMap) -> Vec<&'a Slot> {
-    let default = map.site.partitions.iter().find(|(_, p)| p.is_default).map(|(name, _)| name.as_str());
-    let partitions = options.get("partition").or(default);
+    let partitions = partitions_of(options, map);
     let is_used = |name: &String| partitions.is_none_or(|all| all.split(',').any(|used| used == name));
     let is_reachable = |slot: &&Slot| {
         slot.node.partitions.iter().any(is_used)
             && options.get("constraint").is_none_or(|text| may_satisfy(text, &slot.node.features))
     };
     map.slots.iter().filter(is_reachable).collect()
-}
-
-/// Slurm gives an exclusive job all GPUs of its nodes, so it must stay off those with more than it is charged for.
-fn exclude_uncharged_gpus(options: &mut Options, charged: u32, slots: &[&Slot]) -> Result<(), String> {
-    let larger: BTreeMap<&str, u32> = slots
-        .iter()
-        .filter(|slot| slot.gpus() > charged)
-        .map(|s| (s.node.name.as_str(), s.gpus()))
-        .compact_collect();
-    let Some(least) = larger.values().min() else { return Ok(()) };
-    let named = hosts(options.get("nodelist").unwrap_or_default());
-    let has_others = slots.iter().any(|s| s.gpus() == charged && !larger.contains_key(s.node.name.as_str()));
-    let forced = named.iter().filter_map(|name| larger.get(name.as_str())).max();
-    if let Some(gpus) = forced.or((!has_others).then_some(least)) {
-        return Err(format!(
-            "--exclusive would give it {gpus} GPUs on each node, but it is counted with {charged}. Add --gpus-per-node={gpus}"
-        ));
-    }
-    let all: Vec<&str> = options.get("exclude").into_iter().chain(larger.into_keys()).collect();
-    options.set("exclude", all.join(","));
-    Ok(())
 }
 
 fn narrow(
@@ -193,10 +178,9 @@ fn narrow(
         options.set("exclude", nodes);
     }
     let in_script = |names: &[&str]| directives.iter().any(|d| names.contains(&d.name.as_str()));
-    let (gpu_share, mut grant) = (
-        spec.requirements.gpu_share,
-        Grant { spec, map, nodes: BTreeSet::new(), time: None, turn: command.key.job.number() },
-    );
+    let (gpu_share, quota_counts) = (spec.requirements.gpu_share, whole_nodes::quota_counts(spec));
+    let mut grant =
+        Grant { spec, map, nodes: BTreeSet::new(), time: None, turn: command.key.job.number(), quota_counts };
     if let Some(share) = gpu_share {
         let models = grant.accepted_models();
         let granted = command.shares.iter().filter_map(|share| map.offered(share.node));
@@ -238,7 +222,9 @@ fn narrow(
     {
         pools.retain(is_default);
     }
+    grant.keep_to_one_kind(&mut pools, &mut options);
     let Some(best) = pools.iter().max_by_key(|pool| grant.rank(pool, &options)) else {
+        grant.blame_quota(&options, fixed_type, any_gpu)?;
         return racks::without_pool(spec).map(|()| options);
     };
     let has_racks = starling_model::racks::block_of(spec).is_some();
@@ -376,7 +362,8 @@ impl<'a> Grant<'a> {
                 (false, Some(_)) => vec![exact],
                 (false, None) => vec![exact, Class { kind: "", ..exact }, Class::default()],
             };
-            for name in slot.node.partitions.iter().filter(may_use) {
+            let usable = slot.node.partitions.iter().filter(may_use);
+            for name in usable.filter(|name| self.is_within_quota(slot, name, options)) {
                 for class in &classes {
                     all.entry((name.as_str(), *class)).or_default().push(slot);
                 }

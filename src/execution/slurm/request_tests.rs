@@ -284,3 +284,28 @@ fn no_partition_is_added_that_would_preempt_ordinary_jobs() {
     let asked = asked(&map, job(1, &[], ""), &["n1"]).expect("accepted");
     assert!(asked.ends_with("partition=main,second"), "{asked}");
 }
+
+#[test]
+fn a_job_with_a_quota_gets_no_whole_node_with_more_gpus_than_it_asks_for() {
+    let partitions = PARTITIONS.replace("=gpu ", "=gpu OverSubscribe=EXCLUSIVE ");
+    let whole = map_of(Site::of_scontrol(&partitions, "", ""));
+    for (gpus, model, lines, wanted) in [
+        (1, "H100", "", Ok("partition=long")),
+        (1, "H100", "#SBATCH -p gpu,long", Ok("partition=long")),
+        (4, "H100", "#SBATCH -p gpu", Ok("partition=gpu")),
+        (1, "H100", "#SBATCH -p gpu", Err("Ask for 4 GPUs")),
+        (1, "H100", "#SBATCH -p gpu -w sxm", Err("Ask for 4 GPUs")),
+        (0, "H100", "#SBATCH -p gpu", Err("Ask for 4 GPUs")),
+        // Its node also has GPUs of another type.
+        (1, "A100", "#SBATCH -p gpu", Err("Ask for 4 GPUs")),
+    ] {
+        let mut spec = job(gpus, &[model], lines);
+        assert_eq!(asked(&whole, spec.clone(), &["any"]), asked(&map(), spec.clone(), &["any"]), "{lines}");
+        starling_model::reserved::HAS_GPU_QUOTA.set(&mut spec.env, &());
+        match (asked(&whole, spec, &["any"]), wanted) {
+            (Ok(text), Ok(end)) => assert!(text.ends_with(end), "{lines}: {text}"),
+            (Err(why), Err(part)) => assert!(why.contains(part), "{lines}: {why}"),
+            other => panic!("{gpus} {model} {lines}: {other:?}"),
+        }
+    }
+}

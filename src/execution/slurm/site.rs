@@ -51,6 +51,8 @@ pub(crate) struct Partition {
     /// The QOS whose limits apply to all of its jobs.
     pub own_qos: String,
     pub preemptible: bool,
+    /// Each job has its nodes to itself, with all their GPUs.
+    pub gives_whole_nodes: bool,
     /// `PriorityTier`. Jobs of higher tiers preempt those of lower ones.
     pub tier: u32,
     pub accounts: Access,
@@ -137,6 +139,8 @@ fn closed(state: &str) -> Option<String> {
 impl Site {
     /// From `scontrol --oneliner show partition`, `scontrol show config` and `scontrol show federation`.
     pub(crate) fn of_scontrol(partitions: &str, config: &str, federation: &str) -> Self {
+        let config = Fields::of(config.lines());
+        let is_linear = config.get("SelectType") == "select/linear";
         let partition = |line: &str| {
             let fields = Fields::of(line.split(' '));
             let partition = Partition {
@@ -149,13 +153,17 @@ impl Site {
                 tier: fields.get("PriorityTier").parse().unwrap_or(0),
                 own_qos: fields.get("QoS").into(),
                 preemptible: !matches!(fields.get("PreemptMode"), "" | "OFF"),
+                gives_whole_nodes: fields.get("OverSubscribe") == "EXCLUSIVE"
+                    || fields.get("ExclusiveTopo") == "YES"
+                    // Slurm 26.05 has one key for both.
+                    || matches!(fields.get("Exclusive"), "NODE" | "TOPO")
+                    || is_linear && !fields.get("OverSubscribe").starts_with("FORCE"),
                 accounts: fields.access("AllowAccounts", "DenyAccounts"),
                 qos: fields.access("AllowQos", "DenyQos"),
                 memory: fields.memory(),
             };
             Some((fields.0.get("PartitionName")?.to_string(), partition))
         };
-        let config = Fields::of(config.lines());
         let is_federated = federation.lines().any(|line| line.starts_with("Federation:"));
         Self {
             partitions: partitions.lines().filter_map(partition).compact_collect(),
@@ -190,6 +198,8 @@ impl Site {
                 is_default: words(value.get("flags")).iter().any(|flag| flag == "DEFAULT"),
                 closed: closed(&words(field("state", "/partition/state")).join("+")),
                 max_time: minutes.filter(|m| (1..u64::from(u32::MAX) - 1).contains(m)).map(|m| m * 60),
+                // Version 0.0.38 does not say.
+                gives_whole_nodes: value.pointer("/maximums/shares").and_then(Value::as_u64) == Some(0),
                 accounts: access("accounts", "/accounts/allowed"),
                 qos: access("qos", "/qos/allowed"),
                 ..Partition::default()
@@ -259,6 +269,28 @@ mod tests {
         assert!(gpu.qos.admits(None) && !gpu.qos.admits(Some("low")));
         for shape in [old, new] {
             assert_eq!(Site::of_rest(&json!({"partitions": [shape]})), site);
+        }
+    }
+
+    #[test]
+    fn partitions_that_give_whole_nodes_are_recognised() {
+        for (keys, select, wanted) in [
+            ("OverSubscribe=EXCLUSIVE", "cons_tres", true),
+            ("ExclusiveTopo=YES OverSubscribe=NO", "cons_tres", true),
+            ("ExclusiveUser=YES OverSubscribe=NO", "cons_tres", false),
+            ("OverSubscribe=NO", "linear", true),
+            ("OverSubscribe=FORCE:2", "linear", false),
+        ] {
+            let site = Site::of_scontrol(
+                &format!("PartitionName=p {keys}"),
+                &format!("SelectType = select/{select}"),
+                "",
+            );
+            assert_eq!(site.partitions["p"].gives_whole_nodes, wanted, "{keys} {select}");
+        }
+        for shares in [0, 1] {
+            let site = Site::of_rest(&json!({"partitions": [{"name": "p", "maximums": {"shares": shares}}]}));
+            assert_eq!(site.partitions["p"].gives_whole_nodes, shares == 0);
         }
     }
 

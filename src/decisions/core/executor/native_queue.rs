@@ -50,7 +50,13 @@ impl Executor {
     }
 
     /// Submits, keeps or withdraws the job's allocations, as its chosen record says.
-    pub(super) fn follow_allocations(&mut self, cx: &mut Context, leases: &mut Leases, record: &JobRecord) {
+    pub(super) fn follow_allocations(
+        &mut self,
+        cx: &mut Context,
+        leases: &mut Leases,
+        quota: &Quota,
+        record: &JobRecord,
+    ) {
         let keys: Vec<AttemptKey> = self.allocations.open_of(record.id()).map(|(key, _)| *key).collect();
         let moved = record.as_if_moved_to(&cx.cfg.name, cx.view);
         let record = moved.as_ref().unwrap_or(record);
@@ -76,7 +82,7 @@ impl Executor {
             if !(has_won || may_win) || is_outdated {
                 self.withdraw_allocation(cx, key);
             } else if may_win && self.allocations.is_enabled() {
-                self.submit_allocation(cx, leases, key, record);
+                self.submit_allocation(cx, leases, quota, key, record);
             }
         }
     }
@@ -86,6 +92,7 @@ impl Executor {
         &mut self,
         cx: &mut Context,
         leases: &mut Leases,
+        quota: &Quota,
         key: AttemptKey,
         record: &JobRecord,
     ) {
@@ -98,7 +105,7 @@ impl Executor {
         let anywhere = || vec![NodeShare { node: ANY_NODE, gpus: Vec::new() }; record.spec.nodes as usize];
         let shares = self.sched.running().get(&key).map_or_else(anywhere, |held| held.shares.clone());
         let placed = JobRecord { epoch: key.epoch, ..record.clone() };
-        let start = start_command(cx, &placed, (*record.spec).clone(), shares, lease);
+        let start = start_command(cx, quota, &placed, (*record.spec).clone(), shares, lease);
         let Some(mut start) = start.filter(|start| !matches!(start.restore, Restore::Lost(_))) else {
             return self.skip_allocation(cx, key.job);
         };

@@ -268,6 +268,11 @@ impl Quota {
         self.spenders.get(tenant).is_some_and(|s| now >= s.again_at && !s.unsure && !s.row.over)
     }
 
+    /// Whether a tenant has a limit on GPUs or their time, as far as this cluster knows.
+    pub(crate) fn limits_gpus(&self, tenant: &str) -> bool {
+        self.limited(tenant).is_some_and(|card| card.limits.ceiling()[0].or(card.limits.gpu_ms).is_some())
+    }
+
     /// Tenants that have limits, as far as this cluster knows.
     pub(crate) fn limited_tenants(&self) -> Vec<String> {
         self.cards.values().filter(|card| !card.removed).map(|card| card.tenant.clone()).collect()
