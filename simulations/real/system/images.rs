@@ -284,6 +284,42 @@ fn a_stop_from_outside_is_no_success() {
 }
 
 #[test]
+fn a_stop_is_no_success_where_the_runtime_does_not_see_the_peers_files() {
+    let Some(podman) = Podman::to_try("a runtime with other files") else { return };
+    let tools = tempfile::tempdir().expect("a folder");
+    let (top, real) = (tools.path().display(), podman.program.display());
+    fs::create_dir(tools.path().join("empty")).expect("a folder");
+    // As a daemon does, it mounts an empty folder in place of a file that it lacks.
+    let script = format!(
+        "#!/bin/sh\nfor word; do shift; case $word in *:/.starling/$MISSING*) word={top}/empty:${{word#*:}};; esac\n\
+         set -- \"$@\" \"$word\"; done\nexec {real} \"$@\"\n"
+    );
+    write_program(&tools.path().join("podman"), &script);
+    let tables = format!("[local]\ncontainer_runtime = '{top}/podman'\n");
+    let mesh = Mesh::start([Plan { tables, ..Plan::new("alpha") }]);
+    let state = mesh.state("alpha");
+    says(state, &["doctor"], "podman answers");
+    let run = "trap 'exit 0' TERM; echo waits-$STARLING_EPOCH; until [ -e /tmp/done ]; do sleep 0.1; done";
+    let start = |missing: &str| {
+        let id = submit(state, &image(&format!("env: {{MISSING: '{missing}'}}\nretries: 0\nrun: {run}")));
+        says(state, &["logs", &id], "waits-1");
+        (format!("starling-{id}-1-0"), id)
+    };
+    for (missing, seconds, code) in [("", "1", 137), ("tether", "60", 143)] {
+        let (container, id) = start(missing);
+        podman.run(&["stop", "-t", seconds, &container]);
+        assert_eq!(of_attempts(&ended(state, &id), "outcome"), [exited(code)], "{missing}");
+    }
+
+    // A program that finishes between the signal of a stop and the kill has succeeded.
+    let (container, id) = start("");
+    podman.said(&["kill", "-s", "STKFLT", &container]).expect("it is sent");
+    // The container may end before this does.
+    podman.run(&["exec", &container, "/bin/touch", "/tmp/done"]);
+    assert_eq!(of_attempts(&ended(state, &id), "outcome"), [exited(0)]);
+}
+
+#[test]
 fn a_runtime_that_cannot_create_containers_is_reported() {
     let Some(podman) = Podman::to_try("a broken podman") else { return };
     let mut plan = peer(&podman);

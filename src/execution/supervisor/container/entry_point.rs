@@ -3,6 +3,7 @@
 //! Only a container's first process learns of such a stop, so Starling goes in front of an image's own entry point too.
 //! The guard does that, because the entry point is known only after the pull. Any other first process is killed by a stop.
 
+use rustix::process::Signal;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_base::Span;
@@ -14,8 +15,11 @@ use crate::environment::{Env, set};
 use crate::files::{AttemptDir, GuardSpec, write_json};
 use crate::guard::init::COMMAND_VARIABLE;
 
-/// The image may name another signal, which Starling would pass on without a report.
-pub const REPORTED_STOP: &str = "--stop-signal=SIGTERM";
+/// Starling takes this unused signal for SIGTERM. If a daemon could not mount the binary, the job's own program is first. It
+/// does not handle the signal, so it either finishes undisturbed or is killed.
+pub const REPORTED_STOP: &str = "--stop-signal=SIGSTKFLT";
+/// The signal of [`REPORTED_STOP`].
+pub(crate) const REPORTED_SIGNAL: Signal = Signal::STKFLT;
 /// Makes a stop by the container runtime kill the container.
 pub const KILLING_STOP: &str = "--stop-signal=SIGKILL";
 /// Holds, as JSON, the command line of Starling's first process and the job's arguments for the entry point.

@@ -66,6 +66,10 @@ impl InnerEnd {
         Self(open_fifo(Path::new(IN_CONTAINER), OFlags::WRONLY).ok())
     }
 
+    pub fn is_open(&self) -> bool {
+        self.0.is_some()
+    }
+
     pub fn report(&self, report: Report) {
         // It fails only if the guard has gone, which `closing` shows.
         let _ = self.0.as_ref().map(|mut file| file.write(&[report as u8]));

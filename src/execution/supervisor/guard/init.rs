@@ -19,6 +19,7 @@ use super::recipients::SignalDelivery;
 use super::signals::Signals;
 use super::{code_of, outcome_of, reaped};
 use crate::container::binary;
+use crate::container::entry_point::REPORTED_SIGNAL;
 use crate::container::tether::{InnerEnd, Report};
 use crate::environment::{self, Env};
 
@@ -28,6 +29,7 @@ pub const COMMAND_VARIABLE: &str = "STARLING_GUARD_INIT";
 const COMMAND_BYTES_MAX: usize = 127 << 10;
 const NOT_STARTED: u8 = 127;
 const KILLED: u8 = 137;
+const TERMINATED: u8 = 143;
 const FOLLOW_UP_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
 /// Puts this process in front of a job's command. The binary must be mounted.
@@ -52,7 +54,7 @@ fn run(command: &str) -> io::Result<u8> {
     let own = |name: &str| Some((name.to_owned(), std::env::var(name).ok()?));
     let env = Vec::from_iter([reserved::OPTIONS.name, reserved::NOTIFY_ALL.name].into_iter().filter_map(own));
     let to_all = super::notice::goes_to_all(&env);
-    let (mut signals, (mut exits, writer)) = (Signals::new()?, UnixStream::pair()?);
+    let (mut signals, (mut exits, writer)) = (Signals::with(Some(REPORTED_SIGNAL))?, UnixStream::pair()?);
     exits.set_nonblocking(true)?;
     signal_hook::low_level::pipe::register(Signal::CHILD.as_raw(), writer)?;
     let tether = InnerEnd::open();
@@ -60,12 +62,15 @@ fn run(command: &str) -> io::Result<u8> {
     let child = Command::new(program).args(arguments).env_remove(COMMAND_VARIABLE).process_group(0).spawn();
     let child = Pid::from_child(&child.map_err(|error| io::Error::other(format!("{program}: {error}")))?);
     let (mut status, mut delivery, mut told_all) = (None, None::<SignalDelivery>, false);
+    let mut has_unreported_stop = false;
     loop {
         let _ = exits.read(&mut [0; 256]);
         status = status.or(reaped().0.into_iter().find(|(pid, _)| *pid == child).map(|(_, status)| status));
         for signal in signals.take() {
+            let signal = if signal == REPORTED_SIGNAL { Signal::TERM } else { signal };
             if signal == Signal::TERM {
                 tether.report(Report::Terminated);
+                has_unreported_stop = !tether.is_open();
             }
             // The container has no other process that could take the group's number.
             let leader = child.as_raw_nonzero().get();
@@ -83,7 +88,8 @@ fn run(command: &str) -> io::Result<u8> {
             && !delivery.as_ref().is_some_and(SignalDelivery::is_awaited)
             && !(told_all && status.signaled() && rustix::process::test_kill_process_group(child).is_ok())
         {
-            return Ok(code_of(&outcome_of(status)));
+            let code = code_of(&outcome_of(status));
+            return Ok(if code == 0 && has_unreported_stop { TERMINATED } else { code });
         }
         let awaited = signals.fds().chain([exits.as_fd()]);
         let mut fds: Vec<PollFd<'_>> =

@@ -17,8 +17,13 @@ pub struct Signals(Vec<(Signal, UnixStream)>);
 impl Signals {
     /// Begins to catch.
     pub fn new() -> std::io::Result<Self> {
+        Self::with(None)
+    }
+
+    /// The same, with one more signal.
+    pub fn with(more: Option<Signal>) -> std::io::Result<Self> {
         let mut caught = Vec::new();
-        for signal in CAUGHT {
+        for signal in CAUGHT.into_iter().chain(more) {
             let (reader, writer) = UnixStream::pair()?;
             reader.set_nonblocking(true)?;
             signal_hook::low_level::pipe::register(signal.as_raw(), writer)?;
