@@ -128,7 +128,7 @@ impl Cluster {
         edit(&dir);
         let mut cluster = Self { name, dir, controller: None, daemons: Vec::new() };
         cluster.start_controller();
-        cluster.daemons = (1..=nodes).map(|n| Some(cluster.node_daemon(n))).collect();
+        cluster.daemons = (1..=nodes).map(|n| Some(cluster.node_daemon(n, Command::new("slurmd")))).collect();
         cluster
     }
 
@@ -158,8 +158,19 @@ impl Cluster {
         });
     }
 
-    fn node_daemon(&self, n: u16) -> Child {
-        let mut command = Command::new("slurmd");
+    /// Restarts a node's daemon so that its jobs find this folder empty.
+    pub fn unmount_on_node(&mut self, n: u16, folder: &Path) {
+        let at = usize::from(n - 1);
+        if let Some(mut child) = self.daemons[at].take() {
+            child.kill().expect("killed");
+            child.wait().expect("ends");
+        }
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", r#"mount -t tmpfs none "$0" && exec slurmd "$@""#]).arg(folder);
+        self.daemons[at] = Some(self.node_daemon(n, command));
+    }
+
+    fn node_daemon(&self, n: u16, mut command: Command) -> Child {
         command.arg("-D").arg("-N").arg(format!("{}-n{n}", self.name)).arg("-f").arg(self.conf());
         if let Some(folder) = unpacked() {
             command.arg("-d").arg(folder.join("bin/slurmstepd"));

@@ -102,6 +102,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     inside::exec_and_port_forward_reach_a_rank,
     secrets::a_gang_gets_its_secrets_and_slurm_never_sees_them,
     volumes::each_node_checks_them_and_other_tenants_are_hidden,
+    volumes::no_rank_runs_if_one_node_lacks_a_volume,
     shares::shares_run_as_shards_beside_those_of_other_users,
     whole_nodes::a_tenant_with_a_quota_gets_only_the_gpus_that_it_counts,
     doctor::its_checks_run_here: Long,

@@ -4,8 +4,9 @@ use serde_json::json;
 use starling_harness::volumes::{Folders, add_user};
 
 use super::ground::Ground;
-use super::harness::{cli, until};
+use super::harness::{cli, until, write_program};
 use super::peers::{Peer, slurm};
+use super::sandbox::Cluster;
 
 pub fn each_node_checks_them_and_other_tenants_are_hidden(ground: &mut Ground) {
     let folders = Folders::create(ground.folder("volumes"));
@@ -27,4 +28,23 @@ pub fn each_node_checks_them_and_other_tenants_are_hidden(ground: &mut Ground) {
     folders.refuses(state, "bucket", &json!({}), "it lacks its marker file .mounted");
     let doctor = cli(state, &["doctor"]).out;
     assert!(doctor.contains("the peer's user can in these volumes: clinic, our-team, sets"), "{doctor}");
+}
+
+pub fn no_rank_runs_if_one_node_lacks_a_volume(ground: &mut Ground) {
+    let folder = ground.folder("lacking-volume");
+    let (folders, prolog) = (Folders::create(folder.join("volumes")), folder.join("prolog"));
+    // The node without the volume is slow, so that the others would have time to start.
+    write_program(&prolog, "#!/bin/sh\n[ $SLURMD_NODENAME != lack-n3 ] || sleep 2\n");
+    let settings = format!("TaskProlog={}", prolog.display());
+    let mut cluster = Cluster::start_edited(&folder, &ground.munge, "lack", 3, &settings, |_| {});
+    cluster.unmount_on_node(3, &folders.0.join("teams"));
+    cluster.wait_nodes(3);
+    let peer = Peer::start(&folder, "lack", &slurm(&cluster.conf(), &folders.settings()), None);
+    until("the cluster has reported", || {
+        let cluster = peer.cluster("lack")?;
+        (cluster["gpus"]["H100"]["free"] == 12).then_some(()).ok_or(cluster.to_string())
+    });
+    let gang = json!({ "nodes": 3, "run": "touch $STARLING_VOLUME_OUR_TEAM/ran-$RANK" });
+    folders.refuses(&peer.state, "our-team", &gang, "it lacks its marker file .mounted");
+    assert_eq!(folders.0.join("teams/a").read_dir().expect("the other nodes have made it").count(), 0);
 }

@@ -426,10 +426,13 @@ impl Guard {
         if !self.spec.is_scheduled() && clock::boot_id().ok().as_deref() != Some(self.spec.boot.as_str()) {
             return Err("the machine restarted before the job started".into());
         }
+        let awaits_gang = self.awaits_volumes_of_gang();
         if self.spec.remote.is_some() {
             if self.spec.remote.as_ref().is_some_and(|r| r.begin) {
                 self.check_volumes_first()?;
                 self.ask_to_begin()?;
+            } else if awaits_gang {
+                self.check_volumes_first()?;
             }
             self.first_answer()?;
         }
@@ -437,10 +440,17 @@ impl Guard {
         self.obtain_secrets()?;
         self.look();
         self.check_start()?;
+        // The first node waits for all others, and they for it, so that few files are read.
+        if awaits_gang && self.spec.first_rank == 0 {
+            self.await_checks(1..self.spec.guards())?;
+        }
         let own = processes::own().map_err(|e| format!("the supervisor cannot read /proc: {e}"))?;
         let cgroup = self.cgroup.as_ref().map(|c| c.path().to_owned());
         visits::write_guarded(&self.dir, Guarded { guard: own, cgroup })
             .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"))?;
+        if awaits_gang {
+            self.await_checks(0..1)?;
+        }
         self.bring()?;
         self.check_volumes()?;
         self.watch_containers()?;
