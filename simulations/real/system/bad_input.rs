@@ -131,6 +131,26 @@ fn a_state_folder_is_not_taken_twice_nor_from_a_newer_version() {
 }
 
 #[test]
+fn config_check_warns_of_volumes_that_no_job_can_have_together() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("starling.toml");
+    for (second, is_warned) in [
+        ("host_path = '/b', path = '/data'", true),
+        ("host_path = '/b/{tenant}', path = '/data/{tenant}'", true),
+        ("host_path = '/b', path = '/data', tenants = 'y'", false),
+        ("host_path = '/a', path = '/data', read_only = true", false),
+        ("host_path = '/b', path = '/database'", false),
+    ] {
+        let text = format!(
+            "[volumes]\na = {{ host_path = '/a', path = '/data', tenants = 'x' }}\nb = {{ {second} }}"
+        );
+        fs::write(&file, text).expect("written");
+        let said = cli(folder.path(), &["config", "check", file.to_str().expect("a path")]).ok();
+        assert_eq!(said.err.contains("volumes.b.path"), is_warned, "{second}: {said:?}");
+    }
+}
+
+#[test]
 fn configurations_with_mistakes_start_nothing() {
     let folder = tempfile::tempdir().expect("a folder");
     let (file, state) = (folder.path().join("starling.toml"), folder.path().join("state"));

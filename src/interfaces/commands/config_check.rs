@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::json;
 use starling_history::time_zone::TimeZone;
-use starling_model::config::{Config, EnergyConfig};
+use starling_model::config::{Config, EnergyConfig, ExtraConfig, IsolationConfig, Volumes};
 use starling_model::energy::RateFile;
 use starling_os::{read_text, say};
 
@@ -23,7 +23,8 @@ pub fn check(file: &Path) -> CommandResult {
     };
     match checked {
         Ok(warning) => {
-            if let Some(warning) = warning {
+            let volumes = ExtraConfig::check(&text).unwrap_or_default().volumes;
+            for warning in warning.into_iter().chain(overlapping_volumes(&volumes)) {
                 say!("starling: warning: {warning}");
             }
             Ok(Reply::new(&json!({ "ok": true, "mistakes": [] }), "ok\n".into()))
@@ -33,6 +34,30 @@ pub fn check(file: &Path) -> CommandResult {
             Ok(Reply::new(&json!({ "ok": false, "mistakes": mistakes }), text).with_code(exit::USAGE))
         }
     }
+}
+
+/// Warns of different folders that one tenant would see at one path. That is no mistake, since a job may use either.
+fn overlapping_volumes(volumes: &Volumes) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (at, (name, volume)) in volumes.iter().enumerate() {
+        for (other_name, other) in volumes.iter().take(at) {
+            let overlaps = |tenant: &str| {
+                let ((folder, path), (other_folder, other_path)) =
+                    (volume.paths(tenant), other.paths(tenant));
+                volume.tenants.allows(tenant)
+                    && other.tenants.allows(tenant)
+                    && !(folder.starts_with(&other_folder) || other_folder.starts_with(&folder))
+                    && (path.starts_with(&other_path) || other_path.starts_with(&path))
+            };
+            let listed = volume.tenants.0.iter().chain(&other.tenants.0).flatten().map(String::as_str);
+            if listed.chain([IsolationConfig::TENANT]).any(overlaps) {
+                warnings.push(format!(
+                    "the paths of the volumes {other_name} and {name} overlap, so no job can have both; change volumes.{name}.path"
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 /// Returns a warning, if there is one. The file may be on another machine, or not written yet.
