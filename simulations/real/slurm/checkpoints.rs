@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::ground::Ground;
 use super::harness::{cli, ended, submit, succeeded};
 use super::resuming::{COUNTER, GANG, durable, said};
-use super::round_trip::is_cleaned;
+use super::round_trip::{cli_at, is_cleaned, settled, submit_file, text};
 
 /// The working folder and the checkpoint folder, as a job sees them.
 pub const STABLE: &str = "/starling/attempt/run /starling/checkpoints/job/checkpoint";
@@ -62,4 +62,30 @@ pub fn the_nodes_of_a_gang_save_together(ground: &mut Ground) {
     cli(loc, &["move", &id, other]).ok();
     succeeded(loc, &id);
     said(loc, &id, "found late late");
+}
+
+pub fn a_group_keeps_its_last_save_although_a_rank_crashed_before_the_leader_ended(ground: &mut Ground) {
+    let folder = ground.folder("crashed-follower");
+    let (mesh, ..) = ground.mesh();
+    let loc = &mesh.loc.state;
+    let spec = format!(
+        "workdir: .\nends_with: learner\ncheckpoint: ./results\nplacement: {{clusters: [alpha]}}\ngroups:
+- name: actors
+  nodes: 2
+  run: |
+    mkdir -p results
+    case $RANK in
+    0) trap 'sleep 3; echo late >results/worker; exit 5' TERM; touch {0}/ready; while :; do sleep 0.05; done;;
+    1) until [ -e {0}/ready -a -e {0}/leads ]; do sleep 0.05; done; exec 9>{0}/lock; flock 9; touch {0}/locked; kill -SEGV $$;;
+    esac
+- name: learner
+  run: touch {0}/leads; until [ -e {0}/locked ]; do sleep 0.05; done; exec flock {0}/lock true\n",
+        folder.display()
+    );
+    let id = submit_file(&folder.join("project"), loc, "job.yaml", &spec);
+    let (job, actors) = (settled(loc, &id), format!("{id}.actors"));
+    assert!(job["state"] == "succeeded" && job["epoch"] == 1, "{job:#}");
+    settled(loc, &actors);
+    cli_at(&folder, loc, &["get", &actors, "got"]).ok();
+    assert_eq!(text(&folder.join("got/results/worker")), "late");
 }

@@ -113,6 +113,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     topology::a_queued_gang_changes_to_the_rack_that_comes_free: Long,
     checkpoints::progress_follows_a_job_to_and_from_slurm,
     checkpoints::the_nodes_of_a_gang_save_together,
+    checkpoints::a_group_keeps_its_last_save_although_a_rank_crashed_before_the_leader_ended,
     mesh::partitions_and_features_are_told_and_decide_where,
     site::capacity_is_read_rightly_and_jobs_get_what_was_granted,
     site_rules::an_allocation_outlasts_a_drain_and_a_turn_without_its_peer: Long,

@@ -389,7 +389,8 @@ impl Guard {
             self.stopping.take_if(|stopping| stopping.outcome != Outcome::Cancelled);
         }
         let after_notice = matches!(ending, Ending::Stopped | Ending::Interrupted);
-        self.others_save_until = self.stopping.as_ref().filter(|_| after_notice).map(|s| s.kill_at);
+        let notice_ends = self.stopping.as_ref().filter(|_| after_notice).map(|s| s.kill_at);
+        self.others_save_until = notice_ends.or(self.others_save_until);
         self.end_tree();
         Limits::remove(&self.spec);
         if short_tmp.is_some() {

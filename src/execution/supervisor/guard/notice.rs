@@ -109,6 +109,10 @@ impl Guard {
 
     /// Stops it, unless it has ended by itself while the loop stood still: that must not be run again.
     pub(super) fn interrupt(&mut self, outcome: Outcome, time: NoticeAllowance, now: Instant) {
+        if self.leader.holds_failure() {
+            // The other nodes are saving for this stop, and Slurm would kill them when this guard exits.
+            self.others_save_until = Some(now + time.total);
+        }
         if self.ranks.is_empty() || !self.ranks.iter().all(Rank::has_ended) || self.notice.told_to_end {
             self.stop(outcome, time, now);
         } else {
@@ -132,7 +136,9 @@ impl Guard {
 
     fn hold(&mut self, wait: Span, notice: Option<Span>, now: Instant) {
         self.pauses.forbid();
-        let monitor = self.monitor.as_ref().filter(|_| share(&self.spec).is_some() && wait > Span::ZERO);
+        // After a failure, nothing watches for the end of a save any more.
+        let may_wait = share(&self.spec).is_some() && wait > Span::ZERO && !self.leader.holds_failure();
+        let monitor = self.monitor.as_ref().filter(|_| may_wait);
         monitor.inspect(|monitor| monitor.set_urgent(true));
         let until = if monitor.is_some() { now + wait } else { now };
         self.notice.pending = Some(Pending { since: now, until, notice });
