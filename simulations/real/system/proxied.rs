@@ -103,7 +103,7 @@ fn a_peer_joins_through_a_proxy_and_jobs_run_in_both_directions() {
         assert_eq!(train(folder.path(), &from.state, &["--cluster", to]).1, to);
     }
     finding(&lab.state, "carriers", &format!("alpha by TCP to alpha.test:443 through the proxy {PROXY}"));
-    finding(&lab.state, "transfers", "reaches 1 others");
+    finding(&lab.state, "transfers", "reaches 1 other peer");
     finding(&alpha.state, "carriers", "lab by TCP from a proxy at 10.80.0.1");
     until("links shows the carrier", || {
         let shown = cli(&alpha.state, &["links"]).out;

@@ -409,7 +409,7 @@ impl JobRecord {
                 let left = self.waits_for().count();
                 self.reason = match left {
                     0 => "waits for a cluster".into(),
-                    n => format!("waits for {n} jobs to end"),
+                    n => format!("waits for {} to end", starling_base::text::count(n, "job")),
                 };
             }
             ArrayChange::Unmet { why, at } => {

@@ -165,7 +165,7 @@ fn a_job_waits_for_others_and_ends_when_they_end_wrong() {
         vec![After { birth: other.clone(), on: On::Ok }, After { birth: other, on: On::Any }];
     assert_eq!(waits.waits_for().map(|(i, _)| i).collect::<Vec<_>>(), [0, 1]);
     let one = change(&waits, ArrayChange::Met { which: 0 }).expect("met");
-    assert_eq!((one.reason.as_str(), one.waits_for().count()), ("waits for 1 jobs to end", 1));
+    assert_eq!((one.reason.as_str(), one.waits_for().count()), ("waits for 1 job to end", 1));
     assert!(one.reflects(&Change::Array(ArrayChange::Met { which: 0 })));
     assert!(change(&one, ArrayChange::Met { which: 2 }).is_err());
     let both = change(&one, ArrayChange::Met { which: 1 }).expect("met");

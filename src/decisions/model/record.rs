@@ -583,7 +583,7 @@ impl JobRecord {
             _ if spec.reserve.is_some() => "asks the clusters for it".into(),
             _ if spec.hold => format!("held: its submitter {ASKED_FOR_THAT}"),
             0 => "waits for a cluster".into(),
-            n => format!("waits for {n} jobs to end"),
+            n => format!("waits for {} to end", starling_base::text::count(n, "job")),
         };
         let held = spec.hold.then(|| format!("its submitter {ASKED_FOR_THAT}"));
         Self {
@@ -844,7 +844,10 @@ impl JobRecord {
                 if next.held.take().is_some() && self.cancel.is_none() {
                     next.reason = match self.waits_for().count() {
                         0 => format!("released by {by}"),
-                        n => format!("released by {by}; waits for {n} jobs to end"),
+                        n => format!(
+                            "released by {by}; waits for {} to end",
+                            starling_base::text::count(n, "job")
+                        ),
                     };
                 }
             }

@@ -93,7 +93,13 @@ pub(super) fn check(probe: Option<Probe>, network: &Network) -> Vec<Finding> {
     }
     if found.is_empty() {
         let reached = results.iter().filter(|(result, _)| result.is_ok()).count();
-        found.push(ok(ABOUT, format!("this peer listens on TCP, and reaches {reached} others that way")));
+        found.push(ok(
+            ABOUT,
+            format!(
+                "this peer listens on TCP, and reaches {} that way",
+                starling_base::text::count(reached, "other peer")
+            ),
+        ));
     }
     found
 }

@@ -85,7 +85,7 @@ fn a_job_starts_when_what_it_waits_for_has_ended_so() {
     let last = taken(waiting(&mut solo, array, On::Any));
     solo.pass(5);
     assert_eq!(solo.running.len(), 3, "the first and the array's two");
-    assert_eq!(read(&mut solo, good).reason, "waits for 1 jobs to end");
+    assert_eq!(read(&mut solo, good).reason, "waits for 1 job to end");
     for _ in 0..3 {
         solo.end_one();
     }
@@ -137,5 +137,5 @@ fn a_released_job_says_what_it_still_waits_for() {
     let job = taken(solo.ask(ClientRequest::Submit { spec, key: None }));
     solo.ask(ClientRequest::Release { job, by: "me".into() });
     solo.pass(5);
-    assert_eq!(read(&mut solo, job).reason, "released by me; waits for 1 jobs to end");
+    assert_eq!(read(&mut solo, job).reason, "released by me; waits for 1 job to end");
 }
