@@ -8,7 +8,7 @@ use starling_client::documents::*;
 use starling_history::eventlog::{Verdict, audit as chain};
 
 use super::args::{AuditArgs, AuditWord, EventsArgs};
-use super::output::{Table, brief, fit, incomplete, plain};
+use super::output::{Table, brief, incomplete, naming_people, object_name, plain};
 use super::{Asking, CommandResult, Failure, Reply, exit};
 
 /// `starling events --past`
@@ -74,9 +74,9 @@ pub async fn audit(asking: &Asking, args: AuditArgs) -> CommandResult {
         table.row([
             entry.seq.to_string(),
             brief(now.saturating_sub(note.at_ms)),
-            crate::output::naming_people(asking, &note.who),
+            naming_people(asking, &note.who),
             plain(&note.what),
-            fit(&note.object, 12),
+            object_name(&note.object),
             plain(&note.before),
             plain(&note.after),
             note.status.to_string(),

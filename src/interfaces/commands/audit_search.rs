@@ -10,7 +10,7 @@ use starling_model::timestamp::to_rfc3339;
 use starling_os::say;
 
 use super::args::{AuditArgs, AuditSearchArgs};
-use super::output::{Table, fit, incomplete, plain};
+use super::output::{Table, incomplete, naming_people, object_name, plain};
 use super::times::moment;
 use super::{Asking, CommandResult, Failure, Reply, exit};
 
@@ -90,13 +90,13 @@ fn table(asking: &Asking, entries: &[PeerAuditEntry]) -> String {
     }
     let headings = ["TIME", "PEER", "USER", "ACTION", "TENANT", "OBJECT", "STATUS", "DETAILS"];
     let mut table = Table::new(asking.style, &headings).optional(&["DETAILS", "TENANT", "PEER"]);
-    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { fit(text, 32) };
+    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { object_name(text) };
     for found in entries.iter().rev() {
         let note = &found.entry.note;
         table.row([
             to_rfc3339(WallTime(note.at_ms)),
             found.peer.to_string(),
-            crate::output::naming_people(asking, &note.who),
+            naming_people(asking, &note.who),
             plain(&note.action),
             or_dash(note.tenant.as_deref().unwrap_or_default()),
             or_dash(&note.object),

@@ -14,7 +14,9 @@ use starling_model::{JobSpec, Outcome};
 
 use super::args::JobsArgs;
 use super::dry_run::shell_word;
-use super::output::{Table, after_state, brief, count, fit, incomplete, naming_people, plain, shorten};
+use super::output::{
+    Table, after_state, brief, count, fit, incomplete, naming_people, plain, shorten, terminal_width,
+};
 use super::times::moment;
 use super::{Asking, CommandResult, Failure, Reply, exit, resume, sweep};
 
@@ -204,8 +206,8 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
         ("needs", format!("{}, {} {models}", count(nodes, "node"), count(gpus, "GPU"))),
         ("submitted", age(job.submitted_at_ms)),
         ("number", job.id.number().to_string()),
-        ("recorded at", homes.join(", ")),
     ];
+    rows.extend(terminal_width().is_none().then(|| ("recorded at", homes.join(", "))));
     rows.extend(why.map(|why| ("why", why)));
     let options = job.options.clone().unwrap_or_default();
     if !job.groups.is_empty() && options.groups.values().any(|own| own.run.is_some() || own.image.is_some()) {

@@ -14,7 +14,7 @@ use starling_model::report::{labels, unusable};
 use starling_os::say;
 
 use super::args::{ClustersArgs, MemberCommand, TokenCommand};
-use super::output::{Style, Table, brief, count, plain, round_trip};
+use super::output::{Style, Table, brief, count, hanging, plain, round_trip};
 use super::{Asking, CommandResult, Reply};
 
 /// `starling clusters [NAME]`
@@ -156,7 +156,10 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
     text.push('\n');
     text.push_str(&table.render());
     if c.nodes_out.nodes.is_empty() && c.nodes_out.more > 0 {
-        text.push_str(&format!("\n{} nodes are unavailable\n", c.nodes_out.more));
+        text.push_str(&format!(
+            "\n{} unavailable\n",
+            starling_base::text::count_as(c.nodes_out.more, "node is", "nodes are")
+        ));
     } else if !c.nodes_out.is_empty() {
         let mut table = Table::new(style, &["UNAVAILABLE NODE", "REASON"]);
         for n in &c.nodes_out.nodes {
@@ -165,7 +168,7 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
         text.push('\n');
         text.push_str(&table.render());
         if c.nodes_out.more > 0 {
-            text.push_str(&format!("and {} more nodes\n", c.nodes_out.more));
+            text.push_str(&format!("and {}\n", count(c.nodes_out.more, "more node")));
         }
     }
     if let Some(slurm) = &c.slurm {
@@ -364,9 +367,9 @@ pub async fn doctor(asking: &Asking) -> CommandResult {
         };
         // Scripts know this check by its older name.
         let about = if f.about == "members" { "peers" } else { &f.about };
-        text.push_str(&format!("{word}  {:<13} {}\n", plain(about), plain(&f.text)));
+        text += &hanging(&format!("{word}  {:<13} ", plain(about)), &plain(&f.text));
         if !f.todo.is_empty() {
-            text.push_str(&format!("{:>20} {}\n", "->", plain(&f.todo)));
+            text += &hanging(&format!("{:>20} ", "->"), &plain(&f.todo));
         }
     }
     let bad = found.findings.iter().any(|f| f.weight == Weight::Bad);

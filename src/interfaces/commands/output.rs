@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use starling_base::text::count;
 use starling_client::client::Target;
-pub use table::Table;
+pub use table::{Table, hanging};
 
 use super::Asking;
 use super::args::When;
@@ -108,6 +108,12 @@ fn by_uid(text: &str, own: Option<u32>) -> String {
         };
     }
     out
+}
+
+/// What an audit entry is about: on a terminal a job's short id, and otherwise the whole name.
+pub fn object_name(name: &str) -> String {
+    let job = name.parse::<starling_base::JobId>().ok().filter(|_| terminal_width().is_some());
+    job.map_or_else(|| plain(name), |job| job.short())
 }
 
 /// A job's reason as it reads after its state and a colon.

@@ -196,7 +196,7 @@ fn table(style: Style, usage: &UsageDocument) -> String {
     }
     let mut text = format!("{}\nFrom {since} to {until}.", table.render());
     if usage.recorded_from_ms > usage.since_ms {
-        text += &format!(" Averages count from {}, when the history begins.", date(usage.recorded_from_ms));
+        text += &format!("\nAverages count from {}, when the history begins.", date(usage.recorded_from_ms));
     }
     let UsageRow { energy_kwh, measured_kwh, .. } = usage.total;
     text + &match measured_kwh > 0.0 {

@@ -5,6 +5,7 @@ use serde_json::json;
 use starling_base::text::words;
 use starling_base::{JobId, PeerName};
 
+use crate::output::hanging;
 use crate::{Reply, Style, exit, plain};
 
 /// Comes before each [`RankVerdict`] in a job's log.
@@ -160,11 +161,11 @@ pub fn reply(style: Style, results: &[CheckResult], left: &[JobId], is_interrupt
                 Status::NotRun => style.state_as("suspect", "not run"),
                 Status::Failed => style.state_as("lost", "FAILED "),
             };
-            text += &format!("  {word}  {:<10}  {}\n", check.name(), plain(&verdict.text));
+            text += &hanging(&format!("  {word}  {:<10}  ", check.name()), &plain(&verdict.text));
             if !verdict.remedy.is_empty()
                 && own.get(at + 1).is_none_or(|next| next.verdict.remedy != verdict.remedy)
             {
-                text += &format!("{:>21}  {}\n", "->", plain(&verdict.remedy));
+                text += &hanging(&format!("{:>21}  ", "->"), &plain(&verdict.remedy));
             }
         }
     }

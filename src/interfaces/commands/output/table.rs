@@ -160,10 +160,40 @@ fn span(columns: &[Column], width: fn(&Column) -> usize) -> usize {
     columns.iter().map(|column| width(column) + GAP).sum::<usize>().saturating_sub(GAP)
 }
 
-/// Breaks a text at its blanks, and inside a word only if that is wider than a line.
+/// A line that begins with `lead`. Where a terminal is too narrow for it, the text goes on below its own beginning.
+pub fn hanging(lead: &str, text: &str) -> String {
+    hanging_within(lead, text, terminal_width())
+}
+
+fn hanging_within(lead: &str, text: &str, room: Option<usize>) -> String {
+    let indent = width_of(lead);
+    // The terminal's own wrapping keeps a long command or path in one piece for copying.
+    let needs_it = |width: &usize| {
+        width_of(text) > *width
+            && !text.contains('\x1b')
+            && pieces(text).all(|piece| width_of(piece) <= *width)
+    };
+    match room.map(|room| room.saturating_sub(indent)).filter(needs_it) {
+        Some(width) => format!("{lead}{}\n", wrap(text, width).join(&format!("\n{:indent$}", ""))),
+        None => format!("{lead}{text}\n"),
+    }
+}
+
+/// The words of a text, where a command in backticks counts as one.
+fn pieces(text: &str) -> impl Iterator<Item = &str> {
+    let mut is_quoted = false;
+    text.split(move |c: char| {
+        is_quoted ^= c == '`';
+        c == ' ' && !is_quoted
+    })
+}
+
+/// Breaks a text at its blanks, and inside a command or a word only if that is wider than a line.
 fn wrap(text: &str, width: usize) -> Vec<String> {
     let (mut lines, mut line, mut used) = (Vec::new(), String::new(), 0);
-    for word in text.split(' ').filter(|word| !word.is_empty()) {
+    let words = pieces(text)
+        .flat_map(|piece| piece.splitn(if width_of(piece) > width { usize::MAX } else { 1 }, ' '));
+    for word in words.filter(|word| !word.is_empty()) {
         if used > 0 && used + 1 + width_of(word) <= width {
             line.push(' ');
             used += 1;
@@ -233,6 +263,13 @@ mod tests {
         assert_eq!(lines[4], "--wide shows 1 more column");
         let cut = table(false).one_line(&["WHY"]).within(Some(72));
         assert!(cut.lines().count() == 4 && cut.contains("the quota of the tenan…"), "{cut}");
+    }
+
+    #[test]
+    fn a_long_line_hangs_but_a_command_stays_in_one_piece() {
+        let within = |room| hanging_within("-> ", "then run `a b c` now", room);
+        assert_eq!(within(Some(15)), "-> then run\n   `a b c` now\n");
+        assert_eq!([within(Some(9)), within(None)], ["-> then run `a b c` now\n"; 2]);
     }
 
     #[test]

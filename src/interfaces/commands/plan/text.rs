@@ -5,7 +5,7 @@ use starling_model::timestamp::to_rfc3339;
 
 use super::Plan;
 use super::forecast::{Forecast, Method};
-use crate::output::{Style, Table, brief, plain};
+use crate::output::{Style, Table, brief, hanging, plain};
 
 pub fn render(plan: &Plan, style: Style) -> String {
     let [from, until] = [plan.from_ms, plan.until_ms].map(|ms| to_rfc3339(WallTime(ms)));
@@ -45,8 +45,8 @@ pub fn render(plan: &Plan, style: Style) -> String {
     text += &format!("\n{}\n", style.bold("Recommendations"));
     for one in &plan.recommendations {
         let subject = if one.about == "capacity" { format!("{}: ", one.subject) } else { String::new() };
-        let (advice, reason) = (plain(&(subject + &one.advice)), style.dim(&plain(&one.reason)));
-        text += &format!("{:<11} {advice}\n{:<11} {reason}\n", one.about, "");
+        text += &hanging(&format!("{:<11} ", one.about), &plain(&(subject + &one.advice)));
+        text += &(style.dim(hanging(&" ".repeat(12), &plain(&one.reason)).trim_end()) + "\n");
     }
     if !plan.warnings.is_empty() {
         text.push('\n');

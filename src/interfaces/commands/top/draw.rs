@@ -100,9 +100,9 @@ fn summary(seen: &Seen) -> Line<'static> {
     let out_of_use = |c: &&ClusterDocument| {
         c.gpus.keys().map(|model| Unusable::Unavailable.in_labels(&c.labels, model)).sum::<u64>()
     };
-    let unavailable = match alive.iter().map(out_of_use).sum::<u64>() {
-        0 => String::new(),
-        gpus => format!(", {gpus} unavailable"),
+    let capacity = match alive.iter().map(out_of_use).sum::<u64>() {
+        0 => format!("{free} of {total} GPUs free"),
+        gpus => format!("{free} GPUs free, {gpus} unavailable"),
     };
     let running: u64 = alive.iter().map(|c| u64::from(c.running)).sum();
     let waiting = seen.look.jobs.jobs.iter().filter(|j| j.state.as_str() == "pending").count();
@@ -110,7 +110,7 @@ fn summary(seen: &Seen) -> Line<'static> {
     Line::from(vec![
         Span::styled(format!("top at {}  ", plain(&seen.peer)), strong()),
         Span::raw(format!(
-            "{} of {} peers alive  {free} of {total} GPUs free{unavailable}  {running} running  {waiting}{more} pending",
+            "{} of {} peers alive  {capacity}  {running} running  {waiting}{more} pending",
             alive.len(),
             list.len()
         )),

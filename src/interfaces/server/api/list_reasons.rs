@@ -96,7 +96,7 @@ fn terse(why: &WhyDocument) -> Option<String> {
     match why.clusters.first() {
         _ if opening.ends_with("could start it now") => None,
         Some(first) if opening.ends_with("could run it") => {
-            Some(format!("waits for {}: {}", first.cluster, first.reasons.join("; ")))
+            Some(format!("{}: {}", first.cluster, first.reasons.join("; ")))
         }
         _ => Some(cause.strip_prefix("it ").unwrap_or(cause).to_owned()),
     }
