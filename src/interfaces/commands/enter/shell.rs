@@ -27,8 +27,9 @@ const MARKER: &str = r#"d=${TMPDIR:-/tmp}; [ -w "$d" ] || d=.; marker=$d/.starli
 /// The job's own command. Only rank 0 has a session, and its failure ends the others.
 ///
 /// Only an attempt that resumes gets the earlier one's files, so the checkpoint must not stay empty.
+/// The `$?` tells `shell_script` that failures are handled, so the user gets no warning about this script.
 const HOLD: &str = r#"case $CHECKPOINT_PATH in /*) mkdir -p "$CHECKPOINT_PATH" && echo "$STARLING_EPOCH" >"$CHECKPOINT_PATH/.starling-shell"; esac
-mkdir "$marker" || exit; trap 'rmdir "$marker" 2>/dev/null' EXIT; trap 'exit 143' TERM; alone=0
+mkdir "$marker" || exit $?; trap 'rmdir "$marker" 2>/dev/null' EXIT; trap 'exit 143' TERM; alone=0
 while [ $alone -lt 300 ] || [ "$STARLING_RANK" != 0 ]; do
   sleep 2 & wait $!
   if mkdir "$marker" 2>/dev/null; then alone=0; else alone=$((alone + 1)); fi
