@@ -10,10 +10,12 @@ line is a directive. TEXT selects the one command or block of the page that cont
     #: background TEXT        The command runs until it is stopped, so the reader goes on in another terminal.
     #: exits TEXT => CODE     The command ends with this code.
     #: replace OLD => NEW     Fills in a placeholder in all commands and files. NEW may use the shell's variables.
-    #: covered TEXT => FILE NAME    The test NAME in FILE runs it, because it needs more than the sandbox has.
-    #: untested TEXT => REASON      Nothing runs it.
+    #: covered TEXT => FILE NAME    The test NAME in FILE runs it and the rest of its block, which need more than the sandbox has.
+    #: untested TEXT => REASON      Nothing runs it and the rest of its block.
     #: continues NAME         The reader has followed that page in the same shell.
+    #: kubernetes             The sandbox joins the network of a real Kubernetes cluster, as its administrator.
     #: long                   The page belongs to the stage `guides-long`.
+    #: terse                  The page need not show any output.
 """
 
 from __future__ import annotations
@@ -116,7 +118,7 @@ def read(name: str) -> Guide:
             select(steps, text).directives[verb] = code
         elif re.search(r"^[^#\n]", code, re.MULTILINE):
             raise Failure(f"code follows `#: {verb} {argument}`")
-        elif verb in ("continues", "long"):
+        elif verb in ("continues", "kubernetes", "long", "terse"):
             guide.flags[verb] = argument
         elif verb == "replace":
             replacements.append((text, value))

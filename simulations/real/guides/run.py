@@ -17,23 +17,27 @@ import sys
 import tempfile
 import termios
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 
 from page import HERE, PAGES, ROOT, Failure, Guide, Step, first_missing, read
 
-UNSHARE = ["unshare", "--map-root-user", "--mount", "--net", "--uts", "--ipc", "--pid", "--kill-child"]
+UNSHARE = ["unshare", "--map-root-user", "--mount", "--uts", "--ipc", "--pid", "--kill-child"]
 # Nothing takes so long unless it is broken.
-STEP_SECONDS = float(os.environ.get("STARLING_STEP_SECONDS", "300"))
+STEP_SECONDS = int(os.environ.get("STARLING_STEP_SECONDS", "300"))
+CLUSTER = str(HERE.parent / "kubernetes/cluster.sh")
 DONE = "\x1e"
 
 
 class Shell:
     """The reader's shell, which ends at the first command that fails."""
 
-    def __init__(self, folder: str, binary: str) -> None:
+    def __init__(self, command: list[str]) -> None:
         self.terminal, inside = os.openpty()
         fcntl.ioctl(inside, termios.TIOCSWINSZ, struct.pack("4H", 50, 80, 0, 0))
-        command = [*UNSHARE, str(HERE / "sandbox.sh"), folder, str(ROOT), binary]
+        # In a session of its own it cannot prompt on the real terminal, but signals to this program miss it.
+        command = ["setpriv", "--pdeathsig", "KILL", *command]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=inside, stderr=inside, start_new_session=True)
         os.close(inside)
         self.received = b""
@@ -66,7 +70,7 @@ class Shell:
         self.process.stdin.flush()
         while DONE.encode() not in self.received[start:]:
             if not self.receive(deadline) or time.monotonic() > deadline:
-                raise Failure(f"it did not end within {STEP_SECONDS:.0f} s")
+                raise Failure(f"it did not end within {STEP_SECONDS} s")
 
 
 def code_of(step: Step) -> str:
@@ -74,14 +78,16 @@ def code_of(step: Step) -> str:
         return f"save {step.directives['file']} {shlex.quote(step.text)}"
     if "exits" in step.directives:
         return f"code=0; {{ {step.text}\n}} || code=$?; [ $code = {step.directives['exits']} ]"
-    return f"{{ {step.text}\n}} &" if "background" in step.directives else step.text
+    return re.sub(r" +#.*", "", step.text) + " &" if "background" in step.directives else step.text
 
 
 def follow(guide: Guide, shell: Shell) -> None:
     place, block, printed, is_run, in_background = "the set-up", -1, "", True, False
-    wrong = [] if any(step.kind == "output" for step in guide.steps) else ["the page shows no output"]
+    wrong = []
+    if "terse" not in guide.flags and not any(step.kind == "output" for step in guide.steps):
+        wrong.append("the page shows no output")
     try:
-        shell.run(f". /checkout/{HERE.relative_to(ROOT)}/common.sh\n{guide.setup}")
+        shell.run(f"PATIENCE={STEP_SECONDS // 2}\n. /checkout/{HERE.relative_to(ROOT)}/common.sh\n{guide.setup}")
         for step in guide.steps:
             place = step.place
             if step.kind == "output":
@@ -92,10 +98,13 @@ def follow(guide: Guide, shell: Shell) -> None:
                         break
                 continue
             if step.block != block:
-                block, printed, in_background = step.block, "", False
+                block, printed, is_run, in_background = step.block, "", True, False
             if "before" in step.directives:
+                # Meanwhile, a program in the background may print what the page shows.
+                start = len(shell.received)
                 shell.run(step.directives["before"])
-            is_run = not {"covered", "untested"} & step.directives.keys()
+                printed += shell.screen(start) if in_background else ""
+            is_run = is_run and not {"covered", "untested"} & step.directives.keys()
             shell.note(f"$ {step.text}" if is_run else f"(not run) {step.text}")
             start = len(shell.received)
             if is_run:
@@ -110,21 +119,52 @@ def follow(guide: Guide, shell: Shell) -> None:
         raise Failure("\n".join(wrong))
 
 
-def test(name: str, binary: str, verbose: bool) -> bool:
-    begun, said, verdict = time.monotonic(), "", "ok"
+class Skipped(Exception):
+    """This machine lacks something."""
+
+
+def require(command: list[str]) -> None:
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise Skipped(" ".join(done.stderr.split()))
+
+
+@contextmanager
+def sandbox(guide: Guide, binary: str) -> Iterator[list[str]]:
+    """Gives the command that starts the reader's shell."""
+    require([*UNSHARE, "true"])
     with tempfile.TemporaryDirectory() as folder:
-        shell = Shell(folder, binary)
+        os.mkdir(f"{folder}/root")
+        start = [str(HERE / "sandbox.sh"), f"{folder}/root", str(ROOT), binary]
+        if "kubernetes" not in guide.flags:
+            yield [*UNSHARE, "--net", *start]
+            return
+        require([CLUSTER, "check"])
         try:
-            follow(read(name), shell)
-            if verbose:
-                shell.run("cpu_seconds")
-                said = shell.screen()
-        except Failure as failure:
-            said, verdict = f"{shell.screen()}\n{failure}\n", "FAILED"
+            subprocess.run(["env", "NODES=2", f"OWNER={os.getpid()}", CLUSTER, "up", folder, binary], check=True)
+            yield [CLUSTER, "run", folder, *UNSHARE, *start, f"{folder}/shared"]
         finally:
-            shell.close()
+            subprocess.run([CLUSTER, "down", folder], check=True)
+
+
+def test(name: str, guide: Guide, binary: str, verbose: bool) -> str:
+    begun, said, verdict = time.monotonic(), "", "ok"
+    try:
+        with sandbox(guide, binary) as command, closing(Shell(command)) as shell:
+            try:
+                follow(guide, shell)
+                if verbose:
+                    shell.run("cpu_seconds")
+                    said = shell.screen()
+            except Failure as failure:
+                if lacking := re.search(r"^not tried: (.*)", shell.screen(), re.MULTILINE):
+                    raise Skipped(lacking[1]) from None
+                said, verdict = f"{shell.screen()}\n{failure}\n", "FAILED"
+    except Skipped as reason:
+        print(f"test {name} ... ignored, {reason}", flush=True)
+        return "ignored"
     print(f"{said}test {name} ... {verdict} ({time.monotonic() - begun:.1f} s)", flush=True)
-    return verdict == "ok"
+    return verdict
 
 
 def main() -> int:
@@ -149,15 +189,12 @@ def main() -> int:
     for step in (step for name in names for step in guides[name].steps if "untested" in step.directives):
         print(f"untested: {step.place}: {step.directives['untested']}")
 
-    results = []
-    if subprocess.run([*UNSHARE, "true"], check=False).returncode:
-        print(*(f"test {name} ... ignored, this machine allows no user namespaces" for name in names), sep="\n")
-    else:
-        with ThreadPoolExecutor(arguments.jobs) as pool:
-            results = list(pool.map(lambda name: test(name, os.path.realpath(arguments.binary), arguments.verbose), names))
-    counts = f"{sum(results)} passed; {results.count(False)} failed; {len(names) - len(results)} ignored"
-    print(f"test result: {'ok' if all(results) else 'FAILED'}. {counts}")
-    return 0 if all(results) else 1
+    binary = os.path.realpath(arguments.binary)
+    with ThreadPoolExecutor(arguments.jobs) as pool:
+        verdicts = list(pool.map(lambda name: test(name, guides[name], binary, arguments.verbose), names))
+    passed, failed, ignored = map(verdicts.count, ["ok", "FAILED", "ignored"])
+    print(f"test result: {'FAILED' if failed else 'ok'}. {passed} passed; {failed} failed; {ignored} ignored")
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":
