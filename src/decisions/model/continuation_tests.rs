@@ -292,7 +292,8 @@ fn edits_and_sent_messages_are_stored_in_these_forms() {
 
     let stuck = JobRecord { held: Some("8 clusters in a row were lost".into()), ..first.clone() };
     assert_eq!(due(&stuck).as_deref(), Some("held-0"));
-    let ended = attempt(&first, CRASH, &[]).amend(&Amendment::Notified("ended".into())).unwrap();
+    let failed = JobRecord { state: JobState::Failed, ..first };
+    let ended = failed.amend(&Amendment::Notified("ended".into())).unwrap();
     assert_eq!((&ended.ext["notified"], due(&ended)), (&"ended".into(), None));
     assert!(ended.amend(&Amendment::Notified("held-0".into())).is_err());
     assert!(ended.amend(&Amendment::Edit(edit)).is_err());

@@ -69,7 +69,7 @@ impl Mesh {
 
     fn retain(&mut self, job: JobId, wanted: Retention) -> Result<Retention, ClientError> {
         let birth = Box::new(self.get("a", job)?.birth);
-        let amendment = Box::new(starling_model::extension::Amendment::Retain(wanted));
+        let amendment = Box::new(Amendment::Retain(wanted));
         match self.ask_with("a", |token| Input::Data(DataEvent::Amend { token, birth, amendment })) {
             ClientResponse::Job(record) => Ok(record.retention()),
             ClientResponse::Error(error) => Err(error),

@@ -148,7 +148,7 @@ pub(crate) static ROUTES: &[Route] = &[
         gives 200 of::<JobRemoval>).audited("job.remove"),
     route!("PATCH" "/v1/jobs/{id}" Use "Change a job's priority or time limit, or hold it" &[], JSON, patch(super::edit::edit),
         takes of::<EditRequest>, gives 200 of::<EditedJob>; fails 422).audited("job.set"),
-    route!("POST" "/v1/local/jobs/{id}/notify" View "Send a job's pending message to its submitter through this peer's notifier" &[], JSON, post(crate::incidents::submitters::here),
+    route!("POST" "/v1/local/notifications/{id}" View "Send a job's pending message to its submitter through this peer's notifier" &[], JSON, post(crate::incidents::submitters::here),
         gives 200 object).unaudited().for_peers(),
     route!("PUT" "/v1/jobs/{id}/keep" Use "Exempt a job and its files from expiry" &[], JSON, put(super::retention::keep),
         gives 200 of::<JobDetails>).audited("job.keep"),

@@ -78,9 +78,9 @@ pub async fn run(handle: Arc<dyn PeerHandle>, watched: Watched, notifier: Option
             let sender = senders[tries as usize % senders.len()];
             let sent = match *sender == me {
                 true => Box::pin(send(&api, job)).await,
-                false => {
-                    resolve::ask(&api, sender, "POST", format!("/v1/local/jobs/{job}/notify")).await.map(drop)
-                }
+                false => resolve::ask(&api, sender, "POST", format!("/v1/local/notifications/{job}"))
+                    .await
+                    .map(drop),
             };
             if let Err(error) = sent {
                 let text = format!("{sender} could not tell the submitter, and it is tried again: {error}");
@@ -92,7 +92,8 @@ pub async fn run(handle: Arc<dyn PeerHandle>, watched: Watched, notifier: Option
     }
 }
 
-/// `POST /v1/local/jobs/{id}/notify`. Any caller may ask, because only the record decides whether anything is sent.
+/// `POST /v1/local/notifications/{id}`. Any caller may ask, because a peer without the CA key sees no tenant here.
+/// Only the record decides whether anything is sent.
 pub(crate) async fn here(State(api): State<Api>, id: Segment, _: NoBody) -> ApiResult<Json<Value>> {
     let job = id.0.parse().map_err(|_| ApiError::BadRequest("path: give a job's whole id".into()))?;
     Box::pin(send(&api.as_peer(), job)).await.map(|()| Json(json!({})))
