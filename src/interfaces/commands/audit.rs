@@ -37,7 +37,7 @@ pub async fn history(asking: &Asking, args: EventsArgs) -> CommandResult {
             plain(&event.entry.kind),
             event.entry.job.map_or_else(|| "-".into(), |job| job.short()),
             event.entry.tenant.as_deref().map_or_else(|| "-".into(), plain),
-            plain(&event.entry.text),
+            naming_people(asking, &event.entry.text),
         ]);
     }
     let mut text = if list.events.is_empty() { "no events\n".to_owned() } else { table.render() };

@@ -65,7 +65,11 @@ async fn print(
 
 fn event_text(asking: &Asking, event: &EventDocument) -> String {
     let job = event.job.map_or_else(|| " ".repeat(8), |job| job.short());
-    format!("{} {job} {}", asking.style.bold(&format!("{:<20}", plain(&event.kind))), plain(&event.text))
+    format!(
+        "{} {job} {}",
+        asking.style.bold(&format!("{:<20}", plain(&event.kind))),
+        crate::output::naming_people(asking, &event.text)
+    )
 }
 
 /// Whole lines out of pieces; a line that never ends is dropped.

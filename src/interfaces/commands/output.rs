@@ -96,7 +96,8 @@ pub fn naming_people(asking: &Asking, text: &str) -> String {
     if on_terminal() { by_uid(&plain(text), own) } else { plain(text) }
 }
 
-fn by_uid(text: &str, own: Option<u32>) -> String {
+/// The text with each `local user N` as "you", if that is `own`, or as `uid N`.
+pub fn by_uid(text: &str, own: Option<u32>) -> String {
     let mut parts = text.split("local user ");
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {

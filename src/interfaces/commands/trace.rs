@@ -6,7 +6,7 @@ use starling_client::spans::{extent, label};
 use starling_model::trace;
 
 use super::args::TraceArgs;
-use super::output::{Style, Table, after_state, plain, shorten, terminal_width};
+use super::output::{Style, Table, after_state, naming_people, plain, shorten, terminal_width};
 use super::{Asking, CommandResult, Reply};
 
 /// Columns where no terminal says how many it has.
@@ -19,10 +19,17 @@ const LABEL_MAX: usize = 34;
 pub async fn trace(asking: &Asking, args: TraceArgs) -> CommandResult {
     let found: TraceDocument = asking.client.get(&format!("/v1/jobs/{}/trace", escape(&args.id))).await?;
     let width = console::Term::stdout().size_checked().map_or(WIDTH, |(_, columns)| usize::from(columns));
-    let mut text = waterfall(asking.style, &found, width.clamp(60, 240), terminal_width().is_some());
+    let mut shown = found.clone();
+    let notes = shown.spans.iter_mut().map(|span| &mut span.note);
+    for text in
+        notes.chain(shown.events.iter_mut().map(|event| &mut event.entry.text)).chain([&mut shown.reason])
+    {
+        *text = naming_people(asking, text);
+    }
+    let mut text = waterfall(asking.style, &shown, width.clamp(60, 240), terminal_width().is_some());
     if args.events {
         text.push('\n');
-        text.push_str(&events(asking.style, &found));
+        text.push_str(&events(asking.style, &shown));
     }
     Ok(Reply::new(&found, text))
 }

@@ -360,7 +360,7 @@ fn jobs(seen: &Seen, now_ms: u64) -> Rows {
             number(j.gpu_amount()),
             number(j.epoch),
             number(brief(age)).tone(Tone::Weak),
-            cell(plain(&j.summary())),
+            cell(crate::output::by_uid(&plain(&j.summary()), None)),
         ];
         let first = match j.state.as_str() {
             "running" => 0.0,
