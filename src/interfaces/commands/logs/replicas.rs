@@ -67,7 +67,10 @@ pub async fn service_logs(asking: &Asking, args: ServiceLogsArgs) -> CommandResu
         say!("-- {none}; waiting for one");
     }
     let newest = replicas.last().map(|(_, job)| job.to_string()).unwrap_or_default();
-    let all = AllReplicas { name, reader: Reader::new(asking, args, Output::new(asking.json)) };
+    // Scripts that read a service of one replica get its lines as they were written.
+    let is_piped = !std::io::IsTerminal::is_terminal(&std::io::stdout());
+    let unlabelled = replicas.first().map(|(_, job)| *job).filter(|_| is_piped && replicas.len() == 1);
+    let all = AllReplicas { name, unlabelled, reader: Reader::new(asking, args, Output::new(asking.json)) };
     while_read(async {
         let done = if follow { all.follow(&path, replicas).await } else { all.print(&replicas).await };
         reply(done, &all.reader.output, &newest, false)
@@ -99,6 +102,7 @@ fn started(service: &ServiceDocument) -> Vec<Replica> {
 
 struct AllReplicas {
     name: String,
+    unlabelled: Option<JobId>,
     /// What the reader of each replica is copied from.
     reader: Reader,
 }
@@ -107,7 +111,10 @@ impl AllReplicas {
     /// Labels the lines with the name of the replica's job.
     fn reader_of(&self, (number, job): Replica) -> Reader {
         let mut reader = self.reader.clone();
-        (reader.args.id, reader.label) = (job.to_string(), format!("[{}-{number}] ", self.name));
+        reader.args.id = job.to_string();
+        if self.unlabelled != Some(job) {
+            reader.label = format!("[{}-{number}] ", self.name);
+        }
         reader
     }
 
