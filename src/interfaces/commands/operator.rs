@@ -8,7 +8,7 @@ use starling_client::documents::JobDetails;
 use starling_os::say;
 
 use super::args::{JobArgs, JobWord};
-use super::output::plain;
+use super::output::{naming_people, plain};
 use super::{Asking, CommandResult, Failure, Reply, jobs, names};
 
 /// `starling job show|confirm-lost|release ID`
@@ -31,7 +31,7 @@ pub async fn job(asking: &Asking, args: JobArgs) -> CommandResult {
                 );
                 return Ok(Reply::new(&job, text));
             }
-            Ok(said(&job))
+            Ok(said(asking, &job))
         }
     }
 }
@@ -59,7 +59,7 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
     let path = format!("/v1/jobs/{}/confirm-lost", job.id);
     let job: JobDetails =
         asking.client.send(Method::POST, &path, json_body(&json!({ "epoch": epoch }))).await?;
-    Ok(said(&job))
+    Ok(said(asking, &job))
 }
 
 /// `starling move ID [CLUSTER]`
@@ -68,7 +68,7 @@ pub async fn move_job(asking: &Asking, id: &str, cluster: Option<PeerName>) -> C
     let to = cluster.map_or_else(|| json!({}), |cluster| json!({ "to": cluster }));
     let job: JobDetails = asking.client.send(Method::POST, &path, json_body(&to)).await?;
     if job.reason.ends_with("was called off") {
-        return Ok(said(&job));
+        return Ok(said(asking, &job));
     }
     if let Some(warning) = job.spec.as_ref().and_then(|spec| spec.checkpoint_warning()) {
         say!("starling: warning: {}", plain(&warning));
@@ -84,7 +84,7 @@ pub async fn move_job(asking: &Asking, id: &str, cluster: Option<PeerName>) -> C
             plain(&volumes)
         );
     }
-    Ok(said(&job))
+    Ok(said(asking, &job))
 }
 
 /// For a job that has run, and has no work that is known to follow it.
@@ -117,7 +117,10 @@ pub async fn reject_checkpoint(asking: &Asking, id: &str, name: Option<String>) 
     Ok(Reply::new(&job, format!("job {}: {text}\n", job.id.short())))
 }
 
-fn said(job: &JobDetails) -> Reply {
+fn said(asking: &Asking, job: &JobDetails) -> Reply {
     let id = job.id.short();
-    Reply::new(job, format!("job {id}: {}\nTo wait for it, run: starling wait {id}\n", plain(&job.reason)))
+    Reply::new(
+        job,
+        format!("job {id}: {}\nTo follow it, run: starling watch {id}\n", naming_people(asking, &job.reason)),
+    )
 }

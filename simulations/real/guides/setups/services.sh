@@ -50,6 +50,3 @@ eventually 'is ready at' starling service show chat
 pasted=$(starling service show chat | sed -n '/^  KEY=/,/^$/p')
 prints '^HTTP/1.1 200 OK' env -u KEY sh -c "$pasted"
 prints 'does not match pinned' sh -c "${pasted/sha256\/\//sha256//A} || true"
-#: before starling service logs chat$
-# The list of replicas follows the service's state a moment later.
-eventually '^1 +1 +ready' starling service show chat

@@ -18,6 +18,8 @@ use crate::{Asking, CommandResult, Failure, plain};
 
 /// How often a follower looks for new replicas.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often the list of replicas is read again while it lacks a ready one.
+const LIST_LOOKS_MAX: u32 = 5;
 /// How many pieces of text a replica's reader may be ahead of the output.
 const QUEUED_MAX: usize = 16;
 
@@ -49,7 +51,15 @@ type Readers = JoinSet<(u64, Result<(), Stop>)>;
 pub async fn service_logs(asking: &Asking, args: ServiceLogsArgs) -> CommandResult {
     let ServiceLogsArgs { name, replica, follow, tail, times } = args;
     let path = format!("/v1/services/{}", escape(&name));
-    let service: ServiceDocument = asking.client.get(&path).await?;
+    let mut service: ServiceDocument = asking.client.get(&path).await?;
+    // The clusters report a ready replica a moment before the controller's list has it.
+    for _ in 0..LIST_LOOKS_MAX {
+        if started(&service).len() >= service.ready as usize {
+            break;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+        service = asking.client.get(&path).await?;
+    }
     let args = LogsArgs { follow, tail, times, ..LogsArgs::default() };
     if let Some(number) = replica {
         let id = job_of(&service, number).map_or_else(|| format!("{name}-{number}"), |job| job.to_string());
