@@ -58,7 +58,7 @@ pub(super) struct Row {
     pub(super) era: u32,
     /// More may be held than the limits allow: nothing more is spent before the ledger has said otherwise.
     #[serde(default)]
-    over: bool,
+    pub(super) over: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -79,18 +79,20 @@ pub(super) struct Spender {
     /// The attempts for which the ledger is known to hold charges.
     pub(super) charged: Lasting,
     /// What the share should be for claims that wait.
-    want: Option<Amount>,
+    pub(super) want: Option<Amount>,
+    /// The same for the claims that take nothing which the quota limits, while a larger share is refused.
+    pub(super) unlimited_want: Option<Amount>,
     /// For claims that wait for others to go: this much of the share is not idle.
-    pins: Amount,
+    pub(super) pins: Amount,
     sent: Option<Sent>,
-    again_at: Instant,
-    refusals: u32,
+    pub(super) again_at: Instant,
+    pub(super) refusals: u32,
     /// Some of it has been idle since then.
     idle_from: Option<Instant>,
     told: u64,
-    told_at: Instant,
+    pub(super) told_at: Instant,
     looked_at: Instant,
-    why: Option<String>,
+    pub(super) why: Option<String>,
     /// The ledger may say that it holds more than it does: what became of its last change is not known.
     pub(super) unsure: bool,
     /// What the other clusters hold, and the GPU time that is spent, as the ledger said last.
@@ -129,60 +131,6 @@ impl Quota {
             (card.tenant.clone(), TenantRoom { hours, used, share, elsewhere, ceiling })
         };
         Room(limited.map(room).collect(), Vec::new())
-    }
-
-    /// The waiting claims of a tenant that were held back want so much more here. Why they wait, in words.
-    pub(crate) fn want_more(
-        &mut self,
-        usage: &dyn Usage,
-        tenant: &str,
-        used: Amount,
-        more: Amount,
-    ) -> String {
-        let free = usage.gpus_free();
-        let Some(spender) = self.spenders.get_mut(tenant) else { return String::new() };
-        let together = spender.refusals == 0 && !spender.row.over;
-        spender.want = Some(match spender.want {
-            None => used.plus(more),
-            // What several want is asked for at once, as far as there is room; after a refusal only the first.
-            Some(want) if together && want.minus(used).gpus.saturating_add(more.gpus) <= free => {
-                want.plus(more)
-            }
-            Some(want) => want,
-        });
-        self.why_waits(tenant)
-    }
-
-    /// Asks for a share of exactly this size, whatever other claims want, and without a long back-off.
-    pub(crate) fn want_only(&mut self, tenant: &str, share: Amount) {
-        if let Some(spender) = self.spenders.get_mut(tenant) {
-            spender.want = Some(share);
-            spender.again_at = spender.again_at.min(spender.told_at + Span::secs(1));
-        }
-    }
-
-    /// Why a claim of this tenant that its limits hold back waits, in words.
-    pub(crate) fn why_waits(&self, tenant: &str) -> String {
-        match self.spenders.get(tenant).map(|s| (s.why.as_ref(), s.want)) {
-            Some((Some(why), _)) => format!("tenant {tenant}: {why}"),
-            Some((None, Some(_))) => format!("is requesting an allotment of tenant {tenant}'s quota"),
-            // Nothing is asked for yet: others that are held back come first.
-            _ => format!("this cluster's allotment of tenant {tenant}'s quota is too small for the job"),
-        }
-    }
-
-    /// A waiting claim of this tenant has others sent away: its part of the share is kept for it.
-    pub(crate) fn pin(&mut self, tenant: &str, more: Amount) {
-        if let Some(spender) = self.spenders.get_mut(tenant) {
-            spender.pins = spender.pins.plus(more);
-        }
-    }
-
-    /// A whole pass finds out anew what waiting claims want.
-    pub(crate) fn forget_wants(&mut self) {
-        for spender in self.spenders.values_mut() {
-            (spender.want, spender.pins) = (None, Amount::ZERO);
-        }
     }
 
     /// Why an attempt of this spec may not begin under this binding; its own grant no longer counts.
@@ -308,7 +256,7 @@ impl Quota {
             return Vec::new();
         }
         let all = std::mem::take(&mut self.tend);
-        let due = |s: &Spender| s.sent.is_none() && (all || s.want.is_some());
+        let due = |s: &Spender| s.sent.is_none() && (all || s.want.or(s.unlimited_want).is_some());
         self.spenders.iter().filter(|(_, s)| due(s)).map(|(tenant, _)| tenant.clone()).collect()
     }
 
@@ -379,11 +327,15 @@ impl Quota {
         let tells = spender.row.escrow.spent > spender.told && quiet >= TELL_EVERY;
         // What is above the limits goes back as soon as it is idle, and whether it still is so is asked now and then.
         let over = spender.row.over && !card.removed;
+        let unlimited =
+            spender.unlimited_want.filter(|_| !card.removed && !leaves && !over).unwrap_or_default();
         let (held, asks) = match () {
             () if adopts.is_some() && may_ask => (used, true),
             () if over && (spare || quiet >= Span::secs(2)) => (share.min(needed), false),
             // More was refused, and the ledger may count here what this cluster does not have: others wait for it.
             () if spender.unsure && spender.refusals > 0 && may_ask => (share.min(needed), false),
+            // No limit can refuse this, so it does not wait out the back-off of another job.
+            () if !unlimited.within(&share) && quiet >= Span::secs(1) => (share.max(unlimited), false),
             () if !wanted.within(&share) && may_ask => (share.max(wanted), true),
             () if spare && (idle || leaves || spender.refusals > 0 || card.removed) => {
                 (share.min(needed), false)

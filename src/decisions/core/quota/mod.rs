@@ -18,6 +18,7 @@ mod reclaim;
 mod room;
 #[cfg(test)]
 pub(super) mod tests;
+mod wants;
 
 use std::collections::{BTreeMap, BTreeSet};
 

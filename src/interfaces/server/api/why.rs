@@ -72,6 +72,12 @@ async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
     } else if let Some(advice) = how_to_reopen(api, &document).await {
         document.summary += &format!("; {advice}");
     }
+    if document.summary.contains("waits for the quota of")
+        && let Ok(Some(advice)) =
+            tokio::time::timeout(READ_WITHIN, Box::pin(lost_allotment(api, record))).await
+    {
+        document.summary += &format!("; {advice}");
+    }
     if document.state == Some(record.state) {
         super::grace::update_remark(&api.handle.view(), record, &mut document.summary);
         if let Some(why) = successor_wait(record, &api.handle.view()) {
@@ -89,6 +95,22 @@ async fn of_one(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
         );
     }
     Ok(document)
+}
+
+/// Says so if a lost cluster still has a part of the quota that the job waits for.
+async fn lost_allotment(api: &Api, record: &JobRecord) -> Option<String> {
+    let (view, tenant) = (api.handle.view(), &record.spec.tenant);
+    let is_lost =
+        |m: &starling_model::report::MemberView| m.liveness == starling_model::report::Liveness::Lost;
+    view.members.values().any(is_lost).then_some(())?;
+    let quota = tenants::with_clusters(api, tenant.clone()).await.ok()?;
+    let share =
+        quota.shares.iter().find(|s| s.held.gpus > 0 && view.members.get(&s.cluster).is_some_and(is_lost))?;
+    let (cluster, gpus) = (&share.cluster, starling_base::text::count(share.held.gpus, "GPU"));
+    Some(format!(
+        "the lost cluster {cluster} keeps {gpus} of the quota, by default for about 10 minutes. If its jobs have \
+         stopped, an administrator can run `starling tenant reclaim {tenant} {cluster}`"
+    ))
 }
 
 /// A tie narrows the job's `placement.clusters`, but its submitter never wrote that.
@@ -215,7 +237,10 @@ async fn quota_lack(api: &Api, spec: &JobSpec) -> Option<String> {
         ..Amount::ZERO
     };
     let spent = Amount { gpu_ms: gpu_ms(quota.spent_gpu_hours), ..Amount::ZERO };
-    let used = quota.clusters.iter().fold(spent, |sum, cluster| sum.plus(amount(&cluster.used)));
+    // A cluster that does not answer may be using all of its allotment.
+    let silent = quota.shares.iter().filter(|share| quota.unanswered.contains(&share.cluster));
+    let held = quota.clusters.iter().map(|cluster| &cluster.used).chain(silent.map(|share| &share.held));
+    let used = held.fold(spent, |sum, held| sum.plus(amount(held)));
     let of = |nodes, resources| Amount::of(nodes, resources, spec.max_runtime);
     let wanted = match (spec.groups.list.as_slice(), spec.requirements.gpu_share) {
         ([], None) => of(spec.nodes, &spec.resources),

@@ -83,7 +83,10 @@ impl Coordinator {
             coming.first().map(|(at, part)| format!("it waits until {at} has fetched {}", part.name));
         let summary = match (&record.placement, record.state) {
             (_, state) if state.is_final() => format!("{}: {}", state.as_str(), record.reason),
-            _ if starling_model::pause::is_reason(&record.reason) => self.why_paused(cx, record),
+            _ if starling_model::pause::is_reason(&record.reason) => {
+                self.why_paused(cx, record)
+                    + &over_quota.map(|why| format!("; to restart, {why}")).unwrap_or_default()
+            }
             (Some(placement), JobState::Placed) => {
                 let earlier = record.attempts.iter().rev().nth(1).and_then(|a| match &a.outcome {
                     Some(Outcome::NotStarted(why)) => {

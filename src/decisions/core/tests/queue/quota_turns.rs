@@ -64,3 +64,19 @@ fn a_reclaim_that_finds_its_share_gone_has_succeeded() {
         assert!(matches!(answer, Some(ClientResponse::Tenant(_))), "{answer:?}");
     }
 }
+
+#[test]
+fn a_job_without_gpus_does_not_wait_behind_one_that_the_gpu_quota_holds_back() {
+    let (mut mesh, tenant) = (Mesh::new(&[("a", 8)]), spec().tenant);
+    let patch = LimitsPatch { gpus: Some(Some(4)), grace: Some(None), ..LimitsPatch::default() };
+    mesh.ask("a", ClientRequest::TenantSet { tenant, patch: Some(Box::new(patch)) });
+    let jobs = [3, 2, 1, 0, 0].map(|gpus| {
+        let job = mesh.submit("a", job(gpus, 50));
+        mesh.run(Span::secs(5));
+        job
+    });
+    let runs = jobs.map(|job| mesh.get("a", job).state == JobState::Running);
+    assert_eq!(runs, [true, false, false, true, true]);
+    let why = format!("{:?}", mesh.ask("a", ClientRequest::Why { job: jobs[2] }));
+    assert!(why.contains("an earlier job comes first") && !why.contains("needs 2 GPUs"), "{why}");
+}

@@ -1,0 +1,72 @@
+//! What the waiting claims at this cluster want of their tenants' quotas, and what they are told meanwhile.
+
+use super::*;
+
+impl Quota {
+    /// The waiting claims of a tenant that were held back want so much more here. Why they wait, in words.
+    pub(crate) fn want_more(
+        &mut self,
+        usage: &dyn Usage,
+        tenant: &str,
+        used: Amount,
+        more: Amount,
+    ) -> String {
+        let free = usage.gpus_free();
+        let ceiling = self.limited(tenant).map(|card| card.limits.ceiling()).unwrap_or_default();
+        let Some(spender) = self.spenders.get_mut(tenant) else { return String::new() };
+        let is_limited = ceiling.iter().zip(more.parts()).any(|(limit, part)| limit.is_some() && part > 0);
+        if !is_limited && more.gpus == 0 && spender.refusals > 0 && !spender.row.over {
+            let before = Amount { cpus: used.cpus, memory: used.memory, ..Amount::ZERO };
+            spender.unlimited_want = Some(spender.unlimited_want.unwrap_or(before).plus(more));
+            return format!("is requesting an allotment of tenant {tenant}'s quota");
+        }
+        let is_behind = spender.want.is_some() && spender.refusals > 0;
+        let together = spender.refusals == 0 && !spender.row.over;
+        spender.want = Some(match spender.want {
+            None => used.plus(more),
+            // What several want is asked for at once, as far as there is room; after a refusal only the first.
+            Some(want) if together && want.minus(used).gpus.saturating_add(more.gpus) <= free => {
+                want.plus(more)
+            }
+            Some(want) => want,
+        });
+        match is_behind {
+            true => format!(
+                "tenant {tenant}: an earlier job comes first, and the quota has too little left for that one"
+            ),
+            false => self.why_waits(tenant),
+        }
+    }
+
+    /// Asks for a share of exactly this size, whatever other claims want, and without a long back-off.
+    pub(crate) fn want_only(&mut self, tenant: &str, share: Amount) {
+        if let Some(spender) = self.spenders.get_mut(tenant) {
+            spender.want = Some(share);
+            spender.again_at = spender.again_at.min(spender.told_at + Span::secs(1));
+        }
+    }
+
+    /// Why a claim of this tenant that its limits hold back waits, in words.
+    pub(crate) fn why_waits(&self, tenant: &str) -> String {
+        match self.spenders.get(tenant).map(|s| (s.why.as_ref(), s.want)) {
+            Some((Some(why), _)) => format!("tenant {tenant}: {why}"),
+            Some((None, Some(_))) => format!("is requesting an allotment of tenant {tenant}'s quota"),
+            // Nothing is asked for yet: others that are held back come first.
+            _ => format!("this cluster's allotment of tenant {tenant}'s quota is too small for the job"),
+        }
+    }
+
+    /// A waiting claim of this tenant has others sent away: its part of the share is kept for it.
+    pub(crate) fn pin(&mut self, tenant: &str, more: Amount) {
+        if let Some(spender) = self.spenders.get_mut(tenant) {
+            spender.pins = spender.pins.plus(more);
+        }
+    }
+
+    /// A whole pass finds out anew what waiting claims want.
+    pub(crate) fn forget_wants(&mut self) {
+        for spender in self.spenders.values_mut() {
+            (spender.want, spender.unlimited_want, spender.pins) = (None, None, Amount::ZERO);
+        }
+    }
+}
