@@ -25,7 +25,7 @@ pub fn a_moved_job_runs_on_until_its_turn_and_brings_its_last_checkpoint(ground:
     said(state, &id, "running");
     own_jobs(&target, 0);
     let answer = cli(state, &["move", &id, "target"]).ok().out;
-    assert!(answer.contains("it stays at source until target has room"), "{answer}");
+    assert!(answer.contains("it stays at source until target can start it"), "{answer}");
     let place = own_jobs(&target, 1).remove(0);
     why_says(&source, &id, &format!("it moves to target once that has room: it waits in Slurm: job {place}"));
     target.peer.kill();

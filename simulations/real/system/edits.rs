@@ -23,7 +23,7 @@ fn a_changed_priority_counts_for_waiting_and_running_jobs_within_the_limits_of_a
     refused(set(&second, &["--priority", "101"]), "priority");
 
     assert!(set(&second, &["--hold", "--max-runtime", "2h"]).ok().out.contains("a time limit of 2h"));
-    set(&first, &["--priority", "low"]).ok();
+    assert!(set(&first, &["--priority", "low"]).ok().err.contains("it loses its work"));
     assert_eq!(try_submit(state, whole, Some("once")).expect("it is the same job"), first);
     assert_eq!(job_state(state, &second), "pending");
     cli(state, &["job", "release", &second]).ok();

@@ -45,7 +45,8 @@ async fn examine(asking: &Asking, uploader: &mut Uploader<'_>, draft: Draft) -> 
     let mut reply = match placement(asking, uploader, draft.clone()).await {
         Ok((why, upload)) => {
             let code = if why.refused.is_some() { exit::USAGE } else { exit::OK };
-            let mut reply = Reply::new(&why, comment(&why::why_text(asking, &why))).with_code(code);
+            let mut reply =
+                Reply::new(&why, comment(&why::why_text(asking, &why, "# ".len()))).with_code(code);
             if let Some(upload) = upload {
                 reply.document["upload"] = json!(upload);
             }

@@ -15,7 +15,7 @@ use starling_model::{JobSpec, Outcome};
 use super::args::JobsArgs;
 use super::dry_run::shell_word;
 use super::output::{
-    Table, after_state, brief, count, fit, incomplete, naming_people, plain, shorten, terminal_width,
+    Table, after_state, brief, count, fit, hanging, incomplete, naming_people, plain, shorten, terminal_width,
 };
 use super::times::moment;
 use super::{Asking, CommandResult, Failure, Reply, exit, resume, sweep};
@@ -185,9 +185,11 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
     let age = |at: u64| format!("{} ago", brief(now.saturating_sub(at)));
     let homes: Vec<&str> = job.homes.iter().map(|h| h.as_str()).collect();
     let (word, summary) = (job.state_word(), naming_people(asking, &job.summary()));
+    let is_shortened = job.state == starling_model::JobState::Pending && terminal_width().is_some();
+    let summary = if is_shortened { super::why::short_reason(&summary) } else { summary };
     let state = match summary.strip_prefix(word).filter(|_| job.is_paused()) {
-        Some(rest) => style.state(word) + rest,
-        None => format!("{}: {}", style.state(word), after_state(word, &summary)),
+        Some(rest) => format!("{word}{rest}"),
+        None => format!("{word}: {}", after_state(word, &summary)),
     };
     let (nodes, gpus) = match &job.groups[..] {
         [] => (u64::from(job.nodes), job.gpu_amount()),
@@ -282,13 +284,13 @@ fn job_text(asking: &Asking, job: &JobDetails, why: Option<String>) -> String {
     }
     rows.extend(job.files.iter().flat_map(file_rows));
     rows.extend(unsaid_problem(job).map(|why| ("incomplete", why)));
-    rows.extend(
-        lost_outputs_remedy(job)
-            .or_else(|| job.suggests_resume().then(|| resume::hint(job)))
-            .map(|hint| ("next", hint)),
-    );
-    let mut text: String =
-        rows.iter().map(|(k, v)| format!("{} {}\n", style.dim(&format!("{k:<11}")), v.trim_end())).collect();
+    rows.extend(lost_outputs_remedy(job).or_else(|| resume::hint(job)).map(|hint| ("next", hint)));
+    let mut text = String::new();
+    for (key, value) in &rows {
+        let line = hanging(&format!("{} ", style.dim(&format!("{key:<11}"))), value.trim_end());
+        // The colour comes last, because a coloured text is not wrapped.
+        text += &if *key == "state" { line.replacen(word, &style.state(word), 1) } else { line };
+    }
     if !job.attempts.is_empty() {
         text.push('\n');
         text.push_str(&attempts_table(style, job, 0, now));
@@ -363,12 +365,19 @@ fn attempt_row(a: &AttemptDocument, is_paused: bool, now: u64) -> [String; 5] {
         None => "starting",
     };
     let outcome = a.outcome.as_ref().map_or_else(|| so_far.into(), outcome_text);
+    let mut remarks = a.remarks();
+    // Beside an outcome, a note on how the attempt began would read as its consequence.
+    let is_past = a.outcome.is_some() && terminal_width().is_some();
+    if let Some(note) = a.note.as_deref().filter(|note| is_past && note.contains(super::why::FRESH_START)) {
+        let past = note.replace(super::why::FRESH_START, "it began afresh");
+        remarks = remarks.replacen(note, &format!("at this attempt's start: {past}"), 1);
+    }
     [
         a.epoch.to_string(),
         a.cluster.to_string(),
         started.unwrap_or_else(dash),
         ran.unwrap_or_else(dash),
-        outcome + &plain(&a.remarks()),
+        outcome + &plain(&remarks),
     ]
 }
 

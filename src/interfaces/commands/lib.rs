@@ -306,9 +306,16 @@ pub(crate) async fn perform(asking: &Asking, mut action: Action) -> CommandResul
         Action::Released(command) => command,
     };
     let reads_only = command.reads_only();
+    let is_kubectl =
+        matches!(&command, Command::Get(args) if matches!(args.id.as_str(), "pods" | "pod" | "jobs"));
     // Boxed, because this future is as large as that of the largest command.
     Box::pin(dispatch(asking, command))
         .await
+        .inspect_err(|failure| {
+            if is_kubectl && !asking.json && matches!(failure.code(), exit::NOT_FOUND | exit::USAGE) {
+                say!("tip: `starling jobs` lists jobs; `starling get ID` downloads a job's files");
+            }
+        })
         .map_err(|failure| if reads_only { failure.of_a_read() } else { failure })
 }
 

@@ -53,6 +53,9 @@ pub async fn page(asking: &Asking) -> CommandResult {
             "the web UI will ask for the token, which is in api.token in that peer's state folder\n",
         );
     }
+    if asking.token.is_some() && super::output::on_terminal() {
+        text.push_str("the link contains your token, so whoever has it can act as you\n");
+    }
     let document = json!({ "peer": peer.name, "url": link, "token": asking.token.is_some() });
     Ok(Reply::new(&document, text).with_code(exit::OK))
 }

@@ -145,7 +145,7 @@ pub fn say_followed(old: &JobDocument, new: JobId, by: Option<&str>) {
 }
 
 /// How to continue a job that has left a checkpoint.
-pub fn hint(job: &JobDetails) -> String {
+fn checkpoint_hint(job: &JobDetails) -> String {
     let more = match job.attempts.last().and_then(|attempt| attempt.outcome.as_ref()) {
         Some(Outcome::TimedOut) if job.options.as_ref().is_some_and(|options| options.continue_at_limit) => {
             "--max-runtime gives it more time"
@@ -157,4 +157,29 @@ pub fn hint(job: &JobDetails) -> String {
         _ => "--workdir . brings changed code, and the flags of `run` change the job",
     };
     format!("continue from its checkpoint with: starling resume {} ({more})", job.id.short())
+}
+
+/// How to go on after a job that has ended without success, if `starling resume` can.
+pub fn hint(job: &JobDetails) -> Option<String> {
+    if job.suggests_resume() {
+        return Some(checkpoint_hint(job));
+    }
+    let spec = job
+        .spec
+        .as_ref()
+        .filter(|_| job.state == starling_model::JobState::Failed && !job.attempts.is_empty())?;
+    let is_single = job.array.is_none() && job.groups.is_empty() && job.group_of.is_none();
+    if !is_single
+        || job.resumed_as.is_some()
+        || spec.checkpoint.is_some()
+        || spec.requirements.replica.is_some()
+    {
+        return None;
+    }
+    let id = job.id.short();
+    Some(if job.outputs_state() == starling_client::documents::OutputsState::Stored {
+        format!("continue from its outputs with: starling resume {id} (the flags of `run` change the job)")
+    } else {
+        format!("to try other settings, add flags of `run` to: starling resume {id}")
+    })
 }

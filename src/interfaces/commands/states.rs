@@ -29,7 +29,13 @@ fn meaning(word: &str) -> Vec<&'static str> {
 }
 
 fn unknown(word: &str, known: &str) -> String {
-    format!("{word:?} is not a job state; use {known}. For a state folder, write --state-dir {word}")
+    match word.to_lowercase().as_str() {
+        "paused" => "paused jobs have no filter of their own; --state placed,running includes them".into(),
+        "incomplete" => "incomplete jobs have no filter of their own; --state succeeded includes them".into(),
+        _ => {
+            format!("{word:?} is not a job state; use {known}. For a state folder, write --state-dir {word}")
+        }
+    }
 }
 
 /// Reads a list of states in any case, and spells it as the API does.

@@ -299,7 +299,8 @@ pub async fn attend(asking: &Asking, job: JobId, follow: bool) -> CommandResult 
             followed => drop(followed.map_err(|e| e.after(&id))?),
         }
     }
-    let ended = wait::wait(asking, WaitArgs { ids: vec![id.clone()], timeout: None }).await;
+    let args = WaitArgs { ids: vec![id.clone()], timeout: None };
+    let ended = wait::wait_after(asking, args, follow && !asking.json).await;
     ended.map_err(|e| e.after(&id))
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::Method;
 use serde_json::json;
 use starling_client::client::{ClientFailure, escape};
-use starling_client::documents::{JobDetails, JobDocument, OutputsState, WaitDetails};
+use starling_client::documents::{JobDetails, JobDetailsList, JobDocument, OutputsState, WaitDetails};
 use starling_model::spec_input::split_setup;
 use starling_model::{JobState, Outcome};
 use starling_os::say;
@@ -29,6 +29,11 @@ pub const JOBS_GO_ON: &str = "the jobs go on; `starling jobs` lists them, and `s
 
 /// `starling wait ID…`
 pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
+    wait_after(asking, args, false).await
+}
+
+/// The same, where the job's output may have been shown already.
+pub async fn wait_after(asking: &Asking, args: WaitArgs, is_output_shown: bool) -> CommandResult {
     let deadline = args.timeout.map(|t| Instant::now() + t.to_std());
     let mut jobs = Vec::new();
     let mut text = String::new();
@@ -55,15 +60,18 @@ pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
         text.extend(unsaid_problem(&job).map(|why| format!("  incomplete: {why}\n")));
         text.push_str(&outputs_text(&job));
         text.extend(kept_text(&job));
-        if let Some(hint) = failure_hint(&job).filter(|_| job.state == JobState::Failed) {
+        let index = failed_index(asking, &job).await;
+        if let Some(hint) =
+            failure_hint(&job, index, is_output_shown).filter(|_| job.state == JobState::Failed)
+        {
             say!("{hint}");
         }
         if has_saved_nothing(&job) {
             let (id, folders) = (job.id.short(), plain(&job.kept_folders().join(", ")));
             say!("starling: warning: job {id} stored no checkpoint; check that it saves into {folders}");
         }
-        if job.suggests_resume() {
-            say!("{}", resume::hint(&job));
+        if let Some(hint) = resume::hint(&job) {
+            say!("{hint}");
         }
         code = code.max(code_of(&job));
         jobs.push(job);
@@ -189,11 +197,20 @@ fn kept_text(job: &JobDetails) -> Option<String> {
     })
 }
 
-/// Where to look after a job has failed; none if it has no logs.
-fn failure_hint(job: &JobDocument) -> Option<String> {
+/// The `.INDEX` of one of an array's failed jobs, if that can be found out.
+async fn failed_index(asking: &Asking, job: &JobDocument) -> Option<String> {
+    job.array.as_ref().filter(|array| array.failed > 0)?;
+    let path = format!("/v1/jobs?limit=1&state=failed&array={}", job.id);
+    let list: JobDetailsList = asking.client.get(&path).await.ok()?;
+    let of = list.jobs.first()?.array_of.as_ref()?;
+    Some(format!(".{}", of.index))
+}
+
+/// Where to look after a job has failed; none if it has no logs, or if they were just shown.
+fn failure_hint(job: &JobDocument, index: Option<String>, is_output_shown: bool) -> Option<String> {
     let (id, last) = (job.id.short(), job.attempts.last().and_then(|attempt| attempt.outcome.as_ref()));
     let part = match last {
-        _ if job.array.is_some() => ".INDEX",
+        _ if job.array.is_some() => index.as_deref().unwrap_or(".INDEX"),
         _ if !job.groups.is_empty() => ".GROUP",
         None | Some(Outcome::NotStarted(_) | Outcome::Refused(_)) => return None,
         Some(_) => "",
@@ -201,6 +218,9 @@ fn failure_hint(job: &JobDocument) -> Option<String> {
     let has_setup = job.spec.as_ref().is_some_and(|spec| split_setup(&spec.run).0.is_some());
     let in_setup = has_setup && last == Some(&Outcome::Exited(SETUP_FAILED));
     let how = if in_setup { " with the exit code of a failed setup" } else { "" };
+    if is_output_shown && part.is_empty() {
+        return in_setup.then(|| format!("{id} failed{how}"));
+    }
     Some(format!("{id} failed{how}; see its output with: starling logs {id}{part}"))
 }
 

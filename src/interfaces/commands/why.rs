@@ -6,7 +6,7 @@ use starling_client::documents::*;
 use starling_model::energy::WOULD_WAIT;
 
 use super::jobs::staging_lines;
-use super::output::{Table, brief, count, naming_people, plain, terminal_width};
+use super::output::{Table, brief, count, hanging, naming_people, plain, terminal_width};
 use super::{Asking, CommandResult, Reply};
 
 /// Scores that differ by less than the table shows count as equal.
@@ -15,6 +15,8 @@ const TIE: f64 = 0.005;
 const TIES_NAMED: usize = 8;
 /// `starling job` waits no longer than this for the reason.
 const LINE_WITHIN: std::time::Duration = std::time::Duration::from_secs(3);
+/// Part of the supervisor's note on an attempt that found no checkpoint.
+pub const FRESH_START: &str = "this attempt starts from the beginning";
 
 /// `starling why ID`
 pub async fn why(asking: &Asking, id: &str) -> CommandResult {
@@ -25,7 +27,7 @@ pub async fn why(asking: &Asking, id: &str) -> CommandResult {
             why = asking.client.get(&format!("/v1/jobs/{}/why", latest.id)).await?;
         }
     }
-    Ok(Reply::new(&why, why_text(asking, &why)))
+    Ok(Reply::new(&why, why_text(asking, &why, 0)))
 }
 
 /// The explanation, if it comes soon.
@@ -72,8 +74,24 @@ pub fn mention_ties(why: &mut WhyDocument) {
     }
 }
 
-/// Each cluster with its reasons.
-pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
+/// A pending job's reason for people: with short ids, and without the note on how its last attempt began.
+pub fn short_reason(reason: &str) -> String {
+    let note = reason.rsplit_once(" (").filter(|(_, note)| note.contains(FRESH_START) && note.ends_with(')'));
+    let short =
+        |word: &str| word.parse::<starling_base::JobId>().map_or_else(|_| word.to_owned(), |id| id.short());
+    note.map_or(reason, |(before, _)| before).split(' ').map(short).collect::<Vec<_>>().join(" ")
+}
+
+/// The two parts of `(REASON): EXPLANATION`. Each may have brackets of its own.
+fn split_reason(summary: &str) -> Option<(&str, &str)> {
+    let inner = summary.strip_prefix('(')?;
+    let is_balanced = |text: &str| text.matches('(').count() == text.matches(')').count();
+    let (end, _) = inner.match_indices("): ").find(|(at, _)| is_balanced(&inner[..*at]))?;
+    Some((&inner[..end], &inner[end + "): ".len()..]))
+}
+
+/// Each cluster with its reasons. `margin` is the number of columns that the caller puts before each line.
+pub fn why_text(asking: &Asking, why: &WhyDocument, margin: usize) -> String {
     let style = asking.style;
     let state = why.state.filter(|_| !starling_model::pause::is_reason(&why.summary));
     let state = state.map_or_else(String::new, |s| format!("{}: ", style.state(s.as_str())));
@@ -82,7 +100,14 @@ pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
     let summary = rest.and_then(|rest| {
         rest.strip_prefix(": ").or(rest.strip_prefix(" (waits for a cluster): ")).or(rest.strip_prefix(' '))
     });
-    let mut text = format!("{state}{}\n", naming_people(asking, summary.unwrap_or(&why.summary)));
+    let summary = naming_people(asking, summary.unwrap_or(&why.summary));
+    let mut text = match split_reason(&summary).filter(|_| terminal_width().is_some()) {
+        Some((reason, rest)) => {
+            let indent = " ".repeat(console::measure_text_width(&state));
+            hanging(&state, &short_reason(reason)) + &hanging(&indent, rest)
+        }
+        None => format!("{state}{summary}\n"),
+    };
     // An ended job starts nowhere.
     if why.state.is_some_and(|state| state.is_final()) {
         return text;
@@ -135,7 +160,7 @@ pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
             words,
         ]);
     }
-    text += &table.render();
+    text += &table.render_beside(margin);
     for c in why.clusters.iter().filter(|c| !c.ahead.is_empty()) {
         let line = |a: &AheadDocument| {
             let gpus = count(starling_model::gpu_share::amount(a.gpus, a.gpu_share), "GPU");
@@ -171,4 +196,18 @@ fn groups_text(style: super::output::Style, groups: Option<&GroupsDocument>) -> 
         "this is the cheapest placement found; the search was not exhaustive\n"
     });
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_preempted_job_says_what_happened_apart_from_why_it_waits() {
+        let stopped = "stopped at a (preempted); runs again from the beginning";
+        let summary = format!("({stopped} (no checkpoint was restored, so {FRESH_START})): it waits (a): b");
+        let (reason, rest) = split_reason(&summary).expect("two parts");
+        assert_eq!((short_reason(reason).as_str(), rest), (stopped, "it waits (a): b"));
+        assert_eq!(short_reason("stopped at a (preempted)"), "stopped at a (preempted)");
+    }
 }

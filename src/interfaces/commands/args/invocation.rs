@@ -243,7 +243,7 @@ pub enum JobVerb {
         /// The priority, as for `run`; it also counts for a running job
         #[arg(long)]
         priority: Option<String>,
-        /// The time limit, such as 12h; a running job needs a checkpoint, from which it continues at its earlier limit
+        /// The time limit, such as 12h. A running job stops at its old limit, then continues from its checkpoint
         #[arg(long, value_name = "TIME", visible_alias = "time")]
         max_runtime: Option<String>,
         /// Keep a waiting job from starting until `starling job release`

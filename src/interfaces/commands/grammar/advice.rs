@@ -41,6 +41,9 @@ fn habit(error: &Error, line: &[OsString]) -> Option<String> {
             Some(format!("use `starling {noun} list`"))
         }),
         Some("job") => about_jobs(&typed),
+        Some("service") if typed == "scale" => {
+            Some("change `replicas` in the service's file, and run `starling service apply FILE`".into())
+        }
         Some(noun) => {
             let (.., verbs) = NOUNS.iter().find(|(name, ..)| *name == noun)?;
             let mut meant = find(VERBS, &typed)?.split(' ');
@@ -99,6 +102,9 @@ mod tests {
             ("describe job train", "starling job show"),
             ("nodes", "starling node list"),
             ("job logs train", "`starling logs`"),
+            ("job hold train", "starling job set ID --hold"),
+            ("service scale chat", "starling service apply FILE"),
+            ("jobs --state paused", "--state placed,running"),
             ("job kill train", "starling cancel"),
             ("jobs cancel 3", "`starling cancel`"),
             ("cluster status", "starling cluster list"),

@@ -16,7 +16,7 @@ pub const EXAMPLES: &[&str] = &[
     "jobs --tenant vision --since 2h",
     "job show train",
     "job release k3vq7m2a",
-    "job set train --priority 70 --max-runtime 12h",
+    "job set train --priority 40 --max-runtime 12h",
     "job set k3vq7m2a --hold",
     "job keep train",
     "job rm k3vq7m2a p5xw2d7c",

@@ -66,9 +66,14 @@ impl Table {
         self.within(terminal_width())
     }
 
+    /// The text, with room for `margin` more columns in each line.
+    pub(crate) fn render_beside(&self, margin: usize) -> String {
+        self.within(terminal_width().map(|width| width.saturating_sub(margin)))
+    }
+
     /// The text with two blanks before each line.
     pub(crate) fn render_indented(&self) -> String {
-        let text = self.within(terminal_width().map(|width| width.saturating_sub(2)));
+        let text = self.render_beside(2);
         text.lines().map(|line| format!("  {line}\n")).collect()
     }
 

@@ -172,7 +172,9 @@ impl Rows<'_> {
             (Some(of), true) => format!("{}_{}", of.id.number(), of.index),
             (None, true) => job.id.number().to_string(),
         };
-        let user = if self.numeric { self.caller.user_of(&job) } else { plain(&job.tenant) };
+        // Scripts that call `starling slurm` have always got the tenant.
+        let names_user = self.numeric || crate::output::on_terminal();
+        let user = if names_user { self.caller.user_of(&job) } else { plain(&job.tenant) };
         Row { job, id, user, numeric: self.numeric }
     }
 

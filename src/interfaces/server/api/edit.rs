@@ -47,6 +47,18 @@ pub async fn edit(
             "the running attempt stops at its earlier time limit, and the job then continues from its checkpoint".into(),
         );
     }
+    let (before, spec) = (record.spec.priority, &changed.spec);
+    if changed.placement.is_some()
+        && spec.priority < before
+        && spec.may_be_preempted()
+        && spec.checkpoint.is_none()
+    {
+        warnings.push(format!(
+            "job {} has no checkpoint, so it loses its work if a job of a higher priority preempts it, which can \
+             happen at once; its priority was {before}",
+            changed.id().short()
+        ));
+    }
     Ok(Json(EditedJob::new(&changed, warnings)))
 }
 

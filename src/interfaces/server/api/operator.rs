@@ -98,7 +98,7 @@ pub async fn move_job(
     if let (Some(to), Some(here)) = (moving.queues_to_move(&api.handle.view()), &record.placement)
         && here.cluster != *to
     {
-        details.reason += &format!("; it stays at {} until {to} has room", here.cluster);
+        details.reason += &format!("; it stays at {} until {to} can start it", here.cluster);
     }
     Ok(details)
 }
