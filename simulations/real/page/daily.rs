@@ -99,12 +99,13 @@ fn a_sweep_is_compared_and_its_failed_job_is_resumed_and_run_again() {
     }
     scene.fits_a_phone("array");
     browser.click("tr:has(.state.failed) a.id");
-    scene.act("[data-act$=resume]", &[("max_runtime", "2x")]);
+    scene.act("[data-act$=resume]", &[("max_runtime", "2x"), ("variable", "RATE=a=b")]);
     scene.shows("#ask[open] #ask-error", "max_runtime");
     browser.run("document.querySelector('#ask [name=max_runtime]').value = '2h'");
     browser.click("#ask-go");
     scene.pane_is("stdout", "continued\n");
     scene.shows("pre.spec", "2h");
+    scene.shows("pre.spec", "a=b");
 
     browser.open(&format!("{}/jobs/{array}", scene.plain));
     scene.act(".tabs [data-act]", &[]);

@@ -29,6 +29,8 @@ fn a_job_with_a_secret_is_submitted_edited_and_deleted() {
     scene.submit_text("box.value + '<b>: 1'");
     scene.shows("output li", "<b>");
     scene.fits_a_phone("submit");
+    scene.submit_text("box.defaultValue + 'secrets: [NOPE]'");
+    scene.shows("output .bad", "NOPE");
     scene.submit_text(r#"box.defaultValue + '  echo "length ${#WORD}"\nsecrets: [WORD]'"#);
     scene.shows("#logs", "length 6");
     scene.shows("pre.command", "for step in");

@@ -273,6 +273,10 @@ fn a_request_waits_for_a_start_from_zero_or_is_told_why_none_succeeds() {
     let (alpha, keys) =
         (mesh.state("alpha"), "service: {ready: /health, queue_timeout: 1s, replicas: {min: 0}}");
     apply(alpha, folder.path(), "exit 3", keys).ok();
+    until("it is shown as untried", || {
+        let shown = cli(alpha, &["service", "show", "chat"]).ok().out;
+        if shown.contains("is idle and untried at revision 1") { Ok(()) } else { Err(shown) }
+    });
     let (url, key) = address_and_key(alpha);
     let address = url.trim_start_matches("http://").trim_end_matches("/chat");
     let mut caller = std::net::TcpStream::connect(address).expect("it listens");

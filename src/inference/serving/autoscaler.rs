@@ -92,12 +92,12 @@ impl Autoscaler {
         } else if wanted == scaling.min {
             format!("; replicas.min keeps {wanted}.")
         } else if wanted == kept {
-            format!("; {wanted} are kept, because the demand at a silent cluster is unknown.")
+            format!("; the service keeps {wanted}, because the demand at a silent cluster is unknown.")
         } else {
             let peaks = self.peaks.front().into_iter().chain(&self.found);
             let since = peaks.filter(|(_, count)| *count >= wanted).map(|(at, _)| *at).max().unwrap_or(now);
             let left = (since + scaling.shrink_after).since(now);
-            format!("; {wanted} are kept for another {left}, in case demand returns.")
+            format!("; the service keeps {wanted} for another {left}, in case demand returns.")
         };
         let needs = regions.into_iter().map(|(region, slots)| (region, slots / each)).compact_collect();
         Scale { wanted, demand, needs, why }

@@ -14,7 +14,7 @@ use starling_client::documents::{
 };
 use starling_model::spec_input::with_keys;
 use starling_os::say;
-use starling_serving::file::hint_for_service;
+use starling_serving::file::{ServiceFile, hint_for_service};
 use starling_serving::planner::FAILED_STARTS_MAX;
 
 use super::args::{SubmitArgs, variable};
@@ -212,8 +212,28 @@ pub fn about_a_service(mut failure: Failure) -> Failure {
     failure
 }
 
+/// The local Python file that a word such as `app:api` names, if the replicas would start in an empty folder.
+fn module_left_behind(draft: &Draft) -> Option<String> {
+    let job = ServiceFile::parse_before_upload(&draft.document).ok()?.job;
+    let has_files = job.workdir.is_some() || job.code().is_some() || job.image.is_some();
+    if has_files || draft.folder.is_some() || draft.no_upload || !job.requirements.mounts.is_empty() {
+        return None;
+    }
+    let text = std::str::from_utf8(&draft.document).ok()?;
+    text.split(|c: char| !c.is_ascii_alphanumeric() && !"_.:".contains(c))
+        .filter_map(|word| word.split_once(':'))
+        .filter(|(module, object)| [module, object].iter().all(|name| name.starts_with(char::is_alphabetic)))
+        .map(|(module, _)| format!("{}.py", module.replace('.', "/")))
+        .find(|file| draft.base.join(file).is_file())
+}
+
 /// Uploads the folder of the service in this file, applies the service, and prints the peer's warnings.
 pub async fn send(asking: &Asking, file: &Path, draft: Draft) -> Result<ServiceApplied, Failure> {
+    if let Some(module) = module_left_behind(&draft) {
+        say!(
+            "starling: warning: the service names the module in {module:?}, which is not uploaded: `workdir: .` in its file uploads this folder"
+        );
+    }
     // Applying a file twice changes nothing, so both steps may be repeated at another peer.
     let applying = asking.at_one_peer(async |one| {
         let ready = Uploader::for_service(one, file, false).ready(draft.clone()).await?;
@@ -279,25 +299,30 @@ async fn settled(
                 format!("somebody has changed service {name} to revision {}", service.revision),
                 exit::JOB_FAILED,
             ),
-            ServiceState::Ready if service.ready == 0 => (
+            ServiceState::Ready if service.ready == 0 && !service_text::is_wanted(&service) => (
                 format!(
                     "service {name} is at revision {revision}, which is untried until a request starts a replica"
                 ),
                 exit::OK,
             ),
-            ServiceState::Ready => (format!("service {name} serves revision {revision}"), exit::OK),
+            ServiceState::Ready if service.ready > 0 => {
+                (format!("service {name} serves revision {revision}"), exit::OK)
+            }
             ServiceState::Deleting => (format!("service {name} is being deleted"), exit::JOB_FAILED),
             ServiceState::Halted => {
                 let why = plain(service.halted.as_deref().unwrap_or_default());
                 (format!("the update of service {name} was halted: {why}"), exit::JOB_FAILED)
             }
-            ServiceState::Starting | ServiceState::Updating => match keeps_failing(&service) {
-                Some(text) => (text, exit::JOB_FAILED),
-                None => {
-                    service = poll(asking, &service, &mut shown).await?;
-                    continue;
+            // A service at zero is `ready` while requests wait for its first replica.
+            ServiceState::Ready | ServiceState::Starting | ServiceState::Updating => {
+                match keeps_failing(&service) {
+                    Some(text) => (text, exit::JOB_FAILED),
+                    None => {
+                        service = poll(asking, &service, &mut shown).await?;
+                        continue;
+                    }
                 }
-            },
+            }
         };
         return Ok((service, text + "\n", code));
     }
@@ -306,7 +331,8 @@ async fn settled(
 /// A first revision never halts, because there is nothing to fall back on. Waiting for it ends where an update would.
 fn keeps_failing(service: &ServiceDocument) -> Option<String> {
     let (name, failure) = (&service.name, service.plan.as_ref()?.last_failure.as_ref()?);
-    let is_first = service.state == ServiceState::Starting && service.ready == 0;
+    let is_first =
+        matches!(service.state, ServiceState::Starting | ServiceState::Ready) && service.ready == 0;
     (is_first && failure.revision == service.revision && failure.in_a_row >= FAILED_STARTS_MAX).then(|| {
         format!(
             "{} replicas of service {name} failed in a row, and it keeps trying; the last one: {}\n\
@@ -344,6 +370,26 @@ async fn delete(asking: &Asking, name: &str, wait: bool) -> CommandResult {
             Ok(now) if now.state == ServiceState::Deleting => service = now,
             Err(failure) if failure.code() != exit::NOT_FOUND => return Err(failure),
             _ => return Ok(Reply::new(&service, format!("deleted service {name}\n"))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_local_module_that_is_not_uploaded_is_noticed() {
+        let folder = tempfile::tempdir().expect("a folder");
+        std::fs::write(folder.path().join("app.py"), "").expect("written");
+        for (keys, expected) in [
+            ("run: uvicorn app:api", Some("app.py")),
+            ("run: uvicorn installed:api", None),
+            ("run: uvicorn app:api\nworkdir: /srv", None),
+        ] {
+            let file = format!("name: app\n{keys}\nservice: {{ready: /}}\n");
+            let draft = Draft { base: folder.path().to_owned(), ..Draft::new(file.into_bytes()) };
+            assert_eq!(module_left_behind(&draft).as_deref(), expected, "{keys}");
         }
     }
 }

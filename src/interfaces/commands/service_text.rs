@@ -1,6 +1,7 @@
 //! Renders services as text.
 
 use starling_client::documents::{ServiceClusterDocument, ServiceDetails, ServiceDocument, ServiceList};
+use starling_serving::planner::UNTRIED;
 
 use super::output::{Style, Table, count, plain, round_trip};
 
@@ -38,12 +39,29 @@ pub fn list(style: Style, list: &ServiceList) -> String {
     text
 }
 
+/// Whether the controller wants a replica at the moment.
+pub fn is_wanted(service: &ServiceDocument) -> bool {
+    service.plan.as_ref().is_some_and(|plan| plan.wanted > 0)
+}
+
+/// A service that may scale to zero has the state `ready` even without a replica.
+fn condition(service: &ServiceDocument) -> &'static str {
+    let is_untried = service.plan.iter().flat_map(|plan| &plan.reasons).any(|why| why.as_str() == UNTRIED);
+    match service.condition() {
+        "ready" if service.min > 0 || service.ready > 0 => "ready",
+        "ready" if is_wanted(service) => "starting",
+        "ready" if is_untried => "idle and untried",
+        "ready" => "idle",
+        other => other,
+    }
+}
+
 /// Everything about one service.
 pub fn status(style: Style, details: &ServiceDetails) -> String {
     let service = &details.service;
     let ServiceDocument { revision, min, max, ready, .. } = service;
     let (name, tenant, state) =
-        (style.bold(&plain(&service.name)), plain(&service.tenant), service.condition());
+        (style.bold(&plain(&service.name)), plain(&service.tenant), condition(service));
     let mut text = format!("service {name} of tenant {tenant} is {state} at revision {revision}\n");
     let wanted = if min == max { min.to_string() } else { format!("{min} to {max}") };
     text += &format!("replicas:  {ready} ready, {wanted} configured\n");

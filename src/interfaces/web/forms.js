@@ -12,6 +12,13 @@ const forms = (() => {
   // What the page does after a submit, and after anything else has changed.
   let on = { submitted() {}, changed() {} };
 
+  // An error of the API as a `heading` with `details` to list, and as one text, the `refusal`.
+  function explain({ code, message, hint, details: all = [] }) {
+    // The message of such an error only repeats its details.
+    const isList = code === "invalid_spec" && all.length > 0, details = all.filter((line) => isList || !message.includes(line));
+    const heading = isList ? "The job is not valid:" : [message, code !== "bad_request" && hint].filter(Boolean).map(sentence).join(" ");
+    return { heading, details, refusal: `${heading} ${details.join("; ")}`.trim() };
+  }
   // Makes an API call. `refusal` says why it failed, and `isUnknown` that it may have taken effect all the same.
   async function call(method, url, body) {
     const headers = { "X-Starling-Page": "1" };
@@ -19,10 +26,8 @@ const forms = (() => {
     const response = await session.ask(url, { method, headers, body }).catch(() => null);
     const answer = await response?.json().catch(() => null);
     if (response?.ok && answer) return { answer };
-    if (!answer?.error) return { isUnknown: true, details: [], refusal: "The peer did not respond, so the outcome is unknown. Check the current state before you try again." };
-    const { code, message, hint, details = [] } = answer.error;
-    const refusal = code === "invalid_spec" ? "The job is not valid:" : [message, code !== "bad_request" && hint].filter(Boolean).map(sentence).join(" ");
-    return { isUnknown: response.status >= 500, details, refusal };
+    if (!answer?.error) return { isUnknown: true, ...explain({ message: "The peer did not respond, so the outcome is unknown. Check the current state before you try again." }) };
+    return { isUnknown: response.status >= 500, ...explain(answer.error) };
   }
   const list = (lines) => element("ul", "", ...lines.map((line) => element("li", "", line)));
   const notice = (kind, text, lines = []) => element("div", `notice ${kind}`, text, ...(lines.length > 0 ? [list(lines)] : []));
@@ -33,15 +38,16 @@ const forms = (() => {
   async function submitJob(form, isCheck) {
     const spec = form.spec.value;
     if (isCheck) {
-      const { answer, refusal, details } = await call("POST", "/v1/jobs?dry_run=true", JSON.stringify({ spec }));
-      if (refusal) return [notice("bad", refusal, details)];
-      const clusters = answer.clusters.slice(0, 10).map((c) => `${c.cluster}: ${c.fits_now ? "can run it now" : c.reasons.join("; ")}`);
+      const { answer, heading, details } = await call("POST", "/v1/jobs?dry_run=true", JSON.stringify({ spec }));
+      if (heading) return [notice("bad", heading, details)];
+      // Room at a cluster is of no use to a job that is refused.
+      const clusters = answer.clusters.filter((c) => !answer.refused || !c.fits_ever).slice(0, 10).map((c) => `${c.cluster}: ${c.fits_now ? "can run it now" : c.reasons.join("; ")}`);
       return [notice(answer.refused ? "bad" : answer.clusters.some((c) => c.fits_now) ? "" : "warn", sentence(answer.refused ?? answer.summary), clusters)];
     }
     if (unsettled?.spec !== spec) unsettled = { spec, key: /\bjob_id"?\s*:/.test(spec) ? undefined : `web-${crypto.getRandomValues(new Uint32Array(4)).join("-")}` };
-    const { answer, refusal, details, isUnknown } = await call("POST", "/v1/jobs", JSON.stringify(unsettled));
+    const { answer, heading, details, isUnknown } = await call("POST", "/v1/jobs", JSON.stringify(unsettled));
     if (!isUnknown) unsettled = null;
-    if (refusal) return [notice("bad", refusal, details)];
+    if (heading) return [notice("bad", heading, details)];
     await on.submitted(answer);
     return [notice("", `The job is ${answer.id}.`)];
   }
@@ -147,5 +153,5 @@ const forms = (() => {
     if (each) askForEach(EACH[each]);
   });
 
-  return { call, update, start(handlers) { on = handlers; } };
+  return { call, explain, update, start(handlers) { on = handlers; } };
 })();

@@ -95,11 +95,19 @@ fn signed_in(api: &Api) -> Markup {
 
 fn error_page(api: &Api, error: ApiError) -> (StatusCode, Page) {
     let (title, message) = ("This page cannot be shown", sentence(&error.to_string()));
+    let details: Vec<String> = match &error {
+        ApiError::Ambiguous { matches, .. } => {
+            matches.iter().map(|(id, name)| format!("{id} {name}")).collect()
+        }
+        ApiError::Passed(_, body) => body.details.clone(),
+        _ => Vec::new(),
+    };
     let status = error.into_response().status();
     let body = html! {
         section.panel {
             h1 { (title) }
             p.says { (message) }
+            @if !details.is_empty() { ul { @for line in &details { li { (line) } } } }
             @if status == StatusCode::NOT_FOUND && !api.principal().sees_all() && api.own_cluster().is_none() {
                 p { "You can see only your own tenants' jobs and data. If this is another tenant's, ask an administrator for access." }
             }

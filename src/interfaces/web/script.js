@@ -197,11 +197,12 @@
     clearTimeout(toast.timer);
     toast.timer = setTimeout(() => { e.textContent = ""; }, bad ? 12000 : 5000);
   }
-  function field({ name, label, choices, value, hint = "", required = false, secret = false }) {
+  function field({ name, label, choices, value, pattern, hint = "", required = false, secret = false }) {
     // A password field would drop the line breaks of a private key.
     const input = Object.assign(document.createElement(choices ? "select" : secret ? "textarea" : "input"), { name, required });
     if (choices) input.append(...choices.map((choice) => new Option(choice, choice, false, choice === value)));
     else Object.assign(input, { value: value ?? "", placeholder: hint, autocomplete: "off", spellcheck: false }, secret ? { className: "secret" } : { maxLength: 4096 });
+    if (pattern) input.pattern = pattern;
     const row = document.createElement("label");
     row.append(label, input);
     return row;
@@ -212,15 +213,19 @@
     dialog.addEventListener("close", () => resolve(dialog.returnValue), { once: true });
   });
   // Adds what was entered to the request: to its address where that has `{name}`, and else to its body.
-  // An empty field is left out, unless it is a list.
+  // An empty field is left out, unless it is a list. `within` is the path of the mapping that takes a number, or a NAME=VALUE `pair`.
   function filled(action, fields) {
     let [method, url] = action.act.split(" ");
     const all = JSON.parse(action.body ?? "{}");
-    for (const { name, list, secret } of fields) {
+    for (const { name, list, secret, within, pair } of fields) {
       const { value } = $(`#ask-fields [name=${name}]`), text = secret ? value.replace(/\n$/, "") : value.trim();
       if (url.includes(`{${name}}`)) url = url.replace(`{${name}}`, encodeURIComponent(text));
       else if (list) all[name] = text.split(/[\s,]+/).filter(Boolean);
-      else if (text) all[name] = text;
+      else if (text && within) {
+        const mapping = within.reduce((outer, key) => (outer[key] ??= {}), all), at = text.indexOf("=");
+        if (pair) mapping[text.slice(0, at)] = text.slice(at + 1);
+        else mapping[name] = Number.isFinite(Number(text)) ? Number(text) : text;
+      } else if (text) all[name] = text;
     }
     return [method, url, fields.length > 0 ? JSON.stringify(all) : action.body];
   }
@@ -249,9 +254,9 @@
   // Returns why the action failed, if it did.
   async function send(action, request) {
     toast("Working…");
-    const { answer, refusal, details } = await forms.call(...request);
+    const { answer, refusal } = await forms.call(...request);
     toast("");
-    if (refusal) return `${refusal} ${details.join("; ")}`.trim();
+    if (refusal) return refusal;
     if (action.goto) await load(action.goto + (answer.id ?? ""), { push: true });
     const kind = action.shows ?? "token";
     if (answer[kind]) {
@@ -274,7 +279,7 @@
       const response = await ask(link.getAttribute("href"));
       if (!response.ok) {
         const answer = await response.json().catch(() => null);
-        toast(answer?.error?.message ?? `status ${response.status}`, true);
+        toast(answer?.error ? forms.explain(answer.error).refusal : `status ${response.status}`, true);
         return;
       }
       const total = Number(response.headers.get("Content-Length"));

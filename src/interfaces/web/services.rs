@@ -84,7 +84,7 @@ pub(super) fn table(list: &ServiceList) -> Markup {
             tr data-key={ "s-" (service.name) } data-href={ "/services/" (escape(&service.name)) } {
                 td.tight { (link(&service.name)) }
                 td.tight.opt { (cut(&service.tenant, 24)) }
-                td.tight { (html::state(service.condition())) }
+                td.tight { (html::state(condition(service))) }
                 td.n { (service.ready) " of " (wanted(service)) }
                 td.n { (tenths(total.requests_per_second)) }
                 td.n.opt { (html::number(total.queued)) }
@@ -188,12 +188,22 @@ fn trial(all: &ServiceDetails, model: &str) -> Markup {
     panel("Try it", "as any caller with this key would", body)
 }
 
+/// A service that may scale to zero has the state `ready` even without a replica.
+fn condition(service: &ServiceDocument) -> &'static str {
+    match service.condition() {
+        "ready" if service.min > 0 || service.ready > 0 => "ready",
+        "ready" if service.plan.as_ref().is_some_and(|plan| plan.wanted > 0) => "starting",
+        "ready" => "idle",
+        other => other,
+    }
+}
+
 fn heading(service: &ServiceDocument, may_change: bool) -> Markup {
     html! {
         section.panel {
             div.head {
                 h1 { (cut(&service.name, 80)) }
-                span.state.big.(service.condition()) { (service.condition()) }
+                span.state.big.(condition(service)) { (condition(service)) }
                 span.soft { "revision " (service.revision) }
                 span.acts { @if may_change && service.state != ServiceState::Deleting { (actions(service)) } }
             }

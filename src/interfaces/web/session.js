@@ -34,7 +34,8 @@ const session = (() => {
   }
   // The message of an error answer, as a sentence.
   async function reason(response) {
-    const text = (await response.json().catch(() => null))?.error?.message ?? `the peer answered with status ${response.status}`;
+    const { message = `the peer answered with status ${response.status}`, details = [] } = (await response.json().catch(() => null))?.error ?? {};
+    const text = [message, ...details.filter((line) => !message.includes(line))].join("; ");
     return text.charAt(0).toUpperCase() + text.slice(1) + (text.endsWith(".") ? "" : ".");
   }
   async function post(url, body) {

@@ -80,7 +80,7 @@ fn edited(record: &JobRecord, spec: &JobSpec) -> Markup {
     let advice = html! {
         p.soft {
             "This submits a new job, and leaves " (html::job_link(record.id())) " as it is. It starts without that job's checkpoint."
-            @if spec.code().is_some() { " The key " code { "code" } " gives it the same files." }
+            @if spec.code().is_some() { " Keep the " code { "code:" } " block to reuse the files." }
             @if record.array_of.is_some() { " It is an array with only this index, so its " code { "STARLING_ARRAY_COUNT" } " is 1." }
         }
         @if file.lacks_credentials {

@@ -28,6 +28,8 @@ use crate::service::{Class, Place, Service};
 
 /// This many failed starts in a row halt an update.
 pub const FAILED_STARTS_MAX: u32 = 3;
+/// The reason that a service at zero gives if its revision has never served.
+pub const UNTRIED: &str = "This revision is untried: it has not served yet. A request starts a replica.";
 
 /// Something for the controller to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

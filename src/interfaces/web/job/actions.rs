@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 use serde_json::json;
 use starling_client::documents::{JobDetails, WhyDocument};
+use starling_model::resume::{is_from_outputs, spec_to_resume};
 use starling_model::spec_input::render_spec;
 use starling_model::{JobRecord, JobSpec, JobState};
 use starling_server::api::Api;
@@ -29,6 +30,29 @@ pub(super) fn rerun_indices(api: &Api, array: &JobRecord, indices: &[u32], label
     rerun(&spec, label, &risk)
 }
 
+/// A button that continues an ended job, if it has left a checkpoint or outputs.
+fn resume(record: &JobRecord, job: &JobDetails) -> Markup {
+    let Ok(next) = spec_to_resume(record, false) else { return Markup::default() };
+    let risk = if is_from_outputs(&next) {
+        "This job has no checkpoint. A new job runs the same code, with this job's outputs in its working folder."
+    } else {
+        "This submits a new job with the same code, which starts from this job's last checkpoint."
+    };
+    let changes = json!([
+        { "name": "max_runtime", "label": "New time limit, such as 12h", "hint": "unchanged" },
+        { "name": "memory", "label": "New memory per node, such as 64Gi", "hint": "unchanged" },
+        { "name": "gpus", "label": "New number of GPUs per node", "hint": "unchanged", "within": ["changes", "resources"] },
+        { "name": "variable", "label": "A variable to set, as NAME=VALUE", "hint": "none", "within": ["changes", "env"],
+          "pair": true, "pattern": "[^=]+=.*" },
+    ]);
+    let is_unfinished = job.state != JobState::Succeeded;
+    html! {
+        button.main[is_unfinished] type="button" data-act={ "POST /v1/jobs/" (job.id) "/resume" } data-goto="/jobs/"
+            data-ask={ "Resume " (cut(&job.name, 40)) "?" } data-risk=(risk)
+            data-fields=(changes) data-done="This is the new job." { "Resume…" }
+    }
+}
+
 /// The buttons that the caller may use. `array` is the one that an ended job belongs to.
 pub(super) fn actions(
     api: &Api,
@@ -45,19 +69,11 @@ pub(super) fn actions(
         .filter(|c| c.fits_ever && Some(&c.cluster) != job.cluster.as_ref())
         .map(|c| c.cluster.as_str())
         .collect();
-    let changes = json!([
-        { "name": "max_runtime", "label": "New time limit, such as 12h", "hint": "unchanged" },
-        { "name": "memory", "label": "New memory per node, such as 64Gi", "hint": "unchanged" },
-    ]);
     let edit = html! { a.button href={ "/submit?from=" (job.id) } { "Edit and run…" } };
     let controls = api.require_control_of(record).is_ok();
     html! {
         @if job.done && controls {
-            @if job.state != JobState::Succeeded && job.resumed_as.is_none() && record.resumed_spec().is_ok() {
-                button.main type="button" data-act=(post("resume")) data-goto="/jobs/" data-ask={ "Resume " (name) "?" }
-                    data-risk="This submits a new job with the same code, which starts from this job's last checkpoint."
-                    data-fields=(changes) data-done="This is the new job." { "Resume…" }
-            }
+            @if job.resumed_as.is_none() { (resume(record, job)) }
             @if let Some(of) = &job.array_of {
                 @if let Some(array) = array { (rerun_indices(api, array, &[of.index], "Run again…")) (edit) }
             // A group or a replica cannot run by itself.

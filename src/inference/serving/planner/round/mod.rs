@@ -9,7 +9,7 @@ use starling_base::{Instant, Span};
 use super::layout::Layout;
 use super::observed::Observed;
 use super::survey::{Phase, Seen};
-use super::{FAILED_STARTS_MAX, Plan, Planner, ReplicaStatus, Status};
+use super::{FAILED_STARTS_MAX, Plan, Planner, ReplicaStatus, Status, UNTRIED};
 use crate::autoscaler::Scale;
 use crate::report::Holdup;
 use crate::service::{Class, Place, Revision, Service};
@@ -70,6 +70,9 @@ impl<'a> Round<'a> {
             self.grow(&scale);
             self.prefetch(&scale);
             self.explain();
+            if wanted == 0 && !self.next.target().complete {
+                self.reasons.push(UNTRIED.into());
+            }
         }
         let status = |seen: &Seen| ReplicaStatus {
             number: seen.number,
