@@ -265,6 +265,8 @@ fn a_service_that_does_not_start_says_why() {
         let logs = cli(alpha, &["service", "logs", "chat"]);
         if logs.out.contains("out of memory") { Ok(()) } else { Err(format!("{logs:?}")) }
     });
+    let resumed = cli(alpha, &["resume", "chat-1", "--retries", "1"]);
+    assert!(resumed.code == 5 && resumed.err.contains("a replica of a service"), "{resumed:?}");
 }
 
 #[test]

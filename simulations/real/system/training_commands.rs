@@ -119,9 +119,22 @@ fn a_job_is_corrected_and_goes_on_from_its_outputs() {
     project.expect("resume train --cluster alpah", 2, "no cluster alpah; did you mean alpha?");
     project.expect("resume train --secret ABSENT", 2, "ABSENT");
     project.expect("resume train -e B=2 -f", 1, "step 2 a 2");
-    project.expect("resume train --checkpoint results -f -- sh train.sh new", 1, "step 3 a 2 new");
+    // The first attempt saves nothing, so the second needs the outputs again.
+    let second_only = "resume train --checkpoint results --retries 1 -f -- sh -c [\t$STARLING_EPOCH\t=\t2\t]&&sh\ttrain.sh\tnew";
+    project.expect(second_only, 1, "step 3 a 2 new");
     project.expect("resume train --checkpoint other", 2, "its path cannot change");
-    project.expect("resume train -f", 1, "step 4 a 2 new");
+    project.expect("resume train --retries 0 -f -- sh train.sh", 1, "step 4 a 2");
+    let edited = project.submit("resume train --priority 40 -- sleep 600");
+    project.run(&format!("job set {edited} --priority 45")).ok();
+    let last = project.run(&format!("--json job {edited}")).ok().json()["resumes"]
+        .as_str()
+        .expect("an id")
+        .to_owned();
+    assert_eq!(
+        project.submit(&format!("resume {last} --priority 40 -- sleep 600")),
+        edited,
+        "a repeat, despite the edit"
+    );
     project.expect("logs train", 0, "using job");
 
     let script = project.run("completions bash").ok().out;

@@ -34,6 +34,11 @@ pub fn is_from_outputs(spec: &JobSpec) -> bool {
     spec.options().resumes.is_some_and(|resumed| resumed.from_outputs)
 }
 
+/// Whether such a job's outputs are still all of its progress, even in the folders that it keeps.
+pub fn relies_on_outputs(job: &JobRecord) -> bool {
+    job.files.checkpointing.newest.is_none() && is_from_outputs(&job.spec)
+}
+
 /// As [`JobRecord::resumed_spec`], but a job that has never had a checkpoint goes on from its outputs. If it has none
 /// either, only a job that `is_changed` is worth running again.
 pub fn spec_to_resume(old: &JobRecord, is_changed: bool) -> Result<JobSpec, String> {
@@ -63,6 +68,14 @@ impl JobRecord {
         if self.groups.is_some() || self.group_of.is_some() {
             return Err(format!(
                 "job {id} has groups, whose checkpoints cannot be resumed together; fetch them with `starling get --checkpoint`"
+            ));
+        }
+        if self.is_reservation() {
+            return Err(format!("{id} is a reservation; make a new one with `starling reservation`"));
+        }
+        if self.spec.requirements.replica.is_some() {
+            return Err(format!(
+                "job {id} is a replica of a service; change the service's file and apply it"
             ));
         }
         if !self.state.is_final() {

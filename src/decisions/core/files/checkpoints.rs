@@ -273,8 +273,7 @@ pub(crate) fn restore(view: &View, record: &JobRecord) -> Option<Restore> {
     }
     let outputs = hand_over::earlier_outputs(view, record, record.epoch);
     let has_own_path = record.spec.checkpoint.is_some() && record.spec.checkpointing().is_none();
-    let from_outputs =
-        record.files.checkpointing.newest.is_none() && starling_model::resume::is_from_outputs(&record.spec);
+    let from_outputs = starling_model::resume::relies_on_outputs(record);
     Some(match (record.checkpoint_to_restore(), record.checkpoint_wait(view)) {
         (_, Some(why)) => Restore::Lost(why),
         (Some((checkpoint, stored)), None) => {

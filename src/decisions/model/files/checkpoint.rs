@@ -149,6 +149,16 @@ impl JobRecord {
             let cluster = self.cluster_of(epoch).map_or("its last cluster", |cluster| cluster.as_str());
             return Some(format!("{cluster} is storing the {what} of attempt {epoch}"));
         }
+        if crate::resume::relies_on_outputs(self)
+            && let Some(newest) = self.files.outputs()
+            && self.earlier_outputs(Epoch(u64::MAX), view).is_empty()
+        {
+            return Some(format!(
+                "no cluster that has the outputs from which it continues can be reached (they were stored at {}); \
+                 to start from the beginning, cancel it and submit it again",
+                newest.places()
+            ));
+        }
         self.spec.checkpointing()?;
         let reject = format!("starling checkpoint rm {}", self.id().short());
         if self.files.checkpoints_lost() {

@@ -283,7 +283,8 @@ impl JobRecord {
         usable.retain(|(of, stored)| *of < epoch && !stored.out_of_reach(view));
         let wanted = usable.iter().filter(|(of, _)| {
             let listed = history.of(*of);
-            !listed.only_kept && usable.iter().all(|(later, _)| listed.included_in != Some(*later))
+            (!listed.only_kept || crate::resume::relies_on_outputs(self))
+                && usable.iter().all(|(later, _)| listed.included_in != Some(*later))
         });
         wanted.map(|(_, stored)| *stored).collect()
     }

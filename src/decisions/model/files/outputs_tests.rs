@@ -102,6 +102,26 @@ impl Job {
 }
 
 #[test]
+fn a_job_that_continues_from_outputs_gets_its_kept_folders_or_waits_for_them() {
+    use crate::report::Liveness::{Alive, Lost};
+    let view = |liveness| super::tests::view(&[("a", "eu", liveness, 0), ("c", "eu", liveness, 0)]);
+    let mut job = Job::new("checkpoint: ./saves");
+    let only_kept = AttemptOutputs { only_kept: true, ..AttemptOutputs::whole(Some(tree(1))) };
+    job.start().exit(1).report(1, only_kept).copy();
+    let next = |job: &Job| {
+        (job.0.earlier_outputs(Epoch(2), &view(Alive)).len(), job.0.checkpoint_wait(&view(Lost)).is_some())
+    };
+    assert_eq!(next(&job), (0, false));
+
+    let mut options = job.0.spec.options();
+    let birth = job.0.birth.clone();
+    options.resumes =
+        Some(crate::resume::Resumed { birth, source_tenants: Default::default(), from_outputs: true });
+    Arc::make_mut(&mut job.0.spec).set_options(&options);
+    assert_eq!((next(&job), job.0.checkpoint_wait(&view(Alive))), ((1, true), None));
+}
+
+#[test]
 fn an_earlier_tree_stays_until_the_later_one_is_durable_and_only_the_result_is_exported() {
     let mut job = Job::new("");
     job.start().exit(1).hand_over(1, &[]).copy();

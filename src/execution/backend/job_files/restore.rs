@@ -64,7 +64,8 @@ impl JobFiles {
         start: &StartCommand,
         parts: &Parts,
     ) -> Result<Option<Hold>, NotStaged> {
-        if start.spec.checkpointing().is_none() {
+        // A job that continues from its outputs must not start without them either.
+        if start.spec.checkpointing().is_none() && !matches!(start.restore, Restore::Lost(_)) {
             return Ok(None);
         }
         let (limits, image) = (self.trees.checkpoint_limits(), &start.spec.image);

@@ -181,7 +181,9 @@ fn existing(old: JobId, next: &JobRecord, changes: &ResumeRequest) -> ApiResult<
     if next.spec.options().resumes.is_none_or(|resumed| resumed.birth.id() != old) {
         return Err(ClientError::KeyReused(id).into());
     }
-    if apply(changes, &next.spec)? != origin::untied(JobSpec::clone(&next.spec)) {
+    let differs = |spec: &JobSpec| apply(changes, spec).map(|asked| asked != origin::untied(spec.clone()));
+    // `job set` may have changed the job since.
+    if differs(&next.spec)? && differs(&starling_model::edit::unedited(next))? {
         let (old, id) = (old.short(), id.short());
         let message = format!("job {old} has already been resumed as {id}, with other code or settings");
         let hint = format!("resume {id} when it has ended; `starling cancel {id}` ends it now");
