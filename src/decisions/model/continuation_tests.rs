@@ -278,6 +278,16 @@ fn a_script_that_forbids_a_requeue_runs_once() {
 }
 
 #[test]
+fn only_the_submitters_own_cancel_is_no_failure() {
+    let job = submit(1, JobSpec { submitted_by: Some("ada".into()), ..spec("notify: fail") });
+    for (by, is_told) in [("ada", false), ("bob", true), ("its stop_when_idle of 1h", true)] {
+        let intent = crate::record::CancelIntent { by: by.into(), at: WallTime(2) };
+        let cancelled = job.apply(&Change::Cancel { intent }).unwrap();
+        assert_eq!(crate::notification::is_wanted(&cancelled, true), is_told, "{by}");
+    }
+}
+
+#[test]
 fn edits_and_sent_messages_are_stored_in_these_forms() {
     use crate::edit::{Edit, unedited};
     use crate::notification::due;

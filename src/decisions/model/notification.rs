@@ -17,7 +17,7 @@ pub const NOTIFIER: &str = "starling.jobs";
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Notify {
-    /// Only if the job fails, has an incomplete result, or is cancelled because of another job.
+    /// Only if the job fails, has an incomplete result, or is cancelled by anybody but its submitter.
     Fail,
     /// At any end.
     End,
@@ -47,7 +47,10 @@ pub fn is_wanted(record: &JobRecord, is_complete: bool) -> bool {
     record.spec.options().notify == Some(Notify::End)
         || match record.state {
             JobState::Succeeded => !is_complete,
-            JobState::Cancelled => record.cancel.is_none(),
+            JobState::Cancelled => record
+                .cancel
+                .as_ref()
+                .is_none_or(|cancel| Some(&cancel.by) != record.spec.submitted_by.as_ref()),
             _ => true,
         }
 }
