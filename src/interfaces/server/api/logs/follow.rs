@@ -1,6 +1,6 @@
 //! Reads log files while they grow and rotate, and knows the offset of each byte in its stream.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -71,16 +71,28 @@ impl Reader {
         }
         if let Some(merger) = &mut self.merger {
             let most = window(self.streams.len()).min(DATA_BYTES_MAX);
-            for (id, stream) in &mut self.streams {
-                if merger.lacks(*id)
-                    && let Some((offset, data)) = stream.read(most)?
-                {
+            // Finding that a stream has nothing new opens its files, so a call does that once for each.
+            let (mut idle, mut bytes) = (BTreeSet::new(), 0);
+            while bytes < most {
+                for (id, stream) in &mut self.streams {
+                    if !merger.lacks(*id) || idle.contains(id) {
+                        continue;
+                    }
+                    let Some((offset, data)) = stream.read(most)? else {
+                        idle.insert(*id);
+                        continue;
+                    };
                     let marks =
                         Index::open(&stream.path).covering(offset..offset.saturating_add(data.len() as u64));
                     merger.push(*id, offset, data, marks);
                 }
+                let next = merger.take();
+                if next.is_empty() {
+                    break;
+                }
+                bytes += next.iter().map(|(_, data)| data.len()).sum::<usize>();
+                frames.extend(next);
             }
-            frames.extend(merger.take());
             return Ok(frames);
         }
         for (id, stream) in &mut self.streams {
@@ -272,6 +284,17 @@ mod tests {
                 String::from_utf8(text).expect("text")
             }
         }
+    }
+
+    #[test]
+    fn one_merged_read_gives_the_lines_of_all_ranks() {
+        let log = Log::new();
+        let files = Vec::from_iter((0..64).map(|rank| log.0.path().join(format!("rank-{rank}.out"))));
+        files.iter().for_each(|file| std::fs::write(file, "step 1\n").expect("writes"));
+        let mut reader = Reader::new(&LogQuery { follow: true, merge: true, ..LogQuery::default() });
+        reader.add(&files);
+        let frames = reader.read().expect("reads");
+        assert_eq!(frames.iter().filter(|(_, data)| data == b"step 1\n").count(), 64);
     }
 
     #[test]
