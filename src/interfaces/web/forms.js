@@ -19,21 +19,21 @@ const forms = (() => {
     const heading = isList ? "The job is not valid:" : [message, code !== "bad_request" && hint].filter(Boolean).map(sentence).join(" ");
     return { heading, details, refusal: `${heading} ${details.join("; ")}`.trim() };
   }
-  // Makes an API call. `refusal` says why it failed, and `isUnknown` that it may have taken effect all the same.
+  // Makes an API call. `refusal` says why it failed.
   async function call(method, url, body) {
     const headers = { "X-Starling-Page": "1" };
     if (body) headers["Content-Type"] = "application/json";
     const response = await session.ask(url, { method, headers, body }).catch(() => null);
     const answer = await response?.json().catch(() => null);
     if (response?.ok && answer) return { answer };
-    if (!answer?.error) return { isUnknown: true, ...explain({ message: "The peer did not respond, so the outcome is unknown. Check the current state before you try again." }) };
-    return { isUnknown: response.status >= 500, ...explain(answer.error) };
+    if (!answer?.error) return explain({ message: "The peer did not respond, so the outcome is unknown. Check the current state before you try again." });
+    return explain(answer.error);
   }
   const list = (lines) => element("ul", "", ...lines.map((line) => element("li", "", line)));
   const notice = (kind, text, lines = []) => element("div", `notice ${kind}`, text, ...(lines.length > 0 ? [list(lines)] : []));
 
   // ---- a job file ----
-  // Sending the same text again after an unknown outcome finds the job, and does not make a second one.
+  // Sending the same text again after any failure finds the job if an earlier try made it.
   let unsettled = null;
   async function submitJob(form, isCheck) {
     const spec = form.spec.value;
@@ -45,9 +45,9 @@ const forms = (() => {
       return [notice(answer.refused ? "bad" : answer.clusters.some((c) => c.fits_now) ? "" : "warn", sentence(answer.refused ?? answer.summary), clusters)];
     }
     if (unsettled?.spec !== spec) unsettled = { spec, key: /\bjob_id"?\s*:/.test(spec) ? undefined : `web-${crypto.getRandomValues(new Uint32Array(4)).join("-")}` };
-    const { answer, heading, details, isUnknown } = await call("POST", "/v1/jobs", JSON.stringify(unsettled));
-    if (!isUnknown) unsettled = null;
+    const { answer, heading, details } = await call("POST", "/v1/jobs", JSON.stringify(unsettled));
     if (heading) return [notice("bad", heading, details)];
+    unsettled = null;
     await on.submitted(answer);
     return [notice("", `The job is ${answer.id}.`)];
   }
