@@ -131,6 +131,8 @@ features! {
     Edits = "edits", None;
     /// Resumes a job that has no checkpoint from its outputs.
     ResumeOutputs = "resume-outputs", None;
+    /// Starts a replica to try the update of a service that has none.
+    ServiceTrials = "service-trials", None;
 }
 
 impl Feature {

@@ -24,6 +24,8 @@ pub struct Sample<'a> {
     pub region: &'a str,
     /// The slots that its requests need. None means unknown, which is not zero.
     pub slots: Option<f64>,
+    /// Its open WebSockets that need no slot now.
+    pub idle_sockets: u32,
 }
 
 /// The autoscaler's answer.
@@ -74,7 +76,9 @@ impl Autoscaler {
         let demand = total(&regions);
         let needed = count(demand);
         // A silent cluster's clients may have moved to other peers, so its demand must not add replicas.
-        let kept = needed.max(count(demand + unknown).min(before));
+        // Nor do idle WebSockets, but their sessions would end with a replica that stops.
+        let sockets: f64 = samples.iter().map(|sample| f64::from(sample.idle_sockets)).sum();
+        let kept = needed.max(count(demand + unknown + sockets).min(before));
         self.peaks.retain(|(at, peak)| *peak > kept && now.since(*at) < scaling.shrink_after);
         self.peaks.push_back((now, kept));
         let wanted = self.peak().clamp(scaling.min, scaling.max);
@@ -91,6 +95,8 @@ impl Autoscaler {
             format!(", so the service needs {wanted}.")
         } else if wanted == scaling.min {
             format!("; replicas.min keeps {wanted}.")
+        } else if wanted == kept && sockets > unknown {
+            format!("; the service keeps {wanted} for its open WebSockets.")
         } else if wanted == kept {
             format!("; the service keeps {wanted}, because the demand at a silent cluster is unknown.")
         } else {
@@ -147,20 +153,21 @@ mod tests {
         settings: Settings,
         second: u64,
         have: u32,
+        idle_sockets: u32,
     }
 
     impl Rig {
         fn new(min: u32, have: u32) -> Self {
             let replicas = Scaling { min, max: 20, ..Scaling::default() };
             let settings = Settings { slots: 10, replicas, ..Settings::new("/") };
-            Self { scaler: Autoscaler::default(), settings, second: 0, have }
+            Self { scaler: Autoscaler::default(), settings, second: 0, have, idle_sockets: 0 }
         }
 
         fn run(&mut self, seconds: u64, eu: Option<f64>, us: Option<f64>) -> Scale {
             let (berlin, ohio) = ("berlin".parse().unwrap(), "ohio".parse().unwrap());
             let samples = [
-                Sample { cluster: &berlin, region: "eu", slots: eu },
-                Sample { cluster: &ohio, region: "us", slots: us },
+                Sample { cluster: &berlin, region: "eu", slots: eu, idle_sockets: self.idle_sockets },
+                Sample { cluster: &ohio, region: "us", slots: us, idle_sockets: 0 },
             ];
             let steps = (0..seconds).map(|_| {
                 self.second += 1;
@@ -184,6 +191,17 @@ mod tests {
         assert_eq!(rig.run(100, Some(10.0), None).wanted, 2);
         assert_eq!(rig.run(6, Some(20.0), None).wanted, 2);
         assert_eq!(rig.run(6, Some(70.0), None).wanted, 10);
+    }
+
+    #[test]
+    fn idle_websockets_keep_their_replicas_and_add_none() {
+        let mut rig = Rig::new(1, 0);
+        assert_eq!(rig.run(100, Some(28.0), None).wanted, 4);
+        rig.idle_sockets = 100;
+        let held = rig.run(900, Some(0.0), None);
+        assert!(held.wanted == 4 && held.why.ends_with("for its open WebSockets."), "{held:?}");
+        rig.idle_sockets = 0;
+        assert_eq!(rig.run(400, Some(0.0), None).wanted, 1);
     }
 
     #[test]

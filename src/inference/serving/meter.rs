@@ -162,6 +162,7 @@ impl Meter {
             demand_milli: milli(serving + self.unmet(arrivals, serving, waiting, turned_away)),
             in_flight: self.serving,
             queued: self.waiting,
+            idle_sockets: self.idle_sockets,
             requests_milli: milli(arrivals),
             errors_milli: milli(rate(|interval| interval.failed)),
             rejected_milli: milli(rate(|interval| interval.rejected)),

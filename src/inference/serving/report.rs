@@ -132,6 +132,9 @@ pub struct Load {
     /// The requests of the last five minutes whose callers left before an answer began.
     #[serde(skip_serializing_if = "is_zero")]
     pub abandoned: u32,
+    /// The open WebSockets that hold no slot.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub idle_sockets: u32,
     /// The median time from a request's arrival to the first byte of its answer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_byte_p50: Option<Span>,

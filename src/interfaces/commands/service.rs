@@ -14,7 +14,7 @@ use starling_client::documents::{
 };
 use starling_model::spec_input::with_keys;
 use starling_os::say;
-use starling_serving::file::{ServiceFile, hint_for_service};
+use starling_serving::file::{GRACE_DEFAULT, ServiceFile, hint_for_service};
 use starling_serving::planner::FAILED_STARTS_MAX;
 
 use super::args::{SubmitArgs, variable};
@@ -214,7 +214,7 @@ pub fn about_a_service(mut failure: Failure) -> Failure {
 
 /// The local Python file that a word such as `app:api` names, if the replicas would start in an empty folder.
 fn module_left_behind(draft: &Draft) -> Option<String> {
-    let job = ServiceFile::parse_before_upload(&draft.document).ok()?.job;
+    let job = ServiceFile::parse(&draft.document, GRACE_DEFAULT).ok()?.job;
     let has_files = job.workdir.is_some() || job.code().is_some() || job.image.is_some();
     if has_files || draft.folder.is_some() || draft.no_upload || !job.requirements.mounts.is_empty() {
         return None;
@@ -329,11 +329,14 @@ async fn settled(
 }
 
 /// A first revision never halts, because there is nothing to fall back on. Waiting for it ends where an update would.
+/// Nor does a return to the last good revision, which shows by one more failure than would halt an update.
 fn keeps_failing(service: &ServiceDocument) -> Option<String> {
     let (name, failure) = (&service.name, service.plan.as_ref()?.last_failure.as_ref()?);
     let is_first =
         matches!(service.state, ServiceState::Starting | ServiceState::Ready) && service.ready == 0;
-    (is_first && failure.revision == service.revision && failure.in_a_row >= FAILED_STARTS_MAX).then(|| {
+    let enough = FAILED_STARTS_MAX + u32::from(!is_first);
+    let may_end = is_first || service.state == ServiceState::Updating;
+    (may_end && failure.revision == service.revision && failure.in_a_row >= enough).then(|| {
         format!(
             "{} replicas of service {name} failed in a row, and it keeps trying; the last one: {}\n\
              see `starling service logs {name}`, and apply a corrected file",
@@ -377,6 +380,18 @@ async fn delete(asking: &Asking, name: &str, wait: bool) -> CommandResult {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wait_ends_for_an_update_that_fails_without_halting() {
+        let gives_up = |in_a_row: u32| {
+            let failure = json!({"replica": 9, "revision": 1, "why": "it ended", "in_a_row": in_a_row});
+            let plan = json!({"controller": "a", "wanted": 1, "reasons": [], "replicas": [], "last_failure": failure});
+            let service = json!({"name": "chat", "tenant": "default", "state": "updating", "revision": 1, "min": 1,
+                "max": 1, "ready": 1, "plan": plan, "clusters": [], "revisions": [], "keys": []});
+            keeps_failing(&serde_json::from_value(service).expect("a service")).is_some()
+        };
+        assert_eq!([FAILED_STARTS_MAX, FAILED_STARTS_MAX + 1].map(gives_up), [false, true]);
+    }
 
     #[test]
     fn a_local_module_that_is_not_uploaded_is_noticed() {

@@ -9,7 +9,9 @@ use starling_client::documents::{
 };
 use starling_controllers::objects;
 use starling_controllers::services::{self, controller_of};
+use starling_model::feature::{Feature, Support};
 use starling_model::object::{Kind, Object};
+use starling_model::report::View;
 use starling_serving::settings::GRPC_PROBE;
 use starling_serving::{ReplicaState, Revision, Service, ServiceReport};
 
@@ -44,7 +46,7 @@ pub(crate) async fn describe(api: &Api, object: &Object<Service>) -> ServiceDocu
     ServiceDocument {
         name: name.clone(),
         tenant: object.tenant.clone(),
-        state: state(service, reports.values()),
+        state: state(service, reports.values(), starts_trials(&api.handle.view(), name)),
         revision: service.current().number,
         halted: service.halted.clone(),
         min: scaling.min,
@@ -71,7 +73,16 @@ pub(crate) async fn details(api: &Api, object: &Object<Service>) -> ServiceDetai
     details
 }
 
-fn state<'r>(service: &Service, reports: impl Iterator<Item = &'r ServiceReport>) -> ServiceState {
+/// An older controller tries an update at zero only when a request comes, so nobody may wait for that.
+fn starts_trials(view: &View, service: &str) -> bool {
+    controller_of(view, service).is_none_or(|peer| view.supports(peer, Feature::ServiceTrials) != Support::No)
+}
+
+fn state<'r>(
+    service: &Service,
+    reports: impl Iterator<Item = &'r ServiceReport>,
+    starts_trials: bool,
+) -> ServiceState {
     // Gossip may still list a replica that has been told to stop, or has ended.
     let stays = |number| service.replica(number).is_some_and(|replica| !replica.stopping);
     let ready = reports
@@ -89,7 +100,7 @@ fn state<'r>(service: &Service, reports: impl Iterator<Item = &'r ServiceReport>
         ServiceState::Deleting
     } else if service.halted.is_some() {
         ServiceState::Halted
-    } else if outdated || makes_way || service.is_on_trial() {
+    } else if outdated || makes_way || service.is_on_trial() && (starts_trials || staying > 0) {
         ServiceState::Updating
     } else if ready < target.settings.replicas.min as usize {
         ServiceState::Starting
@@ -130,4 +141,26 @@ pub(crate) fn redacted(api: &Api, mut plan: ServicePlanDocument) -> ServicePlanD
     let failure = plan.last_failure.iter_mut().map(|failure| &mut failure.why);
     notes.chain(failure).chain(&mut plan.reasons).for_each(|text| api.redact(text));
     plan
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::WallTime;
+    use starling_serving::file::ServiceFile;
+
+    use super::*;
+
+    #[test]
+    fn an_update_at_zero_is_awaited_only_if_its_controller_tries_it() {
+        let file = |run: &str| {
+            let text = format!("{{name: chat, run: {run}, service: {{ready: /, replicas: {{min: 0}}}}}}");
+            ServiceFile::parse(text.as_bytes(), Span::secs(90)).unwrap()
+        };
+        let (first, second) = (file("one"), file("two"));
+        let mut service = Service::new(first.job, first.settings, WallTime(1)).unwrap();
+        service.revisions[0].complete = true;
+        service.apply(second.job, second.settings, WallTime(2)).unwrap();
+        let states = [true, false].map(|starts_trials| state(&service, [].iter(), starts_trials));
+        assert_eq!(states, [ServiceState::Updating, ServiceState::Ready]);
+    }
 }

@@ -130,7 +130,7 @@ impl AllReplicas {
 
     /// Prints what the replicas have written so far, merged by time.
     async fn print(&self, replicas: &[Replica]) -> Result<(), Stop> {
-        let mut result = Ok(());
+        let (mut result, mut absent) = (Ok(()), 0);
         for batch in replicas.chunks(ELEMENTS_AT_ONCE) {
             let (mut readers, mut queues) = (Readers::new(), Vec::new());
             for replica in batch {
@@ -140,7 +140,12 @@ impl AllReplicas {
             }
             merge(queues, &self.reader.output).await?;
             while let Some(done) = readers.join_next().await {
-                self.ended(done, &mut result)?;
+                absent += usize::from(matches!(&done, Ok((_, Err(stop))) if is_absent(stop)));
+                match done {
+                    // A command that has found no log at all has failed.
+                    Ok((_, Err(stop))) if absent == replicas.len() => return Err(stop),
+                    done => self.ended(done, &mut result)?,
+                }
             }
         }
         result
@@ -184,7 +189,7 @@ impl AllReplicas {
     ) -> Result<(), Stop> {
         match done.map_err(|error| Stop::Failed(Failure::Io(error.to_string())))? {
             (_, Ok(())) => {}
-            (number, Err(Stop::Failed(Failure::Client(ClientFailure::Api(404 | 409, _))))) => {
+            (number, Err(stop)) if is_absent(&stop) => {
                 say!("-- replica {number} has no log: it has not started, or its log was deleted");
             }
             (_, Err(Stop::Incomplete)) => *result = Err(Stop::Incomplete),
@@ -201,6 +206,10 @@ impl AllReplicas {
         }
         Ok(())
     }
+}
+
+fn is_absent(stop: &Stop) -> bool {
+    matches!(stop, Stop::Failed(Failure::Client(ClientFailure::Api(404 | 409, _))))
 }
 
 fn start(readers: &mut Readers, number: u64, reader: Reader) {

@@ -21,6 +21,7 @@ impl Round<'_> {
             cluster: &cluster.name,
             region: &cluster.region,
             slots: cluster.report.as_ref().map(|report| report.load.demand_milli as f64 / 1e3),
+            idle_sockets: cluster.report.as_ref().map_or(0, |report| report.load.idle_sockets),
         });
         let samples: Vec<Sample> = samples.collect();
         // Of an update's replicas, some are extra.
