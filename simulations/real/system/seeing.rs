@@ -467,7 +467,7 @@ fn the_doctor_says_what_is_wrong() {
     }
     until("both other peers are reached over TCP", || {
         let out = cli(mesh.state("alpha"), &["doctor"]);
-        if out.out.contains("listens on TCP, and reaches 2 others") { Ok(()) } else { Err(out.out) }
+        if out.out.contains("listens on TCP, and reaches 2 other peers") { Ok(()) } else { Err(out.out) }
     });
     mesh.peer_mut("gamma").kill();
     until("the lost peer is named", || {
