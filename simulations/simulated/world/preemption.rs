@@ -49,11 +49,13 @@ impl World {
             return;
         }
         for Preemption { at, job, groups } in std::mem::take(&mut self.preemptions) {
-            let cancelled = self.users.jobs.iter().any(|j| j.id == Some(job) && j.cancelled);
+            // An edited job is no longer the most urgent, so another may preempt it in turn.
+            let is_excused = (self.users.jobs.iter().enumerate())
+                .any(|(n, j)| j.id == Some(job) && (j.cancelled || self.is_edited(n)));
             let started = |group: &JobId| {
                 self.ledger.iter().any(|e| e.job == *group && e.from >= at && e.from <= at + STARTS_WITHIN)
             };
-            if !cancelled && !groups.iter().all(started) {
+            if !is_excused && !groups.iter().all(started) {
                 self.violation(format!("G: {job} preempted an attempt at {at:?} and did not start"));
             }
         }

@@ -11,15 +11,21 @@ use super::World;
 use super::scenario::Bug;
 
 impl World {
+    pub(super) fn is_edited(&self, n: usize) -> bool {
+        self.scenario.retain.is_some() && n % 4 == 3
+    }
+
     pub(super) fn keep_or_delete(&mut self, n: usize, has_ended: bool) {
         let amendment = match (n % 4, has_ended) {
             (1, false) => Amendment::Retain(Retention::Kept),
             (1, true) if self.scenario.bug == Some(Bug::KeepExpires) => Amendment::Retain(Retention::Expires),
             (2, true) => Amendment::Retain(Retention::Removed),
-            (3, false) => Amendment::Edit(Edit { priority: Some(55), ..Edit::default() }),
+            (_, false) if self.is_edited(n) => {
+                Amendment::Edit(Edit { priority: Some(55), ..Edit::default() })
+            }
             _ => return,
         };
-        let feature = if n % 4 == 3 { Feature::Edits } else { Feature::Retention };
+        let feature = if self.is_edited(n) { Feature::Edits } else { Feature::Retention };
         if self.healed || !(0..self.machines.len()).all(|i| self.supports(i, feature)) {
             return;
         }
