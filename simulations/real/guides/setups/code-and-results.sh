@@ -8,7 +8,7 @@ cd || exit
 test -s ../results/out/model.pt
 #: file outputs: [out] => job.yaml
 #: after outputs: [out]
-quietly starling submit job.yaml
+quietly starling submit --wait job.yaml
 #: file setup: | => environment.yaml
 #: after setup: |
 # Debian's own venv has no pip unless python3-venv is installed.
