@@ -77,9 +77,13 @@ fn what_rotation_deleted_is_counted_also_in_the_stored_copy() {
 #[test]
 fn a_small_log_outlives_its_cluster_in_the_record() {
     let mut mesh = Mesh::three();
-    let spec =
-        json!({"run": "printf 'one\\n\\377 two\\n'; echo oops >&2", "placement": {"clusters": ["gamma"]}});
+    // Lines that two streams get at once have no order.
+    let go = mesh.folder.path().join("go");
+    let run = format!("printf 'one\\n\\377 two\\n'; until [ -e {go:?} ]; do sleep 0.05; done; echo oops >&2");
+    let spec = json!({"run": run, "placement": {"clusters": ["gamma"]}});
     let id = submit(mesh.state("alpha"), &spec.to_string());
+    super::resuming::said(mesh.state("alpha"), &id, "two");
+    fs::write(go, "").expect("writes");
     super::round_trip::logs_are_copied(mesh.state("alpha"), &id);
     let record = get(mesh.state("alpha"), &format!("/v1/jobs/{id}/record")).expect("a record");
     assert!(record["files"].is_null() && record["small_logs"][0]["files"] == json!({}), "{record:#}");
@@ -190,10 +194,11 @@ fn a_follower_ends_with_its_reader_while_the_job_is_silent() {
 fn following_survives_a_restart_of_the_peer_that_is_asked() {
     let mut mesh = peer("");
     let text =
-        "printf 'old\\none\\n'; echo e1 >&2; touch wrote; step go; echo e2 >&2; seq 3; touch more; step end";
+        "printf 'old\\none\\n'; step err; echo e1 >&2; step go; echo e2 >&2; seq 3; touch more; step end";
     let (id, folder) = (script(&mesh, text), mesh.folder.path().to_owned());
     let exists = |name| until(name, || fs::metadata(folder.join(name)).map_err(|e| e.to_string()));
-    exists("wrote");
+    super::resuming::said(mesh.state("alpha"), &id, "one");
+    fs::write(folder.join("err"), "").expect("writes");
     until("both streams are in the log", || {
         let out = cli(mesh.state("alpha"), &["logs", &id]).out;
         if out == "old\none\ne1\n" { Ok(()) } else { Err(out) }

@@ -169,7 +169,8 @@ fn a_job_that_moved_twice_is_one_trace_also_without_a_peer() {
     }
     // The logs of all attempts are there, wherever they ran.
     for epoch in 1..=3 {
-        let out = cli(mesh.state("gamma"), &["logs", &id, "--epoch", &epoch.to_string()]).ok().out;
+        let args = ["logs", &id, "--epoch", &epoch.to_string(), "--stream", "stdout"];
+        let out = cli(mesh.state("gamma"), &args).ok().out;
         assert_eq!(out.lines().next(), Some(format!("epoch {epoch}").as_str()));
     }
 
