@@ -22,7 +22,8 @@ fn random_writers_find_a_real_state_after_a_kill_a_move_and_a_lost_cluster() {
             "run": ["python3", script, "job", mesh.folder.path().join(seed), seed, "results"],
             "checkpoint": { "path": "./results", "every": "1s" },
             "resources": { "cpus": 0.1 },
-            "on_lost_contact": { "grace": "10s" },
+            // The writers can starve their peers for seconds, and a stop for that would add an attempt.
+            "on_lost_contact": { "grace": "30s" },
             "retries": 1,
         });
         submit(state, &spec.to_string())
