@@ -243,10 +243,11 @@ pub enum JobVerb {
         /// The priority, as for `run`; it also counts for a running job
         #[arg(long)]
         priority: Option<String>,
-        /// The time limit, such as 12h. A running job stops at its old limit, then continues from its checkpoint
+        /// The time limit, such as 12h. A job that waits in Slurm or Kubernetes loses its place there. A running job
+        /// stops at its old limit, then continues from its checkpoint
         #[arg(long, value_name = "TIME", visible_alias = "time")]
         max_runtime: Option<String>,
-        /// Keep a waiting job from starting until `starling job release`
+        /// Keep a waiting job from starting until `starling job release`. It loses its place in Slurm or Kubernetes
         #[arg(long)]
         hold: bool,
     },
