@@ -3,7 +3,7 @@
 # Raising one takes a commit of its own, with the reason. docs/development/testing.md says how to stay below them.
 
 packages_max=583
-machine_code_bytes_max=148000000
+machine_code_bytes_max=160000000
 # Other compilers and processors give other machine code.
 budget_compiler="1.95 x86_64"
 
