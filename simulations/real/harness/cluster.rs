@@ -1,5 +1,6 @@
 //! Starts and ends a real cluster through `cluster.sh`.
 
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -59,10 +60,11 @@ impl Cluster {
         command
     }
 
-    /// A command that runs in the cluster's network.
+    /// A command that runs in the cluster's network and process namespace, and within its memory limit.
     pub fn command(&self, program: &Path) -> Command {
         let mut command = self.script("run");
-        command.arg(program).env(FOLDER, self.folder.path());
+        // A signal to a process group would cross the namespace.
+        command.arg(program).env(FOLDER, self.folder.path()).process_group(0);
         command
     }
 

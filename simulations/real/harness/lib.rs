@@ -20,6 +20,7 @@ pub mod provider;
 pub mod proxied;
 pub mod registry;
 pub mod resuming;
+pub mod rig;
 pub mod round_trip;
 pub mod runner;
 pub mod sandbox;

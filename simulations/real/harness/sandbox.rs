@@ -1,5 +1,6 @@
 //! Slurm clusters of several nodes on this machine, each with its own daemons, without systemd, under a temporary
 //! folder. GPUs are device files that do nothing. Everything that is started is ended by its id.
+//! A program that starts clusters first calls [`rig::confine_this_program`].
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -11,7 +12,10 @@ use std::time::Duration;
 use rustix::process::Signal;
 use starling::backends::local::processes;
 
-use crate::until;
+use crate::{rig, until};
+
+/// The memory of all clusters of one program, with their peers and jobs.
+pub const MEMORY_MIB: u64 = 4_096;
 
 /// The daemons, or what is missing.
 pub fn installed() -> Result<(), String> {
@@ -56,6 +60,9 @@ pub struct Munge {
 
 impl Munge {
     pub fn start(root: &Path) -> Self {
+        if !rig::is_inside() {
+            eprintln!("warning: Slurm runs outside a rig, so nothing limits its memory or its signals");
+        }
         let folder = root.join("munge");
         fs::create_dir_all(&folder).expect("a folder");
         for open in [root, folder.as_path()] {
@@ -166,7 +173,9 @@ impl Cluster {
             child.wait().expect("ends");
         }
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c", r#"mount -t tmpfs none "$0" && exec slurmd "$@""#]).arg(folder);
+        command
+            .args(["--mount", "sh", "-c", r#"mount -t tmpfs -o size=64M none "$0" && exec slurmd "$@""#])
+            .arg(folder);
         self.daemons[at] = Some(self.node_daemon(n, command));
     }
 

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Runs a real Kubernetes cluster on one machine: etcd, the API server, the controller manager, the scheduler, CoreDNS,
 # and nodes that each have a kubelet, containerd and runc. Only the GPUs are made up. The cluster lives in network
-# namespaces that have no way out, so several clusters can run at once.
+# namespaces that have no way out, so several clusters can run at once. ../harness/confine.sh gives each its own
+# process namespace and a memory limit, which also hold for what `run` starts.
 #
 #   cluster.sh check                 says what this machine lacks, if anything
 #   cluster.sh fetch                 downloads the programs, once (`up` does this too)
 #   cluster.sh up DIR BINARY         starts a cluster whose images hold this starling binary
-#   cluster.sh run DIR COMMAND...    runs a command in the cluster's network, with kubectl, helm and KUBECONFIG set
+#   cluster.sh run DIR COMMAND...    runs a command inside the cluster, with kubectl, helm and KUBECONFIG set
 #   cluster.sh ctr DIR NODE ARG...   runs ctr on a node's containerd
 #   cluster.sh stop|start DIR PART   PART is etcd, apiserver, controllers, scheduler, dns, node1, ...; stop is kill -9
 #   cluster.sh down DIR              ends the cluster and keeps DIR/logs
@@ -25,8 +26,11 @@ die() { echo "error: $*" >&2; exit 1; }
 usage() { sed -n '2,/^set /s/^# \?//p' "$0" >&2; exit 2; }
 
 version=1.34
+# In MiB: the limit of a whole cluster, and what a node offers to pods. No pod's /dev/shm is larger than the latter.
+cluster_memory=6144 node_memory=4096
 gateway=10.77.0.1 api=10.96.0.1 dns=10.96.0.10
 self=$(realpath "$0") verb=${1:-}
+confine=${self%/*}/../harness/confine.sh
 tools=$(realpath -m "${STARLING_KUBERNETES_TOOLS:-${XDG_CACHE_HOME:-$(realpath ~)/.cache}/starling/kubernetes-$version}")
 [ $# -ge 2 ] || [ "$verb" = check ] || [ "$verb" = fetch ] || usage
 dir=$(realpath -m "${2:-.}")
@@ -35,10 +39,11 @@ state=$dir/state pki=$dir/state/pki
 export KUBECONFIG=$state/admin.conf KUBECACHEDIR=$state/cache
 export PATH=$state/containerd:$state/tools/conda/bin:$state/tools/helm/bin:$state/tools/debian/usr/bin:$state/tools/debian/usr/sbin:$PATH
 
-# The id of a part's process, if it still is the one that was started.
+# The id of a part's process, if it still is the one that was started. The ids of owner, watcher, rig and network are
+# valid outside the cluster, and the others inside.
 pid_of() {
     local pid born
-    [ -f "$state/$1.pid" ] && read -r pid born <"$state/$1.pid" || return 1
+    [ -f "$state/$1.pid" ] && read -r pid born <"$state/$1.pid" && [ -n "$born" ] || return 1
     [ "$(awk '$3 != "Z" { print $22 }' "/proc/$pid/stat" 2>/dev/null)" = "$born" ] && echo "$pid"
 }
 
@@ -53,8 +58,14 @@ spawn() {
 }
 
 gates() { if [ -e "$state/containerd" ]; then echo ImageVolume=true; fi; }
-network() { echo "--net=/proc/$(pid_of network)/ns/net"; }
-inside() { nsenter "$(network)" "$@"; }
+
+# Becomes this command, inside the cluster.
+enter() {
+    local pid
+    [ "${STARLING_INSIDE_CLUSTER:-}" != "$dir" ] || exec "$@"
+    pid=$(pid_of network) || die "no cluster is up in $dir"
+    STARLING_INSIDE_CLUSTER=$dir exec "$confine" enter "$pid" "$@"
+}
 
 await() {
     local what=$1 end=$((SECONDS + 180))
@@ -69,7 +80,7 @@ check() {
     local program
     [ "$(id -u)" = 0 ] || die "a real Kubernetes cluster needs root"
     [ -d /sys/fs/cgroup/memory ] || die "a real Kubernetes cluster needs cgroup v1, and this machine has none"
-    for program in apt-get dpkg findmnt flock ip jq nsenter openssl strip unshare /usr/bin/python3; do
+    for program in apt-get dpkg findmnt flock ip jq nsenter openssl pgrep setpriv strip unshare /usr/bin/python3; do
         command -v $program >/dev/null || die "a real Kubernetes cluster needs $program: run deploy/test packages"
     done
     unshare --net --mount --pid --fork true 2>/dev/null || die "a real Kubernetes cluster needs the right to make namespaces"
@@ -185,7 +196,8 @@ make_images() {
 }
 
 configure_node() {
-    local n=$1 home=$state/node$1
+    local n=$1 home=$state/node$1 machine_memory
+    machine_memory=$(awk '/^MemTotal:/ { print int($2 / 1024) }' /proc/meminfo)
     mkdir -p "$home"/{lib,log,cni}
     identity "node$n" "/O=system:nodes/CN=system:node:node$n" "subjectAltName=IP:10.77.0.$((10 + n))"
     cat >"$home/cni/pods.conflist" <<END
@@ -227,25 +239,27 @@ volumeStatsAggPeriod: 10s
 # Images cannot be pulled again, and the disk is not the node's alone.
 imageGCHighThresholdPercent: 100
 evictionHard: {memory.available: 100Mi}
+# A kubelet takes the machine's memory for its node's.
+systemReserved: {memory: $((machine_memory > node_memory ? machine_memory - node_memory : 0))Mi}
 END
 }
 
 # Makes a node's cgroups and network. The cgroups lie below the caller's, so that the caller's limits hold for pods too.
 node_outside() {
-    local n=$1 hierarchies controllers path group file net
-    net=$(pid_of network)
+    local n=$1 hierarchies controllers path group file name=cluster-$SRANDOM
     # If a node lacks any hierarchy, even name=systemd, containerd never reports OOMKilled.
     hierarchies=$(grep -v '^0::' /proc/self/cgroup)
     while IFS=: read -r _ controllers path; do
-        group=/sys/fs/cgroup/${controllers#name=}${path%/}/cluster-$$
-        mkdir "$group"
+        group=/sys/fs/cgroup/${controllers#name=}${path%/}/$name
         echo "$group" >>"$state/node$n.cgroups"
+        mkdir "$group"
         [ "$controllers" != cpuset ] || for file in cpus mems; do cat "$group/../cpuset.$file" >"$group/cpuset.$file"; done
         echo $$ >"$group/cgroup.procs"
     done <<<"$hierarchies"
-    ip link add eth0 type veth peer name "node$n" netns "$net"
-    inside ip link set "node$n" master nodes up
-    inside ip route replace "10.78.$n.0/24" via "10.77.0.$((10 + n))"
+    # The cluster's first process is in its network.
+    ip link add eth0 type veth peer name "node$n" netns 1
+    nsenter --target 1 --net ip link set "node$n" master nodes up
+    nsenter --target 1 --net ip route replace "10.78.$n.0/24" via "10.77.0.$((10 + n))"
     ip address add "10.77.0.$((10 + n))/24" dev eth0
     ip link set lo up && ip link set eth0 up && ip route add default via $gateway
     echo 1 >/proc/sys/net/ipv4/ip_forward
@@ -258,11 +272,11 @@ node_inside() {
     hostname "node$n"
     mounts=$(findmnt -rn -t cgroup -o TARGET,FS-OPTIONS)
     umount -R /sys/fs/cgroup
-    mount -t tmpfs cgroups /sys/fs/cgroup
+    mount -t tmpfs -o size=1M cgroups /sys/fs/cgroup
     while read -r target options; do
         mount --mkdir -t cgroup -o "$options" cgroup "$target"
     done <<<"$mounts"
-    mount -t tmpfs run /run
+    mount -t tmpfs -o size=256M run /run
     mount --bind "$home/lib" /var/lib
     mount --bind "$home/log" /var/log
     # A kubelet would change these settings for the whole machine, so it gets plain files in their place.
@@ -284,9 +298,9 @@ node_inside() {
 start() {
     ! pid_of "$1" >/dev/null || die "$1 runs already"
     case $1 in
-    etcd) spawn etcd nsenter "$(network)" etcd --data-dir "$state/etcd" --unsafe-no-fsync ;;
+    etcd) spawn etcd etcd --data-dir "$state/etcd" --unsafe-no-fsync ;;
     apiserver)
-        spawn apiserver nsenter "$(network)" kube-apiserver --etcd-servers http://127.0.0.1:2379 --secure-port 443 \
+        spawn apiserver kube-apiserver --etcd-servers http://127.0.0.1:2379 --secure-port 443 \
             --advertise-address $gateway --service-cluster-ip-range 10.96.0.0/24 --authorization-mode Node,RBAC \
             --feature-gates "$(gates)" --enable-admission-plugins NodeRestriction --client-ca-file "$pki/ca.crt" \
             --tls-cert-file "$pki/server.crt" --tls-private-key-file "$pki/server.key" \
@@ -294,15 +308,15 @@ start() {
             --kubelet-certificate-authority "$pki/ca.crt" --kubelet-preferred-address-types InternalIP \
             --service-account-issuer https://kubernetes.default.svc --service-account-key-file "$pki/tokens.key" \
             --service-account-signing-key-file "$pki/tokens.key"
-        await "the API server" inside kubectl get --raw /readyz
+        await "the API server" kubectl get --raw /readyz
         ;;
     controllers)
-        spawn controllers nsenter "$(network)" kube-controller-manager --kubeconfig "$state/admin.conf" --leader-elect=false \
+        spawn controllers kube-controller-manager --kubeconfig "$state/admin.conf" --leader-elect=false \
             --secure-port 0 --use-service-account-credentials --service-account-private-key-file "$pki/tokens.key" \
             --root-ca-file "$pki/ca.crt" --flex-volume-plugin-dir "$state/volume-plugins"
         ;;
-    scheduler) spawn scheduler nsenter "$(network)" kube-scheduler --kubeconfig "$state/admin.conf" --leader-elect=false --secure-port 0 ;;
-    dns) spawn dns nsenter "$(network)" coredns -conf "$state/Corefile" ;;
+    scheduler) spawn scheduler kube-scheduler --kubeconfig "$state/admin.conf" --leader-elect=false --secure-port 0 ;;
+    dns) spawn dns coredns -conf "$state/Corefile" ;;
     node[1-9]*) spawn "$1" unshare --net "$self" node-outside "$dir" "${1#node}" ;;
     *) die "no part is called $1" ;;
     esac
@@ -311,23 +325,32 @@ start() {
 gone() { ! "$@"; }
 remove_cgroup() { [ ! -d "$1" ] || find "$1" -depth -type d -exec rmdir {} +; }
 
+remove_cgroups() {
+    local group
+    [ -f "$state/$1.cgroups" ] || return 0
+    while read -r group; do await "the end of $group" remove_cgroup "$group"; done <"$state/$1.cgroups"
+    rm "$state/$1.cgroups"
+}
+
 stop() {
-    local pid group
+    local pid
     if pid=$(pid_of "$1"); then
         kill -9 "$pid" || true
         await "the end of $1" gone pid_of "$1"
     fi
-    [ -f "$state/$1.cgroups" ] || return 0
-    while read -r group; do await "the end of $group" remove_cgroup "$group"; done <"$state/$1.cgroups"
-    rm "$state/$1.cgroups"
-    inside ip link delete "$1" 2>/dev/null || true
+    remove_cgroups "$1"
+    [[ $1 != node* ]] || ip link delete "$1" 2>/dev/null || true
 }
 
 down() {
     local file part
     [ -f "$state/made-by-cluster-sh" ] || return 0
-    for file in "$state"/node*.pid; do stop "$(basename "$file" .pid)"; done
-    for part in dns scheduler controllers apiserver etcd network; do stop $part; done
+    # The namespace's end would kill these too, but their CPU time would then be counted nowhere.
+    for part in dns scheduler controllers apiserver etcd; do "$self" stop "$dir" $part 2>/dev/null || true; done
+    # The rig ends with the process that holds its network, unless `up` never got that far.
+    if pid_of network >/dev/null; then stop network; else stop rig; fi
+    await "the end of the cluster" gone pid_of rig
+    for file in "$state"/node*.cgroups; do remove_cgroups "$(basename "$file" .cgroups)"; done
     [ "$verb" = watch-owner ] || stop watcher
     rm -rf "$state"
 }
@@ -338,14 +361,16 @@ watch_owner() {
     down
 }
 
-own_network() { [ "$(readlink "/proc/$(pid_of network)/ns/net")" != "$(readlink /proc/self/ns/net)" ]; }
+# The rig's first command, which `enter` joins.
+holder() { pgrep --session "$(pid_of rig)" --exact --full 'sleep infinity'; }
 
 up() {
-    local binary=$1 nodes=${NODES:-3} gpus=${GPUS:-4} n part
+    local binary=$1 part
     [ -x "$binary" ] || die "$binary is not a program: name a starling binary"
     [[ $dir =~ ^[A-Za-z0-9/._-]{1,70}$ ]] || die "$dir becomes part of socket names: use at most 70 plain characters"
     for part in "$dir" "$tools" "$self"; do
-        [[ ! $part =~ ^/(run|var/lib|var/log)/ ]] || die "nodes have their own /run, /var/lib and /var/log, and would not see $part"
+        [[ ! $part =~ ^/(dev/shm|run|var/lib|var/log)/ ]] ||
+            die "nodes have their own /dev/shm, /run, /var/lib and /var/log, and would not see $part"
     done
     [ ! -e "$state" ] || die "$state is there already: run 'down' first"
     fetch
@@ -359,9 +384,19 @@ up() {
         spawn watcher "$self" watch-owner "$dir"
     fi
 
-    spawn network unshare --net sleep infinity
-    await "the network" own_network
-    inside sh -ec "ip link set lo up; ip address add $api/32 dev lo; ip address add $dns/32 dev lo
+    rm -f "$dir/logs/rig.log"
+    spawn rig unshare --net "$confine" start $cluster_memory sleep infinity
+    await "the rig" holder
+    remember network "$(holder)"
+    ! grep 'NO MEMORY LIMIT' "$dir/logs/rig.log" >&2 || die "a cluster does not start without a memory limit"
+    "$self" run "$dir" "$self" up-inside "$dir" "$binary"
+    trap - EXIT
+    echo "up after $SECONDS s: $0 run $dir kubectl get nodes"
+}
+
+up_inside() {
+    local binary=$1 nodes=${NODES:-3} gpus=${GPUS:-4} n part
+    sh -ec "ip link set lo up; ip address add $api/32 dev lo; ip address add $dns/32 dev lo
         ip link add nodes address 02:00:00:77:00:01 type bridge; ip address add $gateway/24 dev nodes; ip link set nodes up
         echo 1 >/proc/sys/net/ipv4/ip_forward"
 
@@ -376,22 +411,20 @@ up() {
     for part in etcd apiserver controllers scheduler dns; do start $part; done
     for n in $(seq "$nodes"); do configure_node "$n" && start "node$n"; done
     for n in $(seq "$nodes"); do
-        await "node$n" inside kubectl wait --for=condition=Ready --timeout=5s "node/node$n"
+        await "node$n" kubectl wait --for=condition=Ready --timeout=5s "node/node$n"
         [ "$gpus" -gt 0 ] || continue
-        inside kubectl label "node/node$n" nvidia.com/gpu.product=NVIDIA-H100-80GB-HBM3 >/dev/null
-        inside kubectl patch "node/node$n" --subresource status --type merge \
+        kubectl label "node/node$n" nvidia.com/gpu.product=NVIDIA-H100-80GB-HBM3 >/dev/null
+        kubectl patch "node/node$n" --subresource status --type merge \
             -p "{\"status\": {\"capacity\": {\"nvidia.com/gpu\": \"$gpus\"}, \"allocatable\": {\"nvidia.com/gpu\": \"$gpus\"}}}" >/dev/null
     done
 
     # The cluster is up when a pod has run and found the API server by name, and its output can be read.
-    await "the default account" inside kubectl get serviceaccount default
-    inside kubectl run probe --image localhost/busybox:1 --restart Never -- \
+    await "the default account" kubectl get serviceaccount default
+    kubectl run probe --image localhost/busybox:1 --restart Never -- \
         sh -c 'until nslookup -type=a kubernetes.default.svc.cluster.local; do sleep 1; done' >/dev/null
-    await "a first pod" inside kubectl wait --for=jsonpath='{.status.phase}'=Succeeded --timeout=5s pod/probe
-    [[ $(inside kubectl logs probe) == *$api* ]] || die "a pod's output cannot be read: see $dir/logs"
-    inside kubectl delete pod probe >/dev/null
-    trap - EXIT
-    echo "up after $SECONDS s: $0 run $dir kubectl get nodes"
+    await "a first pod" kubectl wait --for=jsonpath='{.status.phase}'=Succeeded --timeout=5s pod/probe
+    [[ $(kubectl logs probe) == *$api* ]] || die "a pod's output cannot be read: see $dir/logs"
+    kubectl delete pod probe >/dev/null
 }
 
 case $verb in
@@ -400,12 +433,12 @@ up | node-inside)
     [ $# -eq 1 ] || usage
     "${verb/-/_}" "$1"
     ;;
-run | ctr | start | stop | node-outside)
+run | ctr | start | stop | up-inside | node-outside)
     [ $# -ge 1 ] || usage
-    pid_of network >/dev/null || die "no cluster is up in $dir"
     unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
+    [[ $verb == run || ${STARLING_INSIDE_CLUSTER:-} == "$dir" ]] || enter "$self" "$verb" "$dir" "$@"
     case $verb in
-    run) exec nsenter "$(network)" "$@" ;;
+    run) enter "$@" ;;
     ctr) ctr_of "$@" ;;
     *) "${verb/-/_}" "$1" ;;
     esac

@@ -15,7 +15,7 @@ use super::harness::{cli, command_of, in_state, job, of_attempts, starling_exe, 
 use super::peers::Peer;
 
 /// A pod's file system as far as its account goes; the machine's own stays as it is.
-const POD: &str = "mount -t tmpfs tmpfs /var/run; at=/var/run/secrets/kubernetes.io/serviceaccount; \
+const POD: &str = "mount -t tmpfs -o size=1M tmpfs /var/run; at=/var/run/secrets/kubernetes.io/serviceaccount; \
     mkdir -p $at; mount --bind \"$1\" $at; shift; exec \"$@\" --backend kubernetes";
 
 /// `starling` in a pod that has these files for an account; no kubeconfig is to be found.

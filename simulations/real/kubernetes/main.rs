@@ -9,6 +9,7 @@ mod absence;
 mod absent_peer;
 mod backend;
 mod checkpoints;
+mod confinement;
 mod containers;
 mod datasets;
 mod deploy;
@@ -143,6 +144,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     tenants::a_tenant_runs_in_its_own_namespace_under_its_own_account,
     sites::jobs_run_under_a_quota_a_limit_range_and_restricted_pod_security,
     sites::gpus_of_a_dra_driver_are_counted_and_claimed,
+    confinement::daemons_peers_and_pods_stay_in_the_rig,
     containers::a_guard_enters_any_image,
     incluster::without_a_way_to_a_cluster_it_says_what_to_do,
     deploy::the_account_may_what_the_backend_does_and_no_more,

@@ -13,6 +13,7 @@ mod backend;
 mod busy_site;
 mod checkpoints;
 mod comparison;
+mod confinement;
 mod datasets;
 mod doctor;
 mod faults;
@@ -144,16 +145,21 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     mesh::what_a_killed_controller_forgot_never_runs_twice,
     mesh::the_peer_is_killed_in_the_middle,
     mesh::a_peer_that_stays_away_loses_its_job_in_time,
+    confinement::daemons_peers_and_jobs_stay_in_the_rig,
+    confinement::a_small_rig_keeps_its_limit_and_leaves_nothing_when_it_is_killed,
 ];
 
 fn main() -> ExitCode {
     let arguments = Arguments::read();
+    let asked = arguments.has("--run") || std::env::var_os("STARLING_SLURM_TESTS").is_some();
+    if asked && sandbox::installed().is_ok() {
+        harness::rig::confine_this_program(sandbox::MEMORY_MIB);
+    }
     if !speed::has_clock() {
         // Some of the long scenarios measure waiting times, so they run alone.
         let is_split = arguments.has("--run") && !arguments.has("--ignored");
         return if is_split { in_two_processes() } else { speed::with_clock(&[]) };
     }
-    let asked = arguments.has("--run") || std::env::var_os("STARLING_SLURM_TESTS").is_some();
     runner::main(&arguments, SCENARIOS, |chosen, report| match sandbox::installed() {
         Err(why) => report.skip(chosen, &why),
         Ok(()) if !asked => report.skip(chosen, "deploy/test slurm runs it"),
