@@ -293,6 +293,5 @@ mod tests {
 
         let own = BuildReport::speaking(WIRE_NAMED);
         assert!(Feature::ALL.iter().all(|feature| own.has(*feature)));
-        assert!(own.version.len() <= 512, "released peers refuse a longer version");
     }
 }

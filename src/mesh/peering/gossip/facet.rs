@@ -17,6 +17,8 @@ use starling_model::report::{
 use starling_transport::PublicKey;
 use starling_transport::keys::SIGNATURE_BYTES;
 
+use super::build_facet::GossipedBuild;
+
 /// Longest text of one key. chitchat blocks a node for ever on a value over 65,503 bytes.
 pub const VALUE_BYTES_MAX: usize = 16_384;
 /// Longest key.
@@ -31,6 +33,10 @@ pub const SERVICE_PAGES_MAX: usize = 8;
 const LINK_PAGE_BYTES: usize = 12_000;
 /// Up to so many links are one page.
 const LINKS_OF_ONE_PAGE: usize = 16;
+/// Longest text in a field of a report. Every release refuses a longer one.
+pub(super) const TEXT_BYTES_MAX: usize = 512;
+/// Longest version, with the names of all its features. That is room for some 700 of them.
+const VERSION_BYTES_MAX: usize = 8_192;
 const COUNT_MAX: u64 = CapacityReport::COUNT_MAX;
 
 /// Why a facet was not published, or not believed. Nothing changed.
@@ -96,7 +102,7 @@ impl Facet {
             Self::Queue(v) => ("queue", json(v)),
             Self::Contact(v) => ("contact", json(v)),
             Self::Health(v) => ("health", json(v)),
-            Self::Build(v) => ("build", json(v)),
+            Self::Build(v) => ("build", json(&GossipedBuild::split(v))),
             Self::Members(v) => ("members", json(v)),
             Self::Data(v) => ("data", json(v)),
             Self::Images(v) => ("images", json(v)),
@@ -126,7 +132,12 @@ impl Facet {
             "queue" => Self::Queue(parse(key, text)?),
             "contact" => Self::Contact(parse(key, text)?),
             "health" => Self::Health(parse(key, text)?),
-            "build" => Self::Build(parse(key, text)?),
+            "build" => {
+                let build: GossipedBuild = parse(key, text)?;
+                // Also keeps the writer from publishing what a released reader would refuse.
+                plain("version", &build.version).map_err(|what| FacetError::Absurd(key.into(), what))?;
+                Self::Build(build.join())
+            }
             "members" => Self::Members(parse(key, text)?),
             "data" => Self::Data(parse(key, text)?),
             "images" => Self::Images(parse(key, text)?),
@@ -191,7 +202,10 @@ impl Facet {
                 at_most("gpu_milli", h.gpu_milli.unwrap_or(0).into(), 1_100)?;
                 at_most("disk_free", h.disk_free.0, 1 << 60)
             }
-            Self::Build(b) => plain("version", &b.version),
+            Self::Build(b) => {
+                plain("version", b.release())?;
+                plain_up_to("list of features", &b.version, VERSION_BYTES_MAX)
+            }
             Self::Links(links) | Self::LinksPage(_, links) => links.iter().try_for_each(|l| {
                 at_most("rtt_us", l.rtt_us, 3_600_000_000)?;
                 at_most("loss_ppm", l.loss_ppm.into(), 1_000_000)?;
@@ -357,7 +371,11 @@ fn at_most(what: &str, value: u64, max: u64) -> Result<(), String> {
 }
 
 fn plain(what: &str, text: &str) -> Result<(), String> {
-    let bad = text.len() > 512 || text.chars().any(char::is_control);
+    plain_up_to(what, text, TEXT_BYTES_MAX)
+}
+
+fn plain_up_to(what: &str, text: &str, bytes_max: usize) -> Result<(), String> {
+    let bad = text.len() > bytes_max || text.chars().any(char::is_control);
     if bad { Err(format!("{what} is too long or has control characters")) } else { Ok(()) }
 }
 

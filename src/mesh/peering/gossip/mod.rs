@@ -6,6 +6,7 @@
 //!
 //! chitchat's messages name every member, so a large mesh pauses it and uses `overlay` instead.
 
+mod build_facet;
 pub mod envelope;
 pub mod facet;
 mod life;

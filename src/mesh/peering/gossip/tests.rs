@@ -150,10 +150,12 @@ async fn ten_peers_agree_and_a_change_reaches_all() {
     for (n, p) in peers.iter_mut().enumerate() {
         p.until_build((0..10).filter(|&o| o != n), "boot 1").await;
     }
-    let changed = Facet::Build(BuildReport { version: "two".into(), wire: 2 });
+    // Long enough to travel in two fields.
+    let version = format!("two+first{}", ".feature".repeat(200));
+    let changed = Facet::Build(BuildReport { version: version.clone(), wire: 2 });
     peers[3].gossip.publish(&changed).expect("sane");
     for (n, p) in peers.iter_mut().enumerate().filter(|(n, _)| *n != 3) {
-        p.until_build([3], "two").await;
+        p.until_build([3], &version).await;
         p.until_sight("all alive", |s| s.values().filter(|s| s.phi_alive).count() == 9).await;
         assert_eq!(p.gossip.counters()["gossip_dropped_forged"], 0, "peer {n}");
     }
