@@ -13,6 +13,17 @@ use super::permission::Permission;
 use super::routes::{ROUTES, Route};
 use super::shapes::ERRORS;
 
+/// Schemas that a release renamed, by their earlier and their present name. A new type that replaces a released one
+/// should take its name with `#[schemars(rename)]` instead.
+pub(super) const RENAMED_SCHEMAS: &[(&str, &str)] = &[
+    ("EndpointList", "EndpointDetails"),
+    ("NodeList", "NodeListWithRacks"),
+    ("SsoDocument", "SsoDetails"),
+    ("SsoOffer", "SsoOfferDetails"),
+    ("SsoSettings", "SsoSetup"),
+    ("TenantList", "TenantListWithFiles"),
+];
+
 /// It never changes while the peer runs.
 static DOCUMENT: LazyLock<Value> = LazyLock::new(build);
 
@@ -60,6 +71,13 @@ pub fn build() -> Value {
         debug_assert!(*kept == schema, "two types have the name {name}");
     }
     named.values_mut().for_each(simplify);
+    for (earlier, present) in RENAMED_SCHEMAS {
+        // A copy, so that a reader of the earlier name finds its fields without following a `$ref`.
+        let mut alias = named[*present].clone();
+        alias["description"] = json!(format!("The earlier name of `{present}`."));
+        let replaced = named.insert((*earlier).to_owned(), alias);
+        debug_assert!(replaced.is_none(), "two types have the name {earlier}");
+    }
     json!({
         "openapi": "3.1.0",
         "info": {

@@ -54,8 +54,36 @@ fn every_reference_leads_somewhere() {
     assert!(named.len() > 60, "only {}", named.len());
     for name in named.keys() {
         let path = format!("#/components/schemas/{name}");
-        assert!(used.contains(path.as_str()), "nothing refers to {name}");
+        let is_alias = openapi::RENAMED_SCHEMAS.iter().any(|(earlier, _)| earlier == name);
+        assert!(used.contains(path.as_str()) || is_alias, "nothing refers to {name}");
         assert!(!name.ends_with(|c: char| c.is_ascii_digit()), "{name}: two types have one name");
+    }
+}
+
+/// Generated clients name their classes after the schemas, and their functions after the operations.
+#[test]
+fn every_released_name_is_still_there() {
+    let document = openapi::build();
+    let mut today = BTreeSet::new();
+    for name in document["components"]["schemas"].as_object().expect("schemas").keys() {
+        today.insert(format!("schema {name}"));
+    }
+    for route in ROUTES {
+        let id = &document["paths"][route.path][route.method.to_ascii_lowercase()]["operationId"];
+        today.insert(format!("operation {}", id.as_str().expect("an id")));
+    }
+    let released: Vec<&str> = include_str!("fixtures/released-openapi-names.txt").lines().collect();
+    assert!(released.len() > 400, "only {}", released.len());
+    let gone: Vec<&str> = released.into_iter().filter(|name| !today.contains(*name)).collect();
+    assert!(gone.is_empty(), "a release had these names; `#[schemars(rename)]` keeps a schema's: {gone:#?}");
+}
+
+#[test]
+fn an_earlier_name_has_the_fields_of_the_present_one() {
+    let schemas = &openapi::build()["components"]["schemas"];
+    assert!(schemas["NodeList"]["properties"]["nodes"].is_object());
+    for (earlier, present) in openapi::RENAMED_SCHEMAS {
+        assert_eq!(schemas[earlier]["properties"], schemas[present]["properties"], "{earlier}");
     }
 }
 
