@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, Stdio};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::harness::pipe::ChildPipe;
 use super::harness::{cli, command, ended, get, submit, until};
@@ -138,12 +138,25 @@ fn streams_keep_their_order_and_times_while_the_job_runs_and_after_its_cluster_i
     check();
 }
 
+/// How often a list in a document of `--json` has this line.
+fn count(list: &Value, line: &str) -> usize {
+    list.as_array().expect("a list").iter().filter(|listed| *listed == line).count()
+}
+
 #[test]
 fn a_service_shows_all_replicas_as_they_come_and_go() {
     let mesh = Mesh::start([Plan { tables: INGRESS.into(), ..Plan::new("alpha") }]);
     let (state, folder) = (mesh.state("alpha"), tempfile::tempdir().expect("a folder"));
     let script = format!("echo begun; {SERVE}");
+    // A follower with `--json` prints only at its end. Without replicas, it says that it has started.
+    cli(state, &["cluster", "drain", "alpha"]).ok();
     apply(state, folder.path(), &script, "service: {ready: /health, replicas: 2}").ok();
+    let mut collector = command();
+    collector.arg("--state").arg(state).args(["service", "logs", "chat", "-f", "--json"]);
+    let mut collector = collector.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut notes = ChildPipe::stderr(&mut collector);
+    assert!(read_until(&mut notes, b'\n').contains("waiting for one"));
+    cli(state, &["cluster", "undrain", "alpha"]).ok();
     serves(state, 1, 2);
     let logs = |flags: &[&str]| cli(state, &[&["service", "logs", "chat"], flags].concat()).ok().out;
     let timed = logs(&["--timestamps"]);
@@ -151,6 +164,16 @@ fn a_service_shows_all_replicas_as_they_come_and_go() {
     let all = logs(&[]);
     assert!(all.contains("[chat-1] begun\n") && all.contains("[chat-2] begun\n"), "{all}");
     assert!(logs(&["--replica", "2"]).starts_with("begun\n"));
+    let document =
+        |flags: &[&str]| cli(state, &[&["service", "logs", "chat", "--json"], flags].concat()).ok().json();
+    let both = document(&[]);
+    assert_eq!(count(&both["lines"], "[chat-1] begun"), 1, "{both}");
+    assert_eq!(count(&both["program_lines"], "begun"), 2, "{both}");
+    assert_eq!(count(&document(&["--timestamps"])["program_lines"], "begun"), 2);
+    let one = document(&["--replica", "2", "--timestamps"]);
+    assert_eq!(count(&one["lines"], "begun"), 0, "{one}");
+    assert_eq!(count(&one["program_lines"], "begun"), 1, "{one}");
+    assert_eq!(cli(state, &["logs", "chat-2", "--json"]).ok().json().get("program_lines"), None);
 
     let mut follower = command();
     follower.arg("--state").arg(state).args(["service", "logs", "chat", "-f"]).stdout(Stdio::piped());
@@ -163,6 +186,9 @@ fn a_service_shows_all_replicas_as_they_come_and_go() {
     cli(state, &["service", "delete", "chat"]).ok();
     assert!(starts.all(|line| line == "[chat-4] begun"));
     exits_well(&mut child);
+    let collected: Value = serde_json::from_reader(ChildPipe::stdout(&mut collector)).expect("JSON");
+    assert!(count(&collected["program_lines"], "begun") >= 2, "{collected}");
+    exits_well(&mut collector);
 }
 
 #[test]

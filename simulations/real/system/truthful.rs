@@ -97,6 +97,8 @@ fn a_secret_in_use_is_replaced_by_a_restart_and_not_removed_silently() {
         let logs = run(alpha, "service logs chat");
         if logs.out.contains("length 11") { Ok(()) } else { Err(format!("{logs:?}")) }
     });
+    let logs = run(alpha, "service logs chat --json").ok().json();
+    assert!(logs["program_lines"].as_array().expect("a list").contains(&"length 11".into()), "{logs}");
     let unchanged = apply();
     assert!(unchanged.json()["change"] == "unchanged" && !unchanged.err.contains("restart"), "{unchanged:?}");
 

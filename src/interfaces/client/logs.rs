@@ -118,6 +118,8 @@ struct StreamState {
     at_ms: Option<u64>,
     /// A marker has said that it lacks times.
     lacks_times: bool,
+    /// The start of the next of the program's lines. Unlike `held`, it is never released early.
+    program_line: Vec<u8>,
 }
 
 /// What a reader wants the times of lines for.
@@ -155,12 +157,24 @@ pub struct Renderer {
     open: Option<StreamId>,
     after_return: bool,
     out: Vec<u8>,
+    /// The program's lines that have not been taken yet, if they are kept.
+    program_lines: Option<Vec<u8>>,
 }
 
 impl Renderer {
     /// Puts `label` before each line. Labelled text always ends in a newline, so that several jobs can share a terminal.
     pub fn new(label: String, times: TimeUse) -> Self {
         Self { label, times, ..Self::default() }
+    }
+
+    /// Also keeps the lines as the program wrote them: whole, and without prefixes or markers.
+    pub fn keep_program_lines(&mut self) {
+        self.program_lines = Some(Vec::new());
+    }
+
+    /// The program's lines that were completed since the last call, each with a newline.
+    pub fn take_program_lines(&mut self) -> Vec<u8> {
+        self.program_lines.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Whether any stream was announced.
@@ -188,6 +202,9 @@ impl Renderer {
             Frame::End => {
                 self.release(|_| true);
                 self.end_line();
+                for stream in self.streams.keys().copied().collect::<Vec<_>>() {
+                    self.end_program_line(stream);
+                }
             }
             Frame::Start { .. } | Frame::Unknown => {}
         }
@@ -202,11 +219,13 @@ impl Renderer {
         if offset > next {
             let why = "are missing: log rotation deleted them (see limits.log_bytes and limits.log_files)";
             self.mark(stream, offset - next, why);
+            self.end_program_line(stream);
         }
         let seen = usize::try_from(next.saturating_sub(offset)).unwrap_or(usize::MAX);
         let fresh = data.get(seen..).unwrap_or_default();
         if !fresh.is_empty() {
             self.go_on_with(stream, at_ms);
+            self.add_to_program_lines(stream, fresh);
         }
         let state = self.streams.entry(stream).or_default();
         state.next = next.max(offset.saturating_add(data.len() as u64));
@@ -216,6 +235,24 @@ impl Renderer {
             state.waited = 0;
             let ready: Vec<u8> = state.held.drain(..count).collect();
             self.write(stream, &ready);
+        }
+    }
+
+    fn add_to_program_lines(&mut self, stream: StreamId, bytes: &[u8]) {
+        let Some(lines) = &mut self.program_lines else { return };
+        let line = &mut self.streams.entry(stream).or_default().program_line;
+        for piece in bytes.split_inclusive(|b| *b == b'\n') {
+            line.extend_from_slice(piece);
+            if piece.ends_with(b"\n") {
+                lines.append(line);
+            }
+        }
+    }
+
+    /// Ends a line whose rest will not come.
+    fn end_program_line(&mut self, stream: StreamId) {
+        if self.streams.get(&stream).is_some_and(|state| !state.program_line.is_empty()) {
+            self.add_to_program_lines(stream, b"\n");
         }
     }
 
@@ -371,6 +408,24 @@ mod tests {
         assert_eq!(feed(errors, 0, Some(2_000), "1%\r"), "");
         assert_eq!(feed(errors, 3, Some(3_000), "2%\r"), "02.000Z 1%\r");
         assert_eq!(feed(OUT, 8, Some(4_000), "c\n"), "03.000Z 2%\r\n04.000Z c\n");
+    }
+
+    #[test]
+    fn the_programs_lines_are_whole_and_have_nothing_added() {
+        let other = (1, Source::Stderr);
+        let mut renderer = Renderer::new("[chat-1] ".into(), TimeUse::Show);
+        renderer.keep_program_lines();
+        let long = "x".repeat(2 * DATA_BYTES_MAX);
+        feed(&mut renderer, OUT, 0, long.as_bytes());
+        feed(&mut renderer, other, 0, b"[chat-1] mine\n1%\r2%");
+        renderer.render(Frame::Idle, &[]);
+        assert_eq!(renderer.take_program_lines(), b"[chat-1] mine\n");
+        // A reconnect repeats bytes, and rotation skips some.
+        feed(&mut renderer, other, 14, b"1%\r2%\r3%\n\ncut");
+        feed(&mut renderer, other, 100, b"last");
+        feed(&mut renderer, OUT, long.len() as u64, b"!\n");
+        renderer.render(Frame::End, &[]);
+        assert!(renderer.take_program_lines() == format!("1%\r2%\r3%\n\ncut\n{long}!\nlast\n").as_bytes());
     }
 
     #[test]

@@ -30,7 +30,11 @@ const ELEMENTS_MAX: u32 = 100;
 const ELEMENTS_AT_ONCE: usize = 32;
 
 /// `starling logs ID`
-pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
+pub async fn logs(asking: &Asking, args: LogsArgs) -> CommandResult {
+    print_job(asking, args, Output::new(asking.json)).await
+}
+
+async fn print_job(asking: &Asking, mut args: LogsArgs, output: Output) -> CommandResult {
     if let Some(index) = args.index.take() {
         args.id = format!("{}.{index}", args.id);
     }
@@ -54,7 +58,7 @@ pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
             earlier.epoch
         );
     }
-    let (id, output) = (args.id.clone(), Output::new(asking.json));
+    let id = args.id.clone();
     // The full id stays unambiguous when other jobs are submitted meanwhile.
     args.id = job.id.to_string();
     let reader = Reader::new(asking, args, output.clone());
@@ -84,10 +88,11 @@ fn reply(done: Result<(), Stop>, output: &Output, id: &str, no_majority: bool) -
         Err(Stop::OutputClosed) => (exit::OK, true),
         Err(Stop::Failed(failure)) => return Err(failure),
     };
-    let document = output.collected().map_or(Value::Null, |bytes| {
-        let text = escape_invalid(&bytes);
-        let mut document =
-            json!({ "id": id, "lines": text.lines().collect::<Vec<_>>(), "truncated": truncated });
+    let document = output.collected().map_or(Value::Null, |text| {
+        let mut document = json!({ "id": id, "lines": lines(&text.shown), "truncated": truncated });
+        if output.keeps_program_lines {
+            document["program_lines"] = lines(&text.program_lines).into();
+        }
         if no_majority {
             document["no_majority"] = true.into();
         }
@@ -106,7 +111,7 @@ pub(super) async fn last_lines(asking: &Asking, id: String, count: u64) -> Vec<S
     let args = LogsArgs { id, tail: Some(count), ..LogsArgs::default() };
     let reader = Reader::new(asking, args, Output::new(true));
     let _partial = tokio::time::timeout(Duration::from_secs(10), reader.print()).await;
-    escape_invalid(&reader.output.collected().unwrap_or_default()).lines().map(Into::into).collect()
+    lines(&reader.output.collected().unwrap_or_default().shown)
 }
 
 /// Runs a command until it ends or its reader goes away, even while it has nothing to print.
@@ -158,6 +163,10 @@ async fn elements(whole: &Reader, array: &ArrayDocument) -> Result<(), Stop> {
         say!("-- {absent} of the jobs have no logs: they have not started, or their logs were deleted");
     }
     result
+}
+
+fn lines(bytes: &[u8]) -> Vec<String> {
+    escape_invalid(bytes).lines().map(Into::into).collect()
 }
 
 /// JSON cannot hold bytes that are not UTF-8, so they are written as `\xNN`.

@@ -40,27 +40,46 @@ impl From<ClientFailure> for Stop {
     }
 }
 
+/// A part of a log.
+#[derive(Default)]
+pub struct LogText {
+    /// What is printed, with labels, times and markers.
+    pub shown: Vec<u8>,
+    /// The lines as the program wrote them, if the output keeps those.
+    pub program_lines: Vec<u8>,
+}
+
 /// Standard output, or the buffer of `--json`.
 #[derive(Clone)]
-pub struct Output(Option<Arc<Mutex<Vec<u8>>>>);
+pub struct Output {
+    buffer: Option<Arc<Mutex<LogText>>>,
+    pub keeps_program_lines: bool,
+}
 
 impl Output {
     pub fn new(collect: bool) -> Self {
-        Self(collect.then(Arc::default))
+        Self { buffer: collect.then(Arc::default), keeps_program_lines: false }
+    }
+
+    /// An output that also collects the program's own lines, if it collects at all.
+    pub fn with_program_lines(collect: bool) -> Self {
+        Self { keeps_program_lines: collect, ..Self::new(collect) }
     }
 
     /// Takes what was collected.
-    pub fn collected(&self) -> Option<Vec<u8>> {
-        Some(std::mem::take(&mut *lock(self.0.as_ref()?)))
+    pub fn collected(&self) -> Option<LogText> {
+        Some(std::mem::take(&mut *lock(self.buffer.as_ref()?)))
     }
 
-    pub fn write(&self, bytes: &[u8]) -> Result<(), Stop> {
-        if let Some(buffer) = &self.0 {
+    pub fn write(&self, text: &LogText) -> Result<(), Stop> {
+        let bytes = text.shown.as_slice();
+        if let Some(buffer) = &self.buffer {
             let mut buffer = lock(buffer);
-            if buffer.len() + bytes.len() > JSON_BYTES_MAX {
+            if buffer.shown.len() + bytes.len() > JSON_BYTES_MAX {
                 return Err(Stop::OutputClosed);
             }
-            buffer.extend_from_slice(bytes);
+            buffer.shown.extend_from_slice(bytes);
+            buffer.program_lines.extend_from_slice(&text.program_lines);
             return Ok(());
         }
         let mut out = std::io::stdout();
@@ -92,7 +111,7 @@ enum Form {
 /// Whole lines, and when they were written.
 pub struct TimedText {
     pub at_ms: Option<u64>,
-    pub text: Vec<u8>,
+    pub text: LogText,
 }
 
 /// Prints the logs of one job.
@@ -216,7 +235,10 @@ impl Reader {
 
     fn progress(&self) -> Progress {
         let LogTimeFlags { since, timestamps } = self.args.times;
-        let renderer = Renderer::new(self.label.clone(), TimeUse::of(timestamps, since.is_some()));
+        let mut renderer = Renderer::new(self.label.clone(), TimeUse::of(timestamps, since.is_some()));
+        if self.output.keeps_program_lines {
+            renderer.keep_program_lines();
+        }
         Progress { renderer, form: Form::Merged }
     }
 
@@ -261,7 +283,8 @@ impl Reader {
     }
 
     async fn show(&self, renderer: &mut Renderer, frame: Frame, data: &[u8]) -> Result<(), Stop> {
-        let text = renderer.render(frame, data);
+        let shown = renderer.render(frame, data);
+        let text = LogText { shown, program_lines: renderer.take_program_lines() };
         let Some(queue) = &self.queue else { return self.output.write(&text) };
         let at_ms = if let Frame::Data { at_ms, .. } = frame { at_ms } else { None };
         queue.send(TimedText { at_ms, text }).await.map_err(|_| Stop::OutputClosed)

@@ -61,9 +61,10 @@ pub async fn service_logs(asking: &Asking, args: ServiceLogsArgs) -> CommandResu
         service = asking.client.get(&path).await?;
     }
     let args = LogsArgs { follow, tail, times, ..LogsArgs::default() };
+    let output = Output::with_program_lines(asking.json);
     if let Some(number) = replica {
         let id = job_of(&service, number).map_or_else(|| format!("{name}-{number}"), |job| job.to_string());
-        return super::logs(asking, LogsArgs { id, ..args }).await;
+        return super::print_job(asking, LogsArgs { id, ..args }, output).await;
     }
     let replicas = started(&service);
     if replicas.is_empty() {
@@ -80,7 +81,7 @@ pub async fn service_logs(asking: &Asking, args: ServiceLogsArgs) -> CommandResu
     // Scripts that read a service of one replica get its lines as they were written.
     let is_piped = !std::io::IsTerminal::is_terminal(&std::io::stdout());
     let unlabelled = replicas.first().map(|(_, job)| *job).filter(|_| is_piped && replicas.len() == 1);
-    let all = AllReplicas { name, unlabelled, reader: Reader::new(asking, args, Output::new(asking.json)) };
+    let all = AllReplicas { name, unlabelled, reader: Reader::new(asking, args, output) };
     while_read(async {
         let done = if follow { all.follow(&path, replicas).await } else { all.print(&replicas).await };
         reply(done, &all.reader.output, &newest, false)
