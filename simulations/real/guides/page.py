@@ -15,6 +15,7 @@ line is a directive. TEXT selects the one command or block of the page that cont
     #: continues NAME         The reader has followed that page in the same shell.
     #: kubernetes             The sandbox joins the network of a real Kubernetes cluster, as its administrator.
     #: long                   The page belongs to the stage `guides-long`.
+    #: slurm                  The set-up starts Slurm, so the sandbox gets a memory limit. That needs root.
     #: terse                  The page need not show any output.
 """
 
@@ -118,7 +119,7 @@ def read(name: str) -> Guide:
             select(steps, text).directives[verb] = code
         elif re.search(r"^[^#\n]", code, re.MULTILINE):
             raise Failure(f"code follows `#: {verb} {argument}`")
-        elif verb in ("continues", "kubernetes", "long", "terse"):
+        elif verb in ("continues", "kubernetes", "long", "slurm", "terse"):
             guide.flags[verb] = argument
         elif verb == "replace":
             replacements.append((text, value))

@@ -27,6 +27,7 @@ UNSHARE = ["unshare", "--map-root-user", "--mount", "--uts", "--ipc", "--pid", "
 # Nothing takes so long unless it is broken.
 STEP_SECONDS = int(os.environ.get("STARLING_STEP_SECONDS", "300"))
 CLUSTER = str(HERE.parent / "kubernetes/cluster.sh")
+CONFINE = [str(HERE.parent / "harness/confine.sh"), "start", "4096"]
 DONE = "\x1e"
 
 
@@ -129,6 +130,18 @@ def require(command: list[str]) -> None:
         raise Skipped(" ".join(done.stderr.split()))
 
 
+def memory_limit(guide: Guide) -> list[str]:
+    """Gives the command that limits the memory of a guide's Slurm."""
+    if "slurm" not in guide.flags:
+        return []
+    if os.geteuid() != 0:
+        print("warning: this guide's Slurm has no memory limit, because only root can set one", flush=True)
+        return []
+    # The reader's screen would hide its warning.
+    subprocess.run([*CONFINE, "true"], check=True)
+    return CONFINE
+
+
 @contextmanager
 def sandbox(guide: Guide, binary: str) -> Iterator[list[str]]:
     """Gives the command that starts the reader's shell."""
@@ -137,7 +150,7 @@ def sandbox(guide: Guide, binary: str) -> Iterator[list[str]]:
         os.mkdir(f"{folder}/root")
         start = [str(HERE / "sandbox.sh"), f"{folder}/root", str(ROOT), binary]
         if "kubernetes" not in guide.flags:
-            yield [*UNSHARE, "--net", *start]
+            yield [*memory_limit(guide), *UNSHARE, "--net", *start]
             return
         require([CLUSTER, "check"])
         try:

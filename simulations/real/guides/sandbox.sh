@@ -17,7 +17,7 @@ lend() {
     mount --rbind -o ro "$1" "$target"
 }
 
-mount -t tmpfs -o mode=755 guide "$root"
+mount -t tmpfs -o mode=755,size=2G guide "$root"
 mkdir -p "$root"/{dev/pts,dev/shm,etc,home/reader,mnt,old,proc,run,sys,tmp,var/lib,var/tmp}
 lend /usr
 for folder in /bin /sbin /lib /lib64; do
@@ -26,7 +26,7 @@ done
 for path in /etc/{alternatives,ld.so.cache,os-release,protocols,services,ssl/certs,ssl/openssl.cnf}; do
     [[ ! -e $path ]] || lend "$path"
 done
-mount -t tmpfs -o mode=755 guide "$root/usr/local"
+mount -t tmpfs -o mode=755,size=1G guide "$root/usr/local"
 lend "$checkout" /checkout
 lend "$binary" /usr/local/bin/starling
 [[ ! -e $binary-supervisor ]] || lend "$binary-supervisor" /usr/local/bin/starling-supervisor
