@@ -74,7 +74,7 @@ fn freed_names_can_be_taken(state: &Path) {
 }
 
 /// Waits for a job, and reads its output `model`.
-fn model_of(state: &Path, job: &str) -> String {
+pub fn model_of(state: &Path, job: &str) -> String {
     succeeded(state, job);
     cli(state, &["wait", job]).ok();
     downloaded(state, &["get", job], "model")

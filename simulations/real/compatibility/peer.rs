@@ -13,6 +13,9 @@ use super::harness::command;
 
 const CONFIG: &str = "name = \"alpha\"\nlisten = \"127.0.0.1:0\"\n[api]\nlisten = \"off\"\n";
 
+/// The folder in which `write_state_folders.py` writes the fixtures.
+const WRITTEN_IN: &str = "/tmp/starling-fixture";
+
 /// A temporary folder that an ordinary user can delete, although cached datasets in it are read-only.
 pub struct Folder(TempDir);
 
@@ -49,6 +52,11 @@ impl Peer {
 
     /// Starts a peer on an unpacked archive, with its wall clock set back to the moment of writing.
     pub fn restored(folder: Folder, written_at_ms: i64) -> Self {
+        // Volumes and pools name folders beside the state folder.
+        let config = folder.path().join("starling.toml");
+        let text = fs::read_to_string(&config).expect("a configuration");
+        fs::write(config, text.replace(WRITTEN_IN, &folder.path().to_string_lossy()))
+            .expect("a written file");
         Self::start(folder, written_at_ms - i64::try_from(wall_now().0).expect("a time"))
     }
 
@@ -59,6 +67,15 @@ impl Peer {
         let mut up = command();
         up.arg("up").arg("--config").arg(at("starling.toml")).env(TEST_CLOCK, at("clock"));
         Self { process: Process::start(&mut up, at("state")), folder }
+    }
+
+    /// Starts another peer of the archive with this one's clock, and tells it where this one listens now.
+    pub fn member(&self, name: &str) -> Process {
+        let at = |name: &str| self.folder.path().join(name);
+        let mut up = command();
+        up.arg("up").arg("--config").arg(at(&format!("{name}.toml"))).env(TEST_CLOCK, at("clock"));
+        up.arg("--join").arg(self.get("/v1/peer")["listen"].as_str().expect("an address"));
+        Process::start(&mut up, at(name))
     }
 
     /// Starts an agent with the peer's clock, on the folder of this name beside the peer's.

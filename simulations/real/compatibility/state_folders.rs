@@ -20,7 +20,7 @@ use super::harness::{ask, cli, get, submit, succeeded, until};
 use super::named_features::NamedFeatures;
 use super::peer::{Folder, Peer};
 use super::stored_data::StoredData;
-use super::{RELEASES, fixture};
+use super::{RELEASES, edits_and_volumes, fixture};
 
 /// `expected.json` of an archive.
 #[derive(Deserialize)]
@@ -84,15 +84,20 @@ pub fn still_says(at: &str, then: &Value, now: &Value) -> Result<(), String> {
     }
 }
 
+/// Checks a release's answers, which are given by path.
+pub fn gives_the_answers(state: &Path, answers: &BTreeMap<String, Value>) {
+    for (path, then) in answers {
+        // Some answers include the cluster's report, which follows a moment after the start.
+        until("the answer is the release's", || still_says(path, then, &get(state, path)?));
+    }
+}
+
 fn opens_whole(release: &str, name: &str) {
     let (folder, expected) = unpack::<Expected>(release, name);
     let peer = Peer::restored(folder, expected.written_at_ms);
     let state = &peer.state;
 
-    for (path, then) in &expected.answers {
-        // Some answers include the cluster's report, which follows a moment after the start.
-        until("the answer is the release's", || still_says(path, then, &get(state, path)?));
-    }
+    gives_the_answers(state, &expected.answers);
     for (job, output) in &expected.logs {
         assert_eq!(&cli(state, &["logs", job]).ok().out, output);
     }
@@ -125,6 +130,9 @@ fn opens_whole(release: &str, name: &str) {
     if let Some(features) = &expected.features {
         features.are_usable(state, &expected.jobs);
     }
+    if !RELEASES[..3].contains(&release) {
+        edits_and_volumes::are_usable(state, &expected.jobs);
+    }
 }
 
 #[test]
@@ -151,14 +159,19 @@ fn a_guard_spec_of_each_release_is_read_whole() {
     for release in RELEASES {
         let (_, Expected { guard_spec, features, .. }) = unpack(release, "killed");
         let with_options = features.map(|features| (features.guard_spec, 5));
-        for (mut written, version) in [(guard_spec, 1)].into_iter().chain(with_options) {
-            assert_eq!(written["version"], version);
-            let spec: GuardSpec = serde_json::from_value(written.clone()).expect("a guard spec");
-            // The version only keeps older guards away, and is not kept once the spec is read.
-            written["version"] = 1.into();
-            assert_eq!(still_says("spec", &written, &serde_json::to_value(spec).expect("JSON")), Ok(()));
+        for (written, version) in [(guard_spec, 1)].into_iter().chain(with_options) {
+            guard_spec_is_read_whole(written, version);
         }
     }
+}
+
+/// Checks that a stored spec has this version, and that reading it loses no field.
+pub fn guard_spec_is_read_whole(mut written: Value, version: u32) {
+    assert_eq!(written["version"], version);
+    let spec: GuardSpec = serde_json::from_value(written.clone()).expect("a guard spec");
+    // The version only keeps older guards away, and is not kept once the spec is read.
+    written["version"] = 1.into();
+    assert_eq!(still_says("spec", &written, &serde_json::to_value(spec).expect("JSON")), Ok(()));
 }
 
 fn database_format(state: &Path) -> u64 {
@@ -193,6 +206,8 @@ fn the_fixtures_hold_every_released_format() {
         ("56d6686f", "killed", "2", 1, &second),
         ("194f8097", "stopped", "1", 1, &third),
         ("194f8097", "killed", "2", 1, &third),
+        ("73c0dac1", "stopped", "1", 1, &third),
+        ("73c0dac1", "killed", "2", 1, &third),
     ] {
         let (folder, expected) = unpack::<Expected>(release, name);
         assert_eq!(expected.features.is_some(), records.contains(&12), "{release} {name}");

@@ -5,14 +5,17 @@
 
 Each archive holds a peer's state folder (state/), its configuration (starling.toml), and what the peer's API answered
 just before it stopped (expected.json). state_folders.rs opens them with today's binary.
-The archive `agents` is of a cluster of plain servers, and also holds an agent's folder (agent/).
+The archive `agents` is of a cluster of plain servers, and also holds an agent's folder (agent/). So does `pools`, whose
+machine was started on demand. The archive `paused` holds three peers, one of which was killed under a job.
 Run this as an ordinary user, because a peer of root gives its jobs' files to other users.
 """
 
 import http.client
 import json
+import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -48,6 +51,26 @@ if [ "$(cat results/steps)" = saved ]; then echo paused; exec sleep 600; fi
 cat results/steps runs/log >model
 """
 
+# Each rank saves a shard. The first attempt waits to be paused, and in the next one only the leader ends by itself.
+GANG = """\
+set -e
+echo "$RANK of attempt $STARLING_EPOCH" >>"$CHECKPOINT_PATH/rank-$RANK.pt"
+"$STARLING_BIN" checkpoint commit --wait
+if [ "$STARLING_EPOCH" = 1 ]; then echo saved; exec sleep 600; fi
+if [ "$RANK" = 1 ]; then exec sleep 600; fi
+cat "$CHECKPOINT_PATH/rank-0.pt" "$CHECKPOINT_PATH/rank-1.pt" >model
+"""
+
+# Fails after it has written to its volume. The job that resumes it reads that file.
+VOLUME = """\
+set -e
+if [ -e "$CHECKPOINT_PATH/step" ]; then exec cp "$STARLING_VOLUME_SCRATCH/note" model; fi
+echo written >"$STARLING_VOLUME_SCRATCH/note"
+echo 1 >"$CHECKPOINT_PATH/step"
+"$STARLING_BIN" checkpoint commit --wait
+exit 1
+"""
+
 # The certificate lives for the shortest time allowed, so that the tests meet an expired one from the first day on.
 CONFIG = """\
 name = "{name}"
@@ -73,6 +96,16 @@ lifetime = "10m"
 cgroups = false
 """
 
+# The tests replace ROOT in a configuration by the folder into which they have unpacked it.
+WITH_VOLUME = CONFIG + f'[volumes.scratch]\nhost_path = "{ROOT}/volume"\n'
+
+# A peer's own grace period is not extended, so its jobs pause soon. Every peer holds every record.
+PAUSING_CONFIG = (
+    CONFIG.replace("replicas = 1", "replicas = 3")
+    .replace("gpus = 4", "gpus = 4\ncount = 2")
+    .replace("[timing]", '[timing]\ngrace = "15s"')
+)
+
 SERVERS_CONFIG = """\
 name = "{name}"
 listen = "127.0.0.1:0"
@@ -85,6 +118,20 @@ listen = "127.0.0.1:0"
 lifetime = "10m"
 [local]
 cgroups = false
+"""
+
+# The provider's machines are files, each with its agent's join token.
+POOL = f"""\
+[node_pools.rented]
+count = 2
+gpu = "H100"
+gpus = 4
+cpus = 1
+memory = "1GiB"
+idle_after = "7d"
+start = "echo $STARLING_AGENT_JOIN >{ROOT}/provider/$STARLING_NODE"
+stop = "rm -f {ROOT}/provider/$STARLING_NODE"
+list = "ls {ROOT}/provider"
 """
 
 
@@ -241,6 +288,18 @@ class Workload:
         self.peer.await_state(f"/v1/jobs/{paused}", "running")
         until("the job has saved", lambda: "paused" in self.peer.get(f"/v1/jobs/{paused}/logs"))
 
+    def add_volumes_and_shards(self) -> None:
+        """Make a failed job that has written to a volume, and a held one whose groups divide two datasets."""
+        self.submit("volume", "failed", run=VOLUME, volumes="scratch", checkpoint="auto", outputs="model", retries=0)
+        for shard in ("east", "west"):
+            (ROOT / shard).mkdir()
+            (ROOT / shard / "text").write_text(f"{shard}\n")
+            self.peer.cli("data", "put", shard, f"../{shard}")
+        groups = [{"name": name, "resources": {"gpus": 1}} for name in ("a", "b")]
+        data = [{"uri": shard, "stage": "split"} for shard in ("east", "west")]
+        run = 'echo "$STARLING_DATA_SHARE $(cat "$STARLING_DATA/text")"'
+        self.submit("shards", "pending", hold=True, groups=groups, communication="async", data=data, run=run)
+
     def add_service_and_users(self) -> None:
         """The service has no replica until it is called, so that no process outlives the fixture."""
         cli = self.peer.cli
@@ -271,6 +330,7 @@ class Workload:
         self.submit("array", "succeeded", array=3, resources=gpu)
         self.submit("groups", "succeeded", groups=groups)
         self.submit("dependent", "succeeded", after=self.jobs["succeeded"])
+        self.add_volumes_and_shards()
         self.store_data()
         # A guard's spec is deleted with the end of its attempt, so keep a copy of one.
         self.submit("cancelled", "running", run="exec sleep 600")
@@ -285,6 +345,8 @@ class Workload:
         self.peer.await_state(f"/v1/reservations/{self.reservation}", "running")
         self.peer.await_state(f"/v1/jobs/{self.jobs['interrupted']}", "pending")
         self.submit("waiting", "pending", resources={"gpus": 4})
+        self.submit("edited", "pending", resources={"gpus": 4}, max_runtime="1h")
+        self.peer.cli("job", "set", self.jobs["edited"], "--priority", "40", "--max-runtime", "12h", "--hold")
         self.submit("waiting-array", "running", array="0-2%2", resources={"gpus": 4})
         until("the array has opened", lambda: len(self.members("waiting-array")) == 2)
 
@@ -349,8 +411,10 @@ class Workload:
 
 def write(kind, archive):
     state = ROOT / "state"
+    volume = ROOT / "volume"
+    volume.mkdir()
     free_names(state)
-    with running("alpha", state) as peer:
+    with running("alpha", state, template=WITH_VOLUME) as peer:
         until("the cluster is open", lambda: peer.is_open(1))
         work = Workload(peer)
         work.move_a_record()
@@ -358,7 +422,7 @@ def write(kind, archive):
         peer.stop()
     # The clean stop has moved every row into the database. What follows lies over that, in the log or in packs.
     begun = time.monotonic()
-    with running("alpha", state) as work.peer:
+    with running("alpha", state, template=WITH_VOLUME) as work.peer:
         until("the cluster is open", lambda: work.peer.is_open(1))
         work.change()
         work.add_service_and_users()
@@ -369,7 +433,7 @@ def write(kind, archive):
         expected = work.expected()
         if kind == "stopped":
             work.peer.stop()
-    pack(archive, expected, state)
+    pack(archive, expected, state, volume)
 
 
 def write_agents(archive: Path) -> None:
@@ -382,6 +446,67 @@ def write_agents(archive: Path) -> None:
             until("the cluster is open", lambda: peer.is_open(1))
             job, _ = keep_folders(peer, agent)
     pack(archive, {"written_at_ms": int(time.time() * 1000), "job": job, "token": join.split("@")[0]}, state, agent)
+
+
+def write_pools(archive: Path) -> None:
+    """Kill a peer and the agent of a machine that it has started, after a job has saved there."""
+    state, agent, provider = ROOT / "state", ROOT / "agent", ROOT / "provider"
+    provider.mkdir()
+    with running("alpha", state, template=SERVERS_CONFIG + POOL) as peer:
+        until("the peer answers", lambda: peer.is_open(0))
+        until("the pool is offered", lambda: "on demand" in peer.cli("cluster", "list"))
+        first = peer.ask("POST", "/v1/jobs", {"run": "true", "resources": {"gpus": 4}})["id"]
+        [machine] = until("a machine is started", lambda: [file for file in provider.iterdir() if file.read_text()])
+        join = machine.read_text().strip()
+        with started("--state", agent, "agent", "--name", machine.name, "--virtual-gpus", "H100:4", "--join", join):
+            peer.await_state(f"/v1/jobs/{first}", "succeeded")
+            job, _ = keep_folders(peer, agent)
+    expected = {"written_at_ms": int(time.time() * 1000), "job": job, "machine": machine.name}
+    pack(archive, expected, state, agent, provider)
+
+
+def write_paused(archive: Path) -> None:
+    """Kill gamma under a gang, and the other two peers once the gang is paused and its record says so."""
+    state, beta_state, gamma_state = ROOT / "state", ROOT / "beta", ROOT / "gamma"
+    with ExitStack() as peers:
+        alpha = peers.enter_context(running("alpha", state, template=PAUSING_CONFIG))
+        until("the cluster is open", lambda: alpha.is_open(1))
+
+        def join(name: str, folder: Path) -> Peer:
+            address = f"{alpha.ask('POST', '/v1/tokens')['token']}@{alpha.get('/v1/peer')['listen']}"
+            return peers.enter_context(running(name, folder, "--join", address, template=PAUSING_CONFIG))
+
+        beta, gamma = join("beta", beta_state), join("gamma", gamma_state)
+        until("three clusters are open", lambda: all(peer.is_open(3) for peer in (alpha, beta, gamma)))
+        work = Workload(alpha)
+        at_gamma = {"clusters": "gamma"}
+        work.submit("brief", "succeeded", placement=at_gamma)
+        until("its log is in its record", lambda: "small_logs" in str(alpha.get(f"/v1/jobs/{work.jobs['brief']}/record")))
+        checkpoint = {"path": "auto", "shards": "rank-{node}.pt"}
+        keys = {"nodes": 2, "ends_with": 0, "checkpoint": checkpoint, "outputs": "model", "placement": at_gamma}
+        work.submit("gang", "running", run=GANG, **keys)
+        gang = work.jobs["gang"]
+        until("both ranks have saved", lambda: alpha.cli("logs", gang).count("saved") == 2)
+        listing = ("--json", "checkpoint", "list", gang)
+        until("the save is durable", lambda: '"durable":true' in "".join(alpha.cli(*listing).split()))
+        attempt = gamma_state / f"attempts/{gang}-1"
+        guard = json.loads((attempt / "guarded").read_text())["guard"]["pid"]
+        try:
+            gamma.process.kill()
+            until("the gang is paused", lambda: any("paused" in log.read_text() for log in attempt.glob("logs/*.err")))
+            until("its record says so", lambda: "paused" in str(alpha.get(f"/v1/jobs/{gang}")["reason"]))
+            paths = [f"/v1/jobs/{job}{view}" for job in work.jobs.values() for view in ("", "/record")]
+            expected = {
+                "written_at_ms": int(time.time() * 1000),
+                "jobs": work.jobs,
+                "guard_spec": json.loads((attempt / "spec.json").read_text()),
+                "answers": {path: alpha.get(path) for path in paths},
+            }
+            peers.close()
+            pack(archive, expected, state, beta_state, gamma_state, ROOT / "beta.toml", ROOT / "gamma.toml")
+        finally:
+            os.kill(guard, signal.SIGTERM)
+            until("the supervisor has ended", lambda: not Path(f"/proc/{guard}").exists())
 
 
 def pack(archive: Path, expected: object, *folders: Path) -> None:
@@ -401,8 +526,8 @@ def pack(archive: Path, expected: object, *folders: Path) -> None:
 
 def main():
     if len(sys.argv) < 3:
-        sys.exit("usage: write_state_folders.py BINARY FOLDER [stopped|killed|packed|agents]...")
-    for kind in sys.argv[3:] or ("stopped", "killed", "packed", "agents"):
+        sys.exit("usage: write_state_folders.py BINARY FOLDER [stopped|killed|packed|agents|pools|paused]...")
+    for kind in sys.argv[3:] or ("stopped", "killed", "packed", "agents", "pools", "paused"):
         # Fails if the folder exists, so that nothing of somebody else's is removed below.
         ROOT.mkdir(mode=0o700)
         try:
@@ -411,6 +536,10 @@ def main():
             archive = Path(sys.argv[2]) / f"{kind}.tar.zst"
             if kind == "agents":
                 write_agents(archive)
+            elif kind == "pools":
+                write_pools(archive)
+            elif kind == "paused":
+                write_paused(archive)
             else:
                 write(kind, archive)
         finally:

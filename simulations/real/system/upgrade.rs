@@ -526,3 +526,31 @@ fn upgrade_behind_a_relay(release: PathBuf, release_rotates: bool) {
     let is_direct = |link: &Value| link["from"] == "beta" && link["to"] == "gamma" && link["direct"] == true;
     assert!(!links["links"].as_array().expect("a list").iter().any(is_direct), "{links:#}");
 }
+
+/// The third release cannot pause a job, so its stage leaves this module out.
+mod paused {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::harness::absence::{beating, goes_on, stands_still};
+
+    #[test]
+    fn a_job_that_the_release_has_paused_goes_on_under_this_build() {
+        let Some(binary) = last_release() else { return };
+        let mut mesh =
+            Mesh::start([Plan { binary, tables: "grace = \"6s\"\n".into(), ..Plan::new("alpha") }]);
+        let state = mesh.state("alpha").to_owned();
+        let file = mesh.folder.path().join("beats");
+        let id = submit(&state, &beating(&file, ""));
+        goes_on(&file, 1);
+
+        let peer = mesh.peer_mut("alpha");
+        peer.kill();
+        stands_still(&file, Duration::from_secs(3));
+        peer.replan(|plan| plan.binary = starling_exe().into());
+        peer.restart();
+        goes_on(&file, 2);
+        cli(&state, &["cancel", &id]).ok();
+        assert_eq!(of_attempts(&ended(&state, &id), "epoch"), [1]);
+    }
+}
