@@ -19,6 +19,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import IO, NamedTuple
 
+import excused_failures
 import reaper
 
 # A test that takes longer has hung.
@@ -96,6 +97,8 @@ def main() -> int:
     parser.add_argument("results", help="the path of the result files, without their extension")
     parser.add_argument("--jobs", type=int, required=True, help="how many tests run at once")
     parser.add_argument("--part", choices=["basic", "clusters", "all"], default="all")
+    parser.add_argument("--only", nargs="*", default=[], help="runs the tests whose names contain one of these texts")
+    parser.add_argument("--excused", type=Path, help="a list of tests that must fail, like released-failures")
     arguments = parser.parse_args()
 
     def append(extension: str, line: str) -> None:
@@ -103,6 +106,9 @@ def main() -> int:
             print(line, file=file)
 
     tests = [test for line in sys.stdin.read().splitlines() for test in tests_of(*line.split("\t"))]
+    excused = excused_failures.read(arguments.excused, set(map(str, tests))) if arguments.excused else {}
+    if arguments.only:
+        tests = [test for test in tests if any(text in str(test) for text in arguments.only)]
     if arguments.part != "all":
         demanding = listed_in("clusters-tests", tests)
         tests = [test for test in tests if (test in demanding) == (arguments.part == "clusters")]
@@ -114,6 +120,13 @@ def main() -> int:
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     for done, (test, outcome, output) in enumerate(run_all(tests, arguments.jobs), 1):
         verdict, reason = verdict_of(outcome.code, output)
+        if str(test) in excused:
+            if verdict == "ok":
+                verdict = "FAILED"
+                output = f"This test passes, so remove it from {arguments.excused}."
+            elif verdict == "FAILED":
+                verdict = "ignored"
+                reason = f"its failure is excused ({excused[str(test)]})"
         counts[test.program][verdict] += 1
         append("counts", " ".join(str(int(verdict == word)) for word in ("ok", "FAILED", "ignored")))
         append("costs", f"{outcome.cpu_seconds:.1f} {outcome.seconds:.1f} {test}")

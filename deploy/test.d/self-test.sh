@@ -66,6 +66,28 @@ said=$(printf 'fake\t.\t%s\n' "$logs/libtest" | STARLING_TEST_GRACE=1 python3 -B
     fail "a queue with failed tests has passed"
 [[ $(<"$logs/queue.shown") == "fake: 1 passed, 3 failed, 1 skipped" ]] || fail "the queue said: $said"
 
+# excusing LINES TEST...: runs these tests with such a list of excused failures, and prints what the queue says.
+excusing() {
+    echo "$1" >"$logs/excused"
+    printf 'fake\t.\t%s\n' "$logs/libtest" |
+        python3 -B deploy/test.d/run_tests.py "$logs/excusing" --jobs 2 --excused "$logs/excused" --only "${@:2}" 2>&1
+}
+for reason in sentence source corrected; do
+    said=$(excusing "fake fails $reason: why" fails passes) || fail "an excused failure fails the run: $said"
+    [[ $said == *"fake fails ... ignored"* ]] || fail "an excused failure is not counted as skipped: $said"
+done
+# refuses LINES TEST TEXT: the run fails, and says this.
+refuses() {
+    said=$(excusing "$1" "$2") && fail "the list '$1' has passed"
+    [[ $said == *"$3"* ]] || fail "with the list '$1', the queue said: $said"
+}
+refuses "# Nothing is listed." fails "fake fails ... FAILED"
+refuses "fake passes sentence: why" passes "fake passes ... FAILED"
+refuses "fake fails flaky: why" fails "REASON is one of"
+refuses "fake fails sentence:" fails "REASON is one of"
+refuses "fake fail* sentence: why" fails "has no test"
+refuses $'fake fails source: why\nfake fails sentence: why' fails "listed twice"
+
 source deploy/test.d/budget.sh
 within_budget crates 7 7 >/dev/null
 for figure in 8 ''; do

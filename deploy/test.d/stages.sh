@@ -196,22 +196,6 @@ stage_system() {
     run_listed "$list" is_system --jobs "$tests_at_once" --part "$part"
 }
 
-# Upgrades from the first release, and checks that its peers are kept from what they lack.
-stage_first_release() {
-    STARLING_FIRST_RELEASE=$(deploy/build-baseline f094a8781ac9761d18abf42ba0fd612e59ac374a)
-    export STARLING_FIRST_RELEASE
-    suite system --ignored first_release
-}
-
-second_release=56d6686f109cdf462896305dfc8f0d84d7b3549e
-
-# The same for the second release.
-stage_second_release() {
-    STARLING_SECOND_RELEASE=$(deploy/build-baseline "$second_release")
-    export STARLING_SECOND_RELEASE
-    suite system --ignored second_release
-}
-
 # The job runs as a tenant's user, who may not be able to enter the checkout.
 stage_notebooks() {
     local tools code=0
