@@ -172,12 +172,9 @@ fn isolate() -> anyhow::Result<()> {
         return wan::run("ip link set lo up");
     }
     ensure!(rustix::process::geteuid().is_root(), "this needs root, to make namespaces and to start Slurm");
-    let mut command = Command::new("unshare");
-    command.args(["--net", "--pid", "--mount-proc", "--kill-child"]);
-    // The shell stays as process 1, which must collect orphans.
-    command.args(["sh", "-c", "\"$@\"; exit", "sh"]).arg(std::env::current_exe()?);
-    Err(command.args(std::env::args_os().skip(1)).env(INSIDE, "1").exec())
-        .context("this needs util-linux's unshare")
+    let mut command = starling_harness::rig::command(sandbox::MEMORY_MIB);
+    command.args(["unshare", "--net"]).arg(std::env::current_exe()?);
+    Err(command.args(std::env::args_os().skip(1)).env(INSIDE, "1").exec()).context("confine.sh did not start")
 }
 
 async fn bench(args: &Args, plan: &Plan) -> anyhow::Result<()> {

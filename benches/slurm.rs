@@ -150,6 +150,7 @@ fn main() {
         println!("not tried: {why}");
         return;
     }
+    harness::rig::confine_this_program(sandbox::MEMORY_MIB);
     let (starts, jobs, seconds) = (option("--starts", 15), option("--jobs", 500), option("--seconds", 4));
     let folder = tempfile::Builder::new().prefix("starling-slurm-bench.").tempdir().expect("a folder");
     let root = folder.path();

@@ -80,6 +80,16 @@ init() {
     [ $$ = 1 ] || usage
     mount -t tmpfs -o "size=$(($1 / 4))M,nosuid,nodev" rig /dev/shm
     STARLING_TEST_RIG=1 "${@:2}" || exit
+    # The namespace's end would hide a process that was left behind from deploy/test's own check.
+    local end=$((SECONDS + ${STARLING_TEST_GRACE:-150})) processes
+    while processes=(/proc/[0-9]*) && ((${#processes[@]} > 1)); do
+        if ((SECONDS >= end)); then
+            echo "error: these processes were left behind in the rig, and are now killed:" >&2
+            pgrep --list-full --parent 1 >&2
+            exit 1
+        fi
+        sleep 0.1
+    done
 }
 
 enter() {

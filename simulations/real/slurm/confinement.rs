@@ -30,6 +30,11 @@ pub fn a_small_rig_keeps_its_limit_and_leaves_nothing_when_it_is_killed(ground: 
     allocate("bs=1M").ok();
     assert_eq!(allocate("bs=64M").code, 128 + 9);
 
+    let mut leaking = rig::command(32);
+    leaking.args(["sh", "-c", "sleep 600 &"]).env("STARLING_TEST_GRACE", "0");
+    let leaked = Out::from(leaking.output().expect("it starts"));
+    assert!(leaked.code == 1 && leaked.err.contains("left behind"), "{leaked:?}");
+
     let mut command = rig::command(32);
     command.args(["sh", "-c", "setsid sleep 600 & echo ready; wait"]).stdout(Stdio::piped());
     let mut small = command.spawn().expect("it starts");
