@@ -1,10 +1,16 @@
 //! The checker itself: what it accepts, what it refuses, and that it agrees with trying every order.
 
-use starling_base::{BoundedVec, Epoch, Home, PeerName, Rng, Span, StoreId, TraceId, WallTime};
+use starling_base::{
+    BoundedVec, Bytes, Epoch, Home, PeerName, Rng, Span, StoreId, TraceId, TreeId, WallTime,
+};
+use starling_model::array::{After, On};
+use starling_model::files::holders::Plan;
+use starling_model::files::{CheckpointChange, FilesChange, Snapshot, Taken, Tree};
 use starling_model::linear::job::{Ask, JobHistory, Op, Told, one_change};
 use starling_model::linear::{Interval, Register, RegisterOp, Sequential, Verdict, check};
 use starling_model::record::{Birth, CancelIntent, Change, Refused};
 use starling_model::spec::{Communication, JobSpec, OnLostContact, PlacementSpec, Run, Then};
+use starling_model::spec_input::parse_spec;
 use starling_model::{JobRecord, JobState, Outcome, Placement, Resources};
 
 fn span(call: u64, ret: u64) -> Interval {
@@ -248,4 +254,94 @@ fn every_change_is_recognised_as_one() {
         assert!(!one_change(old, new), "{:?} to {:?}", old.state, new.state);
     }
     assert!(matches!(JobHistory::new(vec![]).check(), Verdict::Linearizable { .. }));
+}
+
+#[test]
+fn a_recovery_and_the_release_of_a_dependent_job_are_single_changes() {
+    let first = record();
+    let placed = changed(&first, &[place(&first)]);
+    assert!(one_change(&placed, &changed(&placed, &[Change::Recover { epoch: Epoch(1), at: WallTime(3) }])));
+
+    let after = vec![After { birth: first.birth.clone(), on: On::Ok }];
+    let spec = JobSpec { hold: true, after, ..JobSpec::clone(&first.spec) };
+    let held = JobRecord::new(first.birth, spec, TraceId::default(), WallTime(1));
+    assert!(one_change(&held, &changed(&held, &[Change::Release { by: "u".into() }])));
+}
+
+fn plan(holders: u8, drop: Vec<u64>, wanted: u8) -> Plan {
+    let home = |n| Home { peer: PeerName::new(&format!("h{n}")).expect("a name"), store: StoreId([n; 16]) };
+    Plan { add: (0..holders).map(home).collect(), drop, wanted }
+}
+
+/// A job that has just succeeded with two durable checkpoints, and two that are on one of their two disks. The next
+/// change of its files prunes the first.
+fn succeeded_with_checkpoints() -> JobRecord {
+    let spec = parse_spec(b"{run: x, checkpoint: {keep: 3}}").expect("a spec").spec;
+    let mut job = JobRecord::new(record().birth, spec, TraceId::default(), WallTime(1));
+    job = changed(&job, &[place(&job)]);
+    let epoch = job.epoch;
+    let at = WallTime(3);
+    for (sequence, confirmed) in [(1, 2), (2, 2), (3, 1), (4, 1)] {
+        let tree = Tree { id: TreeId::from_bytes([sequence as u8; 32]), files: 1, bytes: Bytes(1) };
+        let snapshot = Snapshot { sequence, tree, taken: Taken { at, committed: false, took_ms: 0 } };
+        let first = job.files.next;
+        job = changed(&job, &[CheckpointChange::Add { epoch, snapshot, plan: plan(2, vec![], 2) }.into()]);
+        for number in first..first + confirmed {
+            job = changed(&job, &[Change::Files(FilesChange::Report { number, problem: None })]);
+        }
+    }
+    let outcome = Outcome::Exited(0);
+    changed(&job, &[Change::Close { epoch, outcome, started_at: Some(at), at, note: None, nodes: None }])
+}
+
+/// Every report on a listed copy, and plans of every size for every tree.
+fn holders_changes(job: &JobRecord) -> Vec<FilesChange> {
+    let mut changes = Vec::new();
+    for (stored, copy) in job.files.copies() {
+        for problem in [None, Some("its disk is full".to_owned())] {
+            changes.push(FilesChange::Report { number: copy.number, problem });
+        }
+        for holders in 0..=4 {
+            for (drop, wanted) in [(vec![], 1), (vec![], 2), (vec![copy.number], 1), (vec![copy.number], 3)] {
+                let plan = plan(holders, drop, wanted);
+                changes.push(FilesChange::Replan { role: stored.role, based_on: job.files.next, plan });
+            }
+        }
+    }
+    changes
+}
+
+#[test]
+fn a_change_is_linearizable_although_its_own_write_prunes_the_tree_that_it_changed() {
+    let old = succeeded_with_checkpoints();
+    let mut pruned = 0;
+    for change in holders_changes(&old) {
+        let Ok(new) = old.apply(&Change::Files(change.clone())) else { continue };
+        if matches!(change, FilesChange::Replan { role, .. } if new.files.tree(role).is_none()) {
+            pruned += 1;
+        }
+        let submit = op(span(0, 1), Ask::Submit, Told::Submitted);
+        assert!(verdict(vec![submit, read(span(2, 3), &old), read(span(4, 5), &new)]), "{change:?}");
+    }
+    assert!(pruned > 0);
+}
+
+#[test]
+fn pruning_excuses_no_other_difference() {
+    let old = succeeded_with_checkpoints();
+    let role = old.files.trees[0].role;
+    let replan = FilesChange::Replan { role, based_on: old.files.next, plan: plan(1, vec![], 2) };
+    let new = changed(&old, &[Change::Files(replan)]);
+    assert!(one_change(&old, &new));
+    let faults: [fn(&mut JobRecord); 4] = [
+        |job| _ = job.files.trees.remove(0),
+        |job| _ = job.files.trees[0].copies.pop(),
+        |job| job.files.next += 100,
+        |job| job.files.next -= 3,
+    ];
+    for (n, fault) in faults.into_iter().enumerate() {
+        let mut wrong = new.clone();
+        fault(&mut wrong);
+        assert!(!one_change(&old, &wrong), "fault {n}");
+    }
 }

@@ -9,7 +9,9 @@ use crate::array::{ArrayChange, End};
 use crate::edit::Edit;
 use crate::extension::Amendment;
 use crate::files::holders::Plan;
-use crate::files::{CheckpointChange, CheckpointId, DropCause, FilesChange, Role, SmallLogs, Snapshot};
+use crate::files::{
+    COPIES_MAX, CheckpointChange, CheckpointId, DropCause, FilesChange, Role, SmallLogs, Snapshot, StoredTree,
+};
 use starling_base::Epoch;
 
 use super::{Interval, Sequential, Verdict, check};
@@ -289,8 +291,13 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
         tries.push(Change::Move { intent });
     }
     tries.extend(old.moving.clone().map(|intent| Change::MoveOver { intent }));
-    if let Some(by) = new.reason.strip_prefix("released by ") {
+    if old.held.is_some() || old.losses_in_a_row > 0 {
+        let released = new.reason.strip_prefix("released by ").unwrap_or_default();
+        let by = released.rsplit_once("; waits for ").map_or(released, |(by, _)| by);
         tries.push(Change::Release { by: by.to_owned() });
+    }
+    if let Some(at) = new.attempts.last().and_then(|attempt| attempt.ended_at) {
+        tries.push(Change::Recover { epoch: old.epoch, at });
     }
     if let Some(checkpoint) = &new.checkpoint {
         let Checkpoint { epoch, uri } = checkpoint.clone();
@@ -426,8 +433,35 @@ fn files_changes(old: &JobRecord, new: &JobRecord) -> impl Iterator<Item = Files
         let reports = stored.copies.iter().map(|copy| (copy.number, copy.problem.clone()));
         tries.extend(reports.map(|(number, problem)| FilesChange::Report { number, problem }));
     }
+    for stored in old.files.trees.iter().filter(|stored| new.files.tree(stored.role).is_none()) {
+        tries.extend(changes_to_pruned(old, new, stored));
+    }
     tries.extend(checkpoint_changes(old, new).into_iter().map(FilesChange::Checkpoint));
     tries.into_iter()
+}
+
+/// The holders' changes to a tree that `new` no longer lists.
+///
+/// Every change of the files ends by pruning, which may remove the very tree that it changed. All that remains of the
+/// change is how many copy numbers it took and whether it made the tree durable, so one change of each effect is enough.
+fn changes_to_pruned(old: &JobRecord, new: &JobRecord, stored: &StoredTree) -> Vec<FilesChange> {
+    let mut tries = Vec::new();
+    for copy in &stored.copies {
+        for problem in [None, Some(String::new())] {
+            tries.push(FilesChange::Report { number: copy.number, problem });
+        }
+    }
+    // A plan takes one number for each new copy, and one for itself.
+    let added = new.files.next.saturating_sub(old.files.next).saturating_sub(1).min(COPIES_MAX as u64);
+    let add: Vec<_> = old.homes().iter().cycle().take(added as usize).cloned().collect();
+    // A record refuses to lose its last confirmed copy.
+    let kept = stored.copies.iter().find(|copy| copy.confirmed).map(|copy| copy.number);
+    let drop: Vec<_> = stored.copies.iter().map(|copy| copy.number).filter(|n| Some(*n) != kept).collect();
+    for wanted in [1, u8::MAX] {
+        let plan = Plan { add: add.clone(), drop: drop.clone(), wanted };
+        tries.push(FilesChange::Replan { role: stored.role, based_on: old.files.next, plan });
+    }
+    tries
 }
 
 /// The same for the checkpoint changes that add nothing.
