@@ -2,7 +2,7 @@
 
 use starling_world::Mix;
 
-use super::{Fixed, Form, holds, run, run_without_gangs};
+use super::{Form, holds, run, run_up_to, run_without_gangs, with_first_releases};
 
 #[test]
 fn members_leave_despite_expired_jobs_and_rebuilt_records() {
@@ -45,120 +45,120 @@ fn a_removal_waits_for_a_tombstone_that_only_the_leaving_peer_has() {
 #[test]
 fn a_peer_that_crashes_just_after_adopting_a_copy_confirms_it() {
     let forms = Mix::draw_up_to(62, Form::Pause).forms().chain([Form::Pause]);
-    holds(&run(62, &Fixed::only(forms)));
+    holds(&run(62, &with_first_releases(forms)));
 }
 
 #[test]
 fn a_name_that_is_created_before_all_members_were_heard_outlives_a_disk() {
-    holds(&run(6_910_003_854, &Fixed::only(Mix::draw_up_to(6_910_003_854, Form::Pause).forms())));
+    holds(&run_up_to(6_910_003_854, Form::Pause));
 }
 
 #[test]
 fn a_resumed_job_does_not_start_over_for_a_torn_snapshot() {
-    holds(&run(6_920_000_751, &Fixed::only(Mix::draw_up_to(6_920_000_751, Form::Pause).forms())));
+    holds(&run_up_to(6_920_000_751, Form::Pause));
 }
 
 #[test]
 fn a_record_that_only_one_replica_has_does_not_keep_a_sites_room_and_quota() {
-    holds(&run(7_020_000_847, &Fixed::only(Mix::draw_up_to(7_020_000_847, Form::Pause).forms())));
+    holds(&run_up_to(7_020_000_847, Form::Pause));
 }
 
 #[test]
 fn an_older_coordinator_is_not_told_how_a_dependent_job_waits() {
-    holds(&run(7_050_000_568, &Fixed::only(Mix::draw_up_to(7_050_000_568, Form::Pause).forms())));
+    holds(&run_up_to(7_050_000_568, Form::Pause));
 }
 
 #[test]
 fn nodes_are_held_for_a_move_whose_hand_over_takes_more_than_a_minute() {
-    holds(&run(7_050_002_392, &Fixed::only(Mix::draw_up_to(7_050_002_392, Form::Pause).forms())));
+    holds(&run_up_to(7_050_002_392, Form::Pause));
 }
 
 #[test]
 fn an_unstarted_attempt_whose_record_is_lost_frees_its_gpus() {
-    holds(&run(7_070_000_905, &Fixed::only(Mix::draw_up_to(7_070_000_905, Form::Pause).forms())));
+    holds(&run_up_to(7_070_000_905, Form::Pause));
 }
 
 #[test]
 fn a_paused_job_that_moves_to_an_unfit_cluster_causes_no_storm_of_requests() {
-    holds(&run(7_080_000_420, &Fixed::only(Mix::draw_up_to(7_080_000_420, Form::Pause).forms())));
+    holds(&run_up_to(7_080_000_420, Form::Pause));
 }
 
 #[test]
 fn a_peer_may_leave_with_outputs_that_a_later_attempts_tree_includes() {
-    holds(&run(7_090_011_173, &Fixed::only(Mix::draw_up_to(7_090_011_173, Form::Pause).forms())));
+    holds(&run_up_to(7_090_011_173, Form::Pause));
 }
 
 #[test]
 fn a_removal_verifies_copies_whose_new_holder_was_never_announced() {
-    holds(&run(7_100_001_838, &Fixed::only(Mix::draw_up_to(7_100_001_838, Form::Pause).forms())));
+    holds(&run_up_to(7_100_001_838, Form::Pause));
 }
 
 #[test]
 fn a_removal_replaces_copies_whose_new_holder_was_never_announced() {
-    holds(&run(7_100_003_010, &Fixed::only(Mix::draw_up_to(7_100_003_010, Form::Pause).forms())));
+    holds(&run_up_to(7_100_003_010, Form::Pause));
 }
 
 #[test]
 fn a_removal_learns_where_the_groups_of_a_waiting_job_have_moved() {
-    holds(&run(7_100_004_244, &Fixed::only(Mix::draw_up_to(7_100_004_244, Form::Pause).forms())));
+    holds(&run_up_to(7_100_004_244, Form::Pause));
 }
 
 #[test]
 fn limits_in_a_quota_record_that_has_lost_are_not_acknowledged() {
-    holds(&run(7_200_002_804, &Fixed::only(Mix::draw_up_to(7_200_002_804, Form::Pause).forms())));
+    holds(&run_up_to(7_200_002_804, Form::Pause));
 }
 
 #[test]
 fn a_recovered_array_may_have_lost_its_cancel() {
-    holds(&run(7_200_001_339, &Fixed::only(Mix::draw_up_to(7_200_001_339, Form::Pause).forms())));
+    holds(&run_up_to(7_200_001_339, Form::Pause));
 }
 
 #[test]
 fn an_operator_removes_nobody_at_a_peer_that_has_missed_every_other_survivor() {
-    holds(&run(7_300_002_205, &Fixed::only(Mix::draw_up_to(7_300_002_205, Form::Pause).forms())));
+    holds(&run_up_to(7_300_002_205, Form::Pause));
 }
 
 #[test]
 fn a_minority_removes_no_member() {
-    holds(&run(7_300_007_995, &Fixed::only(Mix::draw_up_to(7_300_007_995, Form::Pause).forms())));
+    holds(&run_up_to(7_300_007_995, Form::Pause));
 }
 
 #[test]
 fn a_recovery_waits_for_a_holder_that_has_restarted() {
-    holds(&run(7_300_008_857, &Fixed::only(Mix::draw_up_to(7_300_008_857, Form::Pause).forms())));
+    holds(&run_up_to(7_300_008_857, Form::Pause));
 }
 
 #[test]
 fn code_that_a_former_holder_still_pins_is_not_lost() {
-    holds(&run(7_400_009_914, &Fixed::only(Mix::draw_up_to(7_400_009_914, Form::Pause).forms())));
+    holds(&run_up_to(7_400_009_914, Form::Pause));
 }
 
 #[test]
 fn room_that_outlasts_its_request_is_not_offered_before_the_dataset_is_back() {
-    holds(&run(8_103_001_734, &Fixed::only(Mix::draw_up_to(8_103_001_734, Form::Pause).forms())));
+    holds(&run_up_to(8_103_001_734, Form::Pause));
 }
 
 #[test]
 fn a_pause_ends_at_its_limit_although_the_job_can_get_no_offer() {
-    holds(&run(8_103_002_463, &Fixed::only(Mix::draw_up_to(8_103_002_463, Form::Pause).forms())));
+    holds(&run_up_to(8_103_002_463, Form::Pause));
 }
 
 #[test]
 fn a_copy_that_missed_a_move_to_lost_replicas_is_recovered() {
-    holds(&run(8_104_012_051, &Fixed::only(Mix::draw_up_to(8_104_012_051, Form::Pause).forms())));
+    holds(&run_up_to(8_104_012_051, Form::Pause));
 }
 
 #[test]
 fn an_isolated_peer_does_not_spin_on_a_line_that_it_coordinates_in_part() {
-    holds(&run(8_104_004_291, &Fixed::only(Mix::draw_up_to(8_104_004_291, Form::Pause).forms())));
+    holds(&run_up_to(8_104_004_291, Form::Pause));
 }
 
 #[test]
 fn an_attempt_that_is_pending_behind_a_replica_keeps_no_gpus_from_others() {
-    holds(&run(8_104_017_616, &Fixed::only(Mix::draw_up_to(8_104_017_616, Form::Logs).forms())));
+    holds(&run_up_to(8_104_017_616, Form::Logs));
 }
 
 #[test]
 fn a_reservation_does_not_count_the_gpus_of_an_attempt_that_is_paused_beyond_its_time_limit() {
-    holds(&run(8_104_002_757, &Fixed::only(Mix::draw_up_to(8_104_002_757, Form::Logs).forms())));
+    holds(&run_up_to(8_104_002_757, Form::Logs));
 }

@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use starling_base::Span;
 
-use starling_world::{Bug, FAULTS, Fixed, Form, Mix, Outcomes, RttMatrix, Scenario, World};
+use starling_world::{Bug, FAULTS, Fixed, Form, Mix, Outcomes, RELEASES, RttMatrix, Scenario, World};
 
 pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]
@@ -121,6 +121,8 @@ struct Totals {
     failing: BTreeMap<u64, Vec<String>>,
     /// In how many seeds two features both had an effect.
     met: BTreeMap<(Form, Form), u64>,
+    /// In how many seeds a running peer was upgraded from each release.
+    upgrades: BTreeMap<&'static str, u64>,
     /// Where a key ran twice, within a documented limit.
     run_again: BTreeSet<u64>,
 }
@@ -129,6 +131,10 @@ impl Totals {
     fn add(&mut self, seen: Outcomes) {
         self.seeds += 1;
         seen.used.pairs().for_each(|pair| *self.met.entry(pair).or_default() += 1);
+        for release in &RELEASES {
+            *self.upgrades.entry(release.commit).or_default() +=
+                u64::from(seen.upgraded_from.contains(release.commit));
+        }
         for (kind, n) in &seen.faults {
             *self.faults.entry(kind).or_default() += n;
         }
@@ -188,6 +194,7 @@ impl Totals {
             "seeds_with_a_key_run_twice": self.run_again,
             "faults": self.faults.values().sum::<u64>(),
             "pairs": self.pairs(),
+            "upgrades_by_release": self.upgrades,
             "faults_by_kind": self.faults,
             "simulated_s": self.simulated.round(),
             "simulated_years": self.simulated / 31_557_600.0,

@@ -8,13 +8,14 @@ mod regressions;
 mod scenarios;
 mod small_logs;
 mod trace;
+mod upgrades;
 
 use starling_base::{Rng, Span};
 use starling_world::Form::*;
-use starling_world::{Bug, FAULTS, Faults, Fixed, Form, Outcomes, RttMatrix, Scenario, World};
+use starling_world::{Bug, FAULTS, Faults, Fixed, Form, Mix, Outcomes, RELEASES, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
-const PLANTED: [(Bug, u64); 33] = [
+const PLANTED: [(Bug, u64); 34] = [
     (Bug::NoGuard, 10),
     (Bug::GuardLate, 20),
     (Bug::SuspendWithoutBoottime, 10),
@@ -48,6 +49,7 @@ const PLANTED: [(Bug, u64); 33] = [
     (Bug::ResumesUnchosen, 20),
     (Bug::ResumesOldTerm, 20),
     (Bug::ResumesOnSignal, 20),
+    (Bug::AnnouncesTooMuch, 10),
 ];
 
 fn run(seed: u64, fixed: &Fixed) -> Outcomes {
@@ -66,12 +68,22 @@ fn in_turn(seed: u64, form: Form, others: &[Form]) -> Fixed {
 
 /// The mix that a seed drew before there were busy sites and extended grace periods, which would change its run.
 fn first_mix(seed: u64, forced: impl IntoIterator<Item = Form>) -> Fixed {
-    Fixed::only(starling_world::Mix::draw_up_to(seed, Services).forms().chain(forced))
+    with_first_releases(Mix::draw_up_to(seed, Services).forms().chain(forced))
+}
+
+/// These features, as they were when seeds drew from only two releases. A seed that once failed needs that to keep its run.
+fn with_first_releases(forms: impl IntoIterator<Item = Form>) -> Fixed {
+    Fixed { releases: Some(&RELEASES[..2]), ..Fixed::only(forms) }
+}
+
+/// The run of a seed when `newest` was the newest feature.
+fn run_up_to(seed: u64, newest: Form) -> Outcomes {
+    run(seed, &with_first_releases(Mix::draw_up_to(seed, newest).forms()))
 }
 
 /// The run of a seed before there were gangs.
 fn run_without_gangs(seed: u64) -> Outcomes {
-    run(seed, &Fixed::only(starling_world::Mix::draw_up_to(seed, Grace).forms()))
+    run_up_to(seed, Grace)
 }
 
 fn holds(outcome: &Outcomes) {

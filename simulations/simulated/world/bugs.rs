@@ -71,10 +71,12 @@ pub enum Bug {
     ResumesOldTerm,
     /// Somebody's SIGCONT ends a pause.
     ResumesOnSignal,
+    /// An older peer announces all of today's features.
+    AnnouncesTooMuch,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 33] = [
+    pub const ALL: [Bug; 34] = [
         Bug::NoGuard,
         Bug::GuardLate,
         Bug::SuspendWithoutBoottime,
@@ -108,6 +110,7 @@ impl Bug {
         Bug::ResumesUnchosen,
         Bug::ResumesOldTerm,
         Bug::ResumesOnSignal,
+        Bug::AnnouncesTooMuch,
     ];
 
     pub fn name(self) -> &'static str {
@@ -123,6 +126,7 @@ impl Bug {
             Bug::ResumesUnchosen => "resumes-unchosen",
             Bug::ResumesOldTerm => "resumes-old-term",
             Bug::ResumesOnSignal => "resumes-on-signal",
+            Bug::AnnouncesTooMuch => "announces-too-much",
             Bug::NoGuard => "no-guard",
             Bug::GuardLate => "guard-late",
             Bug::SuspendWithoutBoottime => "suspend-without-boottime",
@@ -159,6 +163,7 @@ impl Bug {
             Bug::TrustsItsDisk => &[Form::Members, Form::Files],
             Bug::IgnoresCache => &[Form::Recover, Form::Files],
             Bug::KeepsNames | Bug::EndlessDisk => &[Form::Objects],
+            Bug::AnnouncesTooMuch => &[Form::Upgrade],
             Bug::OpenGate => &[Form::Busy],
             Bug::GraceUnrecorded => &[Form::Grace],
             Bug::ResumesUnchosen | Bug::ResumesOldTerm | Bug::ResumesOnSignal => &[Form::Pause],

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use starling_base::{Instant, Span};
 use starling_model::Report;
-use starling_model::report::{BuildReport, HealthReport, Liveness, MemberView, View};
+use starling_model::report::{HealthReport, Liveness, MemberView, View};
 use starling_protocol::Input;
 
 use super::{Event, World, shapes};
@@ -91,8 +91,8 @@ impl World {
                 if report.queue.as_ref() != soft.queue.as_deref() {
                     report.queue = soft.queue.as_deref().cloned();
                 }
-                if report.build.as_ref().is_none_or(|build| build.wire != soft.wire) {
-                    report.build = Some(BuildReport::speaking(soft.wire));
+                if report.build.as_ref() != soft.build.as_deref() {
+                    report.build = soft.build.as_deref().cloned();
                 }
                 report.contact.clone_from(&soft.contact);
                 report.health = Some(HealthReport { disk_full: soft.disk_full, ..HealthReport::default() });

@@ -23,6 +23,8 @@ pub struct Outcomes {
     /// The features that were drawn or forced, and those of them that had an effect.
     pub mix: Mix,
     pub used: Mix,
+    /// The releases from which a running peer was upgraded.
+    pub upgraded_from: BTreeSet<&'static str>,
     pub peers: usize,
     pub submitted: usize,
     pub succeeded: usize,
@@ -117,6 +119,7 @@ impl World {
             self.note_use(Form::Pause, starling_model::pause::is_reason(&record.reason));
             listed.into_iter().for_each(|id| self.note_late_replacement(job, id));
             self.note_small_logs(job);
+            self.check_version(i, job);
         }
     }
 
@@ -342,6 +345,7 @@ impl World {
             twice_forgotten: self.users.twice_forgotten,
             twice_apart: self.users.twice_apart,
             mix: self.scenario.mix,
+            upgraded_from: std::mem::take(&mut self.upgraded_from),
             ..Outcomes::default()
         };
         (0..self.machines.len()).for_each(|i| self.count_violations(i));

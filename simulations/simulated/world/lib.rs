@@ -31,6 +31,7 @@ mod objects;
 mod outputs;
 mod pauses;
 mod preemption;
+mod releases;
 mod rented;
 mod reserved;
 mod retention;
@@ -40,8 +41,9 @@ mod shapes;
 mod small_logs;
 mod upgrade;
 mod users;
+mod versions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use guards::{Execution, GAP};
@@ -51,6 +53,7 @@ pub use mix::{Form, Mix};
 use nemesis::Fault;
 use network::Network;
 pub use network::RttMatrix;
+pub use releases::{RELEASES, Release};
 pub use scenario::Faults;
 pub use scenario::{Bug, FAULTS, Fixed, Scenario};
 pub use shapes::with_groups;
@@ -183,8 +186,11 @@ pub struct World {
     preemptions: Vec<preemption::Preemption>,
     /// Every job that a disk has held, whether or not a user was told of it.
     births: BTreeMap<JobId, Birth>,
+    versions: versions::Versions,
     /// The features that have had an effect.
     used: Mix,
+    /// The releases from which a running peer has been upgraded.
+    upgraded_from: BTreeSet<&'static str>,
     ledger: Vec<Execution>,
     violations: Vec<String>,
     faults: BTreeMap<&'static str, u64>,
@@ -262,7 +268,9 @@ impl World {
             pools: BTreeMap::new(),
             preemptions: Vec::new(),
             births: BTreeMap::new(),
+            versions: versions::Versions::default(),
             used: Mix::default(),
+            upgraded_from: BTreeSet::new(),
             ledger: Vec::new(),
             violations: Vec::new(),
             faults: BTreeMap::new(),

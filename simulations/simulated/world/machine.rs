@@ -7,7 +7,7 @@ use std::sync::Arc;
 use starling_base::{ContactId, Instant, PeerName, Rng, Span, StoreId, WallTime};
 use starling_core::Peer;
 use starling_model::Outcome;
-use starling_model::report::{ContactReport, QueueReport, View};
+use starling_model::report::{BuildReport, ContactReport, QueueReport, View};
 use starling_protocol::api::{AttemptKey, Flash, Pace};
 use starling_protocol::{BackendEvent, CoreConfig, DiskImage, Input, Now, Output, Table, Write};
 use starling_store::LogImage;
@@ -15,6 +15,7 @@ use starling_store::LogImage;
 use super::files::Trees;
 use super::guards::Running;
 use super::membership::MemberList;
+use super::releases::Release;
 use super::scenario::{Bug, MARGIN, RHO_MILLI};
 use super::{Event, World, fnv, shapes};
 
@@ -31,7 +32,7 @@ pub struct Soft {
     pub contact: Option<ContactReport>,
     pub disk_full: bool,
     pub draining: bool,
-    pub wire: u16,
+    pub build: Option<Arc<BuildReport>>,
 }
 
 /// How an attempt ended here: outcome, start, end.
@@ -49,8 +50,10 @@ pub struct Machine {
     /// It has not joined yet, or it was removed or is dead. It does not boot.
     pub absent: bool,
     pub list: MemberList,
-    /// The wire version that it announces.
-    pub wire: u16,
+    /// The release that it runs until it is upgraded.
+    pub release: Option<&'static Release>,
+    /// The version that it announces.
+    pub build: Arc<BuildReport>,
 
     pub disk: DiskImage,
     /// The planted lying disk: what it really holds.
@@ -108,7 +111,8 @@ impl Machine {
             core: None,
             life: 0,
             absent: false,
-            wire: starling_protocol::message::SPEAKS,
+            release: None,
+            build: super::upgrade::todays_build(),
             list: MemberList::default(),
             disk: DiskImage::default(),
             flushed: DiskImage::default(),
@@ -172,7 +176,7 @@ impl Machine {
     }
 
     pub fn publish(&mut self, t: Instant, change: impl FnOnce(&mut Soft)) {
-        let mut soft = Soft { wire: self.wire, ..self.soft() };
+        let mut soft = Soft { build: Some(self.build.clone()), ..self.soft() };
         change(&mut soft);
         self.published.push_back((t, Arc::new(soft)));
         while self.published.len() > 2 && t.since(self.published[1].0) > Span::secs(12) {

@@ -9,6 +9,7 @@ pub use super::bugs::Bug;
 use super::membership::Plan;
 use super::mix::{Form, Mix};
 use super::network::RttMatrix;
+use super::releases::Release;
 
 /// One run.
 #[derive(Debug, Clone)]
@@ -44,6 +45,8 @@ pub struct Scenario {
     /// Starling is told that many more: the judge must see it.
     pub limit_told_wrong: u32,
     pub mix: Mix,
+    /// See [`Fixed::releases`].
+    pub releases: Option<&'static [Release]>,
     /// From which of its starts on a peer wants five homes for each record, not three.
     pub five_from_start: Option<u64>,
     /// How many replicas a record has otherwise.
@@ -225,6 +228,8 @@ pub struct Fixed {
     pub forced: Mix,
     /// Seeds draw no further features.
     pub only: bool,
+    /// All older peers run the same one of these releases. Otherwise seeds draw from all, and may mix them.
+    pub releases: Option<&'static [Release]>,
     pub rtt: Option<Arc<RttMatrix>>,
     pub without: Vec<String>,
     pub trace: bool,
@@ -328,6 +333,7 @@ impl Scenario {
             limit: mix.has(Form::Limited).then_some(8 + (seed % 9) as u32),
             limit_told_wrong: 0,
             mix,
+            releases: fixed.releases,
             five_from_start: mix.has(Form::Five).then_some(1 + seed % 2),
             replicas,
             plan,
@@ -397,7 +403,11 @@ impl Scenario {
             Bug::TrustsItsDisk => (self.faults.lost_disk, self.faults.roll_back) = (Span::ZERO, Span::ZERO),
             Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence => self.faults.partition = Span::secs(5),
             Bug::NeverUnpins | Bug::KeepExpires | Bug::KeepsNames => self.retain = Some(Span::secs(5)),
-            Bug::RemovesAtOnce | Bug::LostKeepRunning | Bug::IgnoresCache | Bug::OpenGate => self.jobs *= 2,
+            Bug::RemovesAtOnce
+            | Bug::LostKeepRunning
+            | Bug::IgnoresCache
+            | Bug::OpenGate
+            | Bug::AnnouncesTooMuch => self.jobs *= 2,
             Bug::ForgedAccept | Bug::StaleRead => self.faults.partition = Span::secs(8),
         }
         self

@@ -340,6 +340,7 @@ impl World {
         self.depend(&mut spec, &mut shape);
         self.unset_grace(&mut spec, &mut shape);
         self.allow_pause(&mut spec, &mut shape);
+        self.need_late_feature(&mut spec, &mut shape);
         let spec = job.spec.or_else(|| self.gang_spec(n)).unwrap_or(spec);
         if !uploaded || !self.can_read(i, &spec) {
             return self.at(Span::secs(1), Event::User(Act::Submit(n)));
