@@ -44,7 +44,7 @@ def listed_in(file: str, tests: list[Test]) -> set[Test]:
 
 
 def tests_of(program: str, folder: str, path: str) -> list[Test]:
-    listing = subprocess.check_output([path, "--list", "--format=terse"], text=True)
+    listing = subprocess.check_output([path, "--list", "--format=terse"], cwd=folder, text=True)
     return [Test(program, folder, path, name) for name in re.findall(r"^(.+): test$", listing, re.MULTILINE)]
 
 
