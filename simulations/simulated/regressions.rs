@@ -162,3 +162,8 @@ fn an_attempt_that_is_pending_behind_a_replica_keeps_no_gpus_from_others() {
 fn a_reservation_does_not_count_the_gpus_of_an_attempt_that_is_paused_beyond_its_time_limit() {
     holds(&run_up_to(8_104_002_757, Form::Logs));
 }
+
+#[test]
+fn an_attempt_may_hand_in_checkpoints_after_a_successor_that_never_ran() {
+    holds(&run_up_to(9_636_361_042, Form::Logs));
+}

@@ -32,7 +32,7 @@ pub struct Spool {
 pub struct CheckpointsSeen {
     /// The newest checkpoint of each job that an attempt was told is durable.
     promised: BTreeMap<JobId, CheckpointId>,
-    /// What each attempt started from.
+    /// What each attempt whose program has run started from.
     pub(super) started: BTreeMap<AttemptKey, Option<CheckpointId>>,
     /// The attempts that only lost replicas knew of. The job may go on from an earlier one.
     forgotten: BTreeSet<AttemptKey>,

@@ -155,6 +155,8 @@ impl World {
         let guarded = self.scenario.bug != Some(Bug::NoGuard);
         if guarded && self.deadline(i, &running).is_some_and(|(end, now)| now + half >= end) {
             let outcome = Outcome::NotStarted("its contact ran out before it began".into());
+            // Its program never runs, so the attempt before it may still hand in checkpoints.
+            self.checkpoints.started.remove(&key);
             self.machines[i].ended.insert(key, (outcome, None, wall));
             return self.report_end(i, key);
         }
