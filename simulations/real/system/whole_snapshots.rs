@@ -43,7 +43,13 @@ fn random_writers_find_a_real_state_after_a_kill_a_move_and_a_lost_cluster() {
     found(2);
     route.set_open("beta", true);
     for id in &jobs {
-        cli(state, &["move", id, "beta"]).ok();
+        // A starved peer may answer that the outcome is unknown, and a client must then ask again.
+        let answer = until("the move is answered", || {
+            let out = cli(state, &["move", id, "beta"]);
+            if out.code == 6 { Err(out.err) } else { Ok(out) }
+        });
+        // The repetition is refused if the job has arrived meanwhile.
+        assert!(answer.code == 0 || job(state, id).expect("the job")["cluster"] == "beta", "{answer:?}");
     }
     found(3);
     for id in &jobs {
