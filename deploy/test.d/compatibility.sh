@@ -8,7 +8,8 @@ stage_released() {
     # Otherwise the tests that need another program report that they were skipped.
     if ((EUID == 0)) && command -v apt-get >/dev/null; then stage_packages; fi
     [[ -n ${STARLING_BINARY:-} || -e $logs/programs ]] || build_programs named binaries --bins
-    binary=$(realpath "${STARLING_BINARY:-$target/debug/starling}")
+    binary=$(realpath -m "${STARLING_BINARY:-$target/debug/starling}")
+    [[ -f $binary && -x $binary ]] || fail "$binary is not a program. Give STARLING_BINARY the absolute path of a starling binary."
     tests=$(deploy/build-baseline --tests)
     # The release's tests of upgrades were written for the release before it.
     STARLING_PREVIOUS=$(deploy/build-baseline "$(<"$tests/source/deploy/baseline")")

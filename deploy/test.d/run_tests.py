@@ -107,6 +107,9 @@ def main() -> int:
 
     tests = [test for line in sys.stdin.read().splitlines() for test in tests_of(*line.split("\t"))]
     excused = excused_failures.read(arguments.excused, set(map(str, tests))) if arguments.excused else {}
+    for text in arguments.only:
+        if not any(text in str(test) for test in tests):
+            sys.exit(f"error: no test has '{text}' in its name. Correct it, or give a module's name such as 'one_peer::'.")
     if arguments.only:
         tests = [test for test in tests if any(text in str(test) for text in arguments.only)]
     if arguments.part != "all":

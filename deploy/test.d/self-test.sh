@@ -82,6 +82,7 @@ refuses() {
     [[ $said == *"$3"* ]] || fail "with the list '$1', the queue said: $said"
 }
 refuses "# Nothing is listed." fails "fake fails ... FAILED"
+refuses "# Nothing is listed." mistyped "no test has 'mistyped'"
 refuses "fake passes sentence: why" passes "fake passes ... FAILED"
 refuses "fake fails flaky: why" fails "REASON is one of"
 refuses "fake fails sentence:" fails "REASON is one of"
