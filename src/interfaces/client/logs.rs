@@ -120,6 +120,8 @@ struct StreamState {
     lacks_times: bool,
     /// The start of the next of the program's lines. Unlike `held`, it is never released early.
     program_line: Vec<u8>,
+    /// Bytes are missing since the last newline, so that line is not one of the program's.
+    is_line_cut: bool,
 }
 
 /// What a reader wants the times of lines for.
@@ -189,11 +191,13 @@ impl Renderer {
                 self.streams.insert(stream, StreamState { next: offset, ..StreamState::default() });
                 if cut {
                     self.mark(stream, offset, "are left out: the last lines are too long for --tail");
+                    self.cut_program_line(stream);
                 }
             }
             Frame::Data { stream, offset, at_ms, .. } => self.data(stream, offset, at_ms, data),
             Frame::Lost { stream, bytes } => {
                 self.mark(stream, bytes, "are missing: they could not be written to the cluster's disk");
+                self.cut_program_line(stream);
             }
             Frame::Idle => self.release(|state| {
                 state.waited += u32::from(!state.held.is_empty());
@@ -219,7 +223,7 @@ impl Renderer {
         if offset > next {
             let why = "are missing: log rotation deleted them (see limits.log_bytes and limits.log_files)";
             self.mark(stream, offset - next, why);
-            self.end_program_line(stream);
+            self.cut_program_line(stream);
         }
         let seen = usize::try_from(next.saturating_sub(offset)).unwrap_or(usize::MAX);
         let fresh = data.get(seen..).unwrap_or_default();
@@ -240,16 +244,26 @@ impl Renderer {
 
     fn add_to_program_lines(&mut self, stream: StreamId, bytes: &[u8]) {
         let Some(lines) = &mut self.program_lines else { return };
-        let line = &mut self.streams.entry(stream).or_default().program_line;
+        let state = self.streams.entry(stream).or_default();
         for piece in bytes.split_inclusive(|b| *b == b'\n') {
-            line.extend_from_slice(piece);
+            if !state.is_line_cut {
+                state.program_line.extend_from_slice(piece);
+            }
             if piece.ends_with(b"\n") {
-                lines.append(line);
+                lines.append(&mut state.program_line);
+                state.is_line_cut = false;
             }
         }
     }
 
-    /// Ends a line whose rest will not come.
+    /// Leaves out what lies on both sides of a gap, up to the nearest newlines.
+    fn cut_program_line(&mut self, stream: StreamId) {
+        let state = self.streams.entry(stream).or_default();
+        state.program_line.clear();
+        state.is_line_cut = true;
+    }
+
+    /// Ends a last line that has no newline.
     fn end_program_line(&mut self, stream: StreamId) {
         if self.streams.get(&stream).is_some_and(|state| !state.program_line.is_empty()) {
             self.add_to_program_lines(stream, b"\n");
@@ -422,10 +436,22 @@ mod tests {
         assert_eq!(renderer.take_program_lines(), b"[chat-1] mine\n");
         // A reconnect repeats bytes, and rotation skips some.
         feed(&mut renderer, other, 14, b"1%\r2%\r3%\n\ncut");
-        feed(&mut renderer, other, 100, b"last");
+        feed(&mut renderer, other, 100, b"rest\nlast");
         feed(&mut renderer, OUT, long.len() as u64, b"!\n");
         renderer.render(Frame::End, &[]);
-        assert!(renderer.take_program_lines() == format!("1%\r2%\r3%\n\ncut\n{long}!\nlast\n").as_bytes());
+        assert!(renderer.take_program_lines() == format!("1%\r2%\r3%\n\n{long}!\nlast\n").as_bytes());
+    }
+
+    #[test]
+    fn a_line_that_lacks_its_start_or_its_end_is_not_the_programs() {
+        let mut renderer = Renderer::default();
+        renderer.keep_program_lines();
+        renderer.render(Frame::Start { stream: OUT, offset: 50, cut: true }, &[]);
+        feed(&mut renderer, OUT, 50, b"an ");
+        feed(&mut renderer, OUT, 53, b"end\nwhole\na start");
+        renderer.render(Frame::Lost { stream: OUT, bytes: 9 }, &[]);
+        renderer.render(Frame::End, &[]);
+        assert_eq!(renderer.take_program_lines(), b"whole\n");
     }
 
     #[test]
