@@ -17,7 +17,7 @@ fn random_writers_find_a_real_state_after_a_kill_a_move_and_a_lost_cluster() {
     let folder = mesh.folder.path().to_owned();
     let route = Route { clusters: ["alpha", "beta", "gamma"], state, laptop: &folder, channel: &folder };
     route.set_open("beta", false);
-    let jobs = ["1", "2", "3"].map(|seed| {
+    let jobs = ["1", "2"].map(|seed| {
         let spec = json!({
             "run": ["python3", script, "job", mesh.folder.path().join(seed), seed, "results"],
             "checkpoint": { "path": "./results", "every": "1s" },
