@@ -112,6 +112,14 @@ pub(crate) struct Quota {
 const CARD_KEY: &str = "card/";
 const SHARE_KEY: &str = "share/";
 
+/// Whether `card` counts instead of `other`, which is of another ledger for the same tenant.
+///
+/// A ledger is created empty and then given its limits. One whose request got no further must not end a quota.
+fn outranks(card: &Card, other: &Card) -> bool {
+    let rank = |card: &Card| (card.limits_version == 0, card.id());
+    card.id() != other.id() && rank(card) < rank(other)
+}
+
 impl Quota {
     pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Self, ValueError> {
         let mut tenants = Self { told: Told::recover(meta), ..Self::default() };
@@ -166,7 +174,7 @@ impl Quota {
             }
             None => {}
             Some(known) if known.id() != card.id() => {
-                if known.id() < card.id() {
+                if outranks(known, card) {
                     return false;
                 }
                 let text = format!(
@@ -249,7 +257,10 @@ impl Quota {
         for card in cards.iter().take(CARDS_MAX) {
             self.learn_card(cx, card);
             let known = self.cards.get(&card.tenant);
-            newer.extend(known.filter(|known| known.id() != card.id() || known.is_newer(card)).cloned());
+            // Releases up to 0.3.0 keep the smaller id even if its ledger is empty, and would answer back for ever.
+            let is_news =
+                |known: &&Card| known.id() < card.id() || (known.id() == card.id() && known.is_newer(card));
+            newer.extend(known.filter(is_news).cloned());
         }
         if !newer.is_empty() && *from != cx.cfg.name {
             cx.send(from.clone(), Message::Tenants(newer), false);
@@ -402,7 +413,7 @@ impl Quota {
                 ClientResponse::Error(ClientError::Refused(Refused::Quota(why.to_string())))
             }
             OpResult::Value { value: Value::Ledger(ledger), .. }
-                if self.cards.get(&tenant).is_some_and(|known| known.id() < Card::of(&ledger).id()) =>
+                if self.cards.get(&tenant).is_some_and(|known| outranks(known, &Card::of(&ledger))) =>
             {
                 let why =
                     format!("another peer has made a quota for tenant {tenant} at the same time: try again");

@@ -2,7 +2,7 @@
 
 use starling_base::StoreId;
 use starling_model::{JobState, Outcome};
-use starling_protocol::api::{AttemptKey, BackendEvent, ClientRequest, Input};
+use starling_protocol::api::{AttemptKey, BackendEvent, ClientRequest, Input, Output};
 
 use super::*;
 use crate::Peer;
@@ -227,6 +227,41 @@ fn a_restart_spends_no_more_than_before() {
     solo.pass(30);
     assert_eq!((solo.running.len(), solo.ledger().total().gpus), (1, 4));
     assert_eq!(solo.broken(), Vec::<&&str>::new());
+}
+
+#[test]
+fn a_ledger_that_never_got_limits_does_not_end_a_quota() {
+    let card = |n: u8| {
+        let homes = vec![Home { peer: testing::name(&format!("p{n}")), store: StoreId([n; 16]) }];
+        Card::of(&LedgerRecord::new("t", homes.try_into().expect("one home")))
+    };
+    let with_limit = |card: &Card, gpus: u64| Card {
+        limits: Limits { gpus: Some(gpus), ..Limits::default() },
+        limits_version: 1,
+        removed: false,
+        ..card.clone()
+    };
+    let mut cards = [card(1), card(2)];
+    cards.sort_by_key(Card::id);
+    let [empty, larger_id] = cards;
+    let quota = with_limit(&larger_id, 4);
+    for order in [[&empty, &quota], [&quota, &empty]] {
+        let mut solo = Solo::new();
+        for card in order {
+            solo.peer().with(|parts, cx| parts.quota.learn_card(cx, card));
+        }
+        assert_eq!(solo.peer().parts.quota.gpus_at_once("t"), Some(4));
+
+        // A released peer prefers the empty one, and the two must not keep correcting each other.
+        solo.peer().out.clear();
+        let sender = testing::name("b");
+        solo.peer().with(|parts, cx| parts.quota.on_tenants(cx, &sender, std::slice::from_ref(&empty)));
+        assert!(!solo.peer().out.iter().any(|output| matches!(output, Output::Send { .. })));
+
+        // Among ledgers with limits, the smaller id counts.
+        solo.peer().with(|parts, cx| parts.quota.learn_card(cx, &with_limit(&empty, 6)));
+        assert_eq!(solo.peer().parts.quota.gpus_at_once("t"), Some(6));
+    }
 }
 
 #[test]
