@@ -167,3 +167,13 @@ fn a_reservation_does_not_count_the_gpus_of_an_attempt_that_is_paused_beyond_its
 fn an_attempt_may_hand_in_checkpoints_after_a_successor_that_never_ran() {
     holds(&run_up_to(9_636_361_042, Form::Logs));
 }
+
+#[test]
+fn an_array_may_fail_for_a_lost_result_that_a_peer_adopts_later() {
+    holds(&run_up_to(9_636_365_652, Form::Logs));
+}
+
+#[test]
+fn an_interrupted_second_request_does_not_end_a_first_quota() {
+    holds(&run_up_to(9_636_367_090, Form::Logs));
+}

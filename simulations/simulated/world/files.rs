@@ -53,7 +53,7 @@ pub struct FilesSeen {
     audited: Option<Instant>,
     /// The attempts whose outputs each tree has.
     pub(super) contents: BTreeMap<TreeId, BTreeSet<AttemptKey>>,
-    /// The jobs of which some outputs could not be stored at first.
+    /// The jobs of which some outputs could not be stored at first, or were lost for a while.
     pub(super) lacking: BTreeSet<JobId>,
     /// The attempts whose logs were in their records, each with the first version that was seen to have them.
     pub(super) small_logs: BTreeMap<AttemptKey, u64>,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{JobId, Span};
 use starling_core::STEP_WORK_MAX;
+use starling_model::files::StoredTree;
 use starling_model::linear::Verdict;
 use starling_model::linear::job::JobHistory;
 use starling_model::recovery::recoveries;
@@ -115,12 +116,23 @@ impl World {
             for stored in &record.files.trees {
                 self.membership.listed.entry((stored.tree.id, job)).or_insert(recoveries(record.generation));
             }
+            // A peer may adopt a copy later, but an array or a dependent job may have counted the loss by then.
+            if record.files.outputs().is_some_and(|outputs| self.has_lost_its_source(outputs)) {
+                self.files.lacking.insert(job);
+            }
             let listed: Vec<_> = record.files.checkpoints().map(|(id, _)| id).collect();
             self.note_use(Form::Pause, starling_model::pause::is_reason(&record.reason));
             listed.into_iter().for_each(|id| self.note_late_replacement(job, id));
             self.note_small_logs(job);
             self.check_version(i, job);
         }
+    }
+
+    /// Whether the disk that first had this tree is gone for good, and no other has confirmed a copy.
+    fn has_lost_its_source(&self, stored: &StoredTree) -> bool {
+        let exists = |store| self.machines.iter().any(|machine| machine.has_disk(store));
+        stored.copies.first().is_some_and(|source| !exists(source.holder.store))
+            && !stored.copies.iter().any(|copy| copy.confirmed && exists(copy.holder.store))
     }
 
     fn note_uses(&mut self, seen: &Outcomes) {
