@@ -319,6 +319,12 @@ pub(crate) async fn perform(asking: &Asking, mut action: Action) -> CommandResul
         .map_err(|failure| if reads_only { failure.of_a_read() } else { failure })
 }
 
+/// Builds a large future outside its caller's frame. In a debug build, that frame has room for the futures of all
+/// branches at once, which for `dispatch` comes close to the stack of a test's thread.
+fn on_heap<F: Future>(build: impl FnOnce() -> F) -> std::pin::Pin<Box<F>> {
+    Box::pin(build())
+}
+
 async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
     if let Err(failure) = names::resolve_in(asking, &mut command).await {
         // `why` also explains a service.
@@ -330,14 +336,15 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         };
     }
     match command {
-        Command::Submit(args) => submit::submit(asking, args).await,
+        Command::Submit(args) => on_heap(|| submit::submit(asking, args)).await,
         Command::Jobs(args) => jobs::list(asking, args).await,
         Command::Job(args) => operator::job(asking, args).await,
         Command::Move(args) => operator::move_job(asking, &args.id, Some(args.cluster)).await,
         Command::Logs(args) if args.follow => {
-            waiting::beside(asking, &args.id.clone(), logs::logs(asking, args)).await
+            let id = args.id.clone();
+            on_heap(|| waiting::beside(asking, &id, logs::logs(asking, args))).await
         }
-        Command::Logs(args) => logs::logs(asking, args).await,
+        Command::Logs(args) => on_heap(|| logs::logs(asking, args)).await,
         Command::Get(args) => get::get(asking, args).await,
         Command::Data(command) => data::data(asking, command).await,
         Command::Cancel(args) => cancel::cancel(asking, args).await,
@@ -375,7 +382,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
             operator::reject_checkpoint(asking, &id, name).await
         }
         Command::Secret(command) => secret::secret(asking, command).await,
-        Command::Service(command) => service::service(asking, command).await,
+        Command::Service(command) => on_heap(|| service::service(asking, command)).await,
         Command::Apply(args) => apply::apply(asking, args).await,
         Command::Export(args) => apply::export(asking, args).await,
         Command::Image(command) => image::image(asking, command).await,
@@ -386,7 +393,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Node(command) => nodes::node(asking, command).await,
         Command::Drain(args) => mesh::drain(asking, args.cluster, true).await,
         Command::Undrain(args) => mesh::drain(asking, args.cluster, false).await,
-        Command::Slurm(command) => slurm::perform(asking, command).await,
+        Command::Slurm(command) => on_heap(|| slurm::perform(asking, command)).await,
         Command::Whoami => login::whoami(asking).await,
         Command::Sso(command) => sso::sso(asking, command).await,
         Command::Up(_)
