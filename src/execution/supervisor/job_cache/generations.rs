@@ -31,11 +31,11 @@ impl Generations {
         all
     }
 
-    fn path(&self, tool: &str, number: u32) -> PathBuf {
+    pub fn path(&self, tool: &str, number: u32) -> PathBuf {
         self.0.join(format!("{tool}.{number}"))
     }
 
-    fn newest(&self, tool: &str) -> u32 {
+    pub fn newest(&self, tool: &str) -> u32 {
         self.numbers(tool).pop().unwrap_or(1)
     }
 
@@ -64,12 +64,17 @@ impl Generations {
         for (bytes, tool) in sizes {
             total = total.saturating_add(bytes);
             if total > limit.0 {
-                self.create(tool, self.newest(tool).saturating_add(1))?;
-                // A half-removed folder must not become the current one again after a crash.
-                crate::files::sync(&self.0)?;
+                self.retire(tool)?;
             }
         }
         Ok(())
+    }
+
+    /// Gives new attempts an empty folder for this tool.
+    pub fn retire(&self, tool: &str) -> io::Result<()> {
+        self.create(tool, self.newest(tool).saturating_add(1))?;
+        // A half-removed folder must not become the current one again after a crash.
+        crate::files::sync(&self.0)
     }
 
     /// The folders that new attempts no longer get.

@@ -5,13 +5,14 @@
 
 mod generations;
 pub mod node;
+mod power_cuts;
 mod tools;
 
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use starling_base::{Bytes, Span, lock};
@@ -28,6 +29,8 @@ use crate::files::{AttemptDir, optional};
 pub const FOLDER: &str = "job-cache";
 /// A tenant's folder on its way out. No tenant has this name.
 const EVICTED: &str = ".evicted";
+/// Caches are looked after at least this often, so that a reboot keeps what a long job has downloaded.
+const LOOK_EVERY: Span = Span::secs(600);
 /// Lists the offered folders, one on each line. The program never sees it.
 pub const OFFER_VARIABLE: &str = "STARLING_GUARD_CACHE";
 
@@ -103,7 +106,7 @@ impl JobCache {
         let ((wake, woken), trimmed) = (sync_channel(1), folders.clone());
         // It is not a task, because a shutdown must not wait for it.
         std::thread::Builder::new().name("job-cache".into()).spawn(move || {
-            for () in woken {
+            while woken.recv_timeout(LOOK_EVERY.to_std()) != Err(RecvTimeoutError::Disconnected) {
                 let began = clock::now();
                 trimmed.trim();
                 // Measuring a large cache must not keep a shared file system busy.
@@ -119,7 +122,12 @@ impl JobCache {
         let Folders { root, starting, .. } = &*self.folders;
         let starting = starting.read().unwrap_or_else(PoisonError::into_inner);
         // This folder is what keeps the host's other users from the open ones in it.
-        let create = |own: PathBuf| private::folder(&own).and_then(|_| Generations(own).current());
+        let create = |own: PathBuf| {
+            private::folder(&own)?;
+            let cache = Generations(own);
+            cache.retire_unsynced()?;
+            cache.current()
+        };
         let folders = if is_folder_name(tenant) { create(root.join(tenant)) } else { Ok(Vec::new()) };
         let folders =
             folders.inspect_err(|error| tracing::warn!(tenant, %error, "cannot create a download cache"));
@@ -175,6 +183,9 @@ impl Folders {
             // On a full disk the first step may fail, and the second makes room.
             if let Err(error) = cache.retire_excess(self.limit).and(self.remove_unused(cache.retired())) {
                 tracing::warn!(%error, "cannot keep the download cache {} within its limit", cache.0.display());
+            }
+            if let Err(error) = cache.sync() {
+                tracing::warn!(%error, "cannot sync the download cache {}", cache.0.display());
             }
         }
     }

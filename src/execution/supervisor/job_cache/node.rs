@@ -39,9 +39,14 @@ fn hold(
 ) -> io::Result<Vec<File>> {
     let (cache, measured) = (Generations(folder.to_owned()), folder.join(MEASURED));
     let age = measured.metadata().ok().and_then(|meta| meta.modified().ok()?.elapsed().ok());
-    if age.is_none_or(|age| age >= MEASURE_EVERY) && fs::write(&measured, "\n").is_ok() {
+    let is_due = age.is_none_or(|age| age >= MEASURE_EVERY) && fs::write(&measured, "\n").is_ok();
+    if is_due || cache.has_rebooted()? {
         before_delay();
+    }
+    cache.retire_unsynced()?;
+    if is_due {
         cache.retire_excess(limit)?;
+        cache.sync()?;
         for retired in cache.retired() {
             let lock = File::open(&retired)?;
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
