@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use starling_backend::common_spec::LogLimits;
 use starling_base::Span;
 use starling_model::timestamp;
-use starling_os::clock;
-use starling_supervisor::files::{read_json, write_json_unsynced};
-use starling_supervisor::guard::logs::{RotatingFile, SOFT_BREAK};
+use starling_os::{clock, task};
+use starling_supervisor::files::{read_json, unless_torn, write_json_unsynced};
+use starling_supervisor::guard::logs::{self, RotatingFile, SOFT_BREAK, mark_incomplete};
 
 use super::api::{Api, ApiError, escape, unknown};
 use super::pods::PodView;
@@ -102,22 +102,19 @@ pub fn register(folder: &Path, pod: &Source) -> std::io::Result<()> {
     write_json_unsynced(&file, &Place { pod: pod.uid.clone(), name: pod.name.clone(), ..known })
 }
 
-/// The registered pods whose output has not been read to its end.
+/// The registered pods whose output has not been read to its end. If a power cut has torn a note, the log says so.
 pub fn unfinished(folder: &Path) -> Vec<Source> {
     let source = |entry: fs::DirEntry| {
         let index =
             entry.file_name().to_str()?.strip_prefix("place-")?.strip_suffix(".json")?.parse().ok()?;
-        let place: Place = read_json(&entry.path()).ok()?;
+        let Some(place) = unless_torn(read_json::<Place>(&entry.path())).ok()? else {
+            fs::remove_file(entry.path()).ok()?;
+            mark_incomplete(folder, index, "the peer's machine went down while it read the pod's output");
+            return None;
+        };
         (!place.done && !place.name.is_empty()).then_some(Source { name: place.name, uid: place.pod, index })
     };
     fs::read_dir(folder).into_iter().flatten().flatten().filter_map(source).collect()
-}
-
-/// Says in a rank's log that its end may be missing. The marker goes to standard error, which pods do not use.
-pub fn mark_incomplete(folder: &Path, index: u32, why: &str) {
-    let marker = format!("[starling: the end of this log may be missing, and its size is unknown: {why}]\n");
-    RotatingFile::new(folder.join(format!("rank-{index}.err")), u64::MAX, 1)
-        .write_at(marker.as_bytes(), clock::wall());
 }
 
 fn place_file(folder: &Path, index: u32) -> PathBuf {
@@ -133,7 +130,7 @@ impl Follower {
         }
         let path = self.folder.join(format!("rank-{}.out", self.index));
         let mut file = RotatingFile::new(path, self.limits.file_bytes.0, self.limits.files);
-        place.offset.get_or_insert(file.offset());
+        skip_lost_lines(&mut place, &mut file);
         // Kubernetes ends a followed stream by itself when the container has exited.
         let (mut failures, mut reached_end) = (0, false);
         while !place.done && failures < TRIES {
@@ -161,6 +158,9 @@ impl Follower {
                 if failures < TRIES { "the pod was deleted first" } else { "Kubernetes did not return it" };
             mark_incomplete(&self.folder, self.index, why);
         }
+        // The pod may be deleted from here on.
+        let folder = self.folder.clone();
+        let _ = task::spawn_blocking(move || logs::sync(&folder)).await;
         place.done = true;
         self.note(&place);
     }
@@ -178,6 +178,18 @@ impl Follower {
         }
         let lines = self.api.output_in(&self.namespace, &self.pod, &query, SILENCE).await?;
         copy(lines, place, file, &|place| self.note(place)).await
+    }
+}
+
+/// Makes a place agree with its file. Neither is synced, so a power cut can leave the file shorter.
+fn skip_lost_lines(place: &mut Place, file: &mut RotatingFile) {
+    let lost = place.offset.get_or_insert(file.offset()).saturating_sub(file.offset());
+    if lost > 0 {
+        let marker = format!(
+            "\n[starling: {lost} bytes are missing: the peer's machine went down before it had saved them]\n"
+        );
+        file.write(marker.as_bytes());
+        place.offset = Some(file.offset());
     }
 }
 
@@ -307,6 +319,23 @@ mod tests {
         let mut file = RotatingFile::new(path.clone(), 1_000, 2);
         assert!(copy(Lines::new(error, SILENCE), &mut place, &mut file, &|_| {}).await.is_err());
         assert_eq!(fs::read_to_string(&path).expect("reads"), text);
+    }
+
+    #[test]
+    fn what_a_power_cut_took_from_a_log_or_its_note_is_marked() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let log = |name: &str| fs::read_to_string(folder.path().join(name)).expect("reads");
+        let mut file = RotatingFile::new(folder.path().join("rank-0.out"), 1_000, 2);
+        file.write(b"a\n");
+        let mut place = Place { offset: Some(9), ..Place::default() };
+        skip_lost_lines(&mut place, &mut file);
+        skip_lost_lines(&mut place, &mut file);
+        assert_eq!(log("rank-0.out").matches("[starling: 7 bytes are missing").count(), 1);
+        assert_eq!(place.offset, Some(file.offset()));
+
+        fs::write(place_file(folder.path(), 1), "").expect("writes");
+        assert!(unfinished(folder.path()).is_empty() && unfinished(folder.path()).is_empty());
+        assert_eq!(log("rank-1.err").matches("[starling: the end of this log may be missing").count(), 1);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use starling_model::reserved;
 use starling_os::clock;
 use starling_protocol::api::AttemptKey;
 use starling_supervisor::channel::{AGENT_PROTOCOL, Transfers};
-use starling_supervisor::files::{AttemptDir, sync, write_json};
+use starling_supervisor::files::{AttemptDir, write_json};
 use starling_supervisor::guard::remote::{Answer, Question, What};
 use starling_supervisor::replica::tunnel;
 use starling_supervisor::status::GuardStatus;
@@ -62,7 +62,7 @@ impl Keeper {
         attempt.asked.insert(rank, guard.to_owned());
         if attempt.asked.len() == attempt.kept.places.len() {
             let (dir, begun) = (self.dir(key), Begun { pods: attempt.asked.clone() });
-            let written = write_json(&dir.file(BEGUN), &begun).and_then(|()| sync(dir.path()));
+            let written = write_json(&dir.file(BEGUN), &begun);
             attempt.begun =
                 log_failure(key, "record the permission to run an attempt", written).then_some(begun);
             attempt.answered.fill(clock::now());

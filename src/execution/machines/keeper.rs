@@ -127,7 +127,7 @@ impl Keeper {
     }
 
     fn save(&self, key: AttemptKey, kept: &StoredAttempt) -> io::Result<()> {
-        write_json(&self.dir(key).file(KEPT), kept).and_then(|()| sync(self.dir(key).path()))
+        write_json(&self.dir(key).file(KEPT), kept)
     }
 
     /// Reads what an earlier run of the peer left, and says it.

@@ -15,7 +15,7 @@ use starling_os::clock;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::{ClusterState, Event, NodeShare, NodesNews};
 use starling_protocol::on_demand::MACHINES_CHANGED;
-use starling_supervisor::files::{optional, read_json, sync, write_json};
+use starling_supervisor::files::{optional, read_json, write_json};
 use starling_supervisor::isolation::exposure;
 use tokio::sync::{Notify, watch};
 
@@ -100,7 +100,6 @@ impl Nodes {
         let done = change(&mut fleet);
         if done.is_ok() && fleet != self.fleet {
             write_json(&self.file, &fleet)?;
-            self.file.parent().map_or(Ok(()), sync)?;
             self.fleet = fleet;
         }
         Ok(done)

@@ -23,7 +23,7 @@ use starling_spool::{Ballot, LastPart, Problem, Progress, Settings, Tally};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::attempt_keys::parse_key;
-use crate::files::{optional, read_json, sync, write_json};
+use crate::files::{optional, read_json, write_json};
 
 /// The first byte of a TLS handshake. A question on the line begins with `{`.
 pub const TLS_FIRST_BYTE: u8 = 0x16;
@@ -235,7 +235,6 @@ impl ServerKey {
         }
         let key = Self::generate()?;
         write_json(file, &key)?;
-        file.parent().map_or(Ok(()), sync)?;
         Ok(key)
     }
 

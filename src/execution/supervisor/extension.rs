@@ -7,7 +7,7 @@ use std::io;
 
 use starling_base::Span;
 
-use crate::files::{AttemptDir, optional, read_json, write_json};
+use crate::files::{AttemptDir, optional, read_json, sync, write_json};
 
 pub(crate) const FILE: &str = "grace";
 /// A guard on another machine writes this before each reading.
@@ -41,6 +41,8 @@ pub fn take_up(dir: &AttemptDir) -> Option<Span> {
 pub fn withdraw(dirs: impl IntoIterator<Item = AttemptDir>) -> bool {
     let was_used = |dir: &AttemptDir| match optional(std::fs::remove_file(dir.file(FILE))) {
         Ok(None) => false,
+        // A power cut may bring it back.
+        Ok(Some(())) if sync(dir.path()).is_err() => true,
         Ok(Some(())) => !matches!(optional(read_json::<bool>(&dir.file(USED_FILE))), Ok(None)),
         Err(_) => true,
     };

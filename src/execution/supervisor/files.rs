@@ -390,10 +390,10 @@ impl AttemptDir {
                 // An image may run as any user. The folder above keeps the host's users out.
                 fs::set_permissions(aside.run(), fs::Permissions::from_mode(0o777))?;
             }
-            let write = if is_synced { write_json } else { write_json_unsynced };
+            let write = if is_synced { write_json_whole } else { write_json_unsynced };
             write(&aside.file("spec.json"), &spec.versioned()?)?;
             // A local attempt ends with its machine's boot, and nothing needs its binding then.
-            let write = if is_synced && spec.is_scheduled() { write_json } else { write_json_unsynced };
+            let write = if is_synced && spec.is_scheduled() { write_json_whole } else { write_json_unsynced };
             write(&aside.file("binding"), &binding)?;
             private_file(&aside.file("ended.tmp"))?.write_all(&[b' '; ENDED_BYTES])?;
             private_file(&aside.file("lock"))?;
@@ -541,15 +541,15 @@ impl AttemptDir {
     }
     /// Reads who guards it.
     pub fn guarded(&self) -> io::Result<Option<Guarded>> {
-        optional(read_json(&self.file("guarded")))
+        unless_torn(read_json(&self.file("guarded")))
     }
     /// Writes who guards it.
     pub fn write_guarded(&self, guarded: &Guarded) -> io::Result<()> {
-        write_json(&self.file("guarded"), guarded)
+        write_json_whole(&self.file("guarded"), guarded)
     }
     /// Reads how far what it needs has come.
     pub fn staging(&self) -> io::Result<Option<Staging>> {
-        optional(read_json(&self.file("staging")))
+        unless_torn(read_json(&self.file("staging")))
     }
     /// Writes how far what it needs has come. Only this boot's processes look at it.
     pub fn write_staging(&self, staging: &Staging) -> io::Result<()> {
@@ -572,8 +572,7 @@ impl AttemptDir {
     }
     /// Writes since when it runs.
     pub fn write_started(&self, started: &Started) -> io::Result<()> {
-        write_json(&self.file("started"), started)?;
-        sync(&self.0)
+        write_json(&self.file("started"), started)
     }
     /// Reads how it ended.
     pub fn ended(&self) -> io::Result<Option<Ended>> {
@@ -589,8 +588,9 @@ impl AttemptDir {
             other => other,
         }
     }
-    /// Writes how it ended, durably, into space that was set aside when the folder was made.
+    /// Writes how it ended, durably, into space that was set aside when the folder was made. Its logs are synced first.
     pub fn write_ended(&self, ended: &Ended) -> io::Result<()> {
+        crate::guard::logs::sync(&self.logs());
         let mut text = serde_json::to_vec(ended)?;
         if shared_folder::is_shared(&self.0)? {
             return match other_user::replace(&self.file("ended"), &text, true) {
@@ -671,8 +671,14 @@ pub fn lease_path(contacts: &Path, binding: Binding) -> PathBuf {
     contacts.join(format!("{}-{}.lease", binding.contact, binding.incarnation))
 }
 
-/// Writes a file whole: aside, synced, renamed.
+/// Replaces a file durably. After a crash it holds the old value or the new one, and after the return the new one.
 pub fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    write_json_whole(path, value)?;
+    path.parent().map_or(Ok(()), sync)
+}
+
+/// The same, except that a power cut can undo it until its folder is synced. It spares every attempt a wait for the disk.
+pub(crate) fn write_json_whole(path: &Path, value: &impl Serialize) -> io::Result<()> {
     if shared_folder::holds(path)? {
         return other_user::replace(path, &serde_json::to_vec(value)?, true).map(drop);
     }

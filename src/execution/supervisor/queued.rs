@@ -10,7 +10,7 @@ use starling_protocol::allocation::is_queued;
 use starling_protocol::api::StartCommand;
 
 use crate::allocation::AllocationRules;
-use crate::files::{AttemptDir, Binding, GuardSpec, optional, sync};
+use crate::files::{AttemptDir, Binding, GuardSpec, optional, sync, write_json};
 use crate::guard::remote::Asker;
 
 /// The name of the gate's file.
@@ -23,7 +23,7 @@ const ASK_EVERY: Span = Span::secs(1);
 /// Closes the gate of a folder that is being prepared for this command, if that is a queued allocation.
 pub fn close_gate(folder: &Path, start: &StartCommand) -> io::Result<()> {
     if is_queued(start) {
-        fs::write(folder.join(GATE), serde_json::to_vec(&crate::revision::Revision::of(start))?)
+        write_json(&folder.join(GATE), &crate::revision::Revision::of(start))
     } else {
         Ok(())
     }
@@ -38,7 +38,6 @@ pub fn is_gated(dir: &AttemptDir) -> bool {
 /// Lets the attempt run under this command's lease.
 pub fn open_gate(dir: &AttemptDir, start: &StartCommand) -> io::Result<()> {
     dir.rebind(Binding::to(start.binding))?;
-    sync(dir.path())?;
     optional(fs::remove_file(dir.file(GATE)))?;
     sync(dir.path())
 }

@@ -4,7 +4,7 @@
 use anyhow::{Context, ensure};
 use starling_model::config::BackendKind;
 use starling_os::private;
-use starling_supervisor::files::{optional, read_json, sync, write_json};
+use starling_supervisor::files::{optional, read_json, write_json};
 
 use super::Settings;
 
@@ -26,7 +26,7 @@ pub(super) fn keep(settings: &Settings, has_attempts: bool) -> anyhow::Result<()
         ),
         None => {}
     }
-    write_json(&file, &now).and_then(|()| sync(&settings.state)).with_context(|| file.display().to_string())
+    write_json(&file, &now).with_context(|| file.display().to_string())
 }
 
 fn place(settings: &Settings) -> String {

@@ -10,7 +10,7 @@ use starling_model::files::{NOTE_BYTES_MAX, Unsaved, UnsavedFile, UnsavedOutputs
 use starling_os::{clock, task};
 use starling_protocol::api::AttemptKey;
 use starling_supervisor::channel::{OutputsReport, SnapshotPart, TransferReport};
-use starling_supervisor::files::{optional, read_json, sync, write_json};
+use starling_supervisor::files::{optional, read_json, write_json};
 
 use super::{Begun, IsOver, RemoteAttempts};
 use crate::job_files::SentOutputs;
@@ -85,8 +85,7 @@ impl dyn RemoteAttempts {
         };
         if let Some(mut report) = report {
             report.note = report.note.map(|note| words(&note, NOTE_BYTES_MAX));
-            let written = write_json(&self.report_file(key, rank), &report);
-            if let Err(error) = written.and_then(|()| sync(self.dir(key).path())) {
+            if let Err(error) = write_json(&self.report_file(key, rank), &report) {
                 tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save a rank's report on its outputs");
             }
             let trees = [report.tree, report.all].map(|tree| self.files().hold(tree));

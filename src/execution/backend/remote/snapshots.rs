@@ -17,7 +17,7 @@ use starling_supervisor::attempt_keys::parse_key;
 use starling_supervisor::channel::{
     CheckpointTransfers, SnapshotPart, TransferNews, TransferReport, Verdict,
 };
-use starling_supervisor::files::{read_json, sync, write_json};
+use starling_supervisor::files::{read_json, write_json};
 use starling_supervisor::gang_restore::{ChainPlace, Joining};
 
 use super::inbox::Inbox;
@@ -143,8 +143,7 @@ impl dyn RemoteAttempts {
         let report = TransferReport { offer: report.offer.clone().filter(|_| !superseded), ..report.clone() };
         let verdict = received.inbox.report(index, &report);
         if let Some(now) = received.inbox.ranks.get(index).filter(|now| Some(*now) != before.as_ref())
-            && let Err(error) =
-                write_json(&self.parts_file(key, rank), now).and_then(|()| sync(self.dir(key).path()))
+            && let Err(error) = write_json(&self.parts_file(key, rank), now)
         {
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save a rank's report on its checkpoints");
         }

@@ -12,7 +12,7 @@ use starling_model::architecture;
 use starling_model::config::MachinesConfig;
 use starling_os::{network, say};
 use starling_supervisor::channel::{AGENT_PROTOCOL, CONNECT_TIME};
-use starling_supervisor::files::{optional, read_json, sync, write_json};
+use starling_supervisor::files::{optional, read_json, write_json};
 use starling_supervisor::guard::node_probe::unverified_client;
 use starling_supervisor::replica::tunnel::FarEnd;
 use starling_supervisor::{channel, route};
@@ -128,7 +128,6 @@ impl Link {
     fn save(&mut self) -> io::Result<()> {
         if self.saved != self.membership {
             write_json(&self.file, &self.membership)?;
-            self.file.parent().map_or(Ok(()), sync)?;
             self.saved = self.membership.clone();
         }
         Ok(())

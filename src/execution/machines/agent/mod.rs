@@ -110,7 +110,7 @@ pub async fn run(options: &AgentOptions) -> Result<(), AgentError> {
     if options.leave {
         // This fails unless the machine has joined.
         Link::open(options)?;
-        fs::write(state.join(LEAVE), "")?;
+        private::replace(&state.join(LEAVE), b"")?;
         say!("starling: waiting until this machine's jobs have saved their work and handed it over");
     }
     while let Err(error) = lock.try_lock() {
@@ -142,7 +142,7 @@ pub fn begin_to_leave(options: &AgentOptions) -> io::Result<bool> {
     let membership: Option<link::Membership> = optional(read_json(&options.state.join(link::FILE)))?;
     let has_joined = membership.is_some_and(|own| !own.peer.is_empty());
     if has_joined {
-        fs::write(options.state.join(LEAVE), "")?;
+        private::replace(&options.state.join(LEAVE), b"")?;
     }
     Ok(has_joined)
 }

@@ -28,7 +28,7 @@ impl Keeper {
             if is_written || !nodes.iter().any(may_run) {
                 return Ok(is_written);
             }
-            write_json(&dir.file(LOST_NODE), &guess).and_then(|()| sync(dir.path())).map(|()| true)
+            write_json(&dir.file(LOST_NODE), &guess).map(|()| true)
         });
         match stands {
             Ok(true) if is_led || guess.outcome != Outcome::Exited(0) => self.close(key, guess),

@@ -1,5 +1,6 @@
 //! Copies a rank's output into files of bounded size.
 
+mod power_cuts;
 mod times;
 
 use std::fs::{self, File, OpenOptions};
@@ -15,6 +16,7 @@ use starling_base::{Instant, Span};
 use starling_os::log_files::{self, Position, part};
 use starling_os::{clock, nfs};
 
+pub use self::power_cuts::{mark_incomplete, sync};
 use super::mask::{Masker, Patterns};
 use super::sampler::Listener;
 

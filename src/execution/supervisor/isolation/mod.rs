@@ -44,7 +44,7 @@ use self::stable_paths::StablePaths;
 use self::system_files::SystemView;
 use self::volumes::VolumePlan;
 use crate::environment::Env;
-use crate::files::{optional, read_json, write_json};
+use crate::files::{optional, read_json, write_json_whole};
 
 /// Tells this binary, run as `starling guard`, to be one of this module's helper processes.
 pub(crate) const HELPER_VARIABLE: &str = "STARLING_GUARD_ISOLATION";
@@ -153,7 +153,7 @@ impl Confinement {
 
     /// Stores it in the folder that has the guard's spec.
     pub fn write(&self, folder: &Path) -> io::Result<()> {
-        write_json(&folder.join(FILE), self)
+        write_json_whole(&folder.join(FILE), self)
     }
 
     /// None if the attempt is not confined.

@@ -46,7 +46,9 @@ pub fn write(dir: &Path) -> CommandResult {
         let new = dir.join(format!(".{name}.new"));
         let mut file =
             File::options().write(true).create(true).truncate(true).mode(0o755).open(&new).map_err(fault)?;
-        write!(file, "{HEAD}{body}").and_then(|()| fs::rename(&new, dir.join(name))).map_err(fault)?;
+        // A shim that a power cut has emptied would succeed without doing anything.
+        write!(file, "{HEAD}{body}").and_then(|()| file.sync_all()).map_err(fault)?;
+        fs::rename(&new, dir.join(name)).map_err(fault)?;
     }
     let text = format!(
         "wrote {}\nTo use them, run: export PATH={}:\"$PATH\"\n",

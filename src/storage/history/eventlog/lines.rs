@@ -247,6 +247,8 @@ fn path(dir: &Path, prefix: &str, number: u64) -> PathBuf {
 fn open(dir: &Path, prefix: &str, number: u64) -> io::Result<(File, u64)> {
     let path = path(dir, prefix, number);
     let mut file = private::options().read(true).write(true).create(true).truncate(false).open(path)?;
+    // Syncing the file later would not make its name durable.
+    File::open(dir)?.sync_all()?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     let whole = bytes.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);

@@ -120,6 +120,8 @@ impl Mirrors {
         let mirror = Mirror { tree: dataset.tree.id, home: Arc::new(home.clone()) };
         let entry = entries.entry(home.clone()).or_insert(Entry { mirror, bytes, used });
         entry.used = used;
+        // A power cut may have emptied the file that it was read from.
+        entry.bytes = bytes;
         let mirror = entry.mirror.clone();
         drop(entries);
         evicted.iter().for_each(|home| delete(home));
