@@ -191,10 +191,20 @@ impl<P> Counter<'_, P> {
         self.found.suspects.extend(slots.map(|slot| slot.origin.clone()));
     }
 
-    /// Counts so many records by their replicas. Returns whether they are stranded.
-    fn count_set(&mut self, homes: &[Home], sealed: Option<&[Home]>, records: u64) -> bool {
+    /// How many of these jobs cannot change until a named member, which is down, has been removed. Only then does a replica
+    /// accept a job that it has refused for its key (rule 9 of decision 09), so the removal must not wait for them.
+    fn awaiting_removal(&self, homes: &[Home], jobs: &BTreeSet<JobId>) -> u64 {
+        let is_down = |home: &Home| self.names(std::slice::from_ref(home)) && !self.members.home_alive(home);
+        if !homes.iter().any(is_down) {
+            return 0;
+        }
+        self.proposer.contested.intersection(jobs).count() as u64
+    }
+
+    /// Counts so many records by their replicas, of which a removal waits for the `movable` ones. Returns whether they are stranded.
+    fn count_set(&mut self, homes: &[Home], sealed: Option<&[Home]>, records: u64, movable: u64) -> bool {
         if self.names(homes) || sealed.is_some_and(|next| self.names(next)) {
-            *self.found.sets.entry(homes.to_vec()).or_default() += records;
+            *self.found.sets.entry(homes.to_vec()).or_default() += movable;
         }
         self.endangers(homes, records);
         // The next set of a single replica or a pair may have no member in common with it.
@@ -204,7 +214,7 @@ impl<P> Counter<'_, P> {
 
     /// Counts a quota or an object by its replicas. Returns whether it is stranded.
     fn replicas(&mut self, key: RecordKey, slot: &Slot, sealed: Option<&[Home]>) -> bool {
-        let stranded = self.count_set(slot.homes(), sealed, 1);
+        let stranded = self.count_set(slot.homes(), sealed, 1, 1);
         if stranded {
             self.candidate(|| Some(Candidate::held(key, slot)));
         }
@@ -234,7 +244,8 @@ impl<P> Counter<'_, P> {
     fn jobs(&mut self, set: &ReplicaSet, ties: &Ties, jobs: &BTreeSet<JobId>) {
         let (count, acceptor) = (jobs.len() as u64, self.acceptor);
         let records = || jobs.iter().filter_map(|job| acceptor.job(job));
-        if self.count_set(&set.homes, set.sealed.as_deref(), count) {
+        let movable = count - self.awaiting_removal(&set.homes, jobs);
+        if self.count_set(&set.homes, set.sealed.as_deref(), count, movable) {
             let Findings { census, stranded_jobs, .. } = &mut self.found;
             (census.stranded, census.rebuilding) = (census.stranded + count, census.rebuilding + count);
             stranded_jobs.extend(jobs.iter().take(CANDIDATES_MAX - stranded_jobs.len()));
@@ -261,7 +272,7 @@ impl<P> Counter<'_, P> {
             self.files(&placement, jobs);
             self.suspect(jobs.iter().copied().map(RecordKey::Job));
         } else if ties.custody.iter().any(|tree| self.awaits_new_copy(tree, &placement)) {
-            self.found.census.copies += count;
+            self.found.census.copies += movable;
             self.suspect(jobs.iter().copied().map(RecordKey::Job));
         }
         if ties.parent {

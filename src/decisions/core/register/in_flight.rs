@@ -6,13 +6,17 @@ use starling_model::groups::GroupsChange;
 use starling_model::object::ObjectChange;
 use starling_model::record::Change;
 use starling_model::tenant::LedgerChange;
+use starling_protocol::message::RecordKey;
 
 use super::proposer::{Proposer, Task};
 
 impl<P> Proposer<P> {
-    /// The replica sets that operations are creating a record at, or moving one to.
+    /// The replica sets that operations are creating a record at, or moving one to. A contested job is on this disk already.
     pub(crate) fn targets(&self) -> impl Iterator<Item = &[Home]> {
-        self.active.values().chain(self.lines.values().flatten()).filter_map(|op| match &op.task {
+        let is_contested =
+            |key: &RecordKey| matches!(key, RecordKey::Job(job) if self.contested.contains(job));
+        let operations = self.active.values().chain(self.lines.values().flatten());
+        operations.filter(move |op| !is_contested(&op.key)).filter_map(|op| match &op.task {
             Task::Job(Change::Seal { next, .. })
             | Task::Ledger(LedgerChange::Seal { next, .. })
             | Task::Object(ObjectChange::Seal { next, .. }) => Some(&next[..]),

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use starling_base::{Home, Span};
+use starling_base::{Home, JobId, Span};
 use starling_model::files::FilesChange;
 use starling_model::object::ObjectChange;
 use starling_model::record::Change;
@@ -44,6 +44,8 @@ pub(crate) struct Proposer<P> {
     fast_waiting: VecDeque<RecordKey>,
     /// Home sets of records that have moved, as far as this peer was told.
     pub(crate) moved: BTreeMap<RecordKey, (u32, Vec<Home>)>,
+    /// The jobs on this disk that found no majority, because a replica refuses them for their key and another is silent.
+    pub(super) contested: BTreeSet<JobId>,
 }
 
 /// How long an operation counts answers, but for a cluster's renewals. `new_disks` waits it out after a lost disk.
@@ -64,8 +66,8 @@ const RESEND_MAX: Span = Span::secs(4);
 
 impl<P> Default for Proposer<P> {
     fn default() -> Self {
-        let (active, lines, fast, fast_waiting, moved) = Default::default();
-        Self { counter: 0, round_max: 0, active, lines, fast, fast_waiting, moved }
+        let (active, lines, fast, fast_waiting, moved, contested) = Default::default();
+        Self { counter: 0, round_max: 0, active, lines, fast, fast_waiting, moved, contested }
     }
 }
 
@@ -84,7 +86,7 @@ impl<P> Proposer<P> {
         true
     }
 
-    pub(crate) fn explain(&self, job: &starling_base::JobId) -> String {
+    pub(crate) fn explain(&self, job: &JobId) -> String {
         let key = RecordKey::Job(*job);
         let ops = self.active.values().filter(|op| op.key == key);
         let ops: Vec<_> = ops.map(|op| (op.id, op.phase, &op.task)).collect();
@@ -402,6 +404,7 @@ impl<P: Requester> Handler<'_, P> {
         self.proposer.active.remove(&op.id);
         self.cancel_timers(&op);
         let key = op.key;
+        self.note_contest(&op, &result);
         match &result {
             OpResult::Value { value, .. } => self.watch_chosen(&key, value),
             _ => {

@@ -100,6 +100,21 @@ impl<P: Requester> Handler<'_, P> {
         self.op_advance(op);
     }
 
+    /// Keeps `Proposer::contested` up to date with the end of an operation.
+    pub(super) fn note_contest(&mut self, op: &Op<P>, result: &OpResult) {
+        let RecordKey::Job(job) = op.key else { return };
+        match result {
+            OpResult::Timeout { .. } if op.refusals.values().any(|why| for_its_key(why)) => {
+                self.proposer.contested.insert(job);
+                self.proposer.contested.retain(|job| self.cx.acceptor.job(job).is_some());
+            }
+            OpResult::Value { .. } => {
+                self.proposer.contested.remove(&job);
+            }
+            _ => {}
+        }
+    }
+
     /// Somebody proposes higher: wait a moment, at random, and prepare anew.
     fn op_conflict(&mut self, mut op: Op<P>) {
         self.cx.count("register_conflicts");

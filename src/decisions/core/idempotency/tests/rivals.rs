@@ -1,5 +1,6 @@
 //! Tests two jobs with the same idempotency key, created by peers that could not reach each other.
 
+use starling_protocol::census::{Census, CensusAction, CensusRequest, Removal};
 use starling_protocol::message::AnswerBody;
 
 use super::*;
@@ -111,6 +112,32 @@ fn a_job_whose_key_another_has_outlives_a_lost_disk() {
         assert_eq!(mesh.get(peer, job).map(|record| record.id()), Ok(job), "at {peer}");
     }
     mesh.end("c", job);
+}
+
+/// Each of the two survivors refuses the other's job, so neither job can move until the third replica is removed.
+#[test]
+fn the_removal_of_a_dead_peer_does_not_wait_for_a_job_that_only_the_removal_can_settle() {
+    let (mut mesh, _) = a_holds_one_alone();
+    let (job, _) = submit(&mut mesh, "b", "k");
+    lose(&mut mesh, "c");
+    mesh.drop = |_, _, _| false;
+    let request =
+        CensusRequest { without: [name("c")].into(), action: CensusAction::Evacuate, ..Default::default() };
+    let removal = |mesh: &mut Mesh| {
+        let all = ["a", "b"].map(|peer| mesh.peer(peer).census(&request));
+        Census::most(&all).removal(false, 1)
+    };
+    assert_eq!(removal(&mut mesh), Removal::Moving);
+    mesh.run(Span::secs(40));
+    assert_eq!(removal(&mut mesh), Removal::Ready);
+
+    mesh.members.remove(&name("c"));
+    mesh.views();
+    mesh.run(Span::secs(60));
+    for peer in ["a", "b"] {
+        assert_eq!(mesh.get(peer, job).map(|record| record.id()), Ok(job), "at {peer}");
+        assert!(mesh.peers[&name(peer)].acceptor.job(&job).is_some(), "at {peer}");
+    }
 }
 
 /// In one simulated run of 2,800 both ran: each of the two homes that were left held one, and either might have been chosen.
