@@ -115,10 +115,14 @@ impl PeerProcess {
         let mut peer = Self { name: plan.name, listen: plan.listen.clone(), plan, process };
         peer.spawn(join);
         peer.wait_up();
-        // From now on it keeps its port, as a real peer does.
-        peer.listen = peer.get("/v1/peer")["listen"].as_str().expect("an address").to_owned();
-        peer.plan.listen.clone_from(&peer.listen);
         peer
+    }
+
+    /// Waits until it answers, and notes where it listens. With port 0 a peer takes its last port again, unless another
+    /// test's process has been given that port while it was down.
+    pub fn wait_up(&mut self) {
+        self.process.wait_up();
+        self.listen = self.get("/v1/peer")["listen"].as_str().expect("an address").to_owned();
     }
 
     /// Changes what it is started with next time.

@@ -24,6 +24,9 @@ pub fn wrapper(words: &[&str]) -> Program {
 /// One peer; dropping it kills it.
 pub struct Peer {
     pub name: &'static str,
+    /// Its `listen` setting. With port 0, a restart takes the last port again if that is still free.
+    bind: String,
+    /// Where it listens now.
     listen: String,
     settings: String,
     program: Program,
@@ -63,9 +66,15 @@ impl Peer {
         join: Option<String>,
     ) -> Self {
         let process = Process::at(folder.join(name));
-        let mut peer = Self { name, listen: listen.into(), settings: settings.into(), program, process };
+        let mut peer = Self {
+            name,
+            bind: listen.into(),
+            listen: String::new(),
+            settings: settings.into(),
+            program,
+            process,
+        };
         peer.spawn(join.as_deref());
-        peer.listen = peer.get("/v1/peer")["listen"].as_str().expect("an address").to_owned();
         peer
     }
 
@@ -76,7 +85,7 @@ impl Peer {
         let text = format!(
             "name = \"{}\"\nregion = \"{region}\"\nlisten = \"{}\"\n{settings}\n[api]\nlisten = \"off\"\n\
              [timing]\n{renew}margin = \"1s\"\nprobe_every = \"never\"\n{timing}",
-            self.name, self.listen
+            self.name, self.bind
         );
         let config = self.state.with_extension("toml");
         fs::write(&config, text).expect("a configuration");
@@ -88,6 +97,7 @@ impl Peer {
         // Every command has a dead proxy, which requests to Kubernetes' API server must bypass.
         self.launch(up.env("no_proxy", GATEWAY).env("RUST_LOG", LOG_FILTER));
         self.wait_up();
+        self.listen = self.get("/v1/peer")["listen"].as_str().expect("an address").to_owned();
     }
 
     /// Starts a killed one again.
