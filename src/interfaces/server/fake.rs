@@ -39,6 +39,8 @@ pub struct State {
     pub sequence: u64,
     pub attempts: Vec<AttemptView>,
     pub fails: Option<ClientError>,
+    /// The answer to the next call alone.
+    pub fails_once: Option<ClientError>,
     pub draining: bool,
     pub backend_closed: Option<String>,
     pub quotas: Vec<starling_protocol::tenants::Card>,
@@ -364,6 +366,9 @@ impl PeerHandle for Fake {
         self.others.lock().expect("others").keys().chain([&self.me]).map(info).collect()
     }
     async fn call(&self, request: ClientRequest) -> Result<ClientResponse, CallError> {
+        if let Some(error) = self.state.lock().expect("state").fails_once.take() {
+            return Ok(ClientResponse::Error(error));
+        }
         if let Some(error) = self.state.lock().expect("state").fails.clone() {
             return Ok(ClientResponse::Error(error));
         }

@@ -203,6 +203,10 @@ pub(super) async fn take(
     Ok(SubmitDocument { warnings, ..create(api, headers, spec, key, received).await? })
 }
 
+/// A node that has just joined may not be in this peer's view yet. So whatever seems to fit nowhere is judged again after
+/// this long, before it is refused.
+pub(super) const GOSSIP_LAG: Duration = Duration::from_secs(1);
+
 /// Creates the record of a job that has passed every check.
 pub(super) async fn create(
     api: &Api,
@@ -214,7 +218,12 @@ pub(super) async fn create(
     // What is not well formed is as good as none, as the recommendation says.
     let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
     let clusters = spec.placement.clusters.clone();
-    let answer = api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await;
+    let request = ClientRequest::SubmitUnder { spec, key, parent, received };
+    let mut answer = api.call(request.clone()).await;
+    if let Err(ApiError::Core(ClientError::FitsNowhere { .. } | ClientError::GroupsFitNowhere(_))) = answer {
+        tokio::time::sleep(GOSSIP_LAG).await;
+        answer = api.call(request).await;
+    }
     match answer.map_err(|error| resolve::name_unknown_cluster(api, &clusters, error))? {
         ClientResponse::Submitted { job, homes, existed } => Ok(SubmitDocument {
             id: job,

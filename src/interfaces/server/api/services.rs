@@ -192,6 +192,17 @@ pub(super) fn require_upgraded(api: &Api, what: &str) -> ApiResult<()> {
 
 /// Refuses a service whose replicas could run nowhere.
 pub(super) async fn require_a_cluster(api: &Api, job: &JobSpec, ignore_quota: bool) -> ApiResult<()> {
+    if why_nowhere(api, job, ignore_quota).await?.is_none() {
+        return Ok(());
+    }
+    tokio::time::sleep(super::jobs::GOSSIP_LAG).await;
+    let Some(message) = why_nowhere(api, job, ignore_quota).await? else { return Ok(()) };
+    let hint = "`starling cluster list` shows what each cluster has, and which version it runs";
+    Err(error(StatusCode::UNPROCESSABLE_ENTITY, "fits_nowhere", message, hint))
+}
+
+/// Why no cluster in this peer's view could run a replica, if none could.
+async fn why_nowhere(api: &Api, job: &JobSpec, ignore_quota: bool) -> ApiResult<Option<String>> {
     let ClientResponse::Why(why) = api.call(ClientRequest::WhySpec { spec: Box::new(job.clone()) }).await?
     else {
         return Err(ApiError::Internal("why"));
@@ -200,15 +211,14 @@ pub(super) async fn require_a_cluster(api: &Api, job: &JobSpec, ignore_quota: bo
     let upgraded = |peer: &PeerName| view.members.get(peer).is_some_and(|m| !m.predates_requirements());
     let fits = why.clusters.iter().any(|c| c.fits_ever && upgraded(&c.cluster));
     let message = match why.refused {
-        _ if fits && (ignore_quota || why.refused.is_none()) => return Ok(()),
+        _ if fits && (ignore_quota || why.refused.is_none()) => return Ok(None),
         Some(refusal) => refusal,
         None if !why.clusters.is_empty() && why.clusters.iter().all(|c| !c.fits_ever) => why.summary,
         None => "every cluster that could run a replica has a version of Starling without services, \
                  or has not reported its version yet"
             .into(),
     };
-    let hint = "`starling cluster list` shows what each cluster has, and which version it runs";
-    Err(error(StatusCode::UNPROCESSABLE_ENTITY, "fits_nowhere", message, hint))
+    Ok(Some(message))
 }
 
 /// The object's next value, which keeps the code of exactly the revisions that the service lists.

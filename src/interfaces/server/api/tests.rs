@@ -151,6 +151,18 @@ async fn errors_of_the_core_keep_their_meaning() {
 }
 
 #[tokio::test]
+async fn a_job_is_not_refused_for_a_node_that_gossip_is_about_to_bring() {
+    let fake = Fake::new("a");
+    let stale = ClientError::FitsNowhere { nearest: "a".into(), missing: "8 H100".into() };
+    fake.state.lock().expect("state").fails_once = Some(stale);
+    let (status, answer) = json_of(&router(fake.clone()), "POST", "/v1/jobs", JOB).await;
+    assert_eq!(status, 201, "{answer}");
+    let state = fake.state.lock().expect("state");
+    assert!(state.fails_once.is_none());
+    assert_eq!(state.records.len(), 1);
+}
+
+#[tokio::test]
 async fn a_dry_run_explains_and_stores_nothing() {
     let fake = Fake::new("a");
     let (status, why) = json_of(&router(fake.clone()), "POST", "/v1/jobs?dry_run=true", JOB).await;
