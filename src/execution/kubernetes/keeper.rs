@@ -658,11 +658,7 @@ impl Keeper {
         for (key, ended) in done {
             let folder = self.dir(key).logs();
             for pod in follow::unfinished(&folder) {
-                starling_supervisor::guard::logs::mark_incomplete(
-                    &folder,
-                    pod.index,
-                    "Kubernetes did not return it in time",
-                );
+                guard::logs::mark_incomplete(&folder, pod.index, "Kubernetes did not return it in time");
             }
             self.say_ended(key, ended);
         }

@@ -13,7 +13,7 @@ use starling_os::{clock, processes};
 use starling_supervisor::cgroup::Cgroup;
 use starling_supervisor::container::removal::Containers;
 use starling_supervisor::files::{AttemptDir, Ended, GuardSpec, Guarded};
-use starling_supervisor::guard::reaper;
+use starling_supervisor::guard::{logs, reaper};
 use starling_supervisor::heartbeat;
 use starling_supervisor::isolation::short_tmp;
 use starling_supervisor::limits::Limits;
@@ -62,6 +62,12 @@ pub fn close(dir: &AttemptDir, removals: &Removals) -> io::Result<Ended> {
     }
     let spec = dir.spec()?;
     if spec.boot != clock::boot_id()? {
+        // An agent's peer marks its own copy of the logs.
+        if spec.remote.is_none() {
+            for rank in (0..).take(spec.ranks.len()) {
+                logs::mark_incomplete(&dir.logs(), rank, RESTARTED);
+            }
+        }
         return write(dir, Outcome::Stopped(RESTARTED.into()), false);
     }
     let Some(guarded) = dir.guarded()? else {

@@ -12,6 +12,7 @@ use starling_backend::line::Offers;
 use starling_backend::remote;
 use starling_backend::remote::{FileServer, RemoteAttempts};
 use starling_base::{CompactCollect, Instant, Span, WallTime, lock};
+use starling_local::is_inferred;
 use starling_model::report::labels;
 use starling_model::{Outcome, pause};
 use starling_os::{clock, private};
@@ -23,7 +24,7 @@ use starling_supervisor::extension;
 use starling_supervisor::files::{
     AttemptDir, Binding, Ended, Started, Stop, ended_now, optional, read_json, sync, write_json,
 };
-use starling_supervisor::guard::logs::RotatingFile;
+use starling_supervisor::guard::logs::{self, RotatingFile};
 use starling_supervisor::guard::stopped_by;
 
 use super::MachinesConfig;
@@ -437,6 +438,15 @@ impl Keeper {
                 );
                 self.log_file(key, rank, "err").write(marker.as_bytes());
             }
+            // An agent sends what its disk has, which after a power cut is less than the job wrote.
+            let folder = self.dir(key).logs();
+            for RankEnd { rank, ended, is_lost } in &attempt.kept.ends {
+                if attempt.reports[*rank as usize].has_sent_logs && (*is_lost || is_inferred(&ended.outcome))
+                {
+                    logs::mark_incomplete(&folder, *rank, "its node or its supervisor went down");
+                }
+            }
+            logs::sync(&folder);
             attempt.is_closed = true;
             self.say_ended(key, ended);
         }
