@@ -185,7 +185,7 @@ impl AlertKind {
                 "This is a bug in Starling. Keep the state folder, and report it with the output of `starling events --past --kind invariant`."
             }
             Self::Disk => {
-                "Free space on the disk that holds the state folder: `starling storage show` shows what takes it, and `starling job rm ID` deletes an ended job with its files. The peer then recovers by itself."
+                "Free space on the disk that holds the state folder: `starling storage show` shows what takes it, and `starling job rm ID` deletes an ended job with its files. A disk without free inodes (see df -i) counts as full. The peer or agent then recovers by itself."
             }
             Self::AttemptsLost => {
                 "`starling events --past --kind job.lost --since 1h` lists the lost attempts and their clusters."

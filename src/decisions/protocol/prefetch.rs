@@ -13,6 +13,9 @@ use starling_scheduler::placement::estimate::is_dataset_name;
 /// A claim names this many holders of each dataset, which bounds its size. Gossip tells of the others.
 const HOLDERS_MAX: usize = 3;
 
+/// Smaller code fits on nearly every node that takes jobs, so requests do not name it.
+const LARGE_CODE: starling_base::Bytes = starling_base::Bytes::mib(1);
+
 /// The part of a placement request ("claim") that names what the cluster should bring. Fields travel by name.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -27,7 +30,7 @@ pub struct Needs {
     pub compliance: Vec<String>,
     /// The cluster brings these things and offers nothing yet, because other groups of the job are not ready.
     pub only: bool,
-    /// The datasets that arrive while the job runs. Its nodes need room for them too.
+    /// The trees that arrive after the offer: large code, and streamed datasets. Its nodes need room for them too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub streamed: Vec<Tree>,
     /// The declared datasets that its nodes must have.
@@ -67,6 +70,9 @@ impl Needs {
         let stored = spec.datasets();
         for dataset in stored.iter().filter(|dataset| spec.stage_of(dataset) == StageMode::Stream) {
             needs.get_or_insert_default().streamed.push(dataset.tree);
+        }
+        if let Some(code) = spec.code().filter(|code| code.bytes >= LARGE_CODE) {
+            needs.get_or_insert_default().streamed.push(*code);
         }
         for name in spec.data.iter().filter(|name| is_dataset_name(name) && source_of(name).is_none()) {
             if stored.iter().all(|dataset| dataset.entry != *name) {

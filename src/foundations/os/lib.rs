@@ -1,12 +1,14 @@
 //! Access to the machine that several crates share: clocks, name look-ups, processes, private files and standard error.
 //!
 //! - `supervisor.rs` marks the tasks that a peer cannot work without, and `turns.rs` queues work fairly among tenants.
+//! - `disk.rs` measures free space, and `retries.rs` lists the background work that keeps failing.
 //! - `pause.rs` and `pause/` pause processes. `nfs.rs`, `file_lock.rs` and `shared_folder.rs` handle files that other
 //!   machines or users share.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod clock;
+pub mod disk;
 #[cfg(target_os = "linux")]
 pub mod dscp;
 mod file_lock;
@@ -23,6 +25,7 @@ pub mod pause;
 pub mod private;
 #[cfg(target_os = "linux")]
 pub mod processes;
+pub mod retries;
 #[cfg(target_os = "linux")]
 pub mod shared_folder;
 pub mod supervisor;

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use starling_base::Bytes;
+use starling_os::disk::DiskSpace;
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -176,14 +177,18 @@ impl Folder {
 
     /// How many bytes must be freed before `bytes` more fit. Zero if the file system does not say.
     pub fn shortfall(&self, bytes: u64) -> u64 {
-        let known = fs::fstatvfs(&self.root).ok().filter(|disk| disk.f_blocks > 0);
-        known.map_or(0, |disk| bytes.saturating_sub(disk.f_bavail.saturating_mul(disk.f_frsize)))
+        let known = DiskSpace::of(&self.root).ok().filter(|disk| disk.total > 0);
+        known.map_or(0, |disk| bytes.saturating_sub(disk.free))
     }
 
     /// Fails unless `bytes` more fit on the disk.
     pub fn require_space(&self, bytes: u64) -> Result<()> {
         match self.shortfall(bytes) {
             0 => Ok(()),
+            _ if DiskSpace::of(&self.root).is_ok_and(|disk| disk.is_out_of_inodes) => Err(Error::new(
+                ErrorKind::DiskFull,
+                format!("the disk of {:?} has no free inodes. Delete some files and try again", self.path),
+            )),
             short => Err(Error::new(
                 ErrorKind::DiskFull,
                 format!("the disk of {:?} is too full. Free {} and try again", self.path, Bytes(short)),

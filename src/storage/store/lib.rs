@@ -267,8 +267,8 @@ impl Store {
 }
 
 fn disk_free(dir: &Path) -> Result<Bytes, StoreError> {
-    let stat = rustix::fs::statvfs(dir).map_err(|e| StoreError::io("reading free space", &e.into()))?;
-    Ok(Bytes(stat.f_bavail.saturating_mul(stat.f_frsize)))
+    let disk = starling_os::disk::DiskSpace::at(dir).map_err(|e| StoreError::io("reading free space", &e))?;
+    Ok(Bytes(disk.free))
 }
 
 /// Joins the thread when the last handle goes.
