@@ -8,6 +8,7 @@ use starling_os::clock;
 
 use crate::capture::{Capturer, PAUSE_MAX, Pauser, Seen};
 use crate::rhythm::Rhythm;
+use crate::survey::Survey;
 use crate::torn::GAP_MAX;
 use crate::votes::{AFTER_ERROR, Tally, Vote, Voter};
 use crate::writers::Writers;
@@ -77,6 +78,8 @@ pub struct Watcher {
     failures: u32,
     /// How long the last pause that led to a snapshot took.
     usual_pause: Option<Span>,
+    /// The time of the newest save when the disk was last seen full.
+    doubted_save: Option<(i64, i64)>,
 }
 
 impl Watcher {
@@ -103,6 +106,7 @@ impl Watcher {
             due_since: None,
             failures: 0,
             usual_pause: None,
+            doubted_save: None,
         }
     }
 
@@ -226,6 +230,7 @@ impl Watcher {
             seen => seen?,
         };
         let survey = &seen.survey;
+        self.refuse_cut_save(survey)?;
         let has_changed = survey.has_changed(&values) || survey.0.values().any(|item| item.is_mapped());
         self.rhythm.observe(survey, now);
         let is_saving = has_changed && !self.rhythm.is_between_saves(survey);
@@ -240,6 +245,19 @@ impl Watcher {
             wait: self.wait_for_pause(now, open_bytes),
             ..Vote::default()
         })
+    }
+
+    /// A file that a full disk has cut short is closed and quiet like any other, so only a later save counts.
+    fn refuse_cut_save(&mut self, survey: &Survey) -> io::Result<()> {
+        let Some((path, item)) = survey.newest_save() else { return Ok(()) };
+        if self.capturer.spool.is_disk_exhausted() {
+            self.doubted_save = Some(item.modified());
+        }
+        if self.doubted_save == Some(item.modified()) {
+            let path = path.to_string_lossy();
+            return Err(io::Error::other(format!("the disk was full, so {path:.80} may be cut short")));
+        }
+        Ok(())
     }
 
     /// How long the job must still run before it can afford the pause that it needs, if any.

@@ -15,8 +15,8 @@ use crate::survey::{Item, Survey};
 use crate::torn::{Doubts, Torn};
 use crate::{BYPASSED, CACHE, SPOOL, Spool, barrier, commits, cut, names, queue, restored, settings};
 
-/// Set once the last snapshot is in the queue.
-const TAKEN: &str = "last-taken";
+/// Set once the last snapshot is in the queue, or must not be taken.
+pub(crate) const TAKEN: &str = "last-taken";
 const LAST_PART: &str = "last-part";
 /// The job can write the number of its ranks.
 const RANKS_MAX: u32 = 4_096;

@@ -18,8 +18,8 @@
 //!
 //! - `automatic.rs`, `capture.rs`, `instant.rs` and `votes.rs` copy the folders of a running job.
 //! - `shared_copy.rs` and `restored.rs` keep a gang's commit from growing with the number of its ranks.
-//! - `names.rs`, `formats.rs`, `torn.rs`, `cut.rs`, `rhythm.rs`, `observer.rs` and `last.rs` tell finished saves from
-//!   others.
+//! - `names.rs`, `formats.rs`, `torn.rs`, `cut.rs`, `rhythm.rs`, `observer.rs`, `full_disk.rs` and `last.rs` tell
+//!   finished saves from others.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
@@ -31,6 +31,7 @@ mod copy;
 mod cut;
 mod dir;
 mod formats;
+mod full_disk;
 mod instant;
 mod last;
 mod names;
@@ -181,7 +182,9 @@ impl Spool {
         fs::DirBuilder::new().mode(0o700).create(root.at(CLAIMED))?;
         let job = root.make(JOB)?;
         job.make(FOLDER)?;
-        job.make(SPOOL)?.set(SETTINGS, settings)?;
+        let values = job.make(SPOOL)?;
+        values.set(SETTINGS, settings)?;
+        values.set(full_disk::SPARE_FLAG, &true)?;
         self.restored()
     }
 

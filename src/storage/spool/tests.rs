@@ -96,6 +96,23 @@ fn the_spool_is_bounded_and_an_automatic_snapshot_replaces_no_commit() {
 }
 
 #[test]
+fn no_last_snapshot_is_taken_after_a_full_disk() {
+    for (was_full, has_spare, expected) in [(false, true, 1), (true, true, 0), (true, false, 0)] {
+        let (spool, _folder) = spool(false);
+        if !has_spare {
+            fs::remove_file(spool.shared().join(SPOOL).join(full_disk::SPARE_FLAG)).expect("removed");
+        }
+        save(&spool, 1);
+        if was_full {
+            spool.forgo_last().expect("noted");
+        }
+        ended(&spool, Ending::Failed);
+        spool.take_last().expect("done");
+        assert_eq!(drain(&spool).len(), expected);
+    }
+}
+
+#[test]
 fn an_unchanged_file_is_not_copied_again_and_a_rewritten_one_is() {
     let (spool, _folder) = spool(false);
     let (weights, mut held) = (spool.folder().join("weights"), Vec::new());

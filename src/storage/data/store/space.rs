@@ -109,6 +109,11 @@ impl Store {
         blocking(move || store.claim_space(bytes).map(drop)).await
     }
 
+    /// The bytes that the store leaves free on its disk.
+    pub fn reserve(&self) -> u64 {
+        self.0.config.keep_free
+    }
+
     /// How many bytes the store could take before it reaches the reserve. The cache counts as room, but is added up only
     /// if less than `enough` is free. Blocks.
     pub fn room(&self, enough: u64) -> Result<u64> {

@@ -1,0 +1,47 @@
+//! Keeps the saves that a full disk may have cut short out of the spool, and tells whether another save would fit.
+
+use std::{fs, io};
+
+use starling_os::disk::DiskSpace;
+use starling_os::shared_folder;
+
+use crate::last::TAKEN;
+use crate::{SPOOL, Spool};
+
+/// Holds `true`. Renaming it sets a flag on a disk that has no room for a new one.
+pub(crate) const SPARE_FLAG: &str = "spare-flag";
+/// The bytes that the store of checkpoints leaves free.
+const RESERVE: &str = "reserve";
+
+impl Spool {
+    /// Notes that no snapshot can be stored while the disk has less than this free.
+    pub fn note_reserve(&self, bytes: u64) -> io::Result<()> {
+        self.open(SPOOL)?.set(RESERVE, &bytes)
+    }
+
+    /// Whether writes to its disk may be failing now.
+    pub fn is_disk_exhausted(&self) -> bool {
+        DiskSpace::at(self.root()).is_ok_and(|disk| disk.is_exhausted())
+    }
+
+    /// Whether its disk has no room for another copy of its largest file. A job that deletes its failed save, or a commit
+    /// that refuses to fill the disk, leaves that much free.
+    pub fn lacks_room_to_save(&self, disk: &DiskSpace) -> bool {
+        let reserve = self.open(SPOOL).ok().and_then(|values| values.get::<u64>(RESERVE)).unwrap_or(0);
+        let room = disk.free.saturating_sub(reserve);
+        // This also spares most failed jobs the walk.
+        if room >= disk.total / 4 {
+            return false;
+        }
+        let mut largest = 0;
+        shared_folder::walk(self.root(), &mut |_, meta| largest = largest.max(meta.len()));
+        room <= largest
+    }
+
+    /// Makes [`Self::take_last`] take nothing. It needs no free space.
+    pub fn forgo_last(&self) -> io::Result<()> {
+        let values = self.open(SPOOL)?;
+        // An older peer has made no spare flag.
+        fs::rename(values.at(SPARE_FLAG), values.at(TAKEN)).or_else(|_| values.set(TAKEN, &true))
+    }
+}
