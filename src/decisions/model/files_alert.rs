@@ -1,4 +1,4 @@
-//! The incidents about stored files and the lack of room.
+//! The incidents about stored files, the lack of room, and work that keeps failing.
 //!
 //! [`AlertKind`] cannot grow, so they have the kind `Other`, which released peers ignore, and a subject that starts with their name.
 
@@ -126,12 +126,19 @@ pub struct OtherKind {
 }
 
 impl OtherKind {
+    /// Background work of a peer has failed again and again. The evidence has taken its time already.
+    pub const RETRYING: Self = Self {
+        name: "retrying",
+        todo: "Remove the cause that the error names. That peer keeps trying, and this ends with its next success.",
+        holds: Span::ZERO,
+    };
+
     /// The one with this name.
     pub fn named(name: &str) -> Option<Self> {
         let of_fault =
             |fault: CopyFault| Self { name: fault.incident_name(), todo: fault.todo(), holds: fault.holds() };
-        let mut all = CopyFault::ALL.map(of_fault).into_iter().chain(NoRoom::ALL.map(NoRoom::kind));
-        all.find(|kind| kind.name == name)
+        let about_files = CopyFault::ALL.map(of_fault).into_iter().chain(NoRoom::ALL.map(NoRoom::kind));
+        about_files.chain([Self::RETRYING]).find(|kind| kind.name == name)
     }
 
     /// That of an alert, if it is one of these.

@@ -79,10 +79,13 @@ impl Certificate {
 
     /// Picks up renewals.
     pub(crate) async fn keep_fresh(self: Arc<Self>) {
+        let retry = starling_os::retries::Retry::new("reload the certificate of its ingress");
         loop {
             tokio::time::sleep(RELOAD_EVERY).await;
             let this = self.clone();
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || this.reload()).await {
+            let Ok(reloaded) = tokio::task::spawn_blocking(move || this.reload()).await else { continue };
+            retry.note(&reloaded);
+            if let Err(error) = reloaded {
                 tracing::warn!("the ingress keeps its old certificate: {error}");
             }
         }

@@ -12,6 +12,7 @@ use starling_client::documents::{PoolDocument, PoolSize, ResourcePool, TeamQuota
 use starling_model::object::{Draft, Edit, Kind, Object};
 use starling_model::report::{CapacityReport, Liveness, MemberView, NodeTotals, View};
 use starling_model::tenant::{LIMIT_MAX, Limits};
+use starling_os::retries::Retry;
 use starling_protocol::api::Event;
 use tokio::time::Instant;
 
@@ -191,9 +192,12 @@ impl Controller {
 pub async fn control(cx: &dyn Context) {
     let mut controller = Controller::default();
     let mut last_problem: Option<String> = None;
+    let retry = Retry::new("adjust the quotas of the resource pool");
     loop {
         tokio::time::sleep(STEP_EVERY).await;
-        let problem = controller.step(cx).await.err().map(|cause| cause.to_string());
+        let stepped = controller.step(cx).await;
+        retry.note(&stepped);
+        let problem = stepped.err().map(|cause| cause.to_string());
         if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
             tracing::warn!("cannot adjust the quotas of the resource pool: {problem}");
         }

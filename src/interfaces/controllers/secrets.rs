@@ -9,6 +9,7 @@ use starling_client::documents::{SecretKeyDocument, wall_now};
 use starling_model::object::{Draft, Edit, Object};
 use starling_model::report::Liveness;
 use starling_model::secret::{JOB_BYTES_MAX, KEYS_MAX, Secret, SecretKeys, SecretRef, SecretValues};
+use starling_os::retries::Retry;
 use starling_peering::PeerHandle;
 use starling_peering::keyring::Keyring;
 use starling_protocol::api::ClientError;
@@ -256,9 +257,12 @@ pub async fn fetch_keys(peer: &dyn PeerHandle, fetched: Option<u64>) -> Result<O
 /// Keeps every key at this peer, so that secrets outlive the members that were there when their key was made.
 pub async fn keep_keys(peer: Arc<dyn PeerHandle>) {
     let (mut fetched, mut pause) = (None, LOOK_EVERY);
+    let retry = Retry::new("fetch the keys of the secrets");
     loop {
         tokio::time::sleep(pause).await;
-        match fetch_keys(&*peer, fetched).await {
+        let result = fetch_keys(&*peer, fetched).await;
+        retry.note(&result);
+        match result {
             Ok(version) => (fetched, pause) = (version, LOOK_EVERY),
             Err(error) => {
                 if pause == LOOK_EVERY {

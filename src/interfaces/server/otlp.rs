@@ -26,6 +26,7 @@ use prost::Message;
 use starling_base::text::words;
 use starling_http::{Client, Proxies, Url};
 use starling_model::trace;
+use starling_os::retries::Retry;
 use starling_os::task;
 use starling_peering::PeerHandle;
 use starling_protocol::api::Event;
@@ -150,8 +151,15 @@ pub async fn export(
         Ok(http) => http,
         Err(why) => return tracing::error!("traces are not exported to {to}: {why}"),
     };
-    let way =
-        Arc::new(Way { to, http, pause: PAUSE, resource: resource(&about), counters: counters.clone() });
+    let retry = Retry::new(format!("export traces to {}", to.url.authority()));
+    let way = Arc::new(Way {
+        to,
+        http,
+        pause: PAUSE,
+        resource: resource(&about),
+        counters: counters.clone(),
+        retry,
+    });
     let mut events = handle.journal();
     let mut queue: VecDeque<Span> = VecDeque::new();
     let mut sending: Option<tokio::task::JoinHandle<()>> = None;
@@ -271,6 +279,7 @@ struct Way {
     pause: Duration,
     resource: Resource,
     counters: Arc<Counters>,
+    retry: Retry,
 }
 
 /// Why a batch was not taken.
@@ -330,8 +339,12 @@ impl Way {
         let slow = |_| Failed::Again(format!("no answer within {} s", ANSWER_WITHIN.as_secs()), None);
         let done = tokio::time::timeout(ANSWER_WITHIN, self.post(body)).await.map_err(slow);
         let done = done.and_then(|done| done);
-        if done.is_err() {
-            self.counters.failures.fetch_add(1, Ordering::Relaxed);
+        match &done {
+            Ok(_) => self.retry.clear(),
+            Err(Failed::Again(why, _) | Failed::Refused(why)) => {
+                self.counters.failures.fetch_add(1, Ordering::Relaxed);
+                self.retry.failed(why);
+            }
         }
         done
     }

@@ -182,6 +182,7 @@ async fn a_batch_that_nobody_takes_is_given_up_and_counted() {
         pause: Duration::from_millis(1),
         resource,
         counters: counters.clone(),
+        retry: Retry::new("export traces"),
     };
     let batch = spans(&event(JobId([4; 20]), vec![run(false); 3]));
     Arc::new(way).send(batch).await;
@@ -229,6 +230,7 @@ async fn a_collector_is_left_alone_as_long_as_it_asks_and_rejected_spans_count_a
         pause: Duration::from_millis(1),
         resource: Resource::default(),
         counters: counters.clone(),
+        retry: Retry::new("export traces"),
     };
     Arc::new(way).send(spans(&event(JobId([4; 20]), vec![run(false); 5]))).await;
     assert_eq!([&counters.sent, &counters.dropped].map(|n| n.load(Ordering::Relaxed)), [2, 3]);

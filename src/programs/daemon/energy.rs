@@ -12,6 +12,7 @@ use starling_event_loop::CoreHandle;
 use starling_model::config::EnergyConfig;
 use starling_model::energy::{self, EnergyReport, RateFile};
 use starling_model::timestamp::to_rfc3339;
+use starling_os::retries::Retry;
 use starling_os::task;
 use starling_os::{clock, private, read_text};
 use starling_peering::time_zone::TimeZone;
@@ -41,10 +42,15 @@ pub(crate) fn start(
     let (reports, receiver) = watch::channel(source.rates(clock::wall()));
     let core = core.clone();
     let task = async move {
+        let retry = Retry::new("apply its energy rates and power caps");
         loop {
             let checking = task::spawn_blocking(move || (source.check(clock::wall()), source));
             let Ok((report, returned)) = checking.await else { return };
             source = returned;
+            match report.problems.first() {
+                Some(problem) => retry.failed(problem),
+                None => retry.clear(),
+            }
             let before = reports.borrow().clone();
             if report != before {
                 changes(&before, &report).into_iter().for_each(|event| core.note(event));

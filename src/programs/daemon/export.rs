@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use starling_data::{ErrorKind, Result};
+use starling_os::retries::Retry;
 use starling_peering::data::DataService;
 use starling_protocol::data::{DataEvent, ExportTask};
 use starling_s3::S3;
@@ -14,6 +15,7 @@ const PAUSES: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(15), 
 pub(crate) async fn export(data: &DataService, s3: &S3, task: &ExportTask) -> DataEvent {
     let (job, to) = (task.job, &task.to);
     let mut pauses = PAUSES.into_iter();
+    let retry = Retry::new(format!("export files to the bucket {}", to.bucket));
     let problem = loop {
         let Err(error) = write(data, s3, task).await else { break None };
         // The next fetch repairs a corrupt copy.
@@ -23,6 +25,7 @@ pub(crate) async fn export(data: &DataService, s3: &S3, task: &ExportTask) -> Da
             break Some(error.message);
         };
         tracing::warn!(%job, "the export to {to} is tried again in {pause:?}: {error}");
+        retry.failed(&error);
         tokio::time::sleep(pause).await;
     };
     if let Some(kept) = task.kept.as_ref().filter(|_| problem.is_none())

@@ -10,6 +10,7 @@ use starling_model::config::HistoryConfig;
 use starling_model::files::S3Address;
 use starling_model::report::{CapacityReport, View};
 use starling_os::jumps;
+use starling_os::retries::Retry;
 use starling_os::task::{self, SpawnBoxed};
 use starling_peering::data::DataService;
 use starling_peering::eventlog::archive::ObjectStore;
@@ -71,15 +72,16 @@ impl History {
                 // Queries report a log that cannot be opened.
                 let _ = usage.with_ledger(|ledger| ledger.follow_earlier_disk()).await;
             }
+            let retry = Retry::new("write its usage log");
             let booking = async {
                 loop {
                     tokio::time::sleep(TICK.to_std()).await;
-                    book(&usage, &node, backend.clone()).await;
+                    book(&usage, &node, backend.clone(), &retry).await;
                 }
             };
             let ageing = age(&events, &usage, &config, &node);
             cancel.run_until_cancelled(futures::future::join(booking, ageing)).await;
-            book(&usage, &node, backend.clone()).await;
+            book(&usage, &node, backend.clone(), &retry).await;
         })
     }
 }
@@ -89,11 +91,10 @@ fn capacity<'v>(view: &'v View, peer: &starling_base::PeerName) -> Option<&'v Ca
 }
 
 /// Gives the ledger the cluster's present nodes, prices, egress and rent, and has it synced.
-async fn book(usage: &UsageLog, node: &DaemonHandle, backend: Arc<dyn Backend>) {
+async fn book(usage: &UsageLog, node: &DaemonHandle, backend: Arc<dyn Backend>, retry: &Retry) {
     let (view, me) = (node.view(), node.about().name);
     let sent = node.data().as_ref().map(DataService::take_sent).unwrap_or_default();
-    // Queries report a log that cannot be opened or written.
-    let _ = usage
+    let booked = usage
         .with_ledger(move |ledger| {
             if let Some(site) = capacity(&view, &me) {
                 ledger.describe(site.clone());
@@ -104,18 +105,25 @@ async fn book(usage: &UsageLog, node: &DaemonHandle, backend: Arc<dyn Backend>) 
             ledger.sync()
         })
         .await;
+    match booked {
+        Ok(synced) => retry.note(&synced),
+        Err(error) => retry.failed(&error),
+    }
 }
 
 async fn age(events: &EventLog, usage: &UsageLog, config: &HistoryConfig, node: &DaemonHandle) {
     let (fine, folder) = (config.fine, config.archive.as_ref().map(|to| to.join(node.about().name)));
     jumps::watch();
+    let retry = Retry::new("compress or archive its old logs");
     loop {
         tokio::time::sleep(AGE_EVERY.min(fine).to_std()).await;
         let now = jumps::trusted_wall(fine);
+        let mut result = Ok(());
         if let Some(now) = now {
             events.age(now, fine);
             if let Ok(Err(error)) = usage.with_ledger(move |ledger| ledger.age(fine)).await {
                 tracing::warn!(%error, "cannot compress the old files of the usage log");
+                result = Err(error.to_string());
             }
         }
         // While the clock is in doubt nothing counts as old, but the limit on the size still applies.
@@ -125,8 +133,10 @@ async fn age(events: &EventLog, usage: &UsageLog, config: &HistoryConfig, node: 
             let thin_out = move || archive.thin_out(log, &config, folder.as_ref(), now);
             if let Ok(Err(error)) = task::spawn_blocking(thin_out).await {
                 tracing::warn!("the old files of the {log} log stay on this disk for now: {error}");
+                result = Err(error.to_string());
             }
         }
+        retry.note(&result);
     }
 }
 

@@ -5,20 +5,25 @@
 use serde_json::Value;
 use starling_client::documents::{IncidentDocument, wall_now};
 use starling_model::config::NotifierConfig;
+use starling_os::retries::Retry;
 
 use super::{formats, notify};
 use crate::api::Api;
 
 /// Runs until it is dropped.
 pub async fn repeat(api: Api, notifier: NotifierConfig) {
+    let retry = Retry::new(format!("repeat the open incidents to {}", notifier.name));
     loop {
         tokio::time::sleep(formats::REPEAT_EVERY).await;
         let alerts = announced(&api, &notifier.name);
         if alerts.is_empty() {
+            retry.clear();
             continue;
         }
         let body = Value::Array(alerts).to_string();
-        if let Err(why) = notify::tell(&notifier, body.into(), "repeat").await {
+        let told = notify::tell(&notifier, body.into(), "repeat").await;
+        retry.note(&told);
+        if let Err(why) = told {
             tracing::warn!("cannot repeat the open incidents to {}: {why}", notifier.name);
         }
     }

@@ -3,7 +3,7 @@
 //! A job's record holders see that a message is due, and ask a peer with that notifier until the record notes it. Users
 //! give no address, because a peer would call it from inside its site.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use starling_model::extension::Amendment;
 use starling_model::notification::{self, NOTIFIER};
 use starling_model::report::{Liveness, MemberView};
 use starling_model::{JobRecord, JobSpec};
+use starling_os::retries::Retry;
 use starling_peering::PeerHandle;
 use starling_protocol::ClientResponse;
 use starling_protocol::api::{ClientError, Event};
@@ -52,6 +53,9 @@ pub async fn run(handle: Arc<dyn PeerHandle>, watched: Watched, notifier: Option
     let (me, api) = (handle.about().name, Api::new(handle, watched));
     notifier.into_iter().for_each(|notifier| drop(api.desk.job_notifier.set(notifier)));
     let mut next_tries = BTreeMap::<JobId, (Instant, u32)>::new();
+    // The jobs whose last try has failed.
+    let mut failing = BTreeSet::new();
+    let retry = Retry::new("tell submitters about their jobs");
     loop {
         tokio::time::sleep(TICK).await;
         let view = api.handle.view();
@@ -60,11 +64,16 @@ pub async fn run(handle: Arc<dyn PeerHandle>, watched: Watched, notifier: Option
         let senders: Vec<&PeerName> =
             view.members.values().filter(|m| has_notifier(m) && is_alive(&m.peer)).map(|m| &m.peer).collect();
         if senders.is_empty() {
+            retry.clear();
             continue;
         }
         let Ok(ClientResponse::Jobs(due)) = api.handle.unnotified().await else { continue };
         if due.is_empty() || next_tries.len() > TRIES_KEPT {
             next_tries.clear();
+            failing.clear();
+        }
+        if failing.is_empty() {
+            retry.clear();
         }
         for record in due {
             let job = record.id();
@@ -85,6 +94,10 @@ pub async fn run(handle: Arc<dyn PeerHandle>, watched: Watched, notifier: Option
             if let Err(error) = sent {
                 let text = format!("{sender} could not tell the submitter, and it is tried again: {error}");
                 api.handle.note(event("job.not_notified", &record, text));
+                retry.failed(&format!("at {sender}, {error}"));
+                failing.insert(job);
+            } else if failing.remove(&job) {
+                retry.clear();
             }
             // It is also asked again while the job's result is still being stored.
             next_tries.insert(job, (Instant::now() + notify::pause(tries).to_std(), tries.saturating_add(1)));
@@ -118,7 +131,8 @@ async fn send(api: &Api, job: JobId) -> ApiResult<()> {
     if notification::is_wanted(&record, details.result.is_none_or(|result| result == ResultState::Complete)) {
         let key = format!("{job}/{occasion}");
         let body = body(api, notifier.format, &key, &record, &details);
-        notify::tell(notifier, body.to_string().into(), &key).await.map_err(ApiError::Conflict)?;
+        let told = notify::tell(notifier, body.to_string().into(), &key).await;
+        told.map_err(|why| ApiError::Conflict(format!("the notifier {} failed: {why}", notifier.name)))?;
         api.handle.note(event(
             "job.notified",
             &record,

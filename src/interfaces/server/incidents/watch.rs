@@ -11,6 +11,7 @@ use starling_client::documents::{IncidentDocument, Notice, boottime_now, wall_no
 use starling_model::alert::{Alert, AlertKind, AlertsReport, Mark};
 use starling_model::config::{AlertsConfig, NoticeFormat, NotifierConfig};
 use starling_model::report::{Liveness, NodesOut, Report, View};
+use starling_os::retries::Retry;
 use starling_os::supervisor::essential;
 use starling_os::task;
 use starling_peering::PeerHandle;
@@ -37,11 +38,12 @@ type Key = (IncidentId, String, u32);
 type Senders = BTreeMap<String, BTreeSet<PeerName>>;
 
 /// A notice that was tried.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Flight {
     tries: u32,
     /// Not before; none while one is under way.
     next: Option<Instant>,
+    retry: Retry,
 }
 
 struct Watch {
@@ -62,6 +64,7 @@ struct Watch {
     /// Reports as last read, to see which are new.
     read: BTreeMap<PeerName, Arc<Report>>,
     said: Option<AlertsReport>,
+    saving: Retry,
 }
 
 /// Looks until `cancel`.
@@ -84,6 +87,7 @@ pub async fn watch(handle: Arc<dyn PeerHandle>, watched: Watched, setup: Setup, 
         landed,
         read: BTreeMap::new(),
         said: None,
+        saving: Retry::new("save its silences and sent notifications"),
         api,
     };
     if let Some(folder) = &setup.folder {
@@ -229,12 +233,16 @@ impl Watch {
         self.flights.retain(|key, flight| flight.next.is_none() || keys.contains(key));
         for Due { mark } in due {
             let key = (mark.id, mark.via.clone(), mark.n);
-            let flight = self.flights.get(&key).copied();
+            let flight = self.flights.get(&key);
             let waits = flight.is_some_and(|f| f.next.is_none_or(|next| next > at.mono));
             let under_way = self.flights.values().filter(|f| f.next.is_none()).count();
             let notifier = self.rules.notifiers.iter().find(|n| n.name == mark.via).cloned();
             let Some(notifier) = notifier.filter(|_| !waits && under_way < FLIGHTS_MAX) else { continue };
-            self.flights.insert(key, Flight { tries: flight.map_or(0, |f| f.tries), next: None });
+            let new = || {
+                let retry = Retry::new(format!("send incidents through the notifier {}", notifier.name));
+                Flight { tries: 0, next: None, retry }
+            };
+            self.flights.entry(key).or_insert_with(new).next = None;
             task::spawn(deliver(self.api.clone(), self.me.clone(), notifier, mark, self.landed.clone()));
         }
     }
@@ -242,7 +250,7 @@ impl Watch {
     /// A try has ended.
     fn land(&mut self, mark: &Mark, done: Result<(), String>) {
         let key = (mark.id, mark.via.clone(), mark.n);
-        let tries = self.flights.remove(&key).map_or(0, |f| f.tries) + 1;
+        let Some(mut flight) = self.flights.remove(&key) else { return };
         let word = if mark.is_open() { "began" } else { "is over" };
         let what = format!("{} {} {}", mark.id, mark.kind.as_str(), mark.subject);
         let mut held = self.api.desk.held();
@@ -254,8 +262,11 @@ impl Watch {
             }
             Err(why) => {
                 held.sent.failed += 1;
-                let next = notify::pause(tries);
-                self.flights.insert(key, Flight { tries, next: Some(boottime_now() + next) });
+                flight.tries += 1;
+                let next = notify::pause(flight.tries);
+                flight.next = Some(boottime_now() + next);
+                flight.retry.failed(&why);
+                self.flights.insert(key, flight);
                 let why: String = why.chars().take(200).collect();
                 (
                     "incident.not_told",
@@ -298,6 +309,9 @@ impl Watch {
         let unsaved = self.desk().held().unsaved;
         if unsaved && let Err(error) = self.desk().save().await {
             tracing::warn!("cannot save silences and sent notifications to {error}");
+            self.saving.failed(&error);
+        } else {
+            self.saving.clear();
         }
     }
 }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_base::WallTime;
 use starling_client::oidc::{self, Endpoints, ProviderError};
+use starling_os::retries::Retry;
 use starling_os::task;
 use starling_os::{clock, private};
 use tokio::sync::{Notify, watch};
@@ -106,6 +107,7 @@ impl KeyCache {
 
     /// Fetches whenever the issuer changes, at intervals, and on demand. It never ends.
     pub async fn keep_fresh(&self, issuer: impl Fn() -> Option<String>, mut changes: watch::Receiver<u64>) {
+        let retry = Retry::new("fetch the keys of the identity provider");
         let mut demanded = false;
         loop {
             let current = issuer();
@@ -113,6 +115,10 @@ impl KeyCache {
                 Some(issuer) => self.fetch(issuer, demanded).await,
                 None => true,
             };
+            match self.problem() {
+                Some(problem) if !fetched => retry.failed(&problem),
+                _ => retry.clear(),
+            }
             let quiet_until = self.state.borrow().quiet_until;
             let demand = async {
                 tokio::time::sleep_until(quiet_until.unwrap_or_else(Instant::now)).await;

@@ -26,6 +26,7 @@ use starling_model::config::{BandwidthConfig, DataConfig};
 use starling_model::files::disk_share::DiskUse;
 use starling_model::flow::{Class, Flow};
 use starling_model::transfer::TransferReport;
+use starling_os::retries::Retry;
 use starling_os::supervisor::essential;
 use starling_os::task::{self, SpawnBoxed};
 use starling_transport::{MemberStream, Net, RecvStream, SendStream, TUNNEL_HEAD};
@@ -361,11 +362,17 @@ fn lookup() -> Flow {
 }
 
 async fn collect(store: Store, metrics: Metrics) {
+    let retry = Retry::new("delete unused files");
     for round in 1_u64.. {
         tokio::time::sleep(RELIEVE_EVERY).await;
         let store = store.clone();
         let is_whole = round.is_multiple_of(CHECKS_PER_COLLECTION);
-        match task::spawn_blocking(move || if is_whole { store.collect() } else { store.relieve() }).await {
+        let done =
+            task::spawn_blocking(move || if is_whole { store.collect() } else { store.relieve() }).await;
+        if is_whole && let Ok(collected) = &done {
+            retry.note(collected);
+        }
+        match done {
             Ok(Ok(collected)) => drop(metrics.collected.inc_by(collected.trees)),
             Ok(Err(error)) => tracing::warn!("cannot delete unused files: {error}"),
             Err(error) => tracing::debug!("a collection of unused files was stopped: {error}"),

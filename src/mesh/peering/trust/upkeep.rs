@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use starling_base::address::Address;
 use starling_base::{PeerName, Rng};
+use starling_os::retries::Retry;
 use starling_transport::{NetError, carrier};
 
 use super::messages::{Answer, Question, Signed, SignedGrant};
@@ -23,15 +24,19 @@ impl Trust {
     }
 
     async fn keep_current(self: &Arc<Self>) {
+        let retry = Retry::new("update its certificate, addresses or trust root");
         let mut pause = LOOK_EVERY;
         loop {
             if self.is_in_need().await {
-                if let Err(error) = self.renew().await {
+                let renewed = self.renew().await;
+                retry.note(&renewed);
+                if let Err(error) = renewed {
                     note(&mut lock(&self.state).unmet, &error);
                 }
                 pause = (pause * 2).min(PAUSE_MAX);
             } else {
                 lock(&self.state).unmet = None;
+                retry.clear();
                 pause = LOOK_EVERY;
             }
             tokio::time::sleep(pause).await;
